@@ -69,7 +69,9 @@ class HealthProbe:
             self._read_task = asyncio.create_task(self._try_read(), context=Context())
         if not local:
             try:
-                return await self._check_quorum() or self._state.read(self._check_maintenance) or self._withdrawal()
+                return (
+                    await self._check_quorum() or self._state.read_local(self._check_maintenance) or self._withdrawal()
+                )
             except (StateRejected, sqlite3.Error, OSError):
                 return _UNREADABLE
 

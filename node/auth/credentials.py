@@ -26,7 +26,7 @@ from consensus.state.read.resources import get_resource
 from consensus.system import clock, entropy
 from node.auth.kinds import ActionName
 from node.errors import Conflict
-from node.metadata.background_reads import BackgroundReader
+from node.metadata.consistency import LinearizableReader
 from node.resources.kinds import HIDDEN_FIELD
 from node.runtime import threads
 
@@ -117,7 +117,7 @@ def with_credentials(spec: Spec, credentials: list[Credential]) -> Spec:
 
 
 async def update_resource(
-    read: BackgroundReader,
+    read: LinearizableReader,
     proposer: Proposer,
     kind: str,
     name: str,

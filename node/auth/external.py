@@ -38,7 +38,7 @@ from node.auth.providers.oidc import OidcClient
 from node.auth.state import EXTERNAL_USER, AccessState, Account
 from node.config.schema import Config
 from node.errors import InvalidRequest, Problem, ProviderUnavailable, RegistryError
-from node.metadata.background_reads import BackgroundReader
+from node.metadata.consistency import LinearizableReader
 from node.metadata.lease_reads import is_stale_request
 from node.resources.keys import Keyring
 from node.resources.kinds import HIDDEN_FIELD
@@ -90,7 +90,7 @@ class ExternalLogins:
     The methods raise InvalidCredentials if a provider refuses, and ProviderUnavailable if it cannot be asked.
     """
 
-    def __init__(self, config: Config, read: BackgroundReader, proposer: Proposer, keyring: Keyring) -> None:
+    def __init__(self, config: Config, read: LinearizableReader, proposer: Proposer, keyring: Keyring) -> None:
         self.oidc = OidcClient(config)
         self._ldap = LdapClient(config)
         self._token_ms = 1000 * config.auth.token_seconds

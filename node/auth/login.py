@@ -26,7 +26,7 @@ from node.auth.state import AccessState, StateCache
 from node.auth.throttle import Rate, Throttle
 from node.config.addresses import client_key
 from node.config.schema import Config
-from node.metadata.background_reads import BackgroundReader
+from node.metadata.consistency import LinearizableReader
 from node.resources.keys import Keyring
 from node.runtime.pacing import paced
 from node.telemetry import metrics
@@ -72,7 +72,7 @@ class Logins:
         self,
         config: Config,
         *,
-        read: BackgroundReader,
+        read: LinearizableReader,
         cache: StateCache,
         proposer: Proposer,
         keyring: Keyring,

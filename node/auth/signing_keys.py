@@ -21,7 +21,7 @@ from consensus.system import clock
 from node.auth.credentials import WRITE_ATTEMPTS, new_id
 from node.config.schema import MAX_SESSION_SECONDS
 from node.errors import SecretUnavailable
-from node.metadata.background_reads import BackgroundReader
+from node.metadata.background_reads import LocalReader
 
 if TYPE_CHECKING:  # The CLI imports this module, and would start more slowly.
     from node.resources.keys import Keyring
@@ -45,7 +45,7 @@ def read_keys(txn: ReadTxn) -> dict[str, SigningKey]:
 
 
 async def rotate(
-    read: BackgroundReader, proposer: Proposer, keyring: Keyring, *, revoke: bool = False, only_first: bool = False
+    read_local: LocalReader, proposer: Proposer, keyring: Keyring, *, revoke: bool = False, only_first: bool = False
 ) -> str:
     """Create a key, make it the active one, and return its id.
 
@@ -63,7 +63,7 @@ async def rotate(
     created = SigningKey(public, now_ms, await keyring.encrypt(private, PURPOSE))
 
     for _ in range(WRITE_ATTEMPTS):
-        keys, mod_index = await read(lambda txn: (read_keys(txn), txn.kind_mod_index(KIND)))
+        keys, mod_index = await read_local(lambda txn: (read_keys(txn), txn.kind_mod_index(KIND)))
         if keys and only_first:
             return ""
 

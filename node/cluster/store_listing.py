@@ -21,7 +21,7 @@ from consensus.model.names import Digest
 from consensus.state.read.gc_queries import BlobCursor, BlobInStore, blobs_with_prefix, changed_prefixes
 from consensus.state.read.view import ReadTxn
 from consensus.system import clock
-from node.metadata.background_reads import BackgroundReader, throttle
+from node.metadata.background_reads import LocalReader, throttle
 from node.runtime import threads
 from node.storage.base import NodeStore
 from node.storage.filesystem import SHARD_PREFIXES, SHARDS, FilesystemStore
@@ -112,7 +112,7 @@ class StoreListing:
         self.checked_ms = 0
         self.finished_at = 0.0
 
-    async def shards(self, read: BackgroundReader) -> list[Shard]:
+    async def shards(self, read_local: LocalReader) -> list[Shard]:
         """Bring the listing up to date, and return all of its shards.
 
         Raises:
@@ -121,12 +121,12 @@ class StoreListing:
         """
         async with self._lock:
             if isinstance(self._blobs, FilesystemStore):
-                await self._list_changed_directories(self._blobs, read)
+                await self._list_changed_directories(self._blobs, read_local)
             else:
-                await self._list_bucket_if_due(read)
+                await self._list_bucket_if_due(read_local)
             return list(self._shards.values())
 
-    async def _list_changed_directories(self, disk: FilesystemStore, read: BackgroundReader) -> None:
+    async def _list_changed_directories(self, disk: FilesystemStore, read_local: LocalReader) -> None:
         if clock.monotonic() >= self._expires_at:
             self._cursor = None
             self._expires_at = clock.monotonic() + FULL_LISTING_SECONDS
@@ -134,7 +134,7 @@ class StoreListing:
         started_ms = clock.wall_ms()
         # Both positions are read first, so that the next call sees every change that happens during this one.
         versions = await threads.run(disk.readers, lambda: [disk.shard_version(shard) for shard in range(SHARDS)])
-        cursor, changed_in_state = await read(self._state_changes)
+        cursor, changed_in_state = await read_local(self._state_changes)
         outdated = []
         for shard, prefix in enumerate(SHARD_PREFIXES):
             is_changed_on_disk = versions[shard] is None or versions[shard] != self._versions[shard]
@@ -142,7 +142,7 @@ class StoreListing:
                 outdated.append(shard)
 
         old_problems = self._problems()
-        await self._compare_all(read, (_list_directory(disk, shard) for shard in outdated))
+        await self._compare_all(read_local, (_list_directory(disk, shard) for shard in outdated))
         self._versions = versions
         self._cursor = cursor
         self.checked_ms = started_ms
@@ -150,8 +150,8 @@ class StoreListing:
         if new_problems := self._problems() - old_problems:
             log.warning("directory_unreadable", extra={"reason": min(new_problems)})
 
-    async def _list_bucket_if_due(self, read: BackgroundReader) -> None:
-        cursor = await read(BlobCursor.at)
+    async def _list_bucket_if_due(self, read_local: LocalReader) -> None:
+        cursor = await read_local(BlobCursor.at)
         is_state_replaced = self._cursor is None or cursor.generation != self._cursor.generation
         if not is_state_replaced and clock.monotonic() < self._expires_at:
             return
@@ -161,7 +161,7 @@ class StoreListing:
         async for digest in self._blobs.digests():
             packed = digest.packed
             stored[packed[:PREFIX_BYTES]].add(packed)
-        await self._compare_all(read, (_Contents(prefix, stored[prefix]) for prefix in SHARD_PREFIXES))
+        await self._compare_all(read_local, (_Contents(prefix, stored[prefix]) for prefix in SHARD_PREFIXES))
 
         # Unknown blobs do not count. They may only mean that this member was still replaying the log.
         unknown_count = sum(len(shard.unknown) for shard in self._shards.values())
@@ -182,7 +182,7 @@ class StoreListing:
                 return BlobCursor.at(txn), changed
         return BlobCursor.at(txn), set(SHARD_PREFIXES)
 
-    async def _compare_all(self, read: BackgroundReader, remaining: Iterator[_Contents]) -> None:
+    async def _compare_all(self, read_local: LocalReader, remaining: Iterator[_Contents]) -> None:
         """Replace the shards that `remaining` yields. It may block, so a thread advances it."""
         batch: list[_Contents] = []
         while True:
@@ -190,7 +190,7 @@ class StoreListing:
             batch = batch or await threads.run(self._blobs.readers, partial(_next_batch, remaining))
             if not batch:
                 return
-            compared = await read(partial(self._compare_first, batch))
+            compared = await read_local(partial(self._compare_first, batch))
             self._shards.update((shard.prefix, shard) for shard in compared)
             batch = batch[len(compared) :]
             await throttle(started_at)

@@ -259,7 +259,7 @@ class ThisMember:
 
         if self._replicator:
             await self._replicator.prefetch(
-                await self.read(lambda txn: [as_copy(txn, request) for request in requests])
+                await self.read_local(lambda txn: [as_copy(txn, request) for request in requests])
             )
 
     async def pull_stats(self, repository: str) -> MemberPullStats:
@@ -280,14 +280,14 @@ class ThisMember:
         sizes: dict[Digest, int] = {}
         sizes_by_repository: defaultdict[str, list[int]] = defaultdict(list)
         deadline = clock.monotonic() + PLAN_SECONDS
-        max_index = await self.read(lambda txn: txn.applied)
+        max_index = await self.read_local(lambda txn: txn.applied)
         with suppress(TimeoutError):  # After a timeout, each blob is checked individually.
             async with asyncio.timeout(PLAN_SECONDS / 2):
                 await self._blobs.refresh_listing()
 
         while max_index and clock.monotonic() < deadline and len(sizes) < MAX_PLAN_BLOBS:
             started = clock.monotonic()
-            fetches, max_index = await self.read(partial(_scan_batch, scan, max_index))
+            fetches, max_index = await self.read_local(partial(_scan_batch, scan, max_index))
             for repository, fetch in fetches:
                 if fetch.digest not in sizes:
                     sizes[fetch.digest] = fetch.size_bytes
@@ -314,7 +314,7 @@ class ThisMember:
         Raises:
             StateRejected, sqlite3.Error: the state cannot be read.
         """
-        unlinked, unknown = await self.read(lambda txn: unlinked_and_unknown_blobs(txn, digests))
+        unlinked, unknown = await self.read_local(lambda txn: unlinked_and_unknown_blobs(txn, digests))
         excluded = {*unlinked, *unknown}
         records = await self.lookup_blobs([digest for digest in digests if digest not in excluded])
         return {request.digest: request for request in self._allowed_requests(records)}
@@ -354,14 +354,14 @@ class ThisMember:
                     records[digest] = BlobRecord(facts, locations, denied)
             return records
 
-        return await self.read(query)
+        return await self.read_local(query)
 
     async def references(self, digest: Digest, limit: int) -> tuple[list[str], list[tuple[str, Digest]]]:
         """Return up to `limit` repositories that contain the blob, and up to `limit` manifests that reference it.
 
         Each manifest is a pair of repository and digest.
         """
-        return await self.read(
+        return await self.read_local(
             lambda txn: (txn.repositories_with(digest, limit), txn.manifests_referencing(digest, limit))
         )
 
@@ -410,7 +410,7 @@ class ThisMember:
                 raise BlobNotFound(f"blob {missing[0]} could not be fetched to member {self.member}")
             await asyncio.sleep(FETCH_POLL_SECONDS)
 
-    async def read(
+    async def read_local(
         self, query: Callable[[ReadTxn], T], executor: Executor | None = None, *, take_turns: bool = True
     ) -> T:
         """Run a query against the local state. It may be slow, so it runs on `executor` or in a default thread.
@@ -424,7 +424,7 @@ class ThisMember:
         share = current_actor.get().share
         try:
             async with self._read_turns.turn(share) if take_turns and is_limited(share) else nullcontext():
-                return await loop.run_in_executor(executor, copy_context().run, self._readers.read, query)
+                return await loop.run_in_executor(executor, copy_context().run, self._readers.read_local, query)
         finally:
             if self._close_readers:
                 self._close_readers.cancel()

@@ -22,7 +22,7 @@ from node.config.schema import Config
 from node.features.loaded import GATEWAY_HOOKS, IMPACT_CHECKS, KINDS
 from node.management.hooks import GatewayHooks, HookContext
 from node.management.services import Services
-from node.metadata.consistency import Consistency
+from node.metadata.consistency import Consistency, LinearizableReader
 from node.metadata.watch import StateWatch
 from node.registry.service import Registry
 from node.registry.upload_ids import UploadIds
@@ -85,7 +85,7 @@ async def assemble_gateway(inputs: GatewayInputs, stack: AsyncExitStack) -> Gate
         launch=launch,
         state=inputs.state,
         watch=inputs.watch,
-        read=inputs.consistency.read,
+        read=LinearizableReader(inputs.consistency),
         proposer=inputs.proposer,
         this_member=cluster.this_member,
         blobs=inputs.blobs,
@@ -165,7 +165,7 @@ def _create_services(
     inputs: GatewayInputs, registry: Registry, cluster: ClusterClient, probe: HealthProbe, refusal: Callable[[], str]
 ) -> Services:
     config = inputs.launch.config
-    read = inputs.consistency.read
+    read = LinearizableReader(inputs.consistency)
     keyring = Keyring(KeyFiles(config), read, inputs.proposer, cluster)
     resources = ResourceService(
         inputs.kinds,

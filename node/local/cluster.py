@@ -114,7 +114,7 @@ class LocalRegion:
         """Run a query on the region's state, or return None if that is missing or unreadable."""
         try:
             with contextlib.closing(StateReader(self.data / "state")) as reader:
-                return reader.read(query)
+                return reader.read_local(query)
         except (ConsensusError, sqlite3.Error, OSError):
             return None
 

@@ -129,7 +129,7 @@ async def _open_context(
 
     return create_context(
         config,
-        read=stack.enter_context(background_reader(state_dir)),
+        read_local=stack.enter_context(background_reader(state_dir)),
         metadata=metadata,
         state_watch=state_watch,
         cluster=cluster,

@@ -46,7 +46,7 @@ if TYPE_CHECKING:
 
     from node.cluster.client import ClusterClient
     from node.config.schema import Config
-    from node.metadata.background_reads import BackgroundReader
+    from node.metadata.background_reads import LocalReader
     from node.metadata.rpc import MetadataClient
     from node.resources.kinds import ResourceKind
     from node.storage.base import NodeStore
@@ -87,14 +87,14 @@ class Controller:
 class ControllerContext:
     """A controller's access to the cluster. Create it with `create_context`.
 
-    `read` runs a query on this node's state. `is_clock_in_sync` returns whether a majority of the members agree with
+    `read_local` queries this node's state. `is_clock_in_sync` returns whether a majority of the members agree with
     this node's clock; check it before deleting anything by age. `controllers` and `kinds` are those of this build.
     `inventory` is the file of `node.cluster.inventory_db`, which a standalone node does not have. `started_ms` is
     the Unix time at which the node started.
     """
 
     config: Config
-    read: BackgroundReader
+    read_local: LocalReader
     metadata: MetadataClient
     proposer: Proposer
     cluster: ClusterClient
@@ -122,7 +122,7 @@ class ControllerContext:
     @property
     def checks(self) -> ContentChecks:
         """The checks that a controller makes before it reads or adds content."""
-        return ContentChecks(self.config.node.region, self.read)
+        return ContentChecks(self.config.node.region, self.read_local)
 
     @property
     def intents(self) -> WriteIntents:
@@ -162,7 +162,7 @@ class ControllerContext:
         Raises:
             SecretUnavailable: a secret cannot be decrypted.
         """
-        resources = await self.read(lambda txn: list_resources(txn, kind.name))
+        resources = await self.read_local(lambda txn: list_resources(txn, kind.name))
         return {stored.name: await self.keyring.decrypt_spec(kind, stored.name, stored.spec) for stored in resources}
 
     def watch(self, *topics: Topic) -> Subscription:
@@ -175,7 +175,7 @@ class ControllerContext:
 
     async def until(self, query: Callable[[ReadTxn], T | None], *topics: Topic) -> T:
         """Return the first result of `query` that is true. It is repeated after changes to `topics`, or any write."""
-        return await self.state_watch.until(self.read, query, *topics)
+        return await self.state_watch.until(self.read_local, query, *topics)
 
     async def for_each(self, kind: ResourceKind[Any], run: Callable[[StoredResource], Awaitable[None]]) -> None:
         """Keep one call of `run` going for each resource of a kind, until cancelled.
@@ -186,7 +186,7 @@ class ControllerContext:
         tasks: dict[StoredResource, asyncio.Task[None]] = {}
         async with task_group() as group:
             async for _ in self.watch(kind):
-                resources = await self.read(lambda txn: list_resources(txn, kind.name))
+                resources = await self.read_local(lambda txn: list_resources(txn, kind.name))
 
                 for outdated in tasks.keys() - set(resources):
                     task = tasks.pop(outdated)
@@ -219,10 +219,10 @@ class ControllerContext:
         """
         if cursor == "saved":
             return self._events_from_saved_cursor(types, limit)
-        return follow_events(self.state_watch, self.read, cursor, types, limit)
+        return follow_events(self.state_watch, self.read_local, cursor, types, limit)
 
     async def _events_from_saved_cursor(self, types: str, limit: int) -> AsyncIterator[NewEvents]:
-        saved = await self.read(lambda txn: controller_cursor(txn, self.name))
+        saved = await self.read_local(lambda txn: controller_cursor(txn, self.name))
         saved_at = -math.inf
         async for batch in self.events(types, cursor=saved, limit=limit):
             yield batch
@@ -237,7 +237,7 @@ class ControllerContext:
 def create_context(  # noqa: PLR0913
     config: Config,
     *,
-    read: BackgroundReader,
+    read_local: LocalReader,
     metadata: MetadataClient,
     state_watch: StateWatch,
     cluster: ClusterClient,
@@ -253,17 +253,17 @@ def create_context(  # noqa: PLR0913
     proposer = Proposer(metadata, f"{config.node.name}/maintenance")
     return ControllerContext(
         config=config,
-        read=read,
+        read_local=read_local,
         metadata=metadata,
         proposer=proposer,
         cluster=cluster,
-        keyring=Keyring(KeyFiles(config), read, proposer, cluster),
+        keyring=Keyring(KeyFiles(config), read_local, proposer, cluster),
         is_clock_in_sync=is_clock_in_sync,
         state_watch=state_watch,
         blobs=blobs,
         uploads=uploads,
         store_guard=StoreGuard(config, blobs),
-        artifacts=ArtifactWriter(uploads, blobs, proposer, ContentChecks(config.node.region, read)),
+        artifacts=ArtifactWriter(uploads, blobs, proposer, ContentChecks(config.node.region, read_local)),
         inventory=inventory,
         started_ms=started_ms,
         kinds=kinds,

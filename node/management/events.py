@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from consensus.state.read.events import Event, anchor, latest_cursor, read_events
 from consensus.state.read.view import ReadTxn
-from node.metadata.background_reads import BackgroundReader
+from node.metadata.background_reads import LocalReader
 from node.metadata.watch import EVENTS, StateWatch
 
 
@@ -46,7 +46,7 @@ class EventsOfType:
 
 
 async def follow_events(
-    watch: StateWatch, read: BackgroundReader, cursor: int | None, types: str, limit: int
+    watch: StateWatch, read_local: LocalReader, cursor: int | None, types: str, limit: int
 ) -> AsyncIterator[NewEvents]:
     """Yield batches of up to `limit` events that follow `cursor`, or that start at the oldest event if it is None.
 
@@ -58,7 +58,7 @@ async def follow_events(
     """
     changes = watch.subscribe(EventsOfType(types) if types else EVENTS, lambda txn: latest_cursor(txn) // limit)
     while True:
-        batch = await read(partial(read_new_events, after=cursor, types=types, limit=limit))
+        batch = await read_local(partial(read_new_events, after=cursor, types=types, limit=limit))
         yield batch
 
         cursor = batch.cursor

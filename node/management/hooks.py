@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from consensus.state.read.view import StateReader
     from node.cluster.this_member import ThisMember
     from node.management.services import Services
-    from node.metadata.background_reads import BackgroundReader
+    from node.metadata.consistency import LinearizableReader
     from node.metadata.watch import StateWatch
     from node.registry.admission import AdmissionCheck
     from node.registry.upstreams import UpstreamAccess
@@ -40,7 +40,7 @@ class HookContext:
     launch: ProcessSpec
     state: StateReader
     watch: StateWatch
-    read: BackgroundReader
+    read: LinearizableReader
     proposer: Proposer
     this_member: ThisMember
     blobs: NodeStore

@@ -25,7 +25,7 @@ async def read_in_background(services: Services, query: Callable[[ReadTxn], T]) 
 
     outcome: T | RegistryError
     try:
-        outcome = await services.this_member.read(query, _executor())
+        outcome = await services.this_member.read_local(query, _executor())
     except RegistryError as error:
         outcome = error
 

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from node.cluster.membership import MemberView
     from node.cluster.this_member import ThisMember
     from node.config.schema import Config
-    from node.metadata.background_reads import BackgroundReader
+    from node.metadata.consistency import LinearizableReader
     from node.metadata.rpc import MetadataClient
     from node.metadata.watch import StateWatch
     from node.registry.service import Registry
@@ -44,7 +44,7 @@ class Services:
 
     Attributes:
         read: Runs a query as a linearizable read (see `node.metadata.consistency`). The query runs on the event loop,
-            so it must take no more than a few milliseconds. Use `local.read` for slower ones.
+            so it must take no more than a few milliseconds. Use `read_in_background` for slower ones.
         state: This node's state, for checks that need not be linearizable.
         watch: Waits for changes to that state.
         this_member: This member's own state, store and replicator.
@@ -65,7 +65,7 @@ class Services:
     """
 
     config: Config
-    read: BackgroundReader
+    read: LinearizableReader
     state: StateReader
     watch: StateWatch
     proposer: Proposer

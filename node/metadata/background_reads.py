@@ -22,8 +22,11 @@ SLEEP_RATIO = 0.25  # A scan sleeps this many times as long as it works.
 T = TypeVar("T")
 
 
-class BackgroundReader(Protocol):
-    """A callable that runs a query against the state."""
+class LocalReader(Protocol):
+    """A callable that runs a query on this member's state, which may lack acknowledged writes.
+
+    A `LinearizableReader` can be passed in its place, but not the other way round.
+    """
 
     def __call__(self, function: Callable[[ReadTxn], T], /) -> Awaitable[T]:
         """Run `function` in one read transaction and return its result. Its exceptions propagate."""
@@ -37,7 +40,7 @@ class ReaderPool:
         self._idle: deque[StateReader] = deque()
         weakref.finalize(self, _close_all, self._idle)
 
-    def read(self, query: Callable[[ReadTxn], T]) -> T:
+    def read_local(self, query: Callable[[ReadTxn], T]) -> T:
         """Run `query` in one read transaction. This blocks, and the query's exceptions propagate.
 
         Raises:
@@ -49,7 +52,7 @@ class ReaderPool:
             reader = StateReader(self._state_dir)
 
         try:
-            result = reader.read(query)
+            result = reader.read_local(query)
         except BaseException:
             reader.close()  # The connection may be the cause.
             raise
@@ -72,12 +75,12 @@ def _close_all(readers: deque[StateReader]) -> None:
 
 
 @contextmanager
-def background_reader(state_dir: Path) -> Iterator[BackgroundReader]:
+def background_reader(state_dir: Path) -> Iterator[LocalReader]:
     """Yield a reader that runs its queries on one thread of its own. They raise the errors of `ReaderPool.read`."""
     readers = ReaderPool(state_dir)
     with ThreadPoolExecutor(1, thread_name_prefix="state") as worker:
         try:
-            yield lambda query: threads.run(worker, partial(readers.read, query))
+            yield lambda query: threads.run(worker, partial(readers.read_local, query))
         finally:
             worker.submit(readers.close_idle)  # Queued after any reads that are still running.
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Protocol, TypeVar
 
@@ -58,6 +58,17 @@ class Consistency(Protocol):
         """
 
 
+class LinearizableReader:
+    """A callable that runs a query with `Consistency.read`. The type checker accepts no local reader in its place."""
+
+    def __init__(self, consistency: Consistency) -> None:
+        self._consistency = consistency
+
+    def __call__(self, query: Callable[[ReadTxn], T], /) -> Awaitable[T]:
+        """Run `query` on the event loop, on a state that has every write that was acknowledged before this call."""
+        return self._consistency.read(query)
+
+
 class StandaloneConsistency:
     """Consistency for a standalone node, which never has to wait before it reads.
 
@@ -89,7 +100,7 @@ class StandaloneConsistency:
             age_seconds = await self._age_seconds(self._log_dir, options)
             index = self._state_reader.applied()
             options.traces.append(ReadTrace(ReadMode.STALE, age_seconds=age_seconds, index=index))
-        return self._state_reader.read(query)
+        return self._state_reader.read_local(query)
 
     async def _age_seconds(self, log_dir: Path, options: ReadOptions) -> float:
         """Return the age of the oldest write that the state lacks, or 0. Raises StateUnconfirmed if it is too old."""
@@ -102,7 +113,7 @@ class StandaloneConsistency:
 
         missing_since_ms = unapplied_ms
         if unapplied_ms == UNKNOWN_TIME_MS:  # The missing write is not older than the last applied one.
-            missing_since_ms = self._state_reader.read(lambda txn: txn.log_time_ms)
+            missing_since_ms = self._state_reader.read_local(lambda txn: txn.log_time_ms)
         age_seconds = max(0.0, clock.wall_ms() - missing_since_ms) / 1000
         if options.writes:
             raise StateUnconfirmed(_NOT_REPLAYED)

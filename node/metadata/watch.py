@@ -21,7 +21,7 @@ from consensus.state.read.cluster import MEMBERSHIP_KIND
 from consensus.state.read.events import latest_cursor
 from consensus.state.read.view import ReadTxn, StateReader
 from consensus.system import clock, tracing
-from node.metadata.background_reads import BackgroundReader
+from node.metadata.background_reads import LocalReader
 from node.metadata.progress import LeaderStatus, Progress, ProgressSource
 
 FALLBACK_SECONDS = 30.0  # No wait is longer. This limits the effect of a missing topic or a jump of the clock.
@@ -86,16 +86,16 @@ class StateWatch:
         """
         return Subscription(self, topics)
 
-    async def until(self, read: BackgroundReader, query: Callable[[ReadTxn], T | None], *topics: Topic) -> T:
+    async def until(self, read_local: LocalReader, query: Callable[[ReadTxn], T | None], *topics: Topic) -> T:
         """Return the first result of `read(query)` that is true. Limit the wait with `asyncio.timeout`.
 
         The query runs again after each change to `topics`, or after any write if there are none. Its errors propagate.
         """
-        if result := await read(query):
+        if result := await read_local(query):
             return result
 
         changes = self.subscribe(*(topics or [ANY_WRITE]))
-        while not (result := await read(query)):
+        while not (result := await read_local(query)):
             await changes.wait()
         return result
 

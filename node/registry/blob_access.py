@@ -122,7 +122,9 @@ class BlobAccess:
             download = partial(self._remote.open, request, start, stop)
             reader = await replicator.run(download, partial(pass_through, start, stop), _close)
         except SourcesUnreachable as error:
-            names = {record.member for record in self._views.read(member_stores) if record.store in request.sources}
+            names = {
+                record.member for record in self._views.read_local(member_stores) if record.store in request.sources
+            }
             if not names:
                 raise
             raise HoldersUnreachable(
@@ -235,7 +237,7 @@ class BlobAccess:
         self, remote: RemoteBlobSource, grant: ReadGrant, size_bytes: int, start: int, stop: int
     ) -> BlobReader:
         digest = grant.digest
-        if self._views.read(lambda txn: is_denied(txn, self._node.region, digest)):
+        if self._views.read_local(lambda txn: is_denied(txn, self._node.region, digest)):
             raise BlobDenied(f"a residency rule does not allow {digest} in region {self._node.region}")
 
         request = self._request(grant, size_bytes)
@@ -243,7 +245,7 @@ class BlobAccess:
             return await remote.pass_through(request, start, stop)
         except (SourcesUnreachable, BlobLost):
             # This node learns of cached copies through its replicator, and only after a delay.
-            stores = {StoreId(record.store) for record in self._views.read(member_stores)}
+            stores = {StoreId(record.store) for record in self._views.read_local(member_stores)}
             untried = stores - {self._blobs.store_id, *request.sources}
             if not untried:
                 raise
@@ -251,7 +253,7 @@ class BlobAccess:
 
     def _request(self, grant: ReadGrant, size_bytes: int) -> BlobRequest:
         build = partial(build_blob_request, repository=grant.repository.value)
-        return self._views.read(lambda txn: build(txn, grant.digest, size_bytes, self._blobs.store_id))
+        return self._views.read_local(lambda txn: build(txn, grant.digest, size_bytes, self._blobs.store_id))
 
     async def _is_stored(self, digest: Digest, size_bytes: int) -> bool:
         try:
@@ -262,7 +264,7 @@ class BlobAccess:
             return False
 
     async def _is_stored_elsewhere(self, digest: Digest, *, probe: bool) -> bool:
-        recorded = self._views.read(lambda txn: txn.blob_locations(digest))
+        recorded = self._views.read_local(lambda txn: txn.blob_locations(digest))
         if self._remote is None:
             return any(store != self._blobs.store_id for store in recorded)
         return await self._remote.can_fetch(digest, recorded, probe=probe)

@@ -26,7 +26,8 @@ from consensus.state.read.rows import ResourceRows
 from consensus.state.read.view import ReadTxn, StateReader
 from node.access import ALL_REPOSITORIES, AccessDenied, Action, ReadGrant
 from node.errors import BlobUnknown, ImageRefused, RegionDenied, RuleViolated, StateUnconfirmed, TargetLessRestricted
-from node.metadata.background_reads import BackgroundReader
+from node.metadata.background_reads import LocalReader
+from node.metadata.consistency import LinearizableReader
 from node.registry.admission import AdmissionCheck
 from node.registry.purposes import ContentCheck, Purpose, Requester
 from node.registry.rules import Addition, allowed_blob_bytes, check_additions, is_under_quota, require_project
@@ -75,7 +76,7 @@ class ContentChecks:
     """The checks of a process in `region`.
 
     Attributes:
-        read: Reads this member's state. That has all acknowledged rules once the request has made a linearizable
+        read_local: Reads this member's state. That has all acknowledged rules once the request has made a linearizable
             read, such as the lookup of the content.
         confirm: Makes a linearizable read, with which a gateway confirms a refusal.
         admission: The source of verdicts. It can be None if only blobs are read, or if the purposes are exempt.
@@ -83,8 +84,8 @@ class ContentChecks:
     """
 
     region: str
-    read: BackgroundReader
-    confirm: BackgroundReader | None = None
+    read_local: LocalReader
+    confirm: LinearizableReader | None = None
     admission: AdmissionCheck | None = None
     reserved: list[Addition] = field(default_factory=list)
 
@@ -192,7 +193,7 @@ class ContentChecks:
             if isinstance(error, RuleViolated) and error.violation.repository:
                 names = [error.violation.repository]
             elif isinstance(error, RuleViolated) and len(names) > 1:
-                names = await self.read(partial(_under_quota, names, error.violation.rule))
+                names = await self.read_local(partial(_under_quota, names, error.violation.rule))
             for name in names:
                 _record_denial(error, requester, name, HERE)
             raise
@@ -215,11 +216,11 @@ class ContentChecks:
     async def _decide(self, check: Callable[[ReadTxn], T], *, linearizable: bool = False) -> T:
         """Run a check on the local state, and confirm a refusal, whose rule may just have been removed."""
         if self.confirm is None:
-            return await self.read(check)
+            return await self.read_local(check)
         if linearizable:
             return await self.confirm(check)
         try:
-            return await self.read(check)
+            return await self.read_local(check)
         except (RuleViolated, TargetLessRestricted):
             return await self.confirm(check)
         except RegionDenied as refusal:
@@ -271,13 +272,13 @@ def _check_project(txn: ReadTxn, requester: Requester, repository: RepositoryNam
         requester.caller.authorize(Action.MANAGE)  # Writers must not use the exemption of this repository.
 
 
-def reader_of(state: StateReader) -> BackgroundReader:
-    """Return a value for `ContentChecks.read` that reads on the event loop."""
+def reader_of(state: StateReader) -> LocalReader:
+    """Return a value for `ContentChecks.read_local` that reads on the event loop."""
 
-    async def read(query: Callable[[ReadTxn], T]) -> T:
-        return state.read(query)
+    async def read_local(query: Callable[[ReadTxn], T]) -> T:
+        return state.read_local(query)
 
-    return read
+    return read_local
 
 
 def is_region_allowed(policy: ReplicationPolicy, repository: str, region: str) -> bool:

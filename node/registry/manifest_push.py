@@ -166,7 +166,7 @@ class ManifestPusher:
             async with nullcontext() if is_simple else _slot(self._complex):
                 return await self._push(repository, push)
         except RuleViolated as error:
-            raise RuleViolated(error.violation, self._views.read(ReadTxn.rules)) from None
+            raise RuleViolated(error.violation, self._views.read_local(ReadTxn.rules)) from None
 
     async def ensure_copies(
         self, repository: RepositoryName, blobs: tuple[Digest, ...], policy: ReplicationPolicy, client: str
@@ -258,7 +258,7 @@ class ManifestPusher:
         """Check the manifest's references, and return the state that the push depends on."""
         find = partial(_find, repository=repository, parsed=parsed, tag=tag, sparse=sparse, pending=pending)
         needs_fresh_state = parsed.ambiguous or parsed.optional or tag
-        lookup = None if needs_fresh_state else self._views.read(find)
+        lookup = None if needs_fresh_state else self._views.read_local(find)
         if lookup is None or lookup.missing:
             lookup = await self._read_with_pending(find)
         elif self._durability:  # The policy may have been replaced through another node.

@@ -129,15 +129,17 @@ def _uncounted(
 
 async def check_tags_deletable(views: StateReader, repository: RepositoryName, digest: Digest, batch: int) -> None:
     """Raise RuleViolated if a rule protects any tag of a manifest. The local state must be up to date."""
-    rules = views.read(ReadTxn.rules)
+    rules = views.read_local(ReadTxn.rules)
     if not rules.immutability.of(repository.value):
         return
 
     next_tags = partial(queries.tags_after, repository=repository, manifest=digest, limit=batch)
     after = ""
-    while tags := views.read(partial(next_tags, after=after)):
+    while tags := views.read_local(partial(next_tags, after=after)):
         for tag in tags:
-            violation = views.read(partial(ReadTxn.check_tag, repository=repository.value, tag=tag, change="delete"))
+            violation = views.read_local(
+                partial(ReadTxn.check_tag, repository=repository.value, tag=tag, change="delete")
+            )
             if violation:
                 raise RuleViolated(violation)
         after = tags[-1]

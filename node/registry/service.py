@@ -43,7 +43,7 @@ from node.errors import (
 )
 from node.health.table import HealthTable
 from node.http.errors import Overloaded
-from node.metadata.consistency import Consistency, StandaloneConsistency
+from node.metadata.consistency import Consistency, LinearizableReader, StandaloneConsistency
 from node.metadata.lease_reads import LeaseReader, read_options
 from node.metadata.outcomes import propose
 from node.metadata.watch import StateWatch
@@ -138,7 +138,7 @@ class Registry:
         self._region = config.node.region
         self._manifest_cache = ManifestCache(config.limits.manifest_cache_bytes)
 
-        self.checks = ContentChecks(self._region, reader_of(views), self._consistency.read, admission)
+        self.checks = ContentChecks(self._region, reader_of(views), LinearizableReader(self._consistency), admission)
         self.intents = create_intents(config, blobs, proposer, cluster, self.checks)
         mounts = BlobMounts(views, self.intents, self.checks, self._access.is_available)
         self.mount_blob = mounts.mount
@@ -194,7 +194,7 @@ class Registry:
         """Return whether the local state, which may be stale, maps the name to a repository of the default upstream."""
         if not self.upstreams.has_default():
             return False
-        return self._views.read(partial(self.upstreams.by_default, repository=repository)) != repository
+        return self._views.read_local(partial(self.upstreams.by_default, repository=repository)) != repository
 
     # Manifests
 
@@ -283,7 +283,7 @@ class Registry:
     async def _delete_excess_tags(self, repository: RepositoryName, digest: Digest) -> None:
         """Delete a manifest's tags in batches until few remain, so that no single command delays all other writes."""
         batch = MAX_TAGS_PER_DELETE
-        if len(self._views.read(lambda txn: txn.manifest_tags(repository, digest, batch + 1))) <= batch:
+        if len(self._views.read_local(lambda txn: txn.manifest_tags(repository, digest, batch + 1))) <= batch:
             return
 
         async with self._long_checks.turn(current_actor.get().share):
@@ -291,7 +291,7 @@ class Registry:
             await self._consistency.read(partial(_check_not_in_use, repository, digest, cheap_only=False))
             await check_tags_deletable(self._views, repository, digest, batch)
         while True:
-            tags = self._views.read(lambda txn: txn.manifest_tags(repository, digest, batch + 1))
+            tags = self._views.read_local(lambda txn: txn.manifest_tags(repository, digest, batch + 1))
             if len(tags) <= batch:
                 return
 
@@ -326,7 +326,7 @@ class Registry:
             options = read_options.get()
             if options is not None and options.never_stale:
                 raise
-            view = self._views.read(find)
+            view = self._views.read_local(find)
             if view is None:
                 raise
         if view is None:
@@ -340,7 +340,7 @@ class Registry:
             BlobUnknown: the blob may be garbage collected before such a push completes, or neither the local store nor
                 a reachable one has it.
         """
-        is_expiring = self._views.read(partial(self._is_expiring, repository, digest))
+        is_expiring = self._views.read_local(partial(self._is_expiring, repository, digest))
         if is_expiring or not await self._access.is_available(digest, size_bytes):
             raise BlobUnknown(repository, digest)
 
@@ -352,7 +352,7 @@ class Registry:
         """
         if self._remote_blobs is None:
             return
-        for blob in self._views.read(lambda txn: queries.own_blobs(txn, repository, digest, _MAX_CHECKED_BLOBS)):
+        for blob in self._views.read_local(lambda txn: queries.own_blobs(txn, repository, digest, _MAX_CHECKED_BLOBS)):
             with suppress(StoreUnavailable):
                 if not await self._access.is_available(blob.digest, blob.size_bytes):
                     raise ManifestUnknown(repository, digest)
@@ -384,11 +384,11 @@ class Registry:
         def is_decided(txn: ReadTxn) -> bool:
             return is_allowed(txn, region, digest) or is_denied(txn, region, digest)
 
-        if not self._views.read(lambda txn: is_allowed(txn, region, digest)):
+        if not self._views.read_local(lambda txn: is_allowed(txn, region, digest)):
             with suppress(TimeoutError):
                 async with asyncio.timeout(LINK_WAIT_SECONDS):
                     await self._watch.until(reader_of(self._views), is_decided)
-            if not self._views.read(lambda txn: is_allowed(txn, region, digest)):
+            if not self._views.read_local(lambda txn: is_allowed(txn, region, digest)):
                 raise RegionDenied(digest, region)
         return await self._access.open_for_member(digest)
 
@@ -447,7 +447,7 @@ class Registry:
     def _upload_listener(self, repository: RepositoryName) -> UploadListener | None:
         if self._remote is None:
             return None
-        policy = self._views.read(lambda txn: durability_policy(txn, repository))
+        policy = self._views.read_local(lambda txn: durability_policy(txn, repository))
         return self._remote.announcements.listener_for(repository, policy) if policy else None
 
     def _content(self, txn: ReadTxn, repository: RepositoryName, digest: Digest) -> bytes:
@@ -480,11 +480,11 @@ class Registry:
 
         if not await self._access.is_missing(digest):
             return
-        if self._views.read(lambda txn: self.checks.pullable_until(txn, repository)) is None:
-            self._remote_blobs.prefetch(self._views.read(locate))
+        if self._views.read_local(lambda txn: self.checks.pullable_until(txn, repository)) is None:
+            self._remote_blobs.prefetch(self._views.read_local(locate))
 
     def _check_accepting(self) -> None:
-        if self._remote and self._views.read(lambda txn: is_leaving(txn, self._name)):
+        if self._remote and self._views.read_local(lambda txn: is_leaving(txn, self._name)):
             raise Overloaded(f"member {self._name} is being removed and accepts no uploads. Use another member.")
 
     def _is_expiring(self, repository: RepositoryName, digest: Digest, txn: ReadTxn) -> bool:

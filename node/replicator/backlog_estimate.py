@@ -15,7 +15,7 @@ from pathlib import Path
 from consensus.state.read.gc_queries import recorded_blobs
 from consensus.state.read.view import ReadTxn
 from consensus.system import clock
-from node.metadata.background_reads import BackgroundReader, background_reader
+from node.metadata.background_reads import LocalReader, background_reader
 from node.metadata.jobs import run_with_restarts
 from node.storage.base import NodeStore
 from replication.placement.backlog import MAX_BACKLOG_ENTRIES, Backlog
@@ -68,29 +68,29 @@ class BacklogEstimator:
     async def run(self) -> None:
         """Count the missing bytes whenever necessary, until cancelled. Most nodes never need a count."""
         await self._count_needed.wait()
-        with background_reader(self._state_dir) as read:
-            await run_with_restarts("backlog-estimate", partial(self._count_loop, read))
+        with background_reader(self._state_dir) as read_local:
+            await run_with_restarts("backlog-estimate", partial(self._count_loop, read_local))
 
-    async def _count_loop(self, read: BackgroundReader) -> None:
+    async def _count_loop(self, read_local: LocalReader) -> None:
         while True:
             await self._count_needed.wait()
             started_at = clock.monotonic()
             self._invalidated.clear()
-            await self._count(read)
+            await self._count(read_local)
 
             pause_seconds = max(COUNT_INTERVAL_SECONDS, COUNT_INTERVAL_FACTOR * (clock.monotonic() - started_at))
             with suppress(TimeoutError):
                 async with asyncio.timeout(pause_seconds):
                     await self._invalidated.wait()
 
-    async def _count(self, read: BackgroundReader) -> None:
+    async def _count(self, read_local: LocalReader) -> None:
         fetched_before = self._fetched_bytes
         missing_bytes = 0
         after: int | None = 0
         await self._blobs.refresh_listing()
         while after is not None and self._count_needed.is_set() and not self._invalidated.is_set():
             started_at = clock.monotonic()
-            after, size_bytes = await read(partial(self._count_batch, after))
+            after, size_bytes = await read_local(partial(self._count_batch, after))
             missing_bytes += size_bytes
             await asyncio.sleep(COUNT_SLEEP_FACTOR * (clock.monotonic() - started_at))
         if after is None and not self._invalidated.is_set():

@@ -28,7 +28,7 @@ from node.cluster.client import build_request
 from node.cluster.settings import current_settings
 from node.cluster.store_listing import Shard, StoreListing
 from node.config.schema import Config
-from node.metadata.background_reads import BackgroundReader
+from node.metadata.background_reads import LocalReader
 from node.metadata.consistency import CatchUpStatus
 from node.replicator.gossip import GossipPeers
 from node.runtime import threads
@@ -84,7 +84,7 @@ class CacheEvictor:
         self._is_over_limit = False  # The last scan could not get the cache below its limit.
         self._measured: object = None  # The shards and the version of the requirements at the last measurement.
 
-    async def run(self, read: BackgroundReader) -> None:
+    async def run(self, read_local: LocalReader) -> None:
         """Evict blobs until cancelled. A cache without a size limit is scanned only while space is low."""
         while True:
             if not self._max_bytes and not await self._missing_bytes():
@@ -92,8 +92,8 @@ class CacheEvictor:
                 continue
 
             started_at = clock.monotonic()
-            await self._run_round(read)
-            settings = await read(partial(current_settings, self._config))
+            await self._run_round(read_local)
+            settings = await read_local(partial(current_settings, self._config))
             await asyncio.sleep(max(settings.capped_by_grace(SCAN_INTERVAL_SECONDS), clock.monotonic() - started_at))
 
     async def record_reads(self, digests: Sequence[Digest]) -> None:
@@ -108,20 +108,20 @@ class CacheEvictor:
             return await asyncio.to_thread(missing_bytes, self._config, SpaceLimit.EVICTION)
         return 0
 
-    async def _run_round(self, read: BackgroundReader) -> None:
+    async def _run_round(self, read_local: LocalReader) -> None:
         started_at = clock.monotonic()
-        shards = [shard for shard in await self._listing.shards(read) if shard.cached]
-        inputs = (shards, await read(self._requirements_version))
+        shards = [shard for shard in await self._listing.shards(read_local) if shard.cached]
+        inputs = (shards, await read_local(self._requirements_version))
         needed_bytes = await self._missing_bytes()
         if inputs == self._measured and not self._is_over_limit and not needed_bytes:
             return
 
-        cached_bytes, candidates = await self._scan_cache(read, shards)
+        cached_bytes, candidates = await self._scan_cache(read_local, shards)
         metrics.metrics().policy.cache_bytes.set(cached_bytes)
         over_limit_bytes = bytes_to_evict(cached_bytes, self._max_bytes) if self._max_bytes else 0
         excess_bytes = max(over_limit_bytes, min(needed_bytes, cached_bytes))
         if excess_bytes and await self._is_caught_up():
-            excess_bytes -= await self._evict(read, candidates, excess_bytes, started_at)
+            excess_bytes -= await self._evict(read_local, candidates, excess_bytes, started_at)
 
         if excess_bytes > 0 and not self._is_over_limit:
             log.warning("cache_over_limit", extra={"size_bytes": excess_bytes})
@@ -142,7 +142,7 @@ class CacheEvictor:
             return (await self._get_status()).caught_up
         return False
 
-    async def _scan_cache(self, read: BackgroundReader, shards: list[Shard]) -> tuple[int, list[CachedBlob]]:
+    async def _scan_cache(self, read_local: LocalReader, shards: list[Shard]) -> tuple[int, list[CachedBlob]]:
         """Return the total size of the cached blobs, and the least recently read of them.
 
         Blobs that the metadata records here, or that the policy requires here, do not count as cached.
@@ -151,7 +151,7 @@ class CacheEvictor:
         oldest = list[CachedBlob]()
         for shard in shards:
             started_at = clock.monotonic()
-            cached = await read(partial(self._cached_only, list(shard.cached)))
+            cached = await read_local(partial(self._cached_only, list(shard.cached)))
             files = await threads.run(self._blobs.readers, partial(self._blobs.access_times, cached))
             candidates = [CachedBlob(read_at, digest, size_bytes) for digest, size_bytes, read_at in files]
             cached_bytes += sum(candidate.size_bytes for candidate in candidates)
@@ -160,25 +160,25 @@ class CacheEvictor:
         return cached_bytes, oldest
 
     async def _evict(
-        self, read: BackgroundReader, candidates: Sequence[CachedBlob], excess_bytes: int, scanned_at: float
+        self, read_local: LocalReader, candidates: Sequence[CachedBlob], excess_bytes: int, scanned_at: float
     ) -> int:
         """Evict up to about `excess_bytes`, as far as that is safe, and return the number of bytes removed.
 
         A blob that was read after the monotonic time `scanned_at` stays, because its place in `candidates` is outdated.
         """
         removed = removed_bytes = 0
-        min_age_seconds = await read(self._min_age_seconds)
+        min_age_seconds = await read_local(self._min_age_seconds)
         for start in range(0, len(candidates), BATCH_SIZE):
             cutoff = age_cutoff(self._jumps, min_age_seconds + clock.monotonic() - scanned_at)
             selected = list[Digest]()
             selected_bytes = 0
-            for candidate in await self._evictable(read, candidates[start : start + BATCH_SIZE]):
+            for candidate in await self._evictable(read_local, candidates[start : start + BATCH_SIZE]):
                 if removed_bytes + selected_bytes < excess_bytes:
                     selected.append(candidate.digest)
                     selected_bytes += candidate.size_bytes
 
             size_bytes = await self._remove(selected, cutoff)
-            still_cached = await read(partial(self._cached_only, selected))
+            still_cached = await read_local(partial(self._cached_only, selected))
             if len(still_cached) < len(selected):  # The policy changed in the meantime.
                 self._on_required_evicted()
 
@@ -204,10 +204,10 @@ class CacheEvictor:
                 size_bytes += await threads.run(self._blobs.writers, partial(remove, [digest]))
         return size_bytes
 
-    async def _evictable(self, read: BackgroundReader, candidates: Sequence[CachedBlob]) -> list[CachedBlob]:
+    async def _evictable(self, read_local: LocalReader, candidates: Sequence[CachedBlob]) -> list[CachedBlob]:
         """Return the candidates whose presence is confirmed by a store that the metadata records for them."""
         own_store = self._blobs.store_id
-        recorded = await read(partial(self._recorded_locations, [candidate.digest for candidate in candidates]))
+        recorded = await read_local(partial(self._recorded_locations, [candidate.digest for candidate in candidates]))
         digests_by_store: defaultdict[StoreId, list[Digest]] = defaultdict(list)
         for digest, stores in recorded.items():
             if own_store in stores:

@@ -22,7 +22,7 @@ from consensus.system import clock
 from consensus.system.backoff import Backoff
 from node.cluster.inventory_db import Inventory, InventoryReader, inventory_file
 from node.cluster.store_listing import PREFIX_BYTES, Shard, StoreListing
-from node.metadata.background_reads import BackgroundReader, background_reader, throttle
+from node.metadata.background_reads import LocalReader, background_reader, throttle
 from node.metadata.jobs import run_with_restarts
 from node.metadata.watch import MEMBERSHIP, StateWatch
 from node.runtime import threads
@@ -110,10 +110,10 @@ class InventoryGossip:
         with ThreadPoolExecutor(1, thread_name_prefix="inventory") as worker:
             index = await self._open_with_retry(inventory_file(config, self._spec.incarnation), worker)
             self._index = index
-            with closing(index), background_reader(config.data / "state") as read:
+            with closing(index), background_reader(config.data / "state") as read_local:
                 await watch.until_state_exists()
                 async with asyncio.TaskGroup() as group:
-                    group.create_task(index.scan_loop(listing, read))
+                    group.create_task(index.scan_loop(listing, read_local))
                     await self._poll_members(index, group, watch)
 
     async def _poll_members(self, index: InventoryIndex, group: asyncio.TaskGroup, watch: StateWatch) -> None:
@@ -215,13 +215,13 @@ class InventoryIndex:
                     log.warning("inventory_rejected", extra={"member": member, "reason": last_error[:300]})
             await asyncio.sleep(delay)
 
-    async def scan_loop(self, listing: StoreListing, read: BackgroundReader) -> None:
+    async def scan_loop(self, listing: StoreListing, read_local: LocalReader) -> None:
         """Reconcile this node's inventory with its store periodically, until cancelled."""
         min_pause_seconds = self._blobs.scan_interval_factor * SCAN_INTERVAL_SECONDS
         while True:
             started_at = clock.monotonic()
             try:
-                await self._reconcile(await listing.shards(read), read)
+                await self._reconcile(await listing.shards(read_local), read_local)
             except (StoreError, StateRejected, sqlite3.Error, OSError) as error:
                 log.warning("inventory_scan_failed", extra={"reason": str(error)})
                 self._reconciled.clear()
@@ -270,14 +270,16 @@ class InventoryIndex:
             directory.invalidate(member)  # The member's identity may have changed since it was cached.
             raise PeerProtocolError(f"member {member} sent the inventory of store {store}, which is not its own")
 
-    async def _reconcile(self, shards: list[Shard], read: BackgroundReader) -> None:
+    async def _reconcile(self, shards: list[Shard], read_local: LocalReader) -> None:
         changed = [shard for shard in shards if self._reconciled.get(shard.prefix) is not shard]
         self._reconciled.update((shard.prefix, shard) for shard in changed)
         for start in range(0, len(changed), SHARDS_PER_STEP):
             started_at = clock.monotonic()
             unlisted = await self._run(partial(self._advertise, changed[start : start + SHARDS_PER_STEP]))
             if unlisted:
-                recorded = await read(partial(ReadTxn.blobs_in_store, store=self._blobs.store_id, digests=unlisted))
+                recorded = await read_local(
+                    partial(ReadTxn.blobs_in_store, store=self._blobs.store_id, digests=unlisted)
+                )
                 await self._run(partial(self._withdraw, unlisted, recorded))
             await throttle(started_at)
         await self._run(self._inventory.mark_scanned)

@@ -28,7 +28,7 @@ from consensus.model.projects import NO_PROJECT
 from consensus.state.read.resources import changed_projects
 from consensus.state.read.view import ReadTxn, StateReader
 from consensus.system import clock
-from node.metadata.background_reads import BackgroundReader, background_reader
+from node.metadata.background_reads import LocalReader, background_reader
 from node.metadata.consistency import CatchUpStatus
 from node.metadata.jobs import run_with_restarts
 from node.metadata.watch import FALLBACK_SECONDS, StateWatch
@@ -146,36 +146,38 @@ class PlacementController:
     async def run(self, on_work: Callable[[], None], watch: StateWatch) -> None:
         """Plan fetches until cancelled. `on_work` is called when there are blobs to fetch."""
         await watch.until_state_exists()
-        with background_reader(self._state_dir) as read_limits, background_reader(self._state_dir) as read:
+        with background_reader(self._state_dir) as read_limits, background_reader(self._state_dir) as read_local:
             follow_policy = partial(self._follow_policy, watch, read_limits)
             async with asyncio.TaskGroup() as group:
                 group.create_task(self._estimator.run())
                 group.create_task(run_with_restarts("bandwidth-limits", follow_policy))
-                group.create_task(run_with_restarts("replication-policy", partial(self._plan_loop, on_work, read)))
+                group.create_task(
+                    run_with_restarts("replication-policy", partial(self._plan_loop, on_work, read_local))
+                )
 
     @property
     def _is_complete(self) -> bool:
         return self._is_scanned and not self._cursor.projects and self._backlog.complete
 
-    async def _follow_policy(self, watch: StateWatch, read: BackgroundReader) -> None:
+    async def _follow_policy(self, watch: StateWatch, read_local: LocalReader) -> None:
         """Keep the bandwidth limits up to date, and wake the planner when the policy changes.
 
         This is a separate task because the planner can be delayed by an unavailable store or a long scan.
         """
         changes = watch.subscribe(*POLICY_KINDS)
         while True:
-            active = await read(ReadTxn.policy)
+            active = await read_local(ReadTxn.policy)
             self._limiter.configure(active.policy.limits, clock.cluster_ms())
             if active.version != self._cursor.version:
                 self._step_needed.set()
             await changes.wait(POLL_SECONDS if active.policy.limits else math.inf)  # Limits depend on the time of day.
 
-    async def _plan_loop(self, on_work: Callable[[], None], read: BackgroundReader) -> None:
+    async def _plan_loop(self, on_work: Callable[[], None], read_local: LocalReader) -> None:
         while True:
-            min_seconds, max_seconds = await self._plan(on_work, read)
+            min_seconds, max_seconds = await self._plan(on_work, read_local)
             await self._sleep(min_seconds, max_seconds)
 
-    async def _plan(self, on_work: Callable[[], None], read: BackgroundReader) -> tuple[float, float]:
+    async def _plan(self, on_work: Callable[[], None], read_local: LocalReader) -> tuple[float, float]:
         """Run one planning step, and return the minimum and maximum seconds to sleep before the next."""
         self._step_needed.clear()
         caught_up_ms = await self._caught_up_ms()
@@ -187,7 +189,7 @@ class PlacementController:
         started_at = clock.monotonic()
         new_limit = MAX_BACKLOG_ENTRIES if is_maintainer else 0
         old_limit = self._backlog.backfill_capacity if is_maintainer else 0
-        result = await read(partial(self._scan, self._cursor, new_limit=new_limit, old_limit=old_limit))
+        result = await read_local(partial(self._scan, self._cursor, new_limit=new_limit, old_limit=old_limit))
         if result.is_restarted:
             self._adopt_policy(result.policy)
         is_finished = result.cursor == self._cursor
@@ -201,13 +203,13 @@ class PlacementController:
             # Add them before any await, because the cursor has already moved past them.
             self._backlog.add([replace(fetch, needed_ms=needed_ms) for fetch in result.fetches], clock.monotonic())
 
-        prefetches = await self._prefetcher.plan(read, result.policy, result.applied)
+        prefetches = await self._prefetcher.plan(read_local, result.policy, result.applied)
         self._backlog.add([replace(fetch, needed_ms=needed_ms) for fetch in prefetches], clock.monotonic())
         # Drop prefetches of replaced images, so that they do not displace other entries.
         self._backlog.retain(PREFETCH_PRIORITY, prefetches)
 
         if self._backlog and not self._ready:
-            await self._fill_ready_queue(read)
+            await self._fill_ready_queue(read_local)
         if self._ready:
             on_work()
 
@@ -258,10 +260,10 @@ class PlacementController:
         if not result.has_more:
             self._scanned_until_ms = max(self._scanned_until_ms, caught_up_ms)
 
-    async def _fill_ready_queue(self, read: BackgroundReader) -> None:
+    async def _fill_ready_queue(self, read_local: LocalReader) -> None:
         planned = self._backlog.next(clock.monotonic(), clock.cluster_ms(), MIN_READY_BYTES)
         try:
-            requests = await read(partial(self._build_requests, planned))
+            requests = await read_local(partial(self._build_requests, planned))
         except BaseException:
             self._backlog.requeue(fetch.digest for fetch in planned)
             raise
@@ -345,4 +347,4 @@ class PlacementController:
 
 def _read_policy(state_dir: Path) -> ReplicationPolicy:
     with closing(StateReader(state_dir)) as reader:
-        return reader.read(lambda txn: txn.policy().policy)
+        return reader.read_local(lambda txn: txn.policy().policy)

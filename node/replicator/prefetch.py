@@ -21,7 +21,7 @@ from consensus.model.projects import project_of
 from consensus.state.read.view import ReadTxn
 from consensus.system import atomic_file, clock
 from consensus.system.turns import in_turns
-from node.metadata.background_reads import BackgroundReader
+from node.metadata.background_reads import LocalReader
 from node.storage.base import NodeStore
 from node.telemetry import metrics
 from replication.placement.backlog import PlannedFetch
@@ -94,7 +94,7 @@ class Prefetcher:
             )
         return reports
 
-    async def plan(self, read: BackgroundReader, policy: ReplicationPolicy, applied: int) -> list[PlannedFetch]:
+    async def plan(self, read_local: LocalReader, policy: ReplicationPolicy, applied: int) -> list[PlannedFetch]:
         """Return fetches for the missing blobs of the images that are due for prefetching.
 
         Each call returns them again until they are present. `applied` is the log index at which `policy` was read.
@@ -106,7 +106,7 @@ class Prefetcher:
             self._read_at_ms = started_ms
             return []
 
-        self._index, events = await read(partial(read_tag_events, after=self._index, since_ms=self._read_at_ms))
+        self._index, events = await read_local(partial(read_tag_events, after=self._index, since_ms=self._read_at_ms))
         self._read_at_ms = started_ms
         for event in events:
             if allows_prefetch(policy, event.pattern.repository, self._region):
@@ -114,7 +114,7 @@ class Prefetcher:
 
         newest_first = reversed(self._model.due(clock.wall_ms()))
         due = in_turns(newest_first, lambda scheduled: project_of(scheduled.pattern.repository))[:BATCH_SIZE]
-        missing = await read(partial(self._missing_blobs, due)) if due else []
+        missing = await read_local(partial(self._missing_blobs, due)) if due else []
         for scheduled, blobs in zip(due, missing, strict=True):
             if blobs:
                 self._model.mark_started(scheduled)

@@ -130,11 +130,13 @@ async def _repair_and_evict(
     state_dir: Path, watch: StateWatch, fetcher: Fetcher, repairer: Repairer, evictor: CacheEvictor | None
 ) -> None:
     await watch.until_state_exists()
-    with background_reader(state_dir) as read:
+    with background_reader(state_dir) as read_local:
         async with asyncio.TaskGroup() as group:
-            group.create_task(run_with_restarts("blob-repair", partial(repairer.run, fetcher.start_background, read)))
+            group.create_task(
+                run_with_restarts("blob-repair", partial(repairer.run, fetcher.start_background, read_local))
+            )
             if evictor:
-                group.create_task(run_with_restarts("cache-eviction", partial(evictor.run, read)))
+                group.create_task(run_with_restarts("cache-eviction", partial(evictor.run, read_local)))
 
 
 def _open_staging(

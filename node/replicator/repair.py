@@ -17,7 +17,7 @@ from consensus.model.names import Digest
 from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.cluster.store_listing import StoreListing
-from node.metadata.background_reads import BackgroundReader, throttle
+from node.metadata.background_reads import LocalReader, throttle
 from node.storage.base import NodeStore
 from node.telemetry import metrics
 from replication.fetch.sources import BlobRequest, Priority
@@ -67,12 +67,12 @@ class Repairer:
             self._repaired += stored
             self._delay = FAILURE_DELAY_SECONDS if tried and not stored else 0.0
 
-    async def run(self, on_work: Callable[[], None], read: BackgroundReader) -> None:
+    async def run(self, on_work: Callable[[], None], read_local: LocalReader) -> None:
         """Scan for missing blobs until cancelled. `on_work` is called when there are blobs to fetch."""
         await asyncio.sleep(STARTUP_DELAY_SECONDS)
         while True:
             if await self._blobs.is_maintainer():
-                pause_seconds = await self._scan(on_work, read)
+                pause_seconds = await self._scan(on_work, read_local)
             else:
                 pause_seconds = self._interval_seconds
             await asyncio.sleep(pause_seconds)
@@ -81,14 +81,14 @@ class Repairer:
     def _interval_seconds(self) -> float:
         return self._blobs.scan_interval_factor * SCAN_INTERVAL_SECONDS
 
-    async def _scan(self, on_work: Callable[[], None], read: BackgroundReader) -> float:
+    async def _scan(self, on_work: Callable[[], None], read_local: LocalReader) -> float:
         """Queue the missing blobs, update the report, and return the seconds until the next scan.
 
         The interval counts from the listing, which another job may have made earlier. The working time excludes the
         wait for room in the queue, which can be days for a whole store.
         """
         started_at = clock.monotonic()
-        shards = await self._listing.shards(read)
+        shards = await self._listing.shards(read_local)
         compared_ms = self._listing.checked_ms
         listing_age_seconds = clock.monotonic() - self._listing.finished_at
         working_seconds = clock.monotonic() - started_at
@@ -100,7 +100,7 @@ class Repairer:
             if not shard.missing:
                 continue
             started_at = clock.monotonic()
-            requests = await read(partial(self._build_requests, list(shard.missing)))
+            requests = await read_local(partial(self._build_requests, list(shard.missing)))
             await throttle(started_at)
             working_seconds += clock.monotonic() - started_at
 

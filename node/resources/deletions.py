@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from consensus.proposer import Proposer
 from consensus.state.commands.resources import ResourceWrite, WriteResources
 from consensus.state.read.view import ReadTxn
-from node.metadata.background_reads import BackgroundReader
+from node.metadata.consistency import LinearizableReader
 from node.resources.plan import Key
 
 MAX_BATCH_BYTES = 128 * 1024
@@ -24,7 +24,9 @@ OnDelete = Callable[[ReadTxn, list[Key]], list[ResourceWrite]]
 class AccompanyingWrites:
     """The writes that accompany some deletions. They leave out the resources in `excluded`."""
 
-    def __init__(self, read: BackgroundReader, deleted: Mapping[Key, OnDelete], excluded: Collection[Key] = ()) -> None:
+    def __init__(
+        self, read: LinearizableReader, deleted: Mapping[Key, OnDelete], excluded: Collection[Key] = ()
+    ) -> None:
         self._read = read
         self._deleted = deleted
         self._excluded = excluded

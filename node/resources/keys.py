@@ -29,7 +29,7 @@ from node.cluster.calls import peer_call
 from node.cluster.client import ClusterClient, UnreachableMember
 from node.config.schema import Config
 from node.errors import SecretUnavailable
-from node.metadata.background_reads import BackgroundReader
+from node.metadata.background_reads import LocalReader
 from node.metadata.outcomes import propose
 from node.resources.kinds import ResourceKind, S
 from node.schemas.base import Schema
@@ -133,9 +133,9 @@ class Keyring:
     resource and field that hold it, and cannot be decrypted for another.
     """
 
-    def __init__(self, files: KeyFiles, read: BackgroundReader, proposer: Proposer, cluster: ClusterClient) -> None:
+    def __init__(self, files: KeyFiles, read_local: LocalReader, proposer: Proposer, cluster: ClusterClient) -> None:
         self._files = files
-        self._read = read
+        self._read_local = read_local
         self._proposer = proposer
         self._cluster = cluster
 
@@ -145,7 +145,7 @@ class Keyring:
         Raises:
             SecretUnavailable: a new key is needed, and a member is unreachable.
         """
-        recorded = await self._read(lambda txn: list_resources(txn, KEY_KIND))
+        recorded = await self._read_local(lambda txn: list_resources(txn, KEY_KIND))
         active = max(recorded, key=lambda record: record.version, default=None)
         key = await self._find(active.name) if active else None
         if key is None:
@@ -190,7 +190,7 @@ class Keyring:
 
     async def fetch_missing(self) -> bool:
         """Fetch the recorded keys that this member lacks, and return whether it now has all of them."""
-        recorded = await self._read(lambda txn: list_resources(txn, KEY_KIND))
+        recorded = await self._read_local(lambda txn: list_resources(txn, KEY_KIND))
         for record in recorded:
             await self._find(record.name)
         return all(self._files.load(record.name) for record in recorded)

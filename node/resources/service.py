@@ -24,7 +24,7 @@ from node.cluster.client import ClusterClient
 from node.cluster.this_member import ThisMember
 from node.config.unit_fields import parse_spec
 from node.errors import Conflict, InvalidRequest, NotFound, Problem, SecretUnavailable, TooLarge
-from node.metadata.background_reads import BackgroundReader
+from node.metadata.consistency import LinearizableReader
 from node.resources import glob_limits, origins, revocations
 from node.resources.deletions import AccompanyingWrites
 from node.resources.impact import ImpactEstimator
@@ -42,7 +42,7 @@ MAX_PROBLEMS = 20
 
 
 class ResourceService:
-    """The operations that change resources. `read` must be linearizable.
+    """The operations that change resources.
 
     Besides the errors that each method lists, they can raise StateUnconfirmed, LogFull and LogUnavailable.
     """
@@ -51,7 +51,7 @@ class ResourceService:
         self,
         kinds: Iterable[ResourceKind[Any]],
         *,
-        read: BackgroundReader,
+        read: LinearizableReader,
         proposer: Proposer,
         keyring: Keyring,
         this_member: ThisMember,

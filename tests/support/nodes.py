@@ -90,7 +90,7 @@ def running_cluster(  # noqa: PLR0913
 def _recorded_stores(node: NodeProcess) -> Sequence[MemberStore]:
     """Return the record of the members' stores. The leader writes it soon after the start, which adds an event."""
     with contextlib.closing(StateReader(node.data_dir / "state")) as reader:
-        return reader.read(member_stores)
+        return reader.read_local(member_stores)
 
 
 def wait_until_ready(*members: NodeProcess) -> None:

@@ -19,7 +19,7 @@ from node.config.schema import Config
 from node.errors import StateUnconfirmed
 from node.features.security.admission.gate import AdmissionGate
 from node.health.table import HealthTable
-from node.metadata.consistency import Consistency, StandaloneConsistency
+from node.metadata.consistency import Consistency, LinearizableReader, StandaloneConsistency
 from node.metadata.rpc import MetadataClient
 from node.metadata.watch import StateWatch
 from node.registry.conditions import UNCONDITIONAL, Condition
@@ -84,7 +84,8 @@ def make_registry(
     A test that waits for a write must pass a `watch`, because the default one is never woken or closed.
     """
     blobs = blobs or MemoryStore(STORE_ID)
-    proposer, read = Proposer(channel, "test"), (consistency or StandaloneConsistency(state_reader)).read
+    proposer = Proposer(channel, "test")
+    read = LinearizableReader(consistency or StandaloneConsistency(state_reader))
     this_member = ThisMember("eu-1", "eu", state=state_reader._directory, blobs=cast(NodeStore, blobs), replicator=None)
     watch = watch or StateWatch(MetadataClient(Path("absent.sock")), state_reader._directory)
     return Registry(

@@ -43,7 +43,7 @@ def _is_fenced(rows: Callable[..., list[Any]], record: RecordPendingBlob) -> boo
 
 _PROPOSE_RECORD = "result = await self.proposer.propose(command)"
 _CLOSE_INTENTS = "await asyncio.to_thread(self.records.close_intents, intents)"
-_OWN_INTENTS = "intents = await self.read(lambda txn: self.own_intents(txn, None))"
+_OWN_INTENTS = "intents = await self.read_local(lambda txn: self.own_intents(txn, None))"
 _EMPTY_INTENTS = "[intent for intent in intents if not await self.find([intent])]"
 
 INTENT_GUARDS: dict[str, IntentGuard] = {

@@ -569,14 +569,14 @@ class StateReader:
             self._compiled_from = connection
         return ReadTxn(connection, self._reader.generation, self._compiled, self._reader.report_if_damaged)
 
-    def read(self, function: Callable[[ReadTxn], T]) -> T:
+    def read_local(self, function: Callable[[ReadTxn], T]) -> T:
         """Call a function in one read transaction and return its result. Its exceptions propagate."""
         with self.snapshot() as txn:
             return function(txn)
 
     def applied(self) -> int:
         """Return the index of the last entry that reads can see."""
-        return self.read(lambda txn: txn.applied)
+        return self.read_local(lambda txn: txn.applied)
 
     def hash(self) -> tuple[int, str]:
         """Return the applied index and the state hash at that index.

@@ -108,7 +108,9 @@ async def _is_read_back_by_helm(
     is_tagging = request.header(b"accept") == view.media_type and request.caller.allows(Action.PUSH, repository.value)
     if not (request.method == "GET" and is_helm(request) and is_tagging):
         return False
-    return await context.registry.checks.read(partial(is_pushing_chart, request.caller.name, repository, view.digest))
+    return await context.registry.checks.read_local(
+        partial(is_pushing_chart, request.caller.name, repository, view.digest)
+    )
 
 
 def _warning_headers(warning: str) -> tuple[Header, ...]:

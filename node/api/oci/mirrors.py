@@ -31,7 +31,7 @@ async def authorize_mirror(context: Context, request: Request) -> bool:
     if request.caller.may_act_as_mirror(request.repository):
         return True
 
-    selections = await context.registry.checks.read(lambda txn: txn.compiled((MIRROR_KIND,), _repository_globs))
+    selections = await context.registry.checks.read_local(lambda txn: txn.compiled((MIRROR_KIND,), _repository_globs))
     if any(globs.matches(selection, request.repository) for selection in selections):
         raise Forbidden(
             f"access denied: the header {MIRROR_HEADER} keeps a change from the mirrors of {request.repository}, which "

@@ -79,7 +79,7 @@ async def recent_pulls(context: MemberContext, query: RecentPullsQuery) -> Recen
     """Return the pulls of some manifests that are still in the member's files."""
     member = context.this_member
     data_dir = member.state_dir.parent
-    names = await member.read(partial(_recent_names, query.repository))
+    names = await member.read_local(partial(_recent_names, query.repository))
 
     def read_counts() -> list[UnsentPulls]:
         counts = []
@@ -117,7 +117,7 @@ async def collect_pull_counts(services: Services, repository: RepositoryName, di
                 replies.append(reply)
 
     await asyncio.gather(*map(ask, members))
-    images = await services.this_member.read(partial(_add_logged_pulls, repository, digests, replies))
+    images = await services.this_member.read_local(partial(_add_logged_pulls, repository, digests, replies))
     return PullCounts(images, tuple(sorted(members - {reply.member for reply in replies})))
 
 

@@ -82,7 +82,7 @@ class UploadAnnouncer:
         chosen = self._recipients.get(signed_id)
         if chosen is None:
             peers, drained = await asyncio.gather(
-                self._this_member.other_members(), self._this_member.read(active_drains)
+                self._this_member.other_members(), self._this_member.read_local(active_drains)
             )
             chosen = recipients(self._this_member, peers, policy, repository.value, drained)
             if chosen:  # Empty if this node has just started and knows no peers yet.

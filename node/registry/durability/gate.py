@@ -142,7 +142,7 @@ class DurabilityGate:
         started_at = clock.monotonic()
         outcome = "failed"
         try:
-            blobs, drained = await self._this_member.read(
+            blobs, drained = await self._this_member.read_local(
                 lambda txn: (_referenced_blobs(repository, facts, txn), active_drains(txn))
             )
             push = _Push(self._this_member, self._cluster, self._copy_holder, repository, rule=rule, blobs=blobs)

@@ -97,7 +97,7 @@ class CopyHolder:
         )
         if await self._is_excluded(repository):
             return make_reply(denied=True, reason="the replication policy does not count copies in this region")
-        if await this_member.read(lambda txn: is_leaving(txn, this_member.member)):
+        if await this_member.read_local(lambda txn: is_leaving(txn, this_member.member)):
             return make_reply(denied=True, reason="the member is being removed")
 
         missing = {*blobs}
@@ -127,7 +127,7 @@ class CopyHolder:
         )
 
     async def _is_excluded(self, repository: RepositoryName) -> bool:
-        active = await self._this_member.read(lambda txn: txn.policy())
+        active = await self._this_member.read_local(lambda txn: txn.policy())
         return self._this_member.region in non_quorum_regions(active.policy, repository.value)
 
     async def _confirm_next(self, unchecked: Iterator[tuple[Digest, int]], missing: set[Digest]) -> list[Digest]:

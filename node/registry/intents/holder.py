@@ -21,7 +21,7 @@ from consensus.system.tasks import run_all
 from node.cluster.calls import PeerCall, peer_call
 from node.cluster.drains import active_drains
 from node.cluster.stores import is_leaving
-from node.metadata.background_reads import BackgroundReader
+from node.metadata.background_reads import LocalReader
 from node.registry.intents.metrics import DROPPED_RECORDS
 from node.registry.intents.pending import PendingRecord, PendingRecords
 from node.schemas.base import Schema
@@ -38,7 +38,7 @@ log = logging.getLogger(__name__)
 class IntentHolder:
     """One process's access to its member's intents. Any number of processes may do the same work at once.
 
-    `read` reads this member's state. The methods raise LogError and StoreError.
+    `read_local` reads this member's state. The methods raise LogError and StoreError.
     """
 
     member: str
@@ -46,7 +46,7 @@ class IntentHolder:
     records: PendingRecords
     blobs: BlobStore
     proposer: Proposer
-    read: BackgroundReader
+    read_local: LocalReader
 
     def own_intents(self, txn: ReadTxn, repository: RepositoryName | None) -> list[str]:
         """Return the ids of this member's intents on a repository, or on all repositories for None."""

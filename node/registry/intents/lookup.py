@@ -16,7 +16,7 @@ from consensus.state.read.view import ReadTxn
 from consensus.system.tasks import run_all
 from node.cluster.client import ClusterClient, UnreachableMember
 from node.errors import IntentHolderUnreachable
-from node.metadata.background_reads import BackgroundReader
+from node.metadata.background_reads import LocalReader
 from node.registry.intents.holder import CommitRequest, IntentHolder, commit_pending
 from node.registry.intents.metrics import UNANSWERED_LOOKUPS
 from node.schemas.replication import MAX_DIGESTS
@@ -53,7 +53,7 @@ class IntentLookup:
     does not answer, and the caller must `close` this object. Any other lookup raises IntentHolderUnreachable.
     """
 
-    def __init__(self, holder: IntentHolder, cluster: ClusterClient, confirm: BackgroundReader) -> None:
+    def __init__(self, holder: IntentHolder, cluster: ClusterClient, confirm: LocalReader) -> None:
         self._holder = holder
         self._cluster = cluster
         self._confirm = confirm
@@ -147,7 +147,7 @@ class IntentLookup:
 
     async def own_pending(self, repository: RepositoryName, digests: Collection[Digest]) -> dict[Digest, int]:
         """Return the sizes in bytes of those blobs that are pending at this member. This never waits for the log."""
-        intents = await self._holder.read(partial(self._holder.own_intents, repository=repository))
+        intents = await self._holder.read_local(partial(self._holder.own_intents, repository=repository))
         commands = [record.command for record in await self._holder.find(intents, digests)]
         if not commands:
             return {}

@@ -34,9 +34,9 @@ def create_intents(
     config: Config, blobs: BlobStore, proposer: Proposer, cluster: ClusterClient, checks: ContentChecks
 ) -> WriteIntents:
     """Create the parts, which read the state as `checks` does. On a standalone node, they find no intents."""
-    confirm = checks.confirm or checks.read
+    confirm = checks.confirm or checks.read_local
     holder = IntentHolder(
-        config.node.name, config.node.region, PendingRecords(config.data), blobs, proposer, checks.read
+        config.node.name, config.node.region, PendingRecords(config.data), blobs, proposer, checks.read_local
     )
     writer = IntentWriter(holder, checks, confirm, partial(require_space, config))
     return WriteIntents(holder, IntentLookup(holder, cluster, confirm), writer)

@@ -23,7 +23,7 @@ from consensus.state.read.view import ReadTxn
 from consensus.system.backoff import Backoff
 from consensus.system.tasks import run_all
 from node.errors import StateUnconfirmed
-from node.metadata.background_reads import BackgroundReader
+from node.metadata.background_reads import LocalReader
 from node.metadata.outcomes import propose
 from node.registry.checks import ContentChecks
 from node.registry.intents.holder import IntentHolder
@@ -60,7 +60,7 @@ class IntentWriter:
         self,
         holder: IntentHolder,
         checks: ContentChecks,
-        confirm: BackgroundReader,
+        confirm: LocalReader,
         require_space: Callable[[Command], None],
     ) -> None:
         self._holder = holder
@@ -73,7 +73,7 @@ class IntentWriter:
 
     async def stable_intent(self, repository: RepositoryName, digest: Digest) -> StableIntent | None:
         """Return an intent under which a blob can be acknowledged. Call this before checking the blob's rules."""
-        if not await self._holder.read(partial(self._holder.own_intents, repository=repository)):
+        if not await self._holder.read_local(partial(self._holder.own_intents, repository=repository)):
             return None
         with suppress(StateUnconfirmed):  # The blob then waits for the log, which reports the problem.
             return await self._confirm(partial(self._find_intent, repository, digest))
@@ -99,7 +99,7 @@ class IntentWriter:
             if await self._record_later(pending):
                 return
 
-        if repository in self._opening or not await self._holder.read(partial(self._needs_intent, repository)):
+        if repository in self._opening or not await self._holder.read_local(partial(self._needs_intent, repository)):
             await self.record_now(command)
             return
 
@@ -115,7 +115,7 @@ class IntentWriter:
 
     async def keep_open(self, repository: RepositoryName) -> None:
         """Keep this member's intents on a repository from ending, because an upload is still receiving data."""
-        for intent in await self._holder.read(partial(self._holder.own_intents, repository=repository)):
+        for intent in await self._holder.read_local(partial(self._holder.own_intents, repository=repository)):
             with suppress(OSError):
                 await asyncio.to_thread(self._holder.records.touch, intent)
 
@@ -125,7 +125,7 @@ class IntentWriter:
             async with asyncio.timeout(CLOSE_SECONDS):
                 while self._committing:
                     await asyncio.wait(self._committing)
-                if intents := await self._holder.read(partial(self._holder.own_intents, repository=None)):
+                if intents := await self._holder.read_local(partial(self._holder.own_intents, repository=None)):
                     await self._holder.end(intents)
         except Exception as error:  # noqa: BLE001
             log.warning("intents_left_open", extra={"reason": str(error) or "the log did not respond in time"})

@@ -142,7 +142,7 @@ def blobs_in_state(node: NodeProcess) -> tuple[set[str], set[str]]:
 
     reader = StateReader(node.data_dir / "state")
     try:
-        return reader.read(read)
+        return reader.read_local(read)
     finally:
         reader.close()
 

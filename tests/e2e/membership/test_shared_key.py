@@ -157,4 +157,4 @@ def test_cluster_is_recovered_and_then_restored_from_a_backup(cluster: ProcessCl
     assert "admin" not in run(eu, "user", "list")
     with closing(StateReader(eu.data_dir / "state")) as reader:  # As the leader, eu would not create it either.
         assert eu.events("snapshot_installed")
-        assert reader.read(lambda txn: txn.kind_mod_index("User"))
+        assert reader.read_local(lambda txn: txn.kind_mod_index("User"))

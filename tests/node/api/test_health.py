@@ -66,7 +66,7 @@ async def client_of(node: FakeNode) -> AsyncIterator[httpx.AsyncClient]:
     probe = HealthProbe(
         cast(Any, node),
         cast(Any, node),
-        Mock(read=node.read_state),
+        Mock(read_local=node.read_state),
         withdrawal=lambda: node.withdrawal,
         has_peers=lambda: node.has_peers,
     )

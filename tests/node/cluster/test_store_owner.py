@@ -129,7 +129,7 @@ async def test_jobs_stop_when_another_cluster_takes_the_store(
     config = restored_cluster(tmp_path / "first", "first")
     context = create_context(
         config,
-        read=Mock(),
+        read_local=Mock(),
         metadata=Mock(),
         state_watch=timer_only_watch(),
         cluster=Mock(),

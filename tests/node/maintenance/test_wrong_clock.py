@@ -135,7 +135,7 @@ async def test_uploads_do_not_expire_right_after_a_jump(tmp_path: Path, monkeypa
 async def test_mark_from_a_fast_clock_starts_its_grace_period_again(api: ManagedNode) -> None:
     await api.node.push_blob("team/app", b"unreferenced")
     context = controller_context(api)
-    index = await context.read(lambda txn: txn.applied)
+    index = await context.read_local(lambda txn: txn.applied)
     with wrong_clock(100):
         await _mark(context, index)
     await _mark(context, index)
@@ -143,7 +143,7 @@ async def test_mark_from_a_fast_clock_starts_its_grace_period_again(api: Managed
     for days, remaining in ((0, 1), (2, 0)):
         with wrong_clock(days):
             await _sweep_marked(context, DAY_SECONDS)
-        assert len(await context.read(lambda txn: linked_blobs(txn, START, 10))) == remaining
+        assert len(await context.read_local(lambda txn: linked_blobs(txn, START, 10))) == remaining
 
 
 async def test_jump_does_not_shorten_the_grace_periods(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -151,7 +151,7 @@ async def test_jump_does_not_shorten_the_grace_periods(tmp_path: Path, monkeypat
     async with store_with_log(tmp_path) as node, node.collecting(3600) as rounds:
         marked, unlinked = await node.push(b"marked", b"unlinked")
         await node.log.propose(DeleteBlob(APP, unlinked))
-        await until(lambda: node.views.read(lambda txn: is_marked(txn, APP, marked)))
+        await until(lambda: node.views.read_local(lambda txn: is_marked(txn, APP, marked)))
         advance_wall_clock(monkeypatch, DAY_SECONDS)
         rounds_before = rounds()
         await until(lambda: rounds() > rounds_before + 2)

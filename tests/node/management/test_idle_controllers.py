@@ -71,7 +71,7 @@ async def test_unused_features_make_no_queries(data_dir: Path, cluster: dict[str
 
         for controller in CONTROLLERS:
             if controller.name not in ALWAYS_IN_USE:
-                context = replace(controller_context(api, controller.name), read=partial(read, controller.name))
+                context = replace(controller_context(api, controller.name), read_local=partial(read, controller.name))
                 context.store_guard.is_bound.set()
                 await stack.enter_async_context(in_background(controller.run(context)))
 

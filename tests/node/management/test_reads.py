@@ -15,7 +15,7 @@ from node.management import reads
 async def test_absence_in_stale_state_is_not_confirmed_later(monkeypatch: pytest.MonkeyPatch, outcome: object) -> None:
     monkeypatch.setattr(reads, "is_stale_request", lambda: True)
     services = Mock()
-    services.this_member.read = AsyncMock(side_effect=[outcome])
+    services.this_member.read_local = AsyncMock(side_effect=[outcome])
     services.read = AsyncMock(side_effect=lambda query: query(Mock()))  # With a quorum, any result is returned.
 
     with pytest.raises(StateUnconfirmed, match="may exist in another"):

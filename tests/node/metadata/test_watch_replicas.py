@@ -56,7 +56,7 @@ class Member:
         stack.push_async_callback(state_watch.aclose)
         self.context = create_context(
             config,
-            read=stack.enter_context(background_reader(config.data / "state")),
+            read_local=stack.enter_context(background_reader(config.data / "state")),
             metadata=client,
             state_watch=state_watch,
             cluster=Mock(),
@@ -91,7 +91,7 @@ class Member:
 
     async def follow_toys(self) -> None:
         async for _ in self.context.watch("Toy"):
-            self.toys = [toy.name for toy in await self.context.read(lambda txn: list_resources(txn, "Toy"))]
+            self.toys = [toy.name for toy in await self.context.read_local(lambda txn: list_resources(txn, "Toy"))]
 
     async def until_watch_is_waiting(self) -> None:
         await until(lambda: self.service._progress_waiters)

@@ -191,13 +191,13 @@ async def test_unknown_blobs_are_looked_up_in_batches(
     """Each lookup opens the state database, so one lookup per blob would keep a gateway busy on a large image."""
     async with two_regions(cluster) as (_, us):
         reads, this_member = list[object](), us.services.this_member
-        original_read = this_member.read
+        original_read = this_member.read_local
 
         async def counted(function: Any) -> Any:
             reads.append(function)
             return await original_read(function)
 
-        monkeypatch.setattr(this_member, "read", counted)
+        monkeypatch.setattr(this_member, "read_local", counted)
         blobs = {Digest.parse(digest_of(b"%d" % number)): 3 for number in range(100)}
         answer = await us.services.copy_holder.store_copies(RepositoryName(REPOSITORY), blobs, 0.5)
         assert answer.stored == ()

@@ -25,6 +25,7 @@ from consensus.model.policy import (
 )
 from consensus.state.commands.blobs import BlobDescriptor
 from consensus.system import clock
+from node.metadata.consistency import LinearizableReader
 from node.replicator import placement, repair
 from tests.support.content import MIB, noise
 from tests.support.gateway.cluster import REPOSITORY, InProcessCluster, two_regions
@@ -210,7 +211,9 @@ async def test_partitioned_node_proxies_uploads_only_within_its_region(
     cluster.regions["us"] = region
     async with two_regions(cluster) as (eu, us):
         location = upload_path(await eu.client.post(f"/v2/{REPOSITORY}/blobs/uploads/"))
-        monkeypatch.setattr(us.registry, "checks", replace(us.registry.checks, confirm=Unconfirmed().read))
+        monkeypatch.setattr(
+            us.registry, "checks", replace(us.registry.checks, confirm=LinearizableReader(Unconfirmed()))
+        )
         assert (await us.client.patch(location, content=b"more")).status_code == status
 
 

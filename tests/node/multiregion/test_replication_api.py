@@ -15,6 +15,7 @@ from chaos.harness.images import IMAGE_INDEX, digest_of
 from consensus.model.names import Digest, StoreId
 from node.api.management.app import MAX_BODY_BYTES
 from node.http.request import Receive, Scope, Send
+from node.metadata.consistency import LinearizableReader
 from node.replicator.rpc import ReplicatorClient
 from node.schemas.replication import BlobPresence
 from replication.reports import ReplicatorReport
@@ -340,7 +341,7 @@ async def test_image_with_too_many_blobs_is_rejected(
 async def test_tag_lookup_returns_503_if_state_is_unconfirmed(cluster: InProcessCluster) -> None:
     async with first_region(cluster) as eu:
         digest = await push_image(eu, "v1", b"x")
-        eu.management = replace(eu.management, read=Unconfirmed().read)
+        eu.management = replace(eu.management, read=LinearizableReader(Unconfirmed()))
         async with management_client(eu) as client:
             url = f"{REPLICATION_PATH}/images/{REPOSITORY}/manifests"
             answer = await client.get(f"{url}/v1")

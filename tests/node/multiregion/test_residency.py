@@ -66,7 +66,7 @@ async def run_enforcer(
     async with aclosing(StateWatch(node.management.metadata, node.directory / "state")) as state_watch:
         context = create_context(
             msgspec.structs.replace(node.management.config, gc=GcConfig(grace_seconds=0.2)),
-            read=node.management.read,
+            read_local=node.management.read,
             metadata=node.management.metadata,
             state_watch=state_watch,
             cluster=members,
@@ -154,7 +154,7 @@ async def test_blob_deleted_during_copy_request_is_not_relinked(cluster: InProce
 
         async with run_enforcer(eu, delete):
             await until(lambda: not eu.blobs.contains(removed))
-        assert not eu.registry._views.read(lambda txn: txn.blob(RepositoryName(REPOSITORY), deleted))
+        assert not eu.registry._views.read_local(lambda txn: txn.blob(RepositoryName(REPOSITORY), deleted))
 
 
 @on_uvloop

@@ -30,7 +30,7 @@ async def test_blob_of_unreachable_member_must_be_uploaded_again(
         assert [(await us.client.head(url)).status_code, (await us.client.post(mount)).status_code] == [404, 202]
         await us.push(b"layer")
         assert (await us.client.head(url)).status_code == 200
-        assert us.store_id in us.state_reader.read(lambda txn: txn.blob_locations(Digest.parse(digest)))
+        assert us.store_id in us.state_reader.read_local(lambda txn: txn.blob_locations(Digest.parse(digest)))
 
 
 @on_uvloop

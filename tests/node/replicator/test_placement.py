@@ -76,7 +76,7 @@ class RegionNode:
             fails, self.failing_reads = 0 in self.failing_reads, {number - 1 for number in self.failing_reads}
             if fails:
                 raise sqlite3.OperationalError("disk I/O error")
-            return self.node.views.read(function)
+            return self.node.views.read_local(function)
 
         return run()
 
@@ -341,4 +341,4 @@ async def test_rule_of_a_project_scans_only_that_project(us: RegionNode, monkeyp
     assert {*await us.fetch_planned(*contents, b"layer")} == {*map(typed_digest, (*contents, b"layer"))}
     assert us.controller._backlog is backlog
     assert us.controller.report.complete
-    assert us.controller.report.policy == us.node.views.read(ReadTxn.policy).version
+    assert us.controller.report.policy == us.node.views.read_local(ReadTxn.policy).version

@@ -44,7 +44,7 @@ class RegionNode:
 
     def read(self, function: Callable[[ReadTxn], T]) -> Awaitable[T]:
         async def run() -> T:
-            return self.node.views.read(function)
+            return self.node.views.read_local(function)
 
         return run()
 

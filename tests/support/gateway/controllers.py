@@ -54,7 +54,7 @@ def controller_context(api: ManagedNode, name: str = "audit") -> ControllerConte
     """Return the context of a controller that runs on the node, whose clock is in sync."""
     context = create_context(
         api.services.config,
-        read=api.services.read,
+        read_local=api.services.read,
         metadata=metadata_of(api.node.replica),
         state_watch=api.node.state_watch,
         cluster=api.services.cluster,

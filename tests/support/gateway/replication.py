@@ -82,7 +82,7 @@ def blob_url(digest: str) -> str:
 
 def blob_locations(node: ClusterNode, content: bytes) -> set[str]:
     """Return the stores that have the blob, according to this node's state."""
-    return set(node.state_reader.read(lambda txn: txn.blob_locations(typed_digest(content))))
+    return set(node.state_reader.read_local(lambda txn: txn.blob_locations(typed_digest(content))))
 
 
 def peer_routes(node: ClusterNode) -> list[str]:

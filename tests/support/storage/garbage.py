@@ -58,7 +58,7 @@ class StoreWithLog:
 
     def has(self, digest: Digest) -> bool:
         """Return whether the repository has the blob."""
-        return self.views.read(lambda txn: txn.blob(APP, digest)) is not None
+        return self.views.read_local(lambda txn: txn.blob(APP, digest)) is not None
 
     @asynccontextmanager
     async def collecting(
@@ -93,7 +93,7 @@ class StoreWithLog:
         cluster = ClusterClient(this_member, (), None)
         return create_context(
             config,
-            read=StandaloneConsistency(self.views).read,
+            read_local=StandaloneConsistency(self.views).read,
             metadata=metadata_of(self.replica),
             state_watch=self.state_watch,
             cluster=cluster,

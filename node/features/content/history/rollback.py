@@ -122,7 +122,7 @@ async def move_tags_back(
     """Check some moves and make them atomically. The caller must have checked the access to their repositories."""
     requester = services.requester(Purpose.ROLLBACK)
     await services.read(events.latest_cursor)  # From now on, this member's state has every acknowledged change.
-    moves, changes = await services.this_member.read(partial(_plan, find_moves, services))
+    moves, changes = await services.this_member.read_local(partial(_plan, find_moves, services))
     checksum = hashlib.sha256(msgspec.json.encode(changes)).hexdigest()
     if plan and plan != checksum:
         raise Conflict(_CHANGED)

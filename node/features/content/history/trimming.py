@@ -118,7 +118,7 @@ async def trim_events(context: ControllerContext) -> None:
     """Trim the events that the history policy no longer keeps. The fallback timer covers their age."""
     async for _ in context.watch(HISTORY_POLICY, _count_batches):
         plan = partial(plan_trim, controllers=context.controllers, now_ms=clock.cluster_ms())
-        while (trim := await context.read(plan)) and await context.is_clock_in_sync():
+        while (trim := await context.read_local(plan)) and await context.is_clock_in_sync():
             await context.propose(trim.command)
             for name, count in trim.missed.items():
                 log.error("controller_missed_events", extra={"controller": name, "events": count})

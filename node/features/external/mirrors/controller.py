@@ -62,8 +62,8 @@ async def run_mirrors(context: ControllerContext) -> None:
     try:
         async with task_group() as group:
             while True:
-                mirrors = await context.read(read_mirrors)
-                settings_index, projects, seen_index = await context.read(partial(_settings_changes, seen_index))
+                mirrors = await context.read_local(read_mirrors)
+                settings_index, projects, seen_index = await context.read_local(partial(_settings_changes, seen_index))
                 own_mirrors = await _own_mirrors(context, mirrors)
                 wanted = {_SenderKey(stored, settings_index): spec for stored, spec in own_mirrors}
 
@@ -96,7 +96,7 @@ async def _own_mirrors(
         return []
 
     node = context.config.node
-    membership = await context.read(get_membership)
+    membership = await context.read_local(get_membership)
     regions = {member.name: member.region for member in membership.members} if membership else {}
 
     earlier = []

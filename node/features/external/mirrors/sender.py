@@ -134,7 +134,7 @@ class MirrorSender:
             raise MemberUnreachable(f"the region {self._spec.region} has no member")
 
         spec = await self._context.keyring.decrypt_spec(MIRROR, self._stored.name, self._stored.spec)
-        cursor = await self._context.read(events.latest_cursor)
+        cursor = await self._context.read_local(events.latest_cursor)
         self._stopped = None
         self._compare_at = 0.0
 
@@ -154,7 +154,7 @@ class MirrorSender:
             await self._until(lambda: len(self._changed) < MAX_QUEUED)
             if batch.missed:
                 self._compare_at = 0.0
-            changed = await self._context.read(partial(changed_tags, self._spec, batch.events))
+            changed = await self._context.read_local(partial(changed_tags, self._spec, batch.events))
             self._changed |= dict.fromkeys(changed)
             renamed = [event.repository for event in batch.events if event.type == events.EventType.REPOSITORY_RENAMED]
             self._renamed.update(filter(self._spec.selects_repository, renamed))
@@ -186,7 +186,7 @@ class MirrorSender:
             self._compare_at = clock.monotonic() + COMPARE_SECONDS
             self._is_listing = True
 
-            all_counts = await self._context.read(queries.tag_counts)
+            all_counts = await self._context.read_local(queries.tag_counts)
             counts = await asyncio.to_thread(_selected, self._spec, all_counts)
             self._unlisted = sum(counts.values())
             for repository in counts:
@@ -197,7 +197,7 @@ class MirrorSender:
 
     async def _queue_tags(self, repository: RepositoryName) -> None:
         after = ""
-        while names := await self._context.read(partial(tag_page, self._spec, repository, after, PAGE_SIZE)):
+        while names := await self._context.read_local(partial(tag_page, self._spec, repository, after, PAGE_SIZE)):
             self._unchecked |= dict.fromkeys(MirroredTag(repository, Tag(name)) for name in names)
             self._unlisted = max(0, self._unlisted - len(names))
             after = names[-1]

@@ -35,7 +35,7 @@ MAX_FAILED_ATTACHMENTS = 10_000
 
 def _authorizer(context: ControllerContext, spec: Mirror) -> Callable[..., Awaitable[ReadGrant]]:
     """Return `ContentChecks.authorize_read` with a mirror as its requester and destination."""
-    checks = dataclasses.replace(context.checks, admission=StoredVerdicts(context.read))
+    checks = dataclasses.replace(context.checks, admission=StoredVerdicts(context.read_local))
     destination = ContentDestination(spec.region, name=spec.target)
     return partial(checks.authorize_read, context.requester(Purpose.MIRROR), destination=destination)
 
@@ -68,7 +68,7 @@ class PlannedSource:
         """See `ImageSource.resolve`."""
         if isinstance(reference, Tag):
             return self.plan.tags.get(reference)
-        found = await self.context.read(lambda txn: txn.resolve(repository, reference))
+        found = await self.context.read_local(lambda txn: txn.resolve(repository, reference))
         return reference if found else None
 
     async def manifest(self, repository: RepositoryName, reference: Reference) -> RemoteManifest | None:
@@ -76,7 +76,7 @@ class PlannedSource:
         digest = await self.resolve(repository, reference)
         if digest is None:
             return None
-        found = await self.context.read(lambda txn: txn.manifest(repository, digest))
+        found = await self.context.read_local(lambda txn: txn.manifest(repository, digest))
         if found is None:
             return None
 
@@ -86,7 +86,7 @@ class PlannedSource:
 
     async def blob(self, repository: RepositoryName, digest: Digest) -> tuple[int, AsyncGenerator[bytes]]:
         """See `ImageSource.blob`. A blob that is stored elsewhere is fetched first, and kept as a cached copy."""
-        found = await self.context.read(lambda txn: txn.blob(repository, digest))
+        found = await self.context.read_local(lambda txn: txn.blob(repository, digest))
         if found is None:
             raise RemoteError(f"has no blob {digest}", 404)
         grant = await self._authorize(repository, blob=digest)
@@ -132,7 +132,7 @@ class MirrorTarget(RegistryWriter):
             ImageRefused, RegionDenied: an admission policy or a residency rule forbids the copy.
             LogUnavailable: this member cannot confirm that its state is current.
         """
-        plan = await self._context.read(partial(plan_tag, self._spec, mirrored))
+        plan = await self._context.read_local(partial(plan_tag, self._spec, mirrored))
         if plan.deletable:
             await self._delete_tag(mirrored, plan.deletable)
         elif plan.tags:
@@ -162,9 +162,9 @@ class MirrorTarget(RegistryWriter):
         mirrored = MirroredTag(source, tag)
         async with self._tag_locks.setdefault(mirrored, asyncio.Lock()):  # Several images can share a cosign tag.
             await self._context.metadata.sync()
-            if await self._context.read(partial(own_digest, mirrored)) == manifest.digest:
+            if await self._context.read_local(partial(own_digest, mirrored)) == manifest.digest:
                 await self._authorize(source, manifest=manifest.digest, tag=tag.value, dry_run=True)
-                time_ms = await self._context.read(lambda txn: queries.tag_time(txn, source, tag))
+                time_ms = await self._context.read_local(lambda txn: queries.tag_time(txn, source, tag))
                 await super().put_manifest(repository, manifest, tag, replace=replace, time_ms=time_ms)
 
     async def _copy_image(self, mirrored: MirroredTag, plan: MirrorPlan) -> None:
@@ -209,7 +209,7 @@ class MirrorTarget(RegistryWriter):
                 return
 
             await self._context.metadata.sync()
-            if await self._context.read(lambda txn: txn.resolve(mirrored.repository, mirrored.tag)):
+            if await self._context.read_local(lambda txn: txn.resolve(mirrored.repository, mirrored.tag)):
                 return
 
             path = f"/v2/{target}/manifests/{mirrored.tag}"

@@ -97,7 +97,7 @@ class UpstreamCache(UpstreamAccess):
 
     def for_host(self, repository: RepositoryName, host: str) -> RepositoryName:
         """See `UpstreamAccess.for_host`."""
-        for route in self._state.read(upstream_routes):
+        for route in self._state.read_local(upstream_routes):
             if host not in route.spec.host_names and host not in route.spec.hosts:
                 continue
 
@@ -111,14 +111,14 @@ class UpstreamCache(UpstreamAccess):
 
     def official_image(self, repository: RepositoryName) -> RepositoryName:
         """See `UpstreamAccess.official_image`."""
-        official = self._state.read(partial(_official_image, repository)) if self.has_default() else None
+        official = self._state.read_local(partial(_official_image, repository)) if self.has_default() else None
         return official or repository
 
     def has_default(self) -> bool:
         """See `UpstreamAccess.has_default`."""
         version = self._state.version()  # Read this first, so that a commit during the lookup is detected next time.
         if version != self._default_checked_at:
-            routes = self._state.read(upstream_routes)
+            routes = self._state.read_local(upstream_routes)
             self._has_default = any(route.spec.default or route.is_docker_hub for route in routes)
             self._default_checked_at = version
         return self._has_default
@@ -214,7 +214,7 @@ class UpstreamCache(UpstreamAccess):
 
     async def ping(self, upstream: str) -> str:
         """See `UpstreamAccess.ping`."""
-        for route in self._state.read(upstream_routes):
+        for route in self._state.read_local(upstream_routes):
             if route.name == upstream:
                 key = _Key(route.name, route.stored, JobRequest(type="ping", upstream=upstream))
                 reply = await self._fetch(route, key, MANIFEST_SECONDS, accepts_early=False)
@@ -230,7 +230,7 @@ class UpstreamCache(UpstreamAccess):
         await self.jobs.close()
 
     def _route(self, repository: RepositoryName) -> UpstreamRoute | None:
-        return self._state.read(lambda txn: route_of(txn, repository))
+        return self._state.read_local(lambda txn: route_of(txn, repository))
 
     async def _refresh(self, route: UpstreamRoute, key: _Key, *, may_be_early: bool) -> JobReply | None:
         """Repeat a job if its result has expired. Return None if it is fresh, or if the job fails or takes too long.
@@ -299,7 +299,7 @@ class UpstreamCache(UpstreamAccess):
             del self._fresh_until[oldest]
 
     async def _poll(self, route: UpstreamRoute, request: JobRequest) -> JobReply:
-        members = self._state.read(lambda txn: route.members(txn, request.repository))
+        members = self._state.read_local(lambda txn: route.members(txn, request.repository))
         if members is None:
             members = [self._services.this_member.member]
 

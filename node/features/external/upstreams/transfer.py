@@ -176,7 +176,7 @@ class UpstreamTransfers:
         """Download blobs without a manifest one at a time per quota, so that each check counts the earlier ones."""
         async with AsyncExitStack() as stack:
             if self._size_in_manifest(repository, digest) is None:
-                limits = self.services.state.read(lambda txn: limits_of(txn, repository.value))
+                limits = self.services.state.read_local(lambda txn: limits_of(txn, repository.value))
                 for quota in sorted(name for name, limit in limits.items() if limit.max_bytes is not None):
                     await stack.enter_async_context(self._quota_locks.setdefault(quota, asyncio.Lock()))
             yield
@@ -317,7 +317,7 @@ class _ImageFetch:
 
     async def _store_references(self, manifest: RemoteManifest, old: RemoteManifest | None, *, is_whole: bool) -> None:
         facts = manifest.parsed.facts
-        blobs = await self._transfers.services.this_member.read(
+        blobs = await self._transfers.services.this_member.read_local(
             lambda txn: txn.missing(self._repository, facts.blobs, ())
         )
         children: Iterable[Digest] = facts.manifests
@@ -337,7 +337,7 @@ class _ImageFetch:
         """Return the entries of an index whose platforms are stored for the index that it replaces."""
         old_platforms = _platforms(old.content) if old else {}
         new_platforms = _platforms(index.content)
-        absent = await self._transfers.services.this_member.read(
+        absent = await self._transfers.services.this_member.read_local(
             lambda txn: txn.missing(self._repository, (), list(old_platforms))
         )
         used = {old_platforms[child] for child in old_platforms.keys() - absent}

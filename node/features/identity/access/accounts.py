@@ -250,7 +250,7 @@ async def delete_users_of_deleted_providers(context: ControllerContext) -> None:
                 continue
 
             next_deletions = partial(_deletions, provider=provider, deleted_index=event.entry)
-            while writes := await context.read(next_deletions):
+            while writes := await context.read_local(next_deletions):
                 await context.proposer.propose(WriteResources(writes))
 
 

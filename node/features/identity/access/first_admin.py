@@ -25,7 +25,7 @@ log = logging.getLogger(__name__)
 
 async def create_first_admin(context: ControllerContext) -> None:
     """Create the user `admin` if the cluster has never had a user. A deleted administrator therefore stays deleted."""
-    if not context.config.auth.initial_admin_password_file or not await context.read(_has_never_had_users):
+    if not context.config.auth.initial_admin_password_file or not await context.read_local(_has_never_had_users):
         return
 
     password = await asyncio.to_thread(read_initial_password, context.config)

@@ -40,10 +40,10 @@ async def rotate_signing_key(services: Services, request: KeyRotationRequest) ->
 async def rotate_periodically(context: ControllerContext) -> None:
     """Create the first key before any region needs it, and replace a key that is old or cannot be decrypted."""
     while context.config.auth.mode != "none":
-        keys = await context.read(signing_keys.read_keys)
+        keys = await context.read_local(signing_keys.read_keys)
         active = next((key for key in keys.values() if key.private), None)
         if active is None or not await _is_usable(context, active):
-            await signing_keys.rotate(context.read, context.proposer, context.keyring, only_first=not active)
+            await signing_keys.rotate(context.read_local, context.proposer, context.keyring, only_first=not active)
         await asyncio.sleep(INTERVAL_SECONDS)
 
 

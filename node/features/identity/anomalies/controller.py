@@ -79,17 +79,17 @@ async def detect(context: ControllerContext) -> None:
     """Report the unusual activity of all members, starting now."""
     profiles = await _load_profiles(context.config.data / PROFILES_FILE)
     detector = ActivityDetector(profiles)
-    event_cursor = await context.read(latest_cursor)
+    event_cursor = await context.read_local(latest_cursor)
     member_cursors: dict[str, ActivityCursor] = {}
     save_at = clock.monotonic() + SAVE_SECONDS
     has_changed = False
 
     while True:
-        policy = await context.read(POLICY.get) or AnomalyPolicy()
+        policy = await context.read_local(POLICY.get) or AnomalyPolicy()
         detector.learning_ms = 1000 * policy.learning_seconds
         detector.ignored = policy.ignored_principals
 
-        changes = await context.read(partial(_read_changes, event_cursor))
+        changes = await context.read_local(partial(_read_changes, event_cursor))
         event_cursor = changes.cursor
 
         members = [context.cluster.this_member.member, *context.cluster.others] if policy.enabled else []

@@ -94,7 +94,7 @@ async def audit_chain(context: MemberContext, query: ChainQuery) -> ChainPage:
             applied=txn.applied,
         )
 
-    return await context.this_member.read(read)
+    return await context.this_member.read_local(read)
 
 
 @operation("GET", "/audit/chain", Action.AUDIT, Gone)

@@ -34,7 +34,7 @@ from node.features.identity.audit.queries import cursor_range, read_changes
 from node.management.controllers import Controller, ControllerContext
 from node.management.operation import operation
 from node.management.services import Services
-from node.metadata.background_reads import BackgroundReader
+from node.metadata.background_reads import LocalReader
 from node.metadata.outcomes import propose
 from node.resources.keys import KEY_KIND, Keyring
 from node.schemas.api import ApiRequest, Time
@@ -119,24 +119,24 @@ async def list_checkpoints(services: Services, _: ApiRequest) -> AuditCheckpoint
 @operation("POST", "/audit/checkpoints", Action.MANAGE, Conflict)
 async def create_checkpoint(services: Services, _: ApiRequest) -> AuditCheckpoint:
     """Sign a checkpoint of the events, or return the newest one if nothing has changed since."""
-    return await sign_checkpoint(services.this_member.read, services.proposer, services.keyring)
+    return await sign_checkpoint(services.this_member.read_local, services.proposer, services.keyring)
 
 
-async def sign_checkpoint(read: BackgroundReader, proposer: Proposer, keyring: Keyring) -> AuditCheckpoint:
+async def sign_checkpoint(read_local: LocalReader, proposer: Proposer, keyring: Keyring) -> AuditCheckpoint:
     """Verify the events since the newest checkpoint, and sign and store another one if there are any.
 
     Raises:
         ChainBroken: the chain has been tampered with, which a new signature would conceal.
         SecretUnavailable: a key is needed, and a member is unreachable.
     """
-    stored, cursors = await read(lambda txn: (stored_checkpoints(txn), cursor_range(txn)))
+    stored, cursors = await read_local(lambda txn: (stored_checkpoints(txn), cursor_range(txn)))
     newest = next(reversed(stored.values()), None)
     if newest and cursors.latest == newest.cursor + 1:
         return newest
 
-    private = await _private_key(read, proposer, keyring)
-    head = await _verify_since(read, newest)
-    checkpoint = await read(partial(_unsigned_checkpoint, head, _public(private)))
+    private = await _private_key(read_local, proposer, keyring)
+    head = await _verify_since(read_local, newest)
+    checkpoint = await read_local(partial(_unsigned_checkpoint, head, _public(private)))
     signature = base64.b64encode(private.sign(checkpoint.signed_text())).decode()
     checkpoint = msgspec.structs.replace(checkpoint, signature=signature)
 
@@ -232,14 +232,14 @@ def _unsigned_checkpoint(head: AuditRecord, key: str, txn: ReadTxn) -> AuditChec
     )
 
 
-async def _verify_since(read: BackgroundReader, checkpoint: AuditCheckpoint | None) -> AuditRecord:
+async def _verify_since(read_local: LocalReader, checkpoint: AuditCheckpoint | None) -> AuditRecord:
     """Verify a checkpoint and the events after it, or all events if there is none. Return the last event."""
-    keys, cursors = await read(lambda txn: (_public_keys(txn), cursor_range(txn)))
+    keys, cursors = await read_local(lambda txn: (_public_keys(txn), cursor_range(txn)))
     signed = signed_hashes([checkpoint], keys) if checkpoint else {}
 
     cursor = max([cursors.anchor, *signed])
     while True:
-        head = await read(partial(_verify_batch, cursor, signed))
+        head = await read_local(partial(_verify_batch, cursor, signed))
         if head.cursor <= cursor or head.cursor >= cursors.latest:
             return head
         cursor = head.cursor
@@ -254,9 +254,9 @@ def _verify_batch(cursor: int, signed: dict[int, str], txn: ReadTxn) -> AuditRec
     return verify_chain(first, events, signed)
 
 
-async def _private_key(read: BackgroundReader, proposer: Proposer, keyring: Keyring) -> Ed25519PrivateKey:
+async def _private_key(read_local: LocalReader, proposer: Proposer, keyring: Keyring) -> Ed25519PrivateKey:
     """Return the newest key, or a new one if the secret key has changed, as it does when a member is removed."""
-    signers, secret_keys = await read(lambda txn: (_by_age(txn, SIGNER_KIND), _by_age(txn, KEY_KIND)))
+    signers, secret_keys = await read_local(lambda txn: (_by_age(txn, SIGNER_KIND), _by_age(txn, KEY_KIND)))
     sealed = msgspec.json.decode(signers[-1].spec)["private"] if signers else ""
     if secret_keys and sealed.startswith(f"{secret_keys[-1].name}:"):
         with suppress(SecretUnavailable):  # If the secret key has been lost, so has this key.
@@ -290,7 +290,7 @@ async def sign_periodically(context: ControllerContext) -> None:
     """Sign a checkpoint after changes, if the cluster has authentication."""
     if context.config.auth.mode == "rbac":
         async for _ in context.every(INTERVAL_SECONDS):
-            await sign_checkpoint(context.read, context.proposer, context.keyring)
+            await sign_checkpoint(context.read_local, context.proposer, context.keyring)
 
 
 CONTROLLER = Controller("audit-checkpoints", sign_periodically)

@@ -72,7 +72,7 @@ async def export_events(context: ControllerContext) -> None:
     """
     changes = context.watch(EVENTS)
     while context.config.audit.otlp_endpoint:
-        logs, cursor = await context.read(partial(_next_events, context.name))
+        logs, cursor = await context.read_local(partial(_next_events, context.name))
         if logs:
             await _send(context.config, logs)
             await context.propose(SaveCursor(context.name, cursor))
@@ -81,7 +81,7 @@ async def export_events(context: ControllerContext) -> None:
             await changes.wait()
 
     async for _ in context.every(DISABLED_SECONDS):  # The cursor of an earlier export must not delay trimming.
-        saved, cursors = await context.read(lambda txn: (controller_cursor(txn, context.name), cursor_range(txn)))
+        saved, cursors = await context.read_local(lambda txn: (controller_cursor(txn, context.name), cursor_range(txn)))
         if saved not in (None, cursors.latest):
             await context.propose(SaveCursor(context.name, cursors.latest))
 

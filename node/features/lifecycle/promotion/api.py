@@ -89,10 +89,10 @@ async def promote_images(services: Services, request: PromotionRequest) -> Promo
     for _ in range(MAX_ATTEMPTS):
         images = await services.read(partial(_resolve, pairs))
         make_preview = partial(preview_promotion, images, sparse=services.config.registry.sparse_indexes)
-        preview = await services.this_member.read(make_preview)
+        preview = await services.this_member.read_local(make_preview)
         withheld = await _blocked_attachments(services, preview)
         if withheld:
-            preview = await services.this_member.read(partial(make_preview, withheld=withheld))
+            preview = await services.this_member.read_local(partial(make_preview, withheld=withheld))
             if await _blocked_attachments(services, preview):  # One was attached after the first preview.
                 continue
         promoted = await _authorize(services, preview)
@@ -153,7 +153,7 @@ async def _authorize(services: Services, preview: PromotionPreview) -> tuple[Pro
     await asyncio.gather(*map(authorize_source, preview.command.images))
 
     # The targets are checked in a thread, because there can be thousands of layers.
-    in_thread = dataclasses.replace(checks, read=services.this_member.read, confirm=None)
+    in_thread = dataclasses.replace(checks, read_local=services.this_member.read_local, confirm=None)
     grant = await in_thread.authorize_add(requester, *preview.additions)
 
     promoted = []
@@ -248,7 +248,7 @@ async def _commit(services: Services, preview: PromotionPreview, locations: list
     if result.violation:
         targets = [addition.repository for addition in preview.additions]
         async with services.registry.checks.recording_refusal(services.requester(Purpose.PROMOTION), targets):
-            raise errors.RuleViolated(result.violation, services.state.read(ReadTxn.rules))
+            raise errors.RuleViolated(result.violation, services.state.read_local(ReadTxn.rules))
     if result.digests:
         raise refusal_error(result.reason, result.digests[0])
     if result.reason is not ResultReason.RESOURCE_CHANGED:

@@ -336,7 +336,7 @@ async def _commit(services: Services, plan: _Plan) -> bool:
     await _wait_for_copies(services, plan)
     result = await services.proposer.propose(plan.command)
     if result.violation:
-        raise RuleViolated(result.violation, services.state.read(ReadTxn.rules))
+        raise RuleViolated(result.violation, services.state.read_local(ReadTxn.rules))
     return result.status is ResultStatus.DONE
 
 

@@ -149,8 +149,8 @@ async def run_retention(services: Services, request: RetentionRequest) -> runs.R
             raise Conflict(f"in {removals.repository}, {removals.unusual}. Nothing was removed. {_CONFIRM}")
 
     is_delegated = "/" in globs.literal_prefix(request.repositories) or not services.caller.allows(Action.MANAGE)
-    read = services.this_member.read
-    return await runs.execute(services.proposer, read, inputs, plan, is_confirmed=True, is_delegated=is_delegated)
+    read_local = services.this_member.read_local
+    return await runs.execute(services.proposer, read_local, inputs, plan, is_confirmed=True, is_delegated=is_delegated)
 
 
 @operation("GET", "/retention/runs", Action.INSPECT, delegated=Action.GRANT)
@@ -189,7 +189,7 @@ async def undo_retention_run(services: Services, request: UndoRequest) -> UndoRe
     cursor = request.run - 1
     found = 0
     attempted = 0
-    while removals := await services.this_member.read(partial(read_removals, after=cursor)):
+    while removals := await services.this_member.read_local(partial(read_removals, after=cursor)):
         cursor = removals[-1].cursor
         found += len(removals)
         wanted = [removal async for removal in services.paced(removals) if is_wanted(removal.repository)]
@@ -201,9 +201,11 @@ async def undo_retention_run(services: Services, request: UndoRequest) -> UndoRe
     if not attempted:
         raise NotFound(f"retention run {request.run} not found, or it removed nothing that you may restore")
     if attempted == found:
-        await runs.mark_undone(services.proposer, services.this_member.read, request.run)
+        await runs.mark_undone(services.proposer, services.this_member.read_local, request.run)
 
-    counts = await services.this_member.read(partial(queries.count_events, detail=reason, first_cursor=first_cursor))
+    counts = await services.this_member.read_local(
+        partial(queries.count_events, detail=reason, first_cursor=first_cursor)
+    )
     tags = counts.get(events.EventType.TAG_SET, 0)
     manifests = counts.get(events.EventType.MANIFEST_RESTORED, 0)
     return UndoResult(tags, manifests, skipped=max(attempted - tags - manifests, 0))
@@ -268,7 +270,9 @@ async def _plan(
         show=show,
         limit=limit,
     )
-    plan = await runs.compute_plan(services.this_member.state_dir, services.this_member.read, inputs, selection.size)
+    plan = await runs.compute_plan(
+        services.this_member.state_dir, services.this_member.read_local, inputs, selection.size
+    )
     return inputs, plan
 
 

@@ -86,7 +86,7 @@ class PullRecorder:
 
     def _without_ignored(self, buffer: _Buffer) -> _Buffer:
         """Leave out the pulls by principals that a cluster-wide policy of the repository has in `ignore_pulls_by`."""
-        policies = self._state.read(retention_policies)
+        policies = self._state.read_local(retention_policies)
         if not policies.all.compiled(_ignores_any_pulls):
             return buffer
 
@@ -193,7 +193,7 @@ async def log_pulls(context: ControllerContext) -> None:
         after = ("", "")
         while pulls := await with_pulls_file(data_dir, partial(read_due, after=after)):
             first_ms = await with_pulls_file(data_dir, partial(queries.first_pull_times, pulls=pulls))
-            last_pulls = await context.read(partial(_with_renames, first_ms))
+            last_pulls = await context.read_local(partial(_with_renames, first_ms))
             for start in range(0, len(last_pulls), BATCH_SIZE):
                 await context.propose(RecordPulls(tuple(last_pulls[start : start + BATCH_SIZE])))
             await with_pulls_file(data_dir, partial(queries.forget_pulls, pulls=pulls))

@@ -30,7 +30,7 @@ from node.features.lifecycle.retention.kinds import retention_policies
 from node.features.lifecycle.retention.metrics import RETENTION_REMOVED
 from node.features.lifecycle.retention.planner import PlanInputs, RepositoryRemovals, RetentionPlan, make_plan
 from node.features.security.advisories.feeds import REPOSITORY as ADVISORY_REPOSITORY
-from node.metadata.background_reads import BackgroundReader, throttle
+from node.metadata.background_reads import LocalReader, throttle
 from node.schemas.api import Time
 from node.schemas.base import Schema
 from node.telemetry.logs import timestamp
@@ -100,7 +100,7 @@ def select(is_wanted: Callable[[str], bool], prefix: str, txn: ReadTxn) -> Selec
     return Selection(selected, size=sum(sizes[name] for name in selected), uses_time=any(map(uses_time, selected)))
 
 
-async def compute_plan(state_dir: Path, read: BackgroundReader, request: PlanInputs, size: int) -> RetentionPlan:
+async def compute_plan(state_dir: Path, read_local: LocalReader, request: PlanInputs, size: int) -> RetentionPlan:
     """Make a plan for repositories that have `size` tags and manifests. A process makes one large plan at a time.
 
     The projects take turns, because each has at most one plan in the queue.
@@ -109,7 +109,7 @@ async def compute_plan(state_dir: Path, read: BackgroundReader, request: PlanInp
         OSError: the planning process failed.
     """
     if size <= MAX_IN_THREAD:
-        return await read(partial(make_plan, request))
+        return await read_local(partial(make_plan, request))
     async with _planning.setdefault(project_of(request.repositories[0]), asyncio.Lock()):
         return await asyncio.get_running_loop().run_in_executor(_executor(), _plan_in_process, state_dir, request)
 
@@ -136,7 +136,7 @@ def _executor() -> ThreadPoolExecutor:
 
 async def execute(
     proposer: Proposer,
-    read: BackgroundReader,
+    read_local: LocalReader,
     request: PlanInputs,
     plan: RetentionPlan,
     *,
@@ -170,15 +170,15 @@ async def execute(
     run_id = 0
     is_recorded = False
     while not is_recorded:  # Another run may take the id first.
-        latest_cursor = await read(events.latest_cursor)
+        latest_cursor = await read_local(events.latest_cursor)
         run_id = max(latest_cursor, run_id) + 1
         run = replace(run, id=run_id)
-        is_recorded = await _record(proposer, read, run, owner, expected=0)
+        is_recorded = await _record(proposer, read_local, run, owner, expected=0)
 
     reason = reason_of(run_id)
     await _apply_batches(proposer, request, plan, held, reason)
 
-    counts = await read(partial(queries.count_events, detail=reason, first_cursor=run_id))
+    counts = await read_local(partial(queries.count_events, detail=reason, first_cursor=run_id))
     tags = counts.get(events.EventType.TAG_DELETED, 0)
     manifests = counts.get(events.EventType.MANIFEST_DELETED, 0)
     skipped = sum(removals.tags + removals.manifests for removals in applied) - tags - manifests
@@ -186,7 +186,7 @@ async def execute(
     RETENTION_REMOVED.labels("manifest").inc(manifests)
 
     run = replace(run, tags=tags, manifests=manifests, skipped=skipped, finished=True)
-    await _record(proposer, read, run, owner, expected=None)
+    await _record(proposer, read_local, run, owner, expected=None)
     return run
 
 
@@ -231,11 +231,11 @@ def runs_of_project(project: str, txn: ReadTxn) -> list[RetentionRun]:
     return [run for run in recorded if run.project == project]
 
 
-async def mark_undone(proposer: Proposer, read: BackgroundReader, run_id: int) -> None:
+async def mark_undone(proposer: Proposer, read_local: LocalReader, run_id: int) -> None:
     """Update the record of a run, if it is still kept."""
-    if stored := await read(lambda txn: get_resource(txn, RUN_KIND, _record_name(run_id))):
+    if stored := await read_local(lambda txn: get_resource(txn, RUN_KIND, _record_name(run_id))):
         run = msgspec.json.decode(stored.spec, type=RetentionRun)
-        await _record(proposer, read, replace(run, undone=True), stored.owner, expected=None)
+        await _record(proposer, read_local, replace(run, undone=True), stored.owner, expected=None)
 
 
 def _record_name(run_id: int | None) -> str:
@@ -243,11 +243,11 @@ def _record_name(run_id: int | None) -> str:
 
 
 async def _record(
-    proposer: Proposer, read: BackgroundReader, run: RetentionRun, owner: str, expected: int | None
+    proposer: Proposer, read_local: LocalReader, run: RetentionRun, owner: str, expected: int | None
 ) -> bool:
     """Store a run's record if it has the expected version, and delete its owner's oldest. Return whether it had."""
     name = _record_name(run.id)
-    records = await read(lambda txn: queries.owned_specs(txn, RUN_KIND, owner))
+    records = await read_local(lambda txn: queries.owned_specs(txn, RUN_KIND, owner))
     others = [record for record in records if record != name]
     kept_others = (MAX_RUNS_PER_PROJECT if owner else MAX_RUNS) - 1
     deletions = [ResourceWrite(RUN_KIND, oldest, spec=None) for oldest in others[:-kept_others]]

@@ -91,7 +91,7 @@ class _Scheduler:
         while True:
             started = clock.monotonic()
             was_running = set(self._running)  # The states may lack the record of a run that ends meanwhile.
-            states = await self._context.read(policy_states)
+            states = await self._context.read_local(policy_states)
             now_ms = clock.cluster_ms()
             states = _without_future_times(states, self._noticed, now_ms)
             self._own_runs = {
@@ -136,7 +136,7 @@ class _Scheduler:
     async def _delete_expired_pins(self, now_ms: int) -> None:
         if clock.monotonic() - self._cleaned_at > PIN_CLEANUP_SECONDS:
             self._cleaned_at = clock.monotonic()
-            command = await self._context.read(partial(expired_pins, now_ms))
+            command = await self._context.read_local(partial(expired_pins, now_ms))
             if command and await self._context.is_clock_in_sync():
                 await self._context.proposer.propose(command)
 
@@ -190,11 +190,13 @@ async def _run(context: ControllerContext, project: str, due: frozenset[str], he
     """Run a project's due policies, and return those of the repositories that had something to remove."""
     reported = await collect_pulls(context.cluster)
     await context.metadata.sync()
-    policies = await context.read(retention_policies)
+    policies = await context.read_local(retention_policies)
     prefix = f"{project}/" if project else ""
-    selection = await context.read(partial(runs.select, lambda name: not due.isdisjoint(policies.of(name)), prefix))
+    selection = await context.read_local(
+        partial(runs.select, lambda name: not due.isdisjoint(policies.of(name)), prefix)
+    )
 
-    index = await context.read(lambda txn: txn.applied)
+    index = await context.read_local(lambda txn: txn.applied)
     request = PlanInputs(
         repositories=selection.repositories,
         index=index,
@@ -203,13 +205,13 @@ async def _run(context: ControllerContext, project: str, due: frozenset[str], he
         pulls=reported.pulls,
         unknown_regions=reported.unknown_regions,
     )
-    plan = await runs.compute_plan(context.config.data / "state", context.read, request, selection.size)
+    plan = await runs.compute_plan(context.config.data / "state", context.read_local, request, selection.size)
 
     affected = {name for removals in plan.repositories for name in removals.policies} & due
     is_last_record_current = affected <= held and all(removals.unusual for removals in plan.repositories)
     if not is_last_record_current:
         run = await runs.execute(
-            context.proposer, context.read, request, plan, is_confirmed=False, is_delegated=bool(project)
+            context.proposer, context.read_local, request, plan, is_confirmed=False, is_delegated=bool(project)
         )
         fields = {"run": run.id, "tags": run.tags, "manifests": run.manifests, "held": len(run.held)}
         log.log(logging.WARNING if run.held else logging.INFO, "retention_completed", extra=fields)

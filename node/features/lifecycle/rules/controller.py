@@ -47,7 +47,7 @@ async def report_quotas(context: ControllerContext) -> None:
     try:
         async for _ in context.watch(ANY_WRITE):
             started = clock.monotonic()
-            _report(await context.read(_statuses_to_report))
+            _report(await context.read_local(_statuses_to_report))
             elapsed_seconds = clock.monotonic() - started
             await asyncio.sleep(max(INTERVAL_SECONDS, min(PAUSE_FACTOR * elapsed_seconds, MAX_INTERVAL_SECONDS)))
     finally:

@@ -28,12 +28,12 @@ def current_sources(sources: Sequence[UsageSource], members: Collection[str]) ->
 async def trim_once(context: ControllerContext) -> None:
     """Delete the counts that are too old, and mark the sources of removed members and replaced disks as ended."""
     first_day = first_kept_day(clock.cluster_ms() // DAY_MS)
-    sources = await context.read(queries.usage_sources)
+    sources = await context.read_local(queries.usage_sources)
     current = current_sources(sources, {context.cluster.this_member.member, *context.cluster.others})
     ended = tuple(source.id for source in sources if source.ended_ms is None and source not in current.values())
 
     while True:
-        has_old_counts = await context.read(partial(queries.has_counts_before, day=first_day))
+        has_old_counts = await context.read_local(partial(queries.has_counts_before, day=first_day))
         if not (ended or has_old_counts) or not await context.is_clock_in_sync():
             return
         await context.propose(TrimUsage(first_day, ended[:MAX_COUNTS]))

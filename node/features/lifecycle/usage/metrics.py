@@ -57,9 +57,9 @@ async def report_usage(context: ControllerContext) -> None:
         async for _ in context.watch(queries.last_batch_index, MEMBERSHIP):
             members = {context.cluster.this_member.member, *context.cluster.others}
             today = clock.cluster_ms() // DAY_MS
-            inputs = (today, members, await context.read(queries.usage_sources))
+            inputs = (today, members, await context.read_local(queries.usage_sources))
             if inputs != reported:
-                values = await context.read(partial(_read_values, today=today, members=members))
+                values = await context.read_local(partial(_read_values, today=today, members=members))
                 for gauge, by_project in zip(METRICS, values, strict=True):
                     gauge.replace_series(largest(by_project))
                 reported = inputs

@@ -89,7 +89,9 @@ class UsageSender:
             if requested_ms <= await threads.run(self._worker, self._file.sent_until_ms) <= clock.cluster_ms():
                 return
 
-        is_large = await self._member.read(partial(queries.has_more_links_than, count=MAX_LINKS_MEASURED_FOR_REPORT))
+        is_large = await self._member.read_local(
+            partial(queries.has_more_links_than, count=MAX_LINKS_MEASURED_FOR_REPORT)
+        )
         if not is_large:
             await self.add_stored_bytes(inventory)
         if not await threads.run(self._worker, self._file.confirm_if_empty):

@@ -43,12 +43,12 @@ async def measure_store(member: ThisMember, inventory: Path | None) -> list[Usag
     after_blob: int | None = 0
     while after_blob is not None:
         started_at = clock.monotonic()
-        step_sizes, after_blob = await member.read(partial(_measure_step, member, inventory, after_blob))
+        step_sizes, after_blob = await member.read_local(partial(_measure_step, member, inventory, after_blob))
         sizes.update(step_sizes)
         await throttle(started_at)
 
     day = clock.cluster_ms() // DAY_MS
-    recorded = await member.read(lambda txn: queries.stored_on_day(txn, day, member.store_id))
+    recorded = await member.read_local(lambda txn: queries.stored_on_day(txn, day, member.store_id))
     projects = [*sorted({*sizes, *recorded} - {NO_PROJECT}), NO_PROJECT]  # The last one marks the store as measured.
     return [
         UsageCount(

@@ -132,7 +132,7 @@ class _Sender:
         """Yield batches of the project's events. Trimmed events count as missed only if some of them were waiting."""
         while True:
             self.has_events.clear()
-            batch = await self._context.read(partial(_read_project_events, self.project, self._cursor))
+            batch = await self._context.read_local(partial(_read_project_events, self.project, self._cursor))
             if not self._is_behind:
                 batch = batch._replace(missed=range(0))
             self._is_behind = bool(batch.events)
@@ -151,7 +151,7 @@ class _Sender:
 
     async def _is_current(self, stored: StoredResource) -> bool:
         """Return whether the spec and the generation are unchanged. Events after a change must not use the old spec."""
-        progress = await self._context.read(partial(_progress_of, stored))
+        progress = await self._context.read_local(partial(_progress_of, stored))
         return progress is not None and progress.generation == self.generation
 
     def _skip_missed(self, missed: range) -> None:
@@ -209,7 +209,7 @@ class _Sender:
         requester = self._context.requester(Purpose.WEBHOOK)
         this_member = self._context.cluster.this_member
         notification = await build_notification(
-            self._context.read, this_member, requester, event, endpoint.registry, is_brief=is_brief
+            self._context.read_local, this_member, requester, event, endpoint.registry, is_brief=is_brief
         )
         attempt = await endpoint.send(notification)
 
@@ -250,12 +250,12 @@ async def deliver_webhooks(context: ControllerContext) -> None:
 
     async def deliver(stored: StoredResource) -> None:
         # `run` returns after a replay, and the next round starts the new generation.
-        while saved := await context.read(partial(_progress_of, stored)):
+        while saved := await context.read_local(partial(_progress_of, stored)):
             if stored.name not in senders or senders[stored.name].generation != saved.generation:
                 senders[stored.name] = _Sender(context, stored.name, saved)
             await senders[stored.name].run(stored)
 
-    cursor = await context.read(events.latest_cursor)
+    cursor = await context.read_local(events.latest_cursor)
     try:
         await run_all(
             [
@@ -288,7 +288,7 @@ async def _wake_senders(context: ControllerContext, senders: dict[str, _Sender],
     """Wake the senders of each project that gets an event after `cursor`."""
     changes = context.watch(_last_event_for_projects)
     while True:
-        projects, examined = await context.read(partial(events.projects_with_events, after=cursor))
+        projects, examined = await context.read_local(partial(events.projects_with_events, after=cursor))
         for sender in senders.values():
             if sender.project in projects:
                 sender.has_events.set()
@@ -302,7 +302,7 @@ async def _supervise_senders(context: ControllerContext, senders: dict[str, _Sen
     """End the senders of replayed webhooks, forget those of deleted ones, and keep the gauges up to date."""
     changes = context.watch(WEBHOOK, queries.latest_generation)
     while True:
-        progress = await context.read(webhook_progress)
+        progress = await context.read_local(webhook_progress)
         for name, sender in list(senders.items()):
             if name in progress and progress[name].generation > sender.generation:
                 sender.is_outdated.set()

@@ -25,7 +25,7 @@ from node.features.content.catalog.images import MAX_DOCUMENT_BYTES
 from node.features.lifecycle.webhooks import queries
 from node.features.lifecycle.webhooks.formats import Notification
 from node.management.controllers import ControllerContext
-from node.metadata.background_reads import BackgroundReader
+from node.metadata.background_reads import LocalReader
 from node.metadata.watch import EVENTS
 from node.registry.checks import ContentChecks
 from node.registry.images import queries as image_queries
@@ -98,7 +98,7 @@ def registry_host(config: Config) -> str:
 
 
 async def build_notification(
-    read: BackgroundReader,
+    read_local: LocalReader,
     this_member: ThisMember,
     requester: Requester,
     event: Event,
@@ -112,9 +112,9 @@ async def build_notification(
     if is_brief:
         data["detail"] = ""
 
-    image = None if is_brief else await read(partial(_describe, event))
+    image = None if is_brief else await read_local(partial(_describe, event))
     if image:
-        checks = ContentChecks(this_member.region, read)
+        checks = ContentChecks(this_member.region, read_local)
         repository = RepositoryName(event.repository)
         of_manifest = requester.exempt(Exemption.MOVES_NO_BLOB_DATA)
         await checks.authorize_read(of_manifest, repository, manifest=Digest.parse(event.digest), tag=event.tag)
@@ -127,7 +127,7 @@ async def build_notification(
                 config = await this_member.read_blob(grant, MAX_DOCUMENT_BYTES)
                 image.fields["platform"] = _valid_platform(_parse(config))
 
-    cluster_id = await read(queries.cluster_id)
+    cluster_id = await read_local(queries.cluster_id)
     attributes = {
         "specversion": "1.0",
         "id": message_id(event),
@@ -139,7 +139,7 @@ async def build_notification(
         "data": data,
     }
     cloud_event = {name: value for name, value in attributes.items() if value}
-    project = await read(lambda txn: PROJECT.get(txn, project_of(event.repository)))
+    project = await read_local(lambda txn: PROJECT.get(txn, project_of(event.repository)))
     return Notification(event, cloud_event, registry, is_public=project is not None and project.public)
 
 

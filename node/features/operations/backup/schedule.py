@@ -131,7 +131,7 @@ async def run_schedules(context: ControllerContext) -> None:
 async def _run_when_due(context: ControllerContext) -> None:
     changes = context.watch(BACKUP_SCHEDULE, STATUS_KIND)
     while True:
-        schedules = await context.read(_schedules)
+        schedules = await context.read_local(_schedules)
         _report(schedules)
 
         for stored, previous in schedules:
@@ -142,7 +142,7 @@ async def _run_when_due(context: ControllerContext) -> None:
                 await context.propose(WriteResources((write,)))
                 break  # The other schedules may have changed in the meantime.
 
-        for name in await context.read(_obsolete_statuses):
+        for name in await context.read_local(_obsolete_statuses):
             await context.propose(WriteResources((ResourceWrite(STATUS_KIND, name, None),)))
 
         next_run_ms = min((schedule.status.next_run_ms for schedule in schedules), default=math.inf)

@@ -94,7 +94,7 @@ async def hashes(context: MemberContext, request: HashesRequest) -> MemberHashes
             alarm=alarm_kind,
         )
 
-    return await context.this_member.read(query)
+    return await context.this_member.read_local(query)
 
 
 def indexes_to_compare(applied: int) -> tuple[int, ...]:
@@ -147,7 +147,7 @@ async def compare_once(this_member: ThisMember, cluster: ClusterClient) -> Misma
     Raises:
         StateRejected, sqlite3.Error: the state cannot be read.
     """
-    applied, membership = await this_member.read(lambda txn: (txn.applied, get_membership(txn)))
+    applied, membership = await this_member.read_local(lambda txn: (txn.applied, get_membership(txn)))
     own = await hashes.handler(cluster, HashesRequest(indexes=indexes_to_compare(applied)))
     if membership is None or own.alarm or not (own.log or own.state.hash):
         return None

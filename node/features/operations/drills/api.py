@@ -61,7 +61,7 @@ async def put_drill_progress(services: Services, request: DrillProgressRequest) 
     Only the principal that began a run can continue it. A run that has ended is returned unchanged.
     """
     change = partial(progress_change, request.id, services.caller.name, request.progress)
-    return await commit(services, change)
+    return await commit(services.read, services.proposer, change)
 
 
 @operation("POST", "/drill-runs/{id}/stop", Action.DRILL, NotFound, Conflict, stale_login=True)
@@ -72,7 +72,7 @@ async def stop_drill(services: Services, request: DrillRunId) -> DrillRun:
         return run
 
     await services.reauthenticate()
-    return await commit(services, partial(stop_change, request.id, services.caller.name))
+    return await commit(services.read, services.proposer, partial(stop_change, request.id, services.caller.name))
 
 
 @operation("GET", "/drill-reports", Action.INSPECT)

@@ -77,7 +77,7 @@ async def forwarded_drill_request(services: Services, request: ForwardedDrillReq
             await _authorize(services, request, request.login)
         if request.stop:
             current_actor.set(Actor(request.principal, request.address))
-            run = await commit(services, partial(stop_change, request.id, request.principal))
+            run = await commit(services.read, services.proposer, partial(stop_change, request.id, request.principal))
         else:
             run = await services.read(partial(find_run, request.id))
     return ForwardedDrillReply(services.config.node.name, services.config.node.region, run)

@@ -26,7 +26,8 @@ async def interrupt(context: Services | ControllerContext, run: DrillRun, reason
     for description in await clear_faults_of(run.started_by, run.progress.regions, context.config, context.cluster):
         context.audit(AuditType.FAULT_CLEARED, ACTOR, "", detail=description)
 
-    ended = await commit(context, partial(interruption_change, run.id, reason))
+    read = context.read if isinstance(context, Services) else context.read_local
+    ended = await commit(read, context.proposer, partial(interruption_change, run.id, reason))
     if ended.state == "interrupted":
         log.warning("drill_interrupted", extra={"run": run.id, "reason": reason})
 
@@ -40,7 +41,7 @@ async def interrupt_silent_runs(context: ControllerContext) -> None:
     last_seen = None
     deadline = 0.0
     while True:
-        running = [run for run in await context.read(all_runs) if run.state == "running"]
+        running = [run for run in await context.read_local(all_runs) if run.state == "running"]
         if not running:
             await changes.wait()
             continue

@@ -9,6 +9,7 @@ from typing import NamedTuple
 import msgspec
 from msgspec.structs import replace
 
+from consensus.proposer import Proposer
 from consensus.state.commands.base import ResultStatus
 from consensus.state.commands.resources import ResourceWrite, WriteResources
 from consensus.state.read.resources import get_resource, list_resources
@@ -17,8 +18,7 @@ from consensus.system import clock, entropy
 from node.cluster.drains import DRAIN_KIND, Drain
 from node.errors import Conflict, NotFound
 from node.features.operations.drills.schemas import DrillProgress, DrillRun, DrillState
-from node.management.controllers import ControllerContext
-from node.management.services import Services
+from node.metadata.background_reads import LocalReader
 from node.telemetry.logs import timestamp
 
 RUN_KIND = "DrillRun"
@@ -105,13 +105,13 @@ def interruption_change(run_id: str, reason: str, txn: ReadTxn) -> DrillChange:
     return _store(replace(run, state="interrupted", progress=progress), txn, undrains)
 
 
-async def commit(context: Services | ControllerContext, prepare: Callable[[ReadTxn], DrillChange]) -> DrillRun:
+async def commit(read_local: LocalReader, proposer: Proposer, prepare: Callable[[ReadTxn], DrillChange]) -> DrillRun:
     """Apply a change, and prepare it again if another one came first. Raises Conflict if that keeps happening."""
     for _ in range(MAX_ATTEMPTS):
-        change = await context.read(prepare)
+        change = await read_local(prepare)
         if change.command is None:
             return change.run
-        result = await context.proposer.propose(change.command)
+        result = await proposer.propose(change.command)
         if result.status is ResultStatus.DONE:
             return change.run
     raise Conflict("other clients keep changing the drills; nothing was changed, so retry later")

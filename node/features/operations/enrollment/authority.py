@@ -167,7 +167,9 @@ async def _find_authority(services: Services) -> Authority | None:
     try:
         async with asyncio.timeout(NEW_CA_SECONDS):
             if new_ca_file(config).exists():
-                await services.watch.until(services.this_member.read, lambda txn: get_authority(txn, config.cluster.id))
+                await services.watch.until(
+                    services.this_member.read_local, lambda txn: get_authority(txn, config.cluster.id)
+                )
     except TimeoutError as error:
         raise SecretUnavailable("the new cluster has not stored its CA yet; try again") from error
     return await services.read(lambda txn: get_authority(txn, config.cluster.id))
@@ -298,7 +300,7 @@ async def advance_rotation(context: ControllerContext) -> None:
         is_due = not await waiting_for(authority, config, context.cluster)
         await asyncio.sleep(STEP_SECONDS)
 
-        if is_due and not is_replacing_a_member(await context.read(get_membership), clock.cluster_ms()):
+        if is_due and not is_replacing_a_member(await context.read_local(get_membership), clock.cluster_ms()):
             advanced = authority.advanced()
             await store_authority(context.proposer, advanced)
             log.info("ca_rotation_advanced", extra={"finished": not advanced.is_rotating})

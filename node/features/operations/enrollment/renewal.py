@@ -29,7 +29,7 @@ from node.features.operations.enrollment.authority import (
 )
 from node.features.operations.enrollment.metrics import CERTIFICATE_EXPIRY
 from node.management.controllers import Controller, ControllerContext
-from node.metadata.background_reads import BackgroundReader
+from node.metadata.background_reads import LocalReader
 from node.metadata.rpc import MetadataClient
 from node.metadata.watch import LEADERSHIP
 from node.pki import credentials, shared_key
@@ -57,10 +57,10 @@ def needs_renewal(own: MemberCertificate, signer: x509.Certificate) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class Renewal:
-    """The renewal job. `read` runs queries on this node's state, which may be out of date."""
+    """The renewal job. `read_local` runs queries on this node's state, which may be out of date."""
 
     config: Config
-    read: BackgroundReader
+    read_local: LocalReader
     metadata: MetadataClient
     proposer: Proposer
     keyring: Keyring
@@ -93,7 +93,7 @@ class Renewal:
         if authority is None:
             return
 
-        membership = await self.read(get_membership)
+        membership = await self.read_local(get_membership)
         revoked_before = membership.revoked.get(self.config.node.name, 0) if membership else 0
         start = renewed_from(own.chain[0], revoked_before)
         starts_too_late = start <= utc_now() < own.chain[0].not_valid_before_utc  # A fast clock has issued it.
@@ -119,7 +119,7 @@ class Renewal:
         await asyncio.to_thread(credentials.store_file, self.config.data, name, content)
 
     async def _authority(self) -> Authority | None:
-        return await self.read(lambda txn: get_authority(txn, self.config.cluster.id))
+        return await self.read_local(lambda txn: get_authority(txn, self.config.cluster.id))
 
 
 def _trust_differs(own: MemberCertificate, authority: Authority) -> bool:
@@ -128,7 +128,7 @@ def _trust_differs(own: MemberCertificate, authority: Authority) -> bool:
 
 async def renew_certificate(context: ControllerContext) -> None:
     """Check the files after each change to the CA or the keys, and retry failures. A standalone node has no files."""
-    renewal = Renewal(context.config, context.read, context.metadata, context.proposer, context.keyring)
+    renewal = Renewal(context.config, context.read_local, context.metadata, context.proposer, context.keyring)
     changes = context.watch(KIND, KEY_KIND, LEADERSHIP)
     backoff = Backoff(MIN_RETRY_SECONDS, CHECK_SECONDS)
     last_reason = ""

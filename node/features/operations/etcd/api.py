@@ -78,7 +78,7 @@ class MigrationStatus(Schema, frozen=True):
 @peer_call("migration")
 async def readiness(context: MemberContext, request: NoArguments) -> MemberReadiness:
     """Return whether the member can use etcd."""
-    membership = await context.this_member.read(get_membership)
+    membership = await context.this_member.read_local(get_membership)
     if membership is None or membership.etcd is None:
         return MemberReadiness(context.this_member.member, context.this_member.region)
 
@@ -92,7 +92,7 @@ async def readiness(context: MemberContext, request: NoArguments) -> MemberReadi
 @operation("GET", _PATH, Action.INSPECT)
 async def get_migration(services: Services, _: ApiRequest) -> MigrationStatus:
     """Get the progress of the migration to etcd, and query every member. This works without a quorum."""
-    membership = await services.this_member.read(get_membership)
+    membership = await services.this_member.read_local(get_membership)
     return await _status(services, membership)
 
 

@@ -25,7 +25,7 @@ async def record_bootstrap_list(context: ControllerContext) -> None:
 
     while True:
         await context.until(is_outdated, MEMBERSHIP)
-        await change_membership(context.read, context.metadata, change)
+        await change_membership(context.read_local, context.metadata, change)
 
 
 CONTROLLER = Controller("bootstrap-list", record_bootstrap_list, on_every_member=True, needs_store=False)

@@ -19,7 +19,7 @@ from node.config.addresses import member_addresses
 from node.errors import Conflict, InvalidRequest, MemberUnknown
 from node.management.operation import operation
 from node.management.services import Services
-from node.metadata.background_reads import BackgroundReader
+from node.metadata.background_reads import LocalReader
 from node.metadata.rpc import MetadataClient
 from node.schemas.api import ApiRequest
 from node.schemas.base import Schema
@@ -110,7 +110,7 @@ def voter_warnings(membership: Membership) -> list[str]:
 
 
 async def change_membership(
-    read: BackgroundReader, metadata: MetadataClient, change: Callable[[Membership], Membership]
+    read_local: LocalReader, metadata: MetadataClient, change: Callable[[Membership], Membership]
 ) -> Membership:
     """Replace the membership with `change(membership)`, and return the result once this node has applied it.
 
@@ -124,7 +124,7 @@ async def change_membership(
     deadline = clock.monotonic() + CHANGE_SECONDS
     while True:
         try:
-            return await _try_change(read, metadata, change)
+            return await _try_change(read_local, metadata, change)
         except MembershipRefused as error:
             raise Conflict(str(error)) from error
         except LogUnavailable as error:
@@ -133,17 +133,17 @@ async def change_membership(
         await asyncio.sleep(RETRY_SECONDS)
 
 
-async def current_membership(read: BackgroundReader, metadata: MetadataClient) -> Membership:
+async def current_membership(read_local: LocalReader, metadata: MetadataClient) -> Membership:
     """Return the newest membership. This waits out an election, and raises as `change_membership` does."""
-    return await change_membership(read, metadata, lambda unchanged: unchanged)
+    return await change_membership(read_local, metadata, lambda unchanged: unchanged)
 
 
 async def _try_change(
-    read: BackgroundReader, metadata: MetadataClient, change: Callable[[Membership], Membership]
+    read_local: LocalReader, metadata: MetadataClient, change: Callable[[Membership], Membership]
 ) -> Membership:
-    if await read(get_membership):  # A standalone node has no membership to bring up to date.
+    if await read_local(get_membership):  # A standalone node has no membership to bring up to date.
         await metadata.sync()
-    if (current := await read(get_membership)) is None:
+    if (current := await read_local(get_membership)) is None:
         raise Conflict("this node is standalone, or has not joined its cluster yet. See `meridian cluster create`")
     if (new := change(current)) is current:
         return current

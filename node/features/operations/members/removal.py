@@ -38,7 +38,7 @@ from node.features.placement.copies.survey import survey_layout
 from node.management.controllers import Controller, ControllerContext
 from node.management.operation import operation
 from node.management.services import Services
-from node.metadata.background_reads import BackgroundReader
+from node.metadata.background_reads import LocalReader
 from node.metadata.watch import MEMBERSHIP
 from node.resources.keys import KEY_KIND
 from node.runtime.alarm import read_alarm
@@ -125,7 +125,7 @@ async def get_removal(services: Services, request: MemberRequest) -> Removal:
     is_this_member = name == services.config.node.name
     alarm = read_alarm(services.config.data)
     # A removed member can no longer confirm its reads, and may never apply its removal.
-    read = services.this_member.read if is_this_member else services.read
+    read = services.this_member.read_local if is_this_member else services.read
     membership = await read(get_membership)
     if membership is None:
         raise Conflict("this node is standalone, or has not joined its cluster yet")
@@ -139,10 +139,10 @@ async def get_removal(services: Services, request: MemberRequest) -> Removal:
         return Removal(name, removed=True, warnings=tuple(_warnings(membership)))
 
     require_member(membership, name)
-    layout = await survey_layout(services.config, services.cluster, services.this_member.read)
+    layout = await survey_layout(services.config, services.cluster, services.this_member.read_local)
     if all(holder.name != name for holder in layout.holders):  # It was removed during the survey.
         return await get_removal.handler(services, request)
-    return await _progress(services.this_member.read, membership, layout, name)
+    return await _progress(services.this_member.read_local, membership, layout, name)
 
 
 @operation("DELETE", _PATH, Action.MANAGE, InvalidRequest, Conflict)
@@ -161,8 +161,8 @@ async def _remove_by_force(services: Services, request: RemovalRequest) -> Remov
     warnings += await revoke_access(services, name)
 
     layout = await survey_layout(services.config, services.cluster, services.read)
-    counts = await BlobCounts().updated(services.this_member.read)
-    safety = await assess(services.this_member.read, services.cluster, layout, counts)
+    counts = await BlobCounts().updated(services.this_member.read_local)
+    safety = await assess(services.this_member.read_local, services.cluster, layout, counts)
     return Removal(name, removed=True, warnings=tuple(warnings), images=safety.images, truncated=safety.truncated)
 
 
@@ -261,7 +261,7 @@ async def remove_leaving_members(context: ControllerContext) -> None:
     changes = context.watch(MEMBERSHIP)
     leaving_since: dict[str, float] = {}
     while True:
-        leaving = await context.read(_leaving_members)
+        leaving = await context.read_local(_leaving_members)
         if not leaving:
             leaving_since.clear()
             leaving = await context.until(_leaving_members, MEMBERSHIP)
@@ -297,18 +297,18 @@ async def finish_removal(context: ControllerContext, name: str, *, waits_for_int
         Conflict: the removal is blocked.
     """
     await context.metadata.sync()
-    membership = await context.read(get_membership)
+    membership = await context.read_local(get_membership)
     member = membership.get(name) if membership else None
     if membership is None or member is None or not member.leaving:
         return
 
-    layout = await survey_layout(context.config, context.cluster, context.read)
+    layout = await survey_layout(context.config, context.cluster, context.read_local)
     is_reachable = any(holder.name == name and holder.reachable for holder in layout.holders)
-    intents = await context.read(partial(intents_of, member=name))
+    intents = await context.read_local(partial(intents_of, member=name))
     if waits_for_intents and is_reachable and intents:
         return
 
-    removal = await _progress(context.read, membership, layout, name)
+    removal = await _progress(context.read_local, membership, layout, name)
     if removal.blocked:
         raise Conflict(removal.blocked)
 
@@ -317,7 +317,7 @@ async def finish_removal(context: ControllerContext, name: str, *, waits_for_int
         return current.without(name, revoke_ms=clock.cluster_ms()) if is_unchanged else current
 
     if not removal.remaining_blobs:
-        await change_membership(context.read, context.metadata, change)
+        await change_membership(context.read_local, context.metadata, change)
 
 
 def _with_leaving(name: str, leaving: bool, membership: Membership) -> Membership:
@@ -327,18 +327,18 @@ def _with_leaving(name: str, leaving: bool, membership: Membership) -> Membershi
     return membership if member.leaving == leaving else membership.with_member(replace(member, leaving=leaving))
 
 
-async def _progress(read: BackgroundReader, membership: Membership, layout: Layout, name: str) -> Removal:
+async def _progress(read_local: LocalReader, membership: Membership, layout: Layout, name: str) -> Removal:
     layout = layout.with_leaving(name)
     blobs = 0
     size_bytes = 0
     sample = list[int]()
-    async for group in scan(read):
+    async for group in scan(read_local):
         if layout.depends_on(name, group.stores):
             blobs += group.blobs
             size_bytes += group.size_bytes
             sample += group.ids[: MAX_DIGESTS - len(sample)]
 
-    blocked = await read(lambda txn: layout.removal_refusal(name, membership, load_blobs(txn, sample)))
+    blocked = await read_local(lambda txn: layout.removal_refusal(name, membership, load_blobs(txn, sample)))
     blocked = blocked or bootstrap_refusal(membership, membership.without(name))
     is_leaving = require_member(membership, name).leaving
     return Removal(name, leaving=is_leaving, remaining_blobs=blobs, remaining_bytes=size_bytes, blocked=blocked)

@@ -142,7 +142,7 @@ async def inspect(services: Services, request: NoArguments) -> MemberInspection:
     applied = None
     expires_ms = None
     with suppress(StateRejected, sqlite3.Error, OSError):
-        applied = await services.this_member.read(lambda txn: txn.applied)
+        applied = await services.this_member.read_local(lambda txn: txn.applied)
     with suppress(TlsConfigError):
         expires_ms = int(certificate_expiry(config).timestamp() * 1000) if config.cluster.members else None
     alarm = read_alarm(config.data)
@@ -210,7 +210,7 @@ async def get_cluster_status(services: Services, _: ApiRequest) -> ClusterStatus
     can_check_accounts = quorum.is_confirmed and config.auth.mode != "none"
     return ClusterStatus(
         cluster_id=membership.cluster_id if membership else config.cluster.id,
-        cluster_version=services.state.read(lambda txn: txn.cluster_version),
+        cluster_version=services.state.read_local(lambda txn: txn.cluster_version),
         reported_by=own_name,
         has_quorum=has_quorum,
         tolerated_failures=max(spare_voters(rows, needed), 0) if has_quorum else 0,
@@ -223,7 +223,7 @@ async def get_cluster_status(services: Services, _: ApiRequest) -> ClusterStatus
         links=links,
         removed=alarm is not None and alarm.kind == "removed",
         needs_administrator=can_check_accounts and not await _has_administrator(services),
-        drained_regions=tuple(sorted(services.state.read(active_drains))),
+        drained_regions=tuple(sorted(services.state.read_local(active_drains))),
         engine=membership.engine if membership else "raft",
         engine_problem=quorum.problem,
         time_ms=clock.cluster_ms(),
@@ -255,7 +255,7 @@ async def _has_administrator(services: Services) -> bool:
         )
         return any(state.decide(account, Action.MANAGE, ALL_REPOSITORIES).allowed for account in usable)
 
-    return await services.this_member.read(check)
+    return await services.this_member.read_local(check)
 
 
 class _QuorumCheck(NamedTuple):

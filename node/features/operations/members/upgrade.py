@@ -87,19 +87,19 @@ async def version(context: MemberContext, request: NoArguments) -> MemberVersion
 async def get_cluster_version(services: Services, _: ApiRequest) -> ClusterVersion:
     """Get the cluster version, and query every member for the release that it is running."""
     members = await _member_versions(services.cluster)
-    current, held = services.state.read(_version_and_hold)
+    current, held = services.state.read_local(_version_and_hold)
     return ClusterVersion(cluster_version=current, held=held, members=members)
 
 
 async def raise_version(context: ControllerContext) -> None:
     """Raise the cluster version as far as all members allow, until it is the highest that this build supports."""
-    while await context.read(lambda txn: txn.cluster_version) < MAX_CLUSTER_VERSION:
+    while await context.read_local(lambda txn: txn.cluster_version) < MAX_CLUSTER_VERSION:
         await context.until(lambda txn: not _is_held(txn), UPGRADE_POLICY)
         members = await _member_versions(context.cluster)
         supported = min(member.max_cluster_version or 0 for member in members)
 
         # Read the hold again, because querying the members can take seconds.
-        current, held = await context.read(_version_and_hold)
+        current, held = await context.read_local(_version_and_hold)
         if supported > current and not held:
             await context.propose(RaiseClusterVersion(supported))
             log.info("cluster_version_raised", extra={"version": supported})

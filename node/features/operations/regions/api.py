@@ -32,7 +32,7 @@ from node.health.effects import faults
 from node.management.member_health import HealthRequest, MemberHealth, member_health
 from node.management.operation import operation
 from node.management.services import Services
-from node.metadata.background_reads import BackgroundReader
+from node.metadata.background_reads import LocalReader
 from node.schemas.api import ApiRequest
 from node.schemas.base import Schema
 from node.schemas.replication import MAX_DIGESTS
@@ -111,7 +111,7 @@ class DrainStatus(Schema, frozen=True):
 async def list_regions(services: Services, _: ApiRequest) -> RegionList:
     """List the regions, with the address and the health of each member. This works without a quorum."""
     reports = await _query_members(services)
-    drains = services.state.read(active_drains)
+    drains = services.state.read_local(active_drains)
     own_report = reports[0]
 
     members_by_region: dict[str, list[RegionMember]] = {region: [] for region in drains}
@@ -164,14 +164,16 @@ async def get_drain(services: Services, request: RegionRequest) -> DrainStatus:
         await services.metadata.sync()
         leader = (await services.metadata.status()).leader
 
-    drains = services.state.read(active_drains)
+    drains = services.state.read_local(active_drains)
     membership = services.members.membership
     if region not in drains or membership is None:
         return _not_drained(region, {report.region for report in reports})
 
-    intents = await services.this_member.read(partial(intents_on, repository=None))  # Their blobs are counted next.
-    layout = await services.this_member.read(partial(read_layout, services.config, stores))
-    dependent = await _dependent_blobs(services.this_member.read, layout, region)
+    intents = await services.this_member.read_local(
+        partial(intents_on, repository=None)
+    )  # Their blobs are counted next.
+    layout = await services.this_member.read_local(partial(read_layout, services.config, stores))
+    dependent = await _dependent_blobs(services.this_member.read_local, layout, region)
     progress = DrainProgress(
         region=region,
         drained=drains,
@@ -289,18 +291,18 @@ class _DependentBlobs(NamedTuple):
     stuck_blob: str = ""
 
 
-async def _dependent_blobs(read: BackgroundReader, layout: Layout, region: str) -> _DependentBlobs:
+async def _dependent_blobs(read_local: LocalReader, layout: Layout, region: str) -> _DependentBlobs:
     blobs = 0
     size_bytes = 0
     sample = list[int]()
-    async for group in scan(read):
+    async for group in scan(read_local):
         if region in layout.drained_sources(group.stores):
             blobs += group.blobs
             size_bytes += group.size_bytes
             if len(sample) < MAX_DIGESTS:
                 sample += group.ids[: MAX_DIGESTS - len(sample)]
 
-    for blob in await read(partial(load_blobs, ids=sample)):
+    for blob in await read_local(partial(load_blobs, ids=sample)):
         targets = (holder for holder, _ in layout.targets(blob) if holder.region not in layout.drained)
         if layout.drained_sources(blob.stores) and not any(targets):
             return _DependentBlobs(blobs, size_bytes, stuck_blob=f"{blob.repositories[0]}@{blob.digest}")

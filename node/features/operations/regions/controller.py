@@ -27,12 +27,12 @@ async def maintain_drains(context: ControllerContext) -> None:
     """Run until cancelled. A standalone node has nothing to do."""
     changes = context.watch(DRAIN_KIND, MEMBERSHIP)
     while context.config.cluster.members:
-        drains = await context.read(active_drains)
-        if command := await context.read(_delete_ended):
+        drains = await context.read_local(active_drains)
+        if command := await context.read_local(_delete_ended):
             await context.proposer.propose(command)
 
         if context.config.node.region in drains:
-            await hand_over(context.cluster, context.metadata, await context.read(_successors))
+            await hand_over(context.cluster, context.metadata, await context.read_local(_successors))
             await changes.wait(HAND_OVER_SECONDS)
         else:
             await changes.wait(_seconds_until_first_end(drains))
@@ -42,7 +42,7 @@ async def report_drain(context: ControllerContext) -> None:
     """Set the gauge that shows whether this member's region is drained, until cancelled."""
     changes = context.watch(DRAIN_KIND, MEMBERSHIP)
     while context.config.cluster.members:
-        drains = await context.read(active_drains)
+        drains = await context.read_local(active_drains)
         REGION_DRAINED.set(context.config.node.region in drains)
         await changes.wait(_seconds_until_first_end(drains))
 

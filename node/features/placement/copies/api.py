@@ -26,7 +26,7 @@ from node.features.placement.copies.survey import survey_layout
 from node.features.placement.copies.unrecorded import without_copied_blobs
 from node.management.operation import operation
 from node.management.services import Services
-from node.metadata.background_reads import BackgroundReader
+from node.metadata.background_reads import LocalReader
 from node.schemas.api import ApiRequest
 from node.schemas.base import NoArguments, Schema
 from node.schemas.replication import MAX_DIGESTS, BlobPresence, DigestsRequest, MemberStatus
@@ -95,13 +95,13 @@ async def get_blob_safety(services: Services, _: ApiRequest) -> BlobSafety:
     layout, repairs = await asyncio.gather(
         survey_layout(services.config, services.cluster, services.read), _repair_reports(services.cluster)
     )
-    counts = await current_counts(services.config, services.this_member.read)
-    counts = await without_copied_blobs(services.config, services.this_member.read, layout, counts)
-    return await assess(services.this_member.read, services.cluster, layout, counts, repairs)
+    counts = await current_counts(services.config, services.this_member.read_local)
+    counts = await without_copied_blobs(services.config, services.this_member.read_local, layout, counts)
+    return await assess(services.this_member.read_local, services.cluster, layout, counts, repairs)
 
 
 async def assess(
-    read: BackgroundReader,
+    read_local: LocalReader,
     cluster: ClusterClient,
     layout: Layout,
     counts: BlobCounts,
@@ -114,7 +114,7 @@ async def assess(
     A blob that a reachable member has in its store is neither lost nor unreachable. With the file of this member's
     `inventory`, the members are asked only about the blobs that it lists, so a very recent copy may be overlooked.
     """
-    missing = _MissingBlobs(read, cluster, layout, inventory)
+    missing = _MissingBlobs(read_local, cluster, layout, inventory)
     await missing.add_unreadable(counts)
     for report in repairs:
         await missing.add_lost_files(report)
@@ -175,9 +175,9 @@ _State = Literal["lost", "unreachable"]
 class _MissingBlobs:
     """Collects the number of blobs that no reachable member has, and the images that need them."""
 
-    def __init__(self, read: BackgroundReader, cluster: ClusterClient, layout: Layout, inventory: Path | None) -> None:
+    def __init__(self, read_local: LocalReader, cluster: ClusterClient, layout: Layout, inventory: Path | None) -> None:
         self._inventory = inventory
-        self._read = read
+        self._read_local = read_local
         self._cluster = cluster
         self._layout = layout
         self._examined: set[int] = set()
@@ -195,7 +195,7 @@ class _MissingBlobs:
 
         ids_by_state = defaultdict[_State, list[int]](list)
         room = MAX_EXAMINED_BLOBS
-        async for group in counts.find(self._read, is_unreadable):
+        async for group in counts.find(self._read_local, is_unreadable):
             state = self._state_of(group.stores)
             ids = group.ids[:room]
             ids_by_state[state] += ids
@@ -213,7 +213,7 @@ class _MissingBlobs:
         """Add the blobs that are missing from the only store in which they are recorded."""
         digests = [Digest.parse(text) for text in report.lost_digests]
         if digests:
-            await self._examine(await self._read(partial(blob_ids, digests=digests)), "lost")
+            await self._examine(await self._read_local(partial(blob_ids, digests=digests)), "lost")
         if report.lost > len(digests):
             self.blobs["lost"] += report.lost - len(digests)
             self.is_truncated = True
@@ -225,9 +225,9 @@ class _MissingBlobs:
         new_ids = [blob_id for blob_id in ids if blob_id not in self._examined]
         self._examined.update(new_ids)
         for start in range(0, len(new_ids), MAX_DIGESTS):
-            blobs = await self._read(partial(load_blobs, ids=new_ids[start : start + MAX_DIGESTS]))
+            blobs = await self._read_local(partial(load_blobs, ids=new_ids[start : start + MAX_DIGESTS]))
             absent = await self._absent_everywhere(blobs)
-            await self._read(partial(self._add_blobs, absent, state))
+            await self._read_local(partial(self._add_blobs, absent, state))
 
     async def _absent_everywhere(self, blobs: Sequence[Blob]) -> list[Blob]:
         digests = [blob.digest for blob in blobs]

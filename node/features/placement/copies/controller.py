@@ -53,7 +53,7 @@ async def keep_blobs_safe(context: ControllerContext) -> None:
         return
     await context.until(get_membership, MEMBERSHIP)
     replies = await survey(context.cluster)
-    layout = await context.read(partial(read_layout, context.config, replies))
+    layout = await context.read_local(partial(read_layout, context.config, replies))
     await _CopyController(context, replies, layout).run()
 
 
@@ -91,7 +91,7 @@ class _Reporter:
         if started_at < self._ended_at + pause_factor * self._last_seconds:
             return
 
-        counts = await self._counts.updated(self._context.read)
+        counts = await self._counts.updated(self._context.read_local)
         if counts.cursor != self._counts.cursor:
             await asyncio.to_thread(save_counts, self._context.config, counts)
         self._counts = counts
@@ -108,13 +108,13 @@ class _Reporter:
         reachable = {name: reply is not None for name, reply in replies.items() if name != config.node.name}
         self.peers = len(reachable)
         metrics.replace_series(metrics.metrics().peer_reachable, reachable)
-        return await self._context.read(partial(read_layout, config, replies))
+        return await self._context.read_local(partial(read_layout, config, replies))
 
     async def _set_gauges(self, layout: Layout) -> None:
         # Every member reports, so asking all members about every missing blob grows with the square of their number.
         inventory = self._context.inventory if self.peers > MAX_FULLY_QUERIED_PEERS else None
-        counts = await without_copied_blobs(self._context.config, self._context.read, layout, self._counts)
-        safety = await assess(self._context.read, self._context.cluster, layout, counts, inventory=inventory)
+        counts = await without_copied_blobs(self._context.config, self._context.read_local, layout, self._counts)
+        safety = await assess(self._context.read_local, self._context.cluster, layout, counts, inventory=inventory)
         if safety.lost_blobs > self._lost_blobs:
             log.error("images_lost", extra={"blobs": safety.lost_blobs, "images": len(safety.images)})
         self._lost_blobs = safety.lost_blobs
@@ -139,14 +139,14 @@ class _CopyController:
         self._stepped = asyncio.Event()  # Set after each step of the copier, of which each survey causes one.
 
     async def run(self) -> None:
-        cursor = await self._context.read(lambda txn: txn.applied)
+        cursor = await self._context.read_local(lambda txn: txn.applied)
         await run_all(
             [self._survey(), self._copy(cursor), self._copier.record_copies(), self._scan(), self._follow_renames()]
         )
 
     async def _follow_renames(self) -> None:
         """Request a scan after a rename, because the new name can need more copies."""
-        cursor = await self._context.read(latest_cursor)
+        cursor = await self._context.read_local(latest_cursor)
         async for batch in self._context.events(EventType.REPOSITORY_RENAMED, cursor=cursor):
             if batch.events:
                 self._copier.has_skipped = True
@@ -154,7 +154,7 @@ class _CopyController:
     async def _survey(self) -> None:
         changes = self._context.watch(MEMBERSHIP)
         while True:
-            if command := await self._context.read(partial(record_stores, self._replies)):
+            if command := await self._context.read_local(partial(record_stores, self._replies)):
                 await self._context.proposer.propose(command)
 
             knows_all_stores = all(holder.store for holder in self._layout.holders)
@@ -164,8 +164,8 @@ class _CopyController:
 
     async def _copy(self, cursor: int) -> None:
         while True:
-            self._layout = await self._context.read(partial(read_layout, self._context.config, self._replies))
-            cursor, changed = await self._context.read(partial(changed_blobs, after=cursor, limit=MAX_PENDING))
+            self._layout = await self._context.read_local(partial(read_layout, self._context.config, self._replies))
+            cursor, changed = await self._context.read_local(partial(changed_blobs, after=cursor, limit=MAX_PENDING))
             self._copier.add_changed(dict(changed), MAX_PENDING)
             if len(changed) == MAX_PENDING:
                 self._copier.has_skipped = True
@@ -190,8 +190,8 @@ class _CopyController:
                 await self._next_step()
 
     async def _queue_older_blobs(self) -> None:
-        counts = await current_counts(self._context.config, self._context.read)
-        async for group in counts.find(self._context.read, self._may_need_copy):
+        counts = await current_counts(self._context.config, self._context.read_local)
+        async for group in counts.find(self._context.read_local, self._may_need_copy):
             ids = group.ids
             max_blobs = STEP_SIZE if group.size_bytes <= SMALL_BLOB_BYTES * group.blobs else BATCH_SIZE
             for start in range(0, len(ids), BATCH_SIZE):

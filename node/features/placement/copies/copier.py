@@ -129,7 +129,7 @@ class Copier:
         now = clock.monotonic()
         due = self._take_due(now)
         unrecorded = set(self._unrecorded)  # A record that is applied during the read may be missing from its result.
-        blobs = await self._context.read(partial(load_blobs, ids=list(due), is_wanted=layout.may_need_copy))
+        blobs = await self._context.read_local(partial(load_blobs, ids=list(due), is_wanted=layout.may_need_copy))
 
         batches = defaultdict[tuple[Holder, bool], _Batch](dict)  # By member, and by whether it is asked to fetch.
         unreadable: _Batch = {}

@@ -20,7 +20,7 @@ from consensus.state.read.gc_queries import BlobCursor
 from consensus.state.read.view import ReadTxn
 from node.config.schema import Config
 from node.features.placement.copies.queries import BlobGroup, all_pages, changed_pages, read_page
-from node.metadata.background_reads import BackgroundReader
+from node.metadata.background_reads import LocalReader
 from node.runtime.launch import BLOB_COUNTS_FILE
 from node.supervisor.handles import runtime_directory
 
@@ -46,21 +46,21 @@ class BlobCounts(msgspec.Struct, frozen=True):
             yield from groups
 
     async def find(
-        self, read: BackgroundReader, is_wanted: Callable[[frozenset[str]], bool]
+        self, read_local: LocalReader, is_wanted: Callable[[frozenset[str]], bool]
     ) -> AsyncIterator[BlobGroup]:
         """Yield the current groups whose stores satisfy `is_wanted`. Only pages that had such a group are read."""
         for page, counted in sorted(self.pages.items()):
             if not any(is_wanted(group.stores) for group in counted):
                 continue
-            for group in await read_page(read, page):
+            for group in await read_page(read_local, page):
                 if is_wanted(group.stores):
                     yield group
 
-    async def updated(self, read: BackgroundReader) -> BlobCounts:
+    async def updated(self, read_local: LocalReader) -> BlobCounts:
         """Return the counts for the current state. Only the pages that have changed are read."""
-        counts, outdated_pages = await read(self._start_update)
+        counts, outdated_pages = await read_local(self._start_update)
         for page in outdated_pages:
-            groups = await read_page(read, page)
+            groups = await read_page(read_local, page)
             counts.pages[page] = [
                 GroupCount(group.stores, group.blobs, group.size_bytes, group.oldest_ms) for group in groups
             ]
@@ -72,13 +72,13 @@ class BlobCounts(msgspec.Struct, frozen=True):
         return BlobCounts(BlobCursor.at(txn)), all_pages(txn)
 
 
-async def current_counts(config: Config, read: BackgroundReader) -> BlobCounts:
+async def current_counts(config: Config, read_local: LocalReader) -> BlobCounts:
     """Return the counts for this node's current state. Without saved counts, this scans all blobs."""
     saved = BlobCounts()
     with suppress(OSError, *DECODE_ERRORS):
         content = await asyncio.to_thread(_counts_file(config).read_bytes)
         saved = msgspec.msgpack.decode(content, type=BlobCounts)
-    return await saved.updated(read)
+    return await saved.updated(read_local)
 
 
 def save_counts(config: Config, counts: BlobCounts) -> None:

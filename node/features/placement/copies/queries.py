@@ -10,7 +10,7 @@ from consensus.model.names import Digest
 from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.features.placement.copies.plan import Blob
-from node.metadata.background_reads import BackgroundReader, throttle
+from node.metadata.background_reads import LocalReader, throttle
 
 PAGE_SIZE = 2000  # Page n has the blobs whose row id, divided by this, is n.
 MAX_REPOSITORIES = 64  # A blob that is in more repositories follows the rules of the oldest ones.
@@ -59,17 +59,17 @@ class BlobGroup(NamedTuple):
         return [int(text) for text in self.packed_ids.split(",")]
 
 
-async def scan(read: BackgroundReader) -> AsyncIterator[BlobGroup]:
+async def scan(read_local: LocalReader) -> AsyncIterator[BlobGroup]:
     """Yield all blobs that belong to a repository. SQLite groups each page, so little work is left for Python."""
-    for page in await read(all_pages):
-        for group in await read_page(read, page):
+    for page in await read_local(all_pages):
+        for group in await read_page(read_local, page):
             yield group
 
 
-async def read_page(read: BackgroundReader, page: int) -> list[BlobGroup]:
+async def read_page(read_local: LocalReader, page: int) -> list[BlobGroup]:
     """Return the groups of one page, and pause in proportion to the time that this took."""
     started_at = clock.monotonic()
-    groups = await read(partial(_groups, page))
+    groups = await read_local(partial(_groups, page))
     await throttle(started_at)
     return groups
 

@@ -18,7 +18,7 @@ from node.cluster.settings import current_settings
 from node.cluster.stores import STORES_KIND, MemberStore, member_stores
 from node.config.schema import Config
 from node.features.placement.copies.plan import COPY_RULE, Holder, Layout, decode_rules
-from node.metadata.background_reads import BackgroundReader
+from node.metadata.background_reads import LocalReader
 from node.schemas.replication import BlobPresence, DigestsRequest
 
 Replies = Mapping[str, BlobPresence | None]  # By member name. None stands for a member that did not respond.
@@ -55,10 +55,10 @@ def read_layout(config: Config, replies: Replies, txn: ReadTxn) -> Layout:
     )
 
 
-async def survey_layout(config: Config, cluster: ClusterClient, read: BackgroundReader) -> Layout:
+async def survey_layout(config: Config, cluster: ClusterClient, read_local: LocalReader) -> Layout:
     """Ask all members for their stores, and return the resulting layout."""
     replies = await survey(cluster)
-    return await read(partial(read_layout, config, replies))
+    return await read_local(partial(read_layout, config, replies))
 
 
 def record_stores(replies: Replies, txn: ReadTxn) -> WriteResources | None:

@@ -23,14 +23,14 @@ from node.features.placement.copies.queries import (
     sizes_and_times,
 )
 from node.features.placement.residency.queries import repository_names
-from node.metadata.background_reads import BackgroundReader
+from node.metadata.background_reads import LocalReader
 from replication.placement.rules import denied_regions
 
 MAX_EXAMINED_BLOBS = 50_000  # Older blobs keep counting as single copies, so the risk is never understated.
 
 
 async def without_copied_blobs(
-    config: Config, read: BackgroundReader, layout: Layout, counts: BlobCounts
+    config: Config, read_local: LocalReader, layout: Layout, counts: BlobCounts
 ) -> BlobCounts:
     """Return the counts without the blobs that have one recorded copy, and another one on an available member.
 
@@ -42,10 +42,12 @@ async def without_copied_blobs(
     def may_have_copy(stores: frozenset[str]) -> bool:
         return len(stores & in_use) == 1 and layout.is_readable(stores) and bool(available - stores)
 
-    denied = await read(partial(_denied_repositories, layout)) if layout.policy.residency else {}
+    denied = await read_local(partial(_denied_repositories, layout)) if layout.policy.residency else {}
     denied_pages = set[int]()
     for store, repositories in denied.items():
-        denied_pages |= await read(partial(pages_with_denied_blobs, denied_repositories=repositories, store=store))
+        denied_pages |= await read_local(
+            partial(pages_with_denied_blobs, denied_repositories=repositories, store=store)
+        )
 
     pages = dict(counts.pages)
     examined = 0
@@ -55,20 +57,20 @@ async def without_copied_blobs(
             continue
 
         pages[page] = []  # Blobs may have changed their group since they were counted.
-        for group in await read_page(read, page):
+        for group in await read_page(read_local, page):
             examined += group.blobs
             has_denied_copies = page in denied_pages and not group.stores.isdisjoint(denied)
             if not has_denied_copies and not may_have_copy(group.stores):
                 pages[page].append(GroupCount(group.stores, group.blobs, group.size_bytes, group.oldest_ms))
                 continue
 
-            ids_by_denial = await read(partial(_by_denying_stores, denied, group))
+            ids_by_denial = await read_local(partial(_by_denying_stores, denied, group))
             for denying, ids in ids_by_denial.items():
                 recorded = group.stores & in_use
                 lasting = recorded - denying
                 others = available - recorded - denying if may_have_copy(lasting) else set()
                 stores = lasting or frozenset({min(recorded)})  # The last copy is never deleted.
-                pages[page] += await _count_without_copy(config, read, ids, stores, others)
+                pages[page] += await _count_without_copy(config, read_local, ids, stores, others)
     return BlobCounts(counts.cursor, pages)
 
 
@@ -97,10 +99,10 @@ def _by_denying_stores(denied: dict[str, list[int]], group: BlobGroup, txn: Read
 
 
 async def _count_without_copy(
-    config: Config, read: BackgroundReader, ids: list[int], stores: frozenset[str], other_stores: set[str]
+    config: Config, read_local: LocalReader, ids: list[int], stores: frozenset[str], other_stores: set[str]
 ) -> list[GroupCount]:
     """Count the blobs that none of `other_stores` advertises, as one group in `stores` if there are any."""
-    blobs = await read(partial(sizes_and_times, ids=ids))
+    blobs = await read_local(partial(sizes_and_times, ids=ids))
     copied = await asyncio.to_thread(advertised_by, config, other_stores, list(blobs)) if other_stores else set()
     remaining = [size_and_time for digest, size_and_time in blobs.items() if digest not in copied]
     if not remaining:

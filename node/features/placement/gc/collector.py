@@ -61,10 +61,10 @@ class GarbageCollector:
     def __init__(self, context: ControllerContext) -> None:
         self._context = context
         self._blobs = context.blobs
-        self._read = context.read
+        self._read_local = context.read_local
         self._listing = context.cluster.this_member.listing
         self._eraser = BlobEraser(
-            context.config.data, context.blobs, context.proposer, context.read, context.intents.lookup
+            context.config.data, context.blobs, context.proposer, context.read_local, context.intents.lookup
         )
         self._jumps = clock.ClockJumps()
 
@@ -77,11 +77,11 @@ class GarbageCollector:
                 group.create_task(run_with_restarts(self._context.name, job))
 
     async def _update_checkpoint(self) -> None:
-        applied = await self._read(lambda txn: txn.applied)
+        applied = await self._read_local(lambda txn: txn.applied)
         await protection.update_checkpoint(self._blobs, applied, self._context.started_ms)
 
     async def _count_unknown(self) -> None:
-        settings = await self._read(partial(current_settings, self._context.config))
+        settings = await self._read_local(partial(current_settings, self._context.config))
         reported = 0
         while True:
             scan = UnknownContentScan(self._eraser, settings)
@@ -124,7 +124,7 @@ class GarbageCollector:
                 log.warning("gc_failed", extra={"reason": str(error)})
 
     async def _run_round(self, keep_seconds: float) -> None:
-        extended_seconds = await self._read(partial(grace_seconds, keep_seconds=keep_seconds))
+        extended_seconds = await self._read_local(partial(grace_seconds, keep_seconds=keep_seconds))
         # The whole round uses the time that is checked, even if the clock jumps later.
         before = age_cutoff(self._jumps, min(MIN_AGE_SECONDS, extended_seconds))
         if not await self._context.is_clock_in_sync():
@@ -142,7 +142,7 @@ class GarbageCollector:
 
     async def _unlinked_files(self) -> AsyncIterator[Digest]:
         """Yield the stored blobs that belong to no repository, including the cached ones."""
-        for shard in await self._listing.shards(self._read):
+        for shard in await self._listing.shards(self._read_local):
             for digest in shard.unlinked:
                 yield digest
 
@@ -156,7 +156,7 @@ class GarbageCollector:
         after: int | None = 0
         while after is not None:
             started = clock.monotonic()
-            found, after = await self._read(
+            found, after = await self._read_local(
                 partial(orphaned_blobs, store=self._blobs.store_id, after=after, limit=PAGE_SIZE)
             )
             await throttle(started)
@@ -169,12 +169,12 @@ class GarbageCollector:
         Only blobs that were stored between the Unix times `protected_ms` and `before` (in seconds) are deleted.
         Nothing is deleted if the grace period is no longer `keep_seconds`, so that an operator can stop a long round.
         """
-        settings = await self._read(partial(current_settings, self._context.config))
+        settings = await self._read_local(partial(current_settings, self._context.config))
         if settings.gc_grace_seconds != keep_seconds:
             return 0
 
         started = clock.monotonic()
-        unreferenced, _ = await self._read(partial(unlinked_and_unknown_blobs, digests=digests))
+        unreferenced, _ = await self._read_local(partial(unlinked_and_unknown_blobs, digests=digests))
         old = await threads.run(self._blobs.readers, partial(self._blobs.older_than, unreferenced, before))
         if protected_ms:
             protected = {*await self._blobs.stored_before(old, protected_ms / 1000)}

@@ -41,7 +41,7 @@ async def wait_for_round(context: ControllerContext, factor: float = 1.0) -> Set
     started_at = clock.monotonic()
     changes = context.watch(*SETTINGS_KINDS)
     while True:
-        settings = await context.read(partial(current_settings, context.config))
+        settings = await context.read_local(partial(current_settings, context.config))
         remaining_seconds = started_at + factor * round_seconds(settings.gc_grace_seconds) - clock.monotonic()
         if remaining_seconds <= 0:
             return settings
@@ -50,7 +50,7 @@ async def wait_for_round(context: ControllerContext, factor: float = 1.0) -> Set
 
 async def collect(context: ControllerContext) -> None:
     """Run rounds until cancelled. They do nothing while garbage collection is disabled."""
-    previous_index = await context.read(lambda txn: txn.applied)
+    previous_index = await context.read_local(lambda txn: txn.applied)
     jumps = clock.ClockJumps()
     while True:
         await wait_for_round(context)
@@ -65,18 +65,18 @@ async def collect(context: ControllerContext) -> None:
         await _expire_manifests(context)
         if jumps.steady_seconds() >= keep_seconds:  # Marks from a slow clock look older than they are.
             await _sweep_marked(context, keep_seconds)
-        index = await context.read(lambda txn: txn.applied)
+        index = await context.read_local(lambda txn: txn.applied)
         await _mark(context, previous_index)
         previous_index = index
 
 
 async def _agreed_grace_seconds(context: ControllerContext) -> float:
     """Return the grace period, or 0 if it is disabled or depends on the file of a member that has not reported it."""
-    applied = await context.read(applied_settings)
+    applied = await context.read_local(applied_settings)
     if applied.gc_grace_seconds is not None:
         return applied.gc_grace_seconds
 
-    initial = await context.read(initial_settings) or await safest_configured(context)
+    initial = await context.read_local(initial_settings) or await safest_configured(context)
     if initial is None:
         log.warning("gc_failed", extra={"reason": "the grace period is unknown until all members are up"})
         return 0.0
@@ -85,12 +85,12 @@ async def _agreed_grace_seconds(context: ControllerContext) -> float:
 
 async def _expire_manifests(context: ControllerContext) -> None:
     """Remove the deleted manifests that are older than the rollback window."""
-    policy, version = await context.read(history_policy)
+    policy, version = await context.read_local(history_policy)
     now_ms = clock.cluster_ms()
     before_ms = max(0, now_ms - 1000 * policy.rollback_window_seconds)
-    if await context.read(partial(has_expired_manifests, before_ms=before_ms)):
-        before_ms = await context.read(partial(expiry_cutoff, before_ms=before_ms, now_ms=now_ms))
-    while await context.read(partial(has_expired_manifests, before_ms=before_ms)):
+    if await context.read_local(partial(has_expired_manifests, before_ms=before_ms)):
+        before_ms = await context.read_local(partial(expiry_cutoff, before_ms=before_ms, now_ms=now_ms))
+    while await context.read_local(partial(has_expired_manifests, before_ms=before_ms)):
         started = clock.monotonic()
         await context.propose(ExpireManifests(before_ms, version))
         await throttle(started)
@@ -101,7 +101,7 @@ async def _mark(context: ControllerContext, previous_index: int) -> None:
     after: LinkCursor | None = START
     while after is not None:
         started = clock.monotonic()
-        page, after = await context.read(partial(unreferenced_links, after=after, limit=PAGE_SIZE))
+        page, after = await context.read_local(partial(unreferenced_links, after=after, limit=PAGE_SIZE))
         now_ms = clock.cluster_ms()
         unmarked = [blob for blob in page if blob.marked_ms is None or clock.is_future(blob.marked_ms, now_ms)]
         due = [blob for blob in unmarked if blob.mod_index <= previous_index]
@@ -112,12 +112,12 @@ async def _mark(context: ControllerContext, previous_index: int) -> None:
 
 async def _sweep_marked(context: ControllerContext, keep_seconds: float) -> None:
     """Remove from their repositories the blobs that were marked more than the grace period ago."""
-    extended_seconds = await context.read(partial(grace_seconds, keep_seconds=keep_seconds))
+    extended_seconds = await context.read_local(partial(grace_seconds, keep_seconds=keep_seconds))
     before_ms = clock.cluster_ms() - int(1000 * extended_seconds)
     after: LinkCursor | None = START
     while after is not None:
         started = clock.monotonic()
-        page = await context.read(partial(marked_blobs, before_ms=before_ms, after=after, limit=PAGE_SIZE))
+        page = await context.read_local(partial(marked_blobs, before_ms=before_ms, after=after, limit=PAGE_SIZE))
         if page and await _agreed_grace_seconds(context) != keep_seconds:
             return  # An operator who extends the grace period must not have to wait for the end of a long sweep.
         for repository, digests in _batch_by_repository((name, digest) for _, name, digest in page):

@@ -20,7 +20,7 @@ from node.cluster.client import UnreachableMember
 from node.errors import IntentHolderUnreachable, StateUnconfirmed
 from node.features.placement.gc.controller import DIGESTS_PER_COMMAND
 from node.management.services import Services
-from node.metadata.background_reads import BackgroundReader
+from node.metadata.background_reads import LocalReader
 from node.registry.intents.lookup import IntentLookup
 from node.runtime import threads
 from node.schemas.base import Schema
@@ -40,7 +40,7 @@ class BlobEraser:
     data_dir: Path
     blobs: NodeStore
     proposer: Proposer
-    read: BackgroundReader
+    read_local: LocalReader
     intents: IntentLookup
 
     @classmethod
@@ -50,7 +50,7 @@ class BlobEraser:
             services.this_member.state_dir.parent,
             services.this_member.store,
             services.proposer,
-            services.this_member.read,
+            services.this_member.read_local,
             services.registry.intents.lookup,
         )
 
@@ -66,7 +66,7 @@ class BlobEraser:
                 await self._drop_locations(digests)
         except (IntentHolderUnreachable, StateUnconfirmed) as error:
             raise StoreUnavailable(f"cannot tell whether a push needs the blobs: {error}") from error
-        return await self.read(partial(_released, store=self.blobs.store_id, digests=digests))
+        return await self.read_local(partial(_released, store=self.blobs.store_id, digests=digests))
 
     async def _drop_locations(self, digests: Sequence[Digest]) -> None:
         for start in range(0, len(digests), DIGESTS_PER_COMMAND):
@@ -88,7 +88,7 @@ class BlobEraser:
         return await self._erase(released)
 
     async def _erase(self, released: Sequence[Digest]) -> int:
-        sizes = await self.read(partial(recorded_sizes, digests=released))
+        sizes = await self.read_local(partial(recorded_sizes, digests=released))
         erased = await self.blobs.erase(released, partial(self.release, released), sizes)
         await asyncio.to_thread(discard_partial_copies, self.data_dir, released)
 

@@ -53,7 +53,7 @@ async def get_gc_status(services: Services, _: ApiRequest) -> GcStatus:
     deadline = clock.monotonic() + PLAN_SECONDS
     while after is not None and clock.monotonic() < deadline:
         started = clock.monotonic()
-        page = await services.this_member.read(partial(linked_blobs, after=after, limit=SCAN_BATCH_SIZE))
+        page = await services.this_member.read_local(partial(linked_blobs, after=after, limit=SCAN_BATCH_SIZE))
         for blob in page:
             if not blob.referenced:
                 blobs[str(blob.repository)] += 1
@@ -62,7 +62,7 @@ async def get_gc_status(services: Services, _: ApiRequest) -> GcStatus:
         after = page[-1].cursor if len(page) == SCAN_BATCH_SIZE else None
         await asyncio.sleep(clock.monotonic() - started)
 
-    settings = await services.this_member.read(partial(current_settings, services.config))
+    settings = await services.this_member.read_local(partial(current_settings, services.config))
     largest_first = sorted(sizes, key=lambda name: (-sizes[name], name))
     return GcStatus(
         grace_seconds=settings.gc_grace_seconds,

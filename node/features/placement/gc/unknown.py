@@ -116,7 +116,7 @@ class UnknownContentScan:
         """Scan the whole store, and set the gauge. Raises LogError and StoreError."""
         protected_ms = await protected_before_ms(self._store, self._eraser.data_dir)
         batch: list[Digest] = []
-        for shard in await listing.shards(self._eraser.read):
+        for shard in await listing.shards(self._eraser.read_local):
             self.problem = self.problem or shard.problem
             batch.extend(shard.unknown)
             if protected_ms:
@@ -134,13 +134,13 @@ class UnknownContentScan:
 
     async def _scan_blobs(self, digests: list[Digest], protected_ms: int) -> None:
         started = clock.monotonic()
-        unlinked, unknown = await self._eraser.read(partial(unlinked_and_unknown_blobs, digests=digests))
+        unlinked, unknown = await self._eraser.read_local(partial(unlinked_and_unknown_blobs, digests=digests))
         if protected_ms:
             unknown += await self._store.stored_before(unlinked, protected_ms / 1000)
         if not unknown:
             return
 
-        recent_seconds = await self._eraser.read(partial(grace_seconds, keep_seconds=self._recent_seconds))
+        recent_seconds = await self._eraser.read_local(partial(grace_seconds, keep_seconds=self._recent_seconds))
         old = await self._store.stored_before(unknown, time_for_ages() - recent_seconds)
         self.blobs += len(unknown)
         self.recent_blobs += len(unknown) - len(old)
@@ -172,7 +172,7 @@ async def scan_store(services: Services, request: StoreScanRequest) -> UnknownCo
     if refusal := services.store_refusal():
         return UnknownContent(services.this_member.member, services.this_member.region, problem=refusal)
 
-    settings = await services.this_member.read(partial(current_settings, services.config))
+    settings = await services.this_member.read_local(partial(current_settings, services.config))
     scan = UnknownContentScan(BlobEraser.of(services), settings, delete=request.delete)
     try:
         async with asyncio.timeout(request.timeout_seconds):

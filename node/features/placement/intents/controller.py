@@ -41,7 +41,7 @@ class IntentController:
         """Commit the records that the last round saw too, and end idle intents. Return whether there were any."""
         holder = self._holder
         # The state is read first, because an intent's directory is created before the intent is proposed.
-        open_intents = await holder.read(partial(holder.own_intents, repository=None))
+        open_intents = await holder.read_local(partial(holder.own_intents, repository=None))
         versions = await asyncio.to_thread(holder.records.intents)
         await self._commit_old_records(list(versions))
 
@@ -52,7 +52,7 @@ class IntentController:
             uses[intent] = last if last and last.version == version else _Use(version, now)
         self._uses = uses
 
-        is_stepping_down = await holder.read(holder.is_stepping_down)
+        is_stepping_down = await holder.read_local(holder.is_stepping_down)
         idle = [intent for intent, use in uses.items() if is_stepping_down or now - use.seen_at >= IDLE_SECONDS]
         closed = [intent for intent in open_intents if intent not in versions]
         if idle or closed:

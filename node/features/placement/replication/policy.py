@@ -64,9 +64,9 @@ async def review_policy(review: Review) -> None:
     if after.residency != before.residency:
         review.warnings.extend(await asyncio.to_thread(_residency_warnings, review, regions))
         review.warnings.extend(await asyncio.to_thread(_no_region_left, before, after, regions))
-        review.warnings.extend(await review.this_member.read(partial(_unpullable_images, before, after, regions)))
+        review.warnings.extend(await review.this_member.read_local(partial(_unpullable_images, before, after, regions)))
     if newly_pull_only := set(after.pull_only) - set(before.pull_only):
-        review.warnings.extend(await review.this_member.read(partial(_overridden_rules, newly_pull_only)))
+        review.warnings.extend(await review.this_member.read_local(partial(_overridden_rules, newly_pull_only)))
 
     changes_placement = after.rules != before.rules or after.residency != before.residency
     if review.dry_run and after.rules and changes_placement:

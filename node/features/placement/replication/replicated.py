@@ -79,7 +79,7 @@ class ReplicatedImageTracker:
         Return whether another round may find something without a new tag, for example because a blob arrives.
         """
         scanned_before = self._scanned
-        await self._this_member.read(self._examine)
+        await self._this_member.read_local(self._examine)
         await self._confirm_candidates()
 
         if batch := tuple(islice(self._ready, MAX_TAGS)):

@@ -145,7 +145,7 @@ class ReplicationStatus:
                     break
             return found
 
-        return await self._progress(repository, await self._this_member.read(read))
+        return await self._progress(repository, await self._this_member.read_local(read))
 
     async def _progress(
         self, repository: RepositoryName, images: dict[Digest, _Image], *, all_platforms: bool = False
@@ -201,7 +201,7 @@ class ReplicationStatus:
 
         active, _ = await self._active_policy()
         denied = denied_regions(active.policy, repository.value)
-        parts = {} if all_platforms else await self._this_member.read(partial(_needed_parts, repository, digest))
+        parts = {} if all_platforms else await self._this_member.read_local(partial(_needed_parts, repository, digest))
         skipped = {}
         part_by_member = {}
         if denied or parts:
@@ -248,15 +248,17 @@ class ReplicationStatus:
             TooLarge: the image references more than MAX_IMAGE_BLOBS blobs or manifests.
         """
         active, confirmed = await self._active_policy()
-        if not confirmed and (view := await self._this_member.read(lambda txn: txn.resolve(repository, reference))):
+        if not confirmed and (
+            view := await self._this_member.read_local(lambda txn: txn.resolve(repository, reference))
+        ):
             reference = view.digest
 
         image = await self.image(repository, reference)
         digest = Digest.parse(image.digest)
-        placement = await self._this_member.read(lambda txn: placement_of(txn, active.policy, repository, digest))
-        parts = await self._this_member.read(lambda txn: required_parts(txn, active.policy, repository, digest))
+        placement = await self._this_member.read_local(lambda txn: placement_of(txn, active.policy, repository, digest))
+        parts = await self._this_member.read_local(lambda txn: required_parts(txn, active.policy, repository, digest))
         pull_stats = await self._pull_stats(active.policy, repository, digest)
-        rules = await self._this_member.read(lambda txn: denied_by_rule(txn, repository))
+        rules = await self._this_member.read_local(lambda txn: denied_by_rule(txn, repository))
         return explain_placement(
             image, active, placement, pull_stats, denied_by_rule=rules, parts=parts, confirmed=confirmed
         )
@@ -268,7 +270,9 @@ class ReplicationStatus:
         if not policy.prefetch:
             return []
         name = str(repository)
-        manifests = await self._this_member.read(lambda txn: txn.related_manifests(repository, digest, MAX_LISTED))
+        manifests = await self._this_member.read_local(
+            lambda txn: txn.related_manifests(repository, digest, MAX_LISTED)
+        )
         tag_patterns = {tag_pattern_of(name, tag).tags for manifest in manifests for tag in manifest.tags}
         if not tag_patterns:
             return []
@@ -294,12 +298,12 @@ class ReplicationStatus:
 
         options = read_options.get()
         if not (options and options.strict):
-            return await self._this_member.read(query)
+            return await self._this_member.read_local(query)
 
         try:
             active = await self._read(ReadTxn.policy)
         except StateUnconfirmed:
-            if await self._this_member.read(query):
+            if await self._this_member.read_local(query):
                 raise
             return NONE_DENIED
         return denied_regions(active.policy, repository.value)
@@ -314,15 +318,15 @@ class ReplicationStatus:
             policy = txn.policy().policy
             return {digest: required_parts(txn, policy, repository, digest, platform_filter) for digest in images}
 
-        policy_version = (await self._this_member.read(ReadTxn.policy)).version
-        parts = await self._this_member.read(needed_parts)
+        policy_version = (await self._this_member.read_local(ReadTxn.policy)).version
+        parts = await self._this_member.read_local(needed_parts)
         if not any(parts.values()):
             return {}
 
         active, is_confirmed = await self._active_policy()
         if not is_confirmed:
             return {}
-        return parts if active.version == policy_version else await self._this_member.read(needed_parts)
+        return parts if active.version == policy_version else await self._this_member.read_local(needed_parts)
 
     async def _active_policy(self) -> tuple[CurrentPolicy, bool]:
         """Return the policy and whether it is confirmed to be the latest.
@@ -333,7 +337,7 @@ class ReplicationStatus:
         try:
             return await self._read(ReadTxn.policy), True
         except StateUnconfirmed:
-            return await self._this_member.read(ReadTxn.policy), False
+            return await self._this_member.read_local(ReadTxn.policy), False
 
     async def _warning_fields(self, policy: ReplicationPolicy) -> dict[str, Any]:
         """Return the fields of the policy's PolicyWarnings, as keyword arguments."""
@@ -349,11 +353,11 @@ class ReplicationStatus:
         """
         view = None
         if isinstance(reference, Digest):
-            view = await self._this_member.read(lambda txn: txn.resolve(repository, reference))
+            view = await self._this_member.read_local(lambda txn: txn.resolve(repository, reference))
         view = view or await self._read(lambda txn: txn.resolve(repository, reference))
         if view is None:
             raise NotFound(f"manifest {reference} not found in repository {repository}")
-        return view.digest, await self._this_member.read(partial(_read_image, repository, view.digest))
+        return view.digest, await self._this_member.read_local(partial(_read_image, repository, view.digest))
 
 
 def _read_image(repository: RepositoryName, digest: Digest, txn: ReadTxn) -> _Image:

@@ -66,7 +66,7 @@ class ResidencyEnforcer:
 
     def __init__(self, context: ControllerContext) -> None:
         self._context = context
-        self._read = context.read
+        self._read_local = context.read_local
         self._blobs = context.blobs
         self._members = context.cluster
         self._this_member = context.cluster.this_member
@@ -80,7 +80,7 @@ class ResidencyEnforcer:
             await wait_for_round(self._context)
             self._rounds += 1
             self._unresponsive.clear()
-            repository_ids = await self._read(partial(denied_repository_ids, region=self._this_member.region))
+            repository_ids = await self._read_local(partial(denied_repository_ids, region=self._this_member.region))
             if not repository_ids or not await self._blobs.is_maintainer():
                 continue
 
@@ -95,9 +95,9 @@ class ResidencyEnforcer:
     async def _stored_only_for(self, repository_ids: list[int]) -> AsyncIterator[Digest]:
         """Yield the blobs in this store that belong only to these repositories."""
         query = partial(blobs_only_in, repository_ids=repository_ids, store=self._blobs.store_id)
-        for shard in await self._this_member.listing.shards(self._read):
+        for shard in await self._this_member.listing.shards(self._read_local):
             cached = set(shard.cached.packed())
-            for blob in await self._read(partial(query, prefix=shard.prefix)):
+            for blob in await self._read_local(partial(query, prefix=shard.prefix)):
                 if blob.is_recorded or blob.packed in cached:
                     yield Digest.from_bytes(blob.packed)
 
@@ -109,13 +109,13 @@ class ResidencyEnforcer:
         """Delete those of `digests` that are denied here and have enough copies. Return their number."""
         started = clock.monotonic()
         store = self._blobs.store_id
-        min_age_seconds = await self._read(self._min_age_seconds)
+        min_age_seconds = await self._read_local(self._min_age_seconds)
         before = age_cutoff(self._jumps, min_age_seconds)
 
         # Query the store only for these, because requests may cost money.
-        denied = await self._read(partial(self._denied_blobs, digests))
+        denied = await self._read_local(partial(self._denied_blobs, digests))
         old = await threads.run(self._blobs.readers, partial(self._blobs.older_than, denied, before))
-        policy, groups = await self._read(partial(_group_by_requirements, old))
+        policy, groups = await self._read_local(partial(_group_by_requirements, old))
         await throttle(started)
 
         replicated = {digest for blobs in groups for digest in blobs}
@@ -123,10 +123,10 @@ class ResidencyEnforcer:
             replicated -= await self._under_replicated(policy, blobs)
 
         # Check again, because the rule may have been lifted while waiting for the other members.
-        deletable = await self._read(partial(self._denied_blobs, [*replicated]))
+        deletable = await self._read_local(partial(self._denied_blobs, [*replicated]))
         if deletable:
             await self._context.proposer.propose(DropBlobLocations(store, tuple(deletable), denied=True))
-            located = await self._read(lambda txn: txn.blobs_in_store(store, deletable))
+            located = await self._read_local(lambda txn: txn.blobs_in_store(store, deletable))
             deletable = [digest for digest in deletable if digest not in located]
             await threads.run(self._blobs.writers, partial(self._blobs.remove_older_than, deletable, before))
         return len(deletable)
@@ -202,7 +202,7 @@ class ResidencyEnforcer:
         store = StoreId(response.store_id)
         names = {*response.stored}
         confirmed = [digest for digest in blobs if str(digest) in names]
-        located = await self._read(lambda txn: txn.blobs_in_store(store, confirmed))
+        located = await self._read_local(lambda txn: txn.blobs_in_store(store, confirmed))
 
         new_locations = defaultdict[RepositoryName, list[BlobDescriptor]](list)
         for digest in confirmed:
@@ -214,7 +214,7 @@ class ResidencyEnforcer:
             )
             await asyncio.gather(*map(self._context.proposer.propose, commands))
             # Read the locations again, which excludes the blobs that were deleted meanwhile.
-            located = await self._read(lambda txn: txn.blobs_in_store(store, confirmed))
+            located = await self._read_local(lambda txn: txn.blobs_in_store(store, confirmed))
         return located
 
 

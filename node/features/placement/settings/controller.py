@@ -33,7 +33,7 @@ async def safest_configured(context: ControllerContext) -> SettingValues | None:
     reported = {reply.member: reply.values for reply in replies if isinstance(reply, MemberSettings)}
 
     expected = {reply.member for reply in replies}
-    if membership := await context.read(get_membership):  # The client's list of members may lag behind the state.
+    if membership := await context.read_local(get_membership):  # The client's list of members may lag behind the state.
         expected.update(member.name for member in membership.members)
     return SettingValues.safest(reported.values()) if expected <= reported.keys() else None
 
@@ -41,7 +41,7 @@ async def safest_configured(context: ControllerContext) -> SettingValues | None:
 async def record_initial_settings(context: ControllerContext) -> None:
     """Record the initial values as soon as all members respond, unless they have been recorded before."""
     backoff = Backoff(MIN_RETRY_SECONDS, MAX_RETRY_SECONDS)
-    while await context.read(initial_settings) is None:
+    while await context.read_local(initial_settings) is None:
         if values := await safest_configured(context):
             write = ResourceWrite(INITIAL_SETTINGS_KIND, SINGLETON_NAME, msgspec.json.encode(values), expected=0)
             await context.propose(WriteResources((write,), unchanged={}))
@@ -55,7 +55,7 @@ async def log_ignored_keys(context: ControllerContext) -> None:
     own_settings = MemberSettings.from_config(context.config)
     logged: list[IgnoredKey] = []
     async for _ in context.watch(*SETTINGS_KINDS):
-        current = await context.read(partial(ignored_keys, own_settings))
+        current = await context.read_local(partial(ignored_keys, own_settings))
         for ignored in current:
             if ignored not in logged and ignored.configured != ignored.effective:
                 reason = f"the cluster uses {ignored.effective:.10g}: set {ignored.field} in ClusterSettings instead"

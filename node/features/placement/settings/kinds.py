@@ -43,7 +43,7 @@ async def _check_dropped_fields(review: Review) -> None:
     """
     before = decode_settings(review.before)
     after = decode_settings(review.after)
-    initial = await review.this_member.read(initial_settings)
+    initial = await review.this_member.read_local(initial_settings)
 
     for field in SettingValues.__struct_fields__:
         is_dropped = getattr(before, field) is not None and getattr(after, field) is None

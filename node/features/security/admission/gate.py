@@ -34,7 +34,7 @@ from node.features.security.scanning.assignment import assign, plan_jobs
 from node.features.security.scanning.settings import SETTINGS_KINDS, ScanSettings
 from node.features.security.scanning.suppression.withdrawals import WITHDRAWALS_KIND
 from node.management.hooks import GatewayHooks, HookContext
-from node.metadata.background_reads import BackgroundReader
+from node.metadata.consistency import LinearizableReader
 from node.metadata.lease_reads import is_stale_request
 from node.metadata.watch import ANY_WRITE, StateWatch
 
@@ -64,9 +64,11 @@ class _CachedVerdict(NamedTuple):
 
 
 class AdmissionGate:
-    """The implementation of `node.registry.admission.AdmissionCheck`. `read` makes linearizable reads."""
+    """The implementation of `node.registry.admission.AdmissionCheck`."""
 
-    def __init__(self, read: BackgroundReader, this_member: ThisMember, proposer: Proposer, watch: StateWatch) -> None:
+    def __init__(
+        self, read: LinearizableReader, this_member: ThisMember, proposer: Proposer, watch: StateWatch
+    ) -> None:
         self._watch = watch
         self._read = read
         self._this_member = this_member
@@ -158,7 +160,7 @@ class AdmissionGate:
         project_threads = self._threads.setdefault(key.project, asyncio.Semaphore(THREADS - 1))
         async with repository_lock, project_threads:
             query = partial(decide, criteria, key.repository, key.digest)
-            verdict = await self._this_member.read(query, _executor(), take_turns=False)
+            verdict = await self._this_member.read_local(query, _executor(), take_turns=False)
 
         if verdict.missing:  # The verdict expires soon, so that the request is repeated if it is lost.
             retry_ms = clock.cluster_ms() + int(1000 * WAIT_SECONDS)
@@ -176,7 +178,7 @@ class AdmissionGate:
         plan = partial(plan_jobs, jobs=jobs, priority=JobPriority.REQUEST)
         with suppress(LogError, TimeoutError):
             async with asyncio.timeout(0 if is_stale_request() else PROPOSE_SECONDS):
-                assignments = await self._this_member.read(plan, _executor())
+                assignments = await self._this_member.read_local(plan, _executor())
                 await assign(self._proposer, assignments, JobPriority.REQUEST)
 
     def _forget(self, key: tuple[_Key, int], task: asyncio.Task[Verdict]) -> None:

@@ -185,7 +185,7 @@ async def _review(review: Review) -> None:
             review.warnings.append(
                 f"{ADMISSION_KIND} {name} does not cover the repositories nested below {glob}; use {glob}* for those"
             )
-        if policy.denies_third_party and not await review.this_member.read(_uses_syft):
+        if policy.denies_third_party and not await review.this_member.read_local(_uses_syft):
             review.warnings.append(
                 f"{ADMISSION_KIND} {name} cannot refuse programs without a package manager until the cluster uses syft"
             )

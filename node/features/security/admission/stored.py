@@ -11,14 +11,14 @@ from node.errors import ImageRefused
 from node.features.security.admission.kinds import admission_policies
 from node.features.security.admission.verdict import Criteria, Verdict, decide
 from node.features.security.scanning.settings import ScanSettings
-from node.metadata.background_reads import BackgroundReader
+from node.metadata.background_reads import LocalReader
 
 
 @dataclass(frozen=True, slots=True)
 class StoredVerdicts:
     """An `AdmissionCheck` that uses only the stored results of scans and verifications. It returns no warnings."""
 
-    read: BackgroundReader
+    read_local: LocalReader
 
     def admitted_until(self, txn: ReadTxn, repository: RepositoryName, digest: Digest) -> int | None:
         """See `AdmissionCheck.admitted_until`."""
@@ -33,7 +33,7 @@ class StoredVerdicts:
             policies = admission_policies(txn).of(target or repository.value)
             return decide(Criteria(policies, ScanSettings(txn), clock.cluster_ms(), target), repository, digest, txn)
 
-        violations = (await self.read(compute)).enforced
+        violations = (await self.read_local(compute)).enforced
         if violations and not is_exempt:
             reason = f"AdmissionPolicy {violations[0].policy} blocks it: {violations[0].reason}"
             raise ImageRefused(reason, is_pending=any(violation.pending for violation in violations))

@@ -20,7 +20,7 @@ from consensus.system import clock
 from node.errors import InvalidRequest
 from node.features.security.inspection.model import FEED_REVISION
 from node.features.security.scanning import coverage
-from node.metadata.background_reads import BackgroundReader
+from node.metadata.background_reads import LocalReader
 from node.metadata.outcomes import propose
 from node.registry.artifacts import ArtifactWriter, descriptor
 from node.schemas.api import ApiRequest
@@ -113,10 +113,10 @@ def part_files(directory: str) -> list[Path]:
     return sorted(Path(directory).iterdir(), key=lambda file: int(file.name))
 
 
-async def put_feed(read: BackgroundReader, writer: ArtifactWriter, name: str, content: FeedContent) -> Feed:
+async def put_feed(read_local: LocalReader, writer: ArtifactWriter, name: str, content: FeedContent) -> Feed:
     """Push and tag the manifest of a feed whose parts have been stored."""
     digests = [Digest.parse(part) for part in content.parts]
-    blobs = await read(lambda txn: [txn.blob(REPOSITORY, digest) for digest in digests])
+    blobs = await read_local(lambda txn: [txn.blob(REPOSITORY, digest) for digest in digests])
 
     layers = []
     for digest, blob in zip(digests, blobs, strict=True):
@@ -129,9 +129,9 @@ async def put_feed(read: BackgroundReader, writer: ArtifactWriter, name: str, co
     return Feed(content, str(manifest), clock.cluster_ms(), revision=FEED_REVISION)
 
 
-async def change_feeds(read: BackgroundReader, proposer: Proposer, changes: Mapping[str, Feed | None]) -> None:
+async def change_feeds(read_local: LocalReader, proposer: Proposer, changes: Mapping[str, Feed | None]) -> None:
     """Store and remove feeds atomically, and delete their old manifests. An unchanged feed stays as it is."""
-    stored = await read(read_feeds)
+    stored = await read_local(read_feeds)
     writes = []
     old_manifests = []
     for name, new in changes.items():

@@ -88,8 +88,8 @@ class _Matcher:
         started = clock.monotonic()
         if self._digest and not self._index(self._digest).exists():
             superseded = await self._build_index_while_matching(changes)
-            await self._context.read(self._check_version)
-            await feeds.change_feeds(self._context.read, self._context.proposer, dict.fromkeys(superseded))
+            await self._context.read_local(self._check_version)
+            await feeds.change_feeds(self._context.read_local, self._context.proposer, dict.fromkeys(superseded))
 
         if not self._has_matched_all():
             await self._match_all()
@@ -113,7 +113,7 @@ class _Matcher:
         return building.result()
 
     async def _has_failed(self) -> bool:
-        task = await self._context.read(partial(feeds.read_task, feeds.MATCHING))
+        task = await self._context.read_local(partial(feeds.read_task, feeds.MATCHING))
         return bool(task.error)
 
     async def _back_off(self, changes: Subscription, failures: int, reason: str) -> None:
@@ -126,7 +126,7 @@ class _Matcher:
 
     async def _use_previous_index(self) -> None:
         """Keep new images from waiting for the index. The pass that follows corrects their matches."""
-        await self._context.read(self._check_version)
+        await self._context.read_local(self._check_version)
         if self._has_matched_all():
             return
 
@@ -167,7 +167,7 @@ class _Matcher:
         added: dict[str, list[Advisory]] = {}
         newest_ms = 0
         last_url = ""
-        while packages := await self._context.read(partial(self._packages_after, last_url)):
+        while packages := await self._context.read_local(partial(self._packages_after, last_url)):
             matches_by_url = await self._match(packages, self._digest)
             for url, matches in matches_by_url.items():
                 last_url = url
@@ -183,7 +183,7 @@ class _Matcher:
 
     async def _announce(self, added: dict[str, list[Advisory]], newest_ms: int) -> None:
         """Record the events of an update, and then the time up to which findings have been announced."""
-        found = await self._context.cluster.this_member.read(partial(notices.found_notices, added))
+        found = await self._context.cluster.this_member.read_local(partial(notices.found_notices, added))
         records = sum(sum(feed.content.records.values()) for feed in self._feeds.values())
         detail = f"{len(self._feeds)} feeds with {records} records; {len(found)} images have new findings"
 
@@ -195,7 +195,7 @@ class _Matcher:
 
     async def _match_new(self, digest: str) -> bool:
         """Match one page of the packages that have no matches yet, and return whether there were any."""
-        packages = await self._context.read(self._unmatched_packages)
+        packages = await self._context.read_local(self._unmatched_packages)
         if packages:
             await self._match(packages, digest)
         return bool(packages)
@@ -297,7 +297,7 @@ async def match_packages(context: ControllerContext) -> None:
     """Keep the matches of all packages up to date, until cancelled."""
     while True:
         with suppress(_FeedsChanged):
-            matcher = await context.read(lambda txn: _Matcher(context, txn))
+            matcher = await context.read_local(lambda txn: _Matcher(context, txn))
             await matcher.run()
 
 

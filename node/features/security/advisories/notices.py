@@ -85,7 +85,7 @@ async def report_scans(context: ControllerContext) -> None:
         for event in batch.events:
             digest = Digest.parse(event.digest)
             changes = context.watch(ANY_WRITE)
-            while (detail := await context.read(partial(_summary, digest))) is None:
+            while (detail := await context.read_local(partial(_summary, digest))) is None:
                 await changes.wait()
             if detail:
                 notice = Notice("scan.completed", detail, RepositoryName(event.repository), digest, event.resource)

@@ -72,15 +72,15 @@ async def sync_sources(context: ControllerContext) -> None:
     changes = context.watch(SOURCE.name, feeds.TASK_KIND, FEED_KIND, SCAN_POLICY.name, _feed_tags_version)
     try:
         while True:
-            state = await context.read(_read_state)
+            state = await context.read_local(_read_state)
             await _remove_leftovers(context, state)
             idle_seconds = await _sync_due_sources(context, state)
 
-            matching = await context.read(partial(feeds.read_task, feeds.MATCHING))
+            matching = await context.read_local(partial(feeds.read_task, feeds.MATCHING))
             MATCHING_FAILURES.set(matching.failures)
             ages_ms = [clock.age_ms(feed.time_ms) for feed in state.stored_feeds.values()]
             ADVISORIES_AGE.set(min(ages_ms, default=0) / 1000)
-            STALE_ECOSYSTEMS.set(len(await context.read(stale_feeds)))
+            STALE_ECOSYSTEMS.set(len(await context.read_local(stale_feeds)))
 
             await changes.wait(idle_seconds)
     finally:
@@ -103,7 +103,7 @@ async def _remove_leftovers(context: ControllerContext, state: _State) -> None:
         name for name, feed in state.stored_feeds.items() if feed.is_synced and name not in state.source_versions
     ]
     if orphans:
-        await feeds.change_feeds(context.read, context.proposer, dict.fromkeys(orphans))
+        await feeds.change_feeds(context.read_local, context.proposer, dict.fromkeys(orphans))
 
     for name in state.task_names - {*state.source_versions, feeds.MATCHING, feeds.ANNOUNCED}:
         await context.propose(feeds.write_task(name, None))
@@ -130,11 +130,13 @@ async def _sync_if_due(
     context: ControllerContext, name: str, source: AdvisorySource, version: int, feed: feeds.Feed | None
 ) -> feeds.AdvisoryTask:
     """Return the state of the source's task. A changed source and a damaged or outdated feed are due at once."""
-    task = await context.read(partial(feeds.read_task, name))
+    task = await context.read_local(partial(feeds.read_task, name))
     if task.version != version:
         task = feeds.AdvisoryTask(version, synced_ms=task.synced_ms)
 
-    is_usable = feed is not None and not feed.is_outdated and await context.read(partial(feeds.is_intact, name, feed))
+    is_usable = (
+        feed is not None and not feed.is_outdated and await context.read_local(partial(feeds.is_intact, name, feed))
+    )
     needs_repair = not is_usable and not task.failures
     if needs_repair or _seconds_until_due(task, source) <= 0:
         try:
@@ -181,8 +183,8 @@ async def _sync(context: ControllerContext, name: str, url: str, conditions: dic
             digests.append(str(digest))
 
     converted = feeds.FeedContent(url, tuple(digests), summary.records, summary.skipped, summary.newest_ms)
-    feed = await feeds.put_feed(context.read, context.artifacts, name, converted)
-    await feeds.change_feeds(context.read, context.proposer, {name: replace(feed, is_synced=True)})
+    feed = await feeds.put_feed(context.read_local, context.artifacts, name, converted)
+    await feeds.change_feeds(context.read_local, context.proposer, {name: replace(feed, is_synced=True)})
     return next_conditions
 
 

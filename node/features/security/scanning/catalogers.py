@@ -139,9 +139,9 @@ def _decode_choice(rows: ResourceRows) -> CatalogerChoice | None:
 
 async def update_choice(context: ControllerContext, unfit: Container[str]) -> None:
     """Ask the members, and record the choice if it has changed. `unfit` has the other members that cannot run jobs."""
-    previous, version = await context.read(lambda txn: (recorded_choice(txn), txn.kind_mod_index(CHOICE_KIND)))
+    previous, version = await context.read_local(lambda txn: (recorded_choice(txn), txn.kind_mod_index(CHOICE_KIND)))
     reports = await ask_members(context.cluster, unfit)
-    choice = await context.read(partial(_next_choice, reports))
+    choice = await context.read_local(partial(_next_choice, reports))
     if choice != previous:
         write = ResourceWrite(CHOICE_KIND, SINGLETON_NAME, msgspec.json.encode(choice))
         await context.proposer.propose(WriteResources((write,), unchanged={CHOICE_KIND: version}))
@@ -180,7 +180,7 @@ def is_rescan_due(txn: ReadTxn, result: ScanResult, settings: ScanSettings) -> b
 async def usable_cataloger(context: ControllerContext) -> Cataloger | None:
     """Return the cataloger with which this member may scan, or None if it lacks the cluster's."""
     installed = await asyncio.to_thread(installed_cataloger)
-    required = await context.read(lambda txn: cluster_cataloger(txn) or _under_policy(txn, installed))
+    required = await context.read_local(lambda txn: cluster_cataloger(txn) or _under_policy(txn, installed))
     return required if installed.can_act_as(required) else None
 
 

@@ -115,11 +115,11 @@ class JobRun:
             StoreError, OSError, BlobUnknown: a blob is unavailable or this machine failed, before the last attempt.
             ConsensusError, RegistryError: the log failed.
         """
-        priority = await self._context.read(lambda txn: queries.queued_priority(txn, self._job))
+        priority = await self._context.read_local(lambda txn: queries.queued_priority(txn, self._job))
         if priority is None:
             return
 
-        inputs = await self._context.read(self._load)
+        inputs = await self._context.read_local(self._load)
         self._settings = inputs.settings
         if inputs.successor is not None:
             own_name = self._context.config.node.name
@@ -205,7 +205,7 @@ class JobRun:
         outcome: _Outcome | None
         if self._job.kind is JobKind.SIGNATURE:
             # Earlier claims are still true. Without a fingerprint, the job is queued again.
-            earlier = await self._context.read(self._earlier_verification)
+            earlier = await self._context.read_local(self._earlier_verification)
             verification = Verification(earlier.verification.claims, rejected=(reason,))
             signers = "" if is_temporary else self._trust.fingerprint
             result = replace(earlier, signers=signers, verification=verification)
@@ -214,7 +214,7 @@ class JobRun:
             outcome = await self._failed_scan(reason, is_temporary=is_temporary)
         else:
             # A scanner's outage must not block the images that it has passed.
-            previous = await self._context.read(self._last_successful_report)
+            previous = await self._context.read_local(self._last_successful_report)
             report = replace(previous, rescan_error=reason) if previous else ExternalReport(error=reason)
             outcome = _Outcome(report, "scan.failed", reason)
         await self._finish(outcome)
@@ -222,7 +222,7 @@ class JobRun:
     async def _failed_scan(self, reason: str, *, is_temporary: bool) -> _Outcome:
         """A successful scan stays, because a failure would block a running image in every repository that has it."""
         version = ALWAYS_RETRY if is_temporary else self._settings.policy_version
-        earlier = await self._context.read(self._last_successful_scan)
+        earlier = await self._context.read_local(self._last_successful_scan)
         if earlier is None:
             result = ScanResult(error=reason, policy_version=version, cataloger=self._cataloger)
             return _Outcome(result, "scan.failed", reason)
@@ -238,7 +238,7 @@ class JobRun:
         if manifest.kind != "image":
             return None
 
-        previous, stored_layers = await self._context.read(partial(self._earlier_scan, manifest))
+        previous, stored_layers = await self._context.read_local(partial(self._earlier_scan, manifest))
         reusable_layers = await asyncio.to_thread(self._of_this_cataloger, stored_layers)
         inventory = await self._catalog(manifest, reusable_layers, limits)
 
@@ -246,7 +246,7 @@ class JobRun:
         if previous and not sbom:  # Other repositories share the result and keep their SBOM.
             sbom = previous.sbom
 
-        earlier = await self._context.read(self._last_successful_scan)
+        earlier = await self._context.read_local(self._last_successful_scan)
         added_ms = {}
         if earlier:
             added_ms = await asyncio.to_thread(addition_times, earlier, inventory, clock.cluster_ms())
@@ -351,7 +351,7 @@ class JobRun:
         except RuleViolated:
             return ""
 
-        for old in await self._context.read(partial(self._obsolete_sboms, digest)):
+        for old in await self._context.read_local(partial(self._obsolete_sboms, digest)):
             await self._context.proposer.propose(DeleteManifest(repository, old))
         return str(digest)
 
@@ -374,7 +374,7 @@ class JobRun:
         if manifest.kind != "attachment":  # It was pushed again with another type, but repositories share the result.
             return None
 
-        result = await self._context.read(self._earlier_verification)
+        result = await self._context.read_local(self._earlier_verification)
         if result.content_problem != "" and self._trust.project == NO_PROJECT:
             result = replace(result, content_problem=await self._check_content(manifest))
 
@@ -451,7 +451,7 @@ class JobRun:
         except RegionDenied:
             return None
 
-        previous = await self._context.read(self._last_successful_report)
+        previous = await self._context.read_local(self._last_successful_report)
         report = await scan_externally(
             self._context.config, scanner, job.repository.value, str(job.digest), manifest.media_type
         )

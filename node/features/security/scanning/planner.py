@@ -87,15 +87,15 @@ class _Planner:
         cursor = await self._skip_events_while_unused(cursor)
         async for batch in self._context.events("manifest.*", cursor=cursor, limit=BATCH_SIZE):
             if batch.events:
-                work = await self._context.read(partial(self._plan_events, batch.events))
+                work = await self._context.read_local(partial(self._plan_events, batch.events))
                 await self._carry_out(work, JobPriority.PUSH)
 
     async def _skip_events_while_unused(self, cursor: int) -> int:
         """Wait until scanning is in use, and return a cursor from before that time."""
         changes = self._context.watch(*SETTINGS_KINDS, *_SWEEP_KINDS, writes_while(has_results))
         while True:
-            latest = await self._context.read(events.latest_cursor)
-            if await self._context.read(_is_in_use):
+            latest = await self._context.read_local(events.latest_cursor)
+            if await self._context.read_local(_is_in_use):
                 return cursor
             cursor = latest
             await changes.wait()
@@ -104,9 +104,9 @@ class _Planner:
         swept_version = -1
         due_at = 0.0
         async for _ in self._context.watch(*SETTINGS_KINDS, *_SWEEP_KINDS, CLUSTER_VERSION, matched_feeds):
-            version = await self._context.read(_sweep_version)
-            is_active = await self._context.read(lambda txn: ScanSettings(txn).is_active)
-            can_resume_rescans = self._has_postponed_rescans and await self._context.read(are_matched)
+            version = await self._context.read_local(_sweep_version)
+            is_active = await self._context.read_local(lambda txn: ScanSettings(txn).is_active)
+            can_resume_rescans = self._has_postponed_rescans and await self._context.read_local(are_matched)
             if is_active and (version != swept_version or clock.monotonic() > due_at or can_resume_rescans):
                 self._has_postponed_rescans = False
                 swept_version = version
@@ -118,7 +118,7 @@ class _Planner:
         positions: dict[str, ProjectPosition] = {}
         changes = self._context.watch(ADMISSION_KIND)
         while True:
-            changed, seen_index = await self._context.read(partial(_projects_to_sweep, seen_index))
+            changed, seen_index = await self._context.read_local(partial(_projects_to_sweep, seen_index))
             positions |= {project: ProjectPosition(project) for project in sorted(changed)}
             if not positions:
                 await changes.wait()
@@ -126,20 +126,20 @@ class _Planner:
 
             project = next(iter(positions))
             start = positions.pop(project)
-            page = await self._context.read(partial(project_manifests, after=start, limit=BATCH_SIZE))
+            page = await self._context.read_local(partial(project_manifests, after=start, limit=BATCH_SIZE))
             await self._sweep_page([(RepositoryName(position.repository), digest) for position, digest in page])
             if len(page) == BATCH_SIZE:
                 positions[project], _ = page[-1]
 
     async def replace_members(self) -> None:
         while True:
-            queues = await self._context.read(queries.job_queues)
+            queues = await self._context.read_local(queries.job_queues)
             _report_queues(queues)
             if queues or self._unreachable:
                 self._unreachable = await find_unfit_members(self._context.cluster)
 
             for queue in queues:
-                moves = await self._context.read(partial(self._plan_moves, queue.member))
+                moves = await self._context.read_local(partial(self._plan_moves, queue.member))
                 await assign(self._context.proposer, moves, JobPriority.BACKLOG, replaces=queue.member)
 
             if queues or self._unreachable:
@@ -151,20 +151,22 @@ class _Planner:
         """Keep the cluster's cataloger recorded. A cluster that does not scan makes no calls and no writes for it."""
         changes = self._context.watch(*_SWEEP_KINDS, MEMBERSHIP, has_jobs)
         while True:
-            if await self._context.read(_needs_cataloger):
+            if await self._context.read_local(_needs_cataloger):
                 await catalogers.update_choice(self._context, self._unreachable)
-            is_busy = await self._context.read(has_jobs)
+            is_busy = await self._context.read_local(has_jobs)
             await changes.wait(CHECK_SECONDS if is_busy else math.inf)
 
     async def _sweep(self) -> None:
         cursor = queries.ManifestCursor()
-        while page := await self._context.read(partial(queries.manifests_before, cursor=cursor, limit=BATCH_SIZE)):
+        while page := await self._context.read_local(
+            partial(queries.manifests_before, cursor=cursor, limit=BATCH_SIZE)
+        ):
             await self._sweep_page([(manifest.repository, manifest.digest) for manifest in page])
             cursor = page[-1].cursor
 
     async def _sweep_page(self, manifests: list[_Manifest]) -> None:
         started = clock.monotonic()
-        work = await self._context.read(partial(self._plan, manifests, JobPriority.BACKLOG))
+        work = await self._context.read_local(partial(self._plan, manifests, JobPriority.BACKLOG))
         await self._carry_out(work, JobPriority.BACKLOG)
 
         await throttle(started)
@@ -346,8 +348,8 @@ def _needed_jobs(reader: ManifestReader, manifest: ManifestInfo, settings: ScanS
 async def plan_scans(context: ControllerContext) -> None:
     """Keep the queue filled and assigned, until cancelled."""
     planner = _Planner(context)
-    cursor = await context.read(events.latest_cursor)
-    index = await context.read(lambda txn: txn.applied)
+    cursor = await context.read_local(events.latest_cursor)
+    index = await context.read_local(lambda txn: txn.applied)
     await run_all(
         [
             planner.follow_events(cursor),

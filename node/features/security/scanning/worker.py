@@ -155,9 +155,9 @@ class _Worker:
     async def run(self) -> None:
         async with task_group() as group:
             while True:
-                may_scan = await self._context.read(has_jobs) and await self._may_scan()
+                may_scan = await self._context.read_local(has_jobs) and await self._may_scan()
                 taken = Counter(map(_project_of_job, {*self._failed, *self._running}))
-                queued = await self._context.read(partial(self._queued, taken))
+                queued = await self._context.read_local(partial(self._queued, taken))
                 self._failed = {job: self._failed[job] for job in queued if job in self._failed}
                 if not may_scan:
                     queued = {job: priority for job, priority in queued.items() if job.kind is not JobKind.SCAN}
@@ -170,7 +170,7 @@ class _Worker:
 
     async def _may_scan(self) -> bool:
         """Return whether this member has the cluster's cataloger. If not, the leader moves its scans to another one."""
-        if await self._context.read(_awaits_cataloger):
+        if await self._context.read_local(_awaits_cataloger):
             return False
         return await catalogers.usable_cataloger(self._context) is not None
 
@@ -202,7 +202,7 @@ class _Worker:
                 failing_since = clock.monotonic()  # A full disk is no fault of the image, so the job keeps waiting.
                 self._failed[job] = _Failure(failing_since, retry_at=failing_since + FULL_DISK_RETRY_SECONDS)
                 return
-            if await self._context.read(partial(_is_far_above_limit, job)):
+            if await self._context.read_local(partial(_is_far_above_limit, job)):
                 log.warning("scan_job_dropped", extra={"repository": job.repository.value, "digest": str(job.digest)})
                 await self._context.propose(FinishJob(job, None))
                 return

@@ -59,11 +59,11 @@ async def layer(cluster: SharedLogCluster, ap: SharedLogMember) -> str:
 
 
 def is_linked(cluster: SharedLogCluster, digest: str, repository: str = APP) -> bool:
-    return cluster.state.read(lambda txn: txn.blob(RepositoryName(repository), Digest.parse(digest))) is not None
+    return cluster.state.read_local(lambda txn: txn.blob(RepositoryName(repository), Digest.parse(digest))) is not None
 
 
 def open_intents(cluster: SharedLogCluster) -> int:
-    return len(cluster.state.read(lambda txn: intents_on(txn, None)))
+    return len(cluster.state.read_local(lambda txn: intents_on(txn, None)))
 
 
 async def put_image(member: SharedLogMember, *layers: str, repository: str = APP) -> httpx.Response:
@@ -73,7 +73,7 @@ async def put_image(member: SharedLogMember, *layers: str, repository: str = APP
 def restarted_holder(cluster: SharedLogCluster, member: SharedLogMember) -> IntentHolder:
     """Return the holder of another process of the member, whose commands the log does not hold back."""
     holder = member.registry.intents.holder
-    return IntentHolder(holder.member, holder.region, holder.records, holder.blobs, cluster.direct, holder.read)
+    return IntentHolder(holder.member, holder.region, holder.records, holder.blobs, cluster.direct, holder.read_local)
 
 
 @pytest.mark.e2e

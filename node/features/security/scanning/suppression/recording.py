@@ -19,10 +19,10 @@ MAX_WRITES = 100  # Per command.
 
 async def record_withdrawals(context: ControllerContext, claims: Sequence[Claim]) -> None:
     """Record the withdrawals in verified claims, and link their platforms. Raises LogFull or LogUnavailable."""
-    while writes := await context.read(lambda txn: list(withdrawals.missing_writes(txn, claims))):
+    while writes := await context.read_local(lambda txn: list(withdrawals.missing_writes(txn, claims))):
         await _write(context, writes)
 
-    by_image = await context.read(partial(withdrawals.statements_to_record, claims=claims))
+    by_image = await context.read_local(partial(withdrawals.statements_to_record, claims=claims))
     await link_entries(context, by_image.keys())
 
 
@@ -35,11 +35,11 @@ async def link_entries(context: ControllerContext, images: Iterable[Digest]) -> 
     pending = list(seen)
     while pending:
         index = pending.pop()
-        entries = await context.read(partial(entries_of, digest=index))
+        entries = await context.read_local(partial(entries_of, digest=index))
         if not entries:
             continue
 
-        links = await context.read(partial(withdrawals.missing_links, index=index, entries=entries))
+        links = await context.read_local(partial(withdrawals.missing_links, index=index, entries=entries))
         await _write(context, links)
         pending += entries - seen
         seen |= entries

@@ -43,7 +43,7 @@ class OnePass:
     async def watch(self, *_: object) -> AsyncIterator[None]:
         yield
 
-    async def read(self, query: Callable[[ReadTxn], Any]) -> Any:
+    async def read_local(self, query: Callable[[ReadTxn], Any]) -> Any:
         return self._state.read(query)
 
     async def propose(self, command: Command) -> None:

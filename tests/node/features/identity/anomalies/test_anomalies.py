@@ -168,13 +168,13 @@ async def detecting(api: ManagedNode) -> AsyncIterator[None]:
     async def read(query: Any) -> Any:
         nonlocal reads
         reads += 1
-        return await context.read(query)
+        return await context.read_local(query)
 
     async def wait_for_rounds() -> None:
         target = reads + 5
         await until(lambda: reads >= target or (task.done() and task.result()))
 
-    task = asyncio.create_task(controller.detect(replace(context, read=cast(Any, read))))
+    task = asyncio.create_task(controller.detect(replace(context, read_local=cast(Any, read))))
     try:
         await wait_for_rounds()
         yield

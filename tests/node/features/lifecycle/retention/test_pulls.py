@@ -41,7 +41,9 @@ def pending(repo: Repo) -> int:
 async def move_to_log(repo: Repo, monkeypatch: pytest.MonkeyPatch, remaining: int) -> None:
     monkeypatch.setattr(pulls, "CHECK_SECONDS", 0.01)
     node = repo.api.node
-    context = Mock(config=node.config, propose=node.proposer.propose, read=AsyncMock(wraps=node.state_reader.read))
+    context = Mock(
+        config=node.config, propose=node.proposer.propose, read_local=AsyncMock(wraps=node.state_reader.read_local)
+    )
     task = asyncio.create_task(pulls.log_pulls(cast("Any", context)))
     await until(lambda: pending(repo) == remaining)
     task.cancel()

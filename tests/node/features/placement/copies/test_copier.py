@@ -24,7 +24,7 @@ async def test_only_a_blob_that_needs_a_copy_counts_as_timed_out(monkeypatch: py
     blobs = [Blob(1, digest, 1, stores, ("team/app",)), Blob(2, digest, 1, stores, ("scratch/app",))]
     holders = (Holder("eu-1", "eu", "a"), Holder("us-1", "us", "b"))
     before = REGISTRY.get_sample_value("meridian_copy_timeouts_total") or 0
-    subject = copier.Copier(AsyncMock(read=AsyncMock(return_value=blobs)))
+    subject = copier.Copier(AsyncMock(read_local=AsyncMock(return_value=blobs)))
     subject.add([1, 2])
     await subject.step(Layout(holders, rules=(CopyRule(repositories=("scratch/**",), copies=1),)))
     assert REGISTRY.get_sample_value("meridian_copy_timeouts_total") == before + 1
@@ -62,7 +62,7 @@ async def test_backlog_takes_one_round_of_requests_and_few_records(monkeypatch: 
         records.append(command)
         await asyncio.Event().wait()  # Neither a step nor another record waits for the log.
 
-    context = AsyncMock(read=AsyncMock(return_value=blobs), propose=propose)
+    context = AsyncMock(read_local=AsyncMock(return_value=blobs), propose=propose)
     context.cluster.call_each = keep
     subject = copier.Copier(context)
     subject.add(range(len(blobs)))

@@ -44,7 +44,7 @@ async def test_copy_in_a_denied_region_is_not_a_second_copy(tmp_path: Path, monk
                 await api.services.proposer.propose(RecordBlobs(RepositoryName(name), store, (blob,)))
         await api.apply(document("ResidencyRule", "pay", {"repositories": ["pay/**"], "denied_regions": ["ap"]}))
 
-        read = api.services.this_member.read
+        read = api.services.this_member.read_local
         policy = await read(lambda txn: txn.policy().policy)
         layout = Layout((Holder("eu-1", "eu", eu), Holder("ap-1", "ap", ap)), policy=policy)
         counts = await without_copied_blobs(Mock(), read, layout, await BlobCounts().updated(read))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Callable
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import pytest
 
@@ -15,7 +15,7 @@ from consensus.model.policy import ReplicationPolicy, ResidencyRule
 from consensus.state.read.view import ReadTxn
 from node.errors import StateUnconfirmed
 from node.features.placement.replication.status import ReplicationStatus
-from node.metadata.background_reads import BackgroundReader
+from node.metadata.background_reads import LocalReader
 from node.metadata.lease_reads import ReadOptions, read_options
 from tests.support.content import typed_digest
 from tests.support.gateway.policy import replace_policy
@@ -40,10 +40,10 @@ async def set_policy(api: ManagedNode, policy: ReplicationPolicy) -> None:
     await api.services.proposer.propose(replace_policy(api.node.state_reader, policy))
 
 
-async def state(api: ManagedNode, read: BackgroundReader, *, strict: bool = True) -> str:
+async def state(api: ManagedNode, read: LocalReader, *, strict: bool = True) -> str:
     """Return the image's state by digest, on a node whose linearizable reads are made by `read`."""
     read_options.set(ReadOptions(strict=strict))
-    status = ReplicationStatus(replace(api.services, read=read))
+    status = ReplicationStatus(replace(api.services, read=cast(Any, read)))
     (member,) = (await status.image(RepositoryName("team/app"), typed_digest(IMAGE))).members
     return member.state
 

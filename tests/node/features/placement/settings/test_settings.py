@@ -33,7 +33,7 @@ def document(**spec: float) -> dict[str, Any]:
 
 def seen_by_another_leader(node: ManagedNode) -> SettingValues:
     config = Config(gc=GcConfig(grace_seconds=1))
-    return node.services.state.read(lambda txn: current_settings(config, txn))
+    return node.services.state.read_local(lambda txn: current_settings(config, txn))
 
 
 @pytest.mark.parametrize(("other_seconds", "expected_seconds"), [(WEEK, WEEK), (5, 60), (0, 0)])

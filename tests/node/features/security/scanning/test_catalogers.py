@@ -170,7 +170,7 @@ async def test_new_cataloger_reads_the_layers_again_while_the_old_result_counts(
 
 async def test_loss_of_syft_keeps_the_results_until_it_is_turned_off(scanner: Scanner) -> None:
     def recorded() -> Any:
-        return scanner.node.api.services.state.read(catalogers.recorded_choice)
+        return scanner.node.api.services.state.read_local(catalogers.recorded_choice)
 
     await scanner.install(SYFT)
     await scanner.until_scanned_with(SYFT)
@@ -213,7 +213,7 @@ async def test_unavailable_layer_keeps_the_old_result(scanner: Scanner, monkeypa
     monkeypatch.setattr("node.cluster.this_member.ThisMember.fetch", fetch)
     monkeypatch.setattr(worker, "GIVE_UP_SECONDS", -1)
     await scanner.install(SYFT)
-    await until(lambda: fetch.called and not scanner.node.api.services.state.read(has_jobs))
+    await until(lambda: fetch.called and not scanner.node.api.services.state.read_local(has_jobs))
     report = await scanner.report()
     assert (report["status"], report["catalogers"], report["needs_request"]) == ("completed", [str(BUILT_IN)], True)
 
@@ -313,7 +313,7 @@ async def test_rescans_wait_until_the_leader_has_an_index(scanner: Scanner, monk
     await import_records(scanner.node.api, osv_record("PYSEC-2", "PyPI", "django"))
     monkeypatch.setattr(planner, "plan_jobs", plan_jobs := Mock(wraps=assignment.plan_jobs))
     await scanner.install(SYFT)
-    await until(lambda: scanner.node.api.services.state.read(catalogers.cluster_cataloger) == SYFT)
+    await until(lambda: scanner.node.api.services.state.read_local(catalogers.cluster_cataloger) == SYFT)
     plan_jobs.reset_mock()
     await scanner.node.api.apply(document("ScanPolicy", "default", {"timeout": "50s"}))
     await until(lambda: plan_jobs.called)
@@ -333,7 +333,7 @@ async def test_member_without_the_cataloger_gets_no_scans(scanner: Scanner, monk
 
     def member_for(kind: JobKind) -> str:
         job = Job(kind, RepositoryName("team/app"), Digest.parse(IMAGE.digest))
-        return scanner.node.api.services.state.read(lambda txn: assignment.choose_member(txn, job))
+        return scanner.node.api.services.state.read_local(lambda txn: assignment.choose_member(txn, job))
 
     choice = CatalogerChoice(SYFT, {"without": BUILT_IN, "fit": SYFT})
     monkeypatch.setattr(catalogers, "recorded_choice", lambda _: choice)

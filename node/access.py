@@ -68,7 +68,7 @@ class RateLimited(Exception):
 
 
 class Caller:
-    """The sender of a request, with its permissions. This base class may do everything.
+    """The sender of a request, with its permissions. This base class allows nothing.
 
     Attributes:
         name: The principal, such as `user:alice`, `robot:ci` or `anonymous`.
@@ -80,7 +80,7 @@ class Caller:
 
     def allows(self, action: Action, repositories: str = ALL_REPOSITORIES) -> bool:
         """Return whether the action is allowed on a repository, or on every repository that matches a glob."""
-        return True
+        return False
 
     def allows_with_new_token(self, action: Action, repositories: str) -> bool:
         """Return whether the action would be allowed if the scope of the caller's token covered it."""
@@ -102,7 +102,7 @@ class Caller:
         return project_share(project_of(repository)) if repository else address_share(client)
 
     def granted_globs(self, action: Action) -> set[str]:
-        """Return the globs on which the action is granted. `allows` can still refuse it, as with a deny rule."""
+        """Return globs outside which the action is never allowed. Within them, `allows` decides."""
         return {ALL_REPOSITORIES}
 
     def repository_filter(self, *actions: Action) -> Callable[[str], bool]:
@@ -120,7 +120,7 @@ class Caller:
 
     def is_exempt_from_admission(self, repository: str, *, is_signing: bool) -> bool:
         """Return whether the caller may pull blocked images. `is_signing` means that its client is a signing tool."""
-        return is_signing
+        return is_signing and self.allows(Action.MANAGE)
 
     def may_act_as_mirror(self, repository: str) -> bool:
         """Return whether the caller may make changes that the mirrors of this registry do not pass on."""
@@ -154,10 +154,16 @@ class Caller:
         return Forbidden(f"access denied: {self.name} lacks the permission {action}{on_target}")
 
 
-UNRESTRICTED = Caller()
+class _UnrestrictedCaller(Caller):
+    def allows(self, action: Action, repositories: str = ALL_REPOSITORIES) -> bool:
+        return True
 
 
-class SystemCaller(Caller):
+UNAUTHENTICATED = Caller()  # The caller of a request until it has been authenticated.
+UNRESTRICTED: Caller = _UnrestrictedCaller()  # It has every permission, so it must never be a default value.
+
+
+class SystemCaller(_UnrestrictedCaller):
     """A part of the registry that an administrator has configured, such as a controller. It has every permission."""
 
     def __init__(self, component: str) -> None:
@@ -218,7 +224,7 @@ class Authenticator(Protocol):
 class NoAuthentication:
     """The authenticator for `auth.mode = "none"`. It ignores credentials, and returns the same caller for everyone."""
 
-    def __init__(self, caller: Caller = UNRESTRICTED) -> None:
+    def __init__(self, caller: Caller) -> None:
         self._caller = caller
 
     async def authenticate(

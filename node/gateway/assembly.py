@@ -5,13 +5,14 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import AsyncExitStack
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from consensus.proposer import Proposer
 from consensus.state.read.view import StateReader
+from node.access import UNAUTHENTICATED, UNRESTRICTED, NoAuthentication
 from node.api.health import HealthProbe
 from node.api.node_health import Health
 from node.api.oci.context import AccessControl
@@ -109,7 +110,9 @@ async def assemble_gateway(inputs: GatewayInputs, stack: AsyncExitStack) -> Gate
     services = _create_services(inputs, registry, cluster, probe, refusal)
 
     issue_token = None
-    if launch.config.auth.mode != "none":
+    if launch.config.auth.mode == "none":
+        services = replace(services, authenticator=NoAuthentication(UNRESTRICTED))
+    else:
         from node.gateway.auth_wiring import with_authentication
 
         throttle_file = Path(launch.runtime, THROTTLE_FILE)
@@ -199,6 +202,7 @@ def _create_services(
         client_refusal=refusal,
         activity_file=Path(inputs.launch.runtime, ACTIVITY_FILE),
         started_ms=inputs.launch.started_ms,
+        authenticator=NoAuthentication(UNAUTHENTICATED),
         audit=inputs.audit,
     )
 

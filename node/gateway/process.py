@@ -25,6 +25,7 @@ from consensus.state.read.view import ReadTxn, StateReader
 from consensus.system import disk
 from consensus.system.tasks import in_background
 from node import network
+from node.access import UNRESTRICTED, NoAuthentication
 from node.api.activity import ClientActivity
 from node.api.admin import create_admin_app
 from node.api.management.app import ManagementApp, with_management
@@ -174,7 +175,7 @@ async def _start_servers(
 
     from node.gateway.peer_api import serve_peer_api
 
-    member_access = AccessControl(audit=gateway.services.audit)  # The peer listener has authenticated its callers.
+    member_access = AccessControl(NoAuthentication(UNRESTRICTED), audit=gateway.services.audit)
     salvage_app = with_management(create_oci_app(access_control=member_access), trusted_api)
     peer_server = await serve_peer_api(gateway, cluster, observer, salvage_app)
     return [public_server, socket_server, peer_server]

@@ -9,7 +9,7 @@ from urllib.parse import quote, unquote
 
 from consensus.state.commands.base import Actor
 from consensus.system import entropy, tracing
-from node.access import UNRESTRICTED, Caller
+from node.access import UNAUTHENTICATED, UNRESTRICTED, Caller
 from node.config.addresses import client_key
 from node.http.errors import ClientClosedRequest, MalformedRequest, TooManyParameters
 from node.http.forwarded import Forwarded, Headers, reports_https
@@ -114,7 +114,7 @@ class Request:
         self.query: bytes = scope["query_string"]
         self._query = Query(self.query)
         self.headers: dict[bytes, bytes] = dict(scope["headers"])
-        self.caller: Caller = UNRESTRICTED
+        self.caller: Caller = UNAUTHENTICATED
         self.request_id = get_request_id(self.headers)
         self.route = "unknown"
         self.repository = ""

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, TypeVar
 
-from node.access import UNRESTRICTED, Authenticator, Caller, NoAuthentication
+from node.access import UNAUTHENTICATED, Authenticator, Caller
 from node.auth.state import StateCache
 from node.registry.purposes import Purpose, Requester
 from node.runtime.pacing import paced
@@ -34,8 +34,8 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
-async def _unrestricted() -> Caller:
-    return UNRESTRICTED
+async def _unauthenticated() -> Caller:
+    return UNAUTHENTICATED
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -60,7 +60,8 @@ class Services:
         started_ms: The Unix time at which the node's supervisor started.
         access: The compiled state of access control. Get it with `read(access.load)`.
         logins: The login service, or None without authentication.
-        caller, address: The sender of the request that is being handled, and its IP address.
+        caller, address: The sender of the request that is being handled, and its IP address. Outside a request of the
+            management API, the caller has no permissions.
         reauthenticate: Returns that caller with its current permissions, or raises AccessDenied. Streams need this.
     """
 
@@ -86,12 +87,12 @@ class Services:
     activity_file: Path | None = None
     started_ms: int | None = None
     access: StateCache = field(default_factory=StateCache)
-    authenticator: Authenticator = field(default_factory=NoAuthentication)
+    authenticator: Authenticator
     logins: Logins | None = None
     audit: Auditor = no_audit
-    caller: Caller = UNRESTRICTED
+    caller: Caller = UNAUTHENTICATED
     address: str = ""
-    reauthenticate: Callable[[], Awaitable[Caller]] = _unrestricted
+    reauthenticate: Callable[[], Awaitable[Caller]] = _unauthenticated
 
     def stop_streams(self) -> None:
         """Set `stopping`, and wake the handlers that are waiting, so that they notice it."""

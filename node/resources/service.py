@@ -19,7 +19,7 @@ from consensus.state.commands.base import CommandResult, ResultStatus
 from consensus.state.commands.resources import ResourceWrite, WriteResources
 from consensus.state.read.resources import Section
 from consensus.system import clock, entropy
-from node.access import ALL_REPOSITORIES, UNRESTRICTED, Action, Caller, Forbidden
+from node.access import ALL_REPOSITORIES, Action, Caller, Forbidden
 from node.cluster.client import ClusterClient
 from node.cluster.this_member import ThisMember
 from node.config.unit_fields import parse_spec
@@ -98,7 +98,7 @@ class ResourceService:
         request: ApplyRequest,
         *,
         path: str = "resources[{}].",
-        caller: Caller = UNRESTRICTED,
+        caller: Caller,
         deletions: Iterable[ResourceDocument] = (),
     ) -> ApplyResult:
         """Create or replace the request's resources, and optionally prune others, as one atomic change.
@@ -153,9 +153,7 @@ class ResourceService:
             raise InvalidRequest(*problems)
         return wanted
 
-    async def delete(
-        self, kind: str, name: str, version: int | None, *, dry_run: bool, caller: Caller = UNRESTRICTED
-    ) -> ApplyResult:
+    async def delete(self, kind: str, name: str, version: int | None, *, dry_run: bool, caller: Caller) -> ApplyResult:
         """Delete the resource with a qualified name, provided that it has `version` if that is given.
 
         Raises:
@@ -166,7 +164,7 @@ class ResourceService:
         key = Key(self.find_kind(kind).name, name)
         return await self._change({key: _deletion(key, version)}, None, caller, dry_run=dry_run)
 
-    async def delete_project(self, project: str, *, dry_run: bool, caller: Caller = UNRESTRICTED) -> ApplyResult:
+    async def delete_project(self, project: str, *, dry_run: bool, caller: Caller) -> ApplyResult:
         """Delete a project together with its resources. It raises the errors of `delete`."""
         caller.authorize(Action.MANAGE)
         existing = await self._read(partial(read_plan, self._sections_of(project)))

@@ -2,9 +2,21 @@
 
 from __future__ import annotations
 
+from unittest.mock import AsyncMock
+
 import pytest
 
-from node.access import ALL_REPOSITORIES, ANONYMOUS, Action, Caller, Forbidden, NoAuthentication, Unauthenticated
+from node.access import (
+    ALL_REPOSITORIES,
+    ANONYMOUS,
+    UNRESTRICTED,
+    Action,
+    Caller,
+    Forbidden,
+    NoAuthentication,
+    Unauthenticated,
+)
+from node.http.request import Request
 
 APP = "team/app"
 
@@ -21,10 +33,21 @@ class PullOnlyCaller(Caller):
 
 @pytest.mark.parametrize("header", [None, b"Bearer invalid"])
 async def test_without_authentication_every_caller_may_do_everything(header: bytes | None) -> None:
-    caller = await NoAuthentication().authenticate(header, "192.0.2.1")
-    assert NoAuthentication().try_authenticate(header, "192.0.2.1") is caller
+    caller = await NoAuthentication(UNRESTRICTED).authenticate(header, "192.0.2.1")
+    assert NoAuthentication(UNRESTRICTED).try_authenticate(header, "192.0.2.1") is caller
     assert caller.name == ANONYMOUS
     assert all(caller.allows(action) and caller.allows(action, APP) for action in Action)
+
+
+def test_request_has_no_permissions_until_it_is_authenticated() -> None:
+    scope = {"method": "GET", "path": "/v2/", "query_string": b"", "headers": []}
+    caller = Request(scope, AsyncMock(), AsyncMock()).caller
+
+    for action in Action:
+        assert not caller.allows(action, APP)
+        assert not caller.allows_some(action)
+        assert not caller.repository_filter(action)(APP)
+    assert not caller.is_exempt_from_admission(APP, is_signing=True)
 
 
 def test_denial_is_unauthenticated_for_anonymous_and_forbidden_for_users() -> None:

@@ -85,7 +85,7 @@ def create_app(
     registry: Registry,
     *,
     config: Config,
-    access_control: AccessControl | None = None,
+    access_control: AccessControl,
     observe: Observer | None = None,
     upload_proxy: UploadProxy | None = None,
     redirect_url: RedirectUrlFactory | None = None,
@@ -94,13 +94,12 @@ def create_app(
 ) -> OciApp:
     """Create the ASGI application.
 
-    `access_control` defaults to allowing everything. `upload_proxy` forwards upload requests to other nodes.
-    `redirect_url` returns a URL from which clients can download a blob without going through this node. `peer_match`
-    replaces the public routes with those of the peer API.
+    `upload_proxy` forwards upload requests to other nodes. `redirect_url` returns a URL from which clients can download
+    a blob without going through this node. `peer_match` replaces the public routes with those of the peer API.
     """
     context = Context(
         registry=registry,
-        access=access_control or AccessControl(),
+        access=access_control,
         limits=config.limits,
         upload_proxy=upload_proxy,
         redirect_url=redirect_url,

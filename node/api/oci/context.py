@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import Protocol
 
 from consensus.model.names import Digest
-from node.access import Authenticator, NoAuthentication
+from node.access import Authenticator
 from node.api.oci.pagination import LongLists
 from node.api.oci.upload_proxy import UploadProxy
 from node.config.schema import LimitsConfig
@@ -81,12 +81,12 @@ class ManifestBuffer:
 
 @dataclass(frozen=True, slots=True)
 class AccessControl:
-    """The authentication and the audit of requests. The defaults allow everything, and do not serve /token.
+    """The authentication and the audit of requests. Without `issue_token`, /token is not served.
 
     `refusal` returns the message with which all clients are refused, because of a drill or a foreign store, or "".
     """
 
-    authenticator: Authenticator = field(default_factory=NoAuthentication)
+    authenticator: Authenticator
     issue_token: TokenEndpoint | None = None
     audit: Auditor = no_audit
     refusal: Callable[[], str] = lambda: ""

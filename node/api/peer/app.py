@@ -17,9 +17,10 @@ from pathlib import Path
 import msgspec
 
 from consensus.model.names import StoreId
+from node.access import UNRESTRICTED, NoAuthentication
 from node.api.oci import blobs, routes
 from node.api.oci.app import OciApp, create_app
-from node.api.oci.context import Context
+from node.api.oci.context import AccessControl, Context
 from node.api.oci.routes import Endpoint, Route, RouteMatch
 from node.api.peer.batches import BLOB_BATCH
 from node.cluster.inventory_db import read_inventory_page
@@ -98,7 +99,10 @@ def create_peer_app(
         BLOB_BATCH_PATH.encode(): BLOB_BATCH,
         **extra_routes,
     }
-    return create_app(registry, config=config, observe=observe, peer_match=partial(_match, exact))
+    member_access = AccessControl(NoAuthentication(UNRESTRICTED))  # The listener accepts only members' certificates.
+    return create_app(
+        registry, config=config, access_control=member_access, observe=observe, peer_match=partial(_match, exact)
+    )
 
 
 def _int_parameter(request: Request, name: str) -> int:

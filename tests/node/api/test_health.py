@@ -13,9 +13,11 @@ from unittest.mock import Mock
 import httpx
 import pytest
 
+from node.access import UNRESTRICTED, NoAuthentication
 from node.api.health import READ_WAIT_SECONDS, HealthProbe
 from node.api.node_health import OK
 from node.api.oci.app import create_app
+from node.api.oci.context import AccessControl
 from node.config.schema import Config, RegistryConfig
 from node.errors import StateUnconfirmed
 from node.metadata.lease_reads import read_options
@@ -70,7 +72,9 @@ async def client_of(node: FakeNode) -> AsyncIterator[httpx.AsyncClient]:
         withdrawal=lambda: node.withdrawal,
         has_peers=lambda: node.has_peers,
     )
-    app = create_app(Mock(), config=Config(), health=probe)
+    app = create_app(
+        Mock(), config=Config(), access_control=AccessControl(NoAuthentication(UNRESTRICTED)), health=probe
+    )
     async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://registry") as client:
         yield client
 

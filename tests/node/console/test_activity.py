@@ -7,6 +7,7 @@ import pytest
 from consensus.proposer import current_actor
 from consensus.state.commands.base import Actor
 from consensus.state.read.events import is_routine
+from node.access import UNRESTRICTED
 from node.schemas.resources import ApplyRequest, ResourceDocument
 from tests.support.access import SecuredNode
 from tests.support.console.client import LIVE, Browser
@@ -18,7 +19,7 @@ async def test_system_events_are_hidden_without_an_empty_page(
     await secured.robot("by-a-person")
     documents = tuple(ResourceDocument("Robot", f"routine-{number}", {}) for number in range(60))
     token = current_actor.set(Actor("system:test"))
-    await secured.services.resources.apply(ApplyRequest(documents), caller=secured.services.caller)
+    await secured.services.resources.apply(ApplyRequest(documents), caller=UNRESTRICTED)
     current_actor.reset(token)
     monkeypatch.setattr("consensus.state.read.events.MAX_SCANNED", 2)
 

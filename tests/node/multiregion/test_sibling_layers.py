@@ -9,7 +9,9 @@ import pytest
 
 from chaos.harness.images import IMAGE_MANIFEST
 from consensus.model.names import Digest
+from node.access import UNRESTRICTED, NoAuthentication
 from node.api.oci.app import create_app
+from node.api.oci.context import AccessControl
 from tests.support.content import noise, typed_digest
 from tests.support.gateway.cluster import REPOSITORY, ClusterNode, InProcessCluster, two_regions
 from tests.support.gateway.fake_peer import RangeRequest, fake_peer
@@ -117,7 +119,14 @@ async def test_redirect_to_bucket_is_recorded_as_pull(
     async with two_regions(cluster) as (eu, _):
         digest = await eu.push(b"content")
         monkeypatch.setattr(eu.services.remote.blobs, "record_pull", lambda *read: pulls.append(tuple(map(str, read))))
-        transport = httpx.ASGITransport(app=create_app(eu.registry, config=eu.config, redirect_url=link))
+        transport = httpx.ASGITransport(
+            app=create_app(
+                eu.registry,
+                config=eu.config,
+                access_control=AccessControl(NoAuthentication(UNRESTRICTED)),
+                redirect_url=link,
+            )
+        )
         async with httpx.AsyncClient(transport=transport, base_url="http://registry") as client:
             assert (await client.get(blob_url(digest))).status_code == 307
     assert pulls == [(REPOSITORY, digest)]

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from consensus.state.commands.base import Command, CommandResult
+from node.access import UNRESTRICTED
 from tests.support.access import Credentials, SecuredNode, secured_node
 from tests.support.management import Json, document, problems
 
@@ -67,7 +68,7 @@ async def test_project_must_exist_and_allow_the_kind(node: SecuredNode) -> None:
 async def test_project_is_deleted_only_together_with_its_resources(node: SecuredNode) -> None:
     await node.admin.apply(rule("releases", project="pay"), rule("releases", project="pay-eu"))
     assert (await node.admin.client.delete("/resources/Project/pay")).status_code == 409
-    await node.services.resources.delete_project("pay", dry_run=False)
+    await node.services.resources.delete_project("pay", dry_run=False, caller=UNRESTRICTED)
     assert await rules(node) == [("pay-eu", "releases")]
 
 

@@ -16,6 +16,7 @@ from chaos.harness.client import upload_path
 from chaos.harness.images import digest_of
 from consensus.model.names import Digest, RepositoryName
 from consensus.state.commands.scans import Job, JobKind
+from node.access import UNRESTRICTED, NoAuthentication
 from node.api.management.app import with_management
 from node.api.oci.app import create_app
 from node.api.oci.context import AccessControl
@@ -152,7 +153,9 @@ async def salvage(site: Site) -> bool:
     await site.restrict()
     services = site.node.services
     for_members = create_app(
-        services.registry, config=services.config, access_control=AccessControl(audit=services.audit)
+        services.registry,
+        config=services.config,
+        access_control=AccessControl(NoAuthentication(UNRESTRICTED), audit=services.audit),
     )
     transport = httpx.ASGITransport(with_management(for_members, site.node.admin.socket_app))
     async with httpx.AsyncClient(transport=transport, base_url="http://cluster") as http:

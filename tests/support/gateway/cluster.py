@@ -28,8 +28,10 @@ from consensus.replica import Replica
 from consensus.state.commands.blobs import BlobDescriptor, RecordBlobs
 from consensus.state.machine import StateMachine
 from consensus.state.read.view import StateReader
+from node.access import UNRESTRICTED, NoAuthentication
 from node.api.node_health import Health
 from node.api.oci.app import create_app
+from node.api.oci.context import AccessControl
 from node.config.schema import Config
 from node.gateway.assembly import Gateway, GatewayInputs, assemble_gateway
 from node.gateway.cluster_wiring import ClusterServices, connect
@@ -282,7 +284,13 @@ async def _serve_http(gateway: Gateway, region: ClusterNode) -> AsyncIterator[Cl
     region.port = listener.getsockname()[1]
     region.health_table = gateway.inputs.health.table
     forwarder = region.services.upload_proxy
-    app = create_app(region.registry, config=region.config, observe=region.recorder, upload_proxy=forwarder)
+    app = create_app(
+        region.registry,
+        config=region.config,
+        access_control=AccessControl(NoAuthentication(UNRESTRICTED)),
+        observe=region.recorder,
+        upload_proxy=forwarder,
+    )
     server = HttpServer(app, region.config.limits, fast_path=app.fast_path)
     await server.start(listener)
     region.peer_server = await serve_peer_api(gateway, region.services, region.peer_recorder)

@@ -24,7 +24,9 @@ from consensus.state.commands.base import SYSTEM, Actor, Command, CommandResult
 from consensus.state.commands.resources import ResourceWrite, WriteResources
 from consensus.state.read.cluster import MEMBERSHIP_KIND
 from consensus.state.read.view import StateReader
+from node.access import UNRESTRICTED, NoAuthentication
 from node.api.oci.app import create_app
+from node.api.oci.context import AccessControl
 from node.config.schema import Config, NodeConfig, StorageConfig
 from node.registry.intents.holder import CommitRequest, commit_pending
 from node.registry.service import Registry
@@ -153,7 +155,9 @@ async def shared_log_cluster(directory: Path) -> AsyncIterator[SharedLogCluster]
             blobs = MemoryStore(StoreId("a" * 32)) if name == "eu" else shared_store
             others = set(NAMES) - {name}
             registry = make_registry(cluster.log, state, config=config, blobs=blobs, others=others, peers=cluster)
-            transport = httpx.ASGITransport(app=create_app(registry, config=config))
+            transport = httpx.ASGITransport(
+                app=create_app(registry, config=config, access_control=AccessControl(NoAuthentication(UNRESTRICTED)))
+            )
             client = await stack.enter_async_context(httpx.AsyncClient(transport=transport, base_url="http://registry"))
             cluster.members[name] = SharedLogMember(registry, blobs, client)
             stack.push_async_callback(registry.intents.close)

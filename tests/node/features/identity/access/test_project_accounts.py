@@ -12,6 +12,7 @@ from chaos.harness.access import binding
 from consensus.proposer import Proposer
 from consensus.state.commands.base import Command, CommandResult
 from consensus.state.commands.resources import WriteResources
+from node.access import UNRESTRICTED
 from tests.support.access import SecuredNode, headers_of, secured_node
 from tests.support.identity.projects import in_project, new_key, project_with_lead
 from tests.support.management import document
@@ -98,7 +99,7 @@ async def test_a_later_project_of_the_same_name_inherits_nothing(secured: Secure
         in_project("team", document("WorkloadIdentity", "ci", workload)),
         document("RoleBinding", "shared", {"subjects": subjects, "role": "reader", "repositories": ["base"]}),
     )
-    await secured.services.resources.delete_project("team", dry_run=False)
+    await secured.services.resources.delete_project("team", dry_run=False, caller=UNRESTRICTED)
     assert await subjects_by_binding(secured) == {"shared": kept}
 
 

@@ -10,7 +10,7 @@ from enum import StrEnum
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from consensus.model.globs import ANY_SEGMENT, first_segment
-from consensus.model.projects import project_of
+from consensus.model.projects import project_of, repositories_of
 from consensus.model.shares import address_share, project_share
 
 if TYPE_CHECKING:
@@ -31,7 +31,7 @@ class Action(StrEnum):
     PULL_UNVERIFIED = "pull-unverified"  # Pulling an image that an admission policy blocks.
     PUSH = "push"
     DELETE = "delete"
-    GRANT = "grant"  # Managing the resources of a project, or the role bindings and robots of some repositories.
+    GRANT = "grant"  # Managing the resources of a project.
     AUDIT = "audit"
     INSPECT = "inspect"  # Reading the cluster's status and all of its resources.
     MANAGE = "manage"  # Changing the cluster and all of its resources.
@@ -142,6 +142,16 @@ class Caller:
     def why_not_manage(self, kind: str, name: str, spec: Mapping[str, Any]) -> str:
         """Return the reason why `may_manage` is false, or "" if it is true."""
         return "" if self.allows(Action.MANAGE) else "that needs the permission manage"
+
+    def why_not_maintain(self, project: str) -> str:
+        """Return why the caller is not a maintainer of a resource's project, or "" if it is one."""
+        if not project:
+            return (
+                "a resource without a project needs an administrator; add `project:` to it (use --project in commands)"
+            )
+        if not self.allows(Action.GRANT, repositories_of(project)):
+            return f"you do not maintain the project {project}"
+        return ""
 
     def denial(self, action: Action, repositories: str) -> AccessDenied:
         """Return the error for an action that is not allowed."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from datetime import datetime
 from ipaddress import ip_network
 from typing import Annotated, Any, Literal
@@ -11,7 +11,7 @@ from typing import Annotated, Any, Literal
 import msgspec
 from msgspec import Meta
 
-from consensus.model.globs import END, RepositoryGlob, ends_in_single_star, first_segment
+from consensus.model.globs import END, RepositoryGlob, ends_in_single_star
 from consensus.model.projects import PROJECT_KIND, repositories_of, split_name
 from consensus.model.spec import ResourceName, ResourceSpec, choices_from
 from consensus.state.read.rows import ResourceRows
@@ -19,7 +19,6 @@ from node.access import ALL_REPOSITORIES, ANONYMOUS, Action
 from node.resources.kinds import KindGroup, ResourceKind, Review
 
 AUTHENTICATED = "authenticated"
-MAX_DELEGATED_COUNT = 8000  # Of the 10,000 cluster-wide resources that a kind can have.
 MAX_POINTS = 5000  # See `_points`.
 
 REPOSITORY_ACTIONS = frozenset({Action.LIST, Action.PULL, Action.PUSH, Action.DELETE, Action.GRANT, Action.AUDIT})
@@ -95,8 +94,8 @@ class Robot(ResourceSpec, frozen=True):
     repositories: Annotated[
         Repositories,
         Meta(
-            description="The repositories to which the robot is confined, whatever its role bindings grant. Their "
-            "maintainers can manage the robot. It can always read public repositories."
+            description="The repositories to which the robot is confined, whatever its role bindings grant. It "
+            "can always read public repositories."
         ),
     ] = (ALL_REPOSITORIES,)
     allowed_networks: Annotated[
@@ -219,42 +218,28 @@ async def review_robots(review: Review) -> None:
 
 
 def _check_quota(review: Review, kind: str) -> None:
-    """Keep maintainers from slowing down every request, and from using up the resources that administrators need."""
+    """Keep maintainers from slowing down every request."""
     if not review.is_delegated:
         return
 
     before = {name: spec for row_kind, name, spec in review.before if row_kind == kind}
     after = {name: spec for row_kind, name, spec in review.after if row_kind == kind}
-    cluster_wide_count = _count_cluster_wide(before)
-    if _count_cluster_wide(after) > max(cluster_wide_count, MAX_DELEGATED_COUNT):
-        raise ValueError(
-            f"the cluster has {cluster_wide_count} resources of the kind {kind} outside projects; put this one into a "
-            "project, or ask an administrator"
-        )
-
     points = _points(after)
-    for holder in points - _points(before):
-        if points[holder] > MAX_POINTS:
+    for project in points - _points(before):
+        if points[project] > MAX_POINTS:
             raise ValueError(
-                f"the resources of the kind {kind} in {holder} would use {points[holder]} points of the "
+                f"the resources of the kind {kind} in the project {project} would use {points[project]} points of the "
                 f"{MAX_POINTS} that maintainers may use; delete some, or ask an administrator"
             )
 
 
-def _count_cluster_wide(names: Iterable[str]) -> int:
-    return sum(1 for name in names if not split_name(name)[0])
-
-
 def _points(specs: dict[str, bytes]) -> Counter[str]:
-    """Estimate the cost of the resources of each project, and that of the others for each first segment of a glob."""
+    """Estimate the cost of the resources of each project."""
     points = Counter[str]()
     for name, encoded in specs.items():
         spec = msgspec.json.decode(encoded)
-        globs = spec.get("repositories", ())
-        cost = 2 + len(spec.get("subjects", ())) + len(globs)
         project, _ = split_name(name)
-        holders = [f"the project {project}"] if project else map(first_segment, globs)
-        points.update(dict.fromkeys(holders, cost))
+        points[project] += 2 + len(spec.get("subjects", ())) + len(spec.get("repositories", ()))
     return points
 
 

@@ -7,8 +7,6 @@ from functools import lru_cache
 from ipaddress import ip_network
 from typing import Any, NamedTuple
 
-import msgspec
-
 from consensus.model.projects import is_within, project_of, project_of_resource, repositories_of
 from consensus.model.shares import ADMINISTRATORS_SHARE, address_share, project_share
 from node.access import (
@@ -159,7 +157,7 @@ class Principal(Caller):
             raise self.denial(action, ALL_REPOSITORIES)
 
     def why_not_manage(self, kind: str, name: str, spec: Mapping[str, Any]) -> str:
-        """Return "" if the caller is an administrator, or the resource gives no access that the caller lacks."""
+        """Return "" if the caller is an administrator, or maintains the resource's project and has what it grants."""
         if self.allows(Action.MANAGE):
             return ""
 
@@ -169,19 +167,12 @@ class Principal(Caller):
             return "an account cannot manage the account that created its credentials"
 
         project = project_of_resource(kind, name)
-        if project and not self.allows(Action.GRANT, repositories_of(project)):
-            return f"you do not maintain the project {project}"
+        if reason := self.why_not_maintain(project):
+            return reason
 
-        if project and kind != ROLE_BINDING.name:
+        if kind != ROLE_BINDING.name:
             needed = REPOSITORY_ACTIONS
             repositories: tuple[str, ...] = (repositories_of(project),)
-        elif kind == ROBOT.name:
-            needed = REPOSITORY_ACTIONS
-            repositories = msgspec.convert(spec, ROBOT.spec_type).repositories
-            if ALL_REPOSITORIES in repositories:  # Such a robot could be given cluster-wide actions.
-                return "the robot must be confined to your repositories (add --project, or add --repository)"
-        elif kind != ROLE_BINDING.name:
-            return "without a project, that needs the permission manage; name a project (add --project)"
         elif spec.get("effect") == "deny":
             return "a deny rule needs the permission manage"
         elif spec["role"] not in self.state.policy.roles:

@@ -15,7 +15,7 @@ from typing import NamedTuple
 import msgspec
 
 from consensus.model import globs
-from consensus.model.projects import repositories_of, split_name
+from consensus.model.projects import repositories_of
 from consensus.model.resource_index import ResourceIndex, StoredResource
 from consensus.state.read.rows import ResourceRows
 from node.access import ALL_REPOSITORIES, ANONYMOUS, Action
@@ -179,11 +179,6 @@ class Policy:
         is_public = bool(separator) and project in self._public_projects
         return f"the public project {project}" if is_public and _is_public_action(subjects, action) else ""
 
-    def has_cluster_wide_grant(self, subjects: frozenset[str], action: Action, target: str) -> bool:
-        """Return whether a binding outside all projects grants the action on `target`, whatever the deny rules."""
-        grants = self._covering("allow", subjects, action, target)
-        return any(not split_name(binding.name)[0] for _, binding in grants)
-
     def find_denial(self, subjects: frozenset[str], action: Action, target: str) -> str:
         """Describe a binding that may deny the action on some of `target` to one of the subjects, or return ""."""
         if action in CLUSTER_ACTIONS or not globs.has_wildcard(target):
@@ -228,13 +223,6 @@ class Policy:
             yield from (granted for role, granted in globs_by_role.items() if action in self._actions(role, subject))
 
     def _find_covering(self, effect: str, subjects: frozenset[str], action: Action, target: str) -> str:
-        for subject, binding in self._covering(effect, subjects, action, target):
-            return _describe(binding, subject)
-        return ""
-
-    def _covering(
-        self, effect: str, subjects: frozenset[str], action: Action, target: str
-    ) -> Iterator[tuple[str, _Binding]]:
         if action in CLUSTER_ACTIONS:
             target = ALL_REPOSITORIES  # No other glob covers this one.
         for segment in dict.fromkeys((globs.ANY_SEGMENT, globs.first_segment(target))):
@@ -243,7 +231,8 @@ class Policy:
                 continue
             for subject, binding in group.compiled(_Segment).covering(subjects, target):
                 if action in self._actions(binding.role, subject):
-                    yield subject, binding
+                    return _describe(binding, subject)
+        return ""
 
     def _actions(self, role: str, subject: str) -> frozenset[Action]:
         actions = self.roles.get(role, frozenset())

@@ -1,4 +1,4 @@
-"""The limits on the globs that maintainers write. Gateways, controllers and the apply loop match them for every name.
+"""The limits on the globs in projects. Gateways, controllers and the apply loop match them for every name.
 
 A name, or a prefix followed by stars, is cheap to match. Other globs are costly, so they must be short and few. The
 limits apply only to what a change adds, so resources from before the limits keep working and can still be edited.
@@ -39,7 +39,7 @@ def first_excess(
 ) -> tuple[Key, str] | None:
     """Return a resource whose globs exceed a limit together with the reason, or None.
 
-    `before` and `after` have the specs of whole sections of one kind, and `limited` has the written ones to check.
+    `before` and `after` have the specs of one kind in one project, and `limited` has the written ones to check.
     """
     old = {key: _globs_of(kind, spec) for key, spec in before.items()}
     new = {key: old[key] if spec == before.get(key) else _globs_of(kind, spec) for key, spec in after.items()}
@@ -52,10 +52,10 @@ def first_excess(
             return key, reason
 
         for pattern in added:
-            holder, is_costly = counter = _counter_of(key, pattern)
+            is_costly = globs.is_costly(pattern)
             limit = MAX_COSTLY_GLOBS if is_costly else MAX_GLOBS
-            if new_counts[counter] > max(limit, old_counts[counter]):
-                return key, _describe_excess(holder, limit, is_costly=is_costly)
+            if new_counts[is_costly] > max(limit, old_counts[is_costly]):
+                return key, _describe_excess(key.project, limit, is_costly=is_costly)
     return None
 
 
@@ -64,18 +64,13 @@ def _globs_of(kind: ResourceKind[Any], spec: bytes) -> list[str]:
     return [pattern for name in kind.glob_fields for pattern in fields.get(name) or ()]
 
 
-def _count(globs_by_key: Mapping[Key, list[str]]) -> Counter[tuple[str, bool]]:
-    return Counter(_counter_of(key, pattern) for key, patterns in globs_by_key.items() for pattern in patterns)
+def _count(globs_by_key: Mapping[Key, list[str]]) -> Counter[bool]:
+    """Count the globs by whether they are costly."""
+    return Counter(globs.is_costly(pattern) for patterns in globs_by_key.values() for pattern in patterns)
 
 
-def _counter_of(key: Key, pattern: str) -> tuple[str, bool]:
-    """Return the holder of a glob, and whether it is costly. Outside a project, the holder is its first segment."""
-    holder = f"the project {key.project}" if key.project else f"{globs.first_segment(pattern)}/**"
-    return holder, globs.is_costly(pattern)
-
-
-def _describe_excess(holder: str, limit: int, *, is_costly: bool) -> str:
-    subject = f"the resources of this kind for {holder} can have at most {limit} globs"
+def _describe_excess(project: str, limit: int, *, is_costly: bool) -> str:
+    subject = f"the resources of this kind for the project {project} can have at most {limit} globs"
     if is_costly:
         return f"{subject} with a wildcard before the end; {_ADVICE}, or ask an administrator"
     return f"{subject}; replace some of them with one prefix, such as team/**"

@@ -214,8 +214,7 @@ class ResourceService:
         if pruning and not pruning.project:
             sections |= {Section(kind, None) for kind in self.kinds}
         async for key, entry in paced(wanted.items(), current_actor.get().share):
-            if key.project and not caller.allows(Action.GRANT, repositories_of(key.project)):
-                self._authorize(caller, key, entry, None)  # A stranger must not make the gateway read many projects.
+            self._authorize_project(caller, key)  # A stranger must not make the gateway read many projects.
             sections |= {key.section, *self._dependencies(key, is_deletion=entry.spec is None)}
             if entry.document.imported_from and key.project:
                 sections |= self._sections_of(key.project)
@@ -223,7 +222,7 @@ class ResourceService:
 
         async for key, entry in paced(wanted.items(), current_actor.get().share):
             stored = plan.current.get(key)
-            self._authorize(caller, key, entry, stored)
+            self._authorize_change(caller, key, entry, stored)
             if not (self.kinds[key.kind].is_account and revocations.only_disables(entry, stored)):
                 _check_preconditions(entry, stored)
             origins.check_origin(entry, stored, caller)
@@ -245,7 +244,7 @@ class ResourceService:
 
         self._check_projects(plan, wanted)
         self._check_counts(plan, wanted)
-        self._check_globs(plan, wanted, caller)
+        self._check_globs(plan, wanted)
 
         # A concurrent change to an account counts as the later one, because any user could otherwise prevent pruning.
         fixed_sections = {section for section in pruned_sections if not self.kinds[section.kind].is_account}
@@ -302,7 +301,7 @@ class ResourceService:
             if is_administrator and self.kinds[key.kind].is_independent:
                 dependencies = {section for section in dependencies if section.kind != key.kind}
             sections |= dependencies
-            if key.project and not is_administrator:  # Concurrent requests must not exceed `max_per_project`.
+            if not is_administrator:  # Concurrent requests must not exceed `max_per_project`.
                 sections.add(key.section)
         return sections
 
@@ -347,12 +346,11 @@ class ResourceService:
                 message = f"a {holder} can have at most {limit} resources of this kind"
                 raise InvalidRequest(entry.problem(message, "kind"))
 
-    def _check_globs(self, plan: Plan, wanted: dict[Key, Wanted], caller: Caller) -> None:
-        """Limit the globs of projects, and those in the cluster-wide resources that a maintainer writes."""
-        is_delegated = not caller.allows(Action.MANAGE)
+    def _check_globs(self, plan: Plan, wanted: dict[Key, Wanted]) -> None:
+        """Limit the globs of projects."""
         limited = defaultdict[Section, list[Key]](list)
         for key, write in plan.writes.items():
-            if write.spec is not None and self.kinds[key.kind].glob_fields and (key.project or is_delegated):
+            if write.spec is not None and self.kinds[key.kind].glob_fields and key.project:
                 limited[key.section].append(key)
 
         before = _by_section({key: stored.spec for key, stored in plan.current.items()})
@@ -362,32 +360,31 @@ class ResourceService:
                 key, reason = excess
                 raise InvalidRequest(wanted[key].problem(reason, "spec"))
 
-    def _authorize(self, caller: Caller, key: Key, entry: Wanted, stored: StoredResource | None) -> None:
+    def _authorize_project(self, caller: Caller, key: Key) -> None:
+        """Require an administrator, or a maintainer of the resource's project. No refusal reveals what exists."""
         if caller.allows(Action.MANAGE):
             return
-
-        refusal = f"access denied: {caller.name} may not change {key.kind} {key.name}"
         if key.kind != PROJECT_KIND and not self.kinds[key.kind].max_per_project:
-            raise Forbidden(f"{refusal}: only an administrator can change resources of this kind")
+            raise _refusal(caller, key, "only an administrator can change resources of this kind")
+        if reason := caller.why_not_maintain(key.project):
+            raise _refusal(caller, key, reason)
+
+    def _authorize_change(self, caller: Caller, key: Key, entry: Wanted, stored: StoredResource | None) -> None:
+        """Require that the caller may manage the resource both as it is and as it would be."""
+        if caller.allows(Action.MANAGE):
+            return
+        if key.kind == PROJECT_KIND and (stored is None or entry.spec is None):
+            raise _refusal(caller, key, "creating or deleting a project needs the permission manage")
 
         stored_spec = self.kinds[key.kind].without_secrets(stored.spec) if stored else None
-        is_in_own_project = bool(key.project) and caller.allows(Action.GRANT, repositories_of(key.project))
         keeps_owner = stored is not None and entry.document.owner in ("", stored.owner)
         keeps_secrets = entry.document.spec.keys().isdisjoint(self.kinds[key.kind].secret_fields)
-        if is_in_own_project and keeps_owner and keeps_secrets and entry.spec == stored_spec:
+        if keeps_owner and keeps_secrets and entry.spec == stored_spec:
             return  # A pipeline can apply a file that lists its own robot.
 
-        reason = "" if entry.spec is None else caller.why_not_manage(key.kind, key.name, entry.spec)
-        is_creation = stored is None and entry.spec is not None
-        if key.kind == PROJECT_KIND and (stored is None or entry.spec is None):
-            reason = reason or "creating or deleting a project needs the permission manage"
-        wants_free_name = not reason and not key.project and entry.spec is not None
-        if wants_free_name and stored_spec is not None and not caller.may_manage(key.kind, key.name, stored_spec):
-            raise _name_taken(entry)  # The caller could use any free name, so every refusal reveals this much.
-        if not reason and not is_creation:
-            reason = _why_not_replace(caller, key, stored_spec, is_in_own_project=is_in_own_project)
-        if reason:
-            raise Forbidden(f"{refusal}: {reason}")
+        for spec in (entry.spec, stored_spec):
+            if spec is not None and (reason := caller.why_not_manage(key.kind, key.name, spec)):
+                raise _refusal(caller, key, reason)
 
     def _limit_delegation(self, plan: Plan, caller: Caller) -> None:
         for authorize in dict.fromkeys(self.kinds[key.kind].authorize for key in plan.writes):
@@ -536,24 +533,8 @@ def _deletion(key: Key, version: int | None) -> Wanted:
     return Wanted(ResourceDocument(kind=key.kind, project=project, name=name, spec={}, version=version), None, "")
 
 
-def _name_taken(entry: Wanted) -> Exception:
-    """Return the error for a cluster-wide name that belongs to a resource which the caller may not manage."""
-    reason = (
-        "the name is taken by a resource that you do not maintain; choose another name or a project (use --project)"
-    )
-    problem = entry.problem(reason, "version")
-    return Conflict(problem) if entry.document.version == 0 else Forbidden(problem.message)
-
-
-def _why_not_replace(caller: Caller, key: Key, spec: dict[str, Any] | None, *, is_in_own_project: bool) -> str:
-    """Return why the caller may not replace or delete a resource, or "". It describes only what the caller may see."""
-    if is_in_own_project:
-        return "" if spec is None else caller.why_not_manage(key.kind, key.name, spec)
-    if spec is not None and caller.may_manage(key.kind, key.name, spec):
-        return ""
-    if key.project:
-        return f"you do not maintain the project {key.project}"
-    return "it does not belong to repositories that you maintain (add --project for a project's resource)"
+def _refusal(caller: Caller, key: Key, reason: str) -> Forbidden:
+    return Forbidden(f"access denied: {caller.name} may not change {key.kind} {key.name}: {reason}")
 
 
 def _check_preconditions(entry: Wanted, stored: StoredResource | None) -> None:

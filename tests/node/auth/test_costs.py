@@ -41,9 +41,7 @@ async def test_long_globs_are_refused_wherever_a_maintainer_writes_one(
     secured: SecuredNode, lead: dict[str, str]
 ) -> None:
     for resource in (
-        grant("x", LONG_GLOB),
         grant("x", LONG_GLOB, project="team"),
-        document("Robot", "x", {"repositories": [LONG_GLOB]}),
         document("Robot", "x", {"repositories": [LONG_GLOB]}, project="team"),
         document("ImmutabilityRule", "x", {"except_tags": [LONG_TAG_GLOB]}, project="team"),
         document("TagNamingRule", "x", {"deny": [LONG_TAG_GLOB]}, project="team"),
@@ -59,32 +57,24 @@ async def test_long_globs_are_refused_wherever_a_maintainer_writes_one(
     assert (response.status_code, "from its first wildcard on" in response.text) == (400, True)
 
 
-@pytest.mark.parametrize("project", ["", "team"])
-async def test_costly_globs_are_counted_across_resources(
-    secured: SecuredNode, lead: dict[str, str], project: str
-) -> None:
-    costly = [grant(f"costly-{number}", f"team/*/{number}", project=project) for number in range(MAX_COSTLY_GLOBS + 1)]
-    cheap = [grant(f"cheap-{number}", f"team/{number}-*", project=project) for number in range(50)]
+async def test_costly_globs_are_counted_across_resources(secured: SecuredNode, lead: dict[str, str]) -> None:
+    costly = [grant(f"costly-{number}", f"team/*/{number}", project="team") for number in range(MAX_COSTLY_GLOBS + 1)]
+    cheap = [grant(f"cheap-{number}", f"team/{number}-*", project="team") for number in range(50)]
     assert (await secured.call(lead, "POST", "/apply", resources=[*cheap, *costly[1:]])).status_code == 200
     refused = await secured.call(lead, "POST", "/apply", resources=costly[:1])
     assert (refused.status_code, f"at most {MAX_COSTLY_GLOBS} globs" in refused.text) == (400, True)
 
 
-async def test_bindings_from_before_the_limits_keep_working(secured: SecuredNode, lead: dict[str, str]) -> None:
+async def test_globs_outside_projects_are_not_limited(secured: SecuredNode) -> None:
     await secured.admin.apply(*(grant(f"old-{number}", f"{LONG_GLOB}{number}") for number in range(210)))
     repository = f"team/{'a' * 200}z7"
     await secured.admin.node.push_image(repository, "v1")
     assert await secured.pull(repository, None) == 200
 
-    narrowed = binding("old-7", "user:lead", "reader", f"{LONG_GLOB}7")
-    assert (await secured.call(lead, "POST", "/apply", resources=[narrowed])).status_code == 200
-    assert await secured.pull(repository, None) == 401
-
 
 async def test_project_does_not_count_against_the_cluster_wide_totals(
-    secured: SecuredNode, lead: dict[str, str], monkeypatch: pytest.MonkeyPatch
+    secured: SecuredNode, lead: dict[str, str]
 ) -> None:
-    monkeypatch.setattr(kinds, "MAX_DELEGATED_COUNT", 2)
     limit = kinds.ROLE_BINDING.max_per_project
     await secured.admin.apply(*(grant(f"old-{number}", "team/a") for number in range(1250)))  # They use every point.
     members = [binding(f"m{number}", f"user:u{number}", "writer", "team/**") for number in range(limit - 1)]

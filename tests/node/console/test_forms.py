@@ -57,13 +57,16 @@ async def test_a_password_change_needs_the_current_password(secured: SecuredNode
 
 @pytest.mark.parametrize("role", [("admin", "**"), ("maintainer", "team/**")], ids=lambda role: role[0])
 async def test_a_robot_is_created_rotated_and_deleted(secured: SecuredNode, role: tuple[str, str]) -> None:
+    scope = {"project": "team"} if "maintainer" in role else {}
+    if scope:
+        await secured.admin.post("/projects", name="team")
     await secured.admin.node.push_image("team/app", "v1")
     browser, page = await Browser(secured).log_in(await secured.user("alice", *role)), "/ui/access/robots"
     first = key_in(await browser.submit(page, "Create robot", name="ci", repositories="team/**", days="2"))
     assert first[1] not in (await browser.get(page)).text
     again = await browser.submit(page, "Create robot", name="ci", repositories="team/app", role="writer")
     assert (again.status_code, "exists already" in again.text) == (409, True)
-    assert (await secured.admin.get("/resources/RoleBinding/robot-ci"))["spec"]["role"] == "reader"
+    assert (await secured.admin.get("/resources/RoleBinding/robot-ci", **scope))["spec"]["role"] == "reader"
     second = key_in(await confirm(secured, browser, page, "New secret", "Replace"))
     assert [await secured.pull("team/app", each) for each in {first, second}] == [200, 200]
     await confirm(secured, browser, page, "Delete")

@@ -113,7 +113,7 @@ async def test_form_of_a_maintainer_starts_in_their_project(secured: SecuredNode
     assert "Run every: 1 day" in preview.text
 
     refused = await carol.submit(preview, "Preview", project="", **{"spec.repositories": "pay/**"})
-    assert "name a project" in refused.text
+    assert "without a project needs an administrator" in refused.text
     assert "--project" not in refused.text
     assert "robot+pay/ci" in (await carol.submit("/ui/access/robots", "Create robot", name="ci")).text
 

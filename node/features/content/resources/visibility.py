@@ -1,7 +1,7 @@
 """The resources that a caller can read.
 
-The permission inspect shows everything. A maintainer sees the resources of their projects, the robots and role bindings
-that they may manage, and a read-only view of the cluster-wide rules that apply to their projects.
+The permission inspect shows everything. A maintainer sees the resources of their projects, and a read-only view of the
+cluster-wide rules that apply to their projects.
 """
 
 from __future__ import annotations
@@ -37,7 +37,6 @@ RULE_KINDS = (
     "TagNamingRule",
 )
 _VIEWED_KINDS = (*RULE_KINDS, SETTINGS_KIND)
-_DELEGATED_KINDS = ("Robot", "RoleBinding")  # A maintainer can manage some cluster-wide resources of these kinds.
 _ACCOUNT_FIELDS = ("ignore_pulls_by",)  # These can name the robots of other projects.
 
 
@@ -73,16 +72,12 @@ class VisibleResources:
             return self._service.to_document(stored)
         if project:
             return None
-        if stored.kind not in _DELEGATED_KINDS:
-            return self._view_of_rule(stored, self._maintained)
-
-        document = self._service.to_document(stored)
-        return document if self._caller.may_manage(stored.kind, stored.name, document.spec) else None
+        return self._view_of_rule(stored, self._maintained)
 
     def of_kind(self, kind: str) -> list[ResourceDocument]:
         """Return the resources of a kind for a maintainer. It reads none that belong to other projects."""
         projects = sorted(self._maintained)
-        if kind in _VIEWED_KINDS or kind in _DELEGATED_KINDS:
+        if kind in _VIEWED_KINDS:
             projects.append(NO_PROJECT)
         return [document for project in projects for document in self.of_project(kind, project)]
 

@@ -37,13 +37,7 @@ def key_limits(caller: Caller, robot: Account) -> dict[str, Any]:
     if not isinstance(caller, Principal) or caller.allows(Action.MANAGE):
         return {}
 
-    if robot.project:
-        limits = _inherited_limits(caller, (repositories_of(robot.project),))
-    else:  # The creator gains nothing if an administrator later widens the robot.
-        assert robot.confinement
-        confined_to = robot.confinement.repositories
-        limits = _inherited_limits(caller, confined_to) | {"repositories": confined_to}
-
+    limits = _inherited_limits(caller, robot.project)
     assert caller.account
     if caller.account.kind == WORKLOAD_IDENTITY.name:
         return limits | {"expires_ms": clock.cluster_ms() + 1000 * caller.account.spec["session_seconds"]}
@@ -54,22 +48,23 @@ def workload_limits(caller: Caller, name: str) -> object:
     """Return the hidden field that limits a project's CI identity to what its author has, as `key_limits` does."""
     assert isinstance(caller, Principal)
     project, _ = split_name(name)
-    limits = _inherited_limits(caller, (repositories_of(project),))
+    limits = _inherited_limits(caller, project)
     return msgspec.to_builtins([Credential(id="", type="external", **limits)])
 
 
-def _inherited_limits(caller: Principal, managed: tuple[str, ...]) -> dict[str, Any]:
-    """Return the limits of a credential for an account that the caller manages as a maintainer of `managed`."""
+def _inherited_limits(caller: Principal, project: str) -> dict[str, Any]:
+    """Return the limits of a credential for an account in a project that the caller maintains."""
     assert caller.credential
     creators = (*(name for name in caller.credential.creators if name != caller.name), caller.name)
     if len(creators) > MAX_CREATORS:
         raise Forbidden(f"access denied: this key descends from {MAX_CREATORS} accounts; let a person replace it")
 
+    maintained = repositories_of(project)
     actions = set(REPOSITORY_ACTIONS)
-    if all(caller.allows(Action.PULL_UNVERIFIED, glob) for glob in managed):
+    if caller.allows(Action.PULL_UNVERIFIED, maintained):
         actions.add(Action.PULL_UNVERIFIED)
 
-    candidates = {glob for limit in caller.limits for glob in (*limit.repositories, *managed)}
+    candidates = {glob for limit in caller.limits for glob in (*limit.repositories, maintained)}
     within_limits = [glob for glob in candidates if all(limit.covers(Action.GRANT, glob) for limit in caller.limits)]
     return {
         "creators": creators,
@@ -93,8 +88,6 @@ def _common_networks(limits: Sequence[tuple[str, ...]]) -> tuple[str, ...]:
 def authorize_changes(caller: Caller, changes: Sequence[ResourceChange]) -> None:
     """Refuse changes with which a program gives itself access, or that give access beyond the caller's lifetime.
 
-    A caller whose role comes from a project can give access only in that project's resources.
-
     Raises:
         Forbidden: one of the changes does so.
     """
@@ -112,8 +105,6 @@ def authorize_changes(caller: Caller, changes: Sequence[ResourceChange]) -> None
             reason = _why_not_bind(caller, before, after, robot_specs)
         else:
             reason = _why_not_outlast(caller, change.kind, before, after)
-        if not reason and not change.project:
-            reason = _why_not_cluster_wide(caller, change.kind, before, after)
         if reason:
             name = qualified_name(change.project, change.name)
             raise Forbidden(f"access denied: {caller.name} may not change {change.kind} {name}: {reason}")
@@ -127,20 +118,6 @@ def _gaining_subjects(caller: Principal, before: _Spec | None, after: _Spec) -> 
     if before and actions <= roles[before["role"]] and set(after["repositories"]) <= set(before["repositories"]):
         gaining -= set(before["subjects"])
     return gaining
-
-
-def _why_not_cluster_wide(caller: Principal, kind: str, before: _Spec | None, after: _Spec) -> str:
-    """Refuse new access that the project's list of members would omit, and that would survive its deletion."""
-    is_new_robot = kind == ROBOT.name and before is None
-    is_new_grant = kind == ROLE_BINDING.name and bool(_gaining_subjects(caller, before, after))
-    if not is_new_robot and not is_new_grant:
-        return ""
-
-    subjects = frozenset(caller.grants.subjects)
-    for glob in after["repositories"]:
-        if not caller.state.policy.has_cluster_wide_grant(subjects, Action.GRANT, glob):
-            return f"your role on {glob} comes from its project, so name the project (add --project)"
-    return ""
 
 
 def _why_not_bind(caller: Principal, before: _Spec | None, after: _Spec, robots: Mapping[str, _Spec | None]) -> str:

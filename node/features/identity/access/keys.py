@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from consensus.model.globs import RepositoryGlob
 from consensus.model.history import DAY_SECONDS
-from consensus.model.projects import qualified_name, split_name
+from consensus.model.projects import qualified_name
 from consensus.model.spec import ResourceName
 from consensus.state.commands.base import MAX_TIME_MS
 from consensus.system import clock
@@ -176,11 +176,6 @@ async def _find_robot(services: Services, name: str) -> Account:
     state = await services.read(services.access.load)
     account = state.accounts.get(f"robot:{name}")
     if reason := caller.why_not_manage(ROBOT.name, name, account.spec if account else {}):
-        project, _ = split_name(name)
-        if not project and caller.name != f"robot:{name}":
-            reason = (
-                "no robot of this name is confined to repositories that you maintain (add --project for a project's)"
-            )
         raise Forbidden(f"access denied: {caller.name} may not manage the keys of robot {name}: {reason}")
     if account is None:
         raise NotFound(f"robot {name} not found")

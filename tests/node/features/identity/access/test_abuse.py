@@ -10,7 +10,6 @@ import pytest
 from chaos.harness.access import binding
 from chaos.harness.images import IMAGE_MANIFEST, digest_of
 from node.api.management import slots
-from node.auth import kinds
 from node.telemetry.audit import AuditType
 from tests.support.access import SecuredNode, headers_of, set_throttle_clock
 from tests.support.gateway.node import image
@@ -31,22 +30,13 @@ def wide_bindings(count: int, subjects: list[str], repositories: list[str]) -> l
         [document("Robot", f"r{number}", {"repositories": ["team/?"] * 64}) for number in range(4)],
     ],
 )
-async def test_a_maintainer_has_a_quota_in_each_namespace(secured: SecuredNode, documents: list[Json]) -> None:
+async def test_a_maintainer_has_a_quota_in_each_project(secured: SecuredNode, documents: list[Json]) -> None:
     lead, other = await secured.user("lead", "maintainer", "team/**"), await secured.user("b", "maintainer", "b/**")
-    refused = await secured.call(lead, "POST", "/apply", resources=documents)
+    await secured.admin.apply(document("Project", "team"), document("Project", "b"))
+    refused = await secured.call(lead, "POST", "/apply", resources=documents, project="team")
     assert (refused.status_code, "ask an administrator" in refused.text) == (400, True)
-    await secured.admin.apply(*documents)
     elsewhere = [binding("x", "anonymous", "reader", "b/*"), document("Robot", "x", {"repositories": ["b/*"]})]
-    assert (await secured.call(other, "POST", "/apply", resources=elsewhere)).status_code == 200
-    assert (await secured.call(lead, "DELETE", "/resources/{kind}/{name}".format_map(documents[0]))).status_code == 200
-
-
-async def test_maintainers_leave_room_for_administrators(secured: SecuredNode, monkeypatch: pytest.MonkeyPatch) -> None:
-    lead, admin = await secured.user("lead", "maintainer", "team/**"), await secured.robot("admin", "admin")
-    monkeypatch.setattr(kinds, "MAX_DELEGATED_COUNT", 2)
-    resources = [binding("x", "anonymous", "reader", "team/a")]
-    responses = [await secured.call(each, "POST", "/apply", resources=resources) for each in (lead, admin)]
-    assert [each.status_code for each in responses] == [400, 200]
+    assert (await secured.call(other, "POST", "/apply", resources=elsewhere, project="b")).status_code == 200
 
 
 async def held(gate: asyncio.Event, body: bytes, waiting: list[bytes]) -> AsyncIterator[bytes]:

@@ -1,4 +1,4 @@
-"""A maintainer can grant access within their own repositories, and never beyond their own rights."""
+"""A maintainer can grant access within their own project, and never beyond their own rights."""
 
 from __future__ import annotations
 
@@ -10,8 +10,6 @@ from typing import Any
 import pytest
 
 from chaos.harness.access import binding
-from consensus.proposer import Proposer
-from consensus.state.commands.base import Command, CommandResult
 from tests.support.access import Credentials, SecuredNode, headers_of
 from tests.support.management import Json, document
 
@@ -21,6 +19,7 @@ pytestmark = pytest.mark.e2e
 @pytest.fixture
 async def lead(secured: SecuredNode) -> Credentials:
     """The maintainer of team/**."""
+    await secured.admin.apply(document("Project", "team"))
     return await secured.user("lead", "maintainer", "team/**")
 
 
@@ -34,24 +33,28 @@ async def apply(node: SecuredNode, sender: Credentials, *documents: Json, **opti
 
 async def test_a_maintainer_manages_robots_and_bindings_of_the_team(secured: SecuredNode, lead: Credentials) -> None:
     await secured.admin.node.push_image("team/a", "v1")
-    documents = (robot("ci", "team/*"), binding("ci", "robot:ci", "reader", "team/a", "team/b/**"))
-    assert await apply(secured, lead, *documents) == 200
-    key = (await secured.call(lead, "POST", "/robots/ci/keys")).json()
+    documents = (robot("ci", "team/*"), binding("ci", "robot:team/ci", "reader", "team/a", "team/b/**"))
+    for without_project in documents:
+        refused = await secured.call(lead, "POST", "/apply", resources=[without_project])
+        assert (refused.status_code, "add `project:`" in refused.text) == (403, True)
+
+    assert await apply(secured, lead, *documents, project="team") == 200
+    key = (await secured.call(lead, "POST", "/robots/ci/keys", project="team")).json()
     assert await secured.pull("team/a", (key["username"], key["secret"])) == 200
-    assert (await secured.call(lead, "GET", "/resources/RoleBinding/ci")).json()["updated_by"] == "user:lead"
-    assert (await secured.call(lead, "DELETE", "/resources/RoleBinding/ci")).status_code == 200
+    assert (await secured.call(lead, "GET", "/resources/RoleBinding/ci", project="team")).json()[
+        "updated_by"
+    ] == "user:lead"
+    assert (await secured.call(lead, "DELETE", "/resources/RoleBinding/ci", project="team")).status_code == 200
     assert await secured.pull("team/a", (key["username"], key["secret"])) == 401
 
 
 async def test_a_maintainer_cannot_create_anything_wider(secured: SecuredNode, lead: Credentials) -> None:
     await secured.admin.apply(document("Role", "operator", {"actions": ["pull", "manage"]}))
-    outside = ("**", "***", "*/**", "**/a", "team", "team*", "team**", "team?/a", "tea?/a", "teams/a", "other")
     workload = {"issuer": "https://ci.example", "audience": "a", "claims": {"sub": ["job"]}}
+    wider_roles = ("admin", "auditor", "operator", "future")
     attempts = [
-        *(binding("x", "user:lead", "reader", "team/a", glob) for glob in outside),
-        *(robot("x", "team/a", glob) for glob in outside),
-        *(binding("x", "user:lead", role, "team/**") for role in ("admin", "auditor", "operator", "future")),
-        binding("x", "authenticated", "reader", "team/a", effect="deny"),
+        *(binding("x", "user:lead", role, "team/**") | {"project": "team"} for role in wider_roles),
+        binding("x", "authenticated", "reader", "team/a", effect="deny") | {"project": "team"},
         robot("x"),
         document("Role", "x", {"actions": ["pull"]}),
         document("Group", "admins", {"members": ["user:lead"]}),
@@ -62,9 +65,10 @@ async def test_a_maintainer_cannot_create_anything_wider(secured: SecuredNode, l
     ]
     before = await secured.admin.items("/resources")
     for attempt in attempts:
-        assert await apply(secured, lead, robot("harmless", "team/a"), attempt) == 403, attempt
+        assert await apply(secured, lead, robot("harmless") | {"project": "team"}, attempt) == 403, attempt
         path = f"/resources/{attempt['kind'].lower()}s/{attempt['name']}"
-        assert (await secured.call(lead, "PUT", path, spec=attempt["spec"], dry_run=True)).status_code == 403, attempt
+        fields = {"spec": attempt["spec"], "project": attempt.get("project", "")}
+        assert (await secured.call(lead, "PUT", path, **fields, dry_run=True)).status_code == 403, attempt
     for kind in ("SigningKey", "ExternalUser", "SecretKey"):
         assert await apply(secured, lead, document(kind, "x")) == 400
     for owner in ("", "team"):
@@ -75,12 +79,12 @@ async def test_a_maintainer_cannot_create_anything_wider(secured: SecuredNode, l
 async def test_a_maintainer_cannot_see_or_take_over_other_resources(secured: SecuredNode, lead: Credentials) -> None:
     others = [
         binding("admins", "group:admins", "admin"),
-        binding("shared", "user:x", "reader", "team/a", "other"),
+        binding("confined", "user:x", "reader", "team/a"),
         binding("deny", "user:x", "reader", "team/a", effect="deny"),
         robot("free"),
-        robot("shared", "team/a", "other"),
+        robot("confined", "team/a"),
     ]
-    await secured.admin.apply(*others, robot("own", "team/a"))
+    await secured.admin.apply(*others, robot("own") | {"project": "team"})
     for other in others:
         kind, name = other["kind"], other["name"]
         narrowed = robot(name, "team/a") if kind == "Robot" else binding(name, "user:lead", "reader", "team/a")
@@ -89,48 +93,32 @@ async def test_a_maintainer_cannot_see_or_take_over_other_resources(secured: Sec
         for method, status in (("GET", 404), ("DELETE", 403)):
             for target in (name, "absent"):
                 assert (await secured.call(lead, method, f"/resources/{kind}/{target}")).status_code == status
-    for name in ("free", "shared"):
+    for name in ("free", "confined"):
         key_id = (await secured.admin.post(f"/robots/{name}/keys"))["id"]
         for method, path in (("POST", "keys"), ("GET", "keys"), ("DELETE", f"keys/{key_id}")):
             assert (await secured.call(lead, method, f"/robots/{name}/{path}")).status_code == 403
     first = (await secured.call(lead, "GET", "/resources", limit=1)).json()
     last = (await secured.call(lead, "GET", "/resources", limit=1, after=first["next"])).json()
-    assert (first["next"], [each["name"] for each in last["items"]], last["next"]) == ("Robot/own", ["user-lead"], None)
+    assert (first["next"], [each["name"] for each in last["items"]], last["next"]) == ("Project/team", ["own"], None)
 
 
 async def test_rights_that_a_maintainer_lacks_cannot_be_granted(secured: SecuredNode, lead: Credentials) -> None:
     await secured.admin.apply(
         document("Role", "granter", {"actions": ["grant", "pull"]}),
         binding("deny", "user:lead", "reader", "team/secret", effect="deny"),
-        robot("broad", "team/**"),
+        robot("broad") | {"project": "team"},
     )
-    for glob, status in (("team/**", 403), ("team/s*", 403), ("team/secret", 403), ("team/app/**", 200)):
-        assert await apply(secured, lead, binding("x", "anonymous", "reader", glob), dry_run=True) == status, glob
-        assert await apply(secured, lead, robot("x", glob), dry_run=True) == status, glob
-    assert (await secured.call(lead, "POST", "/robots/broad/keys")).status_code == 403
-    granter, everywhere = await secured.robot("granter", "granter"), await secured.robot("all", "maintainer")
+    assert (await secured.call(lead, "POST", "/robots/broad/keys", project="team")).status_code == 403
+    granter = await secured.robot("granter", "granter")
     confined = await secured.robot("confined", "admin", repositories=["team/a"])
     for sender, attempt in (
-        (granter, binding("x", "robot:granter", "writer", "team/a")),
+        (lead, binding("x", "user:bob", "reader", "team/s*")),
+        (lead, robot("x")),
+        (granter, binding("x", "user:bob", "writer", "team/a")),
         (granter, robot("x", "team/a")),
-        (everywhere, binding("x", "robot:all", "auditor")),
-        (everywhere, robot("x")),
-        (confined, robot("confined", "team/**")),
-        (confined, binding("x", "anonymous", "reader", "team/b")),
+        (confined, binding("x", "user:bob", "reader", "team/a")),
     ):
-        assert await apply(secured, sender, attempt) == 403, attempt
-
-
-async def test_a_robot_name_gives_a_maintainer_nothing(secured: SecuredNode, lead: Credentials) -> None:
-    """The maintainer creates a robot under a name that an administrator has bound, and later applies."""
-    await secured.admin.apply(binding("deploy", "robot:deploy", "admin"))
-    assert await apply(secured, lead, robot("deploy", "team/**")) == 200
-    key = ("robot+deploy", (await secured.call(lead, "POST", "/robots/deploy/keys")).json()["secret"])
-    for _ in range(2):
-        assert [await secured.pull(name, key) for name in ("team/absent", "other")] == [404, 401]
-        assert await apply(secured, key, document("User", "backdoor")) == 403
-        await secured.admin.apply(robot("deploy"))
-    assert await secured.pull("other", await secured.robot("deploy")) == 404
+        assert await apply(secured, sender, attempt, project="team") == 403, attempt
 
 
 async def test_a_request_whose_body_arrives_after_a_revocation_is_refused(
@@ -138,33 +126,13 @@ async def test_a_request_whose_body_arrives_after_a_revocation_is_refused(
 ) -> None:
     async def body() -> AsyncIterator[bytes]:
         (await asyncio.create_task(secured.admin.client.delete("/resources/RoleBinding/user-lead"))).raise_for_status()
-        yield json.dumps({"resources": [binding("again", "user:lead", "maintainer", "team/**")]}).encode()
+        yield json.dumps(
+            {"resources": [binding("again", "user:lead", "maintainer", "team/**")], "project": "team"}
+        ).encode()
 
     headers = {**headers_of(lead), "content-type": "application/json"}
     assert (await secured.client.post("/api/v1/apply", headers=headers, content=body())).status_code == 403
     assert await secured.admin.items("/resources/RoleBinding") == []
-
-
-async def test_a_robot_that_is_widened_just_before_the_write_is_not_taken_over(
-    secured: SecuredNode, lead: Credentials, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    propose = Proposer.propose
-
-    async def widen_first(self: Proposer, command: Command) -> CommandResult:
-        monkeypatch.setattr(Proposer, "propose", propose)
-        await asyncio.create_task(secured.admin.apply(robot("ci")))
-        return await propose(self, command)
-
-    for method, path, fields, status in (
-        ("POST", "/robots/ci/keys", {}, 409),
-        ("PUT", "/resources/Robot/ci", {"spec": {"repositories": ["team/b"]}}, 403),
-        ("DELETE", "/resources/Robot/ci", {}, 403),
-    ):
-        await secured.admin.apply(robot("ci", "team/a"))
-        monkeypatch.setattr(Proposer, "propose", widen_first)
-        assert (await secured.call(lead, method, path, **fields)).status_code == status
-        assert (await secured.admin.get("/resources/Robot/ci"))["spec"] == {}
-        assert await secured.admin.items("/robots/ci/keys") == []
 
 
 async def test_a_rollback_needs_the_rights_on_everything_that_can_match(

@@ -60,10 +60,9 @@ async def test_a_role_from_an_administrator_does_not_reach_the_maintainer(
     secured: SecuredNode, lead: Credentials, job: Credentials
 ) -> None:
     assert await apply(secured, lead, robot("ci"), IDENTITY) == 200
-    await secured.admin.apply(robot("old", repositories=["team/**"]))
-    programs = [await new_key(secured, lead, "team/ci"), await new_key(secured, lead, "old"), job]
+    programs = [await new_key(secured, lead, "team/ci"), job]
     role = {"actions": ["pull", "pull-unverified", "inspect", "manage", "drill"]}
-    subjects = ["robot:team/ci", "robot:old", "workload:team/job"]
+    subjects = ["robot:team/ci", "workload:team/job"]
     await secured.admin.apply(
         document("Role", "wide", role),
         document("RoleBinding", "wide", {"subjects": subjects, "role": "wide", "repositories": ["**"]}),
@@ -234,17 +233,3 @@ async def test_a_robot_that_expires_after_the_year_9999_gets_an_ordinary_refusal
     key = await new_key(secured, lead, "team/late")
     response = await secured.call(key, "POST", "/apply", resources=[robot("lasting")], project="team")
     assert response.status_code == 403
-
-
-async def test_a_member_of_a_project_gives_no_access_that_outlasts_the_project(secured: SecuredNode) -> None:
-    carol = await secured.user("carol")
-    older = binding("older", "user:bob", "reader", "team/**")
-    await secured.admin.post("/projects", name="team", maintainers=["user:carol"])
-    await secured.admin.apply(older)
-
-    with_carol = {**older, "spec": {**older["spec"], "subjects": ["user:bob", "user:carol"]}}
-    for hidden in (member("hidden", "user:carol"), robot("hidden", repositories=["team/app"]), with_carol):
-        response = await secured.call(carol, "POST", "/apply", resources=[hidden])
-        assert response.status_code == 403
-        assert "--project" in response.text
-    assert (await secured.call(carol, "DELETE", "/resources/RoleBinding/older")).status_code == 200

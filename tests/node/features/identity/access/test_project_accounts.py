@@ -24,18 +24,15 @@ async def subjects_by_binding(node: SecuredNode) -> dict[str, list[str]]:
 
 
 async def test_a_confined_robot_reads_what_is_public(secured: SecuredNode) -> None:
-    lead = await project_with_lead(secured, "team")
     await secured.admin.apply(
         document("Project", "base", {"public": True}),
         binding("inbox", "anonymous", "writer", "inbox"),
         binding("internal", "authenticated", "reader", "internal"),
-        document("Robot", "ci", {"repositories": ["team/**"]}),
-        binding("ci", "robot:ci", "writer", "team/**"),
     )
     for name in ("base/os", "internal"):
         await secured.admin.node.push_image(name, "v1", name)
     manifest = (await secured.client.get("/v2/base/os/manifests/v1")).json()
-    robot = await new_key(secured, lead, "ci")
+    robot = await secured.robot("ci", "writer", "team/**", repositories=["team/**"])
 
     token = await secured.bearer(
         robot, "repository:base/os:pull", "repository:team/app:pull,push", "registry:catalog:*"

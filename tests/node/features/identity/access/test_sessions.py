@@ -66,8 +66,10 @@ async def test_a_new_signing_key_keeps_tokens_valid_unless_it_revokes_them(secur
 
 async def test_can_i_explains_a_decision(secured: SecuredNode) -> None:
     alice, lead = await secured.user("alice"), await secured.user("lead", "maintainer", "team/**")
-    await secured.robot("ci", "admin", repositories=["team/a"])
     await secured.admin.apply(
+        document("Project", "team"),
+        document("Robot", "ci", {"repositories": ["team/a"]}, project="team"),
+        binding("ci", "robot:team/ci", "admin"),
         document("Group", "devs", {"members": ["user:alice"]}),
         document("User", "gone", {"disabled": True}),
         binding("devs", "group:devs", "writer", "team/**"),
@@ -80,8 +82,8 @@ async def test_can_i_explains_a_decision(secured: SecuredNode) -> None:
         (alice, "", "manage", "team/a", False, "no role binding grants it"),
         (lead, "user:alice", "pull", "team/a", True, "RoleBinding devs"),
         (lead, "anonymous", "pull", "team/a", False, "no role binding"),
-        (lead, "robot:ci", "pull", "team/b", False, "outside the repositories of Robot ci"),
-        (lead, "robot:ci", "pull", "other", False, "outside the repositories of Robot ci"),
+        (lead, "robot:team/ci", "pull", "team/b", False, "outside the repositories of Robot team/ci"),
+        (lead, "robot:team/ci", "pull", "other", False, "outside the repositories of Robot team/ci"),
         (lead, "user:gone", "pull", "team/a", False, "disabled"),
     ):
         query = {"principal": principal, "action": action, "repositories": repositories}
@@ -89,7 +91,7 @@ async def test_can_i_explains_a_decision(secured: SecuredNode) -> None:
         assert (answer["allowed"], reason in answer["reason"]) == (allowed, True), answer
     await secured.robot("shared", repositories=["team/a", "other"])
     for sender, principal, action, repositories in (
-        (alice, "robot:ci", "pull", "team/a"),
+        (alice, "robot:team/ci", "pull", "team/a"),
         (lead, "robot:shared", "pull", "other"),
         (lead, "robot:absent", "pull", "other"),
         (lead, "robot:shared", "manage", "team/a"),

@@ -112,7 +112,7 @@ async def test_mistyped_member_is_reported(team: Team, subject: str, warning: st
 async def test_forgotten_project_option_is_suggested(team: Team) -> None:
     await team.run("carol", "apply -f - --project pay", stdin="{kind: ImmutabilityRule, name: v, spec: {}}")
     for command in ("robot create ci --role writer", "get ImmutabilityRule v", "delete ImmutabilityRule v"):
-        assert "add --project" in await team.run("carol", command, code=1)
+        assert "--project" in await team.run("carol", command, code=1)
 
 
 @pytest.mark.e2e
@@ -210,16 +210,6 @@ async def test_two_teams_manage_robots_with_the_same_name(team: Team) -> None:
     await team.run("carol", "robot delete ci --project pay")
     assert await roles(team) == [("user:carol", "maintainer")]
     assert await team.node.pull("hr/app", (other["username"], other["secret"])) == 200
-
-
-async def test_cluster_wide_name_of_another_team_is_reported_as_taken(team: Team) -> None:
-    await team.node.admin.apply(
-        document("Robot", "ci", {"repositories": ["hr/**"]}), binding("devs", "user:bob", "reader")
-    )
-    assert "name is taken" in await team.run("carol", "robot create ci --repository pay/**", code=1)
-
-    devs = "{kind: RoleBinding, name: devs, spec: {subjects: ['user:bob'], role: reader, repositories: [pay/**]}}"
-    assert "name is taken" in await team.run("carol", "apply -f -", stdin=devs, code=1)
 
 
 @pytest.mark.e2e

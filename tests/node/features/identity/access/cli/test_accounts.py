@@ -83,20 +83,21 @@ async def test_binding_of_another_subject_is_neither_replaced_nor_deleted(admin:
     assert "robot-ci" in await names(admin, "RoleBinding")
 
 
-async def test_maintainer_manages_only_confined_robots(terminal: Terminal) -> None:
+async def test_maintainer_manages_only_the_robots_of_a_project(terminal: Terminal) -> None:
+    await terminal.node.admin.post("/projects", name="team")
     await terminal.log_in(await terminal.node.user("lead", "maintainer", "team/**"))
     for options, reason in (
-        ("--role writer", "add --repository"),
-        ("--role typo --repository team/a", "the role typo does not exist"),
-        ("--role admin --repository team/a", "you lack drill, inspect, manage on team/a"),
+        ("--role writer --repository team/a", "use --project"),
+        ("--project team --role typo --repository team/a", "the role typo does not exist"),
+        ("--project team --role admin --repository team/a", "you lack drill, inspect, manage on team/a"),
     ):
         assert reason in await terminal.run(f"robot create ci {options}", code=1)
-    assert await is_accepted(terminal, await terminal.json("robot create ci --role writer --repository team/a/**"))
-    assert (await terminal.run("auth can-i push other --as robot+ci", code=1)).startswith("no: it is outside")
+    assert await is_accepted(terminal, await terminal.json("robot create ci --project team --role writer"))
+    assert (await terminal.run("auth can-i push other --as robot+team/ci", code=1)).startswith("no: ")
     refusal = await terminal.run("auth can-i push other --as bob", code=1)
     assert ("access denied" in refusal, "can-i" in refusal) == (True, False)
-    assert await terminal.run("robot delete ci") == "robot:ci deleted\n"
-    assert (await terminal.node.admin.client.get("/resources/RoleBinding/robot-ci")).status_code == 404
+    assert await terminal.run("robot delete ci --project team") == "robot:team/ci deleted\n"
+    assert (await terminal.node.admin.client.get("/resources/RoleBinding/robot-ci?project=team")).status_code == 404
 
 
 async def test_user_changes_their_own_password_and_is_deleted(admin: Terminal) -> None:

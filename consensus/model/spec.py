@@ -31,7 +31,8 @@ def choices_from(source: Literal["regions", "roles", "subjects", "events"]) -> M
 class ResourceSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
     """The base class of the spec of every resource kind.
 
-    A spec is stored as JSON without the fields that have their default value, so a released default must never change.
+    A spec is stored as JSON with only the fields that its document has, so a released default must never change. A
+    stored field may have its default value, so code that reads the JSON must test values, and not their presence.
     `__post_init__` may raise ValueError to reject a spec whose fields contradict each other.
     """
 

@@ -338,7 +338,7 @@ class _Workloads(Mapping[str, Workload]):
         spec = msgspec.json.decode(stored.spec)
         project, _ = split_name(name)
         registration_name = self._issuers.get(spec["issuer"]) if project else name
-        if not registration_name or "claims" not in spec:
+        if not registration_name or not spec.get("claims"):
             raise KeyError(name)
 
         registration = self._identities[registration_name]

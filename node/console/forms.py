@@ -123,7 +123,7 @@ def _summary(field: FormField, value: Any) -> str:
         return str(field.schema["x-summary-of-zero"])
     if field.control == "object" and value:
         return f"{field.label} ({describe(field, value)})"
-    return f"{field.label}: {describe(field, value)}"
+    return f"{field.label}: {describe(field, value) or 'none'}"
 
 
 def _is_default(field: FormField, value: Any) -> bool:

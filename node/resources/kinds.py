@@ -192,6 +192,11 @@ class ResourceKind(Generic[S]):
         """Return a stored spec as a document shows it: without its secrets, and with units."""
         return format_spec(self.without_secrets(spec), self.spec_type)
 
+    def value_of(self, field_name: str, spec: dict[str, Any]) -> Any:
+        """Return a top-level field of a decoded spec, or else its default, or else None."""
+        default = self.schema["properties"].get(field_name, {}).get("default")
+        return spec.get(field_name, list(default) if isinstance(default, tuple) else default)
+
     def effective_spec(self, spec: dict[str, Any]) -> dict[str, Any]:
         """Return a valid spec with the default of every omitted field at any depth, and without its secret fields."""
         typed_spec = msgspec.convert(spec, self.spec_type)

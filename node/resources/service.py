@@ -441,7 +441,7 @@ class ResourceService:
             elif name in spec:
                 sealed[name] = "" if dry_run else await self._keyring.encrypt(spec[name], purpose)
 
-        moved = [scope for scope in kind.secret_scope if old.get(scope) != sealed.get(scope)]
+        moved = [scope for scope in kind.secret_scope if kind.value_of(scope, old) != kind.value_of(scope, sealed)]
         if moved and omitted:
             raise InvalidRequest(entry.problem(f"{moved[0]} has changed, so supply it again", f"spec.{omitted[0]}"))
 

@@ -25,8 +25,9 @@ _FIELD_ERROR = re.compile(r"Object (contains unknown|missing required) field `(.
 def validate(
     document: ResourceDocument, kinds: Mapping[str, ResourceKind[Any]], cluster_version: int
 ) -> dict[str, Any]:
-    """Check a document against its kind, and return its spec in canonical form, without default values.
+    """Check a document against its kind, and return its spec in canonical form.
 
+    The result has every field that the document has, except empty secrets.
     Durations and sizes have their stored form (see `node.config.unit_fields`).
 
     Raises:
@@ -62,7 +63,9 @@ def validate(
             message += ", unless the document names a project"
         raise InvalidRequest(Problem(message, f"spec.{path}".rstrip("."))) from error
 
-    spec: dict[str, Any] = msgspec.to_builtins(typed_spec, order="deterministic")
+    # A spec type can set further fields, as when a webhook moves a part of its URL to a secret.
+    spec: dict[str, Any] = _written_fields(typed_spec, msgspec.to_builtins(typed_spec) | given_spec)
+    spec = {name: value for name, value in spec.items() if value or name not in kind.secret_fields}
     if document.project and kind.has_selector:
         _check_within_project(spec.get("repositories", ()), document.project)
     if document.kind == PROJECT_KIND and not re.fullmatch(PROJECT_PATTERN, document.name):
@@ -78,6 +81,16 @@ def validate(
         raise InvalidRequest(Problem(f"the spec has {len(encoded)} bytes, and the limit is {MAX_SPEC_BYTES}", "spec"))
     canonical: dict[str, Any] = msgspec.json.decode(encoded)  # This turns tuples into lists, as in a stored spec.
     return canonical
+
+
+def _written_fields(value: object, written: Any) -> Any:
+    """Convert a typed value to JSON values. Each Struct keeps the fields that it has in `written`, its source."""
+    if isinstance(value, msgspec.Struct):
+        fields = zip(value.__struct_encode_fields__, msgspec.structs.astuple(value), strict=True)
+        return {name: _written_fields(field, written[name]) for name, field in fields if name in written}
+    if isinstance(value, tuple | list):
+        return list(map(_written_fields, value, written))
+    return msgspec.to_builtins(value, order="deterministic")
 
 
 def _check_version(kind: ResourceKind[Any], fields: Iterable[str], cluster_version: int) -> None:

@@ -185,8 +185,8 @@ def registered_issuers(specs: Mapping[str, bytes]) -> dict[str, str]:
 
     registered = {}
     for issuer, identities in by_issuer.items():
-        names = [name for name, spec in identities.items() if "claims" not in spec] or list(identities)
-        key_sources = {(identities[name].get("jwks"), identities[name].get("jwks_url")) for name in names}
+        names = [name for name, spec in identities.items() if not spec.get("claims")] or list(identities)
+        key_sources = {(identities[name].get("jwks", ""), identities[name].get("jwks_url", "")) for name in names}
         if len(key_sources) == 1:
             registered[issuer] = min(names)
     return registered
@@ -200,9 +200,9 @@ async def review_workloads(review: Review) -> None:
             continue
 
         spec = msgspec.json.decode(encoded)
-        if supplied := [field for field in KEY_FIELDS if field in spec]:
+        if supplied := [field for field in KEY_FIELDS if spec.get(field)]:
             raise ValueError(f"{kind} {name} cannot set {supplied[0]}, which comes from the issuer's registration")
-        if "claims" not in spec:
+        if not spec.get("claims"):
             raise ValueError(f"{kind} {name} needs audience and claims")
         if spec["issuer"] not in issuers:
             raise ValueError(

@@ -74,7 +74,7 @@ async def test_apply_reports_each_change_and_commits_them_at_one_index(api: Mana
 async def test_equivalent_spec_writes_nothing_to_the_log(api: ManagedNode) -> None:
     await api.apply(rule())
     applied = api.services.state.applied()
-    reordered = document("ReplicationRule", "rule", {"priority": 0, **dict(reversed(RULE.items()))})
+    reordered = document("ReplicationRule", "rule", dict(reversed(RULE.items())))
     assert actions(await api.apply(reordered)) == {"rule": "unchanged"}
     assert api.services.state.applied() == applied
 
@@ -205,7 +205,8 @@ async def test_new_kind_and_new_field_wait_for_the_cluster_version(
     found = problems(await api.try_apply(*documents))
     assert [*found] == ["resources[0].kind", "resources[1].spec.color"]
     assert all(f"needs cluster version {NEXT_VERSION}" in message for message in found.values())
-    await api.apply(document("Toy", "b", {"color": ""}))  # A default is not stored, so an old member can read this.
+    assert (await api.try_apply(document("Toy", "b", {"color": ""}))).status_code == 400  # A default is stored too.
+    await api.apply(document("Toy", "b", {}))
     assert (await api.get("/resources/Toy/b"))["spec"] == {}
     await raise_to_next_version(api.services.proposer, monkeypatch)
     assert actions(await api.apply(*documents)) == {"a": "created", "b": "updated"}

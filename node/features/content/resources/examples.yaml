@@ -36,7 +36,7 @@ ImmutabilityRule:
   name: releases
   spec: {repositories: [team/**], tags: [v*]}
 LdapProvider:
-  name: company
+  name: directory
   spec: {url: "ldaps://ldap.example.com", user_base_dn: "ou=people,dc=example,dc=com"}
 Mirror:
   name: partner

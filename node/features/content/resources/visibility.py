@@ -106,8 +106,7 @@ class VisibleResources:
             return None
 
         document = self._service.to_document(stored)
-        default = self._service.kinds[stored.kind].schema["properties"]["repositories"].get("default")
-        selected = document.spec.get("repositories", default) or ()
+        selected = self._service.kinds[stored.kind].value_of("repositories", document.spec) or ()
         relevant = [glob for glob in selected if any(can_match_project(glob, project) for project in projects)]
         if not relevant:
             return None
@@ -118,6 +117,6 @@ class VisibleResources:
     def _view_of_default_quota(self, stored: StoredResource, projects: Collection[str]) -> ResourceDocument | None:
         """Return the cluster's settings with only the default quota, or None if it applies to none of the projects."""
         document = self._service.to_document(stored)
-        if "default_quota" not in document.spec or all(map(self._txn.project_limits().has_own_quota, projects)):
+        if document.spec.get("default_quota") is None or all(map(self._txn.project_limits().has_own_quota, projects)):
             return None
         return replace(document, spec={"default_quota": document.spec["default_quota"]}, read_only=True)

@@ -187,7 +187,9 @@ class Draft:
             problem = error.problems[0]
             raise Unconvertible(f"the {kind} would be invalid: {problem.field}: {problem.message}") from None
 
-        valid_spec = format_spec(stored_spec, KINDS[kind].spec_type)
+        typed_spec = msgspec.convert(stored_spec, KINDS[kind].spec_type)
+        without_defaults = msgspec.json.decode(msgspec.json.encode(typed_spec))
+        valid_spec = format_spec(without_defaults, KINDS[kind].spec_type)
         self.documents.append(
             msgspec.structs.replace(document, spec=valid_spec, expected_repositories=expected_repositories)
         )

@@ -176,7 +176,7 @@ async def create_project(services: Services, creation: ProjectCreation) -> Apply
     for subject in maintainers:
         bindings += members.plan_role(name, subject, MAINTAINER, bindings).writes
 
-    spec = {"description": creation.description, "public": creation.public}
+    spec = msgspec.to_builtins(PROJECT.spec_type(description=creation.description, public=creation.public))
     project = ResourceDocument(PROJECT_KIND, name, spec, version=0, owner=MANUAL_OWNER)
     try:
         result = await _apply(services, [project, *bindings], dry_run=creation.dry_run)

@@ -47,6 +47,11 @@ class Repo:
         self.pushed.append(digest_of(content))
         return digest_of(content)
 
+    async def docker_push(self, tag: str) -> list[str]:
+        """Push two children and then their index under one tag, as Docker 26 does. Return the digests in that order."""
+        children = await self.images(tag, tag)
+        return [*children, await self.index(tag, *children)]
+
     async def push_again(self, digest: str, tag: str = "") -> bool:
         """Push an existing manifest again, and return whether that succeeded."""
         found = await self.api.node.client.get(f"/v2/{self.name}/manifests/{digest}")

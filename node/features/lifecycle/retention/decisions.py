@@ -293,7 +293,10 @@ class Decisions:
         """Return whether a manifest was pushed again recently, and later than everything that references it."""
         repushed_ms = self._given.timeline.reported_ms(manifest.repushed_ms, manifest.changed_index)
         is_recent = repushed_ms > self._given.now_ms - PUSH_GRACE_MS
-        return is_recent and all(self._graph.stored(source).time_ms < manifest.repushed_ms for source in sources)
+        return is_recent and all(
+            source.time_ms < manifest.repushed_ms and source.changed_index < manifest.changed_index
+            for source in map(self._graph.stored, sources)
+        )
 
     def _settle(self, item: Item, keep: str, removal: str, pull_seconds: int) -> bool:
         """Record the removal of an item unless there is a reason to keep it, and return whether it is removed."""

@@ -350,3 +350,17 @@ async def test_image_that_is_named_after_another_image_outlives_it(repo: Repo, i
 
     await repo.api.node.proposer.propose(ExpireManifests(clock.wall_ms() + 1000, 0))
     assert await repo.pull(name)
+
+
+@pytest.mark.parametrize("is_pushed_twice", [False, True])
+async def test_keep_last_leaves_no_platform_behind(repo: Repo, is_pushed_twice: bool) -> None:
+    *platforms, old = await repo.docker_push("old")
+    if is_pushed_twice:
+        for platform in platforms:
+            await repo.push_again(platform)
+        await repo.push_again(old, "old")
+    new = await repo.docker_push("new")
+
+    await repo.api.apply(policy(keep_last=1))
+    await repo.run()
+    assert await repo.manifests() == set(new)

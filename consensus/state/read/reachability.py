@@ -109,6 +109,14 @@ def is_ordinary_image(connection: sqlite3.Connection, repository: int | None, ta
     return bool(entries)
 
 
+def first_entries(connection: sqlite3.Connection, repository: int | None, index: Digest) -> list[Digest]:
+    """Return up to 64 of the manifests that a live or deleted index lists. Any other digest has none."""
+    row = connection.execute(_LIVE_OR_DELETED, (repository, index.packed)).fetchone()
+    if row is None:
+        return []
+    return [Digest.from_bytes(packed) for packed in _first_entries(connection, repository, content=row[0])]
+
+
 def _first_entries(connection: sqlite3.Connection, repository: int | None, content: int) -> list[bytes]:
     """Return the lowest packed digests that a live or deleted index lists."""
     deleted = connection.execute(_DELETED_CHILDREN, (content, repository)).fetchone()

@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from functools import partial
+from itertools import islice
 from typing import Annotated
 
 import msgspec
@@ -26,6 +27,7 @@ from consensus.system.fair_queue import FairQueue
 from node.access import ALL_REPOSITORIES, AccessDenied, Action, Caller, RateLimited
 from node.errors import Gone, InvalidRequest, NotFound, Problem, RegistryError
 from node.features.content.catalog.api import require_repository
+from node.features.content.history.changes import tag_changes
 from node.management.operation import operation
 from node.management.reads import read_in_background
 from node.management.services import Services
@@ -173,18 +175,20 @@ async def list_recent_events(services: Services, query: RecentEventQuery) -> Pag
 
 @operation("GET", "/repositories/{repository}/tags/{tag}/history", Action.PULL, NotFound)
 async def list_tag_history(services: Services, query: TagHistoryQuery) -> Page[EventRecord]:
-    """List the events of a tag, newest first. The tag itself may have been deleted."""
+    """List the changes to a tag, which may have been deleted, newest first. The push of an index is one change."""
     tag = Tag.parse(query.tag)
     before = int(query.after) if query.after else None
 
     def read(txn: ReadTxn) -> list[events.Event]:
         require_repository(txn, query.repository)
-        found = events.tag_history(txn, query.repository, tag.value, before, query.limit + 1)
+        changes = tag_changes(txn, query.repository, tag.value, newest=before)
+        unlisted = (change for change in changes if change.cursor != before)
+        found = list(islice(unlisted, query.limit + 1))
         if not found and before is None and txn.resolve(RepositoryName(query.repository), tag) is None:
             raise NotFound(f"tag {query.repository}:{tag} not found, and it has no history")
         return found
 
-    history = await services.read(read)
+    history = await read_in_background(services, read)
     records = [_to_history_record(services.caller, event, query.repository) for event in history]
     return page_of(records, query.limit, lambda record: record.cursor)
 

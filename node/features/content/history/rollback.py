@@ -29,6 +29,7 @@ from consensus.system import clock
 from node.access import Action
 from node.errors import Conflict, Gone, InvalidRequest, NotFound, Problem, RuleViolated, TooLarge
 from node.features.content.catalog.api import require_repository
+from node.features.content.history.changes import tag_changes
 from node.management.operation import operation
 from node.management.services import Services
 from node.registry.checks import ROLLBACK_ACTIONS, require_access
@@ -201,12 +202,12 @@ def _single_move(txn: ReadTxn, request: RollbackRequest) -> TagMove:
     if request.to is not None:
         return _move(txn, repository, tag, Digest.parse(request.to))
 
-    history = events.tag_history(txn, repository.value, tag.value, None, 1)
-    if not history and txn.resolve(repository, tag) is None:
+    last_change = next(tag_changes(txn, repository.value, tag.value), None)
+    if last_change is None and txn.resolve(repository, tag) is None:
         raise NotFound(f"tag {repository}:{tag} not found, and it has no history")
-    if not history or not history[0].previous:
+    if last_change is None or not last_change.previous:
         raise Conflict(f"cannot roll back {repository}:{tag}: its history has no earlier digest")
-    return _move(txn, repository, tag, Digest.parse(history[0].previous))
+    return _move(txn, repository, tag, Digest.parse(last_change.previous))
 
 
 def _moves_to_time(txn: ReadTxn, request: RollbackRequest, at: datetime) -> list[TagMove]:
@@ -227,17 +228,30 @@ def _moves_to_time(txn: ReadTxn, request: RollbackRequest, at: datetime) -> list
 
     moves = []
     for name in names:
-        for tag, target in sorted(events.targets_at(txn, name, cursor).items()):
-            is_new = target is None
-            if not globs.matches((request.tags,), tag) or (is_new and request.keep_new):
+        for tag in sorted(events.targets_at(txn, name, cursor)):
+            if not globs.matches((request.tags,), tag):
                 continue
 
-            move = _move(txn, RepositoryName(name), Tag(tag), target)
-            if move.current != move.target:
+            move = _move_to_cursor(txn, RepositoryName(name), Tag(tag), cursor)
+            is_kept = move.target is None and request.keep_new
+            if move.current != move.target and not is_kept:
                 moves.append(move)
             if len(moves) > MAX_MOVES:
                 raise TooLarge(f"cannot roll back more than {MAX_MOVES} tags at once; use a narrower glob")
     return moves
+
+
+def _move_to_cursor(txn: ReadTxn, repository: RepositoryName, tag: Tag, cursor: int) -> TagMove:
+    """Return the move that undoes the changes after an event, including a push that was under way then."""
+    manifest = txn.resolve(repository, tag)
+    current = manifest.digest if manifest else None
+
+    target = current
+    for change in tag_changes(txn, repository.value, tag.value):
+        if change.cursor <= cursor:
+            break
+        target = Digest.parse(change.previous) if change.previous else None
+    return TagMove(repository, tag, current, target)
 
 
 def _move(txn: ReadTxn, repository: RepositoryName, tag: Tag, target: Digest | None) -> TagMove:

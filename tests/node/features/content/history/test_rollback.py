@@ -16,11 +16,12 @@ from consensus.state.commands.base import Command, CommandResult
 from consensus.state.commands.events import TrimEvents
 from consensus.state.commands.manifests import DeleteManifest, ExpireManifests, MoveTags, PutManifest, TagMove
 from consensus.system import clock
-from node.features.content.history import rollback
+from node.features.content.history import changes, rollback
 from node.metadata.outcomes import propose
 from node.telemetry.logs import timestamp
 from tests.support.access import advance_wall_clock
 from tests.support.gateway.node import index
+from tests.support.lifecycle.retention import Repo
 from tests.support.management import Json, ManagedNode, managed_node, problems
 from tests.support.waiting import until
 
@@ -291,3 +292,37 @@ async def test_rollback_to_a_time_undoes_later_changes_from_a_wrong_clock(api: M
         await api.node.push_image("team/app", "v2", "bad")
     await api.post("/rollbacks", **ALL, at=at)
     assert await tags(api) == before
+
+
+@pytest.mark.parametrize("batch_events", [2, 200])
+async def test_rollback_skips_the_children_that_docker_pushed_under_the_tag(
+    api: ManagedNode, monkeypatch: pytest.MonkeyPatch, batch_events: int
+) -> None:
+    monkeypatch.setattr(changes, "BATCH_EVENTS", batch_events)
+    repo = Repo(api)
+    *_, good = await repo.docker_push("v1")
+    problems(await attempt(api, **V1), 409)
+
+    children = await repo.images("v1", "v1")
+    during_push = await now()
+    bad = await repo.index("v1", *children)
+    for digest in (*children, bad):
+        await repo.push_again(digest, "v1")
+
+    history = await api.items("/repositories/team/app/tags/v1/history", limit=1)
+    assert [change["digest"] for change in history] == [bad, good]
+    assert moves(await api.post("/rollbacks", **ALL, at=during_push, dry_run=True)) == [("team/app:v1", bad, good)]
+    for expected in (good, bad, good):
+        await api.post("/rollbacks", **V1)
+        assert await repo.tags() == {"v1": expected}
+
+
+async def test_rollback_returns_to_a_release_that_later_became_a_child(
+    api: ManagedNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    repo = Repo(api)
+    _, release = await repo.images("v1", "v1")
+    advance_wall_clock(monkeypatch, 2 * 86_400)
+    await repo.index("v1", release, await repo.image())
+    await api.post("/rollbacks", **V1)
+    assert await repo.tags() == {"v1": release}

@@ -1,0 +1,74 @@
+"""The history of a tag, in which the push of an index with its children is one change.
+
+Docker 26 with the containerd image store pushes each child under the tag, and then the index. The events record each of
+these steps, but only the index was ever meant to be pulled.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from functools import partial
+
+from consensus.model.names import Digest, RepositoryName
+from consensus.state.apply.tags import MIRRORED_DETAIL
+from consensus.state.read import events, reachability
+from consensus.state.read.events import Event, EventType
+from consensus.state.read.view import ReadTxn
+
+MAX_PUSH_MS = 24 * 3600 * 1000  # A child that kept the tag for longer was a release of its own.
+BATCH_EVENTS = 200
+
+
+def tag_changes(txn: ReadTxn, repository: str, tag: str, newest: int | None = None) -> Iterator[Event]:
+    """Yield the changes to a tag, newest first, starting with the one at the cursor `newest` if that is given.
+
+    The `previous` of each change is the tag's target before the whole push. Repeated pushes of one index are left out.
+    Any number of events may be read, so do not call this on an event loop.
+    """
+    change = None
+    for event, is_step in _classified_events(txn, repository, tag, newest):
+        if change and is_step:
+            change = change._replace(previous=event.previous)
+            continue
+
+        if change and _has_effect(change):
+            yield change
+        change = event
+
+    if change and _has_effect(change):
+        yield change
+
+
+def _classified_events(txn: ReadTxn, repository: str, tag: str, newest: int | None) -> Iterator[tuple[Event, bool]]:
+    """Yield each event of a tag, newest first, and whether it is only a step in the push of an index."""
+    before = None if newest is None else newest + 1
+    following = None
+    newer_children: set[str] = set()
+    while batch := events.tag_history(txn, repository, tag, before, BATCH_EVENTS):
+        children = _children_of_targets(txn, repository, batch)
+        for event in batch:
+            is_child = event.digest in children or event.digest in newer_children
+            yield event, is_child and following is not None and _is_brief_push(event, following)
+            following = event
+
+        newer_children = children
+        before = batch[-1].cursor
+
+
+def _children_of_targets(txn: ReadTxn, repository: str, batch: Sequence[Event]) -> set[str]:
+    repository_id = txn.repository_id(RepositoryName(repository))
+    children: set[str] = set()
+    for target in {event.digest for event in batch}:
+        read_entries = partial(reachability.first_entries, repository=repository_id, index=Digest.parse(target))
+        children.update(map(str, txn.inspect(read_entries)))
+    return children
+
+
+def _is_brief_push(event: Event, following: Event) -> bool:
+    """Return whether a push, and not a rollback or a promotion, set a tag that soon moved again."""
+    is_push = event.type == EventType.TAG_SET and event.detail in ("", MIRRORED_DETAIL)
+    return is_push and following.type == EventType.TAG_SET and following.time_ms - event.time_ms < MAX_PUSH_MS
+
+
+def _has_effect(change: Event) -> bool:
+    return change.type == EventType.TAG_DELETED or change.previous != change.digest

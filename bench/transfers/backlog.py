@@ -89,7 +89,7 @@ def measure(lab: Lab, case: str, images: int) -> tuple[float, int]:
     with closing(StateReader(lab.nodes["eu"].data_dir / "state")) as state:
         is_copied: Callable[[str], bool]
         if case == "second":
-            _apply(lab, "CopyRule", case, {"repositories": [f"{case}/**"], "copies": 2})
+            _apply(lab, "DurabilityRule", case, {"repositories": [f"{case}/**"], "copies": 2})
             is_copied = partial(_has_two_locations, state)
         else:
             _apply(lab, "ReplicationRule", case, {"repositories": [f"{case}/**"], "regions": [case]})
@@ -122,7 +122,7 @@ def measure_pulls(lab: Lab, client: RegionClientProcess) -> list[str]:
         return lab.counters()["eu", "us"].bytes or 0
 
     idle = [pull() for _ in range(PULLS)]
-    _apply(lab, "CopyRule", "large", {"repositories": ["large/**"], "copies": 2})
+    _apply(lab, "DurabilityRule", "large", {"repositories": ["large/**"], "copies": 2})
     time.sleep(LEAD_SECONDS)
     before = link_bytes()
     time.sleep(ALONE_SECONDS)

@@ -111,7 +111,7 @@ def measure(
     idle_latencies = [_time_to_first_byte(clients, next(layers)) for _ in range(PROBES)]
     _delete_blobs(lab)
     rule = {"name": "all", "repositories": ["**"], "tags": ["wanted-*"], "regions": ["us"]}
-    durable = {"repositories": [DURABLE_REPOSITORY], "copies": 3}
+    durable = {"repositories": [DURABLE_REPOSITORY], "copies": 3, "wait_on_push": True}
     _set_policy(lab, {"rules": [rule], "limits": limits, "durability": [durable]})
     _wait_for_backlog(lab, mixed=mixed)
     with _uploading(lab, UPLOAD_RATE_FACTOR * (bytes_per_second or LINK_BYTES_PER_SECOND)) if mixed else nullcontext():

@@ -14,6 +14,7 @@ OWNER = "harness"
 
 _KINDS = {
     "rules": "ReplicationRule",
+    "prefetch": "ReplicationRule",
     "residency": "ResidencyRule",
     "limits": "BandwidthLimit",
     "durability": "DurabilityRule",
@@ -32,8 +33,6 @@ def policy_documents(policy: ReplicationPolicy | Mapping[str, Any]) -> list[dict
 
     if fields.get("pull_only"):
         documents.append({"kind": "PullOnlyRule", "name": "regions", "spec": {"regions": fields["pull_only"]}})
-    if fields.get("prefetch"):
-        documents.append({"kind": "PrefetchRule", "name": "images", "spec": {"repositories": fields["prefetch"]}})
     return documents
 
 

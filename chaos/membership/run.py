@@ -30,7 +30,9 @@ from consensus.system.clock import monotonic
 # Manifests are never deleted, so that each acknowledged one must exist at the end.
 _WEIGHTS = tuple((action, weight) for action, weight in HistoryWorkload().weights if action != "delete_manifest")
 _WORKLOAD = replace(HistoryWorkload(), readers=1, pause_seconds=0.1, weights=_WEIGHTS)
-_POLICY = replace_policy_request({"durability": [{"repositories": ["**"], "copies": 2, "deadline_seconds": 4}]})
+_POLICY = replace_policy_request(
+    {"durability": [{"repositories": ["**"], "copies": 2, "wait_on_push": True, "deadline_seconds": 4}]}
+)
 _CLIENTS = 5
 _WRITES_PER_STEP = 10  # The acknowledged images that must follow each change before the next one begins.
 _MAX_KILL_DELAY_SECONDS = 4.0

@@ -85,7 +85,7 @@ def lifecycle_rules(public_key: str, *, durable: bool) -> list[Json]:
         ),
     ]
     if durable:
-        rules.append(resource("DurabilityRule", "app", repositories=[APP], copies=2, deadline="5s"))
+        rules.append(resource("DurabilityRule", "app", repositories=[APP], copies=2, wait_on_push=True, deadline="5s"))
     return rules
 
 

@@ -1,6 +1,6 @@
 """The replication policy: which regions must store which images, which must not, and how fast blobs may move.
 
-The policy is the combination of the resources of six kinds, so that different teams can own different rules.
+The policy is the combination of the resources of five kinds, so that different teams can own different rules.
 `consensus.model.globs` has the syntax of name patterns. `replication.placement.rules` evaluates a policy for one image.
 """
 
@@ -29,11 +29,13 @@ _MAX_CACHED_SPEC_BYTES = 512  # Otherwise a project could fill the caches with t
 MAX_REGIONS = 32
 MAX_DEADLINE_SECONDS = 30 * 24 * 3600
 MAX_PUSH_SECONDS = 600  # The longest that a push may be delayed. The client's connection stays open for that long.
+DEFAULT_PUSH_SECONDS = 60
 MIN_BYTES_PER_SECOND = 256 * 1024  # A slower transfer would be indistinguishable from a stalled one.
 
 Patterns = Annotated[tuple[Glob, ...], Meta(max_length=MAX_PATTERNS)]
 Repositories = Annotated[
-    tuple[RepositoryGlob, ...], Meta(min_length=1, max_length=MAX_PATTERNS, description="Repository globs.")
+    tuple[RepositoryGlob, ...],
+    Meta(min_length=1, max_length=MAX_PATTERNS, description="Repository globs. `**` selects all repositories."),
 ]
 RegionName = Annotated[
     str, Meta(pattern=f"^[a-z][a-z0-9-]{{0,31}}{END}", examples=["eu", "us-east"]), choices_from("regions")
@@ -46,10 +48,11 @@ TrafficClass = Literal["demand", "policy", "repair"]
 
 
 class ReplicationRuleSpec(ResourceSpec, frozen=True, kw_only=True):
-    """A rule that requires `regions` to store matching manifests, with their blobs, children and referrers.
+    """A rule that says where images go: it sends them to `regions` before they are pulled there.
 
-    Without `tags` and `types` (media types or artifact types), the rule matches every manifest in the repositories. If
-    `copies` is set, that many of the regions are enough, and the same regions are chosen for a whole repository.
+    An image includes its layers, children and referrers. Without `tags` and `types`, the rule selects every image in
+    the repositories. To set the number of copies of each layer, use a DurabilityRule. To keep layers out of a region,
+    use a ResidencyRule.
 
     With `platforms`, such as linux/amd64, the regions store only the images of an index that containerd would pull on
     those platforms. The others are still pulled on demand, and still get their second copies. A tagged image without an
@@ -61,7 +64,10 @@ class ReplicationRuleSpec(ResourceSpec, frozen=True, kw_only=True):
     """
 
     repositories: Repositories
-    regions: Annotated[Regions, Meta(min_length=1), Meta(description="The regions that must store the images.")]
+    regions: Annotated[
+        Regions,
+        Meta(description="The regions that get the images. Only a prefetch rule can leave it out, to select all."),
+    ] = ()
     tags: Annotated[Patterns, Meta(description="Tag globs. The default is all images, with or without a tag.")] = ()
     types: Annotated[
         tuple[Annotated[Glob, Meta(examples=["application/vnd.cncf.helm.*"])], ...],
@@ -74,9 +80,18 @@ class ReplicationRuleSpec(ResourceSpec, frozen=True, kw_only=True):
         Meta(max_length=MAX_PATTERNS),
         Meta(description="The platforms of an index to store. The default is all."),
     ] = ()
-    copies: Annotated[
+    mode: Annotated[
+        Literal["always", "prefetch"],
+        Meta(
+            description="With `always`, the regions must store every selected image. With `prefetch`, each region "
+            "caches the new images that resemble those it usually pulls, and the only other fields are `repositories` "
+            "and `regions`."
+        ),
+    ] = "always"
+    min_regions: Annotated[
         Annotated[int, Meta(ge=1, le=MAX_REGIONS)] | None,
-        Meta(description="How many of the regions are enough. The default is all of them."),
+        Meta(title="Minimum number of these regions"),
+        Meta(description="How many of `regions` are enough. A repository always uses the same. The default is all."),
     ] = None
     priority: Annotated[
         int,
@@ -99,10 +114,24 @@ class ReplicationRuleSpec(ResourceSpec, frozen=True, kw_only=True):
     def __post_init__(self) -> None:
         _require_distinct(self.regions)
         _require_platforms(self.platforms)
-        if self.copies and self.copies > len(self.regions):
-            raise ValueError(f"copies is {self.copies}, but the rule lists only {len(self.regions)} regions")
+        if self.mode == "prefetch":
+            self._check_prefetch_fields()
+        elif not self.regions:
+            raise ValueError("regions must list at least one region, unless mode is prefetch")
+
+        if self.min_regions and self.min_regions > len(self.regions):
+            raise ValueError(
+                f"min_regions is {self.min_regions}, but regions lists only {len(self.regions)}; list more regions, "
+                "or set the number of copies of each layer with `copies` in a DurabilityRule"
+            )
         if self.slo and not self.deadline_seconds:
             raise ValueError("slo requires deadline")
+
+    def _check_prefetch_fields(self) -> None:
+        for name in ReplicationRuleSpec.__struct_fields__:
+            if getattr(self, name) and name not in ("mode", "repositories", "regions"):
+                field = name.removesuffix("_seconds")
+                raise ValueError(f"{field} cannot be set in a prefetch rule, which takes only repositories and regions")
 
 
 class ReplicationRule(ReplicationRuleSpec, frozen=True, kw_only=True):
@@ -112,11 +141,11 @@ class ReplicationRule(ReplicationRuleSpec, frozen=True, kw_only=True):
 
 
 class ResidencyRule(ResourceSpec, frozen=True, kw_only=True, dict=True):
-    """A rule that keeps the blobs of some repositories within `allowed_regions`, or out of `denied_regions`.
+    """A rule that says where layers never go: it keeps them out of `denied_regions`, or within `allowed_regions`.
 
     A denied region does not store, serve or relay the blobs. If several rules match, a region must be allowed by all of
     them. The rule overrides every replication rule. It applies to whole repositories, because a blob is uploaded before
-    any manifest shows which image it belongs to.
+    any manifest shows which image it belongs to. Only administrators can write it.
     """
 
     repositories: Repositories
@@ -189,25 +218,36 @@ class BandwidthLimit(ResourceSpec, frozen=True, kw_only=True):
 
 
 class DurabilityRule(ResourceSpec, frozen=True, kw_only=True):
-    """A rule that accepts a manifest only after all its blobs are stored in several regions.
+    """A rule that says how many regions store a copy of each layer, including the layers that already exist.
 
-    The region that receives the push counts if it has the blobs. If the copies do not exist `deadline` after
-    the manifest was received, the push is rejected and the manifest never becomes visible. If several rules match, the
-    one with the most copies applies, and the longest deadline breaks a tie. A project's rule can require more
-    copies than a cluster-wide one, whose deadline still applies.
+    The cluster chooses the regions, and copies in the background. To choose them, add a ReplicationRule. If several
+    rules match, the highest `copies` applies. Without a rule, `default_copies` of ClusterSettings applies. Only a
+    cluster-wide rule can go below that default, and a project's rule can only raise the number. Lowering the number
+    deletes no copy.
+
+    A push waits for the highest `copies` among the rules with `wait_on_push`. If those copies do not exist by the
+    deadline, the push is rejected and the image never becomes visible. The deadline of a cluster-wide rule overrides
+    that of a project's rule, and the longest one breaks a tie.
     """
 
     repositories: Repositories
     copies: Annotated[
         int,
-        Meta(ge=2, le=MAX_REGIONS),
-        Meta(description="The number of regions that must store the blobs before a push succeeds."),
+        Meta(ge=1, le=MAX_REGIONS),
+        Meta(description="The number of regions that store each layer, including the region of its push."),
     ]
+    wait_on_push: Annotated[bool, Meta(description="Whether a push succeeds only after the copies exist.")] = False
     deadline_seconds: Annotated[
         int,
         Meta(ge=1, le=MAX_PUSH_SECONDS),
         Meta(description="How long a push waits for the copies before it is rejected."),
-    ] = 60
+    ] = DEFAULT_PUSH_SECONDS
+
+    def __post_init__(self) -> None:
+        if self.wait_on_push and self.copies == 1:
+            raise ValueError("copies must be at least 2 with wait_on_push, because the push itself is the first copy")
+        if not self.wait_on_push and self.deadline_seconds != DEFAULT_PUSH_SECONDS:
+            raise ValueError("deadline limits how long a push waits, so it requires `wait_on_push: true`")
 
 
 class PullOnlyRule(ResourceSpec, frozen=True, kw_only=True):
@@ -222,12 +262,6 @@ class PullOnlyRule(ResourceSpec, frozen=True, kw_only=True):
     ]
 
 
-class PrefetchRule(ResourceSpec, frozen=True, kw_only=True):
-    """A rule that lets each region prefetch the new images of `repositories` that resemble those it usually pulls."""
-
-    repositories: Repositories
-
-
 REPLICATION_KIND = "ReplicationRule"
 RESIDENCY_KIND = "ResidencyRule"
 DURABILITY_KIND = "DurabilityRule"
@@ -237,21 +271,20 @@ POLICY_KINDS: dict[str, type[ResourceSpec]] = {
     "BandwidthLimit": BandwidthLimit,
     DURABILITY_KIND: DurabilityRule,
     "PullOnlyRule": PullOnlyRule,
-    "PrefetchRule": PrefetchRule,
 }
 
 
 class ReplicationPolicy(ResourceSpec, frozen=True, kw_only=True, dict=True):
     """The cluster's replication policy. An empty policy requires nothing.
 
-    `pull_only` and `prefetch` are the unions of all rules of those kinds. `rules` includes those of projects, and
-    `durability` does not.
+    `rules` has the replication rules with the mode "always", and `prefetch` has the others. Both include the rules of
+    projects, and `durability` does not. `pull_only` is the union of all rules of that kind.
     """
 
     rules: tuple[ReplicationRule, ...] = ()
     residency: Annotated[tuple[ResidencyRule, ...], Meta(max_length=MAX_RULES)] = ()
     pull_only: Annotated[tuple[RegionName, ...], Meta(max_length=MAX_RULES * MAX_REGIONS)] = ()
-    prefetch: Annotated[tuple[RepositoryGlob, ...], Meta(max_length=MAX_RULES * MAX_PATTERNS)] = ()
+    prefetch: tuple[ReplicationRule, ...] = ()
     limits: Annotated[tuple[BandwidthLimit, ...], Meta(max_length=MAX_RULES)] = ()
     durability: Annotated[tuple[DurabilityRule, ...], Meta(max_length=MAX_RULES)] = ()
     project_durability: tuple[DurabilityRule, ...] = ()
@@ -261,7 +294,7 @@ class ReplicationPolicy(ResourceSpec, frozen=True, kw_only=True, dict=True):
             raise ValueError(f"rules must have a length <= {MAX_RULES}, apart from those of projects")
 
         pull_only = set(self.pull_only)
-        for rule in self.rules:
+        for rule in (*self.rules, *self.prefetch):
             if pull_only_targets := pull_only.intersection(rule.regions):
                 raise ValueError(
                     f"ReplicationRule {rule.name} replicates to {min(pull_only_targets)}, which is pull-only"
@@ -270,11 +303,12 @@ class ReplicationPolicy(ResourceSpec, frozen=True, kw_only=True, dict=True):
     @cached_property
     def rules_by_project(self) -> dict[str, list[ReplicationRule]]:
         """The replication rules of each project that has some. The cluster-wide ones are those of NO_PROJECT."""
-        rules = defaultdict(list)
-        for rule in self.rules:
-            project, _ = split_name(rule.name)
-            rules[project].append(rule)
-        return dict(rules)
+        return _by_project(self.rules)
+
+    @cached_property
+    def prefetch_by_project(self) -> dict[str, list[ReplicationRule]]:
+        """The same for the prefetch rules."""
+        return _by_project(self.prefetch)
 
     @cached_property
     def durability_by_project(self) -> dict[str, list[DurabilityRule]]:
@@ -299,22 +333,26 @@ class ReplicationPolicy(ResourceSpec, frozen=True, kw_only=True, dict=True):
 
     def rules_for(self, project: str) -> list[ReplicationRule]:
         """Return the cluster-wide replication rules, followed by those of a project."""
-        own_rules = self.rules_by_project.get(project, []) if project else []
-        return self.rules_by_project.get(NO_PROJECT, []) + own_rules
+        return _applying_to(project, self.rules_by_project)
+
+    def prefetch_for(self, project: str) -> list[ReplicationRule]:
+        """Return the cluster-wide prefetch rules, followed by those of a project."""
+        return _applying_to(project, self.prefetch_by_project)
 
     def for_project(self, project: str) -> ReplicationPolicy:
         """Return the policy without the rules of other projects. With NO_PROJECT, only cluster-wide rules remain."""
         rules = tuple(self.rules_for(project))
+        prefetch = tuple(self.prefetch_for(project))
         durability = tuple(self.durability_by_project.get(project, ()))
-        if len(rules) == len(self.rules) and len(durability) == len(self.project_durability):
+        if (rules, prefetch, durability) == (self.rules, self.prefetch, self.project_durability):
             return self
-        return msgspec.structs.replace(self, rules=rules, project_durability=durability)
+        return msgspec.structs.replace(self, rules=rules, prefetch=prefetch, project_durability=durability)
 
     @property
     def named_regions(self) -> set[str]:
         """All regions that the policy mentions."""
         regions = set(self.pull_only)
-        for rule in self.rules:
+        for rule in (*self.rules, *self.prefetch):
             regions.update(rule.regions)
         for residency in self.residency:
             regions.update(residency.named_regions)
@@ -365,7 +403,6 @@ def build_policy(resources: Iterable[tuple[str, str, bytes]]) -> ReplicationPoli
                 specs[kind][name] = msgspec.json.decode(spec, type=POLICY_KINDS[kind])
 
         pull_only = tuple(dict.fromkeys(chain.from_iterable(rule.regions for rule in specs["PullOnlyRule"].values())))
-        prefetch = chain.from_iterable(rule.repositories for rule in specs["PrefetchRule"].values())
         rules = [
             ReplicationRule(name=name, **msgspec.structs.asdict(spec)) for name, spec in specs[REPLICATION_KIND].items()
         ]
@@ -377,10 +414,10 @@ def build_policy(resources: Iterable[tuple[str, str, bytes]]) -> ReplicationPoli
                 rules.append(rule)
 
         return ReplicationPolicy(
-            rules=tuple(rules),
+            rules=tuple(rule for rule in rules if rule.mode == "always"),
             residency=tuple(specs[RESIDENCY_KIND].values()),
             pull_only=pull_only,
-            prefetch=tuple(dict.fromkeys(prefetch)),
+            prefetch=tuple(rule for rule in rules if rule.mode == "prefetch"),
             limits=tuple(specs["BandwidthLimit"].values()),
             durability=tuple(specs[DURABILITY_KIND].values()),
             project_durability=tuple(map(_project_durability, project_specs[DURABILITY_KIND].values())),
@@ -394,7 +431,7 @@ def _project_rule(name: str, encoded: bytes, priority: int, pull_only: tuple[str
     """Return a project's rule with this priority, no deadline and no pull-only region, or None if no region is left."""
     spec = msgspec.json.decode(encoded, type=ReplicationRuleSpec)
     regions = tuple(region for region in spec.regions if region not in pull_only)
-    if not regions:
+    if spec.regions and not regions:
         return None
     return ReplicationRule(
         name=name,
@@ -403,8 +440,9 @@ def _project_rule(name: str, encoded: bytes, priority: int, pull_only: tuple[str
         tags=spec.tags,
         types=spec.types,
         platforms=spec.platforms,
-        copies=min(spec.copies, len(regions)) if spec.copies else None,
-        priority=priority,
+        mode=spec.mode,
+        min_regions=min(spec.min_regions, len(regions)) if spec.min_regions else None,
+        priority=priority if spec.mode == "always" else 0,
     )
 
 
@@ -416,6 +454,19 @@ def _project_durability(encoded: bytes) -> DurabilityRule:
 @lru_cache(maxsize=16_384)
 def _decode_durability(encoded: bytes) -> DurabilityRule:
     return msgspec.json.decode(encoded, type=DurabilityRule)
+
+
+def _by_project(rules: Iterable[ReplicationRule]) -> dict[str, list[ReplicationRule]]:
+    grouped = defaultdict(list)
+    for rule in rules:
+        project, _ = split_name(rule.name)
+        grouped[project].append(rule)
+    return dict(grouped)
+
+
+def _applying_to(project: str, by_project: dict[str, list[ReplicationRule]]) -> list[ReplicationRule]:
+    own_rules = by_project.get(project, []) if project else []
+    return by_project.get(NO_PROJECT, []) + own_rules
 
 
 def _require_distinct(regions: tuple[str, ...]) -> None:

@@ -37,7 +37,7 @@ class ClusterSettings(ResourceSpec, frozen=True, kw_only=True):
     default_copies: Annotated[
         Annotated[int, Meta(ge=1, le=32)] | None,
         Meta(
-            description="The number of regions to which blobs are copied in the background if no CopyRule matches "
+            description="The number of regions to which blobs are copied if no DurabilityRule matches "
             "their repository. 1 switches default copies off."
         ),
     ] = None

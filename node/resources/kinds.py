@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
 from functools import cached_property
@@ -122,6 +122,7 @@ class ResourceKind(Generic[S]):
             request writes this kind. It raises Forbidden to reject them.
         hidden_value: A function of such a caller and a qualified name. It returns the value of HIDDEN_FIELD for a
             resource whose spec that caller changes.
+        field_hints: The advice for each unknown field that users are likely to write, such as one of a similar kind.
         title: The name for people, in the singular. By default it is `name` in separate words.
         group: The heading under which the console lists the kind.
     """
@@ -143,6 +144,7 @@ class ResourceKind(Generic[S]):
     on_delete: Callable[[ReadTxn, list[Key]], list[ResourceWrite]] | None = None
     authorize: Callable[[Caller, list[ResourceChange]], None] | None = None
     hidden_value: Callable[[Caller, str], object] | None = None
+    field_hints: Mapping[str, str] = field(default_factory=dict, hash=False)
     title: str = ""
     group: KindGroup = KindGroup.OTHER
 

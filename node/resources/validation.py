@@ -57,10 +57,14 @@ def validate(
         typed_spec = msgspec.convert(given_spec, kind.spec_type)
     except msgspec.ValidationError as error:
         message, path = explain(error, kind.schema)
-        if kind.max_per_project and path == "project":
+        if path in kind.field_hints and path not in kind.schema["properties"]:
+            message = f"unknown field; {kind.field_hints[path]}"
+        elif kind.max_per_project and path == "project":
             message += "; put `project` next to `kind` and `name`, outside the spec"
         elif kind.max_per_project and path == "repositories" and path not in given_spec:
-            message += ", unless the document names a project"
+            message += ", unless the document names a project; ** selects all repositories"
+        elif message == "unknown field":
+            message += f"; `meridian explain {kind.name}` lists the fields"
         raise InvalidRequest(Problem(message, f"spec.{path}".rstrip("."))) from error
 
     # A spec type can set further fields, as when a webhook moves a part of its URL to a secret.
@@ -102,7 +106,8 @@ def _check_version(kind: ResourceKind[Any], fields: Iterable[str], cluster_versi
 
 def _check_project_is_allowed(kind: ResourceKind[Any]) -> None:
     if not kind.max_per_project:
-        raise InvalidRequest(Problem("this kind is cluster-wide, and cannot belong to a project", "project"))
+        message = "this kind is cluster-wide, and cannot belong to a project; an administrator applies it without one"
+        raise InvalidRequest(Problem(message, "project"))
 
 
 def _check_within_project(globs: Sequence[str], project: str) -> None:
@@ -114,10 +119,20 @@ def _check_within_project(globs: Sequence[str], project: str) -> None:
             raise InvalidRequest(Problem(message, "spec.repositories"))
 
 
+def similar_name(name: str, known: Iterable[str]) -> str | None:
+    """Return the known name of which `name` may be a misspelling, or None.
+
+    Both must start alike, because another start often reverses the meaning, as in `except_tags` and `max_regions`.
+    """
+    candidates = [candidate for candidate in known if candidate[:2].lower() == name[:2].lower()]
+    similar = difflib.get_close_matches(name, candidates, n=1)
+    return similar[0] if similar else None
+
+
 def unknown_kind_message(name: str, kinds: Mapping[str, object]) -> str:
     """Return the error message for an unknown kind, with the most similar name or else all names."""
-    similar = difflib.get_close_matches(name, kinds, n=1)
-    hint = f"did you mean {similar[0]}?" if similar else f"the kinds are {', '.join(sorted(kinds))}"
+    similar = similar_name(name, kinds)
+    hint = f"did you mean {similar}?" if similar else f"the kinds are {', '.join(sorted(kinds))}"
     return f"unknown kind {name!r}; {hint}"
 
 
@@ -134,8 +149,8 @@ def explain(error: msgspec.ValidationError, schema: Mapping[str, Any]) -> Proble
 
     if match := _FIELD_ERROR.fullmatch(message):
         name = match[2][:80]
-        similar = difflib.get_close_matches(name, fields, n=1) if not path else []
-        unknown = f"unknown field; did you mean {similar[0]}?" if similar else "unknown field"
+        similar = None if path else similar_name(name, fields)
+        unknown = f"unknown field; did you mean {similar}?" if similar else "unknown field"
         message = unknown if match[1] == "contains unknown" else "this field is required"
         return Problem(message, f"{path}.{name}".lstrip("."))
 

@@ -2,7 +2,7 @@
 
 The functions are pure, so every region reaches the same result independently from the policy and the image's metadata.
 
-If a rule lists more regions than it requires copies, each repository ranks the regions by a hash of its own name
+If a rule lists more regions than its `min_regions`, each repository ranks the regions by a hash of its own name
 (rendezvous hashing). All images of a repository, and the layers that they share, are therefore in the same regions.
 Adding or removing a region moves nothing between the other regions, and no coordination is needed.
 """
@@ -37,7 +37,7 @@ class RegionRequirement:
 class Placement:
     """The regions that must store a manifest's blobs, and the regions that are `denied` them.
 
-    No region is in both. `unsatisfiable_rules` names the rules that require more copies than they have allowed regions.
+    No region is in both. `unsatisfiable_rules` names the rules that require more regions than residency rules allow.
     """
 
     requirements: dict[str, RegionRequirement]
@@ -65,9 +65,9 @@ def place(
         if is_excluded or not _rule_matches(rule, related):
             continue
         allowed = [region for region in rule.regions if region not in denied]
-        if len(allowed) < (rule.copies or 1):
+        if len(allowed) < (rule.min_regions or 1):
             unsatisfiable_rules.append(rule.name)
-        for region in _rank_regions(repository, allowed)[: rule.copies]:
+        for region in _rank_regions(repository, allowed)[: rule.min_regions]:
             requirements[region] = _merge_requirement(requirements.get(region), rule)
     return Placement(requirements, denied, tuple(unsatisfiable_rules))
 
@@ -107,8 +107,19 @@ def denied_regions(policy: ReplicationPolicy, repository: str) -> DeniedRegions:
     return denied
 
 
+def copies_of(policy: ReplicationPolicy, repository: str, default_copies: int) -> int:
+    """Return the number of regions that should store each blob of the repository, whether or not pushes wait.
+
+    Cluster-wide rules replace the default. The rules of a project can only raise the result.
+    """
+    own_rules = policy.durability_by_project.get(project_of(repository), ())
+    own = [rule.copies for rule in own_rules if matches(rule.repositories, repository)]
+    cluster_wide = [rule.copies for rule in policy.durability if matches(rule.repositories, repository)]
+    return max(own + (cluster_wide or [default_copies]))
+
+
 def durability_of(policy: ReplicationPolicy, repository: str) -> DurabilityRule | None:
-    """Return the strictest durability rule for pushes to the repository, or None if there is none.
+    """Return the strictest durability rule that pushes to the repository wait for, or None if there is none.
 
     A project's rule can raise the number of copies of a cluster-wide rule, and cannot change its deadline.
     """
@@ -122,12 +133,12 @@ def durability_of(policy: ReplicationPolicy, repository: str) -> DurabilityRule 
 
 
 def cluster_durability_of(policy: ReplicationPolicy, repository: str) -> DurabilityRule | None:
-    """Return the strictest cluster-wide durability rule for the repository, or None if there is none."""
+    """Return the strictest cluster-wide durability rule that pushes to the repository wait for, or None."""
     return _strictest(policy.durability, repository)
 
 
 def _strictest(rules: Sequence[DurabilityRule], repository: str) -> DurabilityRule | None:
-    matching = [rule for rule in rules if matches(rule.repositories, repository)]
+    matching = [rule for rule in rules if rule.wait_on_push and matches(rule.repositories, repository)]
     return max(matching, key=lambda rule: (rule.copies, rule.deadline_seconds), default=None)
 
 
@@ -160,13 +171,14 @@ def _chosen_regions(policy: ReplicationPolicy, repository: str, rules: Iterable[
     chosen = []
     for rule in rules:
         allowed = [region for region in rule.regions if region not in denied]
-        chosen += _rank_regions(repository, allowed)[: rule.copies]
+        chosen += _rank_regions(repository, allowed)[: rule.min_regions]
     return frozenset(chosen)
 
 
 def allows_prefetch(policy: ReplicationPolicy, repository: str, region: str) -> bool:
     """Return whether the policy allows the region to prefetch the repository's images."""
-    is_enabled = region not in policy.pull_only and matches(policy.prefetch, repository)
+    rules = [rule for rule in policy.prefetch_for(project_of(repository)) if not rule.regions or region in rule.regions]
+    is_enabled = region not in policy.pull_only and any(matches(rule.repositories, repository) for rule in rules)
     return is_enabled and region not in denied_regions(policy, repository)
 
 

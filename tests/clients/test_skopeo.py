@@ -181,10 +181,10 @@ def only_amd64_in_ap(regions: IsolatedRegions) -> Iterator[None]:
     spec = {"repositories": [FILTERED_REPOSITORY], "regions": ["ap"], "platforms": ["linux/amd64"]}
     second_copies = {"repositories": [FILTERED_REPOSITORY], "copies": 2}  # The test cluster makes none by default.
     regions.nodes[EU].apply(
-        document("ReplicationRule", "platforms", spec), document("CopyRule", "platforms", second_copies)
+        document("ReplicationRule", "platforms", spec), document("DurabilityRule", "platforms", second_copies)
     )
     yield
-    for kind in ("ReplicationRule", "CopyRule"):
+    for kind in ("ReplicationRule", "DurabilityRule"):
         regions.nodes[EU].api(f"/resources/{kind}/platforms", method="DELETE").raise_for_status()
 
 

@@ -127,7 +127,11 @@ def test_dashboards_have_data_and_alerts_follow_the_cluster(tmp_path: Path) -> N
         robot = create_robot(eu, "ci", "writer")
         eu.apply(
             {"kind": "ReplicationRule", "name": "prod", "spec": RULE},
-            {"kind": "DurabilityRule", "name": "prod", "spec": {"repositories": ["prod/**"], "copies": 2}},
+            {
+                "kind": "DurabilityRule",
+                "name": "prod",
+                "spec": {"repositories": ["prod/**"], "copies": 2, "wait_on_push": True},
+            },
             {"kind": "BackupSchedule", "name": "daily", "spec": {"destination": backups}},
         )
 

@@ -31,7 +31,7 @@ pytestmark = pytest.mark.timeout(1500)
 REGIONS = ("ap", "eu", "us")  # ap-1 creates the cluster.
 WAIT_SECONDS = 300
 MEMBER_PODS = "app.kubernetes.io/name=meridian"
-DURABILITY = "{kind: DurabilityRule, name: all, spec: {repositories: ['**'], copies: 2}}"
+DURABILITY = "{kind: DurabilityRule, name: all, spec: {repositories: ['**'], copies: 2, wait_on_push: true}}"
 
 
 def members(region: str, *roles: str) -> dict[str, Any]:

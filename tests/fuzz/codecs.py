@@ -67,7 +67,7 @@ POLICY = ReplicationPolicy(
     rules=(ReplicationRule(name="all", repositories=("**",), regions=("us",)),),
     residency=(ResidencyRule(repositories=("team/**",), denied_regions=("ap",)),),
     limits=(BandwidthLimit(bytes_per_second=MIN_BYTES_PER_SECOND, sources=("eu",)),),
-    durability=(DurabilityRule(repositories=("**",), copies=2),),
+    durability=(DurabilityRule(repositories=("**",), copies=2, wait_on_push=True),),
 )
 PEER_REQUEST_TYPES = (
     DigestsRequest,

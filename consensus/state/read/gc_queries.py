@@ -189,7 +189,7 @@ def grace_seconds(txn: ReadTxn, keep_seconds: float) -> float:
     This is `keep_seconds`, extended if necessary to outlast the longest time that a durable push can wait.
     """
     policy = txn.policy().policy
-    rules = (*policy.durability, *policy.project_durability)
+    rules = [rule for rule in (*policy.durability, *policy.project_durability) if rule.wait_on_push]
     return max([keep_seconds, *(rule.deadline_seconds + GRACE_MARGIN_SECONDS for rule in rules)])
 
 

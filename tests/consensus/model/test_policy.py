@@ -40,16 +40,14 @@ def test_rules_are_ordered_by_name() -> None:
     assert [rule.name for rule in policy.rules] == ["a", "b", "c"]
 
 
-def test_pull_only_regions_and_prefetch_patterns_are_unions() -> None:
+def test_pull_only_regions_are_a_union() -> None:
     policy = build_policy(
         [
             ("PullOnlyRule", "a", b'{"regions": ["ap", "sa"]}'),
             ("PullOnlyRule", "b", b'{"regions": ["sa", "us"]}'),
-            ("PrefetchRule", "a", b'{"repositories": ["hr/*"]}'),
-            ("PrefetchRule", "b", b'{"repositories": ["hr/*", "tools"]}'),
         ]
     )
-    assert policy == ReplicationPolicy(pull_only=("ap", "sa", "us"), prefetch=("hr/*", "tools"))
+    assert policy == ReplicationPolicy(pull_only=("ap", "sa", "us"))
 
 
 @pytest.mark.parametrize("kind", POLICY_KINDS)
@@ -94,7 +92,7 @@ def test_pattern_that_matches_a_valid_name_is_accepted(name: str, data: st.DataO
     ("fields", "reason"),
     [
         ({"rules": [RULE | {"regions": ["eu", "eu"]}]}, "regions lists eu twice"),
-        ({"rules": [RULE | {"regions": []}]}, "length >= 1"),
+        ({"rules": [RULE | {"regions": []}]}, "at least one region"),
         ({"rules": [RULE | {"regions": ["EU"]}]}, "matching regex"),
         ({"rules": [RULE | {"regions": ["eu\n"]}]}, "matching regex"),
         ({"rules": [RULE | {"repositories": []}]}, "length >= 1"),
@@ -102,11 +100,11 @@ def test_pattern_that_matches_a_valid_name_is_accepted(name: str, data: st.DataO
         ({"rules": [RULE | {"repositories": ["["]}]}, "matching regex"),
         ({"residency": [{"repositories": ["hr/*\n"], "denied_regions": ["ap"]}]}, "matching regex"),
         ({"residency": [{"repositories": ["HR/*"], "denied_regions": ["ap"]}]}, "matching regex"),
-        ({"rules": [RULE | {"copies": 3}]}, "copies is 3, but the rule lists only 2 regions"),
-        ({"rules": [RULE | {"copies": 0}]}, ">= 1"),
+        ({"rules": [RULE | {"min_regions": 3}]}, "min_regions is 3, but regions lists only 2"),
+        ({"rules": [RULE | {"min_regions": 0}]}, ">= 1"),
         ({"rules": [RULE | {"slo": 0.99}]}, "slo requires deadline"),
         ({"rules": [RULE | {"slo": 1.0, "deadline_seconds": 60}]}, "< 1"),
-        ({"prefetch": ["a b"]}, "matching regex"),
+        ({"prefetch": [{"mode": "prefetch", "repositories": ["a b"]}]}, "matching regex"),
         ({"rules": [RULE | {"region": "eu"}]}, "unknown field `region`"),
         ({"rules": [RULE], "pull_only": ["us"]}, "ReplicationRule all replicates to us, which is pull-only"),
         ({"residency": [{"repositories": ["hr/*"], "denied_regions": []}]}, "at least one region"),
@@ -121,8 +119,11 @@ def test_pattern_that_matches_a_valid_name_is_accepted(name: str, data: st.DataO
         ({"limits": [{"bytes_per_second": 1 << 20, "hours": [8, 25]}]}, "<= 24"),
         ({"limits": [{"bytes_per_second": 1 << 20, "classes": ["pulls"]}]}, "Invalid enum value 'pulls'"),
         ({"durability": [{"repositories": ["*"]}]}, "missing required field `copies`"),
-        ({"durability": [{"repositories": ["*"], "copies": 1}]}, ">= 2"),
-        ({"durability": [{"repositories": ["*"], "copies": 2, "deadline_seconds": 601}]}, "<= 600"),
+        ({"durability": [{"repositories": ["*"], "copies": 1, "wait_on_push": True}]}, "at least 2"),
+        (
+            {"durability": [{"repositories": ["*"], "copies": 2, "wait_on_push": True, "deadline_seconds": 601}]},
+            "<= 600",
+        ),
     ],
 )
 def test_invalid_policy_is_rejected_with_reason(fields: dict[str, Any], reason: str) -> None:

@@ -60,7 +60,7 @@ pytestmark = pytest.mark.timeout(300)
 ALL = tuple(DIGESTS)
 NONE: tuple[Digest, ...] = ()
 UNKNOWN = typed_digest(b"never")
-KINDS = ("PrefetchRule", "ReplicationRule", HISTORY_POLICY_KIND)
+KINDS = ("ReplicationRule", "DurabilityRule", HISTORY_POLICY_KIND)
 ANCHOR: Query = (events.anchor, ())
 # Trimming has no mod index. Between two trims, these results must follow the same rule as all others.
 RETAINED_EVENT_QUERIES: list[Query] = [
@@ -116,7 +116,7 @@ QUERIES: list[Query] = [
         for digest in DIGESTS[:3]
     ),
     *((resources.list_resources, (kind,)) for kind in KINDS),
-    (resources.get_resource, ("PrefetchRule", "other")),
+    (resources.get_resource, ("ReplicationRule", "other")),
     (catalog.repositories, ("", 9)),
     (catalog.repositories_with_prefix, ("r",)),
     (catalog.tags, (1, "", 9)),
@@ -385,12 +385,14 @@ def test_restored_manifest_and_its_tag_have_the_index_of_the_rollback(node: Stat
 
 
 def test_resource_has_the_index_of_the_last_change_to_its_kind(node: StateNode) -> None:
-    spec = b'{"repositories":["r"]}'
-    node.apply(WriteResources((ResourceWrite("PrefetchRule", "a", spec), ResourceWrite("PrefetchRule", "b", spec))))
-    deleted = node.apply(WriteResources((ResourceWrite("PrefetchRule", "b", None),)))
-    node.apply(WriteResources((ResourceWrite("PrefetchRule", "a", spec), ResourceWrite("Other", "a", b"{}"))))
+    spec = b'{"mode":"prefetch","repositories":["r"]}'
+    node.apply(
+        WriteResources((ResourceWrite("ReplicationRule", "a", spec), ResourceWrite("ReplicationRule", "b", spec)))
+    )
+    deleted = node.apply(WriteResources((ResourceWrite("ReplicationRule", "b", None),)))
+    node.apply(WriteResources((ResourceWrite("ReplicationRule", "a", spec), ResourceWrite("Other", "a", b"{}"))))
     for name in "ab":
-        assert node.mod_index(partial(resources.get_resource, kind="PrefetchRule", name=name)) == deleted
+        assert node.mod_index(partial(resources.get_resource, kind="ReplicationRule", name=name)) == deleted
     assert node.mod_index(ReadTxn.policy) == deleted
     assert node.mod_index(partial(resources.list_resources, kind="Never")) == 0
 

@@ -142,7 +142,7 @@ def test_times_are_right_after_a_quiet_period(state: Timeline) -> None:
     (tag,) = state.read(lambda txn: catalog.tags(txn, txn.repository_id(APP) or 0, "", 10))
     assert (tag.time_ms, tag.actor) == (later, "alice")
     state.now_ms = later + 5 * DAY_MS
-    state.put_resource("DurabilityRule", b'{"repositories":["**"],"copies":2}')
+    state.put_resource("DurabilityRule", b'{"repositories":["**"],"copies":2,"wait_on_push":true}')
     (resource,) = state.read(lambda txn: resources.list_resources(txn, "DurabilityRule"))
     assert state.events()[-1].time_ms == resource.time_ms == state.now_ms
     assert state.read(lambda txn: txn.policy()).set_ms == state.now_ms

@@ -19,7 +19,7 @@ from consensus.state.commands.manifests import DeleteManifest, DeleteTag, Expire
 from consensus.state.commands.resources import ResourceWrite, WriteResources
 from consensus.state.read.lookup_cache import MAX_INVALIDATIONS, LookupCache
 from consensus.state.read.view import ReadTxn
-from tests.support.consensus.policies import write_policy
+from tests.support.consensus.policies import prefetch_rules, write_policy
 from tests.support.consensus.state_node import (
     BLOB_DIGESTS,
     REPOSITORY,
@@ -43,7 +43,7 @@ SETUP: list[Command] = [
     put(b"index"),
     put(b"layered"),
     DeleteManifest(REPOSITORY, DIGESTS[1]),
-    write_policy(ReplicationPolicy(prefetch=("**",))),
+    write_policy(ReplicationPolicy(prefetch=prefetch_rules("**"))),
 ]
 CHANGES: dict[str, list[Command]] = {
     "tag moved to an existing manifest": [put(b"index", "v1")],
@@ -53,7 +53,7 @@ CHANGES: dict[str, list[Command]] = {
     "blob deleted and pushed again": [DeleteBlob(REPOSITORY, BLOB_DIGESTS[0]), record()],
     "blobs swept": [MarkBlobs(REPOSITORY, BLOB_DIGESTS, 99), SweepBlobs(REPOSITORY, BLOB_DIGESTS, 99)],
     "policy set": [write_policy(ReplicationPolicy(pull_only=("ap",)))],
-    "policy deleted": [WriteResources((ResourceWrite("PrefetchRule", "images", None),))],
+    "policy deleted": [WriteResources((ResourceWrite("ReplicationRule", "images", None),))],
     "tag rolled back": [MoveTags((TagMove(REPOSITORY, V1, DIGESTS[0], DIGESTS[2]),), "rollback")],
     "manifest restored": [MoveTags((TagMove(REPOSITORY, Tag("latest"), None, DIGESTS[1]),), "rollback")],
     "manifest expired": [ExpireManifests(99, 0)],

@@ -110,7 +110,7 @@ def test_events_are_filtered_and_paged_to_the_end(node: NodeProcess) -> None:
     assert [line.split()[-1] for line in lines] == [f"filtered:v1@{digest}", f"filtered:latest@{digest}"]
     cursor = node.api("/events?after=latest").json()["cursor"]
     specs = {
-        "PrefetchRule": {"repositories": ["x"]},
+        "ReplicationRule": {"mode": "prefetch", "repositories": ["x"]},
         "PullOnlyRule": {"regions": ["ap"]},
         "ResidencyRule": {"repositories": ["x"], "denied_regions": ["us"]},
         "BandwidthLimit": {"bytes_per_second": 10**9},

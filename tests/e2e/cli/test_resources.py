@@ -22,9 +22,8 @@ SPECS = {
     "ReplicationRule": {"repositories": ["team/**"], "regions": ["eu"], "tags": ["*", "1.0", "no", "2030-01-31"]},
     "ResidencyRule": {"repositories": ["hr/**"], "denied_regions": ["us"]},
     "BandwidthLimit": {"bytes_per_second": 25_000_000, "hours": [22, 6]},
-    "DurabilityRule": {"repositories": ["prod/**"], "copies": 2},
+    "DurabilityRule": {"repositories": ["prod/**"], "copies": 2, "wait_on_push": True},
     "PullOnlyRule": {"regions": ["ap"]},
-    "PrefetchRule": {"repositories": ["**"]},
     "HistoryPolicy": {"max_events": 1000},
     "UpgradePolicy": {},
     "ClusterSettings": {"default_copies": 1},
@@ -35,7 +34,6 @@ SPECS = {
     "Quota": {"repositories": ["team/**"], "max_bytes": 10_000_000_000},
     "RetentionPolicy": {"repositories": ["team/**"], "tags": ["ci-*"], "keep_last": 10},
     "Pin": {"repository": "team/app", "digest": f"sha256:{'0' * 64}", "expires": "2030-01-31T00:00:00Z"},
-    "CopyRule": {"repositories": ["scratch/**"], "copies": 1},
     "BackupSchedule": {"destination": "/mnt/backups", "keep": 3},
     "ScanPolicy": {"repositories": [], "store_sbom": False},
     "ExternalScanner": {"url": "http://127.0.0.1:9", "registry_url": "http://127.0.0.1:9", "repositories": ["hr/**"]},
@@ -87,7 +85,7 @@ def stored(node: NodeProcess) -> list[str]:
 
 
 def rule(name: str, pattern: str = "a") -> str:
-    return f"---\nkind: PrefetchRule\nname: {name}\nspec:\n  repositories:\n  - {pattern}\n"
+    return f"---\nkind: ReplicationRule\nname: {name}\nspec:\n  mode: prefetch\n  repositories:\n  - {pattern}\n"
 
 
 def apply(node: NodeProcess, text: str, *arguments: str, code: int = 0) -> subprocess.CompletedProcess[str]:
@@ -102,7 +100,9 @@ def test_export_applied_to_an_empty_node_exports_the_same(node: NodeProcess, tmp
     assert {*SPECS} == {kind.name for kind in KINDS}, "add an example of the new kind"
     names = dict.fromkeys(SPECS, "default") | {"LdapProvider": "directory"}  # Providers need distinct names.
     node.apply(*({"kind": kind, "name": names[kind], "spec": spec} for kind, spec in SPECS.items()))
-    node.apply({"kind": "PrefetchRule", "name": "1e3", "owner": "team", "spec": {"repositories": ["a"]}})
+    node.apply(
+        {"kind": "ReplicationRule", "name": "1e3", "owner": "team", "spec": {"mode": "prefetch", "repositories": ["a"]}}
+    )
     exported = succeeds(node.directory, "export")
     documents = [*yaml.safe_load_all(exported)]
     assert {each["kind"]: each["spec"] for each in documents if each["name"] == names[each["kind"]]} == SPECS
@@ -120,34 +120,43 @@ def test_bad_documents_are_located_and_nothing_is_applied(node: NodeProcess) -> 
     (node.directory / "more.yaml").write_text("kind: PullOnlyRule\nname: c\nspec:\n  regions:\n  - ap\n  - Not valid\n")
     result = apply(node, rule("good") + rule("bad") + "  repositorys: []\n", "-f", "more.yaml", code=1)
     assert result.stderr.splitlines() == [
-        "input.yaml:13: spec.repositorys: PrefetchRule bad: unknown field; did you mean repositories?",
+        "input.yaml:15: spec.repositorys: ReplicationRule bad: unknown field; did you mean repositories?",
         "more.yaml:6: spec.regions[1]: PullOnlyRule c: expected a value such as eu or us-east",
         "meridian: nothing was applied",
     ]
-    assert apply(node, rule("good") + "---\na: b: c\n", code=1).stderr.startswith("input.yaml:8: invalid YAML: ")
+    assert apply(node, rule("good") + "---\na: b: c\n", code=1).stderr.startswith("input.yaml:9: invalid YAML: ")
     assert (result.stdout, stored(node)) == ("", [])
 
 
 def test_prune_deletes_only_the_resources_of_its_owner(node: NodeProcess) -> None:
     for name, owner in (("kept", "a"), ("old", "a"), ("other", "b"), ("unowned", "")):
-        node.apply({"kind": "PrefetchRule", "name": name, "owner": owner, "spec": {"repositories": ["a"]}})
+        node.apply(
+            {
+                "kind": "ReplicationRule",
+                "name": name,
+                "owner": owner,
+                "spec": {"mode": "prefetch", "repositories": ["a"]},
+            }
+        )
     pruned = apply(node, rule("kept"), "--prune", "--owner", "a")
-    assert pruned.stdout == "PrefetchRule/kept unchanged\nPrefetchRule/old deleted\n"
+    assert pruned.stdout == "ReplicationRule/kept unchanged\nReplicationRule/old deleted\n"
     changes = json.loads(apply(node, rule("new"), "--prune", "--json").stdout)["changes"]
     assert [(each["name"], each["action"]) for each in changes] == [("new", "created"), ("unowned", "deleted")]
-    assert stored(node) == ["PrefetchRule/kept", "PrefetchRule/new", "PrefetchRule/other"]
+    assert stored(node) == ["ReplicationRule/kept", "ReplicationRule/new", "ReplicationRule/other"]
 
 
 def test_edit_of_an_outdated_version_is_a_conflict(node: NodeProcess) -> None:
     apply(node, rule("edited", "first"))
-    text = succeeds(node.directory, "get", "PrefetchRule", "edited", "-o", "yaml")
+    text = succeeds(node.directory, "get", "ReplicationRule", "edited", "-o", "yaml")
     version = yaml.safe_load(text)["version"]
-    assert apply(node, text.replace("first", "second")).stdout == "PrefetchRule/edited updated\n"
+    assert apply(node, text.replace("first", "second")).stdout == "ReplicationRule/edited updated\n"
     conflict = apply(node, text.replace("first", "third"), code=1).stderr
-    assert conflict.startswith(f"input.yaml:6: version: PrefetchRule edited: expected version {version}, but ")
-    assert "expected version" in fails(node.directory, 1, "delete", "PrefetchRule", "edited", "--version", str(version))
-    (current,) = json.loads(succeeds(node.directory, "get", "prefetchrules", "--json"))
-    assert current["spec"] == {"repositories": ["second"]}
+    assert conflict.startswith(f"input.yaml:7: version: ReplicationRule edited: expected version {version}, but ")
+    assert "expected version" in fails(
+        node.directory, 1, "delete", "ReplicationRule", "edited", "--version", str(version)
+    )
+    (current,) = json.loads(succeeds(node.directory, "get", "replicationrules", "--json"))
+    assert current["spec"] == {"repositories": ["second"], "mode": "prefetch"}
 
 
 def test_dry_run_shows_a_diff_and_warns_about_unpullable_images(node: NodeProcess) -> None:
@@ -174,9 +183,15 @@ def test_dry_run_shows_a_diff_and_warns_about_unpullable_images(node: NodeProces
 
 
 def test_resources_are_listed_and_deleted(node: NodeProcess) -> None:
-    node.apply({"kind": "PrefetchRule", "name": "a", "owner": "team", "spec": {"repositories": ["a"]}})
+    node.apply(
+        {"kind": "ReplicationRule", "name": "a", "owner": "team", "spec": {"mode": "prefetch", "repositories": ["a"]}}
+    )
     assert [line.split()[0] for line in succeeds(node.directory, "get").splitlines()] == ["KIND", *sorted(SPECS)]
-    assert succeeds(node.directory, "get", "PrefetchRule").splitlines()[1].split()[:3] == ["PrefetchRule", "a", "team"]
+    assert succeeds(node.directory, "get", "ReplicationRule").splitlines()[1].split()[:3] == [
+        "ReplicationRule",
+        "a",
+        "team",
+    ]
     assert "usually pulled: a\n" in succeeds(node.directory, "replication", "policy", "show")
-    assert succeeds(node.directory, "delete", "prefetchrule/a") == "PrefetchRule/a deleted\n"
-    assert fails(node.directory, 1, "get", "PrefetchRule/a") == "PrefetchRule a not found"
+    assert succeeds(node.directory, "delete", "replicationrule/a") == "ReplicationRule/a deleted\n"
+    assert fails(node.directory, 1, "get", "ReplicationRule/a") == "ReplicationRule a not found"

@@ -87,7 +87,7 @@ def test_lost_region_keeps_copied_images_and_others_are_repaired_by_a_push(tmp_p
     ):
         us, eu, ap = (cluster[name] for name in MEMBERS)
         asyncio.run(cluster.move_leader("us-1"))
-        us.apply(document("CopyRule", "scratch", {"repositories": ["scratch/**"], "copies": 1}))
+        us.apply(document("DurabilityRule", "scratch", {"repositories": ["scratch/**"], "copies": 1}))
         for name in layers:
             push(tmp_path / name, eu)
         with eu.client() as client:

@@ -31,7 +31,7 @@ from tests.support.oci_client import push_layers, retry_on_503
 from tests.support.waiting import eventually
 
 ROUNDS = int(os.environ.get("MERIDIAN_DURABLE_ROUNDS", "3"))
-DURABLE = {"repositories": ["team/*"], "copies": 2}
+DURABLE = {"repositories": ["team/*"], "copies": 2, "wait_on_push": True}
 
 
 @pytest.fixture

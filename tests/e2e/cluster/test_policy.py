@@ -120,12 +120,12 @@ def test_residency_rule_holds_while_metadata_server_is_frozen(cluster: ProcessCl
 @pytest.mark.raft_only
 def test_unsatisfiable_and_unconfirmed_policies_are_reported(cluster: ProcessCluster) -> None:
     eu, us, ap = (cluster[name] for name in ("eu", "us", "ap"))
-    unsatisfiable = policy_documents({"durability": [{"repositories": ["prod/*"], "copies": 4}]})
+    unsatisfiable = policy_documents({"durability": [{"repositories": ["prod/*"], "copies": 4, "wait_on_push": True}]})
     previewed = apply_command(eu, unsatisfiable, "--dry-run")
     assert previewed.returncode == 0, previewed
     assert "pushes to prod/* will be rejected: they need copies in 4 regions" in previewed.stderr
     assert "version" not in policy_command(eu, "show").stdout
-    two = PLACEMENT_RULE | {"copies": 2}
+    two = PLACEMENT_RULE | {"min_regions": 2}
     set_policy(eu, rules=[two], residency=[{"repositories": ["team/hr"], "denied_regions": ["us"]}])
     assert "ReplicationRule all has too few regions for some repositories" in policy_command(us, "show").stderr
     with eu.client() as client:

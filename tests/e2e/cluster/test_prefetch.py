@@ -13,6 +13,7 @@ import pytest
 
 from chaos.harness.cluster import ProcessCluster
 from chaos.harness.node import NodeProcess
+from tests.support.consensus.policies import prefetch_rules
 from tests.support.content import MIB
 from tests.support.nodes import (
     blobs_at,
@@ -57,7 +58,7 @@ def pull(node: NodeProcess, tag: str) -> None:
 @pytest.mark.slow
 def test_release_is_prefetched_only_where_similar_tags_were_pulled(cluster: ProcessCluster) -> None:
     eu, us, ap = (cluster[name] for name in ("eu", "us", "ap"))
-    set_policy(eu, prefetch=["team/*"])
+    set_policy(eu, prefetch=prefetch_rules("team/*"))
     with eu.client() as client:
         push_layers(client, "v1.0", os.urandom(1000), os.urandom(MIB))
         eventually(lambda: all(pull_stats(eu, "team/app:v1.0").values()))
@@ -78,12 +79,16 @@ def test_release_is_prefetched_only_where_similar_tags_were_pulled(cluster: Proc
         eventually(lambda: 'meridian_prefetch_images_total{outcome="pulled"} 1.0' in us.admin("/metrics").text)
         assert not (second | build) & blobs_at(ap)
         assert not build & blobs_at(us)
-        set_policy(eu, prefetch=["team/*"], pull_only=["us"])
+        set_policy(eu, prefetch=prefetch_rules("team/*"), pull_only=["us"])
         wait_for_policy(us)
         third = push_layers(client, "v1.2", os.urandom(1000))
-        set_policy(eu, prefetch=["team/*", "more/*"], pull_only=["us"])
+        set_policy(eu, prefetch=prefetch_rules("team/*", "more/*"), pull_only=["us"])
         wait_for_policy(us)  # The replicator has now also processed the earlier push.
-        set_policy(eu, prefetch=["team/*"], rules=[{"name": "tools", "repositories": ["tools"], "regions": ["us"]}])
+        set_policy(
+            eu,
+            prefetch=prefetch_rules("team/*"),
+            rules=[{"name": "tools", "repositories": ["tools"], "regions": ["us"]}],
+        )
         tool = push_layers(client, "v1", os.urandom(1000), repository="tools")
         eventually(lambda: tool <= blobs_at(us))
         assert not third & blobs_at(us)

@@ -12,6 +12,7 @@ import pytest
 
 from chaos.harness.cluster import ProcessCluster
 from tests.support.cli import meridian
+from tests.support.consensus.policies import prefetch_rules
 from tests.support.content import MIB
 from tests.support.nodes import blobs_at, frozen_child, replication_status, running_cluster, set_policy
 from tests.support.oci_client import push_layers
@@ -79,7 +80,7 @@ def test_image_delayed_by_a_frozen_region_counts_as_late(tmp_path: Path) -> None
         set_policy(eu, rules=[rule])
         eventually(lambda: replication_status(us)["backlog"]["slos"])
         with frozen_child(us.child_pid("metadata")):
-            set_policy(eu, rules=[rule], prefetch=["other/*"])  # This retries until there is a leader.
+            set_policy(eu, rules=[rule], prefetch=prefetch_rules("other/*"))  # This retries until there is a leader.
             with eu.client() as client:
                 push_layers(client, "v1", os.urandom(1000))
             time.sleep(6)  # Keeps the region frozen past the deadline.

@@ -28,7 +28,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
 CANARY_TAGS = "/v2/meridian-drill/canary/tags/list"
 PATIENT = ("--objective=pull_rto_seconds=60", "--objective=push_rto_seconds=60", "--objective=error_rate=1")
 THROTTLE = "{kind: BandwidthLimit, name: slow, spec: {bytes_per_second: 262144, classes: [policy]}}"
-DURABLE = "{kind: DurabilityRule, name: all, spec: {repositories: ['**'], copies: 2}}"
+DURABLE = "{kind: DurabilityRule, name: all, spec: {repositories: ['**'], copies: 2, wait_on_push: true}}"
 
 
 @pytest.fixture(scope="module")

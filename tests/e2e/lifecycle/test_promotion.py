@@ -136,7 +136,10 @@ def test_target_gets_its_durable_copies_and_its_replicas(regions: IsolatedRegion
     layers = [push_layers(regions.clients[EU], f"v{n}", noise(5000, n), repository="build/app") for n in range(2)]
     set_policy(
         eu,
-        durability=[{"repositories": ["durable/**"], "copies": 3}, {"repositories": ["impossible/**"], "copies": 4}],
+        durability=[
+            {"repositories": ["durable/**"], "copies": 3, "wait_on_push": True},
+            {"repositories": ["impossible/**"], "copies": 4, "wait_on_push": True},
+        ],
         rules=[{"name": "mirror", "repositories": ["mirror/**"], "regions": ["ap"]}],
     )
     refused = promote(regions, US, {"build/app:v0": "impossible/app"})

@@ -72,7 +72,7 @@ def test_slow_receiver_delays_neither_pushes_nor_other_webhooks(cluster: Process
 
 def test_image_is_reported_once_per_region_after_its_blobs_arrive(cluster: ProcessCluster) -> None:
     set_policy(cluster["eu"], rules=[{"name": "ship", "repositories": ["ship"], "regions": ["us"]}])
-    cluster["eu"].apply({"kind": "CopyRule", "name": "ship", "spec": {"repositories": ["ship"], "copies": 1}})
+    cluster["eu"].apply({"kind": "DurabilityRule", "name": "ship", "spec": {"repositories": ["ship"], "copies": 1}})
     stored: dict[str, set[str]] = {}
 
     def reports() -> list[tuple[str, str]]:

@@ -46,7 +46,7 @@ def test_upgrade_stops_at_a_member_that_does_not_come_back_and_resumes(operator:
 
 def test_only_copy_blocks_the_upgrade_until_a_drain_has_copied_it(operator: Operator) -> None:
     cluster = operator.cluster
-    cluster["eu-1"].apply({"kind": "CopyRule", "name": "one", "spec": {"repositories": ["**"], "copies": 1}})
+    cluster["eu-1"].apply({"kind": "DurabilityRule", "name": "one", "spec": {"repositories": ["**"], "copies": 1}})
     with cluster["eu-1"].client() as client:
         push_layers(client, "v1", b"only in eu")
     eventually(lambda: "only copy" in operator.upgrade("--dry-run")[1])

@@ -40,7 +40,7 @@ def test_node_of_another_cluster_counts_neither_as_a_copy_nor_as_a_voter(cluster
     push_tag(eu, "after-the-election")
     with eu.client() as client:
         manifest = push_image(client, "v1", REPOSITORY)
-        eu.set_policy({"durability": [{"repositories": [REPOSITORY], "copies": 3}]})
+        eu.set_policy({"durability": [{"repositories": [REPOSITORY], "copies": 3, "wait_on_push": True}]})
         response = oci.send(client, oci.put_manifest(REPOSITORY, "v2", manifest))
 
     assert response.status_code == 503

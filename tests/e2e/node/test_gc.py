@@ -103,7 +103,7 @@ async def test_clock_check_requires_a_majority() -> None:
 async def test_grace_period_covers_the_durability_deadline(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Blobs are kept for as long as the policy lets a push wait for copies, even if gc.grace_seconds is shorter."""
     now_ms = clock.wall_ms()
-    spec = json.dumps({"repositories": ["**"], "copies": 2, "deadline_seconds": 600}).encode()
+    spec = json.dumps({"repositories": ["**"], "copies": 2, "wait_on_push": True, "deadline_seconds": 600}).encode()
     async with store_with_log(tmp_path) as fixture:
         (digest,) = await fixture.push(b"content")
         await fixture.log.propose(WriteResources((ResourceWrite("DurabilityRule", "all", spec),)))

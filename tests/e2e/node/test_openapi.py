@@ -107,7 +107,11 @@ def populate(node: NodeProcess) -> dict[str, list[str]]:
         manifests = [push_image(client, tag, repository) for repository in ("team/app", "app") for tag in ("v1", "v2")]
         client.delete("/v2/team/app/manifests/v2").raise_for_status()
         layer = push_blob(client, b"a layer")
-    node.apply(RULE, document("PrefetchRule", "all", {"repositories": ["**"]}), document("HistoryPolicy", "default"))
+    node.apply(
+        RULE,
+        document("ReplicationRule", "prefetch", {"mode": "prefetch", "repositories": ["**"]}),
+        document("HistoryPolicy", "default"),
+    )
     return {
         "repository": ["team/app", "app"],
         "tag": ["v1", "v2"],

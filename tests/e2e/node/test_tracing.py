@@ -98,7 +98,7 @@ def test_controllers_are_traced(traced: TracedCluster) -> None:
 
 def test_durable_push_is_one_trace(traced: TracedCluster) -> None:
     eu = traced.cluster["eu"]
-    set_policy(eu, durability=[{"repositories": ["durable/*"], "copies": 2}])
+    set_policy(eu, durability=[{"repositories": ["durable/*"], "copies": 2, "wait_on_push": True}])
     eventually(lambda: replication_status(eu)["members"])  # eu announces uploads only to members that it knows.
     with eu.client() as client:
         trace_id = start_trace(client)

@@ -39,7 +39,7 @@ BLOCKED = "sha256:" + "b" * 64
 # A valid spec of each kind that a project can have.
 PROJECT_SPECS: dict[str, Json] = {
     "AdmissionPolicy": {"blocked_digests": [BLOCKED]},
-    "DurabilityRule": {"copies": 2},
+    "DurabilityRule": {"copies": 2, "wait_on_push": True},
     "ImmutabilityRule": {"tags": ["release-*"]},
     "ReplicationRule": {"regions": ["eu"]},
     "RetentionPolicy": {"keep_last": 1, "max_removed_percent": 100, "interval": "0s"},
@@ -102,7 +102,9 @@ def is_own(kind: str, name: str, spec: bytes) -> bool:
 
 def resources_of(project: str, name: str) -> list[Json]:
     """Return a resource of each kind for projects. The rules have no effect on the pushes of these tests."""
-    specs = dict(PROJECT_SPECS, DurabilityRule={"copies": 2, "repositories": [f"{project}/durable"]})
+    specs = dict(
+        PROJECT_SPECS, DurabilityRule={"copies": 2, "wait_on_push": True, "repositories": [f"{project}/durable"]}
+    )
     return [document(kind.name, name, specs[kind.name], project=project) for kind in PROJECT_KINDS]
 
 

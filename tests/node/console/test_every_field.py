@@ -40,6 +40,7 @@ VALUES: Json = {  # For the fields that accept less than their schemas say. The 
     "gc_grace": "3600.5s",
     "hours": [22, 0],
     "jwks": json.dumps({"keys": [{"kty": "EC"}]}),
+    "min_regions": 2,
     "public_keys": [SigningKey().public_pem, SigningKey().public_pem],
     "role": "reader",
     "slo": 0.99,
@@ -48,6 +49,7 @@ VALUES: Json = {  # For the fields that accept less than their schemas say. The 
     "user_filter": "(uid=*)",
 }
 EXCLUSIVE = {  # A spec can have the fields of only one of these sets.
+    "ReplicationRule": [{"mode"}, {"tags", "types", "platforms", "min_regions", "priority", "deadline", "slo"}],
     "ResidencyRule": [{"allowed_regions"}, {"denied_regions"}],
     "WorkloadIdentity": [{"jwks"}, {"jwks_url"}],
     "ImmutabilityRule": [{"allow_move"}, {"allow_delete"}],

@@ -29,13 +29,11 @@ SPECS: dict[str, dict[str, Any]] = {  # A kind that is not listed needs no field
     "OidcProvider": {"issuer": URL, "client_id": "a", "client_secret": SECRET, "scopes": []},
     "LdapProvider": {"url": "ldaps://id.example", "user_base_dn": "dc=a", "bind_dn": "cn=a", "bind_password": SECRET},
     "BackupSchedule": {"destination": "/backups", "passphrase": SECRET},
-    "CopyRule": {"copies": 2, **TEAM},
     "ReplicationRule": {"regions": ["eu"], "slo": 0.99, "deadline": "1m", **TEAM},
     "ResidencyRule": {"denied_regions": ["us"], "repositories": ["us/**"]},
     "BandwidthLimit": {"bytes_per_second": 10**7, "hours": [8, 18]},
-    "DurabilityRule": {"copies": 2, **TEAM},
+    "DurabilityRule": {"copies": 2, "wait_on_push": True, **TEAM},
     "PullOnlyRule": {"regions": ["sa"]},
-    "PrefetchRule": TEAM,
     "ImmutabilityRule": {"except_tags": ["latest"], "allow_delete": True, **TEAM},
     "TagNamingRule": {"allow": ["ci-*"], "allow_versions": True, **TEAM},
     "Quota": {"max_bytes": 0, **TEAM},
@@ -154,7 +152,7 @@ async def test_a_secret_is_kept_replaced_and_removed(api: ManagedNode, browser: 
 
 
 async def test_kinds_are_grouped_and_the_replication_kinds_share_a_page(browser: Browser) -> None:
-    for group, count in (("replication", 7), ("other", 2)):
+    for group, count in (("replication", 5), ("other", 2)):
         assert (await browser.get(f"/ui/settings/groups/{group}")).text.count('/new"') == count
 
 

@@ -292,14 +292,17 @@ async def test_apply_returns_deleted_rules_in_full_and_records_only_real_changes
 @on_uvloop
 async def test_plan_reports_unsatisfiable_rules_and_unknown_regions(cluster: InProcessCluster) -> None:
     policy = {
-        "rules": [{"name": "all", "repositories": ["**"], "regions": ["eu", "us", "uss"], "copies": 3}],
+        "rules": [{"name": "all", "repositories": ["**"], "regions": ["eu", "us", "uss"], "min_regions": 3}],
         "residency": [{"repositories": ["hr/*"], "denied_regions": ["us"]}],
-        "durability": [{"repositories": ["prod/*"], "copies": 2}, {"repositories": ["**"], "copies": 2}],
+        "durability": [
+            {"repositories": ["prod/*"], "copies": 2, "wait_on_push": True},
+            {"repositories": ["**"], "copies": 2, "wait_on_push": True},
+        ],
     }
     async with two_regions(cluster) as (eu, _), management_client(eu) as client:
         found = (await client.post(f"{REPLICATION_PATH}/policy/plan", json={"policy": policy})).json()
         assert (found["unknown_regions"], found["unsatisfiable_rules"]) == (["uss"], ["all"])
-        assert found["unsatisfiable_durability"] == [{"repositories": ["hr/*"], "copies": 2}]
+        assert found["unsatisfiable_durability"] == [{"repositories": ["hr/*"], "copies": 2, "wait_on_push": True}]
 
 
 @pytest.mark.slow
@@ -315,7 +318,9 @@ async def test_policy_with_most_rules_and_patterns_can_be_applied_and_read(clust
         residency=tuple(
             ResidencyRule(repositories=patterns("f", at), denied_regions=("ap",)) for at in range(MAX_RULES)
         ),
-        durability=tuple(DurabilityRule(repositories=patterns("d", at), copies=2) for at in range(MAX_RULES)),
+        durability=tuple(
+            DurabilityRule(repositories=patterns("d", at), copies=2, wait_on_push=True) for at in range(MAX_RULES)
+        ),
     )
     async with two_regions(cluster) as (eu, _), management_client(eu) as client:
         answer = await client.post("/api/v1/apply", json=replace_policy_request(policy))
@@ -366,7 +371,7 @@ async def test_age_of_an_older_image_is_not_lag(
 
 @on_uvloop
 async def test_blob_that_a_rule_has_replicated_is_no_single_copy(cluster: InProcessCluster) -> None:
-    """The log records only the push, as it does under a CopyRule with one copy."""
+    """The log records only the push, as it does under a DurabilityRule with one copy."""
     async with two_regions(cluster) as (eu, us), management_client(eu) as at_eu, management_client(us) as at_us:
         for content in (EMPTY, b"only in eu"):
             await eu.push(content)

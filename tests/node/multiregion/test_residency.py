@@ -35,7 +35,11 @@ OTHER = "hr/payroll"
 def deny_in_eu(*repositories: str, copies: int = 1, **fields: object) -> ReplicationPolicy:
     """Return a policy that denies these repositories in `eu` and requires `copies` regions for every push."""
     residency = (ResidencyRule(repositories=repositories, allowed_regions=("us", "ap")),)
-    durable = (DurabilityRule(repositories=("**",), copies=copies, deadline_seconds=1),) if copies > 1 else ()
+    durable = (
+        (DurabilityRule(repositories=("**",), copies=copies, wait_on_push=True, deadline_seconds=1),)
+        if copies > 1
+        else ()
+    )
     return ReplicationPolicy(residency=residency, durability=durable, **fields)  # type: ignore[arg-type]
 
 

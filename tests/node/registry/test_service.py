@@ -186,7 +186,7 @@ async def test_marked_blob_is_unavailable_if_durability_wait_could_outlast_it(
     digest, now_ms = typed_digest(b"content"), clock.wall_ms()
     monkeypatch.setattr(clock, "wall_ms", lambda: now_ms)
     durable_policy = ReplicationPolicy(
-        durability=(DurabilityRule(repositories=("**",), copies=2, deadline_seconds=600),)
+        durability=(DurabilityRule(repositories=("**",), copies=2, wait_on_push=True, deadline_seconds=600),)
     )
     async with standalone_replica(tmp_path) as (replica, views):
         registry = make_registry(replica, views, config=Config(gc=GcConfig(grace_seconds=1000)))

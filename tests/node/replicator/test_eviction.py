@@ -103,7 +103,7 @@ async def test_copy_is_kept_while_push_may_depend_on_it(tmp_path: Path, monkeypa
     monkeypatch.setattr("node.replicator.eviction.SCAN_SLEEP_FACTOR", 0.0)
     now_ms = clock.wall_ms()
     long_deadline = ReplicationPolicy(
-        durability=(DurabilityRule(repositories=("**",), copies=2, deadline_seconds=600),)
+        durability=(DurabilityRule(repositories=("**",), copies=2, wait_on_push=True, deadline_seconds=600),)
     )
     async with store_with_log(tmp_path) as node:
         digest = await push(node.stores(), b"content")

@@ -32,6 +32,7 @@ from replication.fetch.ratelimit import PASSTHROUGH_CONSUMER, UNLIMITED, Bandwid
 from replication.placement import scan
 from replication.placement.backlog import Backlog
 from tests.support.consensus.manifests import APP, apply_image, apply_manifest
+from tests.support.consensus.policies import prefetch_rules
 from tests.support.consensus.state_node import StateNode
 from tests.support.content import typed_digest
 from tests.support.gateway.policy import replace_policy
@@ -44,7 +45,7 @@ pytestmark = pytest.mark.e2e
 T = TypeVar("T")
 OLD = ReplicationRule(name="old", repositories=("**",), tags=("old*",), regions=("us",))
 URGENT = ReplicationRule(name="urgent", repositories=("**",), tags=("v*",), regions=("us",), priority=100)
-POLICY = ReplicationPolicy(rules=(OLD, URGENT), prefetch=("**",))
+POLICY = ReplicationPolicy(rules=(OLD, URGENT), prefetch=prefetch_rules("**"))
 
 
 @dataclass

@@ -20,14 +20,15 @@ from node.replicator.prefetch import PREFETCH_PRIORITY, Prefetcher
 from node.storage.filesystem import FilesystemStore
 from replication.placement.backlog import PlannedFetch
 from tests.support.consensus.manifests import apply_image
+from tests.support.consensus.policies import prefetch_rules
 from tests.support.consensus.state_node import StateNode
 from tests.support.content import typed_digest
 from tests.support.gateway.policy import replace_policy
 from tests.support.storage.file_stores import add_blob
 
 T = TypeVar("T")
-PREFETCH_POLICY = ReplicationPolicy(prefetch=("team/*",))
-PULL_ONLY = ReplicationPolicy(prefetch=("team/*",), pull_only=("us",))
+PREFETCH_POLICY = ReplicationPolicy(prefetch=prefetch_rules("team/*"))
+PULL_ONLY = ReplicationPolicy(prefetch=prefetch_rules("team/*"), pull_only=("us",))
 
 
 @pytest.fixture

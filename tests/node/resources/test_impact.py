@@ -74,7 +74,7 @@ async def test_each_kind_reports_its_creation_and_deletion(repo: Repo) -> None:
         (rule("ResidencyRule", denied_regions=["eu"]), [("block", 4)], [("expose", 4)]),
         (rule("ReplicationRule", regions=["eu"], tags=["v*"]), [("copy", 2)], []),
         (rule("ReplicationRule", regions=["eu"]), [("copy", 4)], []),
-        (rule("DurabilityRule", copies=2), [("restrict", 1)], []),
+        (rule("DurabilityRule", copies=2, wait_on_push=True), [("restrict", 1)], []),
         (rule("ImmutabilityRule", tags=["v1"]), [("restrict", 1)], [("admit", 1)]),
         (rule("TagNamingRule", deny=["ci-*"]), [("restrict", 2)], [("admit", 2)]),
         (rule("Quota", max_tags=3), [("restrict", 1)], []),
@@ -99,7 +99,7 @@ async def test_each_kind_reports_its_creation_and_deletion(repo: Repo) -> None:
 
 async def test_copies_and_residency_in_several_regions(repo: Repo, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("node.cluster.client.ClusterClient.regions", {"eu", "us", "ap"})
-    copies = rule("CopyRule", copies=3)
+    copies = rule("DurabilityRule", copies=3)
     assert await preview(repo.api, copies) == [("copy", 4)]
     together = (copies, rule("Mirror", url=URL), rule("ResidencyRule", denied_regions=["us"]))
     assert await preview(repo.api, *together) == [("block", 4), ("remove", 4)]

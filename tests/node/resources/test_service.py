@@ -98,9 +98,9 @@ async def test_invalid_document_names_its_field_and_nothing_is_applied(
         (toy("a", -1), "spec.size", "Toy a: expected int >= 0"),
         (document("Toy", "a", {"sise": 1}), "spec.sise", "did you mean size?"),
         (document("Toy", "a", {"text": "x" * MAX_SPEC_BYTES}), "spec", f"the limit is {MAX_SPEC_BYTES}"),
-        (document("PrefetchRule", "a"), "spec.repositories", "required"),
+        (document("ReplicationRule", "a"), "spec.repositories", "required"),
         (rule(repositories=["team/**", "Team"]), "spec.repositories[1]", "such as team/app or team/**"),
-        (rule(copies=2), "spec.copies", "lists only 1"),
+        (rule(min_regions=2), "spec.min_regions", "lists only 1"),
     ]
 
     for invalid, field, message in cases:

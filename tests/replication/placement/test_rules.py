@@ -64,8 +64,8 @@ def test_each_rule_gets_its_copies_or_is_unsatisfiable(
         regions = [region for region, requirement in placement.requirements.items() if each.name in requirement.rules]
         allowed = {*each.regions} - placement.denied.among(each.regions)
         if regions:
-            assert len(regions) == min(each.copies or len(each.regions), len(allowed))
-            assert (each.name in placement.unsatisfiable_rules) == (len(regions) < (each.copies or 1))
+            assert len(regions) == min(each.min_regions or len(each.regions), len(allowed))
+            assert (each.name in placement.unsatisfiable_rules) == (len(regions) < (each.min_regions or 1))
         else:  # The rule does not match, or all of its regions are denied.
             assert each.name not in placement.unsatisfiable_rules or not allowed
 
@@ -89,7 +89,7 @@ def test_related_manifests_never_remove_requirement(
 @given(st.text("abc", min_size=1), st.integers(1, 4))
 def test_placement_ignores_region_order_and_moves_few_copies(repository: str, copies: int) -> None:
     chosen = {
-        frozenset(place(ReplicationPolicy(rules=(rule(*each, copies=copies),)), repository, []).requirements)
+        frozenset(place(ReplicationPolicy(rules=(rule(*each, min_regions=copies),)), repository, []).requirements)
         for each in ORDERS
     }
     (before,) = chosen
@@ -98,7 +98,9 @@ def test_placement_ignores_region_order_and_moves_few_copies(repository: str, co
         residency_rule = ResidencyRule(repositories=("**",), denied_regions=(denied_region,))
         after = {
             *place(
-                ReplicationPolicy(rules=(rule(*REGIONS, copies=copies),), residency=(residency_rule,)), repository, []
+                ReplicationPolicy(rules=(rule(*REGIONS, min_regions=copies),), residency=(residency_rule,)),
+                repository,
+                [],
             ).requirements
         }
         assert before - {denied_region} <= after
@@ -109,7 +111,7 @@ ORDERS = [*permutations(REGIONS)]
 
 
 def test_repositories_are_spread_across_regions() -> None:
-    policy = ReplicationPolicy(rules=(rule(*REGIONS, copies=1),))
+    policy = ReplicationPolicy(rules=(rule(*REGIONS, min_regions=1),))
     counts = dict.fromkeys(REGIONS, 0)
     for number in range(400):
         (region,) = place(policy, f"team/{number}", []).requirements
@@ -144,8 +146,11 @@ def test_likely_regions_include_all_required_regions(
 
 
 def test_strictest_durability_rule_wins() -> None:
-    rules = [DurabilityRule(repositories=("team/*",), copies=copies, deadline_seconds=9) for copies in (2, 3, 2)]
-    strictest = DurabilityRule(repositories=("*/app",), copies=3, deadline_seconds=90)
+    rules = [
+        DurabilityRule(repositories=("team/*",), copies=copies, wait_on_push=True, deadline_seconds=9)
+        for copies in (2, 3, 2)
+    ]
+    strictest = DurabilityRule(repositories=("*/app",), copies=3, wait_on_push=True, deadline_seconds=90)
     policy = ReplicationPolicy(durability=(*rules, strictest))
     assert durability_of(policy, "team/app") == strictest
     assert durability_of(policy, "team/web") == rules[1]

@@ -48,6 +48,7 @@ DURABILITY_RULES = st.builds(
     DurabilityRule,
     repositories=small_tuple(PATTERNS, min_size=1),
     copies=st.integers(2, 4),
+    wait_on_push=st.just(True),
     deadline_seconds=st.integers(1, MAX_PUSH_SECONDS),
 )
 
@@ -62,7 +63,7 @@ def rules(draw: st.DrawFn, name: str, regions: tuple[str, ...]) -> ReplicationRu
         regions=chosen,
         tags=draw(small_tuple(TAGS)),
         types=draw(small_tuple(TYPES)),
-        copies=draw(st.none() | st.integers(1, len(chosen))),
+        min_regions=draw(st.none() | st.integers(1, len(chosen))),
         priority=draw(st.integers(-2, 2)),
         deadline_seconds=deadline_seconds,
         slo=draw(st.none() | st.sampled_from([0.5, 0.99])) if deadline_seconds else None,
@@ -84,7 +85,12 @@ def policies(draw: st.DrawFn) -> ReplicationPolicy:
         rules=tuple(draw(rules(name, regions)) for name in names),
         residency=tuple(draw(st.lists(residency_rules, max_size=2))),
         pull_only=pull_only,
-        prefetch=draw(small_tuple(PATTERNS)),
+        prefetch=draw(st.just(()) | PATTERNS.map(prefetch_rules)),
         limits=tuple(draw(st.lists(LIMITS, max_size=2))),
         durability=tuple(draw(st.lists(DURABILITY_RULES, max_size=2))),
     )
+
+
+def prefetch_rules(*repositories: str) -> tuple[ReplicationRule]:
+    """Return the `prefetch` field of a policy with one rule, named images."""
+    return (ReplicationRule(name="images", mode="prefetch", repositories=repositories),)

@@ -133,9 +133,9 @@ MOVES = st.builds(TagMove, REPOSITORIES, TAGS, st.none() | DIGEST, st.none() | D
 # The specs are valid for their kinds, as they are when a proposer has validated them.
 WRITES = st.sampled_from(
     [
-        ("PrefetchRule", "images", b'{"repositories":["r"]}'),
-        ("PrefetchRule", "other", b'{"repositories":["s"]}'),
-        ("PrefetchRule", "other", b'{"repositories":["**"]}'),
+        ("ReplicationRule", "images", b'{"mode":"prefetch","repositories":["r"]}'),
+        ("ReplicationRule", "other", b'{"mode":"prefetch","repositories":["s"]}'),
+        ("ReplicationRule", "other", b'{"mode":"prefetch","repositories":["**"]}'),
         (HISTORY_POLICY_KIND, "default", b"{}"),
     ]
 ).flatmap(
@@ -293,7 +293,7 @@ COMMANDS: st.SearchStrategy[Command] = st.one_of(
     st.builds(
         WriteResources,
         st.lists(WRITES, max_size=3).map(tuple),
-        st.dictionaries(st.just("PrefetchRule"), VERSIONS, max_size=1),
+        st.dictionaries(st.just("ReplicationRule"), VERSIONS, max_size=1),
     ),
     # Policies are written on top of each other, and a pull-only region could contradict an earlier rule.
     policies().map(lambda policy: write_policy(replace(policy, pull_only=()))),

@@ -30,7 +30,7 @@ ThreeNodes = tuple[ClusterNode, ClusterNode, ClusterNode]
 
 def durable(copies: int = 2, deadline_seconds: int = 20, **fields: Any) -> ReplicationPolicy:
     """Return a policy under which a push to `team/*` needs this many copies."""
-    rule = DurabilityRule(repositories=("team/*",), copies=copies, deadline_seconds=deadline_seconds)
+    rule = DurabilityRule(repositories=("team/*",), copies=copies, wait_on_push=True, deadline_seconds=deadline_seconds)
     return ReplicationPolicy(durability=(rule,), **fields)
 
 

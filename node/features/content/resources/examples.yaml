@@ -17,12 +17,9 @@ BandwidthLimit:
 ClusterSettings:
   name: default
   spec: {default_copies: 2, default_quota: {max_bytes: 100GiB}}
-CopyRule:
-  name: production
-  spec: {repositories: [prod/**], copies: 3}
 DurabilityRule:
-  name: production
-  spec: {repositories: [prod/**], copies: 2, deadline: 2m}
+  name: two-regions
+  spec: {repositories: ["**"], copies: 2, wait_on_push: true}
 ExternalScanner:
   name: trivy
   spec: {repositories: [prod/**], url: "https://trivy.example.com", registry_url: "https://registry.example.com"}
@@ -50,9 +47,6 @@ Pin:
     repository: team/app
     digest: sha256:44136fa355b3678a1146ad16f7e8649e94fb4fc21fe77e8310c060f61caaff8a
     expires: "2030-01-31T00:00:00Z"
-PrefetchRule:
-  name: team
-  spec: {repositories: [team/**]}
 Project:
   name: payments
   spec: {description: The images of the payments team}

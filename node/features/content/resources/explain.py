@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import difflib
 import inspect
 import json
 from collections.abc import Sequence
@@ -17,7 +16,7 @@ from node.client.options import resource_kinds
 from node.client.output import json_option, show_json
 from node.features.content.resources.fields import FieldHelp, describe_fields
 from node.resources.kinds import SINGLETON_NAME, ResourceKind
-from node.resources.validation import unknown_kind_message
+from node.resources.validation import similar_name, unknown_kind_message
 
 EXAMPLES_FILE = Path(__file__).with_name("examples.yaml")
 _COLUMNS = 100
@@ -83,9 +82,9 @@ def _find(path: str) -> tuple[ResourceKind[Any], FieldHelp | None]:
     for name in names:
         fields = {child.name: child for child in children}
         if name not in fields:
-            similar = difflib.get_close_matches(name, fields, n=1)
-            hint = f"did you mean {similar[0]}?" if similar else f"it has {', '.join(fields) or 'no fields'}"
-            raise click.UsageError(f"{parent} has no field {name!r}; {hint}")
+            similar = similar_name(name, fields)
+            hint = f"did you mean {similar}?" if similar else f"it has {', '.join(fields) or 'no fields'}"
+            raise click.UsageError(f"{parent} has no field {name!r}; {kind.field_hints.get(name, hint)}")
         field = fields[name]
         parent += f".{name}"
         children = field.fields

@@ -27,7 +27,6 @@ if TYPE_CHECKING:  # The CLI imports this module, and would start more slowly.
 # The kinds that limit what a project can do. Those that hold URLs, credentials or grants are left out on purpose.
 RULE_KINDS = (
     "AdmissionPolicy",
-    "CopyRule",
     "DurabilityRule",
     "ImmutabilityRule",
     "Quota",

@@ -29,7 +29,7 @@ MAX_NAMED = 10
 
 _EXEMPTING_KINDS = (EXCEPTION.name, VEX_SOURCE.name)
 # The regions of residency rules are compared by `ContentChecks`.
-_MAY_BE_LEFT = (*_EXEMPTING_KINDS, RESIDENCY_KIND, ROLE_BINDING.name, "PrefetchRule")
+_MAY_BE_LEFT = (*_EXEMPTING_KINDS, RESIDENCY_KIND, ROLE_BINDING.name)
 # A project can see the cluster-wide resources of these kinds that affect it.
 _VISIBLE_KINDS = (
     ADMISSION_KIND,

@@ -75,7 +75,7 @@ class BlobSafety(Schema, frozen=True):
         lost_blobs: The number of blobs of images that no member has.
         unreachable_blobs: The number of blobs of images that only unreachable members have.
         truncated: Whether there may be more images than are listed.
-        default_copies: The number of regions that should store a blob if no CopyRule matches.
+        default_copies: The number of regions that should store a blob if no DurabilityRule matches.
     """
 
     single_copy_blobs: int

@@ -41,7 +41,7 @@ def blobs(client: ApiClient, as_json: bool) -> None:
             for member in safety.members
         ]
         show_table(["member", "region", "reachable", "leaving", "single copy blobs", "size", "oldest"], rows)
-        click.echo(f"default_copies: {safety.default_copies} (change it in ClusterSettings, or with a CopyRule)")
+        click.echo(f"default_copies: {safety.default_copies} (change it in ClusterSettings, or with a DurabilityRule)")
         show_images(safety.images, truncated=safety.truncated)
     click.get_current_context().exit(NOT_READY if safety.lost_blobs or safety.unreachable_blobs else 0)
 

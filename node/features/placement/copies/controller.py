@@ -23,8 +23,8 @@ from node.features.placement.copies.api import assess
 from node.features.placement.copies.copier import BATCH_SIZE, STEP_SIZE, Copier
 from node.features.placement.copies.counts import BlobCounts, current_counts, save_counts
 from node.features.placement.copies.metrics import SINGLE_COPY_AGE_SECONDS, SINGLE_COPY_BYTES
-from node.features.placement.copies.plan import COPY_RULE, Layout
-from node.features.placement.copies.queries import changed_blobs, last_blob_change
+from node.features.placement.copies.plan import Layout
+from node.features.placement.copies.queries import BlobGroup, blob_ids_in_projects, changed_blobs, last_blob_change
 from node.features.placement.copies.survey import Replies, read_layout, record_stores, survey
 from node.features.placement.copies.unrecorded import without_copied_blobs
 from node.management.controllers import Controller, ControllerContext
@@ -134,7 +134,7 @@ class _CopyController:
         self._layout = layout
         self._copier = Copier(context)
         self._copy_needed = context.watch(
-            last_blob_change, MEMBERSHIP, STORES_KIND, DRAIN_KIND, COPY_RULE, *POLICY_KINDS, *SETTINGS_KINDS
+            last_blob_change, MEMBERSHIP, STORES_KIND, DRAIN_KIND, *POLICY_KINDS, *SETTINGS_KINDS
         )
         self._stepped = asyncio.Event()  # Set after each step of the copier, of which each survey causes one.
 
@@ -185,6 +185,9 @@ class _CopyController:
             retry_seconds = max(RETRY_SECONDS, ended_at - started_at)
             while self._layout.without_project_rules == layout.without_project_rules:
                 pause_seconds = retry_seconds if self._copier.has_skipped else SCAN_SECONDS
+                if self._layout.policy.project_durability != layout.policy.project_durability:
+                    # The pause keeps a project from causing one scan after another.
+                    pause_seconds = min(retry_seconds, PAUSE_FACTOR * (ended_at - started_at))
                 if clock.monotonic() > ended_at + pause_seconds:
                     break
                 await self._next_step()
@@ -192,13 +195,20 @@ class _CopyController:
     async def _queue_older_blobs(self) -> None:
         counts = await current_counts(self._context.config, self._context.read_local)
         async for group in counts.find(self._context.read_local, self._may_need_copy):
-            ids = group.ids
+            ids = await self._ids_to_examine(group)
             max_blobs = STEP_SIZE if group.size_bytes <= SMALL_BLOB_BYTES * group.blobs else BATCH_SIZE
             for start in range(0, len(ids), BATCH_SIZE):
                 while self._copier.older_blobs >= max_blobs:
                     await self._next_step()
                 self._copier.add(ids[start : start + BATCH_SIZE])
                 self._copy_needed.wake()
+
+    async def _ids_to_examine(self, group: BlobGroup) -> list[int]:
+        """Return the blobs of a group that may need a copy. A project's rule adds only the blobs of that project."""
+        if self._layout.without_project_rules.may_need_copy(group.stores):
+            return group.ids
+        projects = self._layout.projects_needing_copy(group.stores)
+        return await self._context.read_local(partial(blob_ids_in_projects, projects=projects, ids=group.ids))
 
     def _may_need_copy(self, stores: frozenset[str]) -> bool:
         return self._layout.may_need_copy(stores)  # The layout can change during a scan.

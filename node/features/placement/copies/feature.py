@@ -5,11 +5,10 @@ from node.features.declaration import CliCommand, Feature, ServerParts
 
 def _server_parts() -> ServerParts:
     from node.cluster.stores import STORES_KIND
-    from node.features.placement.copies import api, controller, copier, impact, metrics, plan
+    from node.features.placement.copies import api, controller, copier, impact, metrics
     from node.resources.kinds import InternalKind
 
     return ServerParts(
-        kinds=(plan.COPY_RULE,),
         impact_checks=(impact.CHECK,),
         controllers=(controller.CONTROLLER, controller.REPORTER),
         operations=(api.get_blob_safety,),

@@ -2,23 +2,20 @@
 
 from __future__ import annotations
 
-from consensus.model import globs
 from consensus.model.policy import POLICY_KINDS
 from consensus.state.read.view import ReadTxn
 from node.cluster.settings import SETTINGS_KIND, current_settings
-from node.features.placement.copies.plan import COPY_RULE, decode_rules
 from node.resources.comparison import Comparison, Effect, ImpactCheck
-from replication.placement.rules import non_quorum_regions
+from replication.placement.rules import copies_of, non_quorum_regions
 
 _COPIED = Effect("copy", "more regions would keep a copy of {}")
 
 
 def _compare(comparison: Comparison) -> None:
     def copies(txn: ReadTxn, repository: str) -> int:
-        rules = txn.compiled((COPY_RULE.name,), decode_rules)
-        by_rules = [rule.copies for rule in rules if globs.matches(rule.repositories, repository)]
-        wanted = max(by_rules, default=current_settings(comparison.config, txn).default_copies)
-        excluded = non_quorum_regions(txn.policy().policy, repository)
+        policy = txn.policy().policy
+        wanted = copies_of(policy, repository, current_settings(comparison.config, txn).default_copies)
+        excluded = non_quorum_regions(policy, repository)
         return min(wanted, sum(region not in excluded for region in comparison.regions))
 
     for repository in comparison.repositories():
@@ -28,4 +25,4 @@ def _compare(comparison: Comparison) -> None:
             comparison.add_repository(_COPIED, repository, [f"the number of copies rises from {before} to {after}"])
 
 
-CHECK = ImpactCheck("copies", (COPY_RULE.name, SETTINGS_KIND, *POLICY_KINDS), _compare)
+CHECK = ImpactCheck("copies", (SETTINGS_KIND, *POLICY_KINDS), _compare)

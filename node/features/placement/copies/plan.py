@@ -6,41 +6,13 @@ import hashlib
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import cached_property
-from typing import Annotated, NamedTuple
+from typing import NamedTuple
 
-import msgspec
-from msgspec import Meta
-
-from consensus.model.globs import matches
 from consensus.model.members import Membership
 from consensus.model.names import Digest
-from consensus.model.policy import MAX_REGIONS, MAX_RULES, ReplicationPolicy, Repositories
+from consensus.model.policy import ReplicationPolicy
 from consensus.model.projects import NO_PROJECT
-from consensus.model.spec import ResourceSpec
-from consensus.state.read.rows import ResourceRows
-from node.resources.kinds import KindGroup, ResourceKind
-from replication.placement.rules import durability_of, filtered_regions, likely_regions, non_quorum_regions
-
-
-class CopyRule(ResourceSpec, frozen=True, kw_only=True):
-    """A rule that keeps the blobs of some repositories in several regions, by copying them in the background.
-
-    With `copies: 1`, blobs stay in the region of their push. If several rules match, the one with the most copies
-    applies. If none matches, `default_copies` of ClusterSettings applies. Copies that exist are never deleted.
-    """
-
-    repositories: Repositories
-    copies: Annotated[
-        int, Meta(ge=1, le=MAX_REGIONS), Meta(description="The number of regions that should store each blob.")
-    ]
-
-
-COPY_RULE = ResourceKind("CopyRule", CopyRule, group=KindGroup.REPLICATION, max_count=MAX_RULES)
-
-
-def decode_rules(rows: ResourceRows) -> tuple[CopyRule, ...]:
-    """Decode the stored copy rules."""
-    return tuple(msgspec.json.decode(spec, type=CopyRule) for _, _, spec in rows)
+from replication.placement.rules import copies_of, filtered_regions, likely_regions, non_quorum_regions
 
 
 class Blob(NamedTuple):
@@ -80,7 +52,6 @@ class Layout:
     holders: tuple[Holder, ...]
     former: Mapping[str, str] = field(default_factory=dict)
     policy: ReplicationPolicy = field(default_factory=ReplicationPolicy)
-    rules: tuple[CopyRule, ...] = ()
     default_copies: int = 2
     drained: frozenset[str] = frozenset()
 
@@ -91,7 +62,7 @@ class Layout:
 
     @cached_property
     def without_project_rules(self) -> Layout:
-        """The layout with only cluster-wide rules. The others do not make a stored blob need a copy by themselves."""
+        """The layout with only cluster-wide rules."""
         return replace(self, policy=self.policy.for_project(NO_PROJECT))
 
     def holders_of(self, stores: Collection[str]) -> list[Holder]:
@@ -123,10 +94,13 @@ class Layout:
 
     def may_need_copy(self, stores: Collection[str]) -> bool:
         """Return whether a blob in these stores needs another copy in some repository."""
-        copies = [self.default_copies, *(rule.copies for rule in self.rules)]
-        if self._has_departure(stores):
-            copies += [rule.copies for rule in (*self.policy.durability, *self.policy.project_durability)]
-        return bool(self._candidates(stores, max(copies)))
+        return bool(self._candidates(stores, self._max_copies))
+
+    def projects_needing_copy(self, stores: Collection[str]) -> list[str]:
+        """Return the projects whose own rules may need another copy of a blob in these stores."""
+        regions = self._staying_regions(stores)
+        by_project = self.policy.durability_by_project
+        return [project for project, rules in by_project.items() if any(rule.copies > len(regions) for rule in rules)]
 
     def targets(self, blob: Blob) -> list[CopyTarget]:
         """Return the members that could store the blob's next copy, best first, or nothing if it needs none.
@@ -137,7 +111,7 @@ class Layout:
         """
         for repository in blob.repositories:
             excluded = non_quorum_regions(self.policy, repository)
-            candidates = self._candidates(blob.stores, self._copies(repository, blob.stores))
+            candidates = self._candidates(blob.stores, copies_of(self.policy, repository, self.default_copies))
             allowed = [holder for holder in candidates if holder.region not in excluded]
             if allowed:
                 return [CopyTarget(holder, repository) for holder in self._best_first(allowed, repository)]
@@ -175,11 +149,10 @@ class Layout:
                 )
         return ""
 
-    def _copies(self, repository: str, stores: Collection[str]) -> int:
-        matching = (rule.copies for rule in self.rules if matches(rule.repositories, repository))
-        copies = max(matching, default=self.default_copies)
-        durability = durability_of(self.policy, repository) if self._has_departure(stores) else None
-        return max(copies, durability.copies) if durability else copies
+    @cached_property
+    def _max_copies(self) -> int:
+        rules = (*self.policy.durability, *self.policy.project_durability)
+        return max([self.default_copies, *(rule.copies for rule in rules)])
 
     def _best_first(self, holders: Iterable[Holder], repository: str) -> list[Holder]:
         likely = likely_regions(self.policy, repository)
@@ -191,19 +164,16 @@ class Layout:
 
         return sorted(holders, key=rank)
 
-    def _has_departure(self, stores: Collection[str]) -> bool:
-        """Return whether one of the stores belongs only to members that are leaving or have left."""
-        staying = {holder.store for holder in self.holders if not holder.leaving}
-        return not staying.issuperset(stores)
+    def _staying_regions(self, stores: Collection[str]) -> set[str]:
+        # The copies of an unreachable member count, so that a restart does not copy its whole store.
+        return {holder.region for holder in self.holders_of(stores) if not holder.leaving}
 
     def _candidates(self, stores: Collection[str], copies: int) -> list[Holder]:
-        # The copies of an unreachable member count, so that a restart does not copy its whole store.
         holders = self.holders_of(stores)
         if any(holder.leaving and self.depends_on(holder.name, stores) for holder in holders):
             return list(self.available)
 
-        # The copies of an unreachable member count, so that a restart does not copy its whole store.
-        regions = {holder.region for holder in holders if not holder.leaving}
+        regions = self._staying_regions(stores)
         others = [holder for holder in self.available if holder.region not in regions and holder.store not in stores]
         if len(regions) < copies:
             return others

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import AsyncIterator, Callable, Sequence
 from functools import cache, partial
 from typing import NamedTuple
@@ -30,10 +31,15 @@ _CHANGED = (
     " UNION ALL SELECT n.blob, n.repository FROM manifests m CROSS JOIN manifest_blobs n"
     " ON n.content = m.content AND n.repository = m.repository WHERE m.mod_index > ?1"
 )
+_PROJECT = "substr(r.name, 1, instr(r.name || '/', '/') - 1)"
 _CHANGED_IN_TURNS = (
-    "SELECT blob, project FROM (SELECT c.blob, substr(r.name, 1, instr(r.name || '/', '/') - 1) AS project"  # noqa: S608
+    f"SELECT blob, project FROM (SELECT c.blob, {_PROJECT} AS project"  # noqa: S608
     f" FROM ({_CHANGED}) c CROSS JOIN repositories r ON r.id = c.repository)"
     " ORDER BY row_number() OVER (PARTITION BY project) LIMIT ?2"
+)
+_IN_PROJECTS = (
+    "SELECT DISTINCT l.blob FROM links l CROSS JOIN repositories r ON r.id = l.repository"  # noqa: S608
+    f" WHERE l.blob IN (SELECT value FROM json_each(?2)) AND {_PROJECT} IN (SELECT value FROM json_each(?1))"
 )
 _IS_DENIED = "(SELECT min(repository IN (SELECT value FROM json_each(?1))) FROM links WHERE blob = b.id)"
 _DENIED_BLOBS = f"SELECT id FROM blobs b WHERE id IN (SELECT value FROM json_each(?2)) AND {_IS_DENIED}"  # noqa: S608
@@ -106,6 +112,11 @@ def sizes_and_times(txn: ReadTxn, ids: Sequence[int]) -> dict[Digest, tuple[int,
 def denied_blob_ids(txn: ReadTxn, denied_repositories: list[int], ids: list[int]) -> set[int]:
     """Return those of the blobs `ids` that belong only to the denied repositories."""
     return {blob_id for (blob_id,) in txn.query(_DENIED_BLOBS, str(denied_repositories), str(ids))}
+
+
+def blob_ids_in_projects(txn: ReadTxn, projects: list[str], ids: list[int]) -> list[int]:
+    """Return those of the blobs `ids` that belong to a repository of one of the projects."""
+    return [blob_id for (blob_id,) in txn.query(_IN_PROJECTS, json.dumps(projects), str(ids))]
 
 
 def pages_with_denied_blobs(txn: ReadTxn, denied_repositories: list[int], store: str) -> set[int]:

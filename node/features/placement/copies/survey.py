@@ -17,7 +17,7 @@ from node.cluster.drains import active_drains
 from node.cluster.settings import current_settings
 from node.cluster.stores import STORES_KIND, MemberStore, member_stores
 from node.config.schema import Config
-from node.features.placement.copies.plan import COPY_RULE, Holder, Layout, decode_rules
+from node.features.placement.copies.plan import Holder, Layout
 from node.metadata.background_reads import LocalReader
 from node.schemas.replication import BlobPresence, DigestsRequest
 
@@ -49,7 +49,6 @@ def read_layout(config: Config, replies: Replies, txn: ReadTxn) -> Layout:
         holders=tuple(holders),
         former={record.store: record.member for record in records if record.store not in current_stores},
         policy=txn.policy().policy,
-        rules=txn.compiled((COPY_RULE.name,), decode_rules),
         default_copies=current_settings(config, txn).default_copies,
         drained=frozenset(active_drains(txn)),
     )

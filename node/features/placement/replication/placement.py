@@ -130,7 +130,7 @@ def _unsatisfiable_rules(policy: ReplicationPolicy) -> tuple[str, ...]:
             names |= {
                 rule.name
                 for rule in rules_of(policy, name)
-                if _count_allowed(rule.regions, denied) < (rule.copies or 1)
+                if _count_allowed(rule.regions, denied) < (rule.min_regions or 1)
             }
     return tuple(rule.name for rule in policy.rules if rule.name in names)
 

@@ -18,6 +18,7 @@ from consensus.model.policy import (
     POLICY_KINDS,
     REPLICATION_KIND,
     RESIDENCY_KIND,
+    DurabilityRule,
     ReplicationPolicy,
     ReplicationRuleSpec,
     ResidencyRule,
@@ -40,6 +41,29 @@ MAX_EXAMPLES = 3
 # Every process compiles the whole policy, and a dry run sends the cluster-wide rules in one peer request.
 MAX_POLICY_BYTES = 500_000
 MAX_PROJECT_BYTES = 16_000
+
+_SET_COPIES = "to set how many regions store each layer, use `copies` in a DurabilityRule"
+_SEND_IMAGES = "to send images to a region, use `regions` in a ReplicationRule"
+_SELECT_IMAGES = "this kind applies to whole `repositories`, and only a ReplicationRule can select some of their images"
+_SHARED_HINTS = {
+    "copies": _SET_COPIES,
+    "replicas": _SET_COPIES,
+    "min_copies": _SET_COPIES,
+    "min_regions": _SET_COPIES,
+    "regions": _SEND_IMAGES,
+    "tags": _SELECT_IMAGES,
+    "types": _SELECT_IMAGES,
+    "platforms": _SELECT_IMAGES,
+    "wait_on_push": "to make a push wait for its copies, use `wait_on_push` in a DurabilityRule",
+    "denied_regions": "to keep layers out of a region, an administrator uses `denied_regions` in a ResidencyRule",
+    "allowed_regions": "to keep layers within some regions, an administrator uses `allowed_regions` in a ResidencyRule",
+    "prefetch": "to prefetch images, use `mode: prefetch` in a ReplicationRule",
+}
+_FIELD_HINTS = {
+    REPLICATION_KIND: _SHARED_HINTS | {"copies": f"{_SET_COPIES}; if some of `regions` are enough, use `min_regions`"},
+    DURABILITY_KIND: _SHARED_HINTS,
+    RESIDENCY_KIND: _SHARED_HINTS | {"regions": f"use `allowed_regions` or `denied_regions`; {_SEND_IMAGES}"},
+}
 
 
 async def review_policy(review: Review) -> None:
@@ -89,9 +113,11 @@ def _check_sizes(rows: ResourceRows) -> None:
 
 
 def _check_project_rules(review: Review, after: ReplicationPolicy) -> Iterator[str]:
-    """Yield warnings about the changed replication rules of projects, and reject one that names a pull-only region."""
+    """Yield warnings about the changed rules of projects, and reject one that names a pull-only region."""
     for kind, name, encoded in sorted(set(review.after) - set(review.before)):
         project, _ = split_name(name)
+        if kind == DURABILITY_KIND and project and msgspec.json.decode(encoded, type=DurabilityRule).copies == 1:
+            yield f"{kind} {name} has no effect, because a project can only raise the number of copies"
         if kind != REPLICATION_KIND or not project:
             continue
 
@@ -110,6 +136,7 @@ def _project_part(policy: ReplicationPolicy) -> ReplicationPolicy:
     cluster_wide = policy.rules_for(NO_PROJECT)
     return ReplicationPolicy(
         rules=policy.rules[len(cluster_wide) :],
+        prefetch=policy.prefetch[len(policy.prefetch_for(NO_PROJECT)) :],
         project_durability=policy.project_durability,
         residency=policy.residency,
         pull_only=policy.pull_only,
@@ -215,6 +242,7 @@ KINDS = tuple(
         max_per_project=MAX_PER_PROJECT if name in PROJECT_KINDS else 0,
         review=review_policy,
         related=tuple(POLICY_KINDS),
+        field_hints=_FIELD_HINTS.get(name, {}),
     )
     for name, spec_type in POLICY_KINDS.items()
 )

@@ -217,7 +217,7 @@ async def test_malformed_request_names_the_field(api: ManagedNode, subtests: pyt
         ("POST /apply", {}, "resources", "required"),
         ("POST /apply", {"resources": [{"kind": "A", "name": "a"}]}, "resources[0].spec", "required"),
         ("POST /replication/policy/plan", {"policy": CONTRADICTION}, "policy", "ReplicationRule a replicates"),
-        ("PUT /resources/PrefetchRule/a", {"name": "b", "spec": {}}, "name", "differs"),
+        ("PUT /resources/ReplicationRule/a", {"name": "b", "spec": {}}, "name", "differs"),
     ]
 
     for request_line, body, name, message in cases:

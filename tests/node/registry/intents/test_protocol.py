@@ -253,7 +253,7 @@ async def test_pending_blobs_use_quota(cluster: SharedLogCluster, ap: SharedLogM
 
 
 async def test_blobs_wait_for_the_log_under_a_durability_rule(cluster: SharedLogCluster, ap: SharedLogMember) -> None:
-    await cluster.direct.propose(resource("DurabilityRule", repositories=["team/**"], copies=2))
+    await cluster.direct.propose(resource("DurabilityRule", repositories=["team/**"], copies=2, wait_on_push=True))
     assert is_linked(cluster, await ap.upload(APP, b"layer"))
 
 

@@ -30,7 +30,7 @@ _RULE_COLUMNS = [
     "types",
     "platforms",
     "regions",
-    "copies",
+    "min regions",
     "priority",
     "deadline",
     "slo",
@@ -43,7 +43,7 @@ def policy() -> None:
     """Show which regions must, or must not, store which images.
 
     The replication policy is the combination of all resources of the kinds ReplicationRule, ResidencyRule,
-    BandwidthLimit, DurabilityRule, PullOnlyRule and PrefetchRule. Change it with `meridian apply` and
+    BandwidthLimit, DurabilityRule and PullOnlyRule. Change it with `meridian apply` and
     `meridian delete`.
     """
 
@@ -130,8 +130,8 @@ def _show_policy(result: PolicyStatus) -> None:
         click.echo(_durability_line(durability))
     if result.policy.pull_only:
         click.echo(f"pull-only: {', '.join(result.policy.pull_only)}")
-    if result.policy.prefetch:
-        click.echo(f"prefetched where similar images are usually pulled: {' '.join(result.policy.prefetch)}")
+    for prefetch in result.policy.prefetch:
+        click.echo(f"prefetched where similar images are usually pulled: {' '.join(prefetch.repositories)}")
     for line in warning_lines(result):
         warn(line)
 
@@ -162,6 +162,8 @@ def _limit_line(limit: BandwidthLimit) -> str:
 
 def _durability_line(durability: DurabilityRule) -> str:
     patterns = " ".join(durability.repositories)
+    if not durability.wait_on_push:
+        return f"copies of each layer of {patterns}: {durability.copies}"
     seconds = format_duration(durability.deadline_seconds)
     return f"pushes to {patterns} wait up to {seconds} for copies in {durability.copies} regions"
 
@@ -174,7 +176,7 @@ def _rule_row(rule: ReplicationRule) -> dict[str, object]:
         "types": " ".join(rule.types) or None,
         "platforms": " ".join(rule.platforms) or None,
         "regions": " ".join(rule.regions),
-        "copies": rule.copies or len(rule.regions),
+        "min regions": rule.min_regions or len(rule.regions),
         "priority": rule.priority,
         "deadline": format_duration(rule.deadline_seconds),
         "slo": f"{100 * rule.slo:g} %" if rule.slo else None,

@@ -21,8 +21,7 @@ pytestmark = pytest.mark.e2e
 
 SPECS: dict[str, dict[str, Any]] = {
     "AdmissionPolicy": {"vulnerabilities": {}},
-    "CopyRule": {"copies": 1},
-    "DurabilityRule": {"copies": 2},
+    "DurabilityRule": {"copies": 2, "wait_on_push": True},
     "ImmutabilityRule": {},
     "Quota": {"max_tags": 10},
     "ReplicationRule": {"regions": ["eu"]},

@@ -120,7 +120,7 @@ async def test_dry_run_predicts_the_usage_exactly(api: ManagedNode) -> None:
     [
         ("ResidencyRule", {"repositories": ["other"], "denied_regions": ["us"]}, 200),
         ("ResidencyRule", {"repositories": ["stage/**"], "denied_regions": ["us"]}, 409),
-        ("DurabilityRule", PROD | {"copies": 2}, 503),
+        ("DurabilityRule", PROD | {"copies": 2, "wait_on_push": True}, 503),
         ("Quota", PROD | {"max_tags": 0}, 409),
         ("AdmissionPolicy", {"repositories": ["other"], "expression": "false"}, 200),
         ("AdmissionPolicy", {"repositories": ["stage/**"], "expression": "false"}, 403),

@@ -35,7 +35,7 @@ REFUSALS: list[tuple[str, str, Json, str]] = [
     ("root", "ResidencyRule", AT_OLD | {"allowed_regions": ["eu"]}, "a residency rule keeps"),
     ("root", "AdmissionPolicy", AT_OLD | BLOCKING, "AdmissionPolicy rule would no longer apply"),
     ("root", "AdmissionPolicy", AT_NEW | {"expression": "false"}, "is blocked by"),
-    ("root", "DurabilityRule", AT_OLD | {"copies": 2}, "would no longer apply"),
+    ("root", "DurabilityRule", AT_OLD | {"copies": 2, "wait_on_push": True}, "would no longer apply"),
     ("root", "RoleBinding", AT_OLD | {"subjects": ["user:bob"], "role": "reader", "effect": "deny"}, "no longer apply"),
     ("root", "Upstream", {"url": "https://example.com", "prefix": "pay"}, "cache of an upstream"),
     ("carol", "Quota", AT_OLD, "Quota rule would no longer apply"),
@@ -78,7 +78,9 @@ async def test_rename_escapes_no_rule(team: Team) -> None:
     assert "already exists" in await team.run("carol", "repo rename pay/app pay/web", code=1)
     assert "reserved" in await team.run("root", "repo rename pay/app meridian/advisories", code=1)
     assert "lacks the permission push" in await team.run("carol", "repo rename pay/app other/app", code=1)
-    await admin.apply(document("DurabilityRule", "rule", {"repositories": ["pay/safe"], "copies": 2}))
+    await admin.apply(
+        document("DurabilityRule", "rule", {"repositories": ["pay/safe"], "copies": 2, "wait_on_push": True})
+    )
     response = await admin.client.post("/repository-renames/pay/app", json={"target": "pay/safe"})
     assert "durability rule" in problems(response, 503)[""]
     assert "renamed pay/app to pay/api" in await team.run("carol", "repo rename pay/app pay/api")

@@ -85,7 +85,7 @@ def test_each_condition_delays_the_stop(changes: dict[str, Any], phrase: str) ->
 def test_durable_push_uses_a_drained_region_only_if_it_must() -> None:
     peers = {name: MemberReport(member=name, region=name, store="") for name in ("ap", "us")}
     for copies, chosen in (2, ("us",)), (3, ("us", "ap")):
-        policy = ReplicationPolicy(durability=(DurabilityRule(repositories=("**",), copies=copies),))
+        policy = ReplicationPolicy(durability=(DurabilityRule(repositories=("**",), copies=copies, wait_on_push=True),))
         assert recipients(Mock(member="eu", region="eu"), peers, policy, "app", {"ap"}) == chosen
 
 

@@ -10,10 +10,11 @@ import pytest
 from prometheus_client import REGISTRY
 
 from consensus.model.names import Digest
+from consensus.model.policy import DurabilityRule, ReplicationPolicy
 from consensus.state.commands.blobs import RecordBlobs
 from consensus.system.tasks import in_background
 from node.features.placement.copies import copier
-from node.features.placement.copies.plan import Blob, CopyRule, Holder, Layout
+from node.features.placement.copies.plan import Blob, Holder, Layout
 from node.schemas.replication import StoreCopiesResponse
 from tests.support.waiting import until
 
@@ -26,7 +27,8 @@ async def test_only_a_blob_that_needs_a_copy_counts_as_timed_out(monkeypatch: py
     before = REGISTRY.get_sample_value("meridian_copy_timeouts_total") or 0
     subject = copier.Copier(AsyncMock(read_local=AsyncMock(return_value=blobs)))
     subject.add([1, 2])
-    await subject.step(Layout(holders, rules=(CopyRule(repositories=("scratch/**",), copies=1),)))
+    policy = ReplicationPolicy(durability=(DurabilityRule(repositories=("scratch/**",), copies=1),))
+    await subject.step(Layout(holders, policy=policy))
     assert REGISTRY.get_sample_value("meridian_copy_timeouts_total") == before + 1
 
 

@@ -9,7 +9,7 @@ import pytest
 from consensus.model.members import Member, Membership
 from consensus.model.names import Digest
 from consensus.model.policy import DurabilityRule, ReplicationPolicy, ReplicationRule, ResidencyRule
-from node.features.placement.copies.plan import Blob, CopyRule, Holder, Layout
+from node.features.placement.copies.plan import Blob, Holder, Layout
 
 EU, US, AP = (Holder(f"{region}-1", region, region) for region in ("eu", "us", "ap"))
 THREE = Layout((EU, US, AP), former={"old": "sa-1"})
@@ -84,15 +84,17 @@ def test_drained_region_is_the_last_choice_for_a_copy(region: str) -> None:
 
 
 def test_matching_rule_with_most_copies_applies() -> None:
-    rules = (CopyRule(repositories=ALL, copies=1), CopyRule(repositories=("prod/*",), copies=3))
-    layout = replace(THREE, rules=rules)
+    rules = (DurabilityRule(repositories=ALL, copies=1), DurabilityRule(repositories=("prod/*",), copies=3))
+    layout = replace(THREE, policy=ReplicationPolicy(durability=rules))
     assert targets(layout, blob("eu")) == []
     assert targets(layout, blob("eu", "us", repositories=("prod/app",))) == ["ap-1"]
 
 
-def test_copies_of_a_durable_push_are_restored_after_a_loss() -> None:
-    layout = replace(THREE, policy=ReplicationPolicy(durability=(DurabilityRule(repositories=ALL, copies=3),)))
-    assert targets(layout, blob("eu", "us")) == []
+def test_rule_that_delays_pushes_also_covers_old_blobs_and_lost_copies() -> None:
+    layout = replace(
+        THREE, policy=ReplicationPolicy(durability=(DurabilityRule(repositories=ALL, copies=3, wait_on_push=True),))
+    )
+    assert targets(layout, blob("eu", "us")) == ["ap-1"]
     assert targets(layout, blob("eu", "us", "old")) == ["ap-1"]
 
 

@@ -20,7 +20,7 @@ from node.features.placement.replication.placement import unsatisfiable_durabili
 def test_unsatisfiable_durability_lists_only_the_affected_patterns(patterns: str, copies: int, failing: str) -> None:
     policy = ReplicationPolicy(
         residency=(ResidencyRule(repositories=("hr/*",), denied_regions=("us", "ap")),),
-        durability=(DurabilityRule(repositories=tuple(patterns.split()), copies=copies),),
+        durability=(DurabilityRule(repositories=tuple(patterns.split()), copies=copies, wait_on_push=True),),
     )
     found = unsatisfiable_durability(policy, {"ap", "eu", "us"})
     assert [pattern for rule in found for pattern in rule.repositories] == failing.split()

@@ -189,7 +189,7 @@ async def test_each_region_is_asked_to_fetch_only_what_it_needs(cluster: InProce
 def test_durable_push_uses_a_region_with_platforms_only_if_it_must() -> None:
     peers = {name: MemberReport(member=name, region=name, store="") for name in ("ap", "us")}
     for copies, chosen in (2, ("us",)), (3, ("us", "ap")):
-        durability = DurabilityRule(repositories=("**",), copies=copies)
+        durability = DurabilityRule(repositories=("**",), copies=copies, wait_on_push=True)
         policy = ReplicationPolicy(rules=(only_amd64_in("ap"),), durability=(durability,))
         assert recipients(Mock(member="eu", region="eu"), peers, policy, "app") == chosen
     assert recipients(Mock(member="eu", region="eu"), peers, policy, "app", {"us"}) == ("ap", "us")

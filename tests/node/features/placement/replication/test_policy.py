@@ -122,7 +122,7 @@ async def test_residency_rule_warns_about_images_that_become_unpullable(cluster:
 async def test_new_residency_pattern_that_ends_in_single_star_causes_warning(cluster: InProcessCluster) -> None:
     async with first_region(cluster) as eu:
         assert await dry_run_warnings(eu, allow("hr/**", "eu"), allow("*/app", "eu", name="apps")) == []
-        assert await dry_run_warnings(eu, document("PrefetchRule", repositories=["hr/*"])) == []
+        assert await dry_run_warnings(eu, document("ReplicationRule", mode="prefetch", repositories=["hr/*"])) == []
         assert (await apply(eu, allow("hr/*", "eu"), allow("hr/*", "eu", name="same")))["warnings"] == [
             "residency pattern hr/* does not match nested repositories; use hr/** to include them"
         ]
@@ -145,7 +145,7 @@ async def test_residency_rules_that_are_probably_mistakes_cause_warnings(cluster
 async def test_only_newly_unsatisfiable_rules_cause_warnings(cluster: InProcessCluster) -> None:
     async with two_regions(cluster) as (eu, us):
         await until_peers_known(eu, us)
-        durable = document("DurabilityRule", repositories=["**"], copies=2)
+        durable = document("DurabilityRule", repositories=["**"], copies=2, wait_on_push=True)
         assert (await apply(eu, REPLICATE_TO_US, durable))["warnings"] == []
         assert (await apply(eu, residency("hr/**", "us")))["warnings"] == [
             "ReplicationRule all has too few regions for some repositories because of residency rules",
@@ -172,7 +172,9 @@ async def test_dry_run_estimates_what_each_member_would_fetch(cluster: InProcess
         assert at_us == "member us in us would fetch 1 blob (1,800 bytes)"
         assert policy_of(eu) == ReplicationPolicy()
         assert (await apply(eu, REPLICATE_TO_US))["notes"] == []
-        assert (await apply(eu, document("PrefetchRule", repositories=["**"]), dry_run=True))["notes"] == []
+        assert (await apply(eu, document("ReplicationRule", mode="prefetch", repositories=["**"]), dry_run=True))[
+            "notes"
+        ] == []
 
 
 @on_uvloop
@@ -249,7 +251,7 @@ def largest_policy() -> ReplicationPolicy:
     return ReplicationPolicy(
         rules=tuple(ReplicationRule(name=n, repositories=patterns(f"a{n}"), regions=regions(f"a{n}")) for n in names),
         residency=tuple(ResidencyRule(repositories=patterns(f"a{n}"), denied_regions=regions(f"b{n}")) for n in names),
-        durability=tuple(DurabilityRule(repositories=patterns(f"c{n}"), copies=2) for n in names),
+        durability=tuple(DurabilityRule(repositories=patterns(f"c{n}"), copies=2, wait_on_push=True) for n in names),
         limits=tuple(
             BandwidthLimit(bytes_per_second=1 << 30, sources=regions(f"d{n}"), targets=regions(f"e{n}")) for n in names
         ),

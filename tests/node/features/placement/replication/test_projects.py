@@ -21,7 +21,7 @@ from node.http.errors import ClientLimitExceeded
 from node.registry.durability import gate
 from node.registry.policy import durability_policy
 from replication.placement.backlog import PlannedFetch, plan
-from replication.placement.rules import durability_of, place
+from replication.placement.rules import allows_prefetch, copies_of, durability_of, place
 from tests.support.access import SecuredNode, secured_node
 from tests.support.content import typed_digest
 from tests.support.gateway.controllers import in_background
@@ -65,17 +65,56 @@ def test_many_repositories_gain_no_larger_share() -> None:
 
 @pytest.mark.parametrize(("copies", "seconds", "expected"), [(3, 600, (3, 30)), (2, 1, (3, 30)), (4, 1, (4, 30))])
 def test_durability_can_only_gain_copies(copies: int, seconds: int, expected: tuple[int, int]) -> None:
-    own = row("DurabilityRule", "team/own", copies=copies, deadline_seconds=seconds)
-    policy = build_policy([row("DurabilityRule", "all", copies=3, deadline_seconds=30), own])
+    own = row("DurabilityRule", "team/own", copies=copies, wait_on_push=True, deadline_seconds=seconds)
+    policy = build_policy([row("DurabilityRule", "all", copies=3, wait_on_push=True, deadline_seconds=30), own])
     rule = durability_of(policy, "team/app")
     assert rule
     assert (rule.copies, rule.deadline_seconds) == expected
     assert _required_copies(policy, "team/app") == 3
 
 
+@pytest.mark.parametrize(
+    ("cluster_wide", "own", "expected"),
+    [([], [], 3), ([1], [], 1), ([1, 2], [], 2), ([], [1], 3), ([], [4], 4), ([1], [2], 2), ([4], [2], 4)],
+)
+def test_only_a_cluster_wide_rule_lowers_the_copies(cluster_wide: list[int], own: list[int], expected: int) -> None:
+    rows = [row("DurabilityRule", f"all-{copies}", copies=copies) for copies in cluster_wide]
+    rows += [row("DurabilityRule", f"team/own-{copies}", copies=copies) for copies in own]
+    policy = build_policy([*rows, row("DurabilityRule", "other/own", copies=9)])
+    assert copies_of(policy, "team/app", default_copies=3) == expected
+    assert durability_of(policy, "team/app") is None
+
+
+@pytest.mark.parametrize(("waiting", "background"), [("a", "b"), ("a", "team/b"), ("team/a", "b")])
+def test_push_waits_only_for_the_rules_that_ask_for_it(waiting: str, background: str) -> None:
+    rows = [row("DurabilityRule", waiting, copies=2, wait_on_push=True), row("DurabilityRule", background, copies=3)]
+    policy = build_policy(rows)
+    rule = durability_of(policy, "team/app")
+    assert rule
+    assert rule.copies == 2
+    assert copies_of(policy, "team/app", default_copies=1) == 3
+
+
+def test_prefetch_rule_requires_nothing_and_covers_only_its_project_and_regions() -> None:
+    policy = build_policy(
+        [
+            row("ReplicationRule", "archive", regions=["eu"], priority=-10),
+            ("PullOnlyRule", "edge", b'{"regions": ["sa"]}'),
+            row("ReplicationRule", "all/own", mode="prefetch"),
+            row("ReplicationRule", "some/own", mode="prefetch", regions=["us"]),
+            row("ReplicationRule", "none/own", mode="prefetch", regions=["sa"]),
+        ]
+    )
+    for project, expected in {"all": ["us", "ap"], "some": ["us"], "none": [], "other": []}.items():
+        repository = f"{project}/app"
+        assert [region for region in ("us", "ap", "sa") if allows_prefetch(policy, repository, region)] == expected
+        assert list(place(policy, repository, []).requirements) == ["eu"]
+    assert not policy.for_project("other").prefetch
+
+
 def test_thousand_projects_fit_in_a_policy() -> None:
     rows = [row("ReplicationRule", f"p{number}/own", regions=["us"]) for number in range(1000)]
-    rows += [row("DurabilityRule", f"p{number}/own", copies=2) for number in range(1000)]
+    rows += [row("DurabilityRule", f"p{number}/own", copies=2, wait_on_push=True) for number in range(1000)]
     policy = msgspec.json.decode(msgspec.json.encode(build_policy(rows)), type=ReplicationPolicy)
     assert place(policy, "p999/app", []).requirements["us"].rules == ("p999/own",)
     assert durability_of(policy, "p999/app")
@@ -84,13 +123,13 @@ def test_thousand_projects_fit_in_a_policy() -> None:
 
 async def test_rule_neither_blocks_nor_overrides_a_pull_only_region(node: SecuredNode) -> None:
     await node.admin.apply(
-        in_project("team", "ReplicationRule", regions=["eu", "us"], copies=2),
+        in_project("team", "ReplicationRule", regions=["eu", "us"], min_regions=2),
         in_project("other", "ReplicationRule", regions=["us"]),
     )
     result = await node.admin.apply(document("PullOnlyRule", "edge", {"regions": ["us"]}))
     assert "these rules of projects no longer replicate to us: other/own, team/own" in result["warnings"]
     (rule,) = (await node.services.read(ReadTxn.policy)).policy.rules
-    assert (rule.regions, rule.copies) == (("eu",), 1)
+    assert (rule.regions, rule.min_regions) == (("eu",), 1)
 
     refused = await node.admin.try_apply(in_project("team", "ReplicationRule", "new", regions=["us"]))
     assert "which is pull-only" in problems(refused)["resources[0].spec"]
@@ -116,11 +155,12 @@ async def test_change_in_another_project_does_not_make_a_push_wait_again(node: S
     def read(txn: ReadTxn) -> ReplicationPolicy | None:
         return durability_policy(txn, RepositoryName("team/app"))
 
-    await node.admin.apply(in_project("team", "DurabilityRule", copies=2))
+    await node.admin.apply(in_project("team", "DurabilityRule", copies=2, wait_on_push=True))
     before = await node.services.read(read)
     assert before
     await node.admin.apply(
-        in_project("other", "DurabilityRule", copies=2), in_project("other", "ReplicationRule", regions=["eu"])
+        in_project("other", "DurabilityRule", copies=2, wait_on_push=True),
+        in_project("other", "ReplicationRule", regions=["eu"]),
     )
     assert await node.services.read(read) == before
 
@@ -129,7 +169,9 @@ async def test_own_durability_rule_cannot_fill_the_waiting_slots(monkeypatch: py
     monkeypatch.setattr(gate, "MAX_WAITING", 2)
     monkeypatch.setattr(gate.DurabilityGate, "_ensure_copies", lambda *_: asyncio.Event().wait())
     waiter = gate.DurabilityGate(Mock(), Mock(), Mock(), LimitsConfig())
-    policy = build_policy([row("DurabilityRule", f"{project}/own", copies=2) for project in ("team", "other")])
+    policy = build_policy(
+        [row("DurabilityRule", f"{project}/own", copies=2, wait_on_push=True) for project in ("team", "other")]
+    )
 
     def push(repository: str, address: str) -> Awaitable[object]:
         return waiter.ensure_copies(RepositoryName(repository), Mock(client=address, content=b"{}"), Mock(), policy)

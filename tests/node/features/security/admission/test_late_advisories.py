@@ -52,7 +52,9 @@ async def test_promotion_is_checked_after_its_durable_copies(
         return ()
 
     monkeypatch.setattr(node.api.services.registry, "ensure_copies", ensure_copies)
-    await node.api.apply(document("DurabilityRule", "two", {"repositories": ["prod"], "copies": 2}))
+    await node.api.apply(
+        document("DurabilityRule", "two", {"repositories": ["prod"], "copies": 2, "wait_on_push": True})
+    )
     response = await node.api.client.post("/promotions", json={"images": [{"source": "app:v1", "target": "prod"}]})
     assert response.status_code == 403
     assert (await node.pull("prod", IMAGE.digest)).status_code == 404

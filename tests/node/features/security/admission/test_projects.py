@@ -121,7 +121,9 @@ async def test_promotion_uses_the_targets_signers_and_ignores_other_projects(
         if isinstance(command, PromoteImages):
             changes.append(command)
             policy = in_project("busy", "AdmissionPolicy", vulnerabilities={}, message=str(len(changes)))
-            await node.api.apply(policy, in_project("busy", "DurabilityRule", copies=2, deadline=f"{len(changes)}s"))
+            await node.api.apply(
+                policy, in_project("busy", "DurabilityRule", copies=2, wait_on_push=True, deadline=f"{len(changes)}s")
+            )
         return await propose(self, command, *arguments, **options)
 
     monkeypatch.setattr(proposer_type, "propose", change_first)

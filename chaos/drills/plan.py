@@ -254,9 +254,7 @@ def check_step(step: Step, status: ClusterStatus, blobs: BlobSafety) -> list[str
 
     at_risk = sum(member.single_copy_blobs for member in blobs.members if member.region in step.regions)
     if at_risk and action == "wipe":
-        raise ClusterNotReady(
-            f"cannot {step.title}: it has the only copy of {at_risk} blobs (`meridian cluster blobs`)"
-        )
+        raise ClusterNotReady(f"cannot {step.title}: it has the only copy of {at_risk} blobs (`meridian status`)")
 
     warnings = []
     if action == "hook":

@@ -34,6 +34,7 @@ SECTIONS = (
 
 COMMANDS = (
     CliCommand("serve", "node.cli.program:serve", "Run a node in the foreground.", "Run"),
+    CliCommand("api", "node.cli.api:api", "Send a request to the management API, and print the response.", "Other"),
     CliCommand("version", "node.cli.program:version", "Print the Meridian and Python versions.", "Other"),
     CliCommand("completion", "node.cli.program:completion", "Generate a shell completion script.", "Other"),
     CliCommand("config", "node.cli.config:config", "Create, validate and print the node configuration.", "Run"),

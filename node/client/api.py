@@ -7,7 +7,7 @@ import contextlib
 import functools
 import os
 import ssl
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 from urllib.parse import quote
@@ -270,30 +270,51 @@ class ApiClient:
                 f"{self.server}: unexpected response; check that this is a Meridian node of the same version: {error}"
             ) from error
 
+    def request(self, method: str, path: str, query: Sequence[tuple[str, str]], body: object) -> bytes:
+        """Send any request to a `path` below /api/v1/, and return the response. A `body` is sent as JSON."""
+        sender = self.socket if self.socket and not self._is_admin_accepted else self
+        with self._exchange(sender, method, f"/api/v1/{path}", params=query, json=body) as response:
+            return response.read()
+
     @contextlib.contextmanager
     def _send(self, operation: Operation[Q, Any], request: Q, accept: str) -> Iterator[httpx.Response]:
         fields = msgspec.to_builtins(request)
-        sender = self._sender_of(operation)
+        with self._translate_errors(operation.method):
+            path_values = {name: quote(fields.pop(name), "/:") for name in operation.path_parameters}
+
+        with self._exchange(
+            self._sender_of(operation),
+            operation.method,
+            operation.path.format_map(path_values),
+            accept=accept,
+            is_public=operation.permission is Action.PUBLIC,
+            params=None if operation.has_body else fields,
+            json=fields if operation.has_body else None,
+        ) as response:
+            yield response
+
+    @contextlib.contextmanager
+    def _exchange(
+        self,
+        sender: ApiClient,
+        method: str,
+        path: str,
+        *,
+        accept: str = "application/json",
+        is_public: bool = False,
+        **content: Any,
+    ) -> Iterator[httpx.Response]:
         headers = {"accept": accept}
         if self.linearizable:
             headers |= _LINEARIZABLE
         if not self.keep_alive:
             headers["connection"] = "close"
 
-        with self._translate_errors(operation.method):
-            path_values = {name: quote(fields.pop(name), "/:") for name in operation.path_parameters}
-            path = operation.path.format_map(path_values)
+        with self._translate_errors(method):
             for is_retry in (False, True):
-                if operation.permission is not Action.PUBLIC:
+                if not is_public:
                     headers |= sender.credentials()
-                with sender._http.stream(
-                    operation.method,
-                    path,
-                    params=None if operation.has_body else fields,
-                    json=fields if operation.has_body else None,
-                    headers=headers,
-                    timeout=self.timeout,
-                ) as response:
+                with sender._http.stream(method, path, headers=headers, timeout=self.timeout, **content) as response:
                     if response.status_code == 401 and self.login and not self.password and not is_retry:
                         self.login.refresh_ms = 0  # The token has expired early, or its key has been revoked.
                         continue

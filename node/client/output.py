@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import sys
+import textwrap
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import datetime
 
@@ -15,6 +16,9 @@ from consensus.system import clock
 
 json_option = click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
 
+MAX_COLUMNS = 100
+_MIN_WRAPPED_COLUMNS = 30
+_GAP = "  "
 _AGE_UNITS = (("d", 86_400), ("h", 3600), ("min", 60))
 
 
@@ -73,21 +77,54 @@ def row_of(item: msgspec.Struct, **cells: object) -> dict[str, object]:
 
 
 def show_table(columns: Sequence[str], rows: Sequence[Mapping[str, object]]) -> None:
-    """Print a table with a header row. If standard output is not a terminal, print aligned plain text."""
-    cells = [_format_row(columns, row) for row in rows]
-    if sys.stdout.isatty():
-        _show_rich(columns, cells)
-        return
+    """Print the result of `format_table`."""
+    click.echo("\n".join(format_table(columns, rows)))
 
+
+def format_table(columns: Sequence[str], rows: Sequence[Mapping[str, object]]) -> list[str]:
+    """Return the lines of a table with a header row. Only a single longer word can exceed MAX_COLUMNS.
+
+    No word is cut. The first column that does not fit is wrapped if there is room. Any remaining cells are printed with
+    their labels below their row, so the most important columns should come first.
+    """
     header = [column.upper() for column in columns]
-    widths = [max(map(len, column)) for column in zip(header, *cells, strict=True)]
-    for line in [header, *cells]:
-        padded = [cell.ljust(width) for cell, width in zip(line, widths, strict=True)]
-        click.echo("  ".join(padded).rstrip())
+    body = [[_format_cell(row.get(column)) for column in columns] for row in rows]
+    widths = _fitting_widths([header, *body])
+    count = len(widths)
+
+    lines = _format_row(header[:count], widths)
+    for cells in body:
+        lines += _format_row(cells[:count], widths)
+        remaining = zip(columns[count:], cells[count:], strict=True)
+        labeled = "; ".join(f"{column}: {cell}" for column, cell in remaining if cell != "-")
+        lines += [_GAP + line for line in _wrap(labeled, MAX_COLUMNS - len(_GAP))]
+    return lines
 
 
-def _format_row(columns: Sequence[str], row: Mapping[str, object]) -> list[str]:
-    return [_format_cell(row.get(column)) for column in columns]
+def _fitting_widths(rows: Sequence[Sequence[str]]) -> list[int]:
+    """Return the widths of the leading columns that fit. There is at least one."""
+    widths: list[int] = []
+    room = MAX_COLUMNS
+    for cells in zip(*rows, strict=True):
+        width = max(map(len, cells))
+        if width > room:
+            longest_word = max(len(word) for cell in cells for word in cell.split())
+            can_wrap = room >= max(longest_word, _MIN_WRAPPED_COLUMNS)
+            return [*widths, room] if can_wrap or not widths else widths
+        widths.append(width)
+        room -= width + len(_GAP)
+    return widths
+
+
+def _format_row(cells: Sequence[str], widths: Sequence[int]) -> list[str]:
+    """Align the cells, and wrap the last one."""
+    start = "".join(cell.ljust(width) + _GAP for cell, width in zip(cells[:-1], widths[:-1], strict=True))
+    first, *others = _wrap(cells[-1], widths[-1]) or [""]
+    return [start + first, *(" " * len(start) + line for line in others)]
+
+
+def _wrap(text: str, width: int) -> list[str]:
+    return textwrap.wrap(text, width, break_long_words=False, break_on_hyphens=False)
 
 
 def _format_cell(value: object) -> str:
@@ -96,21 +133,6 @@ def _format_cell(value: object) -> str:
     if isinstance(value, bool):
         return "yes" if value else "no"
     return printable(str(value))
-
-
-def _show_rich(columns: Sequence[str], cells: Sequence[Sequence[str]]) -> None:
-    from rich.box import SIMPLE_HEAD
-    from rich.console import Console
-    from rich.table import Table
-    from rich.text import Text
-
-    table = Table(box=SIMPLE_HEAD, pad_edge=False)
-    for column in columns:
-        table.add_column(column.upper(), overflow="fold")
-
-    for line in cells:
-        table.add_row(*[Text(cell) for cell in line])
-    Console().print(table)
 
 
 @contextlib.contextmanager

@@ -199,5 +199,5 @@ def _needs_upgrade(subject: str, version: int, cluster_version: int) -> str:
     """Return the error message for something that needs a higher cluster version."""
     return (
         f"{subject} needs cluster version {version}, but the cluster is at version {cluster_version}; "
-        "see `meridian cluster version`"
+        "see `meridian node list`"
     )

@@ -60,7 +60,7 @@ def set_up_access(shell: Shell, company: Company) -> Credentials:
 
     company.build(shell.new_key("robot create ci")[1])
     robot = shell.new_key("robot rotate")
-    assert len(shell.run("robot show").splitlines()) == 3
+    assert len(shell.run("robot show").partition("Keys\n")[2].splitlines()) == 3
     assert [company.can_pull(client) for client in (company.users["bob"], robot, None)] == [True, True, False]
 
     Path("identity.yaml").write_text(company.blocks("yaml")[0])
@@ -75,7 +75,7 @@ def set_rules(shell: Shell, company: Company) -> None:
     Path("rules.yaml").write_text(company.blocks("yaml")[1])
     shell.run("apply -f rules.yaml")
     assert not company.can_delete_release()
-    shell.run("retention preview")
+    shell.run("retention run --dry-run")
 
     shell.run("webhook test")
     eventually(company.receiver.accepted)

@@ -93,16 +93,16 @@ def test_server_error_is_reported_in_one_line(region: LocalRegion) -> None:
     assert run_command(region, "tag", "list", "no/such", code=1) == "meridian: repository no/such not found\n"
 
 
-def test_cluster_version_lists_the_members(region: LocalRegion) -> None:
-    heading, _, row = run_command(region, "cluster", "version").splitlines()
-    assert heading == f"cluster version {MAX_CLUSTER_VERSION}"
-    assert row.split() == ["eu-1", "eu", RELEASE, str(MAX_CLUSTER_VERSION), "-"]
+def test_node_list_shows_the_versions(region: LocalRegion) -> None:
+    _, row, _, version = run_command(region, "node", "list").splitlines()
+    assert version == f"cluster version {MAX_CLUSTER_VERSION}"
+    assert row.split()[:5] == ["eu-1", "eu", "standalone", "up", RELEASE]
 
 
 def test_gc_and_lease_status_accept_a_server(region: LocalRegion) -> None:
     directory = region.directory.path.parent.parent  # From here, the CLI finds the password of the local cluster.
     assert "unreferenced blobs: 0, 0 B" in succeeds(directory, "admin", "gc", "status", "--server", region.address)
-    assert "standalone" in succeeds(directory, "cluster", "leases", "--server", region.address)
+    assert "standalone" in succeeds(directory, "node", "list", "--server", region.address)
 
 
 def test_state_hash_prints_applied_index_and_hash(region: LocalRegion) -> None:

@@ -101,9 +101,9 @@ def test_lost_region_keeps_copied_images_and_others_are_repaired_by_a_push(tmp_p
 
         eu.kill()
         assert b"".join(stream_blob(us, copied)) == b"".join(stream_blob(ap, copied)) == b"copied"
-        listing = meridian(*book.arguments("cluster blobs"), cwd=us.directory)
-        assert listing.returncode == 3
-        assert re.findall(r"(scratch/\w+) +v1 +sha256:\w+ +unreachable +eu-1", listing.stdout) == [
+        listing = meridian(*book.arguments("status"), cwd=us.directory)
+        assert listing.returncode == 0  # The other two members have a quorum.
+        assert re.findall(r"(scratch/\w+):v1 is unreachable \(eu-1\)", listing.stdout) == [
             "scratch/crane",
             "scratch/skopeo",
         ]
@@ -141,9 +141,7 @@ def test_removal_of_the_leader_moves_its_blobs_first(tmp_path: Path) -> None:
         asyncio.run(cluster.move_leader("ap-1"))
         with ap.client() as client:
             digests = push_layers(client, "v1", os.urandom(32 << 20), b"small")
-        assert re.search(
-            r"ap-1 +ap +yes +no +2 +32.0 MiB", meridian(*book.arguments("cluster blobs"), cwd=us.directory).stdout
-        )
+        assert re.search(r"ap-1 +ap .* 2 \(32.0 MiB\)", meridian(*book.arguments("status"), cwd=us.directory).stdout)
         removal = "/cluster/members/ap-1/removal"
         us.set_policy({"residency": [{"repositories": ["team/**"], "denied_regions": ["us", "eu"]}]})
         assert "residency" in us.api(removal, {}).json()["errors"][0]["message"]

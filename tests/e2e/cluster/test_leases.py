@@ -274,14 +274,14 @@ def test_writes_do_not_wait_for_a_drained_region(regions: IsolatedRegions, role:
 
 def test_lease_status_lists_leader_and_holders(regions: IsolatedRegions) -> None:
     directory = regions.nodes[US].directory
-    response = meridian("cluster", "leases", cwd=directory)
+    response = meridian("node", "list", cwd=directory)
     assert response.returncode == 0, response.stdout + response.stderr
     leader = MEMBERS[regions.leader()]
-    assert f"{leader} is the leader, last confirmed" in response.stdout
     head, *rows = response.stdout.split("\n\n")[0].splitlines()
-    assert head.split()[:5] == ["MEMBER", "REGION", "STATE", "LEADER", "LEASE"]
+    assert head.split()[:5] == ["MEMBER", "REGION", "ROLE", "STATE", "RELEASE"]
+    assert [row.split()[0] for row in rows if "leader" in row] == [leader]
     assert {row.split()[0] for row in rows} == set(MEMBERS)
-    response = meridian("cluster", "leases", "--json", cwd=directory)
+    response = meridian("node", "list", "--json", cwd=directory)
     found = {each["member"]: each["leases"] for each in json.loads(response.stdout)["members"]}
     assert all(each["lease_seconds"] > 0 for each in found.values())
     holders = {each["member"]: each for each in found[leader]["leadership"]["holders"]}
@@ -294,7 +294,7 @@ def test_lease_status_accepts_a_member_that_is_set_to_hold_no_lease(regions: Iso
     directory = regions.nodes[US].directory
 
     def succeeds_with_leases(count: int) -> bool:
-        response = meridian("cluster", "leases", "--json", cwd=directory)
+        response = meridian("node", "list", "--json", cwd=directory)
         members = json.loads(response.stdout)["members"]
         return not response.returncode and sum(each["leases"]["lease_seconds"] > 0 for each in members) == count
 

@@ -116,7 +116,7 @@ def test_pin_and_preview_commands(tmp_path: Path) -> None:
             push_image(client, tag)
         node.apply(policy(keep_last=1))
         (pin,) = json.loads(run("image", "pin", "create", "team/app:ci-1", "--ttl", "2d", "--json"))["items"]
-        *rows, total, hint = run("retention", "preview").splitlines()
+        *rows, total, hint = run("retention", "run", "--dry-run").splitlines()
         assert [row.split()[1] for row in rows if " keep " in row] == ["ci-1", "ci-3"]
         assert total.startswith("would remove 1 tag and 1 manifest, with up to ")
         assert run(*hint.partition(": meridian ")[2].split()).startswith("removed 1 tag and 1 manifest\n")

@@ -64,8 +64,8 @@ def test_drained_region_serves_its_clients_and_can_then_be_stopped(cluster: Proc
     eu, us, ap = (cluster[name] for name in MEMBERS)
     asyncio.run(cluster.move_leader("eu-1"))
     with runbook("manage-members.md", "Drain a region") as book, eu.client() as client, ThreadPoolExecutor(1) as pool:
-        listing = meridian(*book.arguments("region list"), cwd=eu.directory).stdout
-        assert listing.splitlines()[2].split()[:5] == ["eu", "no", "eu-1", f"http://{eu.address}", "yes"]
+        listing = meridian(*book.arguments("status"), cwd=eu.directory).stdout
+        assert ["eu-1", "eu", "leader", "up", "ok"] in [line.split()[:5] for line in listing.splitlines()]
         push_layers(client, "v1", b"single")
         upload = client.patch(client.post("/v2/team/app/blobs/uploads/").headers["location"], content=b"slow")
         load = pool.submit(push_until, eu, stop := threading.Event())

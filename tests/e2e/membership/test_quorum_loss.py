@@ -61,8 +61,8 @@ def test_survivor_becomes_a_new_cluster_that_locks_the_old_members_out_and_grows
         assert (read_tag(eu, "v1"), read_tag(eu, "lost")) == (b"content", None)
         assert wait_for_voters(cluster, "eu-1").cluster_id != old.cluster_id
         push_tag(eu, "v2")
-        affected = meridian(*book.arguments("cluster blobs"), cwd=eu.directory)
-        assert (affected.returncode, "only-in-us" in affected.stdout) == (3, True), affected
+        affected = meridian(*book.arguments("status"), cwd=eu.directory)
+        assert (affected.returncode, "only-in-us" in affected.stdout) == (0, True), affected
 
         cluster.remove_bootstrap()
         sa = cluster.add("sa-1")

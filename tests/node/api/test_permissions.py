@@ -67,7 +67,7 @@ _OPERATION_GROUPS = {
     "list_providers start_authorization start_device_login": EVERYONE,
     """get_identity check_permission log_out list_kinds set_password
        create_personal_token list_personal_tokens delete_personal_token""": LOGGED_IN,
-    "list_projects get_project": LOGGED_IN,
+    "list_projects get_project get_cluster_summary": LOGGED_IN,
     "update_project set_project_member remove_project_member": MAINTAINERS,
     "create_project delete_project": ADMINS,
     "list_repositories": BOUND,

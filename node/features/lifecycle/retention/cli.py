@@ -54,64 +54,49 @@ def retention() -> None:
     """
 
 
-@retention.command("preview")
-@_repository_option
-@_project_option
-@click.option("--removed-only", is_flag=True, help="Leave out the tags and manifests that stay.")
-@click.option("--limit", type=click.IntRange(0, api.MAX_ROWS), default=api.MAX_ROWS, help="The maximum number of rows.")
-@pass_client
-@json_option
-def preview(
-    client: ApiClient, *, repositories: str, project: str, removed_only: bool, limit: int, as_json: bool
-) -> None:
-    """Show what a run would remove and keep, and why.
-
-    A row without a tag is a manifest: an untagged image, a child of an index, or a signature. --json has
-    the full digests.
-
-    This uses the stored policies. To preview a policy before you apply it, run `meridian apply -f FILE --dry-run`.
-
-    \b
-    Examples:
-      meridian retention preview
-      meridian retention preview --project payments
-      meridian retention preview --repository 'team/**' --removed-only --json
-    """
-    repositories = _limit_to(client, project, repositories)
-    result = _preview(client, repositories, "remove" if removed_only else "all", limit)
-    if as_json:
-        show_json(result)
-        return
-    _show_rows(result)
-    if not result.repositories:
-        may_be_covered = result.total_items or removed_only
-        click.echo("nothing to remove" if may_be_covered else "nothing to remove: no policy covers any image")
-        return
-
-    option = "" if repositories == ALL_REPOSITORIES else f" --repository '{repositories}'"
-    click.echo(f"would remove {_describe(result.repositories)}")
-    click.echo(f"to remove no more than this: meridian retention run{option} --plan {result.plan}")
-
-
 @retention.command("run")
 @_repository_option
 @_project_option
-@click.option("--plan", metavar="TOKEN", default="", help="Remove no more than the preview that printed this token.")
+@click.option("--dry-run", is_flag=True, help="Show what a run would remove and keep, and why.")
+@click.option("--removed-only", is_flag=True, help="With --dry-run, leave out the tags and manifests that stay.")
+@click.option("--limit", type=click.IntRange(0, api.MAX_ROWS), help="With --dry-run, the maximum number of rows.")
+@click.option("--plan", metavar="TOKEN", default="", help="Remove no more than the dry run that printed this token.")
 @yes_option
 @pass_client
 @json_option
-def run(client: ApiClient, *, repositories: str, project: str, plan: str, yes: bool, as_json: bool) -> None:
+def run(  # noqa: PLR0913
+    client: ApiClient,
+    *,
+    repositories: str,
+    project: str,
+    dry_run: bool,
+    removed_only: bool,
+    limit: int | None,
+    plan: str,
+    yes: bool,
+    as_json: bool,
+) -> None:
     """Run all retention policies now.
 
     On a terminal, the command shows what it would remove and asks first. A script is not asked. If a repository would
     lose an unusual share of its tags and images, a script removes nothing and gets exit code 1, unless --yes is given.
 
+    In a dry run, a row without a tag is an untagged image, a child of an index, or a signature. To preview a policy
+    before you apply it, run `meridian apply -f FILE --dry-run`.
+
     \b
     Examples:
-      meridian retention run
+      meridian retention run --dry-run --project payments
       meridian retention run --repository team/app --yes
     """
     repositories = _limit_to(client, project, repositories)
+    if dry_run:
+        max_rows = api.MAX_ROWS if limit is None else limit
+        _show_preview(client, repositories, removed_only=removed_only, limit=max_rows, as_json=as_json)
+        return
+    if removed_only or limit is not None:
+        raise click.UsageError("--removed-only and --limit need --dry-run")
+
     if not yes and can_ask():
         shown = _preview(client, repositories, "remove", MAX_SHOWN_ROWS)
         if any(removals.unusual or is_interactive() for removals in shown.repositories):
@@ -327,6 +312,22 @@ def purge(client: ApiClient, *, digest: str, force: bool, dry_run: bool, yes: bo
     else:
         _show_purge(result)
     click.get_current_context().exit(NOT_READY if result.pending else 0)
+
+
+def _show_preview(client: ApiClient, repositories: str, *, removed_only: bool, limit: int, as_json: bool) -> None:
+    result = _preview(client, repositories, "remove" if removed_only else "all", limit)
+    if as_json:
+        show_json(result)
+        return
+    _show_rows(result)
+    if not result.repositories:
+        may_be_covered = result.total_items or removed_only
+        click.echo("nothing to remove" if may_be_covered else "nothing to remove: no policy covers any image")
+        return
+
+    option = "" if repositories == ALL_REPOSITORIES else f" --repository '{repositories}'"
+    click.echo(f"would remove {_describe(result.repositories)}")
+    click.echo(f"to remove no more than this: meridian retention run{option} --plan {result.plan}")
 
 
 def _preview(client: ApiClient, glob: str, show: Literal["all", "remove"], limit: int) -> api.RetentionPreview:

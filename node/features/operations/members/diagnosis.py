@@ -307,7 +307,7 @@ def check_blobs(blobs: BlobSafety) -> Iterator[Finding]:
     """Report the blobs that are lost or unreachable, or that have had only one copy for a long time."""
     if blobs.lost_blobs or blobs.unreachable_blobs:
         problem = f"images cannot be pulled: {blobs.lost_blobs} blobs are lost, {blobs.unreachable_blobs} unreachable"
-        fix = "List the images with `meridian cluster blobs`."
+        fix = "List the images with `meridian status`."
         if blobs.unreachable_blobs:
             fix += " Unreachable blobs return with their member or its store, so correct the other errors first."
         if blobs.lost_blobs:
@@ -315,7 +315,7 @@ def check_blobs(blobs: BlobSafety) -> Iterator[Finding]:
         yield Finding("error", "blobs", problem, fix)
     if (blobs.oldest_seconds or 0) > SINGLE_COPY_SECONDS:
         problem = f"{blobs.single_copy_blobs} blobs ({blobs.single_copy_bytes >> 20} MiB) have only one copy"
-        yield Finding("warning", "blobs", problem, "See `meridian cluster blobs`. Add a region, or schedule backups.")
+        yield Finding("warning", "blobs", problem, "See `meridian status`. Add a region, or schedule backups.")
 
 
 def check_cluster_settings(report: SettingsReport) -> Iterator[Finding]:

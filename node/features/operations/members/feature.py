@@ -14,6 +14,7 @@ def _server_parts() -> ServerParts:
         operations=(
             api.get_status,
             status.get_cluster_status,
+            status.get_cluster_summary,
             proxy_check.check_outbound,
             api.get_leases,
             api.move_leader,
@@ -39,13 +40,7 @@ FEATURE = Feature(
         CliCommand(
             "status",
             f"{__package__}.cli.status:status",
-            "Show the members, and how many failures the cluster can tolerate.",
-            "Health",
-        ),
-        CliCommand(
-            "cluster leases",
-            f"{__package__}.cli.leases:leases",
-            "Show each member's read lease and any member that is delaying writes.",
+            "Show the health of the cluster and its regions.",
             "Health",
         ),
         CliCommand(
@@ -59,12 +54,6 @@ FEATURE = Feature(
             f"{__package__}.cli.members:move_leader",
             "Transfer leadership to another member.",
             "Operations",
-        ),
-        CliCommand(
-            "cluster version",
-            f"{__package__}.cli.members:version",
-            "Show the cluster version and each member's release.",
-            "Health",
         ),
         CliCommand(
             "cluster upgrade",
@@ -107,6 +96,11 @@ FEATURE = Feature(
         ),
         CliCommand(
             "admin node-status", f"{__package__}.cli.node:status", "Show the status and readiness of a node.", "Health"
+        ),
+        CliCommand(
+            "node list",
+            f"{__package__}.cli.listing:list_members",
+            "List the members with their releases, read leases and links.",
         ),
     ),
     server_parts=_server_parts,

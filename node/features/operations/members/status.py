@@ -135,6 +135,20 @@ class ClusterStatus(Schema, frozen=True):
         return has_reported or any(probe.responded for probe in probes)
 
 
+class RegionSummary(Schema, frozen=True):
+    """A region that has a member."""
+
+    region: str
+    drained: bool
+
+
+class ClusterSummary(Schema, frozen=True):
+    """The part of the status that every user may see. `has_quorum` is whether the responding node reaches a quorum."""
+
+    has_quorum: bool
+    regions: tuple[RegionSummary, ...]
+
+
 @calls.peer_call("inspection", processing_seconds=lambda _: 1.0, needs_store=False)
 async def inspect(services: Services, request: NoArguments) -> MemberInspection:
     """Return the member's position, health checks, alarm and certificate expiry, and probe the other members."""
@@ -228,6 +242,17 @@ async def get_cluster_status(services: Services, _: ApiRequest) -> ClusterStatus
         engine_problem=quorum.problem,
         time_ms=clock.cluster_ms(),
     )
+
+
+@operation("GET", "/cluster/summary", Action.CONNECT)
+async def get_cluster_summary(services: Services, _: ApiRequest) -> ClusterSummary:
+    """List the names of the regions, and report whether this node reaches a quorum."""
+    quorum = await _confirm_quorum(services)
+    members = known_members(services.config, services.members.membership)
+    names = {services.config.node.region} | {member.region for member in members if member.region}
+    drains = services.state.read(active_drains)
+    regions = tuple(RegionSummary(name, drained=name in drains) for name in sorted(names))
+    return ClusterSummary(quorum.is_confirmed, regions)
 
 
 async def _query_members(services: Services) -> dict[str, Replies]:

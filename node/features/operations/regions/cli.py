@@ -1,4 +1,4 @@
-"""The `meridian region` commands, which show the health of the regions and drain them for maintenance."""
+"""The `meridian region` commands, which drain regions for maintenance."""
 
 from __future__ import annotations
 
@@ -11,42 +11,15 @@ from consensus.system import clock
 from node.client.api import NOT_READY, SLOW_TIMEOUT_SECONDS, ApiClient, ApiUnavailable, RequestFailed
 from node.client.connection import pass_client
 from node.client.options import Duration
-from node.client.output import json_option, row_of, show_json, show_table
+from node.client.output import json_option, show_json
 from node.features.operations.regions import api
-from node.schemas.api import ApiRequest
 
 POLL_SECONDS = 0.25
 
 
 @click.group("region")
 def region() -> None:
-    """List and drain regions, and route clients to them with DNS."""
-
-
-@region.command("list")
-@pass_client
-@json_option
-def list_regions(client: ApiClient, as_json: bool) -> None:
-    """Show which regions are drained, and which members pass /healthz.
-
-    This works without a quorum.
-
-    \b
-    Example:
-      meridian region list
-    """
-
-    result = client.call(api.list_regions, ApiRequest())
-    if as_json:
-        show_json(result)
-        return
-
-    rows = []
-    for status in result.regions:
-        rows += [row_of(status) | row_of(member) for member in status.members]
-        if not status.members:
-            rows.append(row_of(status))
-    show_table(["region", "drained", "member", "url", "healthy", "reason"], rows)
+    """Drain regions, watch their transfers, and route clients to them with DNS."""
 
 
 @region.command("drain")

@@ -24,7 +24,7 @@ FEATURE = Feature(
         CliCommand(
             "region",
             f"{__package__}.cli:region",
-            "List and drain regions, and route clients to them with DNS.",
+            "Drain regions, watch their transfers, and route clients to them with DNS.",
             "Operations",
         ),
     ),

@@ -28,7 +28,7 @@ def next_drain(region: str, wanted: Drain, drains: Mapping[str, Drain], members:
     if all(report.reason for report in remaining):
         raise Conflict(
             f"cannot drain {region}: no other region is healthy, so clients would have nowhere to go. "
-            "See `meridian region list`"
+            "See `meridian status`"
         )
 
     if current is None:

@@ -1,6 +1,6 @@
 """The declaration of the `copies` feature."""
 
-from node.features.declaration import CliCommand, Feature, ServerParts
+from node.features.declaration import Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
@@ -18,14 +18,4 @@ def _server_parts() -> ServerParts:
     )
 
 
-FEATURE = Feature(
-    commands=(
-        CliCommand(
-            "cluster blobs",
-            f"{__package__}.cli:blobs",
-            "Show the blobs that have only one copy, and the images that cannot be pulled.",
-            "Health",
-        ),
-    ),
-    server_parts=_server_parts,
-)
+FEATURE = Feature(server_parts=_server_parts)

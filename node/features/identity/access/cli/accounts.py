@@ -18,7 +18,7 @@ from node.client.connection import pass_client
 from node.client.local_cluster import ADMIN, find_local_cluster
 from node.client.logins import edit_logins, require_encryption
 from node.client.options import Duration
-from node.client.output import json_option, row_of, show_json, show_table, warn
+from node.client.output import format_age, json_option, row_of, show_json, show_table, warn
 from node.client.references import parse_repositories
 from node.config.loader import environment
 from node.config.schema import MIN_PASSWORD_CHARACTERS
@@ -31,6 +31,7 @@ from node.schemas.api import ApiRequest
 from node.schemas.resources import MANUAL_OWNER, ApplyRequest, ResourceDocument
 from node.telemetry.logs import timestamp
 
+_ROBOT_DEFAULTS = {"repositories": [ALL_REPOSITORIES], "expires": None, "disabled": False, "description": ""}
 _MAX_TOKEN_TTL = f"{keys.MAX_TOKEN_SECONDS // 86_400}d"
 
 
@@ -95,14 +96,14 @@ def _show_list(columns: Sequence[str], items: Sequence[Any], as_json: bool) -> N
 
     rows = []
     for record in items:
-        fields = record if isinstance(record, dict) else row_of(record)
+        fields: dict[str, Any] = record if isinstance(record, dict) else row_of(record)
         joined = {name: ", ".join(value) for name, value in fields.items() if isinstance(value, tuple | list)}
-        rows.append(fields | joined)
+        ages = {name: format_age(fields.get(name)) for name in ("created", "expires", "last used")}
+        rows.append(fields | joined | ages)
     show_table(columns, rows)
 
 
-def _show_keys(columns: Sequence[str], items: Sequence[keys.KeySummary], as_json: bool) -> None:
-    _show_list(columns, items, as_json)
+def _warn_of_missing_uses(items: Sequence[keys.KeySummary]) -> None:
     if items and items[0].unknown_regions:
         warn(f"recent uses may be missing, because {', '.join(items[0].unknown_regions)} did not respond")
 
@@ -300,11 +301,10 @@ def list_robots(client: ApiClient, project: str, as_json: bool) -> None:
 
     REPOSITORIES is the limit on what role bindings can grant to a robot, and does not itself give any access.
     """
-    defaults = {"repositories": [ALL_REPOSITORIES], "expires": None, "disabled": False, "description": ""}
     robots = client.items(api.list_resources, api.ResourcesQuery(kind="Robot", project=project))
-    rows = [{"name": document.name, "project": document.project, **defaults, **document.spec} for document in robots]
+    rows = [_robot_fields(document) for document in robots]
     identity = ["project", "name"] if any(row["project"] for row in rows) else ["name"]
-    _show_list([*identity, *defaults], rows, as_json)
+    _show_list([*identity, *_ROBOT_DEFAULTS], rows, as_json)
 
 
 @robot.command("rotate")
@@ -337,14 +337,26 @@ def rotate_robot(client: ApiClient, name: str, project: str, overlap: int, as_js
 @_project_option
 @pass_client
 @json_option
-def list_keys(client: ApiClient, name: str, project: str, as_json: bool) -> None:
-    """List the keys of the robot NAME, without their secrets.
+def show_robot(client: ApiClient, name: str, project: str, as_json: bool) -> None:
+    """Show the robot NAME and its keys, without their secrets.
 
     CREATED BY is empty for a key that an administrator created.
     """
     project, name = resolve_name(name, project)
     items = client.call(keys.list_robot_keys, keys.RobotQuery(name=name, project=project)).items
-    _show_keys(["id", "created", "created by", "expires", "last used"], items, as_json)
+    document = client.call(api.get_resource, api.ResourceQuery(kind="Robot", name=name, project=project))
+    fields = _robot_fields(document)
+    if as_json:
+        show_json(fields | {"keys": items})
+    else:
+        _show_list(list(fields), [fields], as_json=False)
+        click.echo("\nKeys")
+        _show_list(["id", "created", "expires", "last used", "created by"], items, as_json=False)
+    _warn_of_missing_uses(items)
+
+
+def _robot_fields(document: ResourceDocument) -> dict[str, Any]:
+    return {"name": document.name, "project": document.project, **_ROBOT_DEFAULTS, **document.spec}
 
 
 @robot.command("revoke")
@@ -433,7 +445,8 @@ def create_token(client: ApiClient, /, name: str, ttl: int, as_json: bool, **lim
 def list_tokens(client: ApiClient, username: str, as_json: bool) -> None:
     """List your tokens, without their secrets."""
     items = client.call(keys.list_personal_tokens, keys.PersonalTokensQuery(user=username)).items
-    _show_keys(["name", "created", "expires", "last used", "actions", "repositories"], items, as_json)
+    _show_list(["name", "created", "expires", "last used", "actions", "repositories"], items, as_json)
+    _warn_of_missing_uses(items)
 
 
 @token.command("revoke")

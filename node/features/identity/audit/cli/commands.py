@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterator
-from datetime import datetime
 from itertools import chain
 
 import click
@@ -17,6 +16,7 @@ from node.client.connection import pass_client
 from node.client.options import parse_principal, parse_time
 from node.client.output import format_subject, warn
 from node.client.references import split_reference
+from node.features.identity.access.sessions import PermissionQuery, check_permission
 from node.features.identity.audit.checkpoints import create_checkpoint, list_checkpoints
 from node.features.identity.audit.cli.members import MemberCopy
 from node.features.identity.audit.cli.verify import export_header, verify
@@ -50,11 +50,20 @@ def list_records(client: ApiClient, /, *, principal: str, types: str, as_json: b
     Each line shows a record's time, type, region, principal, address and subject. If a member is unreachable, the
     command lists the other records, names the member, and exits with 3.
 
+    Without a filter, --json prints an export for `meridian audit verify` if you may audit all repositories. Its first
+    line has the checkpoints and their public keys. The whole chain of changes follows, and then the requests.
+
     \b
     Examples:
       meridian audit list --principal robot:ci --since 2h
       meridian audit list --repository 'team/**' --type '*.pulled' --json
+      meridian audit list --json > audit.jsonl
     """
+    is_filtered = principal or types or any(filters.values())
+    if as_json and not is_filtered and client.call(check_permission, PermissionQuery(action="audit")).allowed:
+        _export(client)
+        return
+
     known = sorted(map(str, [*AuditType, *EventType]))
     if types and not any(globs.matches((types,), name) for name in known):
         similar = [name for name in known if types in name] or known
@@ -64,27 +73,15 @@ def list_records(client: ApiClient, /, *, principal: str, types: str, as_json: b
         click.echo(msgspec.json.encode(record) if as_json else _format(record))
 
 
-@audit.command("export")
-@click.option("--since", metavar="TIME", callback=parse_time, help=f"Omit the requests before this time: {_TIME}.")
-@pass_client
-def export(client: ApiClient, since: datetime | None) -> None:
-    """Print the audit trail as JSON lines.
-
-    The first line has the checkpoints and their public keys. The whole chain of changes follows, and then the requests
-    of all regions. If a member is unreachable, the command prints the rest, names the member, and exits with 3.
-
-    \b
-    Examples:
-      meridian audit export > audit.jsonl
-      meridian audit verify audit.jsonl
-    """
+def _export(client: ApiClient) -> None:
+    """Print the checkpoints, the whole chain of changes, and then the requests of all regions."""
     checkpoints = client.call(list_checkpoints, ApiRequest())
     copy = MemberCopy(client, "", checkpoints.index)
     header = export_header(checkpoints, copy)
     changes = copy.records()
     if not header.checkpoints:  # A later event could have stored the first one.
         changes = (record for record in changes if record.cursor <= max(header.latest, header.trimmed))
-    requests = (record for record in _records(client, {"since": since}) if not record.hash)
+    requests = (record for record in _records(client, {}) if not record.hash)
     for line in chain([header], changes, requests):
         click.echo(msgspec.json.encode(line))
 

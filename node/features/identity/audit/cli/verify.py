@@ -59,7 +59,7 @@ class ExportHeader(AuditCheckpoints, frozen=True):
 def verify(client: ApiClient, export: BinaryIO | None, saved: BinaryIO | None, keys: Sequence[str]) -> None:
     """Check that no change in the audit trail was altered, removed or reordered.
 
-    Verifies and compares the members' copies of the hash chain, or verifies FILE from `meridian audit export`. On
+    Verifies and compares the members' copies of the hash chain, or verifies FILE from `meridian audit list --json`. On
     failure, the command names the first bad event and exits with 1. It exits with 3 if a member could not be checked.
     It warns about changes that no checkpoint covers. The records of requests are not verified.
 

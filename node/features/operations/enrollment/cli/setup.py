@@ -165,7 +165,7 @@ def replace(client: ApiClient, member: str, ttl: int, as_json: bool) -> None:
     if as_json:
         show_json(result)
         return
-    click.echo(f"{member} is removed; `meridian cluster blobs` lists any images whose layers only it had")
+    click.echo(f"{member} is removed; `meridian status` lists any images whose layers only it had")
     click.echo(f"on the new machine, run this before {result.expires}:")
     click.echo(f"  meridian cluster join {result.tokens[0]} --address HOST")
     for warning in result.warnings:

@@ -101,7 +101,7 @@ def _check_cluster(client: ApiClient) -> Iterator[Finding]:
             yield from _check_data(client)
         except (RequestFailed, ApiError) as error:
             problem = f"the blobs and backups were not checked completely ({error.message})"
-            yield Finding("warning", "blobs", problem, "Run this again, or run `meridian cluster blobs`.")
+            yield Finding("warning", "blobs", problem, "Run this again.")
 
 
 def _check_proxy_of_node(client: ApiClient) -> Iterator[Finding]:

@@ -1,4 +1,4 @@
-"""The commands that change a member's role or address, transfer the leadership and show versions."""
+"""The commands that change a member's role or address, and transfer the leadership."""
 
 from __future__ import annotations
 
@@ -6,13 +6,11 @@ from typing import Literal
 
 import click
 
-from node.client.api import NOT_READY, SLOW_TIMEOUT_SECONDS, ApiClient
+from node.client.api import SLOW_TIMEOUT_SECONDS, ApiClient
 from node.client.connection import pass_client
-from node.client.output import json_option, row_of, show_json, show_table, warn
+from node.client.output import json_option, show_json, warn
 from node.features.operations.members import api
 from node.features.operations.members.members import MemberUpdate, update_member
-from node.features.operations.members.upgrade import get_cluster_version
-from node.schemas.api import ApiRequest
 
 
 @click.group("node")
@@ -100,28 +98,3 @@ def move_leader(client: ApiClient, member: str, as_json: bool) -> None:
         show_json(result)
     else:
         click.echo(f"{result.member} is now the leader")
-
-
-@click.command("version")
-@pass_client
-@json_option
-def version(client: ApiClient, as_json: bool) -> None:
-    """Show the cluster version and each member's release.
-
-    The cluster version determines which features and data formats are in use. It is raised automatically once every
-    member supports a higher one, unless the UpgradePolicy holds it. Until then, an upgraded member can be rolled back.
-
-    Exits with code 3 if a member does not respond.
-
-    \b
-    Example:
-      meridian cluster version
-    """
-
-    result = client.call(get_cluster_version, ApiRequest())
-    if as_json:
-        show_json(result)
-    else:
-        click.echo(f"cluster version {result.cluster_version}{', held by the UpgradePolicy' if result.held else ''}")
-        show_table(["member", "region", "release", "max cluster version", "reason"], list(map(row_of, result.members)))
-    click.get_current_context().exit(0 if all(member.max_cluster_version for member in result.members) else NOT_READY)

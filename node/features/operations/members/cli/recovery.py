@@ -163,7 +163,7 @@ def recover(path: Path | None, forget_bootstrap: bool, yes: bool) -> None:
         click.echo("  meridian admin rejoin    on each of the other nodes lets it join again")
     else:
         click.echo("  meridian cluster token     adds members again")
-    click.echo("  meridian cluster blobs     after that, lists the images whose layers only the lost members had")
+    click.echo("  meridian status            after that, lists the images whose layers only the lost members had")
 
 
 def _other_members(config: Config, state: StateMachine) -> list[Member]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 import time
+from collections.abc import Sequence
 from contextlib import suppress
 
 import click
@@ -11,9 +12,9 @@ import click
 from consensus.system import clock
 from node.client.api import SLOW_TIMEOUT_SECONDS, ApiClient, ApiUnavailable
 from node.client.connection import pass_client
-from node.client.output import json_option, show_json, warn
+from node.client.output import json_option, row_of, show_json, show_table, warn
 from node.features.operations.members import removal
-from node.features.placement.copies.cli import show_images
+from node.features.placement.copies.api import AffectedImage
 
 POLL_SECONDS = 0.25
 PATIENCE_SECONDS = 20.0  # How long a removal may be blocked, or its progress unknown, before the command gives up.
@@ -65,7 +66,7 @@ def remove(client: ApiClient, *, member: str, force: bool, cancel: bool, forget_
     if forget_bootstrap:
         click.echo("its member list does not limit membership changes")
     if force:
-        show_images(result.images, truncated=result.truncated)
+        _show_images(result.images, truncated=result.truncated)
     for warning in result.warnings:
         warn(warning)
 
@@ -110,3 +111,18 @@ def _describe_delay(state: removal.Removal, server: str) -> str:
         f"the node at {server} is unavailable, so the removal of {state.member} cannot be confirmed. "
         "Run `meridian status` on another member"
     )
+
+
+def _show_images(images: Sequence[AffectedImage], *, truncated: bool) -> None:
+    """Print the images that cannot be pulled. With `truncated`, warn that there are more."""
+    if not (images or truncated):
+        click.echo("no image has a lost or unreachable blob")
+        return
+    click.echo("\nThese images cannot be pulled. Push them again to repair them.")
+    click.echo("If a running member has lost their blobs, push to that member: see docs/how-to/repair-blobs.md.")
+    rows = [
+        row_of(image, image=",".join(image.tags) or image.digest, members=",".join(image.members)) for image in images
+    ]
+    show_table(["repository", "image", "state", "members"], rows)
+    if truncated:
+        warn("the list is incomplete: run `meridian status` after repairing these images")

@@ -2,33 +2,32 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import textwrap
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from datetime import UTC, datetime
 
 import click
 import msgspec
 
-from node.client.api import NOT_READY, REQUEST_TIMEOUT_SECONDS, SLOW_TIMEOUT_SECONDS, ApiClient, ApiError, RequestFailed
+from node.access import Action
+from node.client.api import NOT_READY, SLOW_TIMEOUT_SECONDS, ApiClient, ApiError, RequestFailed
 from node.client.connection import pass_client
-from node.client.output import json_option, row_of, show_json, show_table
+from node.client.output import MAX_COLUMNS, format_table, json_option, printable, row_of, show_json, show_table
+from node.features.identity.access.sessions import get_identity
 from node.features.operations.members.diagnosis import check_access, member_problems
-from node.features.operations.members.status import ClusterStatus, MemberRow, get_cluster_status
+from node.features.operations.members.status import ClusterStatus, MemberRow, get_cluster_status, get_cluster_summary
+from node.features.operations.regions.api import RegionStatus, list_regions
 from node.features.placement.copies.api import BlobSafety, get_blob_safety
 from node.health.checks import Check
 from node.health.effects import faults
 from node.schemas.api import ApiRequest
 from node.units import format_count, format_duration, format_size
 
-_COLUMNS = ["member", "region", "role", "state", "release", "applied", "lag", "lease", "blobs", "certificate"]
-_DETAILS = """
-For details:
-  problems and their fixes        meridian doctor
-  blobs and images at risk        meridian cluster blobs
-  read leases and delayed writes  meridian cluster leases
-  transfers and lag               meridian region transfers --all
-  the health that DNS sees        meridian region list
-  the readiness of one node       meridian admin node-status"""
+SCREEN_LINES = 23  # The prompt needs one more.
+MAX_SHOWN_MEMBERS = 9
+MAX_SHOWN_IMAGES = 3
+_COLUMNS = ["member", "region", "role", "state", "healthz", "blobs", "single copy"]
+_DETAILS = "For details, add --json, or run `meridian doctor` or `meridian node list`."
 _GUIDE = "docs/how-to/troubleshoot.md"
 _ETCD_GUIDE = "docs/how-to/run-on-etcd.md#troubleshoot"
 
@@ -37,44 +36,89 @@ _ETCD_GUIDE = "docs/how-to/run-on-etcd.md#troubleshoot"
 @pass_client
 @json_option
 def status(client: ApiClient, as_json: bool) -> None:
-    """Show the members, and how many failures the cluster can tolerate.
+    """Show the health of the cluster and its regions.
 
-    STATE is "degraded" if a member is up, but one of its health checks has a fault. APPLIED is its position in the log,
-    and LAG its distance from the highest one. BLOBS shows whether its store, its replicator and its peer API
-    connections to and from the other members work. CERTIFICATE is the expiry date.
+    Every user sees the regions, and whether writes work. The permission inspect adds the members, the number of
+    failures that the cluster can tolerate, and the images that cannot be pulled. Long lists are complete in --json.
+
+    STATE is "degraded" if a member is up, but one of its health checks has a fault. HEALTHZ is the check that DNS uses.
+    BLOBS shows whether its store, its replicator and its connections to the other members work. SINGLE COPY counts the
+    blobs that would be lost with its store.
 
     This works without a quorum, and on a halted or joining node. Exits with code 3 if the cluster has no quorum.
 
     \b
-    Example:
+    Examples:
       meridian status
+      meridian status --json | jq .blobs.images
     """
-
     client.timeout = SLOW_TIMEOUT_SECONDS
+    # A refused request would put a denial into the audit trail.
+    may_inspect = client.socket or Action.INSPECT in client.call(get_identity, ApiRequest()).actions
+    has_quorum = _show_status(client, as_json) if may_inspect else _show_summary(client, as_json)
+    click.get_current_context().exit(0 if has_quorum else NOT_READY)
+
+
+def _show_summary(client: ApiClient, as_json: bool) -> bool:
+    """Print the part that every user may see, and return whether there is a quorum."""
+    summary = client.call(get_cluster_summary, ApiRequest())
+    if as_json:
+        show_json(summary)
+    else:
+        show_table(["region", "drained"], [row_of(region) for region in summary.regions])
+        condition = "has a quorum" if summary.has_quorum else "has no quorum, so writes fail"
+        click.echo(f"\n{client.server} {condition}.\nTo see the members, you need the permission inspect.")
+    return summary.has_quorum
+
+
+def _show_status(client: ApiClient, as_json: bool) -> bool:
+    """Print the whole status, and return whether there is a quorum."""
     result = client.call(get_cluster_status, ApiRequest())
-    client.timeout = REQUEST_TIMEOUT_SECONDS
     blobs = None
     with suppress(ApiError, RequestFailed):
         blobs = client.call(get_blob_safety, ApiRequest()) if result.has_quorum else None
+    regions: Sequence[RegionStatus] = ()
+    with suppress(ApiError, RequestFailed):
+        regions = client.call(list_regions, ApiRequest()).regions
 
     if as_json:
-        show_json(msgspec.structs.asdict(result) | {"blobs": blobs})
-    elif result.removed:
-        click.echo(f"{result.reported_by} has been removed from the cluster: run this command on a current member")
+        show_json(msgspec.structs.asdict(result) | {"blobs": blobs, "regions": regions})
     else:
-        name = f"cluster {result.cluster_id}" if result.cluster_id else "standalone node"
-        name += " on etcd" if result.engine == "etcd" else ""
-        title = "the known nodes" if result.joining_reason else f"{name}, cluster version {result.cluster_version}"
-        click.echo(f"{title}, as seen from {result.reported_by}\n")
-        show_table(_COLUMNS, list(map(_row, result.members)))
-        click.echo()
-        for line in (*_problem_lines(result), *_quorum_lines(result), _blob_line(blobs)):
-            click.echo(line)
-        click.echo(_DETAILS)
-    click.get_current_context().exit(0 if result.has_quorum else NOT_READY)
+        click.echo("\n".join(format_status(result, blobs, regions)))
+    return result.has_quorum
 
 
-def _state(member: MemberRow) -> str:
+def format_status(result: ClusterStatus, blobs: BlobSafety | None, regions: Sequence[RegionStatus]) -> list[str]:
+    """Return the lines of one screen. The problems are shortened to the room that the other parts leave."""
+    if result.removed:
+        return [f"{result.reported_by} has been removed from the cluster: run this command on a current member"]
+
+    name = f"cluster {result.cluster_id}" if result.cluster_id else "standalone node"
+    name += " on etcd" if result.engine == "etcd" else ""
+    title = "the known nodes" if result.joining_reason else name
+    heading = _wrap([f"{title}, as seen from {result.reported_by}"])
+    table = _member_table(result, blobs, regions)
+    totals = _wrap([*_quorum_lines(result), _blob_line(blobs)])
+    lines = [*heading, "", *table, "", *totals]
+
+    room = max(1, SCREEN_LINES - len(lines) - 1)
+    problems = [*_image_lines(blobs), *_problem_lines(result)]
+    if len(problems) > room:
+        omitted = problems[room - 1 :]
+        problems[room - 1 :] = [f"and {len(omitted)} more problems"]
+    shown = _wrap(problems)
+    if len(shown) > room:
+        shown = _wrap(problems, max_lines=room // len(problems))
+    return [*lines, *shown, _DETAILS]
+
+
+def _wrap(paragraphs: Sequence[str], max_lines: int | None = None) -> list[str]:
+    wrapper = textwrap.TextWrapper(MAX_COLUMNS, subsequent_indent="  ", break_on_hyphens=False, max_lines=max_lines)
+    return [line for paragraph in paragraphs for line in wrapper.wrap(printable(paragraph))]
+
+
+def member_state(member: MemberRow) -> str:
+    """Return the word for a member in the column STATE."""
     if member.alarm:
         return "halted"
     if member.up:
@@ -94,24 +138,50 @@ def _blob_state(member: MemberRow) -> str | None:
     return "ok" if member.blobs_reachable else None
 
 
-def _row(member: MemberRow) -> dict[str, object]:
-    expires_ms = member.certificate_expires_ms
-    return row_of(
-        member,
-        state=_state(member),
-        blobs=_blob_state(member),
-        certificate=expires_ms and datetime.fromtimestamp(expires_ms / 1000, UTC).date(),
-    )
+def _member_table(result: ClusterStatus, blobs: BlobSafety | None, regions: Sequence[RegionStatus]) -> list[str]:
+    """Return the table of the members, starting with those that have a problem."""
+    health = {member.member: "ok" if member.healthy else "failing" for region in regions for member in region.members}
+    single_copies = {
+        store.member: f"{store.single_copy_blobs} ({format_size(store.single_copy_bytes)})"
+        for store in (blobs.members if blobs else ())
+        if store.single_copy_blobs
+    }
+
+    rows = []
+    for member in sorted(result.members, key=lambda member: member_state(member) == "up"):
+        healthz = "drained" if member.region in result.drained_regions else health.get(member.member)
+        row = row_of(member, state=member_state(member), healthz=healthz, blobs=_blob_state(member))
+        rows.append(row | {"single copy": single_copies.get(member.member)})
+
+    shown = rows[:MAX_SHOWN_MEMBERS]
+    while len(format_table(_COLUMNS, shown)) > MAX_SHOWN_MEMBERS + 1:  # A row with long names takes several lines.
+        shown.pop()
+    lines = format_table(_COLUMNS, shown)
+    if len(rows) > len(shown):
+        lines.append(f"and {format_count(len(rows) - len(shown), 'more member')}")
+    return lines
+
+
+def _image_lines(blobs: BlobSafety | None) -> Iterator[str]:
+    """Yield a line for each of the first images that cannot be pulled."""
+    if blobs is None or not blobs.images:
+        return
+
+    count = f"{len(blobs.images)} or more" if blobs.truncated else len(blobs.images)
+    yield f"images that cannot be pulled: {count}. Push them again: see docs/how-to/repair-blobs.md"
+    for image in blobs.images[:MAX_SHOWN_IMAGES]:
+        reference = f":{image.tags[0]}" if image.tags else f"@{image.digest}"
+        yield f"  {image.repository}{reference} is {image.state} ({', '.join(image.members)})"
 
 
 def _blob_line(blobs: BlobSafety | None) -> str:
     if blobs is None:
-        return "blobs: not checked; see `meridian cluster blobs`"
+        return "blobs: not checked"
     single = f"{blobs.single_copy_blobs} with one copy"
     if blobs.single_copy_blobs:
         single += f" ({format_size(blobs.single_copy_bytes)}, oldest: {format_duration(blobs.oldest_seconds)})"
-    hint = "; see `meridian cluster blobs`" if blobs.images else ""
-    return f"blobs: {single}, {blobs.unreachable_blobs} unreachable, {blobs.lost_blobs} lost{hint}"
+    missing = f"{blobs.unreachable_blobs} unreachable, {blobs.lost_blobs} lost"
+    return f"blobs: {single}, {missing}; default_copies: {blobs.default_copies}"
 
 
 def _problem_lines(result: ClusterStatus) -> Iterator[str]:
@@ -146,7 +216,7 @@ def _quorum_lines(result: ClusterStatus) -> Iterator[str]:
         yield f"{result.reported_by} has not joined, so it cannot tell whether there is a quorum: run this on a member"
         return
     if not result.has_quorum:
-        running = sum(_state(member) in {"up", "degraded", "waiting"} for member in voters)
+        running = sum(member_state(member) in {"up", "degraded", "waiting"} for member in voters)
         yield f"voters running: {running} of {len(voters)}. There is no quorum, so writes fail: see {_GUIDE}"
         return
 

@@ -110,7 +110,7 @@ async def test_tampering_with_the_database_is_named(api: ManagedNode, script: st
 
 async def test_tampering_with_an_export_is_named(api: ManagedNode, tmp_path: Path) -> None:
     record(api.services.config, (AuditType.MANIFEST_PULLED, "user:alice", "team/a"))
-    header, *lines = (await success(api, "export")).splitlines()  # Event N is in `lines[N]`.
+    header, *lines = (await success(api, "list", "--json")).splitlines()  # Event N is in `lines[N]`.
     assert [json.loads(line).get("cursor") for line in lines] == [None, *range(1, 10), None]
     file = tmp_path / "export"
     file.write_text("\n".join([header, *lines]))
@@ -178,7 +178,7 @@ async def test_trimming_is_not_tampering(api: ManagedNode, tmp_path: Path) -> No
     assert "no trusted checkpoint" in await failure(api, "--checkpoint", saved)
     await api.apply(document("HistoryPolicy", "default"))
     saved.write_text(saved.read_text() + await success(api, "checkpoint"))
-    (file := tmp_path / "export").write_text(await success(api, "export"))
+    (file := tmp_path / "export").write_text(await success(api, "list", "--json"))
     for source in ((), (file,)):
         assert "signed up to event 15" in await success(api, "verify", *source, "--checkpoint", saved)
 
@@ -192,7 +192,7 @@ async def test_faked_trimming_of_an_export_is_detected(api: ManagedNode, tmp_pat
     await api.apply(
         document("HistoryPolicy", "default", {"max_events": 2, "rollback_window": "0s"})
     )  # Anyone could append this unsigned event.
-    header, *lines = map(json.loads, (await success(api, "export")).splitlines())
+    header, *lines = map(json.loads, (await success(api, "list", "--json")).splitlines())
     anchor, file = lines[0] | {"cursor": 3, "hash": lines[3]["hash"]}, tmp_path / "export"
     for first, message in ((anchor, "does not allow trimming"), (lines[3] | {"principal": "x"}, "have no content")):
         file.write_text("\n".join(map(json.dumps, [header | {"trimmed": 3}, first, *lines[4:]])))
@@ -227,7 +227,7 @@ async def test_trimming_by_count_or_by_a_new_policy_is_accepted(api: ManagedNode
     await success(api, "verify", unsigned=1)
     await api.post("/audit/checkpoints")
     await trim(api, 6)
-    (file := tmp_path / "export").write_text(await success(api, "export"))
+    (file := tmp_path / "export").write_text(await success(api, "list", "--json"))
     assert json.loads(file.read_text().splitlines()[1]).keys() == {"time", "type", "cursor", "hash"}
     await success(api, "verify", file)
     tamper(api.services.config, FAKE_TRIM.format(7))

@@ -206,7 +206,8 @@ async def test_two_teams_manage_robots_with_the_same_name(team: Team) -> None:
 
     second = await team.json("carol", "robot rotate ci --project pay")
     await team.run("carol", f"robot revoke pay/ci {first['id']}")
-    assert [key["id"] for key in await team.json("carol", "robot show ci --project pay")] == [second["id"]]
+    robot = await team.json("carol", "robot show ci --project pay")
+    assert [key["id"] for key in robot["keys"]] == [second["id"]]
     await team.run("carol", "robot delete ci --project pay")
     assert await roles(team) == [("user:carol", "maintainer")]
     assert await team.node.pull("hr/app", (other["username"], other["secret"])) == 200

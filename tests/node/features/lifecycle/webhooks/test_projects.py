@@ -201,7 +201,7 @@ async def test_maintainer_uses_the_commands(terminal: Terminal) -> None:
     assert "allowed_networks_for_projects" in await terminal.run("webhook test deploy --project team", code=1)
     assert "webhook.test" in await terminal.run("webhook history team/deploy")
     assert (await terminal.json("webhook replay deploy --project team --after latest"))["pending"] == 0
-    assert "would remove 1 tag" in await terminal.run("retention preview --project team")
+    assert "would remove 1 tag" in await terminal.run("retention run --dry-run --project team")
     run = await terminal.json("retention run --project team")
     assert (await terminal.json("retention history --project team"))["items"] == [run]
     assert "restored 1 tag" in await terminal.run(f"retention undo {run['id']} --project team")

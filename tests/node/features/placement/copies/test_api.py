@@ -7,16 +7,14 @@ from functools import partial
 from pathlib import Path
 from unittest.mock import AsyncMock, Mock
 
-import msgspec
 import pytest
-from click.testing import CliRunner
 
 from chaos.harness.images import IMAGE_INDEX, IMAGE_MANIFEST, build_index, build_manifest, descriptor_of, digest_of
 from consensus.model.names import Digest
 from consensus.state.commands.blobs import BlobDescriptor, RecordBlobs
 from consensus.state.read.queries import OWN_BLOBS
 from node.cluster.inventory_db import Inventory
-from node.features.placement.copies import api, cli, queries
+from node.features.placement.copies import api, queries
 from node.features.placement.copies.counts import BlobCounts
 from node.features.placement.copies.survey import survey_layout
 from replication.reports import RepairReport
@@ -114,20 +112,3 @@ async def test_lost_file_counts_until_it_is_pushed_again(tmp_path: Path) -> None
         await node.node.push_blob("team/app", b"{}")
         report = await api.assess(services.read, services.cluster, layout, counts, repairs)
         assert (report.lost_blobs, report.images) == (0, ())
-
-
-async def test_command_shows_the_effective_default_copies(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    client = Mock()
-    monkeypatch.setattr("node.client.connection.connect", lambda _: client)
-
-    def output_for(report: object) -> str:
-        client.call.return_value = msgspec.convert(report, api.BlobSafety)
-        return CliRunner().invoke(cli.blobs, catch_exceptions=False).output
-
-    async with managed_node(tmp_path) as node:
-        initial = await node.get("/cluster/blobs")
-        await node.apply({"kind": "ClusterSettings", "name": "default", "spec": {"default_copies": 1}})
-        changed = await node.get("/cluster/blobs")
-
-    assert "default_copies: 2" in output_for(initial)
-    assert "default_copies: 1" in output_for(changed)

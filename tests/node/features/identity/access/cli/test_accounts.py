@@ -39,7 +39,7 @@ async def test_robot_is_created_rotated_and_deleted_with_its_binding(admin: Term
     assert (await admin.run("robot list")).splitlines()[1].split()[:2] == ["ci", "team/**"]
 
     second = await admin.json("robot rotate ci")
-    assert [each["id"] for each in await admin.json("robot show ci")] == [first["id"], second["id"]]
+    assert [each["id"] for each in (await admin.json("robot show ci"))["keys"]] == [first["id"], second["id"]]
     assert await is_accepted(admin, first)
     await admin.run(f"robot revoke ci {first['id']}")
     assert [await is_accepted(admin, each) for each in (first, second)] == [False, True]
@@ -56,7 +56,7 @@ async def test_robot_has_address_ranges_and_shows_its_last_use(admin: Terminal) 
     assert [await is_accepted(admin, key) for key in (far, near)] == [False, True]
 
     async def last_used(name: str) -> Any:
-        return (await admin.json(f"robot show {name}"))[0]["last_used"]
+        return (await admin.json(f"robot show {name}"))["keys"][0]["last_used"]
 
     await until(lambda: last_used("near"))
     assert await last_used("far") is None

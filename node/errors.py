@@ -332,7 +332,10 @@ def describe_naming_rule(rule: TagNamingRule) -> str:
 
 
 _QUOTA_ADVICE = {
-    "bytes": "Free space by deleting images by digest or with a retention policy (deleting only a tag keeps its image)",
+    "bytes": (
+        "Deleting only a tag keeps its image, and deleting an index through the OCI API keeps its platforms as "
+        "untagged images. Free space with `meridian image delete` or a retention policy"
+    ),
     "tags": "Delete tags",
     "repositories": "Use an existing repository, delete the images of another one",
     "metadata": "Delete images and wait for the end of their rollback window",

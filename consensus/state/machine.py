@@ -79,6 +79,7 @@ from consensus.state.commands.cluster import (
 from consensus.state.commands.codec import command_name, decode
 from consensus.state.commands.events import MoveWebhookCursor, RecordDeliveries, SaveCursor, TrimEvents
 from consensus.state.commands.images import (
+    DeleteImage,
     PromoteImages,
     PurgeImages,
     RecordPulls,
@@ -128,6 +129,7 @@ HANDLERS: dict[type[Command], Callable[[ApplyContext, Any], CommandResult]] = {
     DeleteManifest: manifests.delete_manifest,
     DeleteTag: tags.delete_tag,
     MoveTags: history.move_tags,
+    DeleteImage: removal.delete_image,
     RemoveImages: removal.remove_images,
     RestoreImages: history.restore_images,
     PurgeImages: removal.purge_images,

@@ -1,12 +1,15 @@
-"""The command handlers that remove images for retention policies and purges, and that record pulls.
+"""The command handlers that remove images for users, retention policies and purges, and that record pulls.
 
-The proposer lists the steps of a removal in an order that it has planned on an earlier state. Each step is checked
-again here, and is skipped if it is no longer safe. A command therefore removes what it lists, or less.
+Retention and purges list the steps of a removal in an order that they have planned on an earlier state. Each step is
+checked again here, and is skipped if it is no longer safe. The deletion of one image finds its steps when it is
+applied, and makes the same checks.
 """
 
 from __future__ import annotations
 
 from typing import NamedTuple
+
+from msgspec.structs import replace
 
 from consensus.model.names import Digest, RepositoryName, Tag
 from consensus.model.projects import project_of
@@ -25,8 +28,8 @@ from consensus.state.apply.context import (
     repository_by_id,
 )
 from consensus.state.apply.fences import add_fence
-from consensus.state.commands.base import CommandResult
-from consensus.state.commands.images import PurgeImages, RecordPulls, RemoveImages
+from consensus.state.commands.base import CommandResult, ResultReason
+from consensus.state.commands.images import DeleteImage, PurgeImages, RecordPulls, RemoveImages
 from consensus.state.read import reachability
 from consensus.state.read.events import EventType
 from consensus.state.read.repository_names import names_since
@@ -34,6 +37,9 @@ from consensus.state.read.tombstones import LINK
 
 MAX_EXPIRED_ATTACHMENTS = 1000  # Per subject and per batch. Retention policies remove any others.
 MAX_REMOVED_ROWS = 100_000  # A removal ends once it has changed this many rows. A later run removes the rest.
+MAX_DELETED_ATTACHMENTS = 10_000  # Per subject. Any others are left to its expiry, or to retention policies.
+MAX_REPORTED_PARTS = 20
+DELETION_REASON = "image deletion"
 PURGE_REASON = "purge"
 SUBJECT_EXPIRED_REASON = "its subject was deleted"
 
@@ -45,6 +51,10 @@ _HAS_PARENT = "SELECT 1 FROM manifest_children WHERE repository = ? AND child = 
 _REMEMBER_ATTACHMENT = (
     "INSERT OR REPLACE INTO deleted_attachments SELECT content, repository, ?, ? FROM contents"
     " CROSS JOIN deleted_manifests ON content = id AND repository = ? WHERE digest = ?"
+)
+_ATTACHMENT_TAG_EVENTS = (
+    "SELECT type, tag, previous FROM events INDEXED BY events_by_tag WHERE repository = ?1 AND tag <> ''"
+    " AND tag >= ?2 AND tag < ?2 || '/' ORDER BY tag, cursor LIMIT ?3"
 )
 _UNUSED_LINK = (
     "SELECT b.id FROM blobs b CROSS JOIN links l ON l.repository = ?1 AND l.blob = b.id WHERE b.digest = ?2"
@@ -82,9 +92,11 @@ class _Remover:
         self._repository = StoredRepository(repository, name)
         self._reason = reason
         self._changes_before = ctx.connection.total_changes
+        self.examined_attachments = 0
 
     def is_exhausted(self) -> bool:
-        return self._ctx.connection.total_changes - self._changes_before >= MAX_REMOVED_ROWS
+        changed_rows = self._ctx.connection.total_changes - self._changes_before
+        return changed_rows + self.examined_attachments >= MAX_REMOVED_ROWS
 
     def find(self, packed: bytes | None) -> _Manifest | None:
         row = self._ctx.row(_MANIFEST, self._id, packed)
@@ -136,13 +148,79 @@ class _Remover:
         if manifest.subject:
             self._ctx.write(_REMEMBER_ATTACHMENT, "", digest.packed, self._id, manifest.subject)
 
-    def remove_if_unused(self, digest: Digest, manifest: _Manifest) -> list[Digest]:
-        """Remove a manifest unless a tag, an index, its subject or a pin keeps it. Return the children it releases."""
-        if self.is_referenced(digest, manifest) or self.find(manifest.subject) or self.is_pinned(digest):
-            return []
-        children = reachability.children_of(self._ctx.connection, self._id, manifest.content)
-        self.remove_manifest(digest, manifest)
-        return children
+    def is_needed(self, digest: Digest, manifest: _Manifest) -> bool:
+        """Return whether a tag, an index, its subject or a pin keeps a manifest."""
+        return self.is_referenced(digest, manifest) or self.find(manifest.subject) is not None or self.is_pinned(digest)
+
+    def remove_parts(self, image: Digest, children: list[Digest], max_attachments: int) -> list[Digest]:
+        """Remove the children and attachments of a deleted manifest, at any depth. Return those that stay."""
+        kept: dict[Digest, None] = {}
+        pending = children + self._detach(image, max_attachments)
+        while pending:
+            digest = pending.pop()
+            manifest = self.find(digest.packed)
+            if manifest is None:
+                continue
+            if self.is_exhausted() or self.is_needed(digest, manifest):
+                kept[digest] = None  # It is examined again if another manifest that references it is removed.
+                continue
+
+            kept.pop(digest, None)
+            pending += reachability.children_of(self._ctx.connection, self._id, manifest.content)
+            self.remove_manifest(digest, manifest)
+            pending += self._detach(digest, max_attachments)
+        return list(kept)
+
+    def _detach(self, subject: Digest, limit: int) -> list[Digest]:
+        """Remove the tags that attach manifests to a deleted subject, and return its present and former attachments."""
+        former = self._replaced_attachments(subject, limit)
+        found = reachability.attachments(self._ctx.connection, self._id, subject, limit)
+        self.examined_attachments += len(found)
+        for tag, digest in found:
+            if tag is None or self.is_exhausted() or not self._is_attachment(tag.value, digest.packed):
+                continue
+            row = self.find_tag(tag, digest)
+            if row and not self.is_protected(tag) and not self.is_pinned(digest):
+                self.remove_tag(row)
+        return former + [attachment.digest for attachment in found]
+
+    def _replaced_attachments(self, subject: Digest, limit: int) -> list[Digest]:
+        """Return the former targets of tags such as `sha256-<hex>.sig`, which move when a signature is added."""
+        rows = self._ctx.rows(_ATTACHMENT_TAG_EVENTS, self._repository.name.value, f"sha256-{subject.hex}", limit)
+        self.examined_attachments += len(rows)
+        return [
+            Digest.from_bytes(previous)
+            for event_type, tag, previous in rows
+            if event_type == EventType.TAG_SET and previous and self._is_attachment(tag, previous)
+        ]
+
+    def _is_attachment(self, tag: str, target: bytes) -> bool:
+        if attachment_subject(tag) is None:
+            return False
+        return not reachability.is_ordinary_image(self._ctx.connection, self._id, tag, target)
+
+
+def delete_image(ctx: ApplyContext, command: DeleteImage) -> CommandResult:
+    """Delete an image with its tags and parts. The parts beyond MAX_REMOVED_ROWS stay as untagged images."""
+    repository = find_repository(ctx, command.repository)
+    if repository is None:
+        return ctx.not_found(ResultReason.REPOSITORY_UNKNOWN, mod_index=0)
+
+    remover = _Remover(ctx, repository, command.repository, DELETION_REASON)
+    manifest = remover.find(command.digest.packed)
+    if manifest is None:
+        return ctx.not_found(ResultReason.MANIFEST_UNKNOWN, [command.digest], mod_index=ctx.index)
+    if ctx.row(_HAS_PARENT, repository, command.digest.packed) or remover.is_pinned(command.digest):
+        return ctx.rejected(ResultReason.MANIFEST_IN_USE, mod_index=ctx.index)
+
+    current_tags = reachability.tags_of(ctx.connection, repository, manifest.content, len(command.tags) + 1)
+    if set(current_tags) != set(command.tags):
+        return ctx.conflict(ctx.index, ())
+
+    children = reachability.children_of(ctx.connection, repository, manifest.content)
+    remover.remove_manifest(command.digest, manifest)
+    kept = remover.remove_parts(command.digest, children, MAX_DELETED_ATTACHMENTS)
+    return replace(ctx.done(ctx.index), digests=tuple(kept[:MAX_REPORTED_PARTS]))
 
 
 def remove_images(ctx: ApplyContext, command: RemoveImages) -> CommandResult:
@@ -165,10 +243,10 @@ def remove_images(ctx: ApplyContext, command: RemoveImages) -> CommandResult:
         manifest = remover.find(step.digest.packed)
         if not manifest or remover.is_used_since_plan(manifest, command):
             continue
-        if step.tag is None:
-            remover.remove_if_unused(step.digest, manifest)
-        else:
+        if step.tag:
             remover.remove_tag_if_unused(step.tag, step.digest, command.planned_index)
+        elif not remover.is_needed(step.digest, manifest):
+            remover.remove_manifest(step.digest, manifest)
     return ctx.done(ctx.index)
 
 
@@ -214,21 +292,8 @@ def remove_attachments(ctx: ApplyContext, repository: int, content: int) -> int:
     """Delete the unused attachments of a deleted manifest that is about to expire. Return the number examined."""
     subject = Digest.from_bytes(ctx.row("SELECT digest FROM contents WHERE id = ?", content)[0])
     remover = _Remover(ctx, repository, repository_by_id(ctx, repository).name, SUBJECT_EXPIRED_REASON)
-    found = reachability.attachments(ctx.connection, repository, subject, MAX_EXPIRED_ATTACHMENTS)
-    for tag, digest in found:
-        if tag and reachability.is_ordinary_image(ctx.connection, repository, tag.value, digest.packed):
-            continue
-        if tag is None or remover.is_protected(tag) or remover.is_pinned(digest):
-            continue
-        if row := remover.find_tag(tag, digest):
-            remover.remove_tag(row)
-
-    pending = [digest for _, digest in found]
-    while pending and not remover.is_exhausted():
-        digest = pending.pop()
-        if manifest := remover.find(digest.packed):
-            pending += remover.remove_if_unused(digest, manifest)
-    return len(found)
+    remover.remove_parts(subject, children=[], max_attachments=MAX_EXPIRED_ATTACHMENTS)
+    return remover.examined_attachments
 
 
 def record_pulls(ctx: ApplyContext, command: RecordPulls) -> CommandResult:

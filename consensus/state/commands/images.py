@@ -6,9 +6,14 @@ such as `sha256-<hex>.sig`. Signatures and SBOMs take both forms.
 
 from __future__ import annotations
 
+from typing import Annotated, ClassVar
+
+from msgspec import Meta
+
 from consensus.model.names import Digest, RepositoryName, Tag
 from consensus.state.commands.base import (
     COSTLY,
+    MAX_BULK_COMMAND_BYTES,
     Command,
     CommandItem,
     Index,
@@ -16,6 +21,8 @@ from consensus.state.commands.base import (
     Limit,
     TimeMs,
 )
+
+MAX_IMAGE_TAGS = 1000
 
 
 class RemovalStep(CommandItem, frozen=True):
@@ -41,6 +48,22 @@ class RemoveImages(Command, frozen=True):
     planned_ms: TimeMs
     policy_version: Index
     reason: Label
+
+
+class DeleteImage(Command, frozen=True):
+    """A command that deletes a manifest with its tags, and the descendants and attachments that nothing else needs.
+
+    It is a conflict unless the manifest has exactly `tags`, and is rejected with MANIFEST_IN_USE if an index contains
+    the manifest or a pin protects it. The result's `digests` has some of the descendants and attachments that stay.
+    """
+
+    cost = COSTLY
+    limits = Limit.TAG_RULES
+    max_bytes: ClassVar[int] = MAX_BULK_COMMAND_BYTES
+
+    repository: RepositoryName
+    digest: Digest
+    tags: Annotated[tuple[Tag, ...], Meta(max_length=MAX_IMAGE_TAGS)]
 
 
 class RestoreImages(Command, frozen=True):

@@ -105,7 +105,7 @@ async def test_deleting_keeps_a_tag_that_has_moved(secured: SecuredNode, admin: 
     assert await tags(secured) == {"v0": kept, "v1": new}
     await confirm(secured, admin, IMAGE, "Delete tag", "Delete")
     assert await tags(secured) == {"v0": kept}
-    await confirm(secured, admin, "/ui/images/team/app:v0", "Delete manifest", "Delete")
+    await confirm(secured, admin, "/ui/images/team/app:v0", "Delete image", "Delete")
     assert (await admin.get(f"/ui/images/team/app@{kept}")).status_code == 404
 
 
@@ -123,7 +123,7 @@ async def test_a_rollback_makes_only_the_change_that_was_confirmed(secured: Secu
 
 async def test_the_last_manifest_of_a_repository_can_be_deleted(secured: SecuredNode, admin: Browser) -> None:
     await secured.admin.node.push_image("team/app", "v1")
-    response = await confirm(secured, admin, IMAGE, "Delete manifest", "Delete")
+    response = await confirm(secured, admin, IMAGE, "Delete image", "Delete")
     assert (await admin.get(response.headers["location"])).status_code == 200
 
 

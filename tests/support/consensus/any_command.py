@@ -44,6 +44,7 @@ from consensus.state.commands.cluster import (
 )
 from consensus.state.commands.events import DeliveryAttempt, MoveWebhookCursor, RecordDeliveries, SaveCursor, TrimEvents
 from consensus.state.commands.images import (
+    DeleteImage,
     LastPull,
     PromoteImages,
     Promotion,
@@ -202,6 +203,7 @@ _FIELDS: dict[type[Command], tuple[st.SearchStrategy[Any], ...]] = {
     DeleteManifest: (REPOSITORIES, DIGESTS),
     DeleteBlob: (REPOSITORIES, DIGESTS),
     MoveTags: (short_tuples(MOVES), LABELS, st.booleans()),
+    DeleteImage: (REPOSITORIES, DIGESTS, short_tuples(TAGS)),
     RemoveImages: (REPOSITORIES, STEPS, COUNTS, TIMES, COUNTS, LABELS),
     RestoreImages: (REPOSITORIES, STEPS, LABELS, st.booleans()),
     PurgeImages: (REPOSITORIES, STEPS, short_tuples(DIGESTS), st.booleans()),

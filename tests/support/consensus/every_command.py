@@ -36,6 +36,7 @@ from consensus.state.commands.cluster import (
 from consensus.state.commands.codec import encode, encode_command
 from consensus.state.commands.events import DeliveryAttempt, MoveWebhookCursor, RecordDeliveries, SaveCursor, TrimEvents
 from consensus.state.commands.images import (
+    DeleteImage,
     LastPull,
     PromoteImages,
     Promotion,
@@ -475,6 +476,7 @@ def _write_removals(log: LogWriter) -> None:
     log.propose(replace(removal, policy_version=log.last_index), ResultStatus.CONFLICT)
     log.propose(removal)
     log.propose(RestoreImages(CI, (steps["expired"][0], steps["restored"][0]), "undo", sparse=True))
+    log.propose(DeleteImage(CI, steps["pulled"][0].digest, (Tag("pulled"),)))
     log.propose(PurgeImages(CI, steps["expired"], (layer.digest, blob("leaked").digest)))
 
 

@@ -29,6 +29,7 @@ from consensus.state.commands.cluster import AddLeaseHolder, RaiseClusterVersion
 from consensus.state.commands.codec import encode, encode_command, split_manifest
 from consensus.state.commands.events import SaveCursor, TrimEvents
 from consensus.state.commands.images import (
+    DeleteImage,
     LastPull,
     PromoteImages,
     Promotion,
@@ -269,6 +270,7 @@ _IMAGE_COMMANDS: st.SearchStrategy[Command] = st.one_of(
         st.just(0),
         st.just("retention"),
     ),
+    st.builds(DeleteImage, REPOSITORIES, DIGEST, _SOME_TAGS),
     st.builds(RestoreImages, REPOSITORIES, _STEPS, st.just("undo"), _SPARSE),
     st.builds(PurgeImages, REPOSITORIES, _STEPS, SOME_BLOBS, st.booleans()),
     st.builds(PromoteImages, st.lists(_PROMOTIONS, min_size=1, max_size=3).map(tuple), st.just(0), _SPARSE),

@@ -15,7 +15,6 @@ def _server_parts() -> ServerParts:
             search.search_tags,
             images.list_images,
             images.describe_image,
-            images.delete_image,
         ),
     )
 

@@ -1,4 +1,4 @@
-"""The operations that describe and delete images. Here, an image is any manifest, including a chart or a signature."""
+"""The operations that list and describe images. Here, an image is any manifest, including a chart or a signature."""
 
 from __future__ import annotations
 
@@ -6,9 +6,8 @@ import asyncio
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Annotated, Literal, NamedTuple
+from typing import Literal, NamedTuple
 
-from msgspec import Meta
 from msgspec.structs import replace
 
 from consensus.errors import InvalidName
@@ -18,14 +17,13 @@ from consensus.state.read.catalog import ListedTag
 from consensus.state.read.view import ReadTxn
 from node import errors
 from node.access import Action, ReadGrant
-from node.errors import Conflict, NotFound
+from node.errors import NotFound
 from node.features.content.catalog import queries
 from node.features.content.catalog.api import require_repository
 from node.features.content.catalog.search import SortedQuery
 from node.management.operation import operation
 from node.management.reads import read_in_background
 from node.management.services import Services
-from node.registry.conditions import UNCONDITIONAL, Condition
 from node.registry.images import description
 from node.registry.images.description import ImageKind, ImageLayer, JsonValue
 from node.registry.images.queries import referrers
@@ -33,7 +31,6 @@ from node.registry.purposes import Exemption, Purpose
 from node.schemas.api import Page, Repository, Time
 from node.schemas.base import Schema
 from node.schemas.images import ImageQuery
-from node.schemas.replication import DigestText
 from node.telemetry.logs import timestamp
 from replication.stores import StoreError
 
@@ -41,7 +38,6 @@ MAX_ATTACHMENTS = 20
 MAX_DOCUMENT_BYTES = 1024 * 1024  # Larger manifests and configurations are not parsed.
 MAX_LISTED_DOCUMENT_BYTES = 64 * 1024  # The same limit in a list.
 
-_PATH = "/images/{repository}/manifests/{reference}"
 _COSIGN_TAGS: dict[str, ImageKind] = {".sig": "signature", ".att": "attestation", ".sbom": "sbom"}
 
 
@@ -56,12 +52,6 @@ class ImagesQuery(SortedQuery, frozen=True, kw_only=True):
 
     repository: Repository
     view: Literal["tags", "untagged", "all"] = "tags"
-
-
-class ImageDeletion(ImageQuery, frozen=True):
-    """A request to delete a tag, or a manifest with all of its tags."""
-
-    digest: Annotated[DigestText, Meta(description="If given, a tag is deleted only while it has this digest.")] = ""
 
 
 class RelatedImage(Schema, frozen=True):
@@ -121,13 +111,6 @@ class ImageDetails(Schema, frozen=True):
     notes: tuple[str, ...]
 
 
-class DeletedImage(Schema, frozen=True):
-    """The tag or manifest that was deleted."""
-
-    repository: str
-    reference: str
-
-
 class _Loaded(NamedTuple):
     """An image without its configuration. `config` is the digest of that, if it should be read."""
 
@@ -169,7 +152,7 @@ async def list_images(services: Services, query: ImagesQuery) -> Page[ImageSumma
     return query.page(summaries)
 
 
-@operation("GET", _PATH, Action.PULL, NotFound)
+@operation("GET", "/images/{repository}/manifests/{reference}", Action.PULL, NotFound)
 async def describe_image(services: Services, query: ImageQuery) -> ImageDetails:
     """Get the platforms, layers, build steps, configuration and attached artifacts of a tag or manifest.
 
@@ -212,25 +195,6 @@ async def describe_image(services: Services, query: ImageQuery) -> ImageDetails:
         annotations=manifest["annotations"].pairs,
         notes=tuple(notes),
     )
-
-
-@operation("DELETE", _PATH, Action.DELETE, NotFound, Conflict)
-async def delete_image(services: Services, deletion: ImageDeletion) -> DeletedImage:
-    """Delete a tag, or a manifest with all of its tags, under the same rules as the OCI API."""
-    repository, reference = deletion.parse()
-    condition = Condition(frozenset({Digest.parse(deletion.digest)})) if deletion.digest else UNCONDITIONAL
-    try:
-        if isinstance(reference, Tag):
-            await services.registry.delete_tag(repository, reference, condition)
-        else:
-            await services.registry.delete_manifest(repository, reference)
-    except (errors.ManifestUnknown, errors.RepositoryUnknown) as error:
-        raise NotFound(str(error)) from error
-    except errors.TagConflict as error:
-        raise Conflict(f"tag {repository}:{reference} has moved to another image, so it was not deleted") from error
-    except (errors.OperationDisabled, errors.ManifestInUse, errors.TooManyReferences) as error:
-        raise Conflict(str(error)) from error
-    return DeletedImage(repository=deletion.repository, reference=deletion.reference)
 
 
 class _Loader:

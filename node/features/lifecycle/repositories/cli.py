@@ -1,7 +1,8 @@
-"""The commands that describe, rename, delete and restore repositories, and that delete and restore tags."""
+"""The commands that describe and rename repositories, and that delete and restore repositories, images and tags."""
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from typing import TextIO
 
@@ -9,16 +10,21 @@ import click
 from msgspec.structs import replace
 
 from consensus.model import globs
-from consensus.model.names import RepositoryName
+from consensus.model.names import Digest, RepositoryName
 from consensus.state.commands.repositories import MAX_README_CHARACTERS
 from node.client.api import SLOW_TIMEOUT_SECONDS, ApiClient
 from node.client.connection import pass_client
 from node.client.options import can_ask, yes_option
 from node.client.output import json_option, printable, row_of, show_json, show_table
-from node.client.references import parse_repositories, repository_of, split_reference
+from node.client.references import parse_image, parse_repositories, repository_of, split_reference
+from node.features.content.catalog.api import ManifestQuery, list_manifests
+from node.features.content.catalog.images import describe_image
 from node.features.lifecycle.repositories import deletion, descriptions, rename, tags
+from node.features.lifecycle.repositories.images import ImageDeletion, delete_image
+from node.schemas.images import ImageQuery
 from node.units import format_count
 
+_SHORT_DIGEST = re.compile(r"sha(256|512):[0-9a-f]{12}")
 _dry_run_option = click.option("--dry-run", is_flag=True, help="Show the consequences without making the change.")
 
 
@@ -204,6 +210,46 @@ def restore_repository(
 
 
 @click.command("delete")
+@click.argument("image")
+@_dry_run_option
+@yes_option
+@pass_client
+@json_option
+def delete_whole_image(client: ApiClient, image: str, dry_run: bool, yes: bool, as_json: bool) -> None:
+    """Delete an image with its tags, platforms and signatures.
+
+    IMAGE is REPOSITORY:TAG or REPOSITORY@DIGEST. All tags of the image are deleted, and its share of the quota is free
+    at once. A platform that another index, a tag or a pin needs stays. The output has the command that undoes the
+    deletion within the rollback window. Without a terminal, the command needs --yes.
+
+    \b
+    Examples:
+      meridian image delete team/app:v1 --dry-run
+      meridian image delete team/app@sha256:3f1a9c07be52 --yes
+    """
+    client.timeout = SLOW_TIMEOUT_SECONDS
+    repository, digest = _resolve_image(client, image)
+    name = f"{repository}@{digest}"
+    request = ImageDeletion(repository, digest, dry_run=dry_run)
+    must_ask = not (yes or dry_run)
+    if must_ask:
+        preview = client.call(delete_image, replace(request, dry_run=True))
+        _confirm(f"Delete {name}?", preview.consequences)
+
+    result = client.call(delete_image, request)
+    if as_json:
+        show_json(result)
+        return
+    click.echo(f"would delete {name} (dry run)" if dry_run else f"deleted {name}")
+    if not must_ask:
+        click.echo("\n".join(result.consequences))
+    for part in result.kept:
+        click.echo(f"kept {repository}@{part}")
+    if not dry_run:
+        click.echo(f"To undo this, run: {result.undo}")
+
+
+@click.command("delete")
 @click.argument("images", metavar="REPOSITORY:TAG...", nargs=-1, required=True)
 @_dry_run_option
 @yes_option
@@ -272,6 +318,26 @@ def restore_tags(client: ApiClient, images: tuple[str, ...], dry_run: bool, as_j
 
 def _repository(client: ApiClient, text: str) -> str:
     return RepositoryName.parse(parse_repositories(client, text)).value
+
+
+def _resolve_image(client: ApiClient, text: str) -> tuple[str, str]:
+    """Return the repository and the digest of an image. Its digest may be abbreviated, as in tables."""
+    parts = split_reference(client, text)
+    if not (parts.tag or parts.digest):
+        raise click.UsageError(f"{text!r} has no tag or digest. `meridian repo delete` deletes a whole repository.")
+
+    if _SHORT_DIGEST.fullmatch(parts.digest):
+        manifests = client.items(list_manifests, ManifestQuery(RepositoryName.parse(parts.repository).value))
+        digests = [manifest.digest for manifest in manifests if manifest.digest.startswith(parts.digest)]
+        if len(digests) != 1:
+            raise click.ClickException(f"{text} matches {len(digests)} images; see `meridian image list --json`")
+        return parts.repository, digests[0]
+
+    repository, reference = parse_image(client, text)
+    if isinstance(reference, Digest):
+        return repository.value, str(reference)
+    details = client.call(describe_image, ImageQuery(repository.value, reference.value))
+    return repository.value, details.summary.digest
 
 
 def _tag(client: ApiClient, text: str) -> tags.SelectedTag:

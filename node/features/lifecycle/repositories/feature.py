@@ -4,7 +4,7 @@ from node.features.declaration import CliCommand, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
-    from node.features.lifecycle.repositories import deletion, descriptions, pages, rename, tags
+    from node.features.lifecycle.repositories import deletion, descriptions, images, pages, rename, tags
 
     return ServerParts(
         operations=(
@@ -14,6 +14,7 @@ def _server_parts() -> ServerParts:
             deletion.delete_repository,
             deletion.list_deletions,
             deletion.restore_repository,
+            images.delete_image,
             tags.delete_tags,
             tags.restore_tags,
         ),
@@ -30,6 +31,9 @@ FEATURE = Feature(
         CliCommand("repo rename", f"{_CLI}:rename_repository", "Rename a repository, together with its history."),
         CliCommand("repo delete", f"{_CLI}:delete_repository", "Delete a repository with all of its images."),
         CliCommand("repo restore", f"{_CLI}:restore_repository", "Undo the deletion of a repository."),
+        CliCommand(
+            "image delete", f"{_CLI}:delete_whole_image", "Delete an image with its tags, platforms and signatures."
+        ),
         CliCommand("tag delete", f"{_CLI}:delete_tags", "Delete tags, either all of them or none."),
         CliCommand("tag restore", f"{_CLI}:restore_tags", "Undo the deletion of tags, either all of them or none."),
     ),

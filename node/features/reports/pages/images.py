@@ -14,6 +14,7 @@ from node.features.content.catalog import images
 from node.features.content.history import events, rollback
 from node.features.identity.access.pages import has_permission
 from node.features.lifecycle.promotion.api import ImagePair, PromotionRequest, promote_images
+from node.features.lifecycle.repositories import images as deletion
 from node.features.lifecycle.retention.pins import PinQuery, list_pins
 from node.features.lifecycle.rules.api import RulesQuery, get_repository_rules
 from node.features.placement.replication import api as replication
@@ -123,23 +124,17 @@ async def promote(view: View) -> Response:
 
 @PAGES.post("/delete-image")
 async def delete_image(view: View) -> Response:
-    """Delete a tag while it points to the image that the user saw, or delete a manifest with its tags."""
+    """Delete a tag while it points to the image that the user saw, or delete a whole image."""
     repository = view["repository"]
     reference = view["reference"]
-    if ":" in reference:
-        tags = (await view.api.call(images.describe_image, ImageQuery(repository, reference))).summary.tags
-        subject = f"the manifest {repository}@{short_digest(reference)}"
-        effects = ["Clients in every region can no longer pull it."]
-        if tags:
-            effects.append(f"All of its tags are deleted too, including {', '.join(tags)}.")
-    else:
-        subject = f"the tag {repository}:{reference}"
-        effects = ["Clients in every region can no longer pull this tag.", "The image stays available by its digest."]
-    if question := view.confirm(f"Delete {subject}?", "Delete", image_path(repository, reference), effects):
-        return question
+    is_tag = ":" not in reference
+    subject = f"the tag {repository}:{reference}" if is_tag else f"the image {repository}@{short_digest(reference)}"
 
-    await view.api.call(images.delete_image, images.ImageDeletion(repository, reference, view["digest"]))
-    return view.redirect(f"/repositories/{repository}", f"Deleted {subject}.")
+    request = deletion.ImageDeletion(repository, reference, view["digest"], dry_run=not view.form.get("confirmed"))
+    result = await view.api.call(deletion.delete_image, request)
+    question = view.confirm(f"Delete {subject}?", "Delete", image_path(repository, reference), result.consequences)
+    undo = "The tab Deleted can restore it." if result.tags else f"To undo this, run: {result.undo}"
+    return question or view.redirect(f"/repositories/{repository}", f"Deleted {subject}. {undo}")
 
 
 @PAGES.post("/roll-back")

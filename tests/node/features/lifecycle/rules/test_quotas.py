@@ -59,7 +59,7 @@ async def test_refused_manifest_gives_exact_numbers_and_uses_nothing(api: Manage
     amounts = {"usage": used_bytes, "needed": 4001 + len(image(*layers)), "limit": used_bytes + 3000}
     assert error["detail"] == {"kind": "bytes", "rule": "team", **amounts}
     assert all(f"KiB ({each} bytes)" in error["message"] for each in amounts.values())
-    assert "deleting images by digest" in error["message"]
+    assert "meridian image delete" in error["message"]
     assert (await api.items("/quotas"))[0]["size_bytes"] == used_bytes
 
 

@@ -228,11 +228,12 @@ def _moves_to_time(txn: ReadTxn, request: RollbackRequest, at: datetime) -> list
 
     moves = []
     for name in names:
-        for tag in sorted(events.targets_at(txn, name, cursor)):
+        for tag, recorded in sorted(events.targets_at(txn, name, cursor).items()):
             if not globs.matches((request.tags,), tag):
                 continue
 
-            move = _move_to_cursor(txn, RepositoryName(name), Tag(tag), cursor)
+            target = _release_at(txn, name, tag, cursor) if recorded else None
+            move = _move(txn, RepositoryName(name), Tag(tag), target)
             is_kept = move.target is None and request.keep_new
             if move.current != move.target and not is_kept:
                 moves.append(move)
@@ -241,17 +242,15 @@ def _moves_to_time(txn: ReadTxn, request: RollbackRequest, at: datetime) -> list
     return moves
 
 
-def _move_to_cursor(txn: ReadTxn, repository: RepositoryName, tag: Tag, cursor: int) -> TagMove:
-    """Return the move that undoes the changes after an event, including a push that was under way then."""
-    manifest = txn.resolve(repository, tag)
-    current = manifest.digest if manifest else None
-
-    target = current
-    for change in tag_changes(txn, repository.value, tag.value):
+def _release_at(txn: ReadTxn, repository: str, tag: str, cursor: int) -> Digest | None:
+    """Return the target of a tag after an event, or before the push of an index that was under way then."""
+    current = txn.resolve(RepositoryName(repository), Tag(tag))
+    target = current.digest if current else None
+    for change in tag_changes(txn, repository, tag):
         if change.cursor <= cursor:
             break
         target = Digest.parse(change.previous) if change.previous else None
-    return TagMove(repository, tag, current, target)
+    return target
 
 
 def _move(txn: ReadTxn, repository: RepositoryName, tag: Tag, target: Digest | None) -> TagMove:

@@ -15,7 +15,7 @@ from tests.clients.inspection import RegistryInspector
 from tests.clients.layouts import DOCKER_LIST, DOCKER_MANIFEST, Layout, children_of, encode_json, layer, only_digest
 from tests.clients.security import Security
 from tests.clients.workspace import Workspace
-from tests.support.cli import meridian
+from tests.support.cli import meridian, succeeds
 from tests.support.management import document
 from tests.support.regions import AP, EU, IsolatedRegions
 from tests.support.waiting import eventually
@@ -244,3 +244,28 @@ def test_region_stores_one_platform_and_serves_the_other_on_demand(
     assert Layout(pulled).tree(digest) == images.tree(digest)
 
     assert "is complete: " in wait_for_ap("--all-platforms", "--no-fetch")
+
+
+def test_deleting_an_index_makes_room_in_a_quota_and_can_be_undone(
+    regions: IsolatedRegions, regions_security: Security, images: Layout, tmp_path: Path
+) -> None:
+    eu = regions.nodes[EU]
+    skopeo = Workspace(tmp_path / "home", eu.address, security=regions_security)
+    target = f"docker://{eu.address}/limited/app"
+    eu.apply(document("Quota", "limited", {"max_bytes": "7MiB"}))  # Each platform has 3 MB.
+
+    copy(skopeo, f"oci:{images.directory}:multi", f"{target}:v1", "--all")
+    next_push = ("skopeo", "copy", *NO_TLS_VERIFY, f"oci:{images.directory}:single", f"{target}:v2")
+    assert "meridian image delete" in skopeo.run_unchecked(*next_push).stderr
+
+    deleted = json.loads(succeeds(eu.directory, "image", "delete", "limited/app:v1", "--yes", "--json"))
+    skopeo.run(*next_push)
+
+    _, *undo = deleted["undo"].split()
+    assert "exceeded" in meridian(*undo, cwd=eu.directory).stderr
+    succeeds(eu.directory, "image", "delete", "limited/app:v2", "--yes")
+    succeeds(eu.directory, *undo)
+
+    digest = images.tags["multi"]["digest"]
+    copy(skopeo, f"{target}:v1", f"oci:{tmp_path}/back:v1", "--all")
+    assert Layout(tmp_path / "back").tree(digest) == images.tree(digest)

@@ -99,7 +99,7 @@ def test_rollback_of_a_glob_asks_only_on_a_terminal(node: NodeProcess) -> None:
         assert process.wait(60) == 0
     assert tags(node, "team/a") == tags(node, "team/b/c") == {"latest": old, "v1": old}
     _, *rows = map(str.split, succeeds(node.directory, "image", "list", "team/a").splitlines())
-    assert [row[:2] for row in rows] == [[old, "latest,v1"], [new, "-"]]
+    assert [row[:2] for row in rows] == [[old[:19], "latest,v1"], [new[:19], "-"]]
     untagged = json.loads(succeeds(node.directory, "image", "list", "team/a", "--untagged", "--json"))
     assert [each["digest"] for each in untagged["items"]] == [new]
 

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from functools import partial
 
+from msgspec.structs import replace
+
 from consensus.model.names import Digest, RepositoryName
 from consensus.model.tag_order import UNDATED
 from consensus.state.read import catalog
@@ -12,7 +14,9 @@ from consensus.state.read.repository_names import successor
 from consensus.state.read.view import ReadTxn
 from node.access import Action, Caller
 from node.errors import NotFound
+from node.features.content.catalog import queries
 from node.management.operation import operation
+from node.management.reads import read_in_background
 from node.management.services import Services
 from node.schemas.api import MAX_PAGE_SIZE, ApiRequest, Limit, NameCursor, NumberCursor, Page, Repository, Time, page_of
 from node.schemas.base import Schema
@@ -35,11 +39,17 @@ class TagQuery(ApiRequest, frozen=True):
 
 
 class ManifestQuery(ApiRequest, frozen=True):
-    """A request for a page of a repository's manifests."""
+    """A request for a page of a repository's manifests.
+
+    Attributes:
+        only_images: Whether to leave out the children and attachments that have no tag of their own. A page can then
+            be empty although more pages follow.
+    """
 
     repository: Repository
     after: NumberCursor = ""
     limit: Limit = 100
+    only_images: bool = False
 
 
 class RepositorySummary(Schema, frozen=True):
@@ -137,13 +147,17 @@ async def list_tags(services: Services, query: TagQuery) -> Page[TagSummary]:
 @operation("GET", "/repositories/{repository}/manifests", Action.PULL, NotFound)
 async def list_manifests(services: Services, query: ManifestQuery) -> Page[ManifestSummary]:
     """List all manifests of a repository, including untagged ones, roughly in the order of their pushes."""
-    after = int(query.after or 0)
-    rows = await services.read(
-        lambda txn: catalog.manifests(
-            txn, require_present(txn, services.caller, query.repository), after, query.limit + 1
-        )
-    )
-    page = page_of(rows, query.limit, lambda row: str(row.content))
+
+    def read(txn: ReadTxn) -> Page[catalog.ListedManifest]:
+        repository = require_present(txn, services.caller, query.repository)
+        rows = catalog.manifests(txn, repository, int(query.after or 0), query.limit + 1)
+        page = page_of(rows, query.limit, lambda row: str(row.content))
+        if not query.only_images:
+            return page
+        images = tuple(row for row in page.items if queries.is_whole_image(txn, repository, row))
+        return replace(page, items=images)
+
+    page = await read_in_background(services, read)
     items = tuple(
         ManifestSummary(
             digest=str(Digest.from_bytes(row.digest)),

@@ -1,4 +1,4 @@
-"""The commands that list the registry's repositories, tags and manifests."""
+"""The commands that list the registry's repositories, tags and images."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import click
 
 from node.client.api import ApiClient
 from node.client.connection import pass_client
-from node.client.output import json_option, row_of, show_json, show_table
+from node.client.output import format_age, json_option, row_of, short_digest, show_json, show_table
 from node.client.references import repository_of
 from node.features.content.catalog import api
 from node.units import format_size
@@ -38,7 +38,7 @@ def list_repositories(client: ApiClient, as_json: bool) -> None:
             row_of(repository, repository=repository.name, size=format_size(repository.size_bytes))
             for repository in repositories
         ]
-        show_table(["repository", "tags", "manifests", "size", "updated"], rows)
+        show_table(["repository", "tags", "size", "updated"], rows)
 
 
 @click.group("image")
@@ -48,13 +48,14 @@ def image() -> None:
 
 @image.command("list")
 @click.argument("repository")
-@click.option("--untagged", is_flag=True, help="List only the manifests that no tag points to.")
+@click.option("--untagged", is_flag=True, help="List only the images without a tag, with their full digests.")
+@click.option("--all", "with_parts", is_flag=True, help="Also list each platform, signature and SBOM.")
 @pass_client
 @json_option
-def list_manifests(client: ApiClient, repository: str, untagged: bool, as_json: bool) -> None:
-    """List the manifests of a repository, including untagged ones.
+def list_images(client: ApiClient, repository: str, untagged: bool, with_parts: bool, as_json: bool) -> None:
+    """List the images of a repository, including untagged ones.
 
-    The children of an image index and referrers such as signatures are usually untagged.
+    An index with its platforms and signatures is one image. SIZE includes all platforms.
 
     \b
     Examples:
@@ -62,19 +63,23 @@ def list_manifests(client: ApiClient, repository: str, untagged: bool, as_json: 
       meridian image list team/app --untagged --json
     """
     repository = str(repository_of(client, repository))
-    query = api.ManifestQuery(repository=repository)
+    query = api.ManifestQuery(repository=repository, only_images=not with_parts)
     manifests = list(client.items(api.list_manifests, query))
     if untagged:
         manifests = [manifest for manifest in manifests if not manifest.tags]
 
     if as_json:
         show_json({"name": repository, "items": manifests})
+    elif untagged:
+        show_table(["digest", "size", "pushed"], [_image_row(manifest, manifest.digest) for manifest in manifests])
     else:
-        rows = [
-            row_of(manifest, tags=",".join(manifest.tags), size=format_size(manifest.size_bytes))
-            for manifest in manifests
-        ]
+        rows = [_image_row(manifest, short_digest(manifest.digest)) for manifest in manifests]
         show_table(["digest", "tags", "size", "pushed", "pushed by"], rows)
+
+
+def _image_row(manifest: api.ManifestSummary, digest: str) -> dict[str, object]:
+    size = format_size(manifest.size_bytes)
+    return row_of(manifest, digest=digest, tags=",".join(manifest.tags), size=size, pushed=format_age(manifest.pushed))
 
 
 @click.group("tag")

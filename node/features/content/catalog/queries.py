@@ -5,13 +5,16 @@ Those that scan a table are too slow for an event loop, so they are not in `cons
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Literal, NamedTuple, TypeVar
 
 import msgspec
 
 from consensus.db.damage import verified_manifest
 from consensus.model.names import Digest
+from consensus.model.rules import attachment_subject
 from consensus.state.read.catalog import MAX_LISTED_TAGS, TAG_SET_INDEX, ListedManifest, ListedRepository, ListedTag
+from consensus.state.read.reachability import is_ordinary_image
 from consensus.state.read.view import ReadTxn
 
 _REPOSITORY = "SELECT name, tags, manifests, size_bytes, created_ms, updated_ms FROM repositories WHERE id = ?"
@@ -84,6 +87,15 @@ def get_manifest(txn: ReadTxn, repository: int, digest: bytes) -> ListedManifest
     tables = "contents c CROSS JOIN manifests m ON m.content = c.id AND m.repository = ?1"
     rows = txn.query(f"{_SELECT_MANIFESTS} FROM {tables} WHERE c.digest = ?3", repository, MAX_LISTED_TAGS, digest)
     return ListedManifest(*rows[0]) if rows else None
+
+
+def is_whole_image(txn: ReadTxn, repository: int, manifest: ListedManifest) -> bool:
+    """Return whether a manifest has a tag of its own, or is neither in an index nor attached to another manifest."""
+    if manifest.tags:
+        return not all(_attaches(txn, repository, tag, manifest.digest) for tag in manifest.tags.split())
+
+    query = f"SELECT 1 FROM {_MANIFESTS} WHERE m.repository = ?1 AND m.content = ?2 AND {_IS_UNTAGGED}"  # noqa: S608
+    return bool(txn.query(query, repository, manifest.content))
 
 
 def manifest_bytes(txn: ReadTxn, content: int, max_bytes: int) -> bytes | None:
@@ -161,6 +173,14 @@ def find_manifests(txn: ReadTxn, repository: int, listing: Listing, *, only_unta
 
     query = f"SELECT c.digest FROM {_MANIFESTS} WHERE m.repository = ?1 AND {condition} {order} LIMIT ?2 OFFSET ?3"  # noqa: S608
     return [digest for (digest,) in txn.query(query, repository, listing.limit, listing.offset)]
+
+
+def _attaches(txn: ReadTxn, repository: int, tag: str, target: bytes) -> bool:
+    """Return whether a tag attaches its target to another manifest that the repository has."""
+    subject = attachment_subject(tag)
+    if subject is None or subject.packed == target or get_manifest(txn, repository, subject.packed) is None:
+        return False
+    return not txn.inspect(partial(is_ordinary_image, repository=repository, tag=tag, target=target))
 
 
 def _has_imported_tags(txn: ReadTxn, repository: int) -> bool:

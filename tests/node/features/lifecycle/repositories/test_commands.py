@@ -18,7 +18,7 @@ from node.features.lifecycle.repositories import deletion, rename
 from tests.support.console.client import Browser, console_node
 from tests.support.identity.team import Team, push
 from tests.support.identity.team import team as team
-from tests.support.lifecycle.retention import Repo
+from tests.support.lifecycle.retention import Repo, signature_tag
 from tests.support.management import Json, document, problems
 from tests.support.terminal import terminal as terminal
 
@@ -314,3 +314,33 @@ async def test_vex_statements_prevent_only_a_rename_that_could_clear_findings(
     vex = json.dumps({"@context": "https://openvex.dev/ns", "statements": [statement]})
     await team.node.admin.apply(document("VexSource", "vendor", {"repositories": ["**"], "document": vex}))
     await team.run("carol", "repo rename pay/old/app pay/new/app", code=code)
+
+
+async def test_index_is_listed_deleted_and_restored_as_one_image(team: Team) -> None:
+    async def listed() -> list[str]:
+        return [image["digest"] for image in (await team.json("carol", "image list pay/app"))["items"]]
+
+    repo = Repo(team.node.admin, "pay/app")
+    amd, arm, index = await repo.docker_push("v1")
+    await repo.push_again(index, "stable")
+    await repo.image(signature_tag(index))
+    sbom = await repo.image(subject=arm)
+    await repo.image(subject=sbom)
+    tags = await repo.tags()
+    assert await listed() == [index]
+
+    assert f"pay/app:stable@{index}" in await team.run("carol", f"image delete pay/app@{arm} --yes", code=1)
+    await team.run("bob", f"image delete pay/app@{index} --yes", code=1)
+    await team.run("carol", "image delete pay/app:v1", code=2)
+    output = await team.run("carol", "image delete pay/app:v1 --yes")
+    assert "2 tags: stable, v1" in output
+    assert not await repo.manifests()
+    await undo(team, output)
+    assert (await repo.tags(), await repo.manifests()) == (tags, set(repo.pushed))
+
+    await repo.delete(index)
+    assert {amd, arm} <= set(await listed())
+    output = await team.run("carol", f"image delete pay/app@{arm[:19]} --yes")
+    assert not {arm, sbom} & await repo.manifests()
+    await undo(team, output)
+    assert {arm, sbom} <= await repo.manifests()

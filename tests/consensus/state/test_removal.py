@@ -165,7 +165,7 @@ def test_attachments_of_a_deleted_image_are_hidden_and_then_expire(images: Image
     images.run(manifest("other", f"{SIGNATURE_TAG[:-4]}-other"), delete("app"))
     assert images.views.read_local(lambda txn: txn.referrers(REPOSITORY, digest("app"), None, None, 9)) == []
     images.run(EXPIRE)
-    assert images.manifests(table="deleted_manifests") == {"sig", "sbom", "listed", "list"}
+    assert images.manifests(table="deleted_manifests") == {"sig", "sbom", "sbom-sig", "listed", "list"}
     images.run(EXPIRE, EXPIRE)
     assert (images.manifests(), images.manifests(table="deleted_manifests")) == ({"tagged", "pinned", "other"}, set())
 

@@ -60,7 +60,7 @@ def started(node: NodeProcess, *arguments: str, **streams: Any) -> Iterator[subp
 def test_rollback_undoes_the_last_change_and_appears_in_the_history(node: NodeProcess) -> None:
     first, second = push(node, "one", "latest", "v1"), push(node, "one", "latest", "v2")
     _, row, summary = succeeds(node.directory, "tag", "rollback", "one:latest", "--dry-run").splitlines()
-    assert (row.split(), summary) == (["one", "latest", second, first], "would roll back 1 tag (dry run)")
+    assert (row.split(), summary) == (["one", "latest", second[:19], first[:19]], "would roll back 1 tag (dry run)")
     assert tags(node, "one")["latest"] == second
     assert succeeds(node.directory, "tag", "rollback", "one:latest").endswith("\nrolled back 1 tag\n")
     assert tags(node, "one")["latest"] == first
@@ -99,7 +99,8 @@ def test_rollback_of_a_glob_asks_only_on_a_terminal(node: NodeProcess) -> None:
         assert process.wait(60) == 0
     assert tags(node, "team/a") == tags(node, "team/b/c") == {"latest": old, "v1": old}
     _, *rows = map(str.split, succeeds(node.directory, "image", "list", "team/a").splitlines())
-    assert [row[:2] for row in rows] == [[old[:19], "latest,v1"], [new[:19], "-"]]
+    assert [row[:2] for row in rows] == [[old[:19], "latest,"], [new[:19], "-"]]
+    assert rows[0][2] == "v1"
     untagged = json.loads(succeeds(node.directory, "image", "list", "team/a", "--untagged", "--json"))
     assert [each["digest"] for each in untagged["items"]] == [new]
 

@@ -79,7 +79,7 @@ def list_images(client: ApiClient, repository: str, untagged: bool, with_parts: 
 
 def _image_row(manifest: api.ManifestSummary, digest: str) -> dict[str, object]:
     size = format_size(manifest.size_bytes)
-    return row_of(manifest, digest=digest, tags=",".join(manifest.tags), size=size, pushed=format_age(manifest.pushed))
+    return row_of(manifest, digest=digest, tags=", ".join(manifest.tags), size=size, pushed=format_age(manifest.pushed))
 
 
 @click.group("tag")

@@ -14,7 +14,7 @@ from consensus.model.names import RepositoryName
 from node.client.api import SLOW_TIMEOUT_SECONDS, ApiClient
 from node.client.connection import pass_client
 from node.client.options import can_ask, parse_time, yes_option
-from node.client.output import json_option, row_of, show_json, show_table
+from node.client.output import json_option, row_of, short_digest, show_json, show_table
 from node.client.references import (
     ReferenceParts,
     split_reference,
@@ -152,7 +152,12 @@ def _show_changes(result: RollbackResult) -> None:
         columns.append("restored manifests")
     if any(change.problem for change in result.changes):
         columns.append("problem")
-    show_table(columns, [row_of(change, target=change.target or "(deleted)") for change in result.changes])
+
+    rows = []
+    for change in result.changes:
+        target = short_digest(change.target) if change.target else "(deleted)"
+        rows.append(row_of(change, current=short_digest(change.current or ""), target=target))
+    show_table(columns, rows)
 
 
 def _count(tags: Sequence[object]) -> str:

@@ -39,7 +39,7 @@ MAX_CONNECTIONS = 4096
 async def serve_peer_api(
     gateway: Gateway, cluster: ClusterServices, observe: Observer, salvage_app: ASGIApp | None = None
 ) -> HttpServer:
-    """Start serving the peer API on the inherited socket. `salvage_app` serves the requests of a salvage.
+    """Start serving the peer API on the inherited socket. `salvage_app` lists the events for a salvage.
 
     Raises:
         OSError: the socket or the TLS files are not usable.

@@ -25,13 +25,11 @@ from consensus.state.read.view import ReadTxn, StateReader
 from consensus.system import disk
 from consensus.system.tasks import in_background
 from node import network
-from node.access import UNRESTRICTED, NoAuthentication
 from node.api.activity import ClientActivity
 from node.api.admin import create_admin_app
 from node.api.management.app import ManagementApp, with_management
 from node.api.node_health import OK, GatewayStorage, Health
 from node.api.oci.app import create_app, with_cors
-from node.api.oci.context import AccessControl
 from node.cluster.store_owner import StoreGuard
 from node.config.schema import Config, LimitsConfig
 from node.features.loaded import CONSOLE, OPERATIONS
@@ -146,17 +144,16 @@ async def _start_servers(
     launch = gateway.inputs.launch
     config = launch.config
     cluster = gateway.inputs.cluster
-    create_oci_app = partial(
-        create_app,
+    oci_app = create_app(
         gateway.services.registry,
         config=config,
+        access_control=gateway.access_control,
         observe=observer,
         upload_proxy=cluster.upload_proxy if cluster else None,
         redirect_url=url_presigner(config, gateway.inputs.blobs),
         health=gateway.probe,
     )
 
-    oci_app = create_oci_app(access_control=gateway.access_control)
     tracked = ClientActivity(oci_app, oci_app.fast_path, Path(launch.runtime, ACTIVITY_FILE))
     app = with_cors(tracked, config.http.cors_origins)
     for hook in gateway.hooks:
@@ -175,9 +172,7 @@ async def _start_servers(
 
     from node.gateway.peer_api import serve_peer_api
 
-    member_access = AccessControl(NoAuthentication(UNRESTRICTED), audit=gateway.services.audit)
-    salvage_app = with_management(create_oci_app(access_control=member_access), trusted_api)
-    peer_server = await serve_peer_api(gateway, cluster, observer, salvage_app)
+    peer_server = await serve_peer_api(gateway, cluster, observer, trusted_api)
     return [public_server, socket_server, peer_server]
 
 

@@ -128,7 +128,7 @@ class LocalRegion:
             config = f"--config {shlex.quote(str(self.directory.config_file))}"
             steps = [f"meridian local stop {self.name}"]
             if alarm.kind in ("diverged", "state_mismatch"):
-                steps.append(f"meridian admin salvage {config} --replay")
+                steps.append(f"meridian admin salvage {config} --export salvaged")
             if alarm.kind != "removed":
                 steps.append(f"meridian admin rejoin {config}")
             steps.append(f"meridian local start {self.name}")

@@ -25,7 +25,7 @@ from consensus.system.locks import flock
 ALARM_FILE = "alarm"
 
 _REJOIN = "Stop the node, run `meridian admin rejoin`, and start it again."
-_SAVE_WRITES = f"List and replay the writes that only this member has with `meridian admin salvage`. {_REJOIN}"
+_SAVE_WRITES = f"List and export the writes that only this member has with `meridian admin salvage`. {_REJOIN}"
 _REMEDIES: dict[HaltKind, str] = {
     "copied": f"{_REJOIN} If you moved the latest data of a stopped node, run `meridian admin clear-alarm` instead.",
     "rolled_back": _REJOIN,

@@ -1,7 +1,7 @@
-"""Access to the clients' APIs through the peer listener, for `meridian admin salvage` on another member's machine.
+"""The list of events on the peer listener, for `meridian admin salvage` on another member's machine.
 
 That listener is the only one that every member is known to reach. It has authenticated the caller as a member, which
-can already make any of these changes through the log.
+can already read the events through the log.
 """
 
 from __future__ import annotations
@@ -12,17 +12,14 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 
 from node.management.operation import PREFIX
 
-SALVAGE_HEADER = "meridian-salvage"
-
-_HEADER = (SALVAGE_HEADER.encode(), b"1")
-_PATHS = ("/v2/", f"{PREFIX}/events", f"{PREFIX}/resources/", f"{PREFIX}/repository-descriptions/")
+_EVENTS_PATH = f"{PREFIX}/events"
 
 
-def with_salvage(peer: ASGIApp, clients: ASGIApp) -> ASGIApp:
-    """Return an application that passes the requests of a salvage to `clients`, and all others to `peer`."""
+def with_salvage(peer: ASGIApp, management: ASGIApp) -> ASGIApp:
+    """Return an application that passes the requests for events to `management`, and all others to `peer`."""
 
     def dispatch(scope: Scope, receive: Receive, send: Send) -> Any:
-        is_salvage = scope.get("path", "").startswith(_PATHS) and _HEADER in scope["headers"]
-        return (clients if is_salvage else peer)(scope, receive, send)
+        app = management if scope.get("path") == _EVENTS_PATH else peer
+        return app(scope, receive, send)
 
     return dispatch

@@ -324,7 +324,7 @@ def test_forced_removal_and_restore_keep_accounts_and_revoke_tokens(tmp_path: Pa
 
 @pytest.mark.slow
 @pytest.mark.raft_only
-def test_salvage_replays_a_lost_push_and_a_lost_revocation(tmp_path: Path) -> None:
+def test_salvage_needs_no_login_to_list_a_lost_push_and_a_lost_revocation(tmp_path: Path) -> None:
     with secured_cluster(tmp_path, gateways=1, relayed=()) as cluster, cluster["eu"].client() as client:
         eu, us, ap = cluster.nodes.values()
         writer, revoked = (log_in(client, create_robot(eu, name, "writer")) for name in ("writer", "revoked"))
@@ -344,6 +344,6 @@ def test_salvage_replays_a_lost_push_and_a_lost_revocation(tmp_path: Path) -> No
         wait_until_ready(us, ap)
         assert (status_at(ap, writer, "manifests/lost"), status_at(ap, revoked)) == (404, 200)
 
-        succeeds(eu.directory, "admin", "salvage", f"--config={eu.config_file}", "--replay")
-        assert (status_at(ap, writer, "manifests/lost"), status_at(ap, revoked)) == (200, 401)
-        assert status_at(ap, writer, f"blobs/{digest_of(b'lost' * 100)}") == 200
+        output = succeeds(eu.directory, "admin", "salvage", f"--config={eu.config_file}")
+        assert "team/app:lost" in output
+        assert "Robot/revoked" in output

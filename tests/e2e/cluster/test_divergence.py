@@ -20,7 +20,6 @@ from chaos.harness.images import IMAGE_INDEX, IMAGE_MANIFEST, build_index, descr
 from chaos.harness.node import NodeProcess
 from consensus.db import files
 from consensus.raft.identity import Fingerprint
-from node.api.peer.salvage import SALVAGE_HEADER
 from node.config.loader import load
 from tests.support.cli import meridian, succeeds
 from tests.support.nodes import blob_file, running_cluster, wait_until_ready
@@ -79,13 +78,13 @@ def push(node: NodeProcess, tag: str) -> bytes:
         return push_image(client, tag)
 
 
-def salvage(book: Runbook, node: NodeProcess, **replacements: object) -> tuple[int, dict[str, str]]:
-    """Run the runbook's next salvage command, and return its exit code and the status of each write."""
+def salvage(book: Runbook, node: NodeProcess, **replacements: object) -> tuple[int, set[str]]:
+    """Run the runbook's next salvage command, and return its exit code and the names of the lost writes."""
     result = meridian(
         *book.arguments("admin salvage", {CONFIG: node.config_file, **replacements}), "--json", cwd=node.directory
     )
     assert result.stderr == ""
-    return result.returncode, {each["name"]: each["status"] for each in json.loads(result.stdout)["writes"]}
+    return result.returncode, {write["name"] for write in json.loads(result.stdout)["writes"]}
 
 
 def check(node: NodeProcess) -> tuple[int, dict[str, str]]:
@@ -127,21 +126,19 @@ def test_writes_lost_by_a_block_level_rollback_are_detected_and_salvaged(cluster
         assert client.post(f"{APP}/blobs/uploads/").status_code == 503
 
     peer_api = load(us.config_file, {}).listen.peer_api
-    with httpx.Client(verify=False, trust_env=False, headers={SALVAGE_HEADER: "1"}) as anonymous:  # noqa: S501
-        assert anonymous.get(f"https://{peer_api}{APP}/manifests/old").status_code in (401, 403, 404)
+    with httpx.Client(verify=False, trust_env=False) as anonymous:  # noqa: S501
+        assert anonymous.get(f"https://{peer_api}/api/v1/events").status_code in (401, 403, 404)
 
-    names = ["UpgradePolicy/default", "team/app:lost", "team/app:multi", "team/app:old"]
+    names = ["UpgradePolicy/default", "team/app:lost", "team/app:multi", "team/app:old", "team/app:contested"]
     names += [f"team/app@{digest_of(each)}" for each in (lost, contested, index)]
-    conflict = {"team/app:contested": "conflict"}
     with runbook(PAGE, "Salvage the writes of a halted member") as book:
-        assert salvage(book, eu) == (1, dict.fromkeys(names, "missing") | conflict)
+        assert salvage(book, eu) == (0, set(names))
         assert pull(us, "manifests/lost") is None
-        assert salvage(book, eu) == (1, dict.fromkeys(names, "replayed") | conflict)
+        succeeds(eu.directory, *book.arguments("image import"), f"--server={us.address}")
     eu.kill()
-    references = ("lost", "multi", "old", "contested", digest_of(contested))
-    assert [pull(us, f"manifests/{each}") for each in references] == [lost, index, None, newer, contested]
+    references = ("lost", "multi", "contested", digest_of(contested))
+    assert [pull(us, f"manifests/{each}") for each in references] == [lost, index, newer, contested]
     assert pull(us, layer) == b"lost" * 100
-    assert us.api("/resources/UpgradePolicy/default").json()["spec"] == {"hold": True}
 
     with runbook(PAGE, "Rejoin the cluster") as book:
         output = succeeds(eu.directory, *book.arguments("admin rejoin", {CONFIG: eu.config_file}))
@@ -149,7 +146,7 @@ def test_writes_lost_by_a_block_level_rollback_are_detected_and_salvaged(cluster
         assert f"admin salvage --config {eu.config_file} --from-dir {previous}" in output
         eu.start()
         repeated = salvage(book, eu, **{"/var/lib/meridian/previous/TIME": previous})
-    assert repeated == (1, dict.fromkeys(names, "present") | conflict)
+    assert repeated == (0, set(names))
     wait_until_ready(eu)
     assert pull(eu, "manifests/lost") == lost
     assert f"add --from-dir {previous}" in succeeds(eu.directory, "admin", "salvage", f"--config={eu.config_file}")
@@ -189,11 +186,12 @@ def test_member_with_the_lost_tag_halts_whichever_member_led(cluster: ProcessClu
     shutil.copytree(us.directory / "copy" / "state", eu.data_dir / "state")
     layer = blob_file(eu, digest_of(b"lost" * 100))
     layer.rename(eu.directory / "layer")
-    replay = ("admin", "salvage", f"--config={eu.config_file}", "--replay")
-    failed = meridian(*replay, "--server=us", cwd=eu.directory)
-    assert (failed.returncode, "push the image again" in failed.stdout) == (1, True), failed
+    export = ("admin", "salvage", f"--config={eu.config_file}", "--export=salvaged")
+    failed = meridian(*export, "--server=us", cwd=eu.directory)
+    assert (failed.returncode, "team/app:lost: the source has no blob" in failed.stderr) == (1, True), failed
     (eu.directory / "layer").rename(layer)
-    succeeds(eu.directory, *replay, f"--server={ap.address}")
+    succeeds(eu.directory, *export, f"--server={ap.address}")
+    succeeds(eu.directory, "image", "import", "oci:salvaged", f"--server={ap.address}")
     assert pull(us, "manifests/lost") == manifest
 
 

@@ -66,7 +66,7 @@ def test_damaged_member_uses_another_cluster_neither_for_a_repair_nor_for_a_salv
     assert membership_of(cluster, "ap").cluster_id != membership_of(cluster, "eu").cluster_id
 
     push_tag(cluster["eu"], "after-the-election")
-    refusal = fails(ap.directory, 1, "admin", "salvage", "--replay", "--config", str(ap.config_file))
+    refusal = fails(ap.directory, 1, "admin", "salvage", "--config", str(ap.config_file))
     assert "no event in common" in refusal
 
 

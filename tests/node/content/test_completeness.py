@@ -81,7 +81,7 @@ CONTENT_USES: dict[str, tuple[int, str]] = {
     "features/content/catalog/images.py": (1, "Purpose.DESCRIPTION"),
     "features/content/catalog/queries.py": (1, "Purpose.DESCRIPTION"),
     "features/reports/diff.py": (1, "Purpose.DESCRIPTION"),
-    "features/operations/divergence/salvage.py": (2, "pushes to the OCI API of the cluster"),
+    "features/operations/divergence/salvage.py": (2, "exports from the files of a halted member"),
     "features/content/history/rollback.py": (1, "Purpose.ROLLBACK"),
     "features/external/mirrors/transfer.py": (2, "Purpose.MIRROR"),
     "features/lifecycle/promotion/plan.py": (1, "Purpose.PROMOTION"),

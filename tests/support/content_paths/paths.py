@@ -9,17 +9,12 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-import httpx
 from aiohttp import test_utils, web
 
 from chaos.harness.client import upload_path
 from chaos.harness.images import digest_of
 from consensus.model.names import Digest, RepositoryName
 from consensus.state.commands.scans import Job, JobKind
-from node.access import UNRESTRICTED, NoAuthentication
-from node.api.management.app import with_management
-from node.api.oci.app import create_app
-from node.api.oci.context import AccessControl
 from node.config.schema import Config, NodeConfig, StorageConfig
 from node.features.external.mirrors.controller import run_mirrors
 from node.features.lifecycle.webhooks.controller import deliver_webhooks
@@ -28,7 +23,6 @@ from node.features.operations.backup.archive import BackupArchive, open_archive
 from node.features.operations.backup.create import CreatedBackup, create_backup
 from node.features.operations.backup.restore import restore_backup
 from node.features.operations.backup.source import BackupSource
-from node.features.operations.divergence.salvage import Salvage
 from node.features.security.scanning.jobs import JobRun
 from tests.support.console.client import Browser
 from tests.support.content_paths.site import Site
@@ -145,23 +139,6 @@ async def restore(site: Site) -> bool:
     config = Config(node=node, storage=StorageConfig(min_free_bytes=0))
     await restore_backup(config, archive, created.manifest, lambda *_: None, kinds=KIND_CATALOG, allow_missing=True)
     return any(path.read_bytes() == LAYER for path in (config.data / "blobs").rglob("*") if path.is_file())
-
-
-async def salvage(site: Site) -> bool:
-    halted, _ = await site.other_registry()
-    await ScanningNode(halted).push(APP, IMAGE, "v1")
-    await site.restrict()
-    services = site.node.services
-    for_members = create_app(
-        services.registry,
-        config=services.config,
-        access_control=AccessControl(NoAuthentication(UNRESTRICTED), audit=services.audit),
-    )
-    transport = httpx.ASGITransport(with_management(for_members, site.node.admin.socket_app))
-    async with httpx.AsyncClient(transport=transport, base_url="http://cluster") as http:
-        with halted.node.state_reader.snapshot() as txn:
-            await Salvage(txn, halted.node.blobs, http, kinds=KIND_CATALOG, replay=True).run()
-    return await site.has_tag(APP)
 
 
 async def cache_image(site: Site) -> bool:

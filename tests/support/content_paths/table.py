@@ -44,7 +44,6 @@ WAYS = (
     Way("Restore tags", paths.restore_tags, (R, P, P, P, R), "manifest.restored", "restore_tags"),
     Way("Import", paths.import_images, (R, P, R, P, R), "manifest.pushed"),
     Way("Restore", paths.restore, (P, P, S, S, P), ""),
-    Way("Salvage", paths.salvage, (P, P, R, P, R), "manifest.pushed"),
     Way("Cache an image", paths.cache_image, (R, R, R, P, R), "manifest.pushed", "upstream_job"),
     Way("Cache a blob", paths.cache_blob, (R, P, R, P, R), "blob.pushed", "upstream_job"),
     Way(

@@ -90,7 +90,7 @@ class LayoutReader:
         self._references = defaultdict[RepositoryName, dict[Reference, Digest]](dict)
         self._media_types: dict[Digest, str] = {}
         self._referrers = defaultdict[str, list[tuple[RepositoryName, Digest]]](list)  # By subject.
-        self._dependents: set[Digest] = set()  # The children and referrers of other entries.
+        self._dependents = defaultdict[RepositoryName, set[Digest]](set)  # The children and referrers of entries.
         self._entries: dict[object, dict[str, Any]] = {}
         try:
             index = msgspec.json.decode(self._read_index(), type=_Index)
@@ -132,7 +132,7 @@ class LayoutReader:
     def untagged(self, repository: RepositoryName) -> list[Digest]:
         """Return the entries without a tag that are not part of another image."""
         digests = [reference for reference in self._references[repository] if isinstance(reference, Digest)]
-        return [digest for digest in digests if digest not in self._dependents]
+        return [digest for digest in digests if digest not in self._dependents[repository]]
 
     async def resolve(self, repository: RepositoryName, reference: Reference) -> Digest | None:
         """See `ImageSource.resolve`."""
@@ -274,9 +274,10 @@ class LayoutReader:
 
         with suppress(RemoteError):  # The error is reported when the entry is copied.
             facts = self._read_manifest(digest).parsed.facts
-            self._dependents.update(facts.manifests)
+            self._dependents[repository].update(facts.manifests)
+            self._dependents[UNNAMED].update(facts.manifests)  # Other tools list children without a repository.
             if facts.subject:
-                self._dependents.add(digest)
+                self._dependents[repository].add(digest)
                 self._referrers[str(facts.subject)].append((repository, digest))
 
     def _read_manifest(self, digest: Digest, media_type: str = "") -> RemoteManifest:
@@ -386,7 +387,11 @@ class LayoutWriter(LayoutReader):
     async def link_referrer(self, repository: RepositoryName, manifest: RemoteManifest) -> None:
         """See `ImageTarget.link_referrer`."""
         if manifest.parsed.facts.subject:
-            self._add_to_index(repository, manifest, {})
+            self.add_untagged(repository, manifest)
+
+    def add_untagged(self, repository: RepositoryName, manifest: RemoteManifest) -> None:
+        """List a stored manifest in index.json without a name."""
+        self._add_to_index(repository, manifest, {})
 
     def save(self) -> None:
         """Write index.json, after the files that it references are durable."""

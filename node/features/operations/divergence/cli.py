@@ -6,7 +6,6 @@ import asyncio
 import sqlite3
 import tempfile
 import time
-from collections.abc import Sequence
 from contextlib import AsyncExitStack, closing
 from functools import partial
 from pathlib import Path
@@ -17,7 +16,7 @@ import click
 from consensus.system import clock
 from node.client.api import NOT_READY, SLOW_TIMEOUT_SECONDS, ApiClient
 from node.client.connection import open_client, pass_client, use_outbound_settings
-from node.client.options import Duration, config_option, find_config, resource_kinds
+from node.client.options import Duration, config_option, find_config
 from node.client.output import json_option, row_of, show_json, show_table, warn
 from node.config.addresses import reachable_address
 from node.config.loader import environment, load
@@ -29,11 +28,10 @@ if TYPE_CHECKING:
     import httpx
 
     from consensus.model.members import Membership
-    from node.features.operations.divergence.salvage import Write
+    from node.features.operations.divergence.salvage import SalvageReport
 
 POLL_SECONDS = 0.25
-PROBE_SECONDS = 15.0
-REPLAY_SECONDS = 600.0  # A durable push waits for copies in other regions.
+TIMEOUT_SECONDS = 15.0
 
 
 @click.command("check")
@@ -90,29 +88,29 @@ def check(client: ApiClient, timeout: float, as_json: bool) -> None:
 @click.option(
     "--server",
     metavar="MEMBER|URL",
-    help="The member to write to, or the URL of a tunnel to its registry address. By default, any healthy member. "
+    help="The member to compare with, or the URL of a tunnel to its registry address. By default, any healthy member. "
     "A URL needs an administrator's login if the cluster has authentication.",
 )
-@click.option("--replay", is_flag=True, help="Make the missing writes on the cluster, instead of only listing them.")
 @click.option(
-    "--as-new-pushes", is_flag=True, help="Replay images even if an admission policy depends on their pusher or age."
+    "--export",
+    "layout",
+    type=click.Path(file_okay=False, path_type=Path),
+    help="Write the images of the lost writes to this directory, as an OCI layout.",
 )
 @json_option
-def salvage(
-    *, path: Path | None, source: Path | None, server: str | None, replay: bool, as_new_pushes: bool, as_json: bool
-) -> None:
-    """List and replay the writes that only this halted member has.
+def salvage(*, path: Path | None, source: Path | None, server: str | None, layout: Path | None, as_json: bool) -> None:
+    """List the writes that only this halted member has, and export their images.
 
     Run this on the member's machine, with the node running or stopped. It reaches the cluster with the member's
-    certificate. A replay pushes the images with their blobs, and repeats deletions and changes to resources. It never
-    overwrites what the cluster has changed since the histories parted, and is safe to repeat.
+    certificate, and changes nothing there. Load the exported images with `meridian image import oci:DIRECTORY`, and
+    repeat the other writes yourself.
 
-    Exits with code 1 if a write conflicts or cannot be replayed.
+    Exits with code 1 if an image cannot be exported completely.
 
     \b
     Examples:
       meridian admin salvage --config /etc/meridian/meridian.toml
-      meridian admin salvage --config /etc/meridian/meridian.toml --replay
+      meridian admin salvage --config /etc/meridian/meridian.toml --export salvaged
     """
     import httpx
 
@@ -128,42 +126,49 @@ def salvage(
         raise click.ClickException(f"{source or config.data} has no state: give --from-dir a directory in previous/")
 
     try:
-        address, writes = asyncio.run(
-            _salvage(config, source or config.data, server, replay=replay, as_new_pushes=as_new_pushes)
-        )
+        report = asyncio.run(_salvage(config, source or config.data, server, layout))
     except (SalvageError, IdentityError, StoreError, httpx.HTTPError, httpx.InvalidURL, sqlite3.Error) as error:
         raise click.ClickException(str(error) or repr(error)) from error
 
     if as_json:
-        show_json({"server": address, "writes": writes})
-    elif writes:
-        _show_writes(writes)
+        show_json(report)
+    elif report.writes:
+        _show_report(report, layout)
     elif not source and (earlier := sorted((config.data / PREVIOUS_DIRECTORY).glob("*/state"))):
         click.echo("the cluster has all writes in this member's current log")
         click.echo(f"its log from before the last rejoin was not checked: add --from-dir {earlier[-1].parent}")
     else:
         click.echo("the cluster has all of this member's writes")
     if not as_json:
-        click.echo(f"this member was compared with the one at {address}")
+        click.echo(f"this member was compared with the one at {report.server}")
 
-    has_failed = any(write.status in ("conflict", "failed") for write in writes)
-    click.get_current_context().exit(1 if has_failed else 0)
-
-
-def _show_writes(writes: Sequence[Write]) -> None:
-    rows = [row_of(write, digest="" if "@" in write.name else write.digest) for write in writes]
-    show_table(["status", "type", "name", "digest", "time", "actor", "reason"], rows)
-    if any(write.status == "missing" for write in writes):
-        click.echo("run this command again with --replay to make the missing writes on the cluster")
+    if report.not_exported:
+        failures = [f"  {name}: {reason}" for name, reason in report.not_exported.items()]
+        heading = "these images could not be exported completely, so push or tag them again:"
+        raise click.ClickException("\n".join([heading, *failures]))
 
 
-async def _salvage(
-    config: Config, source: Path, server: str | None, *, replay: bool, as_new_pushes: bool
-) -> tuple[str, list[Write]]:
-    """Return the URL of the member that was used, and the writes."""
+def _show_report(report: SalvageReport, layout: Path | None) -> None:
+    rows = [row_of(write, digest="" if "@" in write.name else write.digest) for write in report.writes]
+    show_table(["type", "name", "digest", "time", "actor", "detail"], rows)
+    click.echo("repeat the writes other than pushes on the cluster, starting with revocations and rules")
+    if layout is None:
+        click.echo("to save the pushed images, run this command again with --export DIRECTORY")
+    elif report.exported:
+        click.echo(f"then load the exported images: meridian image import oci:{layout} --keep-existing-tags")
+
+
+async def _salvage(config: Config, source: Path, server: str | None, layout: Path | None) -> SalvageReport:
+    """Compare the history in `source` with the cluster's, and export the lost images if `layout` is given."""
     from consensus.state.read.cluster import get_membership
     from consensus.state.read.view import StateReader
-    from node.features.operations.divergence.salvage import Salvage
+    from node.features.operations.divergence.salvage import (
+        SalvageReport,
+        describe_write,
+        export_images,
+        last_common_cursor,
+        writes_after,
+    )
     from node.metadata import offline
     from node.runtime.identity import NodeIdentity
     from node.storage.factory import open_store
@@ -177,14 +182,21 @@ async def _salvage(
         reader = stack.enter_context(closing(StateReader(copy / "state")))
         txn = stack.enter_context(reader.snapshot())
         http = await _connect(config, get_membership(txn), server, stack)
-        blobs = await open_store(config, identity, stack)
-        comparison = Salvage(txn, blobs, http, kinds=resource_kinds(), replay=replay, as_new_pushes=as_new_pushes)
-        if not server and not await comparison.has_common_history():
+        cursor = await last_common_cursor(txn, http)
+        lost = writes_after(txn, cursor)
+        if lost and cursor == 0 and not server:
             raise click.ClickException(
                 f"the node at {http.base_url} has no event in common with this member, so it is in another cluster. "
-                "Choose the member to write to with --server"
+                "Choose the member to compare with by using --server"
             )
-        return str(http.base_url), await comparison.run()
+
+        writes = [describe_write(event) for event in lost]
+        if layout is None:
+            return SalvageReport(str(http.base_url), writes, exported=[], not_exported={})
+
+        blobs = await open_store(config, identity, stack)
+        exported, not_exported = await export_images(txn, blobs, lost, layout)
+        return SalvageReport(str(http.base_url), writes, exported, not_exported)
 
 
 async def _connect(
@@ -193,12 +205,11 @@ async def _connect(
     """Return a client for `server`, or for the first other member that can confirm a read."""
     import httpx
 
-    from node.api.peer.salvage import SALVAGE_HEADER
     from node.management.operation import PREFIX
     from node.pki.peer_tls import client_context
 
-    headers = {"meridian-consistency": "linearizable", SALVAGE_HEADER: "1"}
-    new_client = partial(httpx.AsyncClient, headers=headers, timeout=REPLAY_SECONDS, trust_env=False)
+    headers = {"meridian-consistency": "linearizable"}
+    new_client = partial(httpx.AsyncClient, headers=headers, timeout=TIMEOUT_SECONDS, trust_env=False)
     addresses = dict(config.cluster.peer_api_addresses)
     for member in membership.members if membership else ():
         addresses[member.name] = reachable_address(member, member.peer_address, config.cluster.peer_api_addresses)
@@ -218,7 +229,7 @@ async def _connect(
         client.base_url = httpx.URL(f"https://{addresses[name]}")
         client.event_hooks = {"request": [set_host_name]}
         try:
-            response = await client.get(f"{PREFIX}/events", params={"after": "latest"}, timeout=PROBE_SECONDS)
+            response = await client.get(f"{PREFIX}/events", params={"after": "latest"})
         except httpx.HTTPError as error:
             problems.append(f"{name}: {error!r}")
             continue

@@ -22,7 +22,7 @@ FEATURE = Feature(
         CliCommand(
             "admin salvage",
             f"{__package__}.cli:salvage",
-            "List and replay the writes that only this halted member has.",
+            "List the writes that only this halted member has, and export their images.",
             "Recovery",
         ),
     ),

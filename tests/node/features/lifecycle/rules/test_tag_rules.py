@@ -2,22 +2,17 @@
 
 from __future__ import annotations
 
-from pathlib import Path
 from typing import Any
 
-import httpx
 import pytest
 
 from consensus.model.names import Digest, RepositoryName, Tag
 from consensus.state.commands.manifests import MoveTags, TagMove
-from node.api.management.app import with_management
-from node.features.loaded import KIND_CATALOG
-from node.features.operations.divergence.salvage import Salvage
 from node.registry import service
 from node.telemetry.metrics import metrics
 from tests.support.console.client import Browser, Document
 from tests.support.gateway.node import error_code, image
-from tests.support.management import Json, ManagedNode, document, managed_node, problems
+from tests.support.management import Json, ManagedNode, document, problems
 
 
 def immutable(**spec: Any) -> Json:
@@ -104,21 +99,6 @@ async def test_rollback_preview_shows_violations(api: ManagedNode) -> None:
         request = {"repositories": "team/app", "tags": tag, "to": first}
         assert problem in (await api.post("/rollbacks", **request, dry_run=True))["changes"][0]["problem"]
         assert problem in problems(await api.client.post("/rollbacks", json=request), 409)[""]
-
-
-async def test_salvage_reports_a_refused_write_and_continues(api: ManagedNode, tmp_path: Path) -> None:
-    await api.apply(NAMING)
-    async with managed_node(tmp_path / "halted") as halted:
-        for tag in ("latest", "ci-1"):
-            await halted.node.push_image("team/app", tag)
-        transport = httpx.ASGITransport(with_management(api.node.app, api.app))
-        async with httpx.AsyncClient(transport=transport, base_url="http://localhost") as http:
-            with halted.node.state_reader.snapshot() as txn:
-                *_, refused, replayed = await Salvage(
-                    txn, halted.node.blobs, http, kinds=KIND_CATALOG, replay=True
-                ).run()
-    assert (refused.status, replayed.status) == ("failed", "replayed")
-    assert "returned 403: tag team/app:latest is not allowed" in refused.reason
 
 
 async def test_rules_of_a_repository_and_of_a_tag(api: ManagedNode) -> None:

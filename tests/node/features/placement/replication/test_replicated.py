@@ -8,7 +8,6 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
-import httpx
 import pytest
 
 from chaos.harness.images import IMAGE_INDEX, IMAGE_MANIFEST, build_index, build_manifest, descriptor_of
@@ -17,8 +16,7 @@ from consensus.model.names import RepositoryName, Tag
 from consensus.state.commands.images import RecordReplicated, TaggedImage
 from consensus.system import clock
 from node.cluster.inventory_db import Inventory
-from node.features.loaded import KIND_CATALOG
-from node.features.operations.divergence.salvage import Salvage
+from node.features.operations.divergence.salvage import writes_after
 from node.features.placement.replication import replicated
 from tests.support.consensus.state_node import mark_as_restored
 from tests.support.content import typed_digest
@@ -184,18 +182,8 @@ async def test_old_tags_and_standalone_nodes_report_nothing(data_dir: Path, monk
 async def test_salvage_does_not_take_a_report_for_a_change(member: Member) -> None:
     await set_tags(member.api, "v1")
     assert await member.reported() == ["v1"]
-    report = (await member.api.items("/events"))[-1]
-
-    def cluster(request: httpx.Request) -> httpx.Response:
-        """Respond as a cluster that has no event in common with the member, and has only reported the tag."""
-        page = {"items": [report] * (request.url.params.get("after") == "0"), "next": None, "cursor": "0"}
-        is_list = request.url.path.endswith(("/events", "/AdmissionPolicy"))
-        return httpx.Response(200, json=page) if is_list else httpx.Response(404)
-
-    async with httpx.AsyncClient(base_url="http://cluster", transport=httpx.MockTransport(cluster)) as http:
-        with member.api.services.state.snapshot() as txn:
-            writes = await Salvage(txn, member.api.node.blobs, http, kinds=KIND_CATALOG, replay=False).run()
-    assert [(each.type, each.status) for each in writes] == [("manifest.pushed", "missing"), ("tag.set", "missing")]
+    with member.api.services.state.snapshot() as txn:
+        assert [event.type for event in writes_after(txn, 0)] == ["manifest.pushed", "tag.set"]
 
 
 async def test_new_tags_are_reported_after_a_restore_under_a_fast_clock(member: Member) -> None:

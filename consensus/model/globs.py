@@ -3,6 +3,9 @@
 `*` matches any characters within one path segment, and `?` matches one of them. `**` also matches across segments. A
 segment that is only `**` and is followed by another may match nothing, so `**/app` matches `app` as well as `team/app`.
 
+A character class, such as `[abc]` or `[0-9]`, matches one of its characters, and `[!0-9]` matches one other character.
+No class matches `/`. A class cannot contain `/` or a wildcard either, so a pattern can be split at its slashes.
+
 Matching takes time linear in the length of the name, whatever the pattern. A regular expression would backtrack.
 """
 
@@ -12,22 +15,54 @@ import re
 from collections import defaultdict
 from collections.abc import Iterable
 from functools import lru_cache
+from string import ascii_lowercase, ascii_uppercase, digits
 from typing import Annotated
 
 from msgspec import Meta
 
 END = r"$(?!\n)"  # Python's `$` allows a trailing newline, and JSON Schema patterns have no `\Z`.
 
+
+def _class_items(*alphabets: str) -> str:
+    """Return the regular expression for one character, or one ascending range, of any of the alphabets."""
+    characters = "".join(f"{alphabet[0]}-{alphabet[-1]}" for alphabet in alphabets)
+    ranges = [f"{first}-[{first}-{alphabet[-1]}]" for alphabet in alphabets for first in alphabet]
+    return "|".join([f"[{characters}]", *ranges])
+
+
+def _name_class(items: str) -> str:
+    """Return the regular expression for a class of these items and of separators. A hyphen must be first or last."""
+    return rf"\[!?(?:-?(?:{items}|[._])+-?|-)\]"
+
+
+def _syntax(expression: str) -> Meta:
+    return Meta(pattern=f"^{expression}{END}", extra_json_schema={"format": "glob"})
+
+
+_ITEMS = _class_items(digits, ascii_lowercase, ascii_uppercase)
+_NAME_CLASS = _name_class(_ITEMS)
+_REPOSITORY_CLASS = _name_class(_class_items(digits, ascii_lowercase))
+# This class has no separators, because the normalization of package names would turn `[a.z]` into a range.
+TEXT_CLASS = rf"\[!?(?:{_ITEMS})+\]"
+CLASS_ADVICE = "a character class lists letters, digits or ascending ranges, as in [abc], [0-9] or [!0-9]"
+
 # A pattern must have the form of a repository name. Otherwise a rule could match nothing and silently have no effect.
-_COMPONENT = r"[a-z0-9*?]+((\.|__?|-+)[a-z0-9*?]+)*"
+_WORD = f"(?:[a-z0-9*?]|{_REPOSITORY_CLASS})+"
 RepositoryGlob = Annotated[
     str,
-    Meta(min_length=1, max_length=255, pattern=f"^{_COMPONENT}(/{_COMPONENT})*{END}", examples=["team/app", "team/**"]),
+    Meta(min_length=1, max_length=255, examples=["team/app", "team/**"]),
+    _syntax(rf"{_WORD}(?:(?:[./]|__?|-+){_WORD})*"),
 ]
-Glob = Annotated[str, Meta(min_length=1, max_length=255, pattern=f"^[A-Za-z0-9*?/._+-]+{END}", examples=["v1.*"])]
+Glob = Annotated[
+    str, Meta(min_length=1, max_length=255, examples=["v1.*"]), _syntax(f"(?:[A-Za-z0-9*?/._+-]|{_NAME_CLASS})+")
+]
+TagGlob = Annotated[str, Meta(max_length=128, examples=["v*"]), _syntax(f"(?:[A-Za-z0-9*?._-]|{_NAME_CLASS})+")]
+TextGlob = Annotated[str, _syntax(rf"(?:[^\[\x00-\x1f]|{TEXT_CLASS}|\[\[\])*")]
+"""A glob for any text, such as a claim or a package. `[[]` matches a bracket. Each use must limit the length."""
 
 _PATTERNS_PER_AUTOMATON = 32  # The time to build an automaton is quadratic in the total length of its patterns.
-_TOKEN = re.compile(r"(?:/\*{2,})+/|\*+|.", re.DOTALL)
+_CLASS = re.compile(r"\[(?:!?[A-Za-z0-9._-]+|\[)\]")
+_TOKEN = re.compile(rf"(?:/\*\*+)+/|\*+|{_CLASS.pattern}|.", re.DOTALL)
 ANY_SEGMENT = "*"  # The result of `first_segment` for a pattern that is not confined to one.
 
 
@@ -44,7 +79,7 @@ def first_segment(pattern: str) -> str:
 
 def has_wildcard(text: str) -> bool:
     """Return whether the text is a pattern and not just a name."""
-    return "*" in text or "?" in text
+    return "*" in text or "?" in text or "[" in text
 
 
 def is_costly(pattern: str) -> bool:
@@ -54,7 +89,7 @@ def is_costly(pattern: str) -> bool:
 
 def literal_prefix(pattern: str) -> str:
     """Return the text with which every name that matches the pattern starts."""
-    return re.split(r"[*?]", pattern, maxsplit=1)[0]
+    return re.split(r"[*?\[]", pattern, maxsplit=1)[0]
 
 
 def is_simple(pattern: str) -> bool:
@@ -65,6 +100,31 @@ def is_simple(pattern: str) -> bool:
 def ends_in_single_star(pattern: str) -> bool:
     """Return whether the pattern ends in `*`, and so does not cover the repositories nested below its matches."""
     return pattern.endswith("*") and not pattern.endswith("**")
+
+
+def without_classes(pattern: str) -> str:
+    """Return the pattern with `?` in place of each character class. It matches at least the same names."""
+    return _CLASS.sub("?", pattern)
+
+
+def sample_name(pattern: str) -> str:
+    """Return a text that the pattern matches. It keeps `*` and `?`, which only another wildcard can match."""
+
+    def sample(found: re.Match[str]) -> str:
+        members = _class_members(found[0])
+        if found[0].startswith("[!"):
+            members = set(digits + ascii_lowercase) - members
+        return min(members, default="?")
+
+    return _CLASS.sub(sample, pattern)
+
+
+def _class_members(token: str) -> set[str]:
+    """Return the characters that a class lists, whether or not it is negated."""
+    members = set[str]()
+    for first, last in re.findall(r"(.)(?:-(.))?", token[1:-1].removeprefix("!")):
+        members.update(map(chr, range(ord(first), ord(last or first) + 1)))
+    return members - {"/", "?"}
 
 
 class GlobSet:
@@ -103,12 +163,13 @@ class GlobSet:
 class _Automaton:
     """A nondeterministic automaton whose set of states is the bits of one integer (the Shift-And algorithm).
 
-    Each character of a pattern has a state, which is entered from the one before it. A star makes a state loop.
+    Each character or class of a pattern has a state, which is entered from the previous one. A star makes a state loop.
     """
 
     def __init__(self, patterns: list[str]) -> None:
         self._accepting: dict[str, int] = {}
         self._entered_by: defaultdict[str, int] = defaultdict(int)
+        self._excluded_by: defaultdict[str, int] = defaultdict(int)
         self._start = self._accept = self._loops = self._loops_on_slash = self._skips = 0
         state = 1
         for pattern in patterns:
@@ -129,6 +190,7 @@ class _Automaton:
                 states = (advanced & slash) | (states & self._loops_on_slash)
             else:
                 entered = self._entered_by.get(character, 0) | any_character
+                entered &= ~self._excluded_by.get(character, 0)
                 states = ((states << 1) & entered) | (states & self._loops)
             if not states:
                 break
@@ -142,10 +204,17 @@ class _Automaton:
             self._loops |= state
             self._loops_on_slash |= state if len(token) > 1 else 0
             return state
-        if len(token) > 1:  # "/**/", in which the first slash and the stars can be skipped.
+        if token.startswith("/*"):  # "/**/", in which the first slash and the stars can be skipped.
             self._skips |= state
             return self._add("/", self._add("**", self._add("/", state)))
-        self._entered_by[token] |= state << 1
+        if token.startswith("[!"):
+            for character in _class_members(token):
+                self._excluded_by[character] |= state << 1
+            return self._add("?", state)
+
+        characters = _class_members(token) if len(token) > 1 else {token}
+        for character in characters:
+            self._entered_by[character] |= state << 1
         return state << 1
 
 

@@ -35,8 +35,7 @@ RETENTION_KIND = "RetentionPolicy"
 RepositoryGlobs = Annotated[
     tuple[globs.RepositoryGlob, ...], Meta(min_length=1, max_length=64, description="Repository globs.")
 ]
-TagGlob = Annotated[str, Meta(max_length=128, pattern=f"^[A-Za-z0-9*?._-]+{globs.END}", examples=["v*"])]
-TagGlobs = Annotated[tuple[TagGlob, ...], Meta(max_length=64)]
+TagGlobs = Annotated[tuple[globs.TagGlob, ...], Meta(max_length=64)]
 TagChange = Literal["create", "move", "delete"]
 
 _NUMBER = "(0|[1-9][0-9]{0,17})"

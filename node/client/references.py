@@ -97,7 +97,7 @@ def without_host(client: ApiClient, text: str) -> str:
             f"{text} is on {first_segment}, but this command is connected to {client.server}; "
             f"add --server {first_segment}, or use {rest} if that is the same cluster"
         )
-    if "*" not in text and not _is_repository(client, text):
+    if not globs.has_wildcard(text) and not _is_repository(client, text):
         warn(f"{first_segment} is not the address of {client.server}, so it counts as a part of the repository's name")
     return text
 

@@ -18,7 +18,7 @@ from node.resources.plan import Key
 
 MAX_GLOBS = 2000  # In the resources of one kind in one project.
 MAX_COSTLY_GLOBS = 20  # Of those.
-MAX_COSTLY_CHARACTERS = 40  # In a costly glob, from its first wildcard on.
+MAX_COSTLY_CHARACTERS = 40  # In a costly glob, from its first wildcard on. A character class counts as one.
 
 _ADVICE = "use names, or prefixes that end in stars such as team/** and v*"
 
@@ -26,7 +26,7 @@ _ADVICE = "use names, or prefixes that end in stars such as team/** and v*"
 def why_too_long(patterns: Iterable[str]) -> str:
     """Return why one of some globs is too long for anyone but an administrator, or ""."""
     for pattern in filter(globs.is_costly, patterns):
-        if len(pattern) - len(globs.literal_prefix(pattern)) > MAX_COSTLY_CHARACTERS:
+        if len(globs.without_classes(pattern)) - len(globs.literal_prefix(pattern)) > MAX_COSTLY_CHARACTERS:
             return (
                 f"the glob {pattern} has more than {MAX_COSTLY_CHARACTERS} characters from its first wildcard on; "
                 f"shorten it, or {_ADVICE}"

@@ -172,9 +172,9 @@ class ResourceKind(Generic[S]):
 
     @cached_property
     def glob_fields(self) -> tuple[str, ...]:
-        """The names of the fields that are lists of globs, which are the strings whose pattern allows `*` and `?`."""
+        """The names of the fields that are lists of globs."""
         properties = self.schema["properties"]
-        return tuple(name for name in properties if "0-9*?" in properties[name].get("items", {}).get("pattern", ""))
+        return tuple(name for name in properties if properties[name].get("items", {}).get("format") == "glob")
 
     def get(self, txn: ReadTxn, name: str = SINGLETON_NAME) -> S | None:
         """Return the spec of a resource, without its secrets, or None if the resource does not exist."""

@@ -9,6 +9,7 @@ from typing import Any
 
 import msgspec
 
+from consensus.model.globs import CLASS_ADVICE
 from consensus.model.project_limits import ADVISORY_REPOSITORY
 from consensus.model.projects import PROJECT_KIND, PROJECT_PATTERN, is_within, repositories_of
 from node.config.unit_fields import parse_spec, spec_field_name
@@ -155,8 +156,7 @@ def explain(error: msgspec.ValidationError, schema: Mapping[str, Any]) -> Proble
         return Problem(message, f"{path}.{name}".lstrip("."))
 
     if "matching regex" in message:
-        examples = next((values for pattern, values in _examples(schema) if repr(pattern) in message), None)
-        return Problem(f"expected a value such as {' or '.join(examples)}" if examples else "invalid format", path)
+        return Problem(_expected_format(message, schema), path)
     if message.startswith("Invalid enum value"):
         choices = _choices(schema, path.rpartition(".")[2])
         if choices:
@@ -170,12 +170,20 @@ def explain(error: msgspec.ValidationError, schema: Mapping[str, Any]) -> Proble
     return Problem(message[:300].replace("`", ""), path)
 
 
-def _examples(schema: object) -> Iterator[tuple[str, list[str]]]:
-    """Yield each pattern in a JSON Schema that has examples, together with them."""
-    if isinstance(schema, dict) and isinstance(schema.get("pattern"), str) and "examples" in schema:
-        yield schema["pattern"], schema["examples"]
+def _expected_format(message: str, schema: object) -> str:
+    """Describe the values that match the regular expression which a msgspec error quotes."""
+    strings = [string for string in _strings_with_pattern(schema) if repr(string["pattern"]) in message]
+    examples = next((string["examples"] for string in strings if "examples" in string), None)
+    expected = f"expected a value such as {' or '.join(examples)}" if examples else "invalid format"
+    is_glob = any(string.get("format") == "glob" for string in strings)
+    return f"{expected}; {CLASS_ADVICE}" if is_glob else expected
+
+
+def _strings_with_pattern(schema: object) -> Iterator[dict[str, Any]]:
+    if isinstance(schema, dict) and isinstance(schema.get("pattern"), str):
+        yield schema
     for child in _children(schema):
-        yield from _examples(child)
+        yield from _strings_with_pattern(child)
 
 
 def _choices(schema: object, field: str) -> list[str]:

@@ -12,7 +12,7 @@ from urllib.parse import urlsplit
 import msgspec
 from msgspec import Meta
 
-from consensus.model.globs import END, literal_prefix
+from consensus.model.globs import END, TextGlob, literal_prefix, without_classes
 from consensus.model.projects import split_name
 from consensus.model.spec import CLUSTER_WIDE_ONLY, ResourceSpec
 from node.resources.kinds import KindGroup, ResourceKind, Review, Secret
@@ -24,6 +24,7 @@ KEY_FIELDS = ("jwks", "jwks_url", "jwks_bearer_token", "ca_certificate")  # A pr
 _PRINTABLE = f"^[ -~]+{END}"
 _Url = Annotated[str, Meta(max_length=1024, pattern=f"^([!-~]+)?{END}")]
 _Text = Annotated[str, Meta(min_length=1, max_length=255, pattern=_PRINTABLE)]
+_ClaimGlob = Annotated[TextGlob, Meta(min_length=1, max_length=255)]
 _Dn = Annotated[str, Meta(max_length=1024)]
 _Attribute = Annotated[str, Meta(max_length=63, pattern=f"^[A-Za-z][A-Za-z0-9-]*{END}")]
 _Filter = Annotated[str, Meta(max_length=1024, pattern=rf"^\(.+\){END}")]
@@ -110,7 +111,7 @@ class WorkloadIdentity(ResourceSpec, frozen=True):
         _Text, Meta(description="A value that `aud` must contain. Use one that only Meridian accepts.")
     ] = ""
     claims: Annotated[
-        dict[_Text, Annotated[tuple[_Text, ...], Meta(min_length=1, max_length=32)]],
+        dict[_Text, Annotated[tuple[_ClaimGlob, ...], Meta(min_length=1, max_length=32)]],
         Meta(
             min_length=1,
             max_length=16,
@@ -158,6 +159,9 @@ class WorkloadIdentity(ResourceSpec, frozen=True):
             self._check_claims()
 
     def _check_claims(self) -> None:
+        if any("[bot]" in glob for globs in self.claims.values() for glob in globs):
+            raise ValueError("claims has the character class [bot], which matches one letter; for a bot, write [[]bot]")
+
         if owner_claims := _OWNER_CLAIMS.get(self.issuer):
             if not any(self._restricts_owner(claim) for claim in owner_claims):
                 raise ValueError(
@@ -229,7 +233,7 @@ def _is_loopback(host: str) -> bool:
 
 def _excludes_some_tokens(claim: str, globs: tuple[str, ...]) -> bool:
     is_same_in_all_tokens = claim.lstrip("/") in ("iss", "aud")
-    return not is_same_in_all_tokens and all(glob.strip("*?/:") for glob in globs)
+    return not is_same_in_all_tokens and all(without_classes(glob).strip("*?/:") for glob in globs)
 
 
 def _names_owner(glob: str) -> bool:

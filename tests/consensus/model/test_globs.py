@@ -13,7 +13,9 @@ from hypothesis import strategies as st
 from consensus.model import globs
 from tests.support.seeds import examples
 
-PATTERNS = st.lists(st.sampled_from(["a", "b", ".", "/", "?", "*", "**", "/**/"]), max_size=6).map("".join)
+PATTERNS = st.lists(
+    st.sampled_from(["a", "b", ".", "/", "?", "*", "**", "/**/", "[a-b]", "[!a]", "[.b]"]), max_size=6
+).map("".join)
 NAMES = st.lists(st.text("ab.", min_size=1, max_size=2), min_size=1, max_size=4).map("/".join)
 
 
@@ -22,10 +24,9 @@ def reference_match(pattern: str, name: str) -> bool:
     *parents, last = pattern.split("/")
 
     def translate(segment: str) -> str:
-        tokens = re.findall(r"\*+|.", segment)
-        return "".join(
-            ".*" if "**" in each else {"*": "[^/]*", "?": "[^/]"}.get(each, re.escape(each)) for each in tokens
-        )
+        tokens = re.findall(r"\*+|\[.*?\]|.", segment.replace("[!", "[^/"))
+        special = {"*": "[^/]*", "?": "[^/]", ".": r"\."}
+        return "".join(".*" if "**" in token else special.get(token, token) for token in tokens)
 
     prefix = "".join("(.*/)?" if re.fullmatch(r"\*{2,}", each) else f"{translate(each)}/" for each in parents)
     return re.fullmatch(prefix + translate(last), name) is not None
@@ -45,7 +46,12 @@ def reference_match(pattern: str, name: str) -> bool:
         ("a/**/**/b", "a/b a/x/b", "ab"),
         ("*/*", "a/b", "a a/b/c"),
         ("v?.*", "v1.2 v1.", "v10.2 v1x2 v/.2 V1.2"),
-        ("[ab]+", "[ab]+", "a ab"),
+        ("v[0-9]*", "v1 v9.2", "v vendor v[0-9] v-"),
+        ("[a-cx]", "a b c x", "d B ab -"),
+        ("a[!0-9]b", "axb a-b a!b", "a1b a/b ab"),
+        ("a[._-]b", "a.b a_b a-b", "a/b a0b"),
+        ("a[.-z]b", "a0b", "a/b a~b"),
+        ("a[[]bot]", "a[bot]", "ab"),
     ],
 )
 def test_examples(pattern: str, matching: str, others: str) -> None:
@@ -70,7 +76,8 @@ def test_matching_agrees_with_a_regular_expression(patterns: list[str], names: l
 
 @pytest.mark.timeout(20)  # Each case takes milliseconds. With backtracking it would take years.
 @pytest.mark.parametrize(
-    ("unit", "name"), [("*a", "a" * 255), ("**a", "a" * 255), ("**/a/", "a/" * 127), ("*?", "a" * 255)]
+    ("unit", "name"),
+    [("*a", "a" * 255), ("**a", "a" * 255), ("**/a/", "a/" * 127), ("*?", "a" * 255), ("*[!b]", "a" * 255)],
 )
 def test_hostile_patterns_do_not_backtrack(unit: str, name: str) -> None:
     patterns = tuple(f"{unit * count}b" for count in range(18, 50))
@@ -80,6 +87,24 @@ def test_hostile_patterns_do_not_backtrack(unit: str, name: str) -> None:
 
 def test_literal_prefix_ends_at_the_first_wildcard() -> None:
     assert [*map(globs.literal_prefix, ["team/app", "team/*/x", "v?*", "**"])] == ["team/app", "team/", "v", ""]
+
+
+@pytest.mark.parametrize("pattern", ["team[0-9]/**", "team[!0-9a]", "team[-_]?", "team[!-]*"])
+def test_class_is_a_wildcard(pattern: str) -> None:
+    assert msgspec.convert(pattern, globs.RepositoryGlob)
+    assert globs.literal_prefix(pattern) == "team"
+    assert globs.first_segment(pattern) == globs.ANY_SEGMENT
+    assert globs.is_costly(pattern)
+    assert not globs.is_simple(pattern)
+    assert globs.matches((pattern,), globs.sample_name(pattern))
+
+
+@pytest.mark.parametrize("glob_type", [globs.RepositoryGlob, globs.Glob, globs.TagGlob, globs.TextGlob])
+def test_malformed_class_is_refused(glob_type: object) -> None:
+    assert msgspec.convert("v[0-9a-f][!x]*", glob_type)
+    for pattern in ("v[0-9", "[]", "[!]", "[9-0]", "[0-z]", "[^a]", "a[/]b", "[*]", "[a-c-e]", "[" + "a-a" * 40):
+        with pytest.raises(msgspec.ValidationError):
+            msgspec.convert(pattern, glob_type)
 
 
 def test_only_a_final_single_star_leaves_out_nested_repositories() -> None:

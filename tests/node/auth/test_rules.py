@@ -17,7 +17,9 @@ from tests.support.seeds import examples
 SEGMENTS = ("a", "b", "ab")
 NAMES = ["/".join(parts) for depth in (1, 2, 3) for parts in itertools.product(SEGMENTS, repeat=depth)]
 GLOBS = st.lists(
-    st.sampled_from((*SEGMENTS, "*", "**", "***", "?", "a*", "a**", "**b", "a?")), min_size=1, max_size=3
+    st.sampled_from((*SEGMENTS, "*", "**", "***", "?", "a*", "a**", "**b", "a?", "[a-b]", "a[!a]")),
+    min_size=1,
+    max_size=3,
 ).map("/".join)
 
 
@@ -27,6 +29,9 @@ GLOBS = st.lists(
 @example(["a/**"], "a**")
 @example(["a/**"], "a/**/b")
 @example(["a/*"], "a/?")
+@example(["a/b"], "[ab]/b")
+@example(["[ab]/**"], "a/b")
+@example(["a/?????"], "a/[a-b]")
 @example(["**/b"], "a/**")
 @example(["a/b"], "**/a/b")
 def test_covers_and_overlaps_are_sound(repositories: list[str], target: str) -> None:

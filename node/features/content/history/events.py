@@ -43,7 +43,7 @@ MAX_PAUSE_RATIO = 50  # Many streams of one share together take 2% of a gateway'
 MAX_PAUSE_SECONDS = 0.5
 
 _stream_turns = FairQueue(1024, share_limit=1)
-_Filter = Annotated[str, Meta(max_length=255)]
+_Filter = Annotated[globs.TextGlob, Meta(max_length=255)]
 
 
 class EventQuery(ApiRequest, frozen=True):
@@ -64,7 +64,7 @@ class RecentEventQuery(ApiRequest, frozen=True):
 
     repositories: Annotated[_Filter, Meta(description="A glob that the event's repository must match.")] = ""
     types: Annotated[_Filter, Meta(description="A glob that the event's type must match, such as `tag.*`.")] = ""
-    actor: Annotated[_Filter, Meta(description="The event's actor, such as `user:alice`.")] = ""
+    actor: Annotated[str, Meta(max_length=255, description="The event's actor, such as `user:alice`.")] = ""
     after: NumberCursor = ""
     limit: Limit = 100
     hide_system: Annotated[

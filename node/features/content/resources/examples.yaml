@@ -61,7 +61,7 @@ RateLimit:
   spec: {requests_per_second: 100, per: address}
 ReplicationRule:
   name: releases
-  spec: {repositories: [team/**], tags: [v*], regions: [eu, us], deadline: 5m}
+  spec: {repositories: [team/**], tags: ["v[0-9]*"], regions: [eu, us], deadline: 5m}
 ResidencyRule:
   name: eu-only
   spec: {repositories: [payments/**], allowed_regions: [eu]}

@@ -9,7 +9,6 @@ from math import prod
 import msgspec
 
 from consensus.model import globs
-from consensus.model.rules import TagGlob
 
 MAX_GLOBS = 64  # In one field of a resource.
 MAX_PATTERN_LENGTH = 4096
@@ -32,7 +31,7 @@ def tag_globs(pattern: str) -> tuple[str, ...]:
     if "/" in pattern:
         raise InexactPattern(pattern)
     translated = (glob.replace("**", "*") for glob in _translate(pattern))
-    return tuple(glob for glob in translated if _is_valid(glob, TagGlob))
+    return tuple(glob for glob in translated if _is_valid(glob, globs.TagGlob))
 
 
 def repository_globs(pattern: str) -> tuple[str, ...]:

@@ -148,7 +148,7 @@ def full_names(source: RemoteRegistry, repositories: tuple[str, ...]) -> tuple[s
     """Return the source's names for repositories. On Docker Hub, `alpine` means `library/alpine`."""
     if "docker.io" not in source.host_names:
         return repositories
-    return tuple(name if "/" in name or "*" in name else f"library/{name}" for name in repositories)
+    return tuple(name if "/" in name or globs.has_wildcard(name) else f"library/{name}" for name in repositories)
 
 
 def _is_selected(name: str, options: CopyOptions) -> bool:

@@ -41,6 +41,7 @@ from node.telemetry.logs import timestamp
 MAX_SCANNED_EVENTS = 100_000
 MAX_CURSOR_BYTES = 32_768  # Before compression, without which the cursor of a large cluster would not fit in a URL.
 
+_Glob = Annotated[globs.TextGlob, Meta(max_length=255)]
 _Text = Annotated[str, Meta(max_length=255)]
 
 
@@ -56,8 +57,8 @@ class AuditQuery(ApiRequest, frozen=True):
     """A request for the audit records that match all of the given filters."""
 
     principal: Annotated[_Text, Meta(description="The principal, such as `user:alice`.")] = ""
-    repositories: Annotated[_Text, Meta(description="A glob that the record's repository must match.")] = ""
-    types: Annotated[_Text, Meta(description="A glob that the record's type must match, such as `login.*`.")] = ""
+    repositories: Annotated[_Glob, Meta(description="A glob that the record's repository must match.")] = ""
+    types: Annotated[_Glob, Meta(description="A glob that the record's type must match, such as `login.*`.")] = ""
     since: Annotated[_Text, Meta(description="The earliest time, in RFC 3339 format.")] = ""
     until: Annotated[_Text, Meta(description="The latest time, in RFC 3339 format.")] = ""
     after: Annotated[str, Meta(description="The `next` value of the previous page.")] = ""

@@ -296,7 +296,8 @@ def _is_visible(caller: Caller, project: str, granted: Iterable[str]) -> bool:
 
 def _has_action(caller: Caller, project: str, granted: Iterable[str], actions: frozenset[Action]) -> bool:
     # A deny rule for a single repository refuses a whole glob, so each glob is represented by a name that matches it.
-    names = {re.sub("[*?]", "0", glob) for glob in (repositories_of(project), *granted) if "/" in glob}
+    samples = [globs.sample_name(glob) for glob in (repositories_of(project), *granted) if "/" in glob]
+    names = {re.sub("[*?]", "0", sample) for sample in samples}
     return any(caller.allows(action, name) for name in names for action in actions)
 
 

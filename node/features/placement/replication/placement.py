@@ -9,6 +9,7 @@ from typing import Literal
 
 from msgspec.structs import replace
 
+from consensus.model.globs import sample_name
 from consensus.model.policy import MAX_PATTERNS, CurrentPolicy, DurabilityRule, ReplicationPolicy, ReplicationRule
 from consensus.model.projects import project_of
 from consensus.model.residency import DeniedRegions
@@ -115,17 +116,17 @@ def unsatisfiable_durability(policy: ReplicationPolicy, known_regions: Collectio
     the durability rules and the residency rules.
     """
     patterns_by_rule: dict[DurabilityRule, list[str]] = {}
-    for name in _sample_repositories(policy, (*policy.durability, *policy.project_durability)):
+    for pattern, name in _sample_repositories(policy, (*policy.durability, *policy.project_durability)):
         rule = durability_of(policy, name)
         if rule and _count_allowed(known_regions, non_quorum_regions(policy, name)) < rule.copies:
-            patterns_by_rule.setdefault(rule, []).append(name)
+            patterns_by_rule.setdefault(rule, []).append(pattern)
     return tuple(replace(rule, repositories=tuple(names[:MAX_PATTERNS])) for rule, names in patterns_by_rule.items())
 
 
 def _unsatisfiable_rules(policy: ReplicationPolicy) -> tuple[str, ...]:
     """Return the names of rules for which residency rules leave too few regions, for some repositories."""
     names = set()
-    for name in _sample_repositories(policy, policy.rules):
+    for _, name in _sample_repositories(policy, policy.rules):
         if denied := denied_regions(policy, name):
             names |= {
                 rule.name
@@ -139,24 +140,30 @@ def patterns_without_region(policy: ReplicationPolicy, known_regions: Collection
     """Return the patterns of residency rules for which all matching rules together allow none of `known_regions`."""
     if _count_allowed(known_regions, policy.restricted_regions):
         return []
-    patterns = _sample_repositories(policy, ())
-    return [pattern for pattern in patterns if not _count_allowed(known_regions, denied_regions(policy, pattern))]
+    samples = _sample_repositories(policy, ())
+    return [pattern for pattern, name in samples if not _count_allowed(known_regions, denied_regions(policy, name))]
 
 
 def _count_allowed(regions: Collection[str], denied: DeniedRegions) -> int:
     return len({region for region in regions if region not in denied})
 
 
-def _sample_repositories(policy: ReplicationPolicy, rules: Sequence[ReplicationRule | DurabilityRule]) -> list[str]:
+def _sample_repositories(
+    policy: ReplicationPolicy, rules: Sequence[ReplicationRule | DurabilityRule]
+) -> list[tuple[str, str]]:
     """Return the repository patterns of `rules` and then of the residency rules, without duplicates.
 
-    The patterns serve as sample repository names, which works because every pattern matches itself. MAX_SAMPLES and
-    MAX_MATCH_STEPS limit how many are returned, which bounds the time that the checks take.
+    Each comes with a sample name that it matches. MAX_SAMPLES and MAX_MATCH_STEPS limit how many are returned, which
+    bounds the time that the checks take.
     """
     matched = (*rules, *policy.residency)
     patterns = list(dict.fromkeys(pattern for rule in matched for pattern in rule.repositories))[:MAX_SAMPLES]
     steps = accumulate(len(pattern) * len(matched) for pattern in patterns)
-    return [pattern for pattern, total in zip(patterns, steps, strict=True) if total <= MAX_MATCH_STEPS]
+    return [
+        (pattern, sample_name(pattern))
+        for pattern, total in zip(patterns, steps, strict=True)
+        if total <= MAX_MATCH_STEPS
+    ]
 
 
 def _region_placement(

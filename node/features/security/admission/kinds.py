@@ -15,12 +15,12 @@ from node.features.security.admission.expression import compile_expression, unkn
 from node.features.security.inspection.model import SEVERITIES, Severity
 from node.features.security.scanning.catalogers import cluster_cataloger
 from node.features.security.scanning.coverage import NOT_COVERED_REASONS, GapReason
-from node.features.security.scanning.kinds import DigestText, Signers, Text
+from node.features.security.scanning.kinds import DigestText, ShortGlob, Signers
 from node.features.security.scanning.signatures import ADMISSION_KIND
 from node.resources.kinds import KindGroup, ResourceKind, Review
 
 _Choice = Literal["deny", "allow"]
-_Globs = Annotated[tuple[Text, ...], Meta(max_length=32)]
+_Globs = Annotated[tuple[ShortGlob, ...], Meta(max_length=32)]
 
 
 class ProvenanceRule(Signers, frozen=True):

@@ -8,6 +8,7 @@ from typing import Annotated, Any, Literal
 import msgspec
 from msgspec import Meta
 
+from consensus.model.globs import TextGlob
 from consensus.model.spec import ResourceSpec
 from consensus.system import clock
 from node.features.security.inspection.sandbox import IsolatedCall
@@ -183,7 +184,7 @@ class KeylessSigner(ResourceSpec, frozen=True):
 
     issuer: Annotated[str, Meta(min_length=1, max_length=500, description="The URL of the OIDC issuer.")]
     identity: Annotated[
-        str,
+        TextGlob,
         Meta(min_length=1, max_length=500, description="The email address or URI in the certificate, as a glob."),
     ]
     trusted_root: Annotated[

@@ -10,7 +10,7 @@ import msgspec
 from msgspec import Meta
 
 from consensus.errors import DECODE_ERRORS
-from consensus.model.globs import END, RepositoryGlob
+from consensus.model.globs import END, RepositoryGlob, TextGlob, without_classes
 from consensus.model.rules import ScopedSpec
 from consensus.model.spec import ResourceSpec, choices_from
 from consensus.state.read.rows import ResourceRows
@@ -34,6 +34,7 @@ DigestText = Annotated[
     str, Meta(pattern=f"^(sha256:[0-9a-f]{{64}}|sha512:[0-9a-f]{{128}}){END}", examples=[_EXAMPLE_DIGEST])
 ]
 Text = Annotated[str, Meta(min_length=1, max_length=200, pattern=f"^[^\\x00-\\x1f]+{END}")]
+ShortGlob = Annotated[TextGlob, Meta(min_length=1, max_length=200)]
 _Url = Annotated[str, Meta(max_length=2048, pattern=f"^https?://[!-~]+{END}", examples=["https://host.example.com"])]
 
 
@@ -111,7 +112,7 @@ class VulnerabilityException(ScopedSpec, frozen=True):
         ),
     ] = ()
     packages: Annotated[
-        tuple[Text, ...],
+        tuple[ShortGlob, ...],
         Meta(max_length=64, description="Names or globs of packages or of their source packages. The default is all."),
     ] = ()
     digests: Annotated[
@@ -123,7 +124,7 @@ class VulnerabilityException(ScopedSpec, frozen=True):
             return
         if not self.packages:
             raise ValueError("vulnerabilities or packages is required")
-        if not all(re.search(r"[^*?/]", pattern) for pattern in self.packages):
+        if not all(re.search(r"[^*?/]", without_classes(pattern)) for pattern in self.packages):
             raise ValueError("packages must not have a glob of only wildcards, unless vulnerabilities is set")
 
 

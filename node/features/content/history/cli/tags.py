@@ -10,6 +10,7 @@ from datetime import datetime
 import click
 import msgspec
 
+from consensus.model.globs import has_wildcard
 from consensus.model.names import RepositoryName
 from node.client.api import SLOW_TIMEOUT_SECONDS, ApiClient
 from node.client.connection import pass_client
@@ -106,7 +107,7 @@ def rollback(
     repositories, tags, digest = parts
     if at and to is not None:
         raise click.UsageError("--to and --at cannot be combined")
-    is_glob = any(character in "*?" for character in repositories + tags)
+    is_glob = has_wildcard(repositories + tags)
     if not at and (is_glob or keep_new):
         raise click.UsageError(f"{'a glob' if is_glob else '--keep-new'} needs --at")
     if digest:

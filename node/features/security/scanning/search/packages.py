@@ -6,7 +6,7 @@ import re
 from fnmatch import fnmatchcase
 from typing import NamedTuple
 
-from consensus.model.globs import has_wildcard
+from consensus.model.globs import CLASS_ADVICE, TEXT_CLASS, has_wildcard, without_classes
 from node.errors import InvalidRequest, Problem
 from node.features.security.inspection.advisories.parts import ECOSYSTEMS
 from node.features.security.inspection.advisories.ranges import is_order_doubtful, parse_version
@@ -17,7 +17,7 @@ MAX_COMPARISONS = 6
 
 _SCHEMES = {ecosystem.purl_type: ecosystem.scheme for ecosystem in ECOSYSTEMS.values()}
 _OS_TYPES = {ecosystem.purl_type for ecosystem in ECOSYSTEMS.values() if ecosystem.distro}
-_NAME = re.compile(r"@?[\w.:/+*?~ -]+")  # A leading @ belongs to an npm scope.
+_NAME = re.compile(rf"@?(?:[\w.:/+*?~ -]|{TEXT_CLASS})+")  # A leading @ belongs to an npm scope.
 _COMPARISON = re.compile(r"\s*(<=|>=|==|!=|<|>|=|)\s*(\w[\w.:+~^!-]*)\s*")
 _REPACKED = re.compile(r"[+~.](dfsg|ds|repack)[\d.]*$")  # Debian's suffix for a release from which it removed files.
 # The results of `_order` that each operator accepts.
@@ -54,12 +54,16 @@ class PackageFilter(NamedTuple):
             raise _invalid("put @ between the name and the version")
         if name.endswith("~"):
             raise _invalid("the operators are <, <=, ==, !=, >= and >")
-        if name.count("*") + name.count("?") > MAX_WILDCARDS:
+
+        simplified = without_classes(name)
+        if simplified.count("*") + simplified.count("?") > MAX_WILDCARDS:
             raise _invalid(f"a name can have at most {MAX_WILDCARDS} wildcards")
-        if has_wildcard(name) and not re.search("[A-Za-z0-9]{2}", name):
+        if has_wildcard(name) and not re.search("[A-Za-z0-9]{2}", simplified):
             raise _invalid("a name with wildcards needs two letters or digits in a row")
 
         versions = text[match.end() :]
+        if versions.startswith("["):
+            raise _invalid(CLASS_ADVICE)
         return cls(normalize_name(name), _parse_comparisons(versions) if versions else ())
 
     @property
@@ -70,13 +74,14 @@ class PackageFilter(NamedTuple):
     @property
     def longest_word(self) -> str:
         """A text that is in the lowercase URL of every package with an accepted name."""
-        return max(re.split("[^a-z0-9]", self.name), key=len)
+        return max(re.split("[^a-z0-9]", without_classes(self.name)), key=len)
 
     def accepts_name(self, name: str) -> bool:
         """Return whether the name matches, with or without its Maven group. A `*` also matches slashes."""
         full_name = normalize_name(name)
         without_maven_group = full_name.rpartition(":")[2]
-        return not self.name or fnmatchcase(full_name, self.name) or fnmatchcase(without_maven_group, self.name)
+        pattern = self.name.replace("[!", "[!/")  # A character class never matches a slash.
+        return not pattern or fnmatchcase(full_name, pattern) or fnmatchcase(without_maven_group, pattern)
 
     def is_part_of(self, name: str) -> bool:
         """Return whether the name contains the one that is searched for, apart from wildcards at its ends."""

@@ -23,6 +23,7 @@ from node.schemas.resources import ResourceDocument
         ("ReplicationRule", "tags: [v1]", "regions must list"),
         ("ReplicationRule", "regions: ap", "expected array"),
         ("ReplicationRule", "mode: prefetch, tags: [v1]", "tags cannot be set"),
+        ("ReplicationRule", "regions: [ap], tags: ['v[9-0]']", "ascending ranges"),
         ("ResidencyRule", "regions: [eu]", "`allowed_regions` or `denied_regions`"),
         ("ResidencyRule", "tags: [v1]", "only a ReplicationRule"),
         ("ResidencyRule", "disallowed_regions: [us]", "meridian explain ResidencyRule"),

@@ -45,6 +45,7 @@ def test_a_package_is_selected_by_name_source_or_glob(pattern: str, url: str, ap
     [
         ({}, "vulnerabilities or packages is required"),
         ({"packages": ["a", "**"]}, "only wildcards"),
+        ({"packages": ["[a-z]*"]}, "only wildcards"),
     ],
 )
 def test_invalid_exceptions(fields: dict[str, Any], problem: str) -> None:

@@ -59,3 +59,9 @@ def test_versions(text: str, package_type: str, version: str, expected: bool | N
 def test_malformed_and_costly_texts_are_rejected(text: str) -> None:
     with pytest.raises(InvalidRequest, match="Write it like"):
         PackageFilter.parse(text)
+
+
+def test_character_class_matches_one_character_except_a_slash() -> None:
+    search = PackageFilter.parse("lib[!abcdef]x<2")
+    assert [name for name in ("lib1x", "libax", "lib/x") if search.accepts_name(name)] == ["lib1x"]
+    assert search.longest_word == "lib"

@@ -18,7 +18,7 @@
     ├── ManifestIncomplete      the manifest references blobs or manifests that are not in the repository
     ├── WriteQuorumNotMet       the pushed blobs are in fewer regions than the replication policy requires
     ├── RegionDenied            the repository's blobs may not be stored in this region or pass through it
-    ├── RuleViolated            an immutability rule, a tag naming rule or a quota forbids the change
+    ├── RuleViolated            a tag rule or a quota forbids the change
     ├── SizeConflict            the digest is already recorded with a different size
     ├── TagConflict             the tag does not point to the expected manifest
     ├── ConditionFailed         the digest does not satisfy If-Match or If-None-Match
@@ -42,7 +42,7 @@ from consensus.model.names import Digest, Reference, RepositoryName, Tag
 from consensus.model.project_limits import is_creator_quota, is_project_quota
 from consensus.model.projects import project_of, split_name
 from consensus.model.residency import DeniedRegions
-from consensus.model.rules import Rules, TagNamingRule, Violation, attachment_subject
+from consensus.model.rules import Rules, TagRule, Violation, attachment_subject
 from node.units import format_duration, format_size
 from replication.durability.quorum import MissingCopies
 
@@ -248,7 +248,7 @@ class ImageRefused(RegistryError):
 
 
 class RuleViolated(RegistryError):
-    """A rule or a quota forbids the change. With `rules`, the message lists the patterns of a tag naming rule."""
+    """A rule or a quota forbids the change. With `rules`, the message lists the patterns of a tag rule."""
 
     def __init__(self, violation: Violation, rules: Rules | None = None) -> None:
         if violation.kind == "project":
@@ -301,23 +301,23 @@ def _describe_tag_rule(violation: Violation, rules: Rules | None) -> str:
     project, _ = split_name(name)
     owner = f"a maintainer of project {project}" if project else "an administrator"
     if violation.kind == "move":
-        return f"{tag} is immutable: ImmutabilityRule {name} forbids moving it. Use a new tag."
+        return f"{tag} is immutable: TagRule {name} forbids moving it. Use a new tag."
     if violation.kind == "delete":
         return (
-            f"{tag} is immutable: ImmutabilityRule {name} forbids deleting it or its image. "
+            f"{tag} is immutable: TagRule {name} forbids deleting it or its image. "
             f"To allow that, {owner} can change the rule."
         )
 
-    rule = rules.naming.all.get(name) if rules else None
-    reason = describe_naming_rule(rule) if rule else "refuses it"
+    rule = rules.tags.all.get(name) if rules else None
+    reason = describe_allowed_names(rule) if rule else "refuses it"
     advice = "Use another tag."
     if attachment_subject(violation.tag):
         advice = f"If a tool attaches it to an image, delete it at its source, or ask {owner} to allow it."
-    return f"{tag} is not allowed: TagNamingRule {name} {reason}. {advice}"
+    return f"{tag} is not allowed: TagRule {name} {reason}. {advice}"
 
 
-def describe_naming_rule(rule: TagNamingRule) -> str:
-    """Return the patterns of a rule as a phrase that follows its name."""
+def describe_allowed_names(rule: TagRule) -> str:
+    """Return the tag names that a rule allows and denies, as a phrase that follows its name."""
     allowed = [f'"{pattern}"' for pattern in rule.allow]
     if rule.allow_versions:
         allowed.append("semantic versions such as v1.2.3")

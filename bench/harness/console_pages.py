@@ -19,7 +19,7 @@ def project_documents(project: str, regions: Sequence[str], *, has_webhook: bool
         "Robot": {"description": "Pushes the builds."},
         "RoleBinding": {"subjects": [f"user:{project}-lead"], "role": "maintainer"},
         "RetentionPolicy": {"keep_last": 20, "keep_younger_than": "30d", "interval": "0s"},
-        "ImmutabilityRule": {"tags": ["release-*"]},
+        "TagRule": {"immutable": ["release-*"]},
         "ReplicationRule": {"regions": list(regions), "tags": ["release-*"]},
         "AdmissionPolicy": {"mode": "warn", "vulnerabilities": {"deny_severity": "high"}},
     }

@@ -106,8 +106,8 @@ def project_documents(number: int) -> Iterator[Document]:
     for robot in range(ROBOTS):
         yield owned("Robot", f"ci-{robot}")
         yield owned("RoleBinding", f"robot-{robot}", subjects=[f"robot:{project}/ci-{robot}"], role="writer")
-    yield owned("ImmutabilityRule", "releases", tags=["v*"], except_tags=["*-rc"])
-    yield owned("TagNamingRule", "names", allow=["build-*", "latest"], allow_versions=True)
+    yield owned("TagRule", "releases", immutable=["v*"], except_tags=["*-rc"])
+    yield owned("TagRule", "names", allow=["build-*", "latest"], allow_versions=True)
     yield owned("RetentionPolicy", "builds", tags=["build-*"], keep_last=10_000)
     yield owned("Webhook", "releases", url="https://ci.example.com/hook", events=["tag.*"], tags=["v*"])
 

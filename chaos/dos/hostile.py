@@ -195,7 +195,7 @@ class HostileProject:
         return status
 
     def _change_resources(self, number: int) -> int:
-        rule = resource("ImmutabilityRule", f"churn-{number % 8}", {"tags": [f"never-{number}"]}, PROJECT)
+        rule = resource("TagRule", f"churn-{number % 8}", {"immutable": [f"never-{number}"]}, PROJECT)
         member = {"subjects": [f"user:nobody-{number}"], "role": "reader"}
         binding = resource("RoleBinding", f"churn-{number % 8}", member, PROJECT)
         status, _ = self._maintainer.send(apply(rule if number % 2 else binding), number)

@@ -165,7 +165,7 @@ class DrillRunner:
     async def _prepare(self) -> None:
         try:
             await self._prober.prepare()
-            await self._prober.prepare()  # This moves the shared tag, which an immutability rule could forbid.
+            await self._prober.prepare()  # This moves the shared tag, which a tag rule could forbid.
             await remove_canaries(self._target, self._prober)  # Do not start what cannot be cleaned up.
             self._prober.images.clear()
             self._prober.history.clear()

@@ -1,4 +1,4 @@
-"""The resource kinds that the state machine enforces: immutable tags, tag names, quotas and pins.
+"""The resource kinds that the state machine enforces: tag rules, quotas and pins.
 
 Every member makes these decisions when it applies a command, so they must never change after their release.
 """
@@ -23,10 +23,9 @@ from consensus.model.resource_index import ResourceIndex
 from consensus.model.spec import ResourceSpec
 
 COSIGN_SUFFIXES = (".sig", ".att", ".sbom")
-IMMUTABILITY_KIND = "ImmutabilityRule"
-NAMING_KIND = "TagNamingRule"
+TAG_RULE_KIND = "TagRule"
 QUOTA_KIND = "Quota"
-RULE_KINDS = (IMMUTABILITY_KIND, NAMING_KIND, QUOTA_KIND)
+RULE_KINDS = (TAG_RULE_KIND, QUOTA_KIND)
 PIN_KIND = "Pin"
 AUTOMATIC_PIN_PREFIX = "auto-"  # Of the pins that were not applied as resources. Only those are deleted on expiry.
 SETTINGS_KIND = "ClusterSettings"
@@ -51,35 +50,21 @@ class ScopedSpec(ResourceSpec, frozen=True):
     repositories: RepositoryGlobs
 
 
-class ImmutabilityRule(ScopedSpec, frozen=True):
-    """A rule that keeps tags from being moved or deleted. Pushing the same digest again always succeeds.
+class TagRule(ScopedSpec, frozen=True):
+    """A rule that makes tags immutable, or restricts their names. A tag must satisfy every rule of its repository.
 
-    The tags of cosign, such as `sha256-<digest>.sig`, and lists of referrers under `sha256-<digest>` are exempt.
+    Pushing the same digest to a tag again always succeeds. The tags of cosign, such as `sha256-<digest>.sig`, and lists
+    of referrers under `sha256-<digest>` are exempt, except from the globs in `deny` that start with `sha256-`.
     """
 
-    tags: Annotated[TagGlobs, Meta(min_length=1, description="Globs of the protected tags.")] = ("*",)
-    except_tags: Annotated[TagGlobs, Meta(description="Globs of the tags that this rule does not protect.")] = ()
-    allow_move: Annotated[bool, Meta(description="Whether a protected tag can be pointed at another image.")] = False
+    immutable: Annotated[
+        TagGlobs, Meta(description="Globs of the tags that cannot be moved or deleted."), Meta(title="Immutable tags")
+    ] = ()
+    except_tags: Annotated[TagGlobs, Meta(description="Globs of the tags to leave out of `immutable`.")] = ()
+    allow_move: Annotated[bool, Meta(description="Whether an immutable tag can be pointed at another image.")] = False
     allow_delete: Annotated[
-        bool, Meta(description="Whether clients and retention policies can delete a protected tag.")
+        bool, Meta(description="Whether clients and retention policies can delete an immutable tag.")
     ] = False
-
-    def __post_init__(self) -> None:
-        if self.allow_move and self.allow_delete:
-            raise ValueError("allow_move and allow_delete are both true, so the rule would have no effect")
-
-    def protects(self, tag: str) -> bool:
-        """Return whether the rule selects a tag."""
-        return globs.matches(self.tags, tag) and not globs.matches(self.except_tags, tag)
-
-
-class TagNamingRule(ScopedSpec, frozen=True):
-    """A rule on the names of the tags that can be created or moved. A tag must satisfy every rule of its repository.
-
-    The tags of cosign, such as `sha256-<digest>.sig`, and lists of referrers under `sha256-<digest>` are exempt,
-    except from the globs in `deny` that start with `sha256-`.
-    """
-
     allow: Annotated[
         TagGlobs, Meta(description="Globs of the allowed tags. Other tags are refused."), Meta(title="Allowed tags")
     ] = ()
@@ -93,11 +78,19 @@ class TagNamingRule(ScopedSpec, frozen=True):
     ] = ()
 
     def __post_init__(self) -> None:
-        if not (self.allow or self.allow_versions or self.deny):
-            raise ValueError("allow, allow_versions or deny is required")
+        if not (self.immutable or self.allow or self.allow_versions or self.deny):
+            raise ValueError("immutable, allow, allow_versions or deny is required")
+        if not self.immutable and (self.except_tags or self.allow_move or self.allow_delete):
+            raise ValueError("except_tags, allow_move and allow_delete have no effect without immutable")
+        if self.allow_move and self.allow_delete:
+            raise ValueError("allow_move and allow_delete are both true, so immutable would have no effect")
+
+    def protects(self, tag: str) -> bool:
+        """Return whether the rule makes a tag immutable."""
+        return globs.matches(self.immutable, tag) and not globs.matches(self.except_tags, tag)
 
     def accepts(self, tag: str) -> bool:
-        """Return whether a tag satisfies the rule."""
+        """Return whether the rule allows the name of a tag."""
         if globs.matches(self.deny, tag):
             return False
         if not self.allow and not self.allow_versions:
@@ -188,8 +181,7 @@ class Pin(ResourceSpec, frozen=True):
 
 # The kinds whose specs the state machine decodes.
 ENFORCED_SPECS: dict[str, type[ResourceSpec]] = {
-    IMMUTABILITY_KIND: ImmutabilityRule,
-    NAMING_KIND: TagNamingRule,
+    TAG_RULE_KIND: TagRule,
     QUOTA_KIND: Quota,
     PIN_KIND: Pin,
     SETTINGS_KIND: ProjectSettings,
@@ -270,8 +262,7 @@ class _Selector:
             yield from self._names_by_glob[glob]
 
 
-_IMMUTABILITY_RULES = RuleIndex(IMMUTABILITY_KIND, ImmutabilityRule)
-_NAMING_RULES = RuleIndex(NAMING_KIND, TagNamingRule)
+_TAG_RULES = RuleIndex(TAG_RULE_KIND, TagRule)
 _QUOTAS = RuleIndex(QUOTA_KIND, Quota)
 
 
@@ -279,12 +270,15 @@ class Rules:
     """The resources of the kinds in RULE_KINDS. It is false if empty. `fill` is like `ReadTxn.indexed`."""
 
     def __init__(self, fill: Callable[[RuleIndex[Any]], RuleIndex[Any]]) -> None:
-        self.immutability: RuleIndex[ImmutabilityRule] = fill(_IMMUTABILITY_RULES)
-        self.naming: RuleIndex[TagNamingRule] = fill(_NAMING_RULES)
+        self.tags: RuleIndex[TagRule] = fill(_TAG_RULES)
         self.quotas: RuleIndex[Quota] = fill(_QUOTAS)
 
     def __bool__(self) -> bool:
-        return bool(self.immutability.all or self.naming.all or self.quotas.all)
+        return bool(self.tags.all or self.quotas.all)
+
+    def protecting(self, repository: str) -> dict[str, TagRule]:
+        """Return the rules that make some tags of a repository immutable, sorted by name."""
+        return {name: rule for name, rule in self.tags.of(repository).items() if rule.immutable}
 
     def check_tag(
         self,
@@ -297,18 +291,19 @@ class Rules:
     ) -> Violation | None:
         """Return the first rule that forbids a change to a tag, or None.
 
-        Signing tools move their tags, so a tag that `holds_attachment` is exempt from immutability rules. A tag that
-        `gets_attachment` through the change is exempt from naming rules, unless one denies such tags by name.
+        Signing tools move their tags, so a tag that `holds_attachment` is never immutable. A tag that
+        `gets_attachment` through the change can have any name, unless a rule denies such tags by name.
         """
+        rules = self.tags.of(repository)
         if change != "create" and not holds_attachment:
-            for name, rule in self.immutability.of(repository).items():
+            for name, rule in rules.items():
                 is_allowed = rule.allow_move if change == "move" else rule.allow_delete
                 if not is_allowed and rule.protects(tag):
                     return Violation(change, name, repository, tag)
 
         if change != "delete":
-            for name, naming in self.naming.of(repository).items():
-                is_accepted = naming.accepts_attachment(tag) if gets_attachment else naming.accepts(tag)
+            for name, rule in rules.items():
+                is_accepted = rule.accepts_attachment(tag) if gets_attachment else rule.accepts(tag)
                 if not is_accepted:
                     return Violation("name", name, repository, tag)
         return None

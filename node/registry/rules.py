@@ -130,7 +130,7 @@ def _uncounted(
 async def check_tags_deletable(views: StateReader, repository: RepositoryName, digest: Digest, batch: int) -> None:
     """Raise RuleViolated if a rule protects any tag of a manifest. The local state must be up to date."""
     rules = views.read_local(ReadTxn.rules)
-    if not rules.immutability.of(repository.value):
+    if not rules.protecting(repository.value):
         return
 
     next_tags = partial(queries.tags_after, repository=repository, manifest=digest, limit=batch)

@@ -293,7 +293,7 @@ class Metrics:
         )
         self.rule_refusals: Counter = Counter(
             "meridian_rule_refusals_total",
-            "Requests refused by an immutability rule (move, delete), a naming rule (name), a quota (bytes, tags, "
+            "Requests refused by a tag rule (move, delete, name), a quota (bytes, tags, "
             "repositories, metadata) or require_project (project).",
             ["kind"],
         )

@@ -103,7 +103,7 @@ def run_pipeline(shell: Shell) -> None:
 
     Path("payments.yaml").write_text("---\n".join(text for text in documents if "kind: RetentionPolicy" in text))
     deleted = re.findall(r"(\S+) deleted", shell.run("apply -f payments.yaml", user=pipeline))
-    assert deleted == ["ImmutabilityRule/payments/releases", "Webhook/payments/deploy"]
+    assert deleted == ["TagRule/payments/releases", "Webhook/payments/deploy"]
 
 
 def test_lead_follows_the_guide_alone(company: Company) -> None:

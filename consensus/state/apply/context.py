@@ -79,7 +79,7 @@ class ApplyContext:
         return self._cache.index(self.connection, empty, self._mod_index((empty.kind,)))
 
     def rules(self) -> Rules:
-        """Return the immutability rules, the tag naming rules and the quotas."""
+        """Return the tag rules and the quotas."""
         return self._cache.result(Rules, self._mod_index(RULE_KINDS), lambda: Rules(self.indexed))
 
     def _mod_index(self, kinds: tuple[str, ...]) -> int:

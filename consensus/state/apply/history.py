@@ -326,7 +326,7 @@ def _restore_steps(ctx: ApplyContext, steps: list[tuple[int, RemovalStep]], reas
         else:
             steps += _restore_manifests(ctx, plan.restores, reason)  # noqa: B909
             for tag in existing:
-                # An image comes back with all of its attachments, even if a naming rule would refuse new ones.
+                # An image comes back with all of its attachments, even if a tag rule would refuse new ones.
                 is_attachment = attachment_subject(tag.name) is not None
                 named = repository_by_id(ctx, repository)
                 _restore_tag(ctx, named, tag, tag.digest or step.digest, reason, is_exempt=is_attachment)

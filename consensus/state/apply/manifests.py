@@ -351,7 +351,7 @@ def _check_pullable(
     existing = _find_manifest(ctx, repository, stored.id)
     if existing is None or existing.media_type == command.facts.media_type:
         return None
-    if is_opaque(existing.media_type) and not ctx.rules().immutability.of(command.repository.value):
+    if is_opaque(existing.media_type) and not ctx.rules().protecting(command.repository.value):
         return None
 
     # With another media type, the manifest could lose its references, and clients could reject it.

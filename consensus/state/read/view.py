@@ -449,7 +449,7 @@ class ReadTxn:
         return CurrentPolicy(version, set_ms, self.compiled(_POLICY_KINDS, build_policy))
 
     def rules(self) -> Rules:
-        """Return the immutability rules, the tag naming rules and the quotas."""
+        """Return the tag rules and the quotas."""
         return self._compiled.result(Rules, self.kind_mod_index(*RULE_KINDS), lambda: Rules(self.indexed))
 
     def project_limits(self) -> ProjectLimits:

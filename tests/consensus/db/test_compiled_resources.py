@@ -16,7 +16,7 @@ from consensus.db import files
 from consensus.log.port import Entry
 from consensus.model import globs
 from consensus.model.resource_index import ResourceIndex, StoredResource
-from consensus.model.rules import IMMUTABILITY_KIND, ImmutabilityRule, Rules
+from consensus.model.rules import TAG_RULE_KIND, Rules, TagRule
 from consensus.state.apply.context import ApplyContext
 from consensus.state.apply.resources import write_resources
 from consensus.state.commands.base import Command, Envelope
@@ -32,10 +32,10 @@ GLOBS = ("**", "r", "r/**", "r/*", "r*", "s/app", "*/app", "r/?pp", "**/app")
 REPOSITORIES = ("r", "r/app", "r/a/app", "rs/app", "s/app", "app")
 
 SPECS = st.lists(st.sampled_from(GLOBS), min_size=1, max_size=3).map(
-    lambda repositories: msgspec.json.encode({"repositories": repositories})
+    lambda repositories: msgspec.json.encode({"repositories": repositories, "immutable": ["*"]})
 )
 WRITES = st.dictionaries(st.sampled_from(NAMES), st.none() | SPECS, min_size=1, max_size=3).map(
-    lambda specs: WriteResources(tuple(ResourceWrite(IMMUTABILITY_KIND, *write) for write in specs.items()))
+    lambda specs: WriteResources(tuple(ResourceWrite(TAG_RULE_KIND, *write) for write in specs.items()))
 )
 # A push that moves the tag is rolled back if a rule protects it.
 PUSHES = st.sampled_from([put(b"first", "v1"), put(b"second", "v1")])
@@ -61,18 +61,18 @@ def apply_context(node: StateNode) -> ApplyContext:
 
 
 def check_rules(rules: Rules, stored: list[StoredResource]) -> None:
-    expected = {resource.name: msgspec.json.decode(resource.spec, type=ImmutabilityRule) for resource in stored}
-    assert list(rules.immutability.all.items()) == list(expected.items())
+    expected = {resource.name: msgspec.json.decode(resource.spec, type=TagRule) for resource in stored}
+    assert list(rules.tags.all.items()) == list(expected.items())
     for repository in REPOSITORIES:
         selected = [(name, rule) for name, rule in expected.items() if globs.matches(rule.repositories, repository)]
-        assert list(rules.immutability.of(repository).items()) == selected
+        assert list(rules.tags.of(repository).items()) == selected
     for project in ("", "r", "s", "r/nested"):
         names = [name for name in expected if name.rpartition("/")[0] == project]
-        assert list(rules.immutability.in_project(project)) == names
+        assert list(rules.tags.in_project(project)) == names
 
 
 def read_stored(node: StateNode) -> list[StoredResource]:
-    return node.views.read_local(lambda txn: list_resources(txn, IMMUTABILITY_KIND))
+    return node.views.read_local(lambda txn: list_resources(txn, TAG_RULE_KIND))
 
 
 @pytest.mark.slow
@@ -107,8 +107,8 @@ def test_updated_index_equals_a_fresh_one(steps: list[tuple[tuple[list[Command],
 
 
 def rule(name: str, glob: str | None) -> WriteResources:
-    spec = msgspec.json.encode({"repositories": [glob]}) if glob else None
-    return WriteResources((ResourceWrite(IMMUTABILITY_KIND, name, spec),))
+    spec = msgspec.json.encode({"repositories": [glob], "immutable": ["*"]}) if glob else None
+    return WriteResources((ResourceWrite(TAG_RULE_KIND, name, spec),))
 
 
 def test_changes_of_an_unfinished_entry_are_not_cached(node: StateNode) -> None:
@@ -117,11 +117,11 @@ def test_changes_of_an_unfinished_entry_are_not_cached(node: StateNode) -> None:
     ctx.index = node.state.applied + 1
     ctx.write("SAVEPOINT command")
     write_resources(ctx, rule("r/undone", "r/**"))
-    assert list(ctx.rules().immutability.all) == ["r/one", "r/undone"]
+    assert list(ctx.rules().tags.all) == ["r/one", "r/undone"]
 
     ctx.write("ROLLBACK TO command")
     write_resources(ctx, rule("r/two", "r/**"))
-    assert list(ctx.rules().immutability.all) == ["r/one", "r/two"]
+    assert list(ctx.rules().tags.all) == ["r/one", "r/two"]
     ctx.write("RELEASE command")
 
 

@@ -1,20 +1,18 @@
-"""Tests for the specs of immutability rules, tag naming rules, quotas and pins."""
+"""Tests for the specs of tag rules, quotas and pins."""
 
 import msgspec
 import pytest
 
 from consensus.model.names import Digest
 from consensus.model.rules import (
-    IMMUTABILITY_KIND,
-    NAMING_KIND,
     PIN_KIND,
     PINS,
-    ImmutabilityRule,
+    TAG_RULE_KIND,
     Pin,
     Quota,
     Rules,
     TagChange,
-    TagNamingRule,
+    TagRule,
     Version,
     Violation,
     attachment_subject,
@@ -25,9 +23,9 @@ from consensus.model.rules import (
 DIGEST = Digest("sha256", "ab" * 32)
 PIN = {"repository": "app", "digest": str(DIGEST), "expires": "1970-01-01T00:00:01Z"}
 ROWS = [
-    (IMMUTABILITY_KIND, "releases", b'{"repositories":["**/app"],"tags":["v*"],"except_tags":["*-rc"]}'),
-    (IMMUTABILITY_KIND, "all", b'{"repositories":["prod/*"],"allow_delete":true}'),
-    (NAMING_KIND, "names", b'{"repositories":["prod/*"],"allow":["rc-*"],"allow_versions":true,"deny":["*-dev"]}'),
+    (TAG_RULE_KIND, "releases", b'{"repositories":["**/app"],"immutable":["v*"],"except_tags":["*-rc"]}'),
+    (TAG_RULE_KIND, "all", b'{"repositories":["prod/*"],"immutable":["*"],"allow_delete":true}'),
+    (TAG_RULE_KIND, "names", b'{"repositories":["prod/*"],"allow":["rc-*"],"allow_versions":true,"deny":["*-dev"]}'),
 ]
 RULES = Rules(lambda index: index.filled(ROWS))
 
@@ -74,10 +72,10 @@ def test_attachment_subject() -> None:
 @pytest.mark.parametrize(
     ("spec_type", "spec", "message"),
     [
-        (ImmutabilityRule, {"repositories": ["a"], "allow_move": True, "allow_delete": True}, "no effect"),
-        (ImmutabilityRule, {"repositories": ["a"], "tags": []}, "length >= 1"),
-        (TagNamingRule, {"repositories": ["a"]}, "is required"),
-        (TagNamingRule, {"repositories": ["a"], "allow": ["a/b"]}, "matching regex"),
+        (TagRule, {"repositories": ["a"], "immutable": ["*"], "allow_move": True, "allow_delete": True}, "no effect"),
+        (TagRule, {"repositories": ["a"], "immutable": [], "deny": ["*"], "except_tags": ["v*"]}, "without immutable"),
+        (TagRule, {"repositories": ["a"]}, "is required"),
+        (TagRule, {"repositories": ["a"], "allow": ["a/b"]}, "matching regex"),
         (Quota, {"repositories": []}, "length >= 1"),
         (Quota, {"repositories": ["a"], "max_bytes": -1}, ">= 0"),
         (Quota, {"repositories": ["a"], "max_tags": 2**63}, "<="),

@@ -150,7 +150,7 @@ def run_query(reader: StateReader, query: Query) -> tuple[object, int]:
         assert txn.applied == files.read_meta(txn._connection).applied
     assert txn.mod_index <= txn.applied
     if isinstance(result, Rules):
-        result = result.immutability.all, result.naming.all, result.quotas.all
+        result = result.tags.all, result.quotas.all
     if isinstance(result, ResourceIndex):
         result = result.all
     if isinstance(result, ProjectLimits):

@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from consensus.model.manifest import OCI_INDEX
 from consensus.model.names import RepositoryName, Tag
-from consensus.model.rules import NAMING_KIND
+from consensus.model.rules import TAG_RULE_KIND
 from consensus.state.apply import promotion
 from consensus.state.commands.base import ResultReason
 from consensus.state.commands.images import PromoteImages, Promotion
@@ -78,7 +78,7 @@ def test_every_image_is_read_from_the_state_before_the_promotion(images: ImageNo
 )
 def test_refused_promotion_copies_nothing(images: ImageNode, last: Promotion, reason: ResultReason) -> None:
     images.run(*MULTI, manifest("amd", into="odd", media_type=OCI_INDEX))
-    images.run(resource(NAMING_KIND, repositories=["prod"], deny=["denied"]))
+    images.run(resource(TAG_RULE_KIND, repositories=["prod"], deny=["denied"]))
     assert images.refuse(promote(image("index", "v1"), last)).reason is reason
 
 

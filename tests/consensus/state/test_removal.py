@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from consensus.model.names import Tag
-from consensus.model.rules import IMMUTABILITY_KIND, PIN_KIND, RETENTION_KIND
+from consensus.model.rules import PIN_KIND, RETENTION_KIND, TAG_RULE_KIND
 from consensus.state.apply import history, removal
 from consensus.state.commands.base import MAX_TIME_MS, Command, ResultReason
 from consensus.state.commands.images import LastPull, PurgeImages, RecordPulls, RestoreImages
@@ -78,7 +78,7 @@ def test_removal_keeps_whatever_a_tag_an_index_or_a_subject_needs(images: ImageN
         (MoveTags((TagMove(REPOSITORY, Tag("v2"), None, digest("app")),), "rollback"), {"v2"}),
         (manifest("index", children=["app"]), set()),
         (pin("app"), {"v1"}),
-        (resource(IMMUTABILITY_KIND, repositories=["r"], allow_move=True), {"v1"}),
+        (resource(TAG_RULE_KIND, repositories=["r"], immutable=["*"], allow_move=True), {"v1"}),
     ],
     ids=["push", "push by digest", "pull", "move", "new tag", "new index", "pin", "immutability"],
 )
@@ -208,7 +208,7 @@ def test_purge_removes_the_content_and_the_blobs_that_nothing_else_needs(images:
 
 def test_purge_needs_force_for_an_immutable_tag_and_never_breaks_a_tag(images: ImageNode) -> None:
     images.run(manifest("app", blobs=["layer"]), manifest("index", "v1", children=["app"]))
-    images.run(resource(IMMUTABILITY_KIND, repositories=["r"]))
+    images.run(resource(TAG_RULE_KIND, repositories=["r"], immutable=["*"]))
     images.run(purge("v1=index", "index", "app"), purge("app", "index", force=True))
     assert (images.tags(), images.manifests(), links(images)) == ({"v1": "index"}, {"app", "index"}, {"layer"})
     images.run(purge("v1=index", "index", "app", force=True))

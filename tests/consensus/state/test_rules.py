@@ -1,4 +1,4 @@
-"""Tests that applying commands enforces immutable tags, tag naming rules and quotas."""
+"""Tests that applying commands enforces tag rules and quotas."""
 
 import json
 import sqlite3
@@ -18,11 +18,10 @@ from consensus.model import globs
 from consensus.model.manifest import OCI_INDEX
 from consensus.model.names import RepositoryName
 from consensus.model.rules import (
-    IMMUTABILITY_KIND,
-    NAMING_KIND,
     PIN_KIND,
     QUOTA_KIND,
     RULE_KINDS,
+    TAG_RULE_KIND,
     Violation,
 )
 from consensus.state.commands.base import Command, CommandResult, ResultReason, ResultStatus
@@ -67,7 +66,7 @@ CHANGES: dict[str, tuple[str, Command]] = {
 def test_immutable_tag_changes_only_as_its_rule_allows(images: ImageNode, case: str, allowed: str) -> None:
     change, command = CHANGES[case]
     allowances: dict[str, Any] = {f"allow_{allowed}": True} if allowed else {}
-    rule = resource(IMMUTABILITY_KIND, repositories=["r"], tags=["v*"], **allowances)
+    rule = resource(TAG_RULE_KIND, repositories=["r"], immutable=["v*"], **allowances)
     images.run(rule, manifest("old", "v1"), manifest("spare"))
     if change == allowed:
         images.run(command)
@@ -79,21 +78,23 @@ def test_immutable_tag_changes_only_as_its_rule_allows(images: ImageNode, case: 
 
 
 def test_immutable_tag_can_be_pushed_again_and_signed_twice(images: ImageNode) -> None:
-    images.run(resource(IMMUTABILITY_KIND, repositories=["**"]), manifest("app", "v1"), manifest("app", "v1"))
+    images.run(
+        resource(TAG_RULE_KIND, repositories=["**"], immutable=["*"]), manifest("app", "v1"), manifest("app", "v1")
+    )
     images.run(manifest("one", signature_tag("app")), manifest("two", signature_tag("app")))
     assert images.tags() == {"v1": "app", signature_tag("app"): "two"}
 
 
 def test_staged_push_obeys_the_rules_until_they_are_deleted(images: ImageNode) -> None:
     *parts, staged = staged_put(REPOSITORY, encode_command(manifest("new", "v1")))
-    images.run(resource(IMMUTABILITY_KIND, repositories=["r"]), manifest("old", "v1"), *parts)
+    images.run(resource(TAG_RULE_KIND, repositories=["r"], immutable=["*"]), manifest("old", "v1"), *parts)
     assert images.refuse(staged).violation == Violation("move", "rule", "r", "v1")
-    images.run(resource(IMMUTABILITY_KIND), staged)
+    images.run(resource(TAG_RULE_KIND), staged)
     assert images.tags() == {"v1": "new"}
 
 
 def test_naming_rule_refuses_new_tags_but_old_ones_can_be_deleted(images: ImageNode) -> None:
-    images.run(manifest("old", "v1"), resource(NAMING_KIND, repositories=["*"], allow_versions=True))
+    images.run(manifest("old", "v1"), resource(TAG_RULE_KIND, repositories=["*"], allow_versions=True))
     assert images.refuse(manifest("new", "1.0.0", "v2", into="s")).violation == Violation("name", "rule", "s", "v2")
     images.run(manifest("new", "1.0.0"), DeleteTag(REPOSITORY, V1, None))
 
@@ -127,8 +128,8 @@ def test_quota_that_is_exceeded_allows_whatever_adds_nothing(images: ImageNode) 
 
 def test_installed_snapshot_brings_its_own_rules(images: ImageNode, tmp_path: Path) -> None:
     with closing(ImageNode(tmp_path / "other")) as other:
-        other.run(resource(NAMING_KIND, repositories=["r"], deny=["v1"]), manifest("a"))
-        images.run(resource(NAMING_KIND, repositories=["r"], deny=["v2"]), manifest("a"), manifest("b"))
+        other.run(resource(TAG_RULE_KIND, repositories=["r"], deny=["v1"]), manifest("a"))
+        images.run(resource(TAG_RULE_KIND, repositories=["r"], deny=["v2"]), manifest("a"), manifest("b"))
         other.state.install(snapshot_of(images.state, tmp_path / "snapshot"))
         assert [other.propose(manifest("a", tag)).violation is None for tag in ("v1", "v2")] == [True, False]
 
@@ -147,18 +148,16 @@ def specs(connection: sqlite3.Connection, kind: str) -> dict[str, Any]:
 def check_tag_change(connection: sqlite3.Connection, repository: str, tag: str, change: str, former_name: str) -> None:
     """Assert that the rules allow a tag to be created, moved or deleted.
 
-    `former_name` is the repository from which a rename took the tag, or "". A tag that is older than a naming rule
+    `former_name` is the repository from which a rename took the tag, or "". A tag that is older than a tag rule
     survives a rename within that rule's repositories.
     """
-    for kind in (IMMUTABILITY_KIND, NAMING_KIND):
-        for spec in specs(connection, kind).values():
-            if tag.startswith("sha256-") or not globs.matches(tuple(spec["repositories"]), repository):
-                continue
-            if kind == NAMING_KIND:
-                was_covered = former_name and globs.matches(tuple(spec["repositories"]), former_name)
-                assert change == "delete" or was_covered or tag not in spec["deny"]
-            elif change != "create" and globs.matches(tuple(spec.get("tags", "*")), tag):
-                assert spec.get(f"allow_{change}"), f"{change} of {repository}:{tag}"
+    for spec in specs(connection, TAG_RULE_KIND).values():
+        if tag.startswith("sha256-") or not globs.matches(tuple(spec["repositories"]), repository):
+            continue
+        was_covered = former_name and globs.matches(tuple(spec["repositories"]), former_name)
+        assert change == "delete" or was_covered or tag not in spec.get("deny", ())
+        if change != "create" and globs.matches(tuple(spec.get("immutable", ())), tag):
+            assert spec.get(f"allow_{change}"), f"{change} of {repository}:{tag}"
 
 
 def apply_and_check(state: StateMachine, connection: sqlite3.Connection, entry: Entry) -> CommandResult:

@@ -82,7 +82,7 @@ def test_layer_of_a_repository_that_the_robot_cannot_read_is_uploaded(
 
 
 def test_docker_prints_the_reason_for_a_refused_push(node: NodeProcess, ci: DockerUser) -> None:
-    node.apply({"kind": "ImmutabilityRule", "name": "releases", "spec": {"repositories": ["team/release"]}})
+    node.apply({"kind": "TagRule", "name": "releases", "spec": {"repositories": ["team/release"], "immutable": ["*"]}})
     image = f"{REGISTRY}/team/release:v1"
     push_new_image(ci, image)
     ci.import_program(image, "another build")

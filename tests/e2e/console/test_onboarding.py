@@ -111,7 +111,7 @@ def add_ci_identity(page: Page, company: Company) -> None:
 def set_rules(page: Page, company: Company) -> None:
     follow(page, "Rules")
     create_resource(page, "New retention policy", {"name": "ci-builds", "spec.tags": "ci-*", "spec.keep_last": "10"})
-    create_resource(page, "New immutability rule", {"name": "releases", "spec.tags": "v*"})
+    create_resource(page, "New tag rule", {"name": "releases", "spec.immutable": "v*"})
     assert not company.can_delete_release()
     check_page(page, "rules")
 

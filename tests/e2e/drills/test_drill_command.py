@@ -244,7 +244,7 @@ def test_live_drill_needs_confirmation_a_permission_and_its_own_repository(machi
 
 
 def test_drill_does_not_start_if_its_tags_cannot_be_moved(machine: Machine) -> None:
-    rule = "{kind: ImmutabilityRule, name: fixed, spec: {repositories: [fixed], allow_delete: true}}"
+    rule = "{kind: TagRule, name: fixed, spec: {repositories: [fixed], immutable: ['*'], allow_delete: true}}"
     (machine.directory / "rule.yaml").write_text(rule)
     machine.cli("apply", "-f", "rule.yaml")
     assert "fixed forbids moving it" in drill(machine, 3, "run", "partition", "--repository=fixed")

@@ -163,7 +163,7 @@ def test_target_gets_its_durable_copies_and_its_replicas(regions: IsolatedRegion
 
 
 def test_immutable_image_is_signed_twice_and_verifies_after_promotion(regions: IsolatedRegions, tmp_path: Path) -> None:
-    rule = document("ImmutabilityRule", "all", {"repositories": ["signed/**", "prod/**"]})
+    rule = document("TagRule", "all", {"repositories": ["signed/**", "prod/**"], "immutable": ["*"]})
     regions.nodes[EU].api("/apply", {"resources": [rule]}).raise_for_status()
     digest = digest_of(push_image(regions.clients[EU], "v1", "signed/app"))
     workspace = Workspace(tmp_path / "home", regions.nodes[EU].address)

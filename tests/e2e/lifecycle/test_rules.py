@@ -54,7 +54,7 @@ def put(client: httpx.Client, repository: str, tag: str, content: bytes) -> int:
 
 
 def test_exactly_one_region_wins_each_race_for_an_immutable_tag(regions: IsolatedRegions) -> None:
-    apply_rule(regions, "ImmutabilityRule", "race")
+    apply_rule(regions, "TagRule", "race", immutable=["*"])
     push_blob(regions.clients[0], CONFIG, "race/app")
     start = Barrier(3)
 
@@ -112,7 +112,7 @@ def test_parallel_pushes_never_exceed_a_quota(regions: IsolatedRegions, tmp_path
 @pytest.mark.parametrize(
     ("kind", "name", "spec", "message"),
     [
-        ("TagNamingRule", "named", {"allow": ["ci-*"]}, "TagNamingRule named allows only"),
+        ("TagRule", "named", {"allow": ["ci-*"]}, "TagRule named allows only"),
         ("Quota", "full", {"max_bytes": 0}, "quota full exceeded"),
         ("Quota", "small", {"max_bytes": MIB}, "quota small exceeded"),
     ],

@@ -319,7 +319,7 @@ def test_moved_tag_keeps_its_image_if_the_new_layers_hang(
 def test_immutable_tag_does_not_follow_even_early(node: NodeProcess, client: httpx.Client, origin: Origin) -> None:
     origin.apply(node, tag_ttl="0s")
     old = origin.cache(client, "v1")
-    apply_resource(node, "ImmutabilityRule", origin.name, repositories=[origin.cached], tags=["*"])
+    apply_resource(node, "TagRule", origin.name, repositories=[origin.cached], immutable=["*"])
     origin.publish("v1")
     assert (pull(client, origin.cached, "v1"), origin.proxy.count("GET", "/blobs/")) == (old.digest, 2)
 

@@ -40,12 +40,11 @@ BLOCKED = "sha256:" + "b" * 64
 PROJECT_SPECS: dict[str, Json] = {
     "AdmissionPolicy": {"blocked_digests": [BLOCKED]},
     "DurabilityRule": {"copies": 2, "wait_on_push": True},
-    "ImmutabilityRule": {"tags": ["release-*"]},
+    "TagRule": {"immutable": ["release-*"], "deny": ["latest"]},
     "ReplicationRule": {"regions": ["eu"]},
     "RetentionPolicy": {"keep_last": 1, "max_removed_percent": 100, "interval": "0s"},
     "Robot": {},
     "RoleBinding": {"subjects": ["user:colleague"], "role": "writer"},
-    "TagNamingRule": {"deny": ["latest"]},
     "VulnerabilityException": {"vulnerabilities": ["CVE-1"], "owner": "us", "reason": "none", "expires": FAR_FUTURE},
     "Webhook": {"url": "https://hooks.example.com/"},
     "WorkloadIdentity": {"issuer": ISSUER, "audience": "meridian", "claims": {"sub": ["repo:team/app"]}},
@@ -119,7 +118,7 @@ async def world(data_dir: Path) -> AsyncIterator[World]:
             document("WorkloadIdentity", HIDDEN, PROJECT_SPECS["WorkloadIdentity"]),
             document("Webhook", "target", {"url": f"https://{HIDDEN}.example.com/"}),
             document("Quota", "target", {"repositories": [f"{VICTIM}/**", f"{HIDDEN}/**"]}),
-            document("ImmutabilityRule", "target", {"repositories": [f"{OWN}/**", f"{HIDDEN}/**"], "tags": ["fixed"]}),
+            document("TagRule", "target", {"repositories": [f"{OWN}/**", f"{HIDDEN}/**"], "immutable": ["fixed"]}),
         )
         await admin.apply(*resources_of(VICTIM, "target"), *resources_of(VICTIM, HIDDEN))
 
@@ -307,7 +306,7 @@ async def test_own_resources_do_not_weaken_cluster_wide_rules(world: World) -> N
 
     weakest = {
         "AdmissionPolicy": {"mode": "warn", "blocked_digests": [blocked]},
-        "ImmutabilityRule": {"tags": ["fixed"], "allow_delete": True},
+        "TagRule": {"immutable": ["fixed"], "allow_delete": True},
         "RetentionPolicy": PROJECT_SPECS["RetentionPolicy"] | {"remove_untagged_after": "1s"},
     }
     documents = [own | {"spec": weakest.get(own["kind"], own["spec"])} for own in resources_of(OWN, "target")]

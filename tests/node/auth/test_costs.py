@@ -43,8 +43,8 @@ async def test_long_globs_are_refused_wherever_a_maintainer_writes_one(
     for resource in (
         grant("x", LONG_GLOB, project="team"),
         document("Robot", "x", {"repositories": [LONG_GLOB]}, project="team"),
-        document("ImmutabilityRule", "x", {"except_tags": [LONG_TAG_GLOB]}, project="team"),
-        document("TagNamingRule", "x", {"deny": [LONG_TAG_GLOB]}, project="team"),
+        document("TagRule", "x", {"immutable": ["*"], "except_tags": [LONG_TAG_GLOB]}, project="team"),
+        document("TagRule", "x", {"deny": [LONG_TAG_GLOB]}, project="team"),
         document("RetentionPolicy", "x", {"keep_last": 1, "keep_tags": [LONG_TAG_GLOB]}, project="team"),
         document("Webhook", "x", {"url": URL, "tags": [LONG_TAG_GLOB]}, project="team"),
         document("AdmissionPolicy", "x", {"expression": "true", "repositories": [LONG_GLOB]}, project="team"),

@@ -52,7 +52,7 @@ EXCLUSIVE = {  # A spec can have the fields of only one of these sets.
     "ReplicationRule": [{"mode"}, {"tags", "types", "platforms", "min_regions", "priority", "deadline", "slo"}],
     "ResidencyRule": [{"allowed_regions"}, {"denied_regions"}],
     "WorkloadIdentity": [{"jwks"}, {"jwks_url"}],
-    "ImmutabilityRule": [{"allow_move"}, {"allow_delete"}],
+    "TagRule": [{"allow_move"}, {"allow_delete"}],
     "Mirror": [{"token"}, {"username", "password", "ecr_region"}],
     "Upstream": [{"token"}, {"username", "password", "ecr_region"}],
 }

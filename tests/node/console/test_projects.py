@@ -94,7 +94,7 @@ async def test_pickers_offer_a_maintainer_nothing_of_other_projects(secured: Sec
 
 async def test_long_lists_of_rules_lead_to_their_last_rule(secured: SecuredNode, admin: Browser) -> None:
     for path, kind, fields in (
-        ("/ui/policies/tags", "ImmutabilityRule", {}),
+        ("/ui/policies/tags", "TagRule", {"immutable": ["v*"]}),
         ("/ui/policies", "RetentionPolicy", {"keep_last": 1}),
         ("/ui/policies/webhooks", "Webhook", {"url": "https://ci.example"}),
     ):

@@ -25,7 +25,7 @@ async def test_errors_name_the_next_step(team: Team) -> None:
     assert "--package log4j" in await team.run("carol", "image search log4j", code=3)
     assert "No pulls have been recorded" in await team.run("carol", "project usage pay")
 
-    await admin.apply(document("ImmutabilityRule", "all", {}, project="pay"))
+    await admin.apply(document("TagRule", "all", {"immutable": ["*"]}, project="pay"))
     assert "a maintainer of project pay" in await team.run("carol", "tag delete pay/app:v1 --yes", code=1)
 
     headers = {"authorization": f"Bearer mrd_{'0' * 24}_{'0' * 64}"}

@@ -75,8 +75,8 @@ async def test_each_kind_reports_its_creation_and_deletion(repo: Repo) -> None:
         (rule("ReplicationRule", regions=["eu"], tags=["v*"]), [("copy", 2)], []),
         (rule("ReplicationRule", regions=["eu"]), [("copy", 4)], []),
         (rule("DurabilityRule", copies=2, wait_on_push=True), [("restrict", 1)], []),
-        (rule("ImmutabilityRule", tags=["v1"]), [("restrict", 1)], [("admit", 1)]),
-        (rule("TagNamingRule", deny=["ci-*"]), [("restrict", 2)], [("admit", 2)]),
+        (rule("TagRule", immutable=["v1"]), [("restrict", 1)], [("admit", 1)]),
+        (rule("TagRule", deny=["ci-*"]), [("restrict", 2)], [("admit", 2)]),
         (rule("Quota", max_tags=3), [("restrict", 1)], []),
         (rule("Quota", max_tags=5), [], []),
         (rule("Mirror", url=URL, tags=["v*"], username="a", password="b"), [("expose", 2)], []),
@@ -184,7 +184,7 @@ async def test_image_without_a_tag_counts(repo: Repo) -> None:
 async def test_ending_any_protection_from_retention_removes_images(repo: Repo) -> None:
     assert await preview(repo.api, policy(keep_last=1)) == [("remove", 3)]
     pin = document("Pin", "pin", {"repository": repo.name, "digest": (await repo.tags())["ci-1"], "expires": FUTURE})
-    await repo.api.apply(pin, policy("keep", keep_tags=["v1"]), rule("ImmutabilityRule", tags=["v2"]))
+    await repo.api.apply(pin, policy("keep", keep_tags=["v1"]), rule("TagRule", immutable=["v2"]))
     assert await preview(repo.api, policy(keep_last=1)) == []
 
     await repo.api.apply(policy(keep_last=1))
@@ -192,7 +192,7 @@ async def test_ending_any_protection_from_retention_removes_images(repo: Repo) -
         "/pins/pin",
         "/resources/Pin/pin",
         "/resources/RetentionPolicy/keep",
-        "/resources/ImmutabilityRule/rule",
+        "/resources/TagRule/rule",
     ):
         assert ("remove", 1) in await preview_deletion(repo.api, path)
     assert ("remove", 3) in await preview(repo.api, policy(keep_last=1), prune=True)

@@ -21,7 +21,7 @@ def member(project: str, name: str, subject: str, role: str, **fields: Any) -> J
 
 
 def rule(name: str, **fields: Any) -> Json:
-    return document("ImmutabilityRule", name, {"tags": ["v*"]}, **fields)
+    return document("TagRule", name, {"immutable": ["v*"]}, **fields)
 
 
 @pytest.fixture
@@ -38,7 +38,7 @@ async def lead(node: SecuredNode) -> Credentials:
 
 
 async def rules(node: SecuredNode, **query: Any) -> list[tuple[str, str]]:
-    items = await node.admin.items("/resources/ImmutabilityRule", limit=1, **query)
+    items = await node.admin.items("/resources/TagRule", limit=1, **query)
     return [(item.get("project", ""), item["name"]) for item in items]
 
 
@@ -47,7 +47,7 @@ async def test_projects_can_use_the_same_name(node: SecuredNode) -> None:
     assert await rules(node) == [("pay-eu", "releases"), ("pay", "releases")]
     assert await rules(node, project="pay") == [("pay", "releases")]
 
-    stored = await node.admin.get("/resources/ImmutabilityRule/releases", project="pay")
+    stored = await node.admin.get("/resources/TagRule/releases", project="pay")
     assert stored["spec"]["repositories"] == ["pay/**"]
 
 
@@ -56,7 +56,7 @@ async def test_resource_selects_only_its_project(node: SecuredNode, subtests: py
 
     for globs in globss:
         with subtests.test(repr(globs)):
-            outside = document("ImmutabilityRule", "releases", {"repositories": globs}, project="pay")
+            outside = document("TagRule", "releases", {"repositories": globs, "immutable": ["*"]}, project="pay")
             assert list(problems(await node.admin.try_apply(outside))) == ["resources[0].spec.repositories"]
 
 
@@ -81,7 +81,7 @@ async def test_maintainer_changes_the_project_but_does_not_delete_it(node: Secur
 async def test_pipeline_prunes_only_its_project_and_keeps_itself(node: SecuredNode) -> None:
     robot = document("Robot", "ci", project="pay")
     grant = member("pay", "ci", "robot:pay/ci", "maintainer", owner="manual")
-    everywhere = document("ImmutabilityRule", "all", {"repositories": ["**"]})
+    everywhere = document("TagRule", "all", {"repositories": ["**"], "immutable": ["*"]})
     await node.admin.apply(robot, grant, everywhere, rule("old", project="pay"), rule("old", project="pay-eu"))
     key = await node.admin.post("/robots/ci/keys", project="pay")
     pipeline = key["username"], key["secret"]

@@ -237,7 +237,7 @@ def _write_project(log: LogWriter) -> None:
 
     write("Quota", project, repositories=[f"{project}/**"], max_repositories=2, max_metadata_bytes=1)
     log.refuse(second, "metadata")
-    write("ImmutabilityRule", f"{project}/releases", repositories=[f"{project}/**"], tags=["*"])
+    write("TagRule", f"{project}/releases", repositories=[f"{project}/**"], immutable=["*"])
     log.refuse(DeleteManifest(first.repository, first.digest), "delete")
     write("ClusterSettings", "default")
 
@@ -428,10 +428,8 @@ def _write_rules(log: LogWriter) -> None:
     scope, multi = [PROD.value], put(build_index([]), media_type=OCI_INDEX)
     large, small = (put(image(each)).digest for each in (blob("large", 5 * MIB), blob("small", algorithm="sha512")))
     log.propose(_rule("Quota", repositories=scope, max_bytes=MIB, max_tags=2))
-    log.propose(_rule("ImmutabilityRule", repositories=scope, tags=["*"], except_tags=["latest"]))
-    log.propose(
-        _rule("TagNamingRule", repositories=scope, allow=["stable", "latest"], allow_versions=True, deny=["0*"])
-    )
+    names = {"allow": ["stable", "latest"], "allow_versions": True, "deny": ["0*"]}
+    log.propose(_rule("TagRule", repositories=scope, immutable=["*"], except_tags=["latest"], **names))
     log.propose(_rule("Quota", repositories=[]), ResultStatus.REJECTED)
     version = log.version_of(*POLICY_KINDS)
     log.propose(PromoteImages((Promotion(APP, small, PROD, (STABLE, LATEST)),), version, withheld=((0, large),)))

@@ -13,7 +13,7 @@ from consensus.log.port import Entry
 from consensus.model.history import HISTORY_POLICY_KIND
 from consensus.model.manifest import MAX_INTEGER, OCI_INDEX, OCI_MANIFEST, ManifestFacts
 from consensus.model.names import RepositoryName, StoreId, Tag
-from consensus.model.rules import IMMUTABILITY_KIND, NAMING_KIND, PIN_KIND, QUOTA_KIND
+from consensus.model.rules import PIN_KIND, QUOTA_KIND, TAG_RULE_KIND
 from consensus.state.commands.base import MAX_TIME_MS, SYSTEM, Actor, Command, Envelope
 from consensus.state.commands.blobs import (
     BlobDescriptor,
@@ -207,12 +207,19 @@ _RULE_SPECS = {
     QUOTA_KIND: st.fixed_dictionaries(
         {"repositories": _GLOBS}, optional={"max_bytes": st.integers(0, 70), "max_tags": st.integers(0, 5)}
     ),
-    IMMUTABILITY_KIND: st.builds(
+    TAG_RULE_KIND: st.builds(
         lambda globs, fields: {"repositories": globs, **fields},
         _GLOBS,
-        st.sampled_from([{}, {"tags": ["v*"]}, {"allow_move": True}, {"allow_delete": True}]),
+        st.sampled_from(
+            [
+                {"immutable": ["*"]},
+                {"immutable": ["v*"], "deny": ["latest"]},
+                {"immutable": ["*"], "allow_move": True},
+                {"immutable": ["*"], "allow_delete": True},
+                {"deny": ["latest"]},
+            ]
+        ),
     ),
-    NAMING_KIND: st.fixed_dictionaries({"repositories": _GLOBS, "deny": st.just(["latest"])}),
     PIN_KIND: st.fixed_dictionaries(
         {"repository": st.just("r"), "digest": DIGEST.map(str), "expires": st.just("1990-01-01T00:00:00Z")}
     ),

@@ -103,9 +103,9 @@ def tag_violation(
     """
     old = command.repository.value
     new = command.target.value
-    protecting = {name: rule for name, rule in rules.immutability.of(old).items() if not rule.allow_delete}
-    old_naming = rules.naming.of(old)
-    new_naming = {name: rule for name, rule in rules.naming.of(new).items() if name not in old_naming}
+    protecting = {name: rule for name, rule in rules.protecting(old).items() if not rule.allow_delete}
+    old_naming = rules.tags.of(old)
+    new_naming = {name: rule for name, rule in rules.tags.of(new).items() if name not in old_naming}
     if not protecting and not new_naming:
         return None
 

@@ -29,9 +29,6 @@ Group:
 HistoryPolicy:
   name: default
   spec: {rollback_window: 30d, event_retention: 365d}
-ImmutabilityRule:
-  name: releases
-  spec: {repositories: [team/**], tags: [v*]}
 LdapProvider:
   name: directory
   spec: {url: "ldaps://ldap.example.com", user_base_dn: "ou=people,dc=example,dc=com"}
@@ -80,9 +77,9 @@ RoleBinding:
 ScanPolicy:
   name: default
   spec: {repositories: [prod/**, team/**]}
-TagNamingRule:
-  name: team
-  spec: {repositories: [team/**], allow: [ci-*], allow_versions: true}
+TagRule:
+  name: releases
+  spec: {repositories: [team/**], immutable: [v*], deny: [latest]}
 UpgradePolicy:
   name: default
   spec: {hold: true}

@@ -28,12 +28,11 @@ if TYPE_CHECKING:  # The CLI imports this module, and would start more slowly.
 RULE_KINDS = (
     "AdmissionPolicy",
     "DurabilityRule",
-    "ImmutabilityRule",
     "Quota",
     "ReplicationRule",
     "ResidencyRule",
     "RetentionPolicy",
-    "TagNamingRule",
+    "TagRule",
 )
 _VIEWED_KINDS = (*RULE_KINDS, SETTINGS_KIND)
 _ACCOUNT_FIELDS = ("ignore_pulls_by",)  # These can name the robots of other projects.

@@ -16,7 +16,7 @@ from consensus.errors import DECODE_ERRORS
 from consensus.model import globs
 from consensus.model.history import DAY_SECONDS, MAX_SECONDS
 from consensus.model.projects import repositories_of
-from consensus.model.rules import IMMUTABILITY_KIND, RETENTION_KIND
+from consensus.model.rules import RETENTION_KIND, TAG_RULE_KIND
 from node.config.unit_fields import format_spec
 from node.features.external.harbor.draft import Draft, Unconvertible
 from node.features.external.harbor.model import HarborRule, RetentionTrigger, RuleSelector
@@ -90,13 +90,13 @@ class TagRuleConverter:
                 self._omit(setting, "it is disabled")
                 continue
             spec = self._immutability_rule(setting, rule)
-            if spec["repositories"] and spec["tags"]:
+            if spec["repositories"] and spec["immutable"]:
                 specs.append((f"harbor-rule-{number}", spec))
             else:
                 self._omit(setting, "its patterns match no valid name")
 
         try:
-            self._draft.add_all(IMMUTABILITY_KIND, specs, self._target)
+            self._draft.add_all(TAG_RULE_KIND, specs, self._target)
         except Unconvertible as error:
             self._omit("immutability rules", f"{error}. The project's tags are NOT protected until you add rules")
             return False
@@ -109,6 +109,8 @@ class TagRuleConverter:
             spec |= _tag_fields(rule.tag_selectors[:1])
         except (Unconvertible, InexactPattern) as error:
             self._omit(setting, f"{error}, so the rule now protects all tags")
+        spec["immutable"] = spec.pop("tags")
+
         try:
             spec["repositories"] = self._qualified(_scope_globs(rule.scope_selectors.get("repository", [])[:1]))
         except (Unconvertible, InexactPattern) as error:

@@ -25,9 +25,9 @@ def require_removable(config: Config, repository: str) -> None:
 
 
 def undo_notes(txn: ReadTxn, misnamed_tags: int) -> list[str]:
-    """Describe the limits on undoing a deletion. `misnamed_tags` of its tags break a naming rule."""
+    """Describe the limits on undoing a deletion. `misnamed_tags` of its tags break a tag rule."""
     window = format_duration(txn.inspect(read_policy).rollback_window_seconds)
     notes = [f"The deletion can be undone within the rollback window of {window}."]
     if misnamed_tags:
-        notes.append(f"A TagNamingRule refuses {format_count(misnamed_tags, 'tag')}, so it must change before an undo.")
+        notes.append(f"A TagRule refuses {format_count(misnamed_tags, 'tag')}, so it must change before an undo.")
     return notes

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 from consensus.model import globs
 from consensus.model.policy import DURABILITY_KIND, RESIDENCY_KIND
 from consensus.model.projects import NO_PROJECT, project_of
-from consensus.model.rules import IMMUTABILITY_KIND, NAMING_KIND, QUOTA_KIND, RETENTION_KIND
+from consensus.model.rules import QUOTA_KIND, RETENTION_KIND, TAG_RULE_KIND
 from consensus.state.read.resources import Section, list_section
 from consensus.state.read.view import ReadTxn
 from node.access import Action, Caller, Forbidden
@@ -34,8 +34,7 @@ _MAY_BE_LEFT = (*_EXEMPTING_KINDS, RESIDENCY_KIND, ROLE_BINDING.name)
 _VISIBLE_KINDS = (
     ADMISSION_KIND,
     DURABILITY_KIND,
-    IMMUTABILITY_KIND,
-    NAMING_KIND,
+    TAG_RULE_KIND,
     QUOTA_KIND,
     RESIDENCY_KIND,
     RETENTION_KIND,
@@ -131,7 +130,7 @@ class RuleChanges:
             yield "The next retention run can remove images that the old name kept."
 
     def _may_leave(self, rule: _Rule) -> bool:
-        is_protection = rule.kind in (IMMUTABILITY_KIND, DURABILITY_KIND) or rule.spec.get("effect") == "deny"
+        is_protection = rule.kind in (TAG_RULE_KIND, DURABILITY_KIND) or rule.spec.get("effect") == "deny"
         if is_protection or rule.is_enforced_admission:
             return False
         if rule.kind == RETENTION_KIND and any(other.kind == RETENTION_KIND for other in self._after):

@@ -38,7 +38,7 @@ class Circumstances:
         pulls: The last-pull times that are not in the log yet.
         unknown_regions: The regions whose recent pulls are unknown.
         is_pinned: Returns whether a manifest has an unexpired pin.
-        protecting_rule: Returns the name of an immutability rule that forbids the deletion of a tag, or "".
+        protecting_rule: Returns the name of a tag rule that forbids the deletion of a tag, or "".
         deleted_ms: Returns the time at which a restorable manifest was deleted from the repository, or None.
         is_stored: Returns whether any repository has a manifest.
     """
@@ -130,7 +130,7 @@ class Decisions:
             if candidate.name not in self._removal_reasons:
                 self._keep(candidate.name, "no policy selects this tag")
             elif rule := self._given.protecting_rule(candidate.name):
-                self._keep(candidate.name, f"ImmutabilityRule {rule} forbids its deletion")
+                self._keep(candidate.name, f"TagRule {rule} forbids its deletion")
             elif reason := self._protection(candidate.digest, self._pull_seconds[candidate.name]):
                 self._keep(candidate.name, reason)
 

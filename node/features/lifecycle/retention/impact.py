@@ -1,4 +1,4 @@
-"""The images that retention would remove only because of a change to policies, pins or immutability rules."""
+"""The images that retention would remove only because of a change to policies, pins or tag rules."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from consensus.model.names import Digest
 from consensus.model.project_limits import ADVISORY_REPOSITORY
-from consensus.model.rules import IMMUTABILITY_KIND, PIN_KIND, RETENTION_KIND
+from consensus.model.rules import PIN_KIND, RETENTION_KIND, TAG_RULE_KIND
 from consensus.state.read.catalog import ListedRepository
 from consensus.state.read.view import ReadTxn
 from consensus.system import clock
@@ -89,7 +89,7 @@ def _latest_pulls(comparison: Comparison, repositories: list[ListedRepository]) 
 
 
 def _rules(txn: ReadTxn, repository: str) -> tuple[object, object]:
-    return retention_policies(txn).of(repository), txn.rules().immutability.of(repository)
+    return retention_policies(txn).of(repository), txn.rules().protecting(repository)
 
 
 def _removals(graph: ImageGraph, circumstances: Circumstances | None) -> _Removals:
@@ -123,4 +123,4 @@ def _count(comparison: Comparison, repository: str, graph: ImageGraph, before: _
             comparison.add(effect, f"{repository}@{Digest.from_bytes(item)}", ["nothing keeps it"], unit=UNTAGGED)
 
 
-CHECK = ImpactCheck("retention", (RETENTION_KIND, PIN_KIND, IMMUTABILITY_KIND), _compare)
+CHECK = ImpactCheck("retention", (RETENTION_KIND, PIN_KIND, TAG_RULE_KIND), _compare)

@@ -1,1 +1,1 @@
-"""Immutable tags, tag naming rules and quotas. The state machine enforces them (see `consensus.state.apply`)."""
+"""Tag rules and quotas. The state machine enforces them (see `consensus.state.apply`)."""

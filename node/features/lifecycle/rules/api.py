@@ -13,20 +13,19 @@ from consensus.model.names import RepositoryName, Tag
 from consensus.model.project_limits import QuotaLimits, is_project_quota, limits_of_quota
 from consensus.model.projects import OptionalProject, project_of, repositories_of
 from consensus.model.rules import (
-    IMMUTABILITY_KIND,
-    NAMING_KIND,
     QUOTA_KIND,
     SETTINGS_KIND,
-    ImmutabilityRule,
+    TAG_RULE_KIND,
     Quota,
     Rules,
     TagChange,
+    TagRule,
     attachment_subject,
 )
 from consensus.state.read.rules import quotas
 from consensus.state.read.view import ReadTxn
 from node.access import Action
-from node.errors import describe_naming_rule
+from node.errors import describe_allowed_names
 from node.features.lifecycle.rules import queries
 from node.management.operation import operation
 from node.management.services import Services
@@ -82,18 +81,24 @@ class RulesQuery(ApiRequest, frozen=True):
 
 
 class AppliedRule(Schema, frozen=True):
-    """An ImmutabilityRule, a TagNamingRule, a Quota or the default quota. `effect` describes it for people."""
+    """A TagRule, a Quota or the default quota.
+
+    Attributes:
+        effect: A description for people. A TagRule appears once for its immutable tags, and once for its tag names.
+        immutable: Whether the effect is to make tags immutable.
+    """
 
     kind: str
     name: str
     effect: str
+    immutable: bool = False
 
 
 class RepositoryRules(Schema, frozen=True):
     """The rules that apply to a repository or a tag.
 
     Attributes:
-        forbidden: The changes to the tag that the immutability and naming rules forbid. It is empty without a tag.
+        forbidden: The changes to the tag that the tag rules forbid. It is empty without a tag.
     """
 
     rules: tuple[AppliedRule, ...]
@@ -147,7 +152,7 @@ def _concerns(patterns: Sequence[str], project: str) -> bool:
 
 @operation("GET", "/repositories/{repository}/rules", Action.PULL)
 async def get_repository_rules(services: Services, query: RulesQuery) -> RepositoryRules:
-    """Show the immutability rules, tag naming rules and quotas that apply to a repository, or to one of its tags."""
+    """Show the tag rules and quotas that apply to a repository, or to one of its tags."""
     repository = RepositoryName.parse(query.repository).value
     tag = Tag.parse(query.tag).value if query.tag else ""
     rules = await services.read(ReadTxn.rules)
@@ -204,16 +209,17 @@ def _default_quota(repository: str, txn: ReadTxn) -> list[AppliedRule]:
 def _applied_rules(rules: Rules, repository: str, tag: str, *, is_exempt: bool) -> Iterator[AppliedRule]:
     """Describe the rules without their repository globs, which can name repositories that the caller may not see."""
     if not is_exempt:
-        for name, rule in rules.immutability.of(repository).items():
-            if not tag or rule.protects(tag):
-                yield AppliedRule(IMMUTABILITY_KIND, name, _describe_immutability(rule))
-        for name, naming in rules.naming.of(repository).items():
-            yield AppliedRule(NAMING_KIND, name, describe_naming_rule(naming))
+        for name, rule in rules.tags.of(repository).items():
+            is_protected = rule.protects(tag) if tag else bool(rule.immutable)
+            if is_protected:
+                yield AppliedRule(TAG_RULE_KIND, name, _describe_immutability(rule), immutable=True)
+            if allowed_names := describe_allowed_names(rule):
+                yield AppliedRule(TAG_RULE_KIND, name, allowed_names)
     for name, quota in rules.quotas.of(repository).items():
         yield AppliedRule(QUOTA_KIND, name, _describe_quota(quota))
 
 
-def _describe_immutability(rule: ImmutabilityRule) -> str:
+def _describe_immutability(rule: TagRule) -> str:
     if rule.allow_move:
         verbs = "deleting"
     elif rule.allow_delete:
@@ -221,7 +227,7 @@ def _describe_immutability(rule: ImmutabilityRule) -> str:
     else:
         verbs = "moving and deleting"
     exceptions = f" except {', '.join(rule.except_tags)}" if rule.except_tags else ""
-    return f"forbids {verbs} {', '.join(rule.tags)}{exceptions}"
+    return f"forbids {verbs} {', '.join(rule.immutable)}{exceptions}"
 
 
 def _describe_quota(quota: Quota | QuotaLimits) -> str:

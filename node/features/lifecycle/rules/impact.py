@@ -9,7 +9,7 @@ from consensus.model import globs
 from consensus.model.names import Digest
 from consensus.model.project_limits import QuotaLimits
 from consensus.model.projects import PROJECT_KIND, project_of
-from consensus.model.rules import IMMUTABILITY_KIND, NAMING_KIND, QUOTA_KIND, SETTINGS_KIND, TagChange
+from consensus.model.rules import QUOTA_KIND, SETTINGS_KIND, TAG_RULE_KIND, TagChange
 from consensus.state.read.resources import get_resource
 from consensus.state.read.rules import quotas
 from consensus.state.read.view import ReadTxn
@@ -27,11 +27,8 @@ _CHANGES: dict[TagChange, str] = {"move": "moving", "delete": "deleting"}
 
 
 def _compare_tag_rules(comparison: Comparison) -> None:
-    def rules(txn: ReadTxn, repository: str) -> tuple[object, object]:
-        return txn.rules().immutability.of(repository), txn.rules().naming.of(repository)
-
     for repository in comparison.repositories():
-        if rules(comparison.before, repository.name) == rules(comparison.after, repository.name):
+        if comparison.before.rules().tags.of(repository.name) == comparison.after.rules().tags.of(repository.name):
             continue
 
         for tag in comparison.tags(repository):
@@ -48,8 +45,7 @@ def _refusals(txn: ReadTxn, repository: str, tag: str, digest: Digest) -> dict[T
     for change, verb in _CHANGES.items():
         violation = txn.check_tag(repository, tag, change, digest if change == "move" else None)
         if violation:
-            kind = NAMING_KIND if violation.kind == "name" else IMMUTABILITY_KIND
-            refusals[change] = f"{kind} {violation.rule} forbids {verb} it"
+            refusals[change] = f"TagRule {violation.rule} forbids {verb} it"
     return refusals
 
 
@@ -98,5 +94,5 @@ def _lacks_project(txn: ReadTxn, repository: str) -> bool:
     return is_required and get_resource(txn, PROJECT_KIND, project_of(repository)) is None
 
 
-TAG_RULES_CHECK = ImpactCheck("tag rules", (IMMUTABILITY_KIND, NAMING_KIND), _compare_tag_rules)
+TAG_RULES_CHECK = ImpactCheck("tag rules", (TAG_RULE_KIND,), _compare_tag_rules)
 QUOTAS_CHECK = ImpactCheck("quotas", (QUOTA_KIND, SETTINGS_KIND, PROJECT_KIND), _compare_quotas)

@@ -1,4 +1,4 @@
-"""The resource kinds for immutable tags, tag names and quotas."""
+"""The resource kinds for tag rules and quotas."""
 
 from __future__ import annotations
 
@@ -6,13 +6,11 @@ import msgspec
 
 from consensus.model import globs
 from consensus.model.rules import (
-    IMMUTABILITY_KIND,
-    NAMING_KIND,
     QUOTA_KIND,
-    ImmutabilityRule,
+    TAG_RULE_KIND,
     Quota,
     ScopedSpec,
-    TagNamingRule,
+    TagRule,
 )
 from node.resources.kinds import KindGroup, ResourceKind, Review
 
@@ -32,8 +30,7 @@ async def review_globs(review: Review) -> None:
 
 
 _TYPES: dict[str, type[ScopedSpec]] = {
-    IMMUTABILITY_KIND: ImmutabilityRule,
-    NAMING_KIND: TagNamingRule,
+    TAG_RULE_KIND: TagRule,
     QUOTA_KIND: Quota,
 }
 KINDS = tuple(

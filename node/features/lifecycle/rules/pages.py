@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from starlette.responses import Response
 
-from consensus.model.rules import IMMUTABILITY_KIND, NAMING_KIND
+from consensus.model.rules import TAG_RULE_KIND
 from node.console.navigation import Tab
 from node.console.routing import PageGroup
 from node.console.view import View
@@ -22,12 +22,9 @@ PAGES = PageGroup(
 
 @PAGES.get("/policies/tags")
 async def show_tag_rules(view: View) -> Response:
-    """List the immutability rules and the tag naming rules."""
-    immutability = await view.api.call(
-        list_resources, ResourcesQuery(view["after"], RULES_PER_PAGE, kind=IMMUTABILITY_KIND)
-    )
-    naming = await view.api.call(list_resources, ResourcesQuery(view["naming_after"], RULES_PER_PAGE, kind=NAMING_KIND))
-    return view.render("tag_rules", immutability=immutability, naming=naming)
+    """List the tag rules."""
+    query = ResourcesQuery(view["after"], RULES_PER_PAGE, kind=TAG_RULE_KIND)
+    return view.render("tag_rules", rules=await view.api.call(list_resources, query))
 
 
 @PAGES.get("/policies/quotas")

@@ -105,8 +105,8 @@ def test_usage_moves_to_the_other_project_with_the_deleted_blobs(node: ImageNode
 @pytest.mark.parametrize(
     ("rule", "violation"),
     [
-        (resource("ImmutabilityRule", repositories=["**"], tags=["late"]), "delete"),
-        (resource("TagNamingRule", repositories=["s"], deny=["late"]), "name"),
+        (resource("TagRule", repositories=["**"], immutable=["late"]), "delete"),
+        (resource("TagRule", repositories=["s"], deny=["late"]), "name"),
         (resource("Quota", repositories=["s"], max_tags=2), "tags"),
         (resource("ClusterSettings", "default", require_project=True), "project"),
     ],
@@ -188,7 +188,9 @@ def test_tags_stay_pullable_between_batches(node: ImageNode, monkeypatch: pytest
     assert read_texts(node.connection, 1) == ("Zoë's app", "# App")
 
 
-@pytest.mark.parametrize("rule", [resource("ImmutabilityRule", repositories=["r"]), resource("Pin", "pin", **PIN)])
+@pytest.mark.parametrize(
+    "rule", [resource("TagRule", repositories=["r"], immutable=["*"]), resource("Pin", "pin", **PIN)]
+)
 def test_rule_or_pin_that_overtakes_a_deletion_stops_it(node: ImageNode, rule: Command) -> None:
     node.run(rule)
     node.refuse(DeleteRepository(OLD, 1))

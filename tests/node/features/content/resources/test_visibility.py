@@ -22,12 +22,11 @@ pytestmark = pytest.mark.e2e
 SPECS: dict[str, dict[str, Any]] = {
     "AdmissionPolicy": {"vulnerabilities": {}},
     "DurabilityRule": {"copies": 2, "wait_on_push": True},
-    "ImmutabilityRule": {},
     "Quota": {"max_tags": 10},
     "ReplicationRule": {"regions": ["eu"]},
     "ResidencyRule": {"denied_regions": ["us"]},
     "RetentionPolicy": {"keep_last": 3, "ignore_pulls_by": ["robot:secret-scanner"]},
-    "TagNamingRule": {"deny": ["latest"]},
+    "TagRule": {"deny": ["latest"]},
 }
 
 
@@ -77,10 +76,10 @@ async def test_maintainer_sees_the_default_quota_while_it_applies(team: Team) ->
 
 
 async def test_partial_view_is_neither_exported_nor_applied(team: Team) -> None:
-    await team.node.admin.apply(document("ImmutabilityRule", "all", {"repositories": ["hr/**", "pay/**"]}))
-    assert await team.run("carol", "export ImmutabilityRule") == ""
+    await team.node.admin.apply(document("TagRule", "all", {"repositories": ["hr/**", "pay/**"], "immutable": ["*"]}))
+    assert await team.run("carol", "export TagRule") == ""
 
-    view = await team.run("carol", "get ImmutabilityRule all -o yaml")
+    view = await team.run("carol", "get TagRule all -o yaml")
     for user in ("carol", "root"):
         assert "partial view" in await team.run(user, "apply -f -", stdin=view, code=1)
 

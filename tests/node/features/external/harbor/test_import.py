@@ -140,7 +140,7 @@ async def test_settings_become_resources_that_apply_accepts(terminal: Terminal, 
     assert specs["RoleBinding/hub/harbor-reader"]["subjects"] == ["user:ann"]
     assert specs["Robot/team/ci"]["expires"] == "2033-05-18T03:33:20Z"
     assert specs["Robot/scanner"] == {"origin": f"{owner_for(harbor.url)}/{harbor.robots[0]['id']}", "disabled": True}
-    assert specs["ImmutabilityRule/team/harbor-rule-1"]["except_tags"] == ["latest", "dev-*"]
+    assert specs["TagRule/team/harbor-rule-1"]["except_tags"] == ["latest", "dev-*"]
     assert specs["RetentionPolicy/team/harbor-rule-1"]["keep_tags"] == ["v0*", "v1*"]
     assert specs["RetentionPolicy/team/harbor-remove-the-rest"]["interval"] == "0s"
     assert specs["Upstream/harbor-hub"]["url"] == "https://registry-1.docker.io"

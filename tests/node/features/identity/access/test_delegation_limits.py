@@ -144,7 +144,7 @@ async def test_expiring_credentials_give_no_lasting_access(
         [robot("new", expires=in_days(1)), member("new", "robot:team/new"), member("brief", "robot:team/brief")],
         [robot("lasting", disabled=True), document("Project", "team", {"description": "The team."})],
         [document("RoleBinding", "members", {"subjects": ["user:a"], "role": "reader"})],
-        [document("ImmutabilityRule", "releases", {"tags": ["v*"]})],
+        [document("TagRule", "releases", {"immutable": ["v*"]})],
     ]
 
     for sender in (await new_key(secured, lead, "team/temp"), (lead[0], token)):

@@ -110,8 +110,8 @@ async def test_mistyped_member_is_reported(team: Team, subject: str, warning: st
 
 
 async def test_forgotten_project_option_is_suggested(team: Team) -> None:
-    await team.run("carol", "apply -f - --project pay", stdin="{kind: ImmutabilityRule, name: v, spec: {}}")
-    for command in ("robot create ci --role writer", "get ImmutabilityRule v", "delete ImmutabilityRule v"):
+    await team.run("carol", "apply -f - --project pay", stdin="{kind: TagRule, name: v, spec: {immutable: [v*]}}")
+    for command in ("robot create ci --role writer", "get TagRule v", "delete TagRule v"):
         assert "--project" in await team.run("carol", command, code=1)
 
 
@@ -119,9 +119,9 @@ async def test_forgotten_project_option_is_suggested(team: Team) -> None:
 @pytest.mark.parametrize(
     ("source", "advice"),
     [
-        ("{kind: ImmutabilityRule, name: v, spec: {}}", "required, unless the document names a project"),
-        ("{kind: ImmutabilityRule, name: v, spec: {project: pay}}", "outside the spec"),
-        ("{kind: ImmutabilityRule, project: pya, name: v, spec: {}}", "you do not maintain the project pya"),
+        ("{kind: TagRule, name: v, spec: {immutable: [v*]}}", "required, unless the document names a project"),
+        ("{kind: TagRule, name: v, spec: {project: pay}}", "outside the spec"),
+        ("{kind: TagRule, project: pya, name: v, spec: {immutable: [v*]}}", "you do not maintain the project pya"),
         ("{kind: Quota, name: pay, spec: {repositories: [pay/**]}}", "only an administrator can change"),
     ],
 )
@@ -221,7 +221,7 @@ async def test_export_applies_without_a_change(team: Team, user: str, option: st
     await team.node.admin.apply(document("Quota", "all", {"repositories": ["**"], "max_tags": 9}, owner="platform"))
     if has_rule:
         hook = document("Webhook", "hook", {"url": "https://example.com/", "authorization": "x"}, project="pay")
-        await team.node.admin.apply(document("ImmutabilityRule", "releases", project="pay"), hook)
+        await team.node.admin.apply(document("TagRule", "releases", {"immutable": ["*"]}, project="pay"), hook)
 
     exported = await team.run(user, f"export {option}")
     assert "kind: Robot\nproject: pay\nname: ci\n" in exported
@@ -232,27 +232,27 @@ async def test_export_applies_without_a_change(team: Team, user: str, option: st
 async def test_pruning_keeps_what_commands_created(team: Team) -> None:
     await team.run("carol", "robot create ci --project pay --role writer")
     before = await team.run("root", "export --project pay")
-    await team.run("carol", "apply -f - --project pay", stdin="{kind: ImmutabilityRule, name: old, spec: {}}")
+    await team.run("carol", "apply -f - --project pay", stdin="{kind: TagRule, name: old, spec: {immutable: [v*]}}")
     people = [document("User", name) for name in team.users]
     await team.node.admin.apply(*people, binding("user-root", "user:root", "admin"), prune=True)
 
     preview = await team.run("carol", "apply -f - --project pay --prune --dry-run", stdin=before)
-    assert "--- current/ImmutabilityRule/pay/old\n" in preview
+    assert "--- current/TagRule/pay/old\n" in preview
     assert "-project: pay\n" in preview
 
-    rule = "{kind: ImmutabilityRule, name: new, spec: {}}"
+    rule = "{kind: TagRule, name: new, spec: {immutable: [v*]}}"
     output = await team.run("carol", "apply -f - --project pay --prune", stdin=rule)
-    assert output == "ImmutabilityRule/pay/new created\nImmutabilityRule/pay/old deleted\n"
-    await team.run("carol", "delete ImmutabilityRule/pay/new")
+    assert output == "TagRule/pay/new created\nTagRule/pay/old deleted\n"
+    await team.run("carol", "delete TagRule/pay/new")
     assert await team.run("root", "export --project pay") == before
 
 
 async def test_one_file_can_create_several_projects_with_their_resources(team: Team) -> None:
-    rules = [f"{{kind: ImmutabilityRule, project: {name}, name: v, spec: {{}}}}" for name in ("hr", "pay")]
+    rules = [f"{{kind: TagRule, project: {name}, name: v, spec: {{immutable: [v*]}}}}" for name in ("hr", "pay")]
     Path("all.yaml").write_text("\n---\n".join([*rules, "{kind: Project, name: hr, spec: {}}"]))  # noqa: ASYNC240
     assert "all.yaml:1: project" in await team.run("root", "apply -f all.yaml --project pay", code=1)
     await team.run("root", "apply -f all.yaml")
-    table = (await team.run("root", "get ImmutabilityRule")).splitlines()
+    table = (await team.run("root", "get TagRule")).splitlines()
     assert [line.split()[1:3] for line in table] == [["PROJECT", "NAME"], ["hr", "v"], ["pay", "v"]]
 
 

@@ -78,8 +78,8 @@ PROD = {"repositories": ["prod/**"]}
         ("stage/b:v1 prod/", None, 400, "repository"),
         ("stage/b:v2 prod/b", None, 404, "v2 not found"),
         (f"stage/b:v1@sha256:{'0' * 64} prod/b", None, 409, "stage/b:v1 points to"),
-        ("stage/b:v1 prod/b:old", ("ImmutabilityRule", PROD), 409, "prod/b:old is immutable"),
-        ("stage/b:v1 prod/b:x", ("TagNamingRule", PROD | {"allow": ["v*"]}), 409, 'allows only "v*"'),
+        ("stage/b:v1 prod/b:old", ("TagRule", PROD | {"immutable": ["*"]}), 409, "prod/b:old is immutable"),
+        ("stage/b:v1 prod/b:x", ("TagRule", PROD | {"allow": ["v*"]}), 409, 'allows only "v*"'),
         ("stage/b:v1 prod/b", ("Quota", PROD | {"max_tags": 2}), 409, "needs at least 2 tags more"),
         (
             "stage/b:v1 prod/b",

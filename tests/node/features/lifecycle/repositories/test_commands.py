@@ -28,9 +28,9 @@ BLOCKING = {"blocked_digests": ["sha256:" + "b" * 64]}
 EXCEPTION = {"vulnerabilities": ["CVE-1"], "owner": "us", "reason": "none", "expires": "2999-01-01T00:00:00Z"}
 # The user who may not rename pay/app to pay/api, the rule, and a part of the error.
 REFUSALS: list[tuple[str, str, Json, str]] = [
-    ("root", "ImmutabilityRule", {"repositories": ["pay/**"]}, "pay/app:v1 is immutable"),
-    ("root", "ImmutabilityRule", AT_OLD | {"allow_delete": True}, "would no longer apply"),
-    ("root", "TagNamingRule", AT_NEW | {"deny": ["v1"]}, "pay/api:v1 is not allowed"),
+    ("root", "TagRule", {"repositories": ["pay/**"], "immutable": ["*"]}, "pay/app:v1 is immutable"),
+    ("root", "TagRule", AT_OLD | {"immutable": ["*"], "allow_delete": True}, "would no longer apply"),
+    ("root", "TagRule", AT_NEW | {"deny": ["v1"]}, "pay/api:v1 is not allowed"),
     ("root", "Quota", AT_NEW | {"max_bytes": 1}, "quota rule exceeded"),
     ("root", "ResidencyRule", AT_OLD | {"allowed_regions": ["eu"]}, "a residency rule keeps"),
     ("root", "AdmissionPolicy", AT_OLD | BLOCKING, "AdmissionPolicy rule would no longer apply"),
@@ -152,9 +152,9 @@ async def test_large_repository_is_deleted_and_restored(team: Team, monkeypatch:
     admin = team.node.admin
     for tag in ("v1", "v2", "v3"):
         await admin.node.push_image("pay/app", tag, tag)
-    await admin.apply(document("ImmutabilityRule", "last", AT_OLD | {"tags": ["v3"]}))
+    await admin.apply(document("TagRule", "last", AT_OLD | {"immutable": ["v3"]}))
     assert "immutable" in await team.run("carol", "repo delete pay/app --yes", code=1)
-    await admin.client.delete("/resources/ImmutabilityRule/last")
+    await admin.client.delete("/resources/TagRule/last")
     assert "add --yes" in await team.run("carol", "repo delete pay/app", code=2)
     assert "3 tags and 3 manifests" in await team.run("carol", "repo delete pay/app --dry-run")
 
@@ -257,7 +257,7 @@ async def test_limits_of_a_writer_hold_for_content_that_arrives_after_the_checks
 async def test_tags_are_deleted_and_restored_together(team: Team) -> None:
     for name in ("pay/app", "pay/web", "pay/fixed", "other/app"):
         await push(team.node, name)
-    await team.node.admin.apply(document("ImmutabilityRule", "fixed", {"repositories": ["pay/fixed"]}))
+    await team.node.admin.apply(document("TagRule", "fixed", {"repositories": ["pay/fixed"], "immutable": ["*"]}))
     for refused in ("pay/web:absent", "pay/fixed:v1", "other/app:v1", f"pay/web:v1@sha256:{'0' * 64}"):
         await team.run("carol", f"tag delete pay/app:v1 {refused} --yes", code=1)
     await team.run("carol", "tag delete pay/app:v1 --dry-run")

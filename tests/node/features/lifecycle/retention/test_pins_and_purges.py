@@ -125,7 +125,7 @@ async def test_purge_of_a_deleted_index_includes_its_children_and_reports_other_
 async def test_immutable_tags_are_purged_only_by_force(repo: Repo) -> None:
     digest = await repo.image("v1")
     await repo.push_again(digest, "latest")
-    await repo.api.apply(document("ImmutabilityRule", "rule", {"repositories": ["**"], "tags": ["v*"]}))
+    await repo.api.apply(document("TagRule", "rule", {"repositories": ["**"], "immutable": ["v*"]}))
     assert (
         "team/app:v1 is immutable" in problems(await repo.api.client.post("/purges", json={"digest": digest}), 409)[""]
     )

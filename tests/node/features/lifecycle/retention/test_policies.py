@@ -186,11 +186,11 @@ async def test_pins_and_immutability_protect_tags(repo: Repo, monkeypatch: pytes
     await repo.pin("pinned", 100)
     rules = {"undeletable": {"allow_move": True}, "unmovable": {"allow_delete": True}}
     for name, spec in rules.items():
-        await repo.api.apply(document("ImmutabilityRule", name, {"repositories": ["**"], "tags": [name], **spec}))
+        await repo.api.apply(document("TagRule", name, {"repositories": ["**"], "immutable": [name], **spec}))
     await repo.api.apply(policy(keep_last=1))
     decisions = await repo.decisions()
     assert decisions["pinned"] == "keep: pinned"
-    assert decisions["undeletable"] == "keep: ImmutabilityRule undeletable forbids its deletion"
+    assert decisions["undeletable"] == "keep: TagRule undeletable forbids its deletion"
     await repo.run()
     assert [*await repo.tags()] == ["newest", "pinned", "undeletable"]
     advance_wall_clock(monkeypatch, 200)

@@ -68,9 +68,7 @@ async def test_run_follows_its_preview_and_keeps_every_remaining_image_whole(
         await client.change(may_delete=True)
     keep_last, untagged = client.rng.randint(1, 3), client.rng.choice([None, 60, 60])
     await api.apply(policy(tags=["ci-*"], keep_last=keep_last, remove_untagged_after=untagged and f"{untagged}s"))
-    await api.apply(
-        document("ImmutabilityRule", "rule", {"repositories": ["**"], "tags": ["ci-0"], "allow_move": True})
-    )
+    await api.apply(document("TagRule", "rule", {"repositories": ["**"], "immutable": ["ci-0"], "allow_move": True}))
     advance_wall_clock(monkeypatch, 7200)
     before, tags_before, preview = await content(repo), await repo.tags(), await api.get("/retention/preview")
     planned = {row["tag"] or row["digest"] for row in preview["items"] if row["action"] == "remove"}

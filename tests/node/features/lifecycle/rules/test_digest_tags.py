@@ -24,7 +24,7 @@ NOTES = [Evidence("text/plain", {}, b"note %d" % number) for number in range(100
 FIRST_ENTRY = min((referrer(RELEASE, note) for note in NOTES), key=lambda manifest: manifest.digest)
 REFERRER = referrer(SUBJECT, NOTES[0])
 REFERRERS = index_of(REFERRER)
-ONLY_VERSIONS = document("TagNamingRule", "names", {"repositories": ["app", "prod"], "allow": ["v*"]})
+ONLY_VERSIONS = document("TagRule", "names", {"repositories": ["app", "prod"], "allow": ["v*"]})
 
 for_each_target = pytest.mark.parametrize(
     ("target", "is_image"),
@@ -49,7 +49,7 @@ async def node(tmp_path: Path) -> AsyncIterator[ScanningNode]:
 
 @for_each_target
 async def test_immutability_rules_protect_only_an_image(node: ScanningNode, target: Pushable, is_image: bool) -> None:
-    await node.api.apply(document("ImmutabilityRule", "all", {"repositories": ["app"]}))
+    await node.api.apply(document("TagRule", "all", {"repositories": ["app"], "immutable": ["*"]}))
     await node.push("app", target, TAG)
     empty = index_of()
     moved = await node.api.node.push_manifest("app", TAG, empty.manifest, media_type=empty.media_type)
@@ -120,27 +120,27 @@ async def test_naming_rules_refuse_only_an_image(
     assert await status_of_tagging(node, target, TAG) == (403 if is_image else 201)
 
 
-@pytest.mark.parametrize("kind", ["TagNamingRule", "ImmutabilityRule"])
-async def test_only_the_suffixes_of_cosign_are_exempt(node: ScanningNode, kind: str) -> None:
+@pytest.mark.parametrize("spec", [{"allow": ["v*"]}, {"immutable": ["*"]}])
+async def test_only_the_suffixes_of_cosign_are_exempt(node: ScanningNode, spec: dict[str, list[str]]) -> None:
     expected = {".sig": 201, ".att": 201, ".sbom": 201, ".latest": 403, ".v2.sig": 403}
     for suffix in expected:
         await node.push("app", RELEASE, TAG + suffix)
     await node.push("app", REFERRER, "v2")
-    await node.api.apply(ONLY_VERSIONS if kind == "TagNamingRule" else document(kind, "all", {"repositories": ["app"]}))
+    await node.api.apply(document("TagRule", "all", {"repositories": ["app"], **spec}))
     assert {suffix: await status_of_tagging(node, REFERRER, TAG + suffix) for suffix in expected} == expected
 
 
 @pytest.mark.parametrize(("denied", "status"), [("sha256-*", 403), ("sha256-*.att", 201), ("*-*", 201)])
 async def test_a_rule_can_deny_the_exempt_tags_by_name(node: ScanningNode, denied: str, status: int) -> None:
     await node.push("app", RELEASE, "v2")
-    await node.api.apply(document("TagNamingRule", "names", {"repositories": ["app"], "deny": [denied]}))
+    await node.api.apply(document("TagRule", "names", {"repositories": ["app"], "deny": [denied]}))
     assert await status_of_tagging(node, RELEASE, f"{TAG}.sig") == status
 
 
 async def test_an_immutable_tag_outlives_the_subject(node: ScanningNode) -> None:
     await node.push("app", RELEASE, f"{TAG}.debug")
     (await node.api.node.client.delete(f"/v2/app/manifests/{SUBJECT.digest}")).raise_for_status()
-    await node.api.apply(document("ImmutabilityRule", "all", {"repositories": ["app"]}))
+    await node.api.apply(document("TagRule", "all", {"repositories": ["app"], "immutable": ["*"]}))
     await node.api.node.proposer.propose(ExpireManifests(clock.wall_ms() + 1000, 0))
     assert (await node.pull("app", f"{TAG}.debug")).status_code == 200
 

@@ -123,7 +123,7 @@ async def test_only_a_refusal_needs_a_consistent_read(api: ManagedNode) -> None:
 async def test_push_is_refused_before_it_waits_for_copies(api: ManagedNode) -> None:
     await leave_free(api, 1000)
     durable = document("DurabilityRule", "two", {"repositories": ["**"], "copies": 2, "wait_on_push": True})
-    await api.apply(durable, document("ImmutabilityRule", "all", {"repositories": ["**"]}))
+    await api.apply(durable, document("TagRule", "all", {"repositories": ["**"], "immutable": ["*"]}))
     assert (await push(api, "team/app", "v2", noise(100))).status_code == 503  # A standalone node has no copies.
     assert "immutable" in (await push(api, "team/app", "v1", noise(100))).text
     assert needed(await push(api, "team/app", "v2", noise(999))) == 999 + len(image(noise(999)))

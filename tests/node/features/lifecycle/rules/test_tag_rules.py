@@ -1,4 +1,4 @@
-"""Immutable tags and tag naming rules, on every path that changes tags."""
+"""Tag rules, on every path that changes tags."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from tests.support.management import Json, ManagedNode, document, problems
 
 
 def immutable(**spec: Any) -> Json:
-    return document("ImmutabilityRule", "releases", {"repositories": ["team/**"], "tags": ["v*"], **spec})
+    return document("TagRule", "releases", {"repositories": ["team/**"], "immutable": ["v*"], **spec})
 
 
 NAMING = document(
-    "TagNamingRule", "names", {"repositories": ["team/**"], "allow": ["ci-*"], "allow_versions": True, "deny": ["*-x"]}
+    "TagRule", "names", {"repositories": ["team/**"], "allow": ["ci-*"], "allow_versions": True, "deny": ["*-x"]}
 )
 
 
@@ -41,11 +41,11 @@ async def test_push_to_an_immutable_tag_is_denied_unless_it_changes_nothing(api:
     assert (response.status_code, error_code(response), counter.get() - before) == (403, "DENIED", 1)
     (error,) = response.json()["errors"]
     assert error["detail"] == {"kind": "move", "rule": "releases", "repository": "team/app", "tag": "v1"}
-    assert "ImmutabilityRule releases forbids moving it" in error["message"]
+    assert "TagRule releases forbids moving it" in error["message"]
 
 
 async def test_media_type_of_an_immutable_tag_cannot_be_changed(api: ManagedNode) -> None:
-    await api.apply(document("ImmutabilityRule", "all", {"repositories": ["any/**"]}))
+    await api.apply(document("TagRule", "all", {"repositories": ["any/**"], "immutable": ["*"]}))
     content = b'{"a": 1}'
     pushed = await api.node.push_manifest("any/app", "v1", content, media_type="application/x-a")
     for reference, status in (("v1", 403), (pushed.headers["docker-content-digest"], 409)):
@@ -84,7 +84,7 @@ async def test_manifest_with_many_tags_and_a_protected_one_is_kept(
     digest = await api.node.push_image("team/app", "v1")
     moves = (TagMove(RepositoryName("team/app"), Tag(f"ci-{n}"), None, Digest.parse(digest)) for n in range(10))
     await api.node.proposer.propose(MoveTags(tuple(moves), "test"))
-    await api.apply(immutable(tags=["v*" if is_checked_first else "*"]))
+    await api.apply(immutable(immutable=["v*" if is_checked_first else "*"]))
     if not is_checked_first:
         monkeypatch.setattr(service, "check_tags_deletable", skip_check)
     assert (await api.node.client.delete(f"/v2/team/app/manifests/{digest}")).status_code == 403
@@ -110,8 +110,8 @@ async def test_rules_of_a_repository_and_of_a_tag(api: ManagedNode) -> None:
         result = await api.get(f"/repositories/{repository}/rules", tag=tag)
         return [each["name"] for each in result["rules"]], result["forbidden"]
 
-    assert await applied("team/app") == (["releases", "names", "q"], [])
-    assert await applied("team/app", "v1.0.0") == (["releases", "names", "q"], ["move"])
+    assert await applied("team/app") == (["names", "releases", "q"], [])
+    assert await applied("team/app", "v1.0.0") == (["names", "releases", "q"], ["move"])
     assert await applied("team/app", "latest") == (["names", "q"], ["create", "move"])
     assert await applied("team/app", f"sha256-{'0' * 64}.sig") == await applied("other") == (["q"], [])
 
@@ -124,4 +124,4 @@ async def test_console_lists_rules_and_marks_immutable_tags(api: ManagedNode) ->
         text = Document(await browser.get(f"/ui/images/team/app:{tag}")).text
         assert ("Immutable" in text, "Delete tag" in text) == (is_immutable, not is_immutable)
     text = Document(await browser.get("/ui/policies/tags")).text
-    assert all(each in text for each in ("releases", "moving and deleting", "ci-*", "semantic versions"))
+    assert all(each in text for each in ("releases", "v*", "ci-*", "semantic versions"))

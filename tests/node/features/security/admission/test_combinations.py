@@ -102,7 +102,7 @@ async def test_promotion_checks_an_attachment_that_arrives_after_its_check(
 
 async def test_tag_with_the_digest_of_its_own_image_is_immutable(tmp_path: Path) -> None:
     async with managed_node(tmp_path) as api:
-        await api.apply(document("ImmutabilityRule", "all", {"repositories": ["app"]}))
+        await api.apply(document("TagRule", "all", {"repositories": ["app"], "immutable": ["*"]}))
         await ScanningNode(api).push("app", GOOD, DIGEST_TAG)
         await ScanningNode(api).push("app", DEBUG)
         for response in (

@@ -21,9 +21,10 @@ from msgspec.structs import replace
 from consensus.etcd.view import EtcdView
 from consensus.model.bootstrap import bootstrap_refusal
 from consensus.model.members import MAX_MEMBERS, Member, Membership, change_refusal
-from consensus.raft.discovery import JOINING_HELLO_SECONDS, Hello, ReceivedHello
+from consensus.raft.discovery import JOINING_HELLO_SECONDS, ReceivedHello
 from consensus.raft.engine import MembersCallback
 from consensus.raft.membership import NAME_REUSE_SECONDS, REPLACE_AFTER_SECONDS, WantedChange, new_member
+from consensus.raft.messages import Hello
 from consensus.system import clock
 from consensus.transport.log_throttle import ThrottledLogger
 from consensus.transport.port import Message, Transport

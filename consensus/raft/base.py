@@ -11,8 +11,14 @@ from dataclasses import dataclass
 
 import msgspec
 
-from consensus.model.members import Member, Membership, TermStart, histories_conflict
+from consensus.model.members import Member, Membership, histories_conflict
 from consensus.raft.identity import Position, RaftIdentity
+from consensus.raft.messages import (
+    Alive,
+    HelloMessage,
+    Join,
+    RaftMessage,
+)
 from consensus.raft.pysyncobj_pin import Node, RaftRole, SyncObjAdapter, now
 from consensus.raft.storage import RaftStorage
 from consensus.system import clock
@@ -23,7 +29,6 @@ Send = Callable[[str, Message], bool]
 # These messages are addressed to the id that the sender's membership has for the name. The others are addressed to the
 # node with that name that last sent a request.
 _ADDRESSED_BY_MEMBERSHIP = frozenset({"append_entries", "pre_vote", "request_vote", "timeout_now"})
-_UNADDRESSED = frozenset({"hello", "join", "alive"})
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,30 +142,29 @@ class RaftBase(SyncObjAdapter):
         count = sum(name in self.peers and self.peers[name].voter for name in set(peers))
         return 2 * (count + self.is_voter) > len(self.other_voters) + self.is_voter
 
-    def is_from_member(self, peer: str, message: Message) -> bool:
+    def is_from_member(self, peer: str, message: RaftMessage) -> bool:
         """Return whether a message is from the node that the membership has under the sender's name."""
-        return peer in self.peers and self.peers[peer].id in {"", message.get("from")}
+        return peer in self.peers and self.peers[peer].id in {"", message.sender_id}
 
-    def accepts(self, peer: str, message: Message) -> bool:
+    def accepts(self, peer: str, message: RaftMessage) -> bool:
         """Return whether a message is meant for this node, and if so note which node to reply to.
 
         A node that has lost its disk has a new id, so it ignores everything that is meant for the member it used to be.
         The sender need not be a known member, because this node's log may lack the entry that added it.
         """
-        kind = str(message.get("type"))
-        if kind in _UNADDRESSED:
+        if isinstance(message, HelloMessage | Join | Alive):
             return True
-        if "to" not in message:
+        if message.recipient_id is None:
             is_accepted = self.has_fixed_voters and peer in self.peers
         else:
-            is_accepted = message["to"] == self.identity.member.id and self._accepts_cluster(message)
-        if is_accepted and "from" in message:
-            self._requester_ids[peer] = str(message["from"])
+            is_accepted = message.recipient_id == self.identity.member.id and self._accepts_cluster(message)
+        if is_accepted and message.sender_id:
+            self._requester_ids[peer] = message.sender_id
         return is_accepted
 
-    def _accepts_cluster(self, message: Message) -> bool:
+    def _accepts_cluster(self, message: RaftMessage) -> bool:
         """Two clusters can both add an empty node. It belongs to the first one that sends it a message."""
-        cluster_id = str(message.get("cluster_id", ""))  # A node without a membership sends none.
+        cluster_id = message.cluster_id
         self._first_cluster_id = self._first_cluster_id or cluster_id
         own_cluster_id = self.membership.cluster_id if self.membership else self._first_cluster_id
         is_accepted = cluster_id in ("", own_cluster_id)
@@ -187,9 +191,9 @@ class RaftBase(SyncObjAdapter):
             return {}
         return {"terms": msgspec.to_builtins(self.membership.terms), "commit_index": self.commit}
 
-    def contradicts(self, message: Message, index: int) -> bool:
+    def contradicts(self, message: RaftMessage, index: int) -> bool:
         """Return whether the `history` in a message shows that the sender has a different entry at `index`."""
-        return self.membership is not None and histories_conflict(self.membership.terms, terms_of(message), index)
+        return self.membership is not None and histories_conflict(self.membership.terms, message.terms, index)
 
     def record_position(self, member_id: str, term: int, index: int) -> None:
         """Remember that a member has reached `term`, and has the committed entries up to `index` on its disk."""
@@ -274,8 +278,3 @@ class RaftBase(SyncObjAdapter):
         minimum = self._timing.election_min
         maximum = self._timing.election_max
         return minimum + (maximum - minimum) * self._random_fraction()
-
-
-def terms_of(message: Message) -> list[TermStart]:
-    """Return the leaders in the `RaftBase.history` of a message, or an empty list if it has none."""
-    return msgspec.convert(message["terms"], list[TermStart]) if "terms" in message else []

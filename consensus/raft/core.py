@@ -28,58 +28,55 @@ outgoing messages go to `send`.
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable
+from typing import Any
 
 from consensus.raft.base import RaftTiming
 from consensus.raft.election import Election
 from consensus.raft.follower import Follower
 from consensus.raft.membership import MembershipChanges
+from consensus.raft.messages import (
+    Alive,
+    AppendEntries,
+    AppendResponse,
+    HelloMessage,
+    Join,
+    PreVote,
+    PreVoteGranted,
+    RaftMessage,
+    RequestVote,
+    StaleTerm,
+    TimeoutNow,
+    Vote,
+)
 from consensus.raft.pysyncobj_pin import Node
-from consensus.transport.port import Message
 
 __all__ = ["RaftCore", "RaftTiming"]
-
-_logger = logging.getLogger(__name__)
 
 
 class RaftCore(MembershipChanges, Follower, Election):
     """The Raft state machine of one member: Meridian's roles on top of pysyncobj's `SyncObj`.
 
-    `tick`, `flush_acks` and `receive` propagate storage errors. After LogUnavailable or MemberHalted the member must
+    `tick`, `flush_acks` and `handle` propagate storage errors. After LogUnavailable or MemberHalted the member must
     stop. After LogFull the caller must call `step_down`.
     """
 
-    def receive(self, peer: str, message: Message) -> None:
-        """Handle a message from an authenticated member. An invalid message is logged and dropped."""
-        node = Node(peer)
-        handler = _HANDLERS.get(str(message.get("type")))
-        if handler is None or not _is_term(message.get("term")):
-            _logger.warning("raft_message_dropped", extra={"peer": peer, "reason": "unknown type or invalid term"})
-            return
-        if not self.accepts(peer, message):
-            return
-
-        try:
-            handler(self, node, message)
-        except (KeyError, TypeError, ValueError, IndexError, AttributeError) as error:
-            _logger.warning("raft_message_dropped", extra={"peer": peer, "reason": repr(error)})
+    def handle(self, peer: str, message: RaftMessage) -> None:
+        """Handle a message that this member `accepts`. Raises ValueError if the message violates the protocol."""
+        handler = _HANDLERS[type(message)]
+        handler(self, Node(peer), message)
 
 
-def _is_term(value: object) -> bool:
-    return type(value) is int and 0 <= value < 2**63
-
-
-_HANDLERS: dict[str, Callable[[RaftCore, Node, Message], None]] = {
-    "append_entries": RaftCore.on_append_entries,
-    "next_node_idx": RaftCore.on_next_node_idx,
-    "request_vote": RaftCore.on_request_vote,
-    "response_vote": RaftCore.on_response_vote,
-    "pre_vote": RaftCore.on_pre_vote,
-    "pre_vote_granted": RaftCore.on_pre_vote_granted,
-    "timeout_now": RaftCore.on_timeout_now,
-    "stale": RaftCore.on_stale,
-    "hello": RaftCore.on_hello,
-    "join": RaftCore.on_join,
-    "alive": RaftCore.on_alive,
+_HANDLERS: dict[type[RaftMessage], Callable[[RaftCore, Node, Any], None]] = {
+    AppendEntries: RaftCore.on_append_entries,
+    AppendResponse: RaftCore.on_next_node_idx,
+    RequestVote: RaftCore.on_request_vote,
+    Vote: RaftCore.on_response_vote,
+    PreVote: RaftCore.on_pre_vote,
+    PreVoteGranted: RaftCore.on_pre_vote_granted,
+    TimeoutNow: RaftCore.on_timeout_now,
+    StaleTerm: RaftCore.on_stale,
+    HelloMessage: RaftCore.on_hello,
+    Join: RaftCore.on_join,
+    Alive: RaftCore.on_alive,
 }

@@ -15,34 +15,20 @@ from typing import Any, NamedTuple
 import msgspec
 
 from consensus.errors import MemberHalted
-from consensus.model.members import MAX_MEMBERS, JoinRole, Member
+from consensus.model.members import MAX_MEMBERS, Member
 from consensus.raft.base import RaftBase
+from consensus.raft.messages import (
+    Alive,
+    Hello,
+    HelloMessage,
+    Join,
+)
 from consensus.raft.pysyncobj_pin import Node, now
-from consensus.transport.port import Message
 from consensus.version import MAX_CLUSTER_VERSION
 
 HELLO_SECONDS = 2.0
 JOINING_HELLO_SECONDS = 0.25  # The interval on a node that is not a member yet.
 EXPIRY_SECONDS = 3 * HELLO_SECONDS
-
-
-class Hello(msgspec.Struct, frozen=True):
-    """A node's description of itself.
-
-    Attributes:
-        member: Its record in its newest membership, or its configured name, region and addresses if it has none.
-        cluster_id, version: The id and the version of that membership.
-        is_empty: Whether it has never been part of a cluster, so that it can only join as a new member.
-        role, bootstrap: See `RaftIdentity`.
-    """
-
-    member: Member
-    cluster_id: str = ""
-    version: int = 0
-    is_empty: bool = False
-    role: JoinRole = "auto"
-    bootstrap: str = ""
-    max_cluster_version: int = 0
 
 
 class ReceivedHello(NamedTuple):
@@ -117,13 +103,13 @@ class Discovery(RaftBase):
         for name in sorted(node.id for node in self.connected_nodes):
             self._send_hello(name)
 
-    def on_hello(self, node: Node, message: Message) -> None:
+    def on_hello(self, node: Node, message: HelloMessage) -> None:
         """Handle a node's own hello.
 
         Raises:
             MemberHalted: the sender has seen this member at a position that its log no longer reaches.
         """
-        hello = msgspec.convert(message["hello"], Hello)
+        hello = message.hello
         if hello.member.name != node.id:
             raise ValueError("the hello describes another node")
 
@@ -131,15 +117,15 @@ class Discovery(RaftBase):
         if self.would_bootstrap_alone and not hello.is_empty:
             self.storage.record_cluster_seen()
         if hello.is_empty and self.leader not in {None, self.local_name}:
-            self.send(str(self.leader), {"type": "join", "term": self.term, "hello": message["hello"]})
-        member_id, term, index = message["position"]
-        committed = min(self.commit, max(index, message["commit_index"]))
+            self.send(str(self.leader), {"type": "join", "term": self.term, "hello": msgspec.to_builtins(hello)})
+        member_id, term, index = message.position
+        committed = min(self.commit, max(index, message.commit_index))
         # Positions in a history that has parted from this one prove nothing. The leader's messages halt the side that
         # has lost. If the rolled-back member halted as well, the cluster would lose its quorum.
         if not self._is_same_cluster(hello) or self.contradicts(message, committed):
             return
 
-        self.record_position(hello.member.id, message["term"], int(message["commit_index"]))
+        self.record_position(hello.member.id, message.term, message.commit_index)
         if member_id == self.identity.member.id and (self.term < term or self.storage.last_index < index):
             raise MemberHalted(
                 "rolled_back",
@@ -147,13 +133,13 @@ class Discovery(RaftBase):
                 f"{self.term} and entry {self.storage.last_index}: its disk has been rolled back",
             )
 
-    def on_join(self, node: Node, message: Message) -> None:
+    def on_join(self, node: Node, message: Join) -> None:
         """Handle the hello of an empty node, which a member has forwarded to the leader."""
-        hello = msgspec.convert(message["hello"], Hello)
+        hello = message.hello
         if hello.is_empty and node.id in self.peers:
             self._store_hello(hello)
 
-    def on_alive(self, _node: Node, _message: Message) -> None:
+    def on_alive(self, _node: Node, _message: Alive) -> None:
         """Handle the first message of a member whose log is in etcd. Such a member sends no hello."""
         if self.would_bootstrap_alone:
             self.storage.record_cluster_seen()

@@ -25,6 +25,14 @@ from __future__ import annotations
 from typing import Any
 
 from consensus.raft.base import RaftBase
+from consensus.raft.messages import (
+    PreVote,
+    PreVoteGranted,
+    RaftMessage,
+    RequestVote,
+    TimeoutNow,
+    Vote,
+)
 from consensus.raft.pysyncobj_pin import Node, now
 from consensus.transport.port import Message
 
@@ -61,41 +69,41 @@ class Election(RaftBase):
             message = message | {"silent_ms": int(1000 * (self._boottime() - self.last_round_at))}
         return super().send_library_message(peer, message)
 
-    def on_pre_vote(self, node: Node, message: Message) -> None:
+    def on_pre_vote(self, node: Node, message: PreVote) -> None:
         """Grant a pre-vote if the sender's term and log are up to date and no leader is in contact."""
-        candidate_entry_id = (message["last_log_term"], message["last_log_index"])
+        candidate_entry_id = (message.last_log_term, message.last_log_index)
         if self._has_other_history(message):
             return
-        if message["term"] < self.term:
+        if message.term < self.term:
             self.send(node.id, {"type": "stale", "term": self.term})
         elif candidate_entry_id >= self._last_entry_id and not self.has_recent_leader:
-            grant = {"type": "pre_vote_granted", "term": message["term"], "last_log_index": message["last_log_index"]}
+            grant = {"type": "pre_vote_granted", "term": message.term, "last_log_index": message.last_log_index}
             self.send(node.id, grant)
             self._defer_election(node, has_newer_log=candidate_entry_id > self._last_entry_id)
 
-    def on_pre_vote_granted(self, node: Node, message: Message) -> None:
+    def on_pre_vote_granted(self, node: Node, message: PreVoteGranted) -> None:
         """Count a granted pre-vote, if it is for the current pre-vote request."""
-        is_current = self._pre_vote_key and (message["term"], message["last_log_index"]) == self._pre_vote_key[:2]
+        is_current = self._pre_vote_key and (message.term, message.last_log_index) == self._pre_vote_key[:2]
         if is_current and self.is_from_member(node.id, message):
             self._pre_votes.add(node.id)
 
-    def on_request_vote(self, node: Node, message: Message) -> None:
+    def on_request_vote(self, node: Node, message: RequestVote) -> None:
         """Pass a vote request to pysyncobj.
 
         While a leader is in contact, ignore it unless it is for a transfer.
         """
-        if (message["transfer"] is True or not self.has_recent_leader) and not self._has_other_history(message):
+        if (message.transfer or not self.has_recent_leader) and not self._has_other_history(message):
             self.pass_to_library(node, message)
 
-    def on_response_vote(self, node: Node, message: Message) -> None:
+    def on_response_vote(self, node: Node, message: Vote) -> None:
         """Pass a vote to pysyncobj, unless it is for another term or the voter has already been counted."""
         is_voter = self.is_from_member(node.id, message) and self.peers[node.id].voter
-        if is_voter and message["term"] == self.term and node.id not in self._voters:
+        if is_voter and message.term == self.term and node.id not in self._voters:
             self._voters.add(node.id)
-            self._record_silence(message.get("silent_ms"))
+            self._record_silence(message.silent_ms)
             self.pass_to_library(node, message)
 
-    def on_timeout_now(self, node: Node, message: Message) -> None:
+    def on_timeout_now(self, node: Node, message: TimeoutNow) -> None:
         """Pass the leader's TimeoutNow message to pysyncobj, which then starts an election."""
         self.pass_to_library(node, message)
 
@@ -116,8 +124,8 @@ class Election(RaftBase):
         is_near_change = self._boottime() < self._membership_changed_at + MEMBERSHIP_SETTLE_SECONDS
         return not (self._transferring or is_migrating or is_near_change)
 
-    def _has_other_history(self, message: Message) -> bool:
-        return self.contradicts(message, min(self.commit, message.get("commit_index", 0)))
+    def _has_other_history(self, message: RaftMessage) -> bool:
+        return self.contradicts(message, min(self.commit, message.commit_index))
 
     def _defer_election(self, node: Node, *, has_newer_log: bool) -> None:
         """Delay this member's election while `node` runs its own.

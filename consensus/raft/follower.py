@@ -11,9 +11,12 @@ from typing import Any
 
 from consensus.errors import LogFull, MemberHalted
 from consensus.model.members import Membership, has_two_leaders_in_a_term
-from consensus.raft.base import RaftBase, terms_of
+from consensus.raft.base import RaftBase
+from consensus.raft.messages import (
+    AppendEntries,
+    StaleTerm,
+)
 from consensus.raft.pysyncobj_pin import Node, RaftRole, now
-from consensus.raft.storage import KINDS, NO_OP, RaftEntry
 from consensus.transport.port import Message
 
 
@@ -58,55 +61,54 @@ class Follower(RaftBase):
             if ack["term"] == self.term:
                 self.send(peer, ack)
 
-    def on_append_entries(self, node: Node, message: Message) -> None:
+    def on_append_entries(self, node: Node, message: AppendEntries) -> None:
         """Handle an AppendEntries message: new entries, a heartbeat, or notice that a snapshot may be needed.
 
         Raises:
             MemberHalted: the leader's log contradicts entries that this member has committed.
         """
         self._check_history(node, message)
-        if message["term"] < self.term:
+        if message.term < self.term:
             self.send(node.id, {"type": "stale", "term": self.term})
             return
-        if message["term"] == self.term and self.is_leader:
+        if message.term == self.term and self.is_leader:
             raise ValueError("received entries from a second leader in this term")
-        self._become_follower(node, message["term"])
+        self._become_follower(node, message.term)
 
-        if "prevLogIdx" not in message:
+        if message.prev_index is None:
             # The leader has compacted the entries that it would send next. A snapshot may have been installed here
             # while the message was in flight, so check whether one is still needed.
-            self.snapshot_source = node.id if self.commit < int(message["first"]) else None
+            self.snapshot_source = node.id if self.commit < message.first else None
             # Resume from the commit index. Later entries may come from a deposed leader, and may extend beyond the
             # current leader's log.
             self._queue_ack(node, message, self.commit + 1, success=False, reset=True)
             return
 
-        entries = _validate_entries(message["entries"])
         self.snapshot_source = None
         try:
-            self._append_entries(node, message, entries)
+            self._append_entries(node, message, message.prev_index)
         finally:
             self.update_membership()
 
-    def on_stale(self, _: Node, message: Message) -> None:
+    def on_stale(self, _: Node, message: StaleTerm) -> None:
         """Become a follower in the newer term, after a peer has rejected this member's term as stale."""
-        if message["term"] > self.term:
-            self.set_term(message["term"], None)
+        if message.term > self.term:
+            self.set_term(message.term, None)
             self.set_role(RaftRole.FOLLOWER)
             self.leader_node = None
 
-    def _check_history(self, node: Node, message: Message) -> None:
+    def _check_history(self, node: Node, message: AppendEntries) -> None:
         # A leader has every committed entry. A deposed one agrees at least on the entries that it has committed.
         # A snapshot can hold entries of a term that this member has not reached yet.
-        is_current = message["term"] >= max(self.term, self.storage.term(self.commit) or 0)
-        index = self.commit if is_current else min(self.commit, message["commit_index"])
+        is_current = message.term >= max(self.term, self.storage.term(self.commit) or 0)
+        index = self.commit if is_current else min(self.commit, message.commit_index)
         if self.contradicts(message, index):
             raise MemberHalted(
                 "diverged",
                 f"this member has committed entry {index}, which the log of the leader {node.id} contradicts: the disk "
                 "of a voter has been rolled back, and this member may have writes that the cluster has lost",
             )
-        if is_current and self.membership and has_two_leaders_in_a_term(self.membership.terms, terms_of(message)):
+        if is_current and self.membership and has_two_leaders_in_a_term(self.membership.terms, message.terms):
             # Entries of the two leaders have the same index and term, so log matching would not replace them.
             raise MemberHalted(
                 "diverged",
@@ -126,12 +128,9 @@ class Follower(RaftBase):
         self.leader_node = node
         self.set_role(RaftRole.FOLLOWER)
 
-    def _append_entries(self, node: Node, message: Message, entries: list[RaftEntry]) -> None:
-        prev_index = message["prevLogIdx"]
-        prev_term = message["prevLogTerm"]
-        if any(index != prev_index + offset for offset, (_, index, _) in enumerate(entries, start=1)):
-            raise ValueError("the entries do not have consecutive indexes")
-        if prev_index > self.commit and self.storage.term(prev_index) != prev_term:
+    def _append_entries(self, node: Node, message: AppendEntries, prev_index: int) -> None:
+        entries = message.entries
+        if prev_index > self.commit and self.storage.term(prev_index) != message.prev_term:
             self._queue_ack(node, message, self._next_index_hint(prev_index), success=False, reset=True)
             return
 
@@ -146,9 +145,9 @@ class Follower(RaftBase):
                 self.storage.add(command, index, term)
             matched_index = index
 
-        if entries or not message.get("quiet"):
+        if entries or not message.quiet:
             self._queue_ack(node, message, matched_index + 1, success=True, reset=False)
-        self._known_commit = max(self._known_commit, min(message["commit_index"], matched_index))
+        self._known_commit = max(self._known_commit, min(message.commit_index, matched_index))
 
     def _advance_commit(self) -> None:
         if self._known_commit > self.commit:
@@ -163,29 +162,14 @@ class Follower(RaftBase):
             prev_index -= 1
         return prev_index
 
-    def _queue_ack(self, node: Node, message: Message, next_index: int, *, success: bool, reset: bool) -> None:
+    def _queue_ack(self, node: Node, message: AppendEntries, next_index: int, *, success: bool, reset: bool) -> None:
         ack = {
             "type": "next_node_idx",
             "term": self.term,
             "next_node_idx": next_index,
             "success": success,
             "reset": reset,
-            "round": message["round"],
-            "number": message["number"],
+            "round": message.round,
+            "number": message.number,
         }
         self._acks.append((node.id, ack))
-
-
-def _validate_entries(entries: object) -> list[RaftEntry]:
-    """Validate the entries of a message and return them as a list.
-
-    Raises ValueError or TypeError if malformed.
-    """
-    validated: list[RaftEntry] = []
-    for command, index, term in entries:  # type: ignore[attr-defined]
-        if type(command) is not bytes or command[:1] not in KINDS or type(index) is not int or type(term) is not int:
-            raise ValueError("an entry is malformed or has an unsupported kind")
-        if command[:1] == NO_OP and len(command) > 1:
-            raise ValueError("a no-op entry has a payload")
-        validated.append((command, index, term))
-    return validated

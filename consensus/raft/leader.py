@@ -15,9 +15,11 @@ from msgspec.structs import replace
 from consensus.log.port import LeaderProof
 from consensus.model.members import MAX_TERMS, Membership, TermStart
 from consensus.raft.base import RaftBase
+from consensus.raft.messages import (
+    AppendResponse,
+)
 from consensus.raft.pysyncobj_pin import Node, RaftRole, now
 from consensus.raft.storage import MEMBERSHIP, NO_OP, RaftEntry
-from consensus.transport.port import Message
 
 LEARNER_HEARTBEAT_SECONDS = 0.25  # A quarter of the shortest election timeout.
 
@@ -192,25 +194,25 @@ class Leader(RaftBase):
         lag = self.storage.last_index - self.match_indexes.get(node, 0)
         return node in self.other_voters and is_active and lag <= _BATCH_ENTRIES
 
-    def on_next_node_idx(self, node: Node, message: Message) -> None:
+    def on_next_node_idx(self, node: Node, message: AppendResponse) -> None:
         """Handle an AppendEntries response: an acknowledgement, or a rejection with the index to resend from."""
-        if message["term"] != self.term or not self.is_leader or not self.is_from_member(node.id, message):
+        if message.term != self.term or not self.is_leader or not self.is_from_member(node.id, message):
             return
-        if not 1 <= message["next_node_idx"] <= self.storage.last_index + 1:
+        if not 1 <= message.next_node_idx <= self.storage.last_index + 1:
             raise ValueError("the acknowledged index is outside the leader's log")
 
-        self._acked_round[node.id] = max(self._acked_round.get(node.id, 0), min(message["round"], self.round))
+        self._acked_round[node.id] = max(self._acked_round.get(node.id, 0), min(message.round, self.round))
         self._prune_round_starts()
         self.last_response_at[node] = now()
         next_indexes = self.next_indexes
         match_indexes = self.match_indexes
-        if message["success"]:
-            match_indexes[node] = max(match_indexes[node], message["next_node_idx"] - 1)
-            next_indexes[node] = max(next_indexes[node], message["next_node_idx"])
+        if message.success:
+            match_indexes[node] = max(match_indexes[node], message.next_node_idx - 1)
+            next_indexes[node] = max(next_indexes[node], message.next_node_idx)
             self._record_progress(node.id)
-        elif message["reset"] and message["number"] > self._reset_at.get(node.id, 0):
+        elif message.reset and message.number > self._reset_at.get(node.id, 0):
             self._reset_at[node.id] = self._message_number
-            next_indexes[node] = max(message["next_node_idx"], match_indexes[node] + 1)
+            next_indexes[node] = max(message.next_node_idx, match_indexes[node] + 1)
 
     def _record_progress(self, peer: str) -> None:
         self.record_position(self.peers[peer].id, self.term, min(self.match_index(peer), self.commit))

@@ -25,8 +25,9 @@ from msgspec.structs import replace
 from consensus.errors import LogUnavailable, MembershipRefused
 from consensus.model.bootstrap import bootstrap_refusal
 from consensus.model.members import Member, Membership, change_refusal
-from consensus.raft.discovery import JOINING_HELLO_SECONDS, Discovery, Hello
+from consensus.raft.discovery import JOINING_HELLO_SECONDS, Discovery
 from consensus.raft.leader import Leader
+from consensus.raft.messages import Hello
 from consensus.raft.pysyncobj_pin import now
 from consensus.raft.storage import MEMBERSHIP
 from consensus.system import clock

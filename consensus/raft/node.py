@@ -17,10 +17,21 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
 from itertools import chain
+from typing import Any
 
 from consensus.errors import LogError, LogFull, LogUnavailable, MembershipRefused
 from consensus.model.members import Membership
 from consensus.raft.core import RaftCore
+from consensus.raft.messages import (
+    ChangeMembership,
+    Propose,
+    Proposed,
+    RaftMessage,
+    ReadIndexRequest,
+    ReadIndexResponse,
+    TransferLeader,
+    decode_message,
+)
 from consensus.raft.pysyncobj_pin import now
 from consensus.raft.storage import REGULAR
 from consensus.transport.port import Message
@@ -290,27 +301,29 @@ class RaftNode:
             if isinstance(message, bool):
                 self.core.on_link_change(peer, message)
                 continue
-            handler = _HANDLERS.get(str(message.get("type")))
-            if handler is None:
-                self.core.receive(peer, message)
-                continue
             try:
-                if self.core.accepts(peer, message):
-                    handler(self, peer, message)
-            except (KeyError, TypeError, ValueError) as error:
+                self._handle(peer, decode_message(message))
+            except ValueError as error:
                 _logger.warning("raft_message_dropped", extra={"peer": peer, "reason": repr(error)})
 
-    def _on_propose(self, peer: str, message: Message) -> None:
-        request_id = int(message["request"])
-        payload = message["payload"]
+    def _handle(self, peer: str, message: RaftMessage) -> None:
+        if not self.core.accepts(peer, message):
+            return
+        handler = _HANDLERS.get(type(message))
+        if handler:
+            handler(self, peer, message)
+        else:
+            self.core.handle(peer, message)
+
+    def _on_propose(self, peer: str, message: Propose | ChangeMembership) -> None:
+        request_id = message.request
+        payload = message.payload
         reply: Message = {"type": "proposed", "term": self.core.term, "request": request_id, "index": 0}
-        if type(payload) is not bytes:
-            raise ValueError("the proposal's payload is not a byte string")
 
         has_capacity = self.core.accepts_proposals and self._pending_count < MAX_PENDING
         if has_capacity and self.core.is_from_member(peer, message):
             try:
-                is_change = message["type"] == "change_membership"
+                is_change = isinstance(message, ChangeMembership)
                 reply["index"], reply["term"] = self._append(Membership.decode(payload) if is_change else payload)
             except MembershipRefused as error:
                 reply["refused"] = str(error)
@@ -318,16 +331,16 @@ class RaftNode:
                 pass  # The index 0 makes the proposer try again.
         self.core.send(peer, reply)
 
-    def _on_proposed(self, peer: str, message: Message) -> None:
-        waiter = self._forwarded_proposals.get(message["request"])
+    def _on_proposed(self, peer: str, message: Proposed) -> None:
+        waiter = self._forwarded_proposals.get(message.request)
         if waiter is None or waiter.leader != peer:
             return
 
-        index = int(message["index"])
-        waiter.term = int(message["term"])
-        del self._forwarded_proposals[message["request"]]
-        if "refused" in message:
-            waiter.done(MembershipRefused(str(message["refused"])))
+        index = message.index
+        waiter.term = message.term
+        del self._forwarded_proposals[message.request]
+        if message.refused is not None:
+            waiter.done(MembershipRefused(message.refused))
         elif index <= 0:
             waiter.done(LogUnavailable(f"{peer} rejected the proposal: it is no longer the leader, or is busy"))
         elif index > self._commit:
@@ -335,29 +348,29 @@ class RaftNode:
         else:
             self._complete_proposals(index, [waiter])
 
-    def _on_read(self, peer: str, message: Message) -> None:
-        request_id = int(message["request"])
+    def _on_read(self, peer: str, message: ReadIndexRequest) -> None:
+        request_id = message.request
 
         def done(result: int | LogError) -> None:
             index = result if isinstance(result, int) else 0
             self.core.send(peer, {"type": "read_at", "term": self.core.term, "request": request_id, "index": index})
 
         if self.core.is_leader and len(self._reads) < MAX_PENDING and self.core.is_from_member(peer, message):
-            self._start_read(done, peer if message["term"] == self.core.term else None)
+            self._start_read(done, peer if message.term == self.core.term else None)
         else:
             done(LogUnavailable("not the leader"))
 
-    def _on_read_at(self, peer: str, message: Message) -> None:
-        waiter = self._forwarded_reads.get(message["request"])
+    def _on_read_at(self, peer: str, message: ReadIndexResponse) -> None:
+        waiter = self._forwarded_reads.get(message.request)
         if waiter is None or waiter.leader != peer:
             return
-        index = int(message["index"])
-        del self._forwarded_reads[message["request"]]
+        index = message.index
+        del self._forwarded_reads[message.request]
         waiter.done(index if index > 0 else LogUnavailable(f"{peer} is no longer the leader, or cannot confirm it"))
 
-    def _on_transfer_leader(self, _: str, message: Message) -> None:
-        if message["term"] == self.core.term:  # A late request from an earlier term could undo a newer transfer.
-            self.core.transfer_leadership(str(message["peer"]))
+    def _on_transfer_leader(self, _: str, message: TransferLeader) -> None:
+        if message.term == self.core.term:  # A late request from an earlier term could undo a newer transfer.
+            self.core.transfer_leadership(message.peer)
 
     # Completing requests
 
@@ -438,11 +451,11 @@ class RaftNode:
         self.core.step_down()
 
 
-_HANDLERS: dict[str, Callable[[RaftNode, str, Message], None]] = {
-    "propose": RaftNode._on_propose,
-    "change_membership": RaftNode._on_propose,
-    "proposed": RaftNode._on_proposed,
-    "read": RaftNode._on_read,
-    "read_at": RaftNode._on_read_at,
-    "transfer_leader": RaftNode._on_transfer_leader,
+_HANDLERS: dict[type[RaftMessage], Callable[[RaftNode, str, Any], None]] = {
+    Propose: RaftNode._on_propose,
+    ChangeMembership: RaftNode._on_propose,
+    Proposed: RaftNode._on_proposed,
+    ReadIndexRequest: RaftNode._on_read,
+    ReadIndexResponse: RaftNode._on_read_at,
+    TransferLeader: RaftNode._on_transfer_leader,
 }

@@ -18,12 +18,16 @@ from operator import attrgetter
 from pathlib import Path
 from typing import Any, NoReturn, Protocol
 
+import msgspec
 import pysyncobj.syncobj as syncobj
 from pysyncobj import SyncObj, SyncObjConf
 from pysyncobj.node import Node
 from pysyncobj.transport import Transport
 from pysyncobj.version import VERSION
 
+from consensus.raft.messages import (
+    RaftMessage,
+)
 from consensus.raft.storage import RaftStorage
 from consensus.system import clock
 from consensus.transport.port import Message
@@ -208,9 +212,9 @@ class SyncObjAdapter(SyncObj):  # type: ignore[misc]  # pysyncobj has no type hi
             self._SyncObj__raftCommitIndex = commit
             raise
 
-    def pass_to_library(self, node: Node, message: Message) -> None:
+    def pass_to_library(self, node: Node, message: RaftMessage) -> None:
         """Let pysyncobj handle a vote request, a vote or TimeoutNow."""
-        self._SyncObj__onMessageReceived(node, message)
+        self._SyncObj__onMessageReceived(node, msgspec.to_builtins(message))
 
     def send_timeout_now(self, peer: str | None) -> bool:
         """Send TimeoutNow to `peer`, or to the most up-to-date connected voter if `peer` is None.

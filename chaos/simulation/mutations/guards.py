@@ -6,94 +6,101 @@ guard that it disables. The last guards in `GUARDS` belong to pysyncobj, and `Ra
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
+
+from msgspec.structs import replace
 
 from chaos.simulation.mutations.patches import Patch, patched
 from consensus.errors import LogFull
 from consensus.raft.base import RaftBase
 from consensus.raft.core import _HANDLERS, RaftCore
 from consensus.raft.election import Election
-from consensus.raft.follower import Follower, _validate_entries
+from consensus.raft.follower import Follower
 from consensus.raft.leader import Leader
+from consensus.raft.messages import (
+    AppendEntries,
+    AppendResponse,
+    PreVote,
+    RequestVote,
+    Vote,
+)
 from consensus.raft.node import RaftNode
 from consensus.raft.pysyncobj_pin import Node, now
-from consensus.raft.storage import RaftEntry, RaftStorage
-from consensus.transport.port import Message
+from consensus.raft.storage import RaftStorage
 
 
-def _append_always_truncating(self: RaftCore, node: Node, message: Message, entries: list[RaftEntry]) -> None:
+def _append_always_truncating(self: RaftCore, node: Node, message: AppendEntries, prev_index: int) -> None:
     """Truncate the log after `prevLogIdx` even if there is no conflict, as unmodified pysyncobj does."""
-    prev_index = message["prevLogIdx"]
-    if self.storage.term(prev_index) != message["prevLogTerm"]:
+    if self.storage.term(prev_index) != message.prev_term:
         self._queue_ack(node, message, self._next_index_hint(prev_index), success=False, reset=True)
         return
     if self.storage.last_index > prev_index:
         self.storage.truncate(prev_index)
-    for entry in entries:
+    for entry in message.entries:
         self.storage.add(*entry)
     self._queue_ack(node, message, self.storage.last_index + 1, success=True, reset=False)
-    self._known_commit = max(self._known_commit, min(message["commit_index"], self.storage.last_index))
+    self._known_commit = max(self._known_commit, min(message.commit_index, self.storage.last_index))
 
 
 _original_append_entries = RaftCore._append_entries
 
 
-def _append_committing_unmatched(self: RaftCore, node: Node, message: Message, entries: list[RaftEntry]) -> None:
+def _append_committing_unmatched(self: RaftCore, node: Node, message: AppendEntries, prev_index: int) -> None:
     """Accept the leader's commit index even for entries that were not compared with the leader's log."""
-    _original_append_entries(self, node, message, entries)
-    self._known_commit = max(self._known_commit, min(message["commit_index"], self.storage.last_index))
+    _original_append_entries(self, node, message, prev_index)
+    self._known_commit = max(self._known_commit, min(message.commit_index, self.storage.last_index))
 
 
-def _append_without_comparing(self: RaftCore, node: Node, message: Message, entries: list[RaftEntry]) -> None:
+def _append_without_comparing(self: RaftCore, node: Node, message: AppendEntries, prev_index: int) -> None:
     """Append new entries without comparing the existing ones."""
-    if message["prevLogIdx"] > self.storage.last_index:
+    if prev_index > self.storage.last_index:
         self._queue_ack(node, message, self.storage.last_index + 1, success=False, reset=True)
         return
-    for entry in entries:
+    for entry in message.entries:
         if entry[1] > self.storage.last_index:
             self.storage.add(*entry)
-    matched_index = message["prevLogIdx"] + len(entries)
+    matched_index = prev_index + len(message.entries)
     self._queue_ack(node, message, matched_index + 1, success=True, reset=False)
-    self._known_commit = max(self._known_commit, min(message["commit_index"], matched_index))
+    self._known_commit = max(self._known_commit, min(message.commit_index, matched_index))
 
 
 _original_on_ack = RaftCore.on_next_node_idx
 
 
-def _ack_of_any_term(self: RaftCore, node: Node, message: Message) -> None:
-    _original_on_ack(self, node, message | {"term": self.term})
+def _ack_of_any_term(self: RaftCore, node: Node, message: AppendResponse) -> None:
+    _original_on_ack(self, node, replace(message, term=self.term))
 
 
-def _ack_always_resets(self: RaftCore, node: Node, message: Message) -> None:
+def _ack_always_resets(self: RaftCore, node: Node, message: AppendResponse) -> None:
     self._reset_at.clear()
     _original_on_ack(self, node, message)
 
 
-def _ack_that_resends(self: RaftCore, node: Node, message: Message) -> None:
+def _ack_that_resends(self: RaftCore, node: Node, message: AppendResponse) -> None:
     _original_on_ack(self, node, message)
-    if message["success"] and message["term"] == self.term and self.is_leader:
-        self.next_indexes[node] = message["next_node_idx"]
+    if message.success and message.term == self.term and self.is_leader:
+        self.next_indexes[node] = message.next_node_idx
 
 
-def _count_duplicate_votes(self: RaftCore, node: Node, message: Message) -> None:
-    if message["term"] == self.term:
+def _count_duplicate_votes(self: RaftCore, node: Node, message: Vote) -> None:
+    if message.term == self.term:
         self.pass_to_library(node, message)
 
 
-def _count_old_votes(self: RaftCore, node: Node, message: Message) -> None:
+def _count_old_votes(self: RaftCore, node: Node, message: Vote) -> None:
     if node.id not in self._voters:
         self._voters.add(node.id)
-        self.pass_to_library(node, message | {"term": self.term})
+        self.pass_to_library(node, replace(message, term=self.term))
 
 
-def _append_of_any_term(self: RaftCore, node: Node, message: Message) -> None:
-    if message["term"] == self.term and self.is_leader:
+def _append_of_any_term(self: RaftCore, node: Node, message: AppendEntries) -> None:
+    if message.term == self.term and self.is_leader:
         return
-    self._become_follower(node, max(message["term"], self.term))
-    if "prevLogIdx" in message:
-        self._append_entries(node, message, _validate_entries(message["entries"]))
+    self._become_follower(node, max(message.term, self.term))
+    if message.prev_index is not None:
+        self._append_entries(node, message, message.prev_index)
 
 
 def _ack_before_sync(self: RaftCore) -> None:
@@ -161,25 +168,25 @@ def _step_syncing_after_commit(self: RaftNode) -> None:
         self._on_disk_full(error)
 
 
-def _vote_for_any_log(self: RaftCore, node: Node, message: Message) -> None:
-    _original_on_request_vote(self, node, message | {"last_log_term": 10**9})
+def _vote_for_any_log(self: RaftCore, node: Node, message: RequestVote) -> None:
+    _original_on_request_vote(self, node, replace(message, last_log_term=10**9))
 
 
-def _pre_vote_for_any_log(self: RaftCore, node: Node, message: Message) -> None:
-    _original_on_pre_vote(self, node, message | {"last_log_term": 10**9})
+def _pre_vote_for_any_log(self: RaftCore, node: Node, message: PreVote) -> None:
+    _original_on_pre_vote(self, node, replace(message, last_log_term=10**9))
 
 
 _original_on_request_vote = RaftCore.on_request_vote
 _original_on_pre_vote = RaftCore.on_pre_vote
 
 
-def _vote_despite_leader(self: RaftCore, node: Node, message: Message) -> None:
+def _vote_despite_leader(self: RaftCore, node: Node, message: RequestVote) -> None:
     self.pass_to_library(node, message)
 
 
-def _pre_vote_despite_leader(self: RaftCore, node: Node, message: Message) -> None:
-    if message["term"] >= self.term and (message["last_log_term"], message["last_log_index"]) >= self._last_entry_id:
-        reply = {"type": "pre_vote_granted", "term": message["term"], "last_log_index": message["last_log_index"]}
+def _pre_vote_despite_leader(self: RaftCore, node: Node, message: PreVote) -> None:
+    if message.term >= self.term and (message.last_log_term, message.last_log_index) >= self._last_entry_id:
+        reply = {"type": "pre_vote_granted", "term": message.term, "last_log_index": message.last_log_index}
         self.send(node.id, reply)
 
 
@@ -296,7 +303,7 @@ def disable_guard(guard: str) -> Iterator[None]:
 @contextmanager
 def patched_handlers(patches: Sequence[Patch]) -> Iterator[None]:
     """Apply the patches to `RaftCore`'s table of message handlers too, because it was built at import time."""
-    handlers: dict[str, Callable[..., None]] = dict(_HANDLERS)
+    handlers = dict(_HANDLERS)
     for _, name, patch in patches:
         for kind, handler in handlers.items():
             if handler.__name__ == name:

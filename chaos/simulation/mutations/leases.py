@@ -39,10 +39,12 @@ from consensus.raft.base import RaftBase
 from consensus.raft.election import Election
 from consensus.raft.follower import Follower
 from consensus.raft.leader import Leader
+from consensus.raft.messages import (
+    RaftMessage,
+)
 from consensus.raft.pysyncobj_pin import Node, now
 from consensus.state.machine import StateMachine
 from consensus.state.read.view import ReadTxn
-from consensus.transport.port import Message
 from node.metadata.lease_reads import LeaseReader
 
 
@@ -78,7 +80,7 @@ def _without_mod_index(name: str, *, only_found: bool = False) -> Patch:
     return ReadTxn, name, read
 
 
-def _count_stale_reply(self: Follower, node: Node, _: Message) -> None:
+def _count_stale_reply(self: Follower, node: Node, _: RaftMessage) -> None:
     """Count a reply from another term as an acknowledgement of the current round."""
     self._acked_round[node.id] = self.round
     self.last_response_at[node] = now()

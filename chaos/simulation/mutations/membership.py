@@ -28,7 +28,7 @@ _ASK_LEARNERS = "self.history(); [self.send(name, message) for name, each in sel
 
 MEMBERSHIP_GUARDS: dict[str, tuple[Edit, ...]] = {
     "messages for another member id are ignored": (
-        (RaftBase, "accepts", 'message["to"] == self.identity.member.id', "True"),
+        (RaftBase, "accepts", "message.recipient_id == self.identity.member.id", "True"),
     ),
     "learners do not count towards commit": (
         (Leader, "tick", "for node in self.other_voters", "for node in map(Node, self.peers)"),
@@ -74,7 +74,7 @@ MEMBERSHIP_GUARDS: dict[str, tuple[Edit, ...]] = {
 
 DIRECTED_GUARDS: dict[str, tuple[Edit, ...]] = {
     "replies from another member id are ignored": (
-        (RaftBase, "is_from_member", ' and self.peers[peer].id in {"", message.get("from")}', ""),
+        (RaftBase, "is_from_member", ' and self.peers[peer].id in {"", message.sender_id}', ""),
     ),
     "learners do not confirm leadership": (
         (Leader, "is_round_confirmed", "self.is_majority(responders)", f"len(responders) + 1 >= {_VOTER_MAJORITY}"),

@@ -19,6 +19,9 @@ from consensus.leases import LEASE_SECONDS, drift_margin
 from consensus.model.members import Membership
 from consensus.raft.core import RaftCore
 from consensus.raft.membership import NAME_REUSE_SECONDS
+from consensus.raft.messages import (
+    decode_message,
+)
 from consensus.raft.pysyncobj_pin import RaftRole
 from consensus.raft.status import describe_joining
 from consensus.transport.port import Message
@@ -86,7 +89,7 @@ def late_acknowledgement_does_not_count_for_the_replacement(cluster: SimulatedCl
     cluster.restore("c", None)
     new_id = core(cluster, "c").identity.member.id
     assert cluster.run(15, lambda: any(each.id == new_id for each in membership(cluster, "a").members))
-    core(cluster, "a").receive("c", late)
+    core(cluster, "a").handle("c", decode_message(late))
     assert core(cluster, "a").match_index("c") == 0
 
 
@@ -126,7 +129,7 @@ def votes_do_not_count_after_a_snapshot_has_demoted_the_candidate(cluster: Simul
     assert cluster.run(10, lambda: candidate.role == RaftRole.CANDIDATE)
     cluster.members["c"].apply_snapshot(100, 1, demoted(membership(cluster, "c"), "c"))
     ids = {"from": voter.identity.member.id, "to": candidate.identity.member.id}
-    candidate.receive("b", {"type": "response_vote", "term": candidate.term} | ids)
+    candidate.handle("b", decode_message({"type": "response_vote", "term": candidate.term} | ids))
     assert not candidate.is_leader
 
 
@@ -320,7 +323,7 @@ def test_node_accepts_messages_from_only_one_cluster(tmp_path: Path) -> None:
 
         def accepts(node: RaftCore, cluster_id: str) -> bool:
             message = {"type": "append_entries", "to": node.identity.member.id, "cluster_id": cluster_id}
-            return node.accepts("a", message)
+            return node.accepts("a", decode_message(message | {"round": 1, "number": 1}))
 
         assert not accepts(member, "second")
         assert accepts(member, membership(cluster, "b").cluster_id)

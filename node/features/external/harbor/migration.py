@@ -171,7 +171,7 @@ class HarborImport:
                 self._reserved[name] = (project, origin)
 
     def _asks_for_merge(self, draft: Draft, project: str) -> bool:
-        """A new name without a `Project` is a rename, which must not turn into a merge in a later run."""
+        """Return whether --map-project maps this project to its own name, or to a project that exists."""
         name = self.renamed.get(project)
         return name is not None and (name == project or draft.is_taken("Project", name))
 

@@ -38,6 +38,21 @@ def compile_expression(text: str) -> Any:
     return compiled
 
 
+@lru_cache(maxsize=1024)
+def uses_variable(text: str, variable: str) -> bool:
+    """Return whether a valid or empty expression reads one of the VARIABLES, and so does not compile without it."""
+    if variable not in text:
+        return False
+    from cel_expr_python import cel
+
+    others = {name: cel.Type.DYN for name in VARIABLES if name != variable}
+    try:
+        cel.NewEnv(variables=others).compile(text)
+    except RuntimeError:
+        return True
+    return False
+
+
 def unknown_fields(text: str) -> list[str]:
     """Return the names that an expression selects although no variable has them. The compiler cannot check this."""
     without_strings = _STRING.sub("", text)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from datetime import datetime
@@ -18,13 +17,13 @@ from consensus.state.commands.scans import Job
 from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.errors import TooLarge
-from node.features.security.admission.expression import SIGNATURE_FIELDS, ExpressionFailed, evaluate
+from node.features.security.admission.expression import SIGNATURE_FIELDS, ExpressionFailed, evaluate, uses_variable
 from node.features.security.admission.kinds import AdmissionPolicy, ProvenanceRule, VulnerabilityRule
 from node.features.security.admission.queries import original_push
 from node.features.security.inspection.model import Claim
 from node.features.security.scanning.kinds import Signers
 from node.features.security.scanning.report import ATTACHED_SBOM, ReportBuilder, ScanFinding, ScanReport
-from node.features.security.scanning.results import content_problem, verification_job
+from node.features.security.scanning.results import ContentStatus, check_content, verification_job
 from node.features.security.scanning.settings import ScanSettings
 from node.features.security.scanning.signatures import ImageClaims, SignerSet, read_claims
 from node.features.security.scanning.suppression.products import parse_package
@@ -113,11 +112,7 @@ def decide(criteria: Criteria, repository: RepositoryName, digest: Digest, txn: 
 
 def needs_scan(policy: AdmissionPolicy) -> bool:
     """Return whether the policy's verdicts depend on scans."""
-    return bool(policy.vulnerabilities) or _mentions_scan(policy.expression)
-
-
-def _mentions_scan(expression: str) -> bool:
-    return re.search(r"\bscan\b", expression) is not None
+    return bool(policy.vulnerabilities) or uses_variable(policy.expression, "scan")
 
 
 class _BrokenRule(NamedTuple):
@@ -198,19 +193,20 @@ class _Decision:
         self, manifest: ManifestInfo, attachments: list[ManifestInfo], policy: AdmissionPolicy
     ) -> list[_BrokenRule]:
         """Exempt a manifest if its attachments are known to be only documents, which clients must be able to read."""
-        problems = [content_problem(self._reader, attachment) for attachment in attachments]
-        if all(problem == "" for problem in problems):
+        checks = [check_content(self._reader, attachment) for attachment in attachments]
+        if all(check.status is ContentStatus.AS_DECLARED for check in checks):
             return []
 
         broken = list(self._facts_of(manifest.digest).check(policy))
         if not broken:
             return []
-        problem = next(filter(None, problems), "")
-        if problem:
-            return [*broken, _BrokenRule("error", f"it is not exempt as an attachment: {problem}", broken[0].pending)]
+        for check in checks:
+            if check.status is ContentStatus.NOT_AS_DECLARED:
+                reason = f"it is not exempt as an attachment: {check.reason}"
+                return [*broken, _BrokenRule("error", reason, broken[0].pending)]
 
-        for attachment, outcome in zip(attachments, problems, strict=True):
-            if outcome is None:
+        for attachment, check in zip(attachments, checks, strict=True):
+            if check.status is ContentStatus.UNCHECKED:
                 self.dependencies.missing[verification_job(self._reader, attachment)] = None
         return [_BrokenRule(broken[0].rule, UNCHECKED_ATTACHMENT, pending=True)]
 
@@ -269,7 +265,7 @@ class _Facts:
                 yield _BrokenRule("vulnerabilities", reason, self._is_scan_pending)
 
         if policy.expression and (reason := self._check_expression(policy)):
-            waits_for_signatures = "signatures" in policy.expression and bool(self._claims.pending)
+            waits_for_signatures = uses_variable(policy.expression, "signatures") and bool(self._claims.pending)
             waits_for_scan = needs_scan(policy) and self._is_scan_pending
             yield _BrokenRule("expression", reason, waits_for_signatures or waits_for_scan)
 
@@ -379,9 +375,9 @@ class _Facts:
     def _check_expression(self, policy: AdmissionPolicy) -> str:
         manifest = self._reader.get(self._digest)
         assert manifest
-        problem = content_problem(self._reader, manifest)
-        if problem != "":  # Its type and annotations may not be those that a client sees.
-            return f"the policy's expression cannot be evaluated: {problem or 'its layers have not been checked'}"
+        check = check_content(self._reader, manifest)
+        if check.status is not ContentStatus.AS_DECLARED:  # A client may see another type and other annotations.
+            return f"the policy's expression cannot be evaluated: {check.reason}"
 
         absent = self._reader.absent_entries(self._digest)
         if absent:
@@ -389,9 +385,9 @@ class _Facts:
             return f"the policy's expression cannot be evaluated: {reason}"
 
         variables: dict[str, object] = {"image": self._image_variable(manifest, policy)}
-        if "signatures" in policy.expression:
+        if uses_variable(policy.expression, "signatures"):
             variables["signatures"] = self._signatures_variable(policy)
-        if not _mentions_scan(policy.expression):
+        if not uses_variable(policy.expression, "scan"):
             return _why_false(policy.expression, variables)
 
         report = self._report

@@ -41,6 +41,8 @@ from node.features.security.scanning.kinds import EXTERNAL_SCANNER
 from node.features.security.scanning.metrics import FINISHED_JOBS, SCANNED_LAYERS
 from node.features.security.scanning.results import (
     ALWAYS_RETRY,
+    CheckedContent,
+    ContentStatus,
     EarlierScan,
     ExternalReport,
     ScanResult,
@@ -375,8 +377,10 @@ class JobRun:
             return None
 
         result = await self._context.read_local(self._earlier_verification)
-        if result.content_problem != "" and self._trust.project == NO_PROJECT:
-            result = replace(result, content_problem=await self._check_content(manifest))
+        if result.content.status is not ContentStatus.AS_DECLARED and self._trust.project == NO_PROJECT:
+            problem = await self._check_content(manifest)
+            status = ContentStatus.NOT_AS_DECLARED if problem else ContentStatus.AS_DECLARED
+            result = replace(result, content=CheckedContent(status, problem))
 
         fingerprint = self._trust.fingerprint
         is_verified = result.is_current(fingerprint, clock.cluster_ms()) and bool(result.verification.claims)

@@ -40,10 +40,11 @@ from node.features.security.scanning.coverage import are_matched
 from node.features.security.scanning.metrics import OLDEST_JOB, QUEUED_JOBS
 from node.features.security.scanning.report import has_sbom
 from node.features.security.scanning.results import (
+    ContentStatus,
     ExternalReport,
     ScanResult,
     SignatureResult,
-    content_problem,
+    check_content,
     stored_result,
     successful_scan,
     verification_job,
@@ -270,7 +271,7 @@ def _needs_cataloger(txn: ReadTxn) -> bool:
 def _needed_verifications(reader: ManifestReader, attachment: ManifestInfo, settings: ScanSettings) -> list[Job]:
     repository = reader.repository.value
     checks_content = settings.checks_content(repository, is_own_sbom=attachment.is_own_sbom)
-    lacks_content_check = checks_content and content_problem(reader, attachment) is None
+    lacks_content_check = checks_content and check_content(reader, attachment).status is ContentStatus.UNCHECKED
 
     jobs = []
     lacks_result = lacks_content_check or _lacks_verification(reader, attachment, settings.trust)

@@ -29,10 +29,11 @@ from node.features.security.scanning.coverage import (
     package_gaps,
 )
 from node.features.security.scanning.results import (
+    ContentStatus,
     ExternalReport,
     ScanResult,
     StoredResult,
-    content_problem,
+    check_content,
     stored_result,
     verification_job,
 )
@@ -287,16 +288,16 @@ class ReportBuilder:
 
     def _check_content(self, part: ManifestInfo) -> None:
         """A manifest is left out of the scan because of its media types, so the scan fails if those are false."""
-        problem = content_problem(self._reader, part)
-        if part.kind == "attachment" and problem != "":
+        check = check_content(self._reader, part)
+        if part.kind == "attachment" and check.status is not ContentStatus.AS_DECLARED:
             self.jobs[verification_job(self._reader, part)] = None
 
-        if problem is None:
+        if check.status is ContentStatus.UNCHECKED:
             self.missing[verification_job(self._reader, part)] = None
             self._is_pending = True
             self._add_gap("not_scanned", "attachments have not been checked yet", part.digest)
-        elif problem:
-            self._errors.append(f"manifest {str(part.digest)[:19]} does not match its media types: {problem}")
+        elif check.status is ContentStatus.NOT_AS_DECLARED:
+            self._errors.append(f"manifest {str(part.digest)[:19]} does not match its media types: {check.reason}")
 
     def _add_leaf(self, leaf: ManifestInfo) -> None:
         suppressions = Suppressions(self._reader, leaf.digest, self._settings, self._now_ms, self._scope)

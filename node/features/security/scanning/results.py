@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from enum import StrEnum, auto
 from hashlib import blake2b
 from itertools import islice
 from typing import Generic, NamedTuple, TypeVar
@@ -86,16 +87,33 @@ class ExternalReport(_Stored, frozen=True):
     rescan_error: str = ""
 
 
+class ContentStatus(StrEnum):
+    """Whether a manifest is of the kind that its media types declare."""
+
+    AS_DECLARED = auto()
+    NOT_AS_DECLARED = auto()
+    UNCHECKED = auto()  # It is an attachment whose `verification_job` has not checked its blobs yet.
+
+
+class CheckedContent(NamedTuple):
+    """The status of a manifest's content, with the reason unless that is AS_DECLARED."""
+
+    status: ContentStatus
+    reason: str = ""
+
+
+UNCHECKED_CONTENT = CheckedContent(ContentStatus.UNCHECKED, "its layers have not been checked")
+
+
 class SignatureResult(_Stored, frozen=True):
     """The result of verifying an attachment against the trusted signers whose fingerprint is `signers`.
 
-    `content_problem` is why the attachment has content other than documents, or "" if it has only documents. It is None
-    if the content has not been checked.
+    `content` tells whether the attachment has only documents.
     """
 
     signers: str
     verification: Verification
-    content_problem: str | None = None
+    content: CheckedContent = UNCHECKED_CONTENT
 
     def is_current(self, fingerprint: str, now_ms: int) -> bool:
         """Return whether the result is for these trusted signers, and its rejections hold at this Unix time."""
@@ -120,18 +138,16 @@ def stored_result(
     return StoredResult(msgspec.msgpack.decode(row.body, type=result_type), row.time_ms)
 
 
-def content_problem(reader: ManifestReader, manifest: ManifestInfo) -> str | None:
-    """Return why a manifest is not of the kind that its media types declare, or "" if nothing contradicts them.
-
-    Return None for an attachment whose blobs have not been checked yet. `verification_job` checks them.
-    """
+def check_content(reader: ManifestReader, manifest: ManifestInfo) -> CheckedContent:
+    """Return whether anything in the state contradicts the kind that a manifest's media types declare."""
     if manifest.resembles_image:
-        return f"it has the fields of an image, but the unsupported media type {manifest.media_type}"
+        reason = f"it has the fields of an image, but the unsupported media type {manifest.media_type}"
+        return CheckedContent(ContentStatus.NOT_AS_DECLARED, reason)
     if manifest.kind != "attachment":
-        return ""
+        return CheckedContent(ContentStatus.AS_DECLARED)
 
     stored = stored_result(reader, manifest, JobKind.SIGNATURE, SignatureResult)
-    return stored.result.content_problem if stored else None
+    return stored.result.content if stored else UNCHECKED_CONTENT
 
 
 def verification_job(reader: ManifestReader, attachment: ManifestInfo, project: str = "") -> Job:

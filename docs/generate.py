@@ -57,15 +57,16 @@ def command_contexts(context: click.Context | None = None) -> Iterator[click.Con
     if isinstance(context.command, click.Group):
         for name in context.command.list_commands(context):
             command = context.command.get_command(context, name)
-            if command is not None:
+            if command is not None and not command.hidden:
                 yield from command_contexts(click.Context(command, context, name, **command.context_settings))
 
 
 def cli_reference() -> Iterator[str]:
-    """Yield one section per command, with its `--help` text."""
+    """Yield one section per command, with its `--help` text but without the pointer to the connection options."""
     for context in command_contexts():
         heading = "##" if len(context.command_path.split()) <= 2 else "###"
-        yield f"{heading} {context.command_path}\n\n```text\n{context.get_help()}\n```\n"
+        text = context.get_help().removesuffix(context.command.epilog or "").rstrip()
+        yield f"{heading} {context.command_path}\n\n```text\n{text}\n```\n"
 
 
 def configuration_reference() -> Iterator[str]:

@@ -13,12 +13,36 @@ import click
 import pytest
 from click.testing import CliRunner
 
+from node.cli import suggestions
 from node.cli.main import cli
-from node.cli.tree import COMMANDS, summary_of
+from node.cli.tree import COMMANDS, summary_of, visible_paths
 from node.client.options import Duration, Size
+from node.features.loaded import KINDS
 
 Tree = dict[str, click.Command]
 
+STABLE_COMMANDS = {
+    "": "login logout whoami status doctor events api serve version completion apply get edit delete explain export",
+    "image": "list show check scan packages diff search promote replicate pin import export delete purge",
+    "tag": "list history rollback delete restore",
+    "repo": "list show update rename delete restore",
+    "project": "list show create update delete usage add-member remove-member",
+    "robot": "list show create rotate revoke delete",
+    "user": "list create update delete",
+    "retention": "run history undo",
+    "webhook": "test history replay",
+    "advisories": "setup status download import delete",
+    "audit": "list checkpoint verify anomalies",
+    "backup": "list create verify restore",
+    "cluster": "create token join upgrade recover rotate-ca",
+    "node": "list update remove replace",
+    "region": "drain undrain transfers dns",
+    "drill": "list run show stop",
+    "config": "init check show",
+    "auth": "list switch can-i",
+    "token": "list create revoke",
+}
+OPEN_GROUPS = ("local", "lab", "admin", "cluster token", "region dns", "image pin")
 TEST_TOOLS = ("lab",)
 SERVER_LIBRARIES = {
     *("aioboto3", "aiohttp", "argon2", "botocore", "cel_expr_python", "grpc", "httptools", "jinja2", "joserfc"),
@@ -103,6 +127,66 @@ def test_durations_and_sizes_use_the_shared_types(tree: Tree) -> None:
             assert isinstance(option.type, Duration), (path, flag)
         if words & {"size", "bytes"}:
             assert isinstance(option.type, Size), (path, flag)
+
+
+def test_help_shows_exactly_the_stable_commands() -> None:
+    expected = {f"{group} {name}".strip() for group, names in STABLE_COMMANDS.items() for name in names.split()}
+    expected |= {*filter(None, STABLE_COMMANDS), *OPEN_GROUPS}
+
+    prefixes = tuple(f"{group} " for group in OPEN_GROUPS)
+    assert {path for path in visible_paths(cli, click.Context(cli)) if not path.startswith(prefixes)} == expected
+
+
+@pytest.mark.parametrize(
+    ("alias", "command"),
+    [
+        ("repo ls", "repo list"),
+        ("node rm", "node remove"),
+        ("token rm", "token revoke"),
+        ("robot view", "robot show"),
+        ("describe", "get"),
+        ("rm", "delete"),
+        ("image pin --ttl 1d app:v1", "image pin create"),
+    ],
+)
+def test_alias_runs_its_command(alias: str, command: str) -> None:
+    assert _run(f"{alias} --help") == _run(f"{command} --help")
+
+
+@pytest.mark.parametrize(
+    ("guess", "command"),
+    [
+        ("quota list", "get Quota"),
+        ("webhook create", "explain Webhook"),
+        ("retention list", "get RetentionPolicy"),
+        ("role-bindings rm x", "delete RoleBinding NAME"),
+        ("user show", "get User NAME"),
+        ("images", "image list"),
+        ("--server a:1 repos create", "login --docker"),
+        ("get nodes", "node list"),
+        ("create project x", "project create"),
+        ("user add", "user create"),
+        ("scan app:v1", "image scan"),
+        ("auth login", "login"),
+        ("repo tags", "tag list"),
+        ("cluster status", "status"),
+        ("regions", "status"),
+        ("project members", "project show"),
+        ("tag lsit", "tag list"),
+    ],
+)
+def test_near_miss_names_the_command(guess: str, command: str) -> None:
+    assert f"`meridian {command}`" in _run(guess, code=2)
+
+
+def test_suggested_kinds_exist() -> None:
+    assert set(suggestions.KINDS) <= {kind.name for kind in KINDS}
+
+
+@pytest.mark.parametrize("line", ["--server x://y repo list", "repo --server=x://y list", "repo list --server x://y"])
+def test_connection_options_work_in_any_position(line: str) -> None:
+    assert "invalid server 'x://y'" in _run(line, code=2)
+    assert "--server" not in _run(f"{line} --help")
 
 
 def test_help_loads_only_declarations() -> None:

@@ -23,6 +23,7 @@ from consensus.state.read.events import EventType
 from consensus.version import MAX_CLUSTER_VERSION
 from docs.generate import GENERATED_TEXT, GENERATORS, REFERENCE
 from node.cli.main import cli
+from node.cli.tree import visible_paths
 from node.config.schema import Config
 from node.config.unit_fields import convert_with_units
 from node.errors import InvalidRequest
@@ -105,16 +106,6 @@ def _usage_error(arguments: str) -> str | None:
     return None
 
 
-def _command_paths(command: click.Command, path: str) -> Iterator[str]:
-    yield path
-    if isinstance(command, click.Group):
-        context = click.Context(command)
-        for name in command.list_commands(context):
-            subcommand = command.get_command(context, name)
-            assert subcommand is not None
-            yield from _command_paths(subcommand, f"{path} {name}")
-
-
 def _declared_metrics() -> set[str]:
     text = "".join(file.read_text() for file in (ROOT / "node").rglob("*metrics.py"))
     return set(re.findall(r'"(meridian_\w+)"', text))
@@ -148,7 +139,7 @@ for page in REFERENCE.glob("*.md"):
 
 def test_cli_reference_has_every_command() -> None:
     documented = re.findall(r"^#+ (meridian.*)$", _reference("cli"), re.MULTILINE)
-    assert documented == list(_command_paths(cli, "meridian"))
+    assert documented == ["meridian", *(f"meridian {path}" for path in visible_paths(cli, click.Context(cli)))]
     assert {"meridian lab up", "meridian replication policy show"} <= set(documented)
 
 

@@ -47,6 +47,24 @@ def _load_kinds() -> object:
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100, "obj": _load_kinds},
 )
 @click.option(
+    "--server",
+    metavar="URL",
+    expose_value=False,
+    help="The node to connect to: an http, https or unix:///PATH URL, HOST:PORT, or the name of a saved login.",
+)
+@click.option(
+    "--ca",
+    metavar="FILE",
+    expose_value=False,
+    help="PEM file of the CA that signed the server's TLS certificate. Defaults to $MERIDIAN_CA.",
+)
+@click.option(
+    "--config",
+    metavar="FILE",
+    expose_value=False,
+    help="The configuration of a node on this machine. Defaults to $MERIDIAN_CONFIG, then ./meridian.toml.",
+)
+@click.option(
     "--version",
     is_flag=True,
     is_eager=True,
@@ -67,7 +85,8 @@ def cli() -> None:
       meridian doctor
 
     Commands that manage a cluster connect to --server or $MERIDIAN_SERVER. Without either, they connect to the
-    configured node, the local cluster or the current login. `meridian auth --help` has the details.
+    configured node, the local cluster or the current login. `meridian auth --help` has the details. The connection
+    options below can stand before or after the command.
 
     An image is [HOST/]REPOSITORY[:TAG][@DIGEST]. A HOST must be the server's.
     A DURATION is written as 90s, 1h30m or 7d, and a SIZE as 512KiB or 10GB.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 import sys
+from collections.abc import Iterator
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
@@ -11,13 +12,24 @@ import click
 
 from node.cli.platforms import LINUX_COMMANDS, unavailable_command
 from node.cli.server_extra import require_extra
+from node.cli.suggestions import singular, suggest
 from node.features import enabled
 from node.features.declaration import CliCommand
 
 if TYPE_CHECKING:
     from click.shell_completion import CompletionItem
 
-_HEALTH_HINT = "To check the cluster, run `meridian status` or `meridian doctor`."
+CONNECTION_OPTIONS = ("--server", "--ca", "--config")
+
+# Each hidden alias stands for the first of these commands that its group has.
+_ALIASES = {
+    "ls": ("list", "get"),
+    "rm": ("delete", "remove", "revoke"),
+    "inspect": ("show", "get"),
+    "view": ("show", "get"),
+    "describe": ("show", "get"),
+}
+_NOT_RESOURCES = ("image", "tag", "repo", "node", "region", "event", "token", "backup")
 
 # The order of the headings in the help of any group. Other headings follow these.
 SECTIONS = (
@@ -93,6 +105,8 @@ class CommandGroup(click.Group):
         if command is None:
             return None
         if not isinstance(command, click.Group):
+            if any(isinstance(option, click.Option) and option.hidden for option in command.params):
+                command.epilog = "For the connection options, see `meridian --help`."
             return require_extra(path, command)
 
         return CommandGroup(
@@ -104,16 +118,44 @@ class CommandGroup(click.Group):
             help=command.help,
         )
 
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Parse the group's arguments, and pass any leading connection options on to the subcommand."""
+        count = 0
+        while count < len(args) and args[count].partition("=")[0] in CONNECTION_OPTIONS:
+            count += 1 if "=" in args[count] else 2
+        options = args[:count]
+        rest = args[count:]
+        if rest[:1] == ["--"]:  # The options must not be left behind it.
+            del rest[0]
+
+        is_image_without_verb = any(":" in word or "/" in word for word in rest) and not rest[0].isalpha()
+        if self._path == "image pin" and is_image_without_verb:
+            rest.insert(0, "create")
+        if not rest or rest[0] in ctx.help_option_names:
+            return super().parse_args(ctx, rest)
+        return super().parse_args(ctx, [rest[0], *options, *rest[1:]])
+
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
-        """Find the subcommand in `args`. Raises UsageError with a suggestion if there is no such command."""
+        """Find the subcommand or alias in `args`. Raises UsageError with a suggestion if there is no such command."""
+        names = self.list_commands(ctx)
+        name = next((name for name in _ALIASES.get(args[0], ()) if name in names), args[0])
+        words = [*self._path.split()[-1:], args[0], *_positional(args[1:])]
+
+        takes_a_kind = not self._path and name in ("get", "delete") and len(words) > 1
+        if takes_a_kind and not ctx.resilient_parsing:
+            noun = "image" if ":" in words[1] else singular(words[1])
+            if noun in _NOT_RESOURCES:
+                advice = _suggest(ctx, [noun, args[0]]) or f"`meridian {noun} --help`"
+                raise click.UsageError(f"{words[1]!r} is not a kind of resource. Use {advice}.", ctx)
+
         try:
-            return super().resolve_command(ctx, args)
-        except click.NoSuchCommand as error:
-            if not self._path and error.command_name in ("health", "status"):
-                raise click.UsageError(f"No such command '{error.command_name}'. {_HEALTH_HINT}", ctx) from None
-            raise click.NoSuchCommand(error.command_name, possibilities=self.list_commands(ctx), ctx=ctx) from None
+            return super().resolve_command(ctx, [name, *args[1:]])
+        except click.NoSuchCommand:
+            visible = sorted(name for summaries in self._sections().values() for name in summaries)
+            advice = _suggest(ctx, words) or f"one of these: {', '.join(visible)}"
+            raise click.UsageError(f"No such command {name!r}. Use {advice}.", ctx) from None
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """List the visible subcommands under their headings. A long summary is wrapped, and never cut off."""
@@ -144,3 +186,27 @@ class CommandGroup(click.Group):
             summaries[name] = declaration.summary
 
         return {heading: summaries for heading, summaries in sections.items() if summaries}
+
+
+def visible_paths(command: click.Command, ctx: click.Context) -> Iterator[str]:
+    """Yield the words of every visible group and command below `command`. This imports all of them."""
+    if not isinstance(command, click.Group):
+        return
+
+    for name in command.list_commands(ctx):
+        subcommand = command.get_command(ctx, name)
+        if subcommand and not subcommand.hidden:
+            yield name
+            yield from (f"{name} {path}" for path in visible_paths(subcommand, ctx))
+
+
+def _suggest(ctx: click.Context, words: list[str]) -> str | None:
+    return suggest(words, list(visible_paths(ctx.find_root().command, ctx)))
+
+
+def _positional(args: list[str]) -> Iterator[str]:
+    """Yield the arguments that are neither an option nor possibly its value."""
+    for previous, word in zip(["", *args], args, strict=False):
+        may_be_value = previous.startswith("-") and "=" not in previous
+        if not (word.startswith("-") or may_be_value):
+            yield word

@@ -41,27 +41,21 @@ ca_option = functools.partial(
     "--ca",
     envvar="MERIDIAN_CA",
     type=click.Path(exists=True, dir_okay=False),
-    help="PEM file of the CA that signed the server's TLS certificate. Defaults to $MERIDIAN_CA.",
+    hidden=True,  # The help of the root command describes the connection options.
 )
 
 
 def pass_client(command: Callable[Concatenate[ApiClient, P], None]) -> Callable[P, None]:
     """Add `--server`, `--ca` and `--config` to a command, which receives an ApiClient as its first argument."""
 
-    @click.option(
-        "--server",
-        metavar="URL",
-        help="The node to connect to: an http, https or unix:///PATH URL, HOST:PORT, or the name of a saved login. "
-        "For the default and for credentials, see `meridian auth --help`.",
-        **_REMEMBERED,
-    )
+    @click.option("--server", hidden=True, **_REMEMBERED)
     @ca_option(**_REMEMBERED)
     @functools.wraps(command)
     def run(*args: P.args, **kwargs: P.kwargs) -> None:
         with contextlib.closing(connect(click.get_current_context())) as client:
             command(client, *args, **kwargs)
 
-    return config_option(run, **_REMEMBERED)
+    return config_option(run, hidden=True, **_REMEMBERED)
 
 
 def connect(ctx: click.Context) -> ApiClient:

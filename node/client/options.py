@@ -93,8 +93,7 @@ def config_option(command: Command, **attributes: Any) -> Command:
         "path",
         type=click.Path(path_type=Path, dir_okay=False),
         metavar="FILE",
-        help="Configuration file. Defaults to $MERIDIAN_CONFIG, then ./meridian.toml, then built-in values. "
-        "Commands that query a node try the first running region of `meridian local` before the built-in values.",
+        help="The node's configuration. Defaults to $MERIDIAN_CONFIG, then ./meridian.toml.",
         **attributes,
     )
     return option(command)

@@ -180,7 +180,10 @@ def undo(client: ApiClient, run_id: int, repositories: str, project: str, as_jso
 
 @click.group("pin")
 def pin() -> None:
-    """Protect images that are in use from retention policies."""
+    """Protect images that are in use from retention policies.
+
+    The word `create` is optional before an image.
+    """
 
 
 @pin.command("create")

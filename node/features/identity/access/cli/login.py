@@ -63,9 +63,17 @@ def read_password(prompt: str, *, from_stdin: bool, confirm: bool = False) -> st
 @click.option("--name", help="The name under which to save the login. Defaults to the server's host and port.")
 @click.option("--docker", is_flag=True, help="Make docker, podman, crane and similar tools use this login.")
 @click.option("--allow-plaintext", is_flag=True, help="Allow sending credentials to another machine without TLS.")
+@click.option("--server", "server_option", hidden=True)
 @ca_option()
 def login(
-    server: str | None, name: str | None, ca: str | None, docker: bool, allow_plaintext: bool, **method: Any
+    *,
+    server: str | None,
+    server_option: str | None,
+    name: str | None,
+    ca: str | None,
+    docker: bool,
+    allow_plaintext: bool,
+    **method: Any,
 ) -> None:
     """Log in to a cluster, and make it the current one.
 
@@ -84,6 +92,7 @@ def login(
       meridian login registry.example.com --username robot+ci --password-stdin < key
       meridian login registry.example.com --username workload+builds --token-file /run/token
     """
+    server = server or server_option
     load_outbound_settings()
     new = _new_login(server or default_server(), name, ca)
     with closing(ApiClient(new.server, login=new)) as client:

@@ -1,0 +1,161 @@
+"""Finds the command that does the job of one that does not exist."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from difflib import get_close_matches
+
+# The kinds that users may take for commands. An installation without the extra `server` cannot load the kinds.
+KINDS = (
+    "AdmissionPolicy",
+    "AdvisorySource",
+    "BackupSchedule",
+    "BandwidthLimit",
+    "ClusterSettings",
+    "DurabilityRule",
+    "ExternalScanner",
+    "Group",
+    "LdapProvider",
+    "Mirror",
+    "OidcProvider",
+    "Pin",
+    "Project",
+    "Quota",
+    "RateLimit",
+    "ReplicationRule",
+    "ResidencyRule",
+    "RetentionPolicy",
+    "Robot",
+    "Role",
+    "RoleBinding",
+    "TagRule",
+    "Upstream",
+    "User",
+    "VexSource",
+    "VulnerabilityException",
+    "Webhook",
+    "WorkloadIdentity",
+)
+
+# For each job, the verbs that mean it, and the advice for a kind of resource.
+_VERBS: dict[tuple[str, ...], str] = {
+    ("list", "ls", "get", "status"): "`meridian get {kind}`",
+    ("show", "inspect", "view", "describe", "info"): "`meridian get {kind} NAME`",
+    ("create", "add", "new", "set", "apply"): "`meridian apply -f FILE`; `meridian explain {kind}` has the fields",
+    ("update", "edit", "patch", "enable", "disable"): "`meridian edit {kind} NAME`",
+    ("delete", "remove", "revoke", "rm", "del"): "`meridian delete {kind} NAME`",
+}
+
+_OTHER_NOUNS = {
+    "repository": "repo",
+    "manifest": "image",
+    "artifact": "image",
+    "namespace": "project",
+    "context": "auth",
+}
+
+# The guesses that no rule covers, with nouns in the singular.
+_GUESSES = {
+    "`docker push` or `docker pull` after `meridian login --docker`": ("push", "pull", "repo create", "image create"),
+    "`meridian image promote`": ("tag create", "image tag", "copy", "cp", "retag"),
+    "`meridian image show`": ("tag show",),
+    "`meridian image delete`": ("rmi",),
+    "`meridian image packages`": ("sbom",),
+    "`meridian retention run --dry-run`": ("prune", "retention preview"),
+    "`meridian project show`": ("member", "project member"),
+    "`meridian whoami`": ("auth status",),
+    "`meridian events`": ("log",),
+    "`meridian get`": ("policy", "rule", "resource"),
+    "`meridian status`": ("health", "info", "cluster show", "cluster status", "region list"),
+    "`meridian node list`": ("cluster member", "cluster list"),
+    "`meridian cluster token`": ("node create",),
+    "`meridian region transfers` or `meridian get ReplicationRule`": ("replication status",),
+}
+
+
+def suggest(words: Sequence[str], paths: Sequence[str]) -> str | None:
+    """Return the command to use, as the object of a sentence, or None if nothing is close.
+
+    `words` are the arguments without the options, and `paths` are all commands and groups, such as "tag list".
+    """
+    first, second, *_ = (*map(str.lower, words), "")
+    if _synonyms(first) and first not in paths:  # kubectl puts the verb first.
+        advice = _for_noun_and_verb(second, first, paths) if second else None
+        return advice or _from_table(first) or _for_kind("KIND", first)
+
+    advice = _for_noun_and_verb(first, second, paths)
+    if advice:
+        return advice
+
+    group = _find_path(first, paths)
+    subcommands = [path for path in paths if path.rpartition(" ")[0] == group]
+    if subcommands and second:
+        is_misplaced = not _synonyms(second) and f"{group} {second}" not in paths
+        elsewhere = suggest(words[1:], paths) if is_misplaced else None
+        return _by_spelling(second, subcommands) or elsewhere
+    if group:
+        return _quote(group)
+
+    same_word = [path for path in paths if singular(path.split()[-1]) == singular(first)]
+    top_level = [path for path in paths if " " not in path]
+    advice = _from_table(singular(first)) or _quote(*same_word) or _by_spelling(first, top_level)
+    return advice or _for_noun_and_verb(first, "list", paths)
+
+
+def singular(word: str) -> str:
+    """Return the form in which words are compared: "repo" for both "repos" and "repositories"."""
+    word = word.removesuffix("ies") + "y" if word.endswith("ies") else word.removesuffix("s")
+    return _OTHER_NOUNS.get(word, word)
+
+
+def _for_noun_and_verb(noun: str, verb: str, paths: Sequence[str]) -> str | None:
+    """Look for a command or a kind with this noun. Without a verb, the job is to list."""
+    noun = singular(noun)
+    synonyms = _synonyms(verb or "list")
+    for candidate in filter(None, (verb, *synonyms)):
+        path = _find_path(f"{noun} {candidate}", paths)
+        advice = _quote(path) if path else _from_table(f"{noun} {candidate}", f"{noun} {singular(candidate)}")
+        if advice:
+            return advice
+
+    kind = _find_kind(noun)
+    if kind and synonyms:
+        return _for_kind(kind, synonyms[0])
+    return _for_noun_and_verb(noun, "list", paths) if "show" in synonyms else None
+
+
+def _find_path(guess: str, paths: Sequence[str]) -> str | None:
+    wanted = [singular(word) for word in guess.split()]
+    return next((path for path in paths if [singular(word) for word in path.split()] == wanted), None)
+
+
+def _find_kind(noun: str) -> str | None:
+    """Return the first kind whose name is the noun, or else has it as one word. Some words name other things."""
+    if noun in ("backup", "cluster", "tag", "policy", "rule"):
+        return None
+
+    whole_names = [kind for kind in KINDS if singular(kind.lower()) == noun.replace("-", "")]
+    partial_names = [kind for kind in KINDS if noun.title() in map(singular, re.findall("[A-Z][a-z]+", kind))]
+    return next(iter(whole_names + partial_names), None)
+
+
+def _for_kind(kind: str, verb: str) -> str:
+    return _VERBS[_synonyms(verb)].format(kind=kind)
+
+
+def _synonyms(verb: str) -> tuple[str, ...]:
+    return next((verbs for verbs in _VERBS if verb in verbs), ())
+
+
+def _from_table(*guesses: str) -> str | None:
+    return next((advice for advice, known in _GUESSES.items() if set(guesses) & set(known)), None)
+
+
+def _by_spelling(word: str, paths: Sequence[str]) -> str | None:
+    by_name = {path.split()[-1]: path for path in paths}
+    return _quote(*(by_name[name] for name in get_close_matches(word, by_name, n=1, cutoff=0.75)))
+
+
+def _quote(*paths: str) -> str | None:
+    return " or ".join(f"`meridian {path}`" for path in paths) or None

@@ -36,7 +36,7 @@ def regions(tmp_path_factory: pytest.TempPathFactory) -> Iterator[IsolatedRegion
         yield cluster
 
 
-STORE_CHECKED_LINE = r"eu-1 \[eu\]: store checked against the log at \S+: 0 blobs missing, 0 unknown to the log"
+STORE_CHECKED_LINE = r"eu-1 \[eu\]: store checked against the log \d+ \w+ ago: 0 blobs missing, 0 unknown to the log"
 
 
 class ReplicationCommand:

@@ -4,7 +4,7 @@ import click
 
 from node.client.api import ApiClient
 from node.client.connection import pass_client
-from node.client.output import row_of, show_json, show_table
+from node.client.output import format_age, row_of, show_json, show_table
 from node.features.identity.anomalies.api import AnomalyQuery, list_anomalies
 
 
@@ -17,7 +17,10 @@ def anomalies(client: ApiClient, *, as_json: bool) -> None:
     if as_json:
         show_json(found)
     elif found:
-        rows = [row_of(event, signal=event.resource.partition("/")[0], reason=event.detail) for event in found]
+        rows = [
+            row_of(event, time=format_age(event.time), signal=event.resource.partition("/")[0], reason=event.detail)
+            for event in found
+        ]
         show_table(("time", "signal", "reason"), rows)
     else:
         click.echo("Nothing has been reported. By default, reports start after 7 days of learning.", err=True)

@@ -55,7 +55,7 @@ def promote(
         if not image.tags:
             rows.append(row)
 
-    show_table(["source", "target", "tag", "digest", "previous", "manifests", "attachments"], rows)
+    show_table(["source", "target", "tag", "digest", "previous"], rows)
 
     count = format_count(len(result.images), "image")
     click.echo(f"would promote {count} (dry run)" if dry_run else f"promoted {count}")

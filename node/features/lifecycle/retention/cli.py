@@ -14,7 +14,7 @@ from node.access import ALL_REPOSITORIES
 from node.client.api import NOT_READY, SLOW_TIMEOUT_SECONDS, ApiClient, ApiError
 from node.client.connection import pass_client
 from node.client.options import Duration, can_ask, yes_option
-from node.client.output import json_option, row_of, short_digest, show_json, show_table, spinner, warn
+from node.client.output import format_age, json_option, row_of, short_digest, show_json, show_table, spinner, warn
 from node.client.previews import confirm_impact, dry_run_option, is_interactive, show_impact
 from node.client.references import parse_image, parse_repositories, split_reference
 from node.features.content.resources.options import project_option
@@ -144,7 +144,7 @@ def history(client: ApiClient, project: str, as_json: bool) -> None:
     rows = []
     for past_run in runs:
         held = ", ".join(removals.repository for removals in past_run.held)
-        rows.append(row_of(past_run, held=held))
+        rows.append(row_of(past_run, started=format_age(past_run.started), held=held))
     show_table(["id", "started", "actor", "tags", "manifests", "finished", "undone", "held"], rows)
 
 
@@ -368,7 +368,9 @@ def _show_pins(items: Sequence[pins.PinRecord], *, as_json: bool) -> None:
     if as_json:
         show_json({"items": items})
     else:
-        rows = [row_of(record, digest=short_digest(record.digest)) for record in items]
+        rows = [
+            row_of(record, expires=format_age(record.expires), digest=short_digest(record.digest)) for record in items
+        ]
         show_table(["name", "repository", "digest", "expires", "actor", "reason"], rows)
 
 

@@ -9,7 +9,7 @@ import click
 from consensus.model.projects import qualified_name
 from node.client.api import ApiClient
 from node.client.connection import pass_client
-from node.client.output import json_option, row_of, show_json, show_table
+from node.client.output import format_age, json_option, row_of, show_json, show_table
 from node.features.content.resources.options import project_option, resolve_name
 from node.features.lifecycle.webhooks import api
 
@@ -61,10 +61,15 @@ def history(client: ApiClient, name: str, project: str, as_json: bool) -> None:
         show_json(attempts)
         return
     rows = [
-        row_of(attempt, result=attempt.error or attempt.status, duration=f"{attempt.duration_ms} ms")
+        row_of(
+            attempt,
+            time=format_age(attempt.time),
+            result=attempt.error or attempt.status,
+            duration=f"{attempt.duration_ms} ms",
+        )
         for attempt in attempts
     ]
-    show_table(["time", "cursor", "type", "subject", "member", "duration", "result"], rows)
+    show_table(["time", "cursor", "type", "duration", "result", "subject"], rows)
 
 
 @webhook.command("test")
@@ -125,5 +130,8 @@ def _show_statuses(statuses: Sequence[api.WebhookStatus]) -> None:
     rows = []
     for status in statuses:
         pending = f"{status.pending}+" if status.more_pending else status.pending
-        rows.append(row_of(status, name=qualified_name(status.project, status.name), pending=pending))
+        rows.append(
+            row_of(status, name=qualified_name(status.project, status.name), pending=pending)
+            | {"failing since": format_age(status.failing_since)}
+        )
     show_table(["name", "host", "state", "cursor", "pending", "failing since", "error"], rows)

@@ -18,7 +18,7 @@ from node.client.api import ApiClient
 from node.client.connection import load_config, load_outbound_settings, pass_client, use_outbound_settings
 from node.client.node import stopped_node
 from node.client.options import config_option, find_config, resource_kinds
-from node.client.output import json_option, row_of, show_json, show_table, warn
+from node.client.output import format_age, json_option, row_of, show_json, show_table, warn
 from node.config.loader import environment, load
 from node.features.operations.backup.archive import BackupManifest, open_archive
 from node.features.operations.backup.create import CreatedBackup, create_backup
@@ -29,7 +29,6 @@ from node.features.operations.backup.source import open_source
 from node.features.operations.backup.streams import BackupError, ShowProgress
 from node.features.operations.backup.verify import DamagedFile, remedy_for, verify_backups
 from node.schemas.api import ApiRequest
-from node.telemetry.logs import timestamp
 from node.units import format_size
 from replication.stores import StoreError
 
@@ -157,7 +156,8 @@ def list_backups(client: ApiClient, destination: str | None, passphrase: str, as
         show_json({"backups": backups})
     else:
         rows = [
-            fields | {"cluster": fields["cluster_id"], "size": format_size(fields["size_bytes"])} for fields in backups
+            fields | {"cluster": fields["cluster_id"][:8], "size": format_size(fields["size_bytes"])}
+            for fields in backups
         ]
         show_table(["id", "cluster", "schedule", "index", "blobs", "size", "complete"], rows)
 
@@ -305,14 +305,11 @@ def _show_schedules(client: ApiClient, as_json: bool) -> None:
         return
 
     rows = [
-        row_of(schedule) | {"last success": _time(schedule.last_success_ms), "next run": _time(schedule.next_run_ms)}
+        row_of(schedule)
+        | {"last success": format_age(schedule.last_success_ms), "next run": format_age(schedule.next_run_ms)}
         for schedule in result.schedules
     ]
     show_table(["name", "last success", "next run", "member", "backup", "denied images", "error"], rows)
-
-
-def _time(time_ms: int) -> str:
-    return timestamp(time_ms) if time_ms else ""
 
 
 def _describe(manifest: BackupManifest) -> dict[str, Any]:

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from itertools import islice
 
 import click
 from msgspec.structs import replace
 
 from node.client.api import NOT_READY, ApiClient
 from node.client.connection import pass_client
-from node.client.output import json_option, printable, row_of, short_digest, show_json, show_table, warn
+from node.client.output import format_age, json_option, printable, row_of, short_digest, show_json, show_table, warn
 from node.client.references import parse_image, repository_of
 from node.features.content.catalog import api as catalog
 from node.features.reports import packages, tags
@@ -17,18 +18,7 @@ from node.features.security.inspection.model import Severity
 from node.schemas.api import MAX_PAGE_SIZE
 from node.units import format_size
 
-_TAG_COLUMNS = (
-    "tag",
-    "digest",
-    "size",
-    "verdict",
-    "findings",
-    "signature",
-    "pulls",
-    "last pull",
-    "updated",
-    "updated by",
-)
+_TAG_COLUMNS = ("tag", "digest", "size", "updated", "verdict", "findings", "signature", "pulls")
 
 
 @click.command("list")
@@ -40,8 +30,8 @@ def list_tags(client: ApiClient, repository: str, brief: bool, as_json: bool) ->
     """List the tags of a repository, with their verdicts, findings and pulls.
 
     A signature is verified if a policy trusts its signer, and unverified if it is merely attached. PULLS counts the
-    last 30 days in all regions, and is shared by the tags of one image. --json has the whole digests, and the reason
-    for each verdict.
+    last 30 days in all regions, and is shared by the tags of one image. FINDINGS counts the highest severity.
+    --json has all findings, the whole digests, the last pull, the last pusher, and the reason for each verdict.
 
     A tag is marked as undated if it was imported without a usable time. UPDATED is then the time of the import.
 
@@ -65,20 +55,21 @@ def list_tags(client: ApiClient, repository: str, brief: bool, as_json: bool) ->
 
 
 def _brief_row(tag: catalog.TagSummary) -> dict[str, object]:
-    updated = f"{tag.updated} (undated)" if tag.undated else tag.updated
+    updated = format_age(tag.updated) + (" (undated)" if tag.undated else "")
     return row_of(tag, tag=tag.name, size=format_size(tag.size_bytes), updated=updated)
 
 
 def _detail_cells(tag: tags.TagDetails) -> dict[str, object]:
     verdict = tag.verdict.replace("_", " ")
-    findings = _format_counts(tag.findings)
+    most_severe = dict(islice(tag.findings.items(), 1))
+    findings = _format_counts(most_severe)
     if not findings:
         findings = {"complete": "none", "incomplete": "unknown", "failed": "scan failed"}.get(tag.scan, "not scanned")
     elif tag.scan != "complete":
         findings += " (incomplete)"
 
     if tag.admitted_until:
-        verdict += f" until {tag.admitted_until}"
+        verdict += f", ends {format_age(tag.admitted_until)}"
     return {"digest": short_digest(tag.digest), "verdict": verdict, "findings": findings}
 
 

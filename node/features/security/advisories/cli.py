@@ -12,7 +12,16 @@ from consensus.system import clock
 from node.client.api import NOT_READY, SLOW_TIMEOUT_SECONDS, ApiClient, ApiUnavailable, RequestFailed
 from node.client.connection import load_outbound_settings, pass_client
 from node.client.options import Duration
-from node.client.output import json_option, printable, row_of, show_json, show_table, spinner, warn
+from node.client.output import (
+    format_age,
+    json_option,
+    printable,
+    row_of,
+    show_json,
+    show_table,
+    spinner,
+    warn,
+)
 from node.features.security.advisories import api, directory, feeds
 from node.features.security.advisories.standard import StandardFile, standard_files
 from node.features.security.inspection.model import ConvertRequest
@@ -298,8 +307,13 @@ def _show(current: api.AdvisoryStatus, as_json: bool) -> None:
         click.echo("The cluster has no advisories. Run `meridian advisories setup`, or import some.")
         return
 
-    rows = [row_of(feed, records=sum(feed.records.values())) for feed in current.feeds]
-    show_table(["name", "origin", "records", "skipped", "updated", "checked", "problem"], rows)
+    rows = [
+        row_of(
+            feed, records=sum(feed.records.values()), updated=format_age(feed.updated), checked=format_age(feed.checked)
+        )
+        for feed in current.feeds
+    ]
+    show_table(["name", "records", "skipped", "updated", "checked", "origin", "problem"], rows)
     reason = f": {current.error}" if current.error else ""
     click.echo(f"matching: {current.matching}{reason}")
     for gap in current.stale:

@@ -170,13 +170,13 @@ def _show(report: ScanReport, levels: tuple[Severity, ...]) -> None:
     }
     click.echo("\n".join(printable(f"{name + ':':<12}{value}") for name, value in header.items()))
     for title, findings, columns in (
-        ("Findings", report.findings, ("fixed in", "score", "epss", "known exploited")),
+        ("Findings", report.findings, ("fixed in", "score", "epss", "exploited")),
         ("Suppressed", report.suppressed, ("suppressed by",)),
     ):
         listed = [finding for finding in findings if finding.severity in levels]
         if listed:
             # Without the catalog, "no" would mislead.
-            rows = [row_of(finding) | {"known exploited": finding.known_exploited or None} for finding in listed]
+            rows = [row_of(finding) | {"exploited": finding.known_exploited or None} for finding in listed]
             click.echo(f"\n{title}:")
             show_table(("id", "severity", "package", "version", *columns), rows)
     if gaps:

@@ -15,7 +15,7 @@ from consensus.model.names import RepositoryName
 from node.client.api import SLOW_TIMEOUT_SECONDS, ApiClient
 from node.client.connection import pass_client
 from node.client.options import can_ask, parse_time, yes_option
-from node.client.output import json_option, row_of, short_digest, show_json, show_table
+from node.client.output import format_age, json_option, row_of, short_digest, show_json, show_table
 from node.client.references import (
     ReferenceParts,
     split_reference,
@@ -59,7 +59,8 @@ def history(client: ApiClient, image: str, as_json: bool) -> None:
     if as_json:
         show_json({"name": query.repository, "tag": query.tag, "items": items})
     else:
-        show_table(["time", "type", "digest", "actor", "region", "detail"], list(map(row_of, items)))
+        rows = [row_of(event, time=format_age(event.time)) for event in items]
+        show_table(["time", "type", "digest", "actor", "region", "detail"], rows)
 
 
 @click.command("rollback")

@@ -15,7 +15,7 @@ from consensus.system import clock
 from node.client.api import NOT_READY, ApiClient
 from node.client.connection import connect, pass_client
 from node.client.options import Duration
-from node.client.output import json_option, row_of, show_json, show_table
+from node.client.output import format_age, json_option, row_of, short_digest, show_json, show_table
 from node.client.references import parse_image, split_reference
 from node.features.placement.replication.api import BlobQuery, get_blob, get_cluster_replication, get_replication
 from node.features.placement.replication.cli.policy import policy
@@ -42,21 +42,8 @@ if TYPE_CHECKING:
 
 POLL_SECONDS = 1.0
 COMPLETION_TIMEOUT_SECONDS = 1.0
-_MEMBER_COLUMNS = [
-    "member",
-    "region",
-    "state",
-    "in flight",
-    "rate",
-    "waiting",
-    "backlog",
-    "misses",
-    "stored",
-    "failed",
-    "received",
-]
-_LAG_COLUMNS = ["lag p50", "lag p99"]
-_TRANSFER_COLUMNS = ["member", "digest", "received", "progress", "rate", "elapsed", "readers", "from", "source errors"]
+_MEMBER_COLUMNS = ["member", "region", "state", "active", "waiting", "backlog", "failed", "received", "lag p99"]
+_TRANSFER_COLUMNS = ["member", "digest", "received", "rate", "from", "source errors"]
 _FAILURE_COLUMNS = ["member", "last failure", "attempts", "digest", "cause", "reason"]
 
 
@@ -240,7 +227,7 @@ def replicate(
 
 
 def _show_statuses(statuses: Sequence[MemberStatus]) -> None:
-    show_table([*_MEMBER_COLUMNS, *_LAG_COLUMNS], [member_row(member) for member in statuses])
+    show_table(_MEMBER_COLUMNS, [member_row(member) for member in statuses])
     for member in statuses:
         if member.reason:
             click.echo(f"{member_label(member)}: {member.reason}")
@@ -253,7 +240,8 @@ def _show_statuses(statuses: Sequence[MemberStatus]) -> None:
         if report := member.replication:
             transfers += [transfer_row(member.member, transfer) for transfer in report.transfers]
             failures += [
-                row_of(failure, member=member.member) | {"last failure": timestamp(failure.at_ms)}
+                row_of(failure, digest=short_digest(failure.digest), member=member.member)
+                | {"last failure": format_age(failure.at_ms)}
                 for failure in report.failures
             ]
 

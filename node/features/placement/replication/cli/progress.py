@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Protocol
 import click
 
 from consensus.system import clock
-from node.client.output import short_digest
+from node.client.output import format_age, short_digest
 from node.features.placement.replication.schemas import MemberImageStatus
 from node.schemas.replication import MemberStatus
 from node.telemetry.logs import timestamp
@@ -53,14 +53,10 @@ def member_row(status: MemberStatus) -> dict[str, object]:
     if report.backlog and report.backlog.policy:
         row["backlog"] = format_size(report.backlog.remaining_bytes or report.backlog.size_bytes)
     return row | {
-        "in flight": len(report.transfers),
-        "rate": f"{format_size(sum(transfer.bytes_per_second for transfer in report.transfers))}/s",
+        "active": len(report.transfers),
         "waiting": len(report.waiting),
-        "misses": report.totals.misses,
-        "stored": report.totals.stored,
         "failed": sum(report.totals.failed.values()),
         "received": format_size(report.totals.received_bytes),
-        "lag p50": format_duration(report.lag.p50_seconds),
         "lag p99": format_duration(report.lag.p99_seconds),
     }
 
@@ -72,12 +68,12 @@ def store_lines(status: MemberStatus) -> Iterator[str]:
     if scrub and scrub.corrupt:
         last = scrub.corrupt[0]
         yield (
-            f"{member_label(status)}: {scrub.corrupt_blobs} corrupt blobs quarantined so far, most recently at "
-            f"{timestamp(last.at_ms)}: {last.digest}: {last.reason}"
+            f"{member_label(status)}: {scrub.corrupt_blobs} corrupt blobs quarantined so far, most recently "
+            f"{format_age(last.at_ms)}: {last.digest}: {last.reason}"
         )
     if repair and repair.compared_ms:
         yield (
-            f"{member_label(status)}: store checked against the log at {timestamp(repair.compared_ms)}: "
+            f"{member_label(status)}: store checked against the log {format_age(repair.compared_ms)}: "
             f"{repair.missing} blobs missing, {repair.unknown} unknown to the log"
         )
     if repair and repair.missing > repair.lost:
@@ -116,12 +112,9 @@ def transfer_row(member: str, transfer: TransferReport) -> dict[str, object]:
     errors = " ".join(f"{cause}:{count}" for cause, count in sorted(transfer.source_errors.items()))
     return {
         "member": member,
-        "digest": transfer.digest,
+        "digest": short_digest(transfer.digest),
         "received": f"{format_size(transfer.received_bytes)} of {format_size(transfer.size_bytes)}",
-        "progress": f"{_fraction_received(transfer):.0%}",
         "rate": f"{format_size(transfer.bytes_per_second)}/s",
-        "elapsed": format_duration(transfer.seconds),
-        "readers": transfer.readers,
         "from": " ".join(source.member or source.store for source in transfer.sources) or None,
         "source errors": errors or None,
     }

@@ -65,12 +65,12 @@ def search(client: ApiClient, *, vulnerability: str, package: str, severity: Sev
 def _show_matches(results: api.ContentResults, *, has_findings: bool) -> None:
     rows = []
     for image in results.items:
-        cells = {"repository": image.repository, "tags": " ".join(image.tags), "digest": short_digest(image.digest)}
+        cells = {"repository": image.repository, "image": " ".join(image.tags) or short_digest(image.digest)}
         rows += [row_of(match) | cells for match in image.matches]
 
     if rows:
         findings = ("id", "severity", "fixed in") if has_findings else ()
-        show_table(("repository", "tags", "digest", "package", "version", *findings), rows)
+        show_table(("repository", "image", "package", "version", *findings), rows)
     elif not results.gaps:
         click.echo("No scanned image matches.", err=True)
 

@@ -173,10 +173,17 @@ def test_alias_runs_its_command(alias: str, command: str) -> None:
         ("regions", "status"),
         ("project members", "project show"),
         ("tag lsit", "tag list"),
+        ("srve", "serve"),
+        ("config chek", "config check"),
+        ("tags team/app", "tag list"),
     ],
 )
 def test_near_miss_names_the_command(guess: str, command: str) -> None:
     assert f"`meridian {command}`" in _run(guess, code=2)
+
+
+def test_unrelated_word_gets_the_list_of_commands() -> None:
+    assert "Use one of these: create, list, revoke." in _run("token xyzzy", code=2)
 
 
 def test_suggested_kinds_exist() -> None:

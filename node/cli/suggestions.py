@@ -43,7 +43,7 @@ _VERBS: dict[tuple[str, ...], str] = {
     ("list", "ls", "get", "status"): "`meridian get {kind}`",
     ("show", "inspect", "view", "describe", "info"): "`meridian get {kind} NAME`",
     ("create", "add", "new", "set", "apply"): "`meridian apply -f FILE`; `meridian explain {kind}` has the fields",
-    ("update", "edit", "patch", "enable", "disable"): "`meridian edit {kind} NAME`",
+    ("update", "edit", "patch"): "`meridian edit {kind} NAME`",
     ("delete", "remove", "revoke", "rm", "del"): "`meridian delete {kind} NAME`",
 }
 
@@ -55,7 +55,7 @@ _OTHER_NOUNS = {
     "context": "auth",
 }
 
-# The guesses that no rule covers, with nouns in the singular.
+# The guesses that no rule covers. The first word is in the singular.
 _GUESSES = {
     "`docker push` or `docker pull` after `meridian login --docker`": ("push", "pull", "repo create", "image create"),
     "`meridian image promote`": ("tag create", "image tag", "copy", "cp", "retag"),
@@ -63,12 +63,18 @@ _GUESSES = {
     "`meridian image delete`": ("rmi",),
     "`meridian image packages`": ("sbom",),
     "`meridian retention run --dry-run`": ("prune", "retention preview"),
-    "`meridian project show`": ("member", "project member"),
+    "`meridian project show`": ("member", "project member", "project members"),
+    "`meridian image scan`": ("vulnerability list", "vuln", "cve"),
+    "`meridian robot show`": ("robot keys",),
+    "`meridian user update`": ("passwd", "password", "set-password"),
+    "`meridian webhook history`": ("delivery",),
+    "`meridian audit list`": ("audit log", "audit export"),
+    "`meridian --help`": ("help",),
     "`meridian whoami`": ("auth status",),
     "`meridian events`": ("log",),
     "`meridian get`": ("policy", "rule", "resource"),
-    "`meridian status`": ("health", "info", "cluster show", "cluster status", "region list"),
-    "`meridian node list`": ("cluster member", "cluster list"),
+    "`meridian status`": ("health", "ps", "cluster-info", "info", "cluster show", "cluster status", "region list"),
+    "`meridian node list`": ("cluster members", "cluster list"),
     "`meridian cluster token`": ("node create",),
     "`meridian region transfers` or `meridian get ReplicationRule`": ("replication status",),
 }
@@ -91,11 +97,12 @@ def suggest(words: Sequence[str], paths: Sequence[str]) -> str | None:
     group = _find_path(first, paths)
     subcommands = [path for path in paths if path.rpartition(" ")[0] == group]
     if subcommands and second:
-        is_misplaced = not _synonyms(second) and f"{group} {second}" not in paths
-        elsewhere = suggest(words[1:], paths) if is_misplaced else None
-        return _by_spelling(second, subcommands) or elsewhere
+        elsewhere = None if _synonyms(second) else suggest(words[1:], paths)
+        advice = _by_spelling(second, subcommands) or elsewhere
+        if advice or first == group:
+            return advice
     if group:
-        return _quote(group)
+        return _for_noun_and_verb(first, "list", paths) or _quote(group)
 
     same_word = [path for path in paths if singular(path.split()[-1]) == singular(first)]
     top_level = [path for path in paths if " " not in path]
@@ -115,9 +122,12 @@ def _for_noun_and_verb(noun: str, verb: str, paths: Sequence[str]) -> str | None
     synonyms = _synonyms(verb or "list")
     for candidate in filter(None, (verb, *synonyms)):
         path = _find_path(f"{noun} {candidate}", paths)
-        advice = _quote(path) if path else _from_table(f"{noun} {candidate}", f"{noun} {singular(candidate)}")
+        advice = _quote(path) if path else _from_table(f"{noun} {candidate}")
         if advice:
             return advice
+
+    if verb == "get" and f"{noun} show" in paths:
+        return _quote(f"{noun} show")
 
     kind = _find_kind(noun)
     if kind and synonyms:
@@ -148,13 +158,15 @@ def _synonyms(verb: str) -> tuple[str, ...]:
     return next((verbs for verbs in _VERBS if verb in verbs), ())
 
 
-def _from_table(*guesses: str) -> str | None:
-    return next((advice for advice, known in _GUESSES.items() if set(guesses) & set(known)), None)
+def _from_table(guess: str) -> str | None:
+    return next((advice for advice, known in _GUESSES.items() if guess in known), None)
 
 
 def _by_spelling(word: str, paths: Sequence[str]) -> str | None:
     by_name = {path.split()[-1]: path for path in paths}
-    return _quote(*(by_name[name] for name in get_close_matches(word, by_name, n=1, cutoff=0.75)))
+    transposed = [name for name in by_name if sorted(name) == sorted(word)]
+    similar = transposed or get_close_matches(word, by_name, cutoff=0.8)
+    return _quote(*(by_name[name] for name in similar))
 
 
 def _quote(*paths: str) -> str | None:

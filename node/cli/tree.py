@@ -154,7 +154,9 @@ class CommandGroup(click.Group):
             return super().resolve_command(ctx, [name, *args[1:]])
         except click.NoSuchCommand:
             visible = sorted(name for summaries in self._sections().values() for name in summaries)
-            advice = _suggest(ctx, words) or f"one of these: {', '.join(visible)}"
+            advice = _suggest(ctx, words)
+            if advice in (None, f"`meridian {self._path}`"):
+                advice = f"one of these: {', '.join(visible)}"
             raise click.UsageError(f"No such command {name!r}. Use {advice}.", ctx) from None
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:

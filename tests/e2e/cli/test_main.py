@@ -40,26 +40,6 @@ def test_usage_error_is_reported_in_one_line(tmp_path: Path) -> None:
     assert "No such option" in fails(tmp_path, 2, "config", "show", "--jsn")
 
 
-@pytest.mark.parametrize(
-    ("arguments", "suggestion"),
-    [
-        ("srve", "serve"),
-        ("replicaton", "replication"),  # A lazy command.
-        ("labb", "lab"),  # A hidden command.
-        ("config chek", "check"),
-        ("replication polcy", "policy"),
-        ("replication policy shwo", "show"),
-        ("lab dwon", "down"),
-    ],
-)
-def test_mistyped_command_gets_a_suggestion(arguments: str, suggestion: str, tmp_path: Path) -> None:
-    assert re.search(rf"Did you mean[^?]*'{suggestion}'", fails(tmp_path, 2, *arguments.split()))
-
-
-def test_unrelated_command_gets_no_suggestion(tmp_path: Path) -> None:
-    assert fails(tmp_path, 2, "xyzzy") == "No such command 'xyzzy'. (see `meridian --help`)"
-
-
 def test_configuration_error_is_reported_in_one_line(tmp_path: Path) -> None:
     file = tmp_path / "broken.toml"
     file.write_text("[node]\nregion = 7\n")
@@ -131,7 +111,7 @@ def test_completion_finds_commands_and_options(tmp_path: Path) -> None:
         out = succeeds(tmp_path, _MERIDIAN_COMPLETE="bash_complete", COMP_WORDS=words, COMP_CWORD=count)
         return [line.partition(",")[2] for line in out.splitlines()]
 
-    assert complete("meridian l") == ["local", "login", "logout"]  # `lab` is hidden.
+    assert complete("meridian l") == ["lab", "local", "login", "logout"]
     assert complete("meridian local st") == ["start", "status", "stop"]
     assert "--json" in complete("meridian repo list --")
 

@@ -35,7 +35,12 @@ def list_repositories(client: ApiClient, as_json: bool) -> None:
         show_json({"repositories": [repository.name for repository in repositories], "items": repositories})
     else:
         rows = [
-            row_of(repository, repository=repository.name, size=format_size(repository.size_bytes))
+            row_of(
+                repository,
+                repository=repository.name,
+                size=format_size(repository.size_bytes),
+                updated=format_age(repository.updated),
+            )
             for repository in repositories
         ]
         show_table(["repository", "tags", "size", "updated"], rows)
@@ -43,7 +48,7 @@ def list_repositories(client: ApiClient, as_json: bool) -> None:
 
 @click.group("image")
 def image() -> None:
-    """Inspect, compare, import and export images."""
+    """Show, scan, promote, import and delete images."""
 
 
 @image.command("list")

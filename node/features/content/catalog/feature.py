@@ -28,7 +28,7 @@ FEATURE = Feature(
             "Images",
         ),
         CliCommand("tag", f"{__package__}.cli:tag", "List, delete and roll back tags.", "Images"),
-        CliCommand("image", f"{__package__}.cli:image", "Inspect, compare, import and export images.", "Images"),
+        CliCommand("image", f"{__package__}.cli:image", "Show, scan, promote, import and delete images.", "Images"),
     ),
     server_parts=_server_parts,
 )

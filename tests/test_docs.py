@@ -140,7 +140,7 @@ for page in REFERENCE.glob("*.md"):
 def test_cli_reference_has_every_command() -> None:
     documented = re.findall(r"^#+ (meridian.*)$", _reference("cli"), re.MULTILINE)
     assert documented == ["meridian", *(f"meridian {path}" for path in visible_paths(cli, click.Context(cli)))]
-    assert {"meridian lab up", "meridian replication policy show"} <= set(documented)
+    assert {"meridian lab up", "meridian image pin create"} <= set(documented)
 
 
 def test_configuration_reference_has_every_key() -> None:

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from node.cluster.client import ClusterClient
     from node.cluster.this_member import ThisMember
     from node.resources.plan import Key
-    from node.schemas.resources import ResourceChange
+    from node.schemas.resources import ResourceChange, StateSource
 
 SINGLETON_NAME = "default"
 HIDDEN_FIELD = CREDENTIALS_FIELD  # A field of a stored spec that no document can read, and that `apply` preserves.
@@ -41,7 +41,7 @@ S = TypeVar("S", bound=ResourceSpec)
 
 
 class KindGroup(StrEnum):
-    """The headings under which the console lists the kinds, in order."""
+    """The headings under which the console and `meridian explain` list the kinds, in order."""
 
     REPLICATION = "Replication"
     LIFECYCLE = "Tags and storage"
@@ -50,6 +50,16 @@ class KindGroup(StrEnum):
     INTEGRATIONS = "Integrations"
     CLUSTER = "Cluster"
     OTHER = "Other"
+
+
+GROUP_PURPOSES = {
+    KindGroup.REPLICATION: "Choose which regions store images, and how fast they get there.",
+    KindGroup.LIFECYCLE: "Protect releases, remove old images and limit storage.",
+    KindGroup.SECURITY: "Scan images, and block those that are unsigned or vulnerable.",
+    KindGroup.ACCESS: "Decide who can log in, and what they can do.",
+    KindGroup.INTEGRATIONS: "Connect other registries, and send events to other systems.",
+    KindGroup.CLUSTER: "Set defaults, and control backups, history and upgrades.",
+}
 
 
 def schema_of(struct_type: type[msgspec.Struct]) -> dict[str, Any]:
@@ -123,6 +133,7 @@ class ResourceKind(Generic[S]):
         hidden_value: A function of such a caller and a qualified name. It returns the value of HIDDEN_FIELD for a
             resource whose spec that caller changes.
         field_hints: The advice for each unknown field that users are likely to write, such as one of a similar kind.
+        state: The operation that reports the states of the resources, if they have any.
         title: The name for people, in the singular. By default it is `name` in separate words.
         group: The heading under which the console lists the kind.
     """
@@ -145,6 +156,7 @@ class ResourceKind(Generic[S]):
     authorize: Callable[[Caller, list[ResourceChange]], None] | None = None
     hidden_value: Callable[[Caller, str], object] | None = None
     field_hints: Mapping[str, str] = field(default_factory=dict, hash=False)
+    state: StateSource | None = None
     title: str = ""
     group: KindGroup = KindGroup.OTHER
 

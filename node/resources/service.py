@@ -31,7 +31,7 @@ from node.resources.impact import ImpactEstimator
 from node.resources.keys import Keyring
 from node.resources.kinds import HIDDEN_FIELD, ORIGIN_FIELD, KindGroup, ResourceKind, Review
 from node.resources.plan import Key, Plan, Pruning, Wanted, read_plan
-from node.resources.validation import unknown_kind_message, validate
+from node.resources.validation import find_kind, validate
 from node.runtime.pacing import paced
 from node.schemas.resources import MANUAL_OWNER, ApplyRequest, ApplyResult, ResourceChange, ResourceDocument
 from node.telemetry.logs import timestamp
@@ -69,15 +69,8 @@ class ResourceService:
         self._cluster = cluster
 
     def find_kind(self, text: str) -> ResourceKind[Any]:
-        """Return the kind with a name, ignoring case and accepting the plural.
-
-        Raises:
-            NotFound: there is no such kind.
-        """
-        for name, kind in self.kinds.items():
-            if text.lower() in (name.lower(), f"{name.lower()}s", f"{name.lower().removesuffix('y')}ies"):
-                return kind
-        raise NotFound(unknown_kind_message(text, self.kinds))
+        """Return the kind that a user has named. Raises NotFound."""
+        return find_kind(text, self.kinds)
 
     def to_document(self, stored: StoredResource) -> ResourceDocument:
         """Return a stored resource as the API shows it, without its secrets."""
@@ -328,7 +321,7 @@ class ResourceService:
             if not key.project or project_key in remaining:
                 continue
             if key in wanted:
-                message = f"the project {key.project} does not exist; create it with `meridian project create`"
+                message = f"the project {key.project} does not exist; run `meridian project create {key.project}` first"
                 raise InvalidRequest(wanted[key].problem(message, "project"))
             if project_key in plan.writes:
                 raise Conflict(
@@ -545,7 +538,10 @@ def _check_preconditions(entry: Wanted, stored: StoredResource | None) -> None:
     stored_version = stored.version if stored else 0
     if document.version not in (None, stored_version):
         state = f"has version {stored_version}" if stored else "does not exist"
-        raise Conflict(entry.problem(f"expected version {document.version}, but the resource {state}", "version"))
+        message = f"expected version {document.version}, but the resource {state}"
+        if stored and document.version:
+            message += f", because {stored.actor} has changed it in the meantime"
+        raise Conflict(entry.problem(message, "version"))
 
 
 def _review_problem(message: str, entries: list[Wanted]) -> Problem:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import difflib
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import Any
+from typing import Any, TypeVar
 
 import msgspec
 
@@ -13,11 +13,13 @@ from consensus.model.globs import CLASS_ADVICE
 from consensus.model.project_limits import ADVISORY_REPOSITORY
 from consensus.model.projects import PROJECT_KIND, PROJECT_PATTERN, is_within, repositories_of
 from node.config.unit_fields import parse_spec, spec_field_name
-from node.errors import InvalidRequest, Problem
+from node.errors import InvalidRequest, NotFound, Problem
 from node.resources.kinds import SINGLETON_NAME, ResourceKind
 from node.schemas.resources import ResourceDocument
 
 MAX_SPEC_BYTES = 64 * 1024
+
+K = TypeVar("K")
 
 _LOCATION = re.compile(r"(.*?)(?: - at `(?:key` in `)?\$\.?(.*)`)?", re.DOTALL)
 _FIELD_ERROR = re.compile(r"Object (contains unknown|missing required) field `(.*)`", re.DOTALL)
@@ -130,11 +132,33 @@ def similar_name(name: str, known: Iterable[str]) -> str | None:
     return similar[0] if similar else None
 
 
-def unknown_kind_message(name: str, kinds: Mapping[str, object]) -> str:
-    """Return the error message for an unknown kind, with the most similar name or else all names."""
-    similar = similar_name(name, kinds)
-    hint = f"did you mean {similar}?" if similar else f"the kinds are {', '.join(sorted(kinds))}"
-    return f"unknown kind {name!r}; {hint}"
+def find_kind(text: str, kinds: Mapping[str, K]) -> K:
+    """Return the kind that a user has named, in any case, in the plural, or with hyphens or underscores.
+
+    Raises:
+        NotFound: there is no such kind.
+    """
+    for name, kind in kinds.items():
+        if _normalized(name) == _normalized(text):
+            return kind
+    raise NotFound(unknown_kind_message(text, kinds))
+
+
+def unknown_kind_message(text: str, names: Iterable[str]) -> str:
+    """Return the error message for an unknown kind, with the most similar names."""
+    by_normalized = {_normalized(name): name for name in sorted(names)}
+    subject = re.sub("(?<=.)(rule|policy)$", "", _normalized(text))
+    containing = [name for name in by_normalized if subject and subject in name]
+    similar = containing or difflib.get_close_matches(_normalized(text), by_normalized, cutoff=0.75)
+    if not similar:
+        return f"unknown kind {text!r}; `meridian explain` lists the kinds"
+    return f"unknown kind {text!r}; did you mean {' or '.join(by_normalized[name] for name in similar)}?"
+
+
+def _normalized(kind_name: str) -> str:
+    """Return the name of a kind in lowercase, in the singular, and without separators."""
+    letters = re.sub("[-_ ]", "", kind_name.lower())
+    return re.sub("ies$", "y", letters).removesuffix("s")
 
 
 def explain(error: msgspec.ValidationError, schema: Mapping[str, Any]) -> Problem:

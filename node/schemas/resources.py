@@ -42,6 +42,7 @@ class ResourceDocument(ApiRequest, frozen=True):
         read_only: Whether this is the part of a cluster-wide rule that concerns some projects. It cannot be applied.
         expected_repositories: A condition in a request that creates a project: no other repository may exist in it.
         imported_from: The import that wrote the document. It then cannot replace a resource that has another owner.
+        state: The state that `meridian get` adds for some kinds. It is ignored in a request.
     """
 
     kind: KindName
@@ -55,11 +56,27 @@ class ResourceDocument(ApiRequest, frozen=True):
     read_only: bool = False
     expected_repositories: tuple[str, ...] | None = None
     imported_from: Owner = ""
+    state: dict[str, Any] | None = None
 
     @property
     def qualified_name(self) -> str:
         """The name under which the resource is stored."""
         return qualified_name(self.project, self.name)
+
+
+class StateSource(Schema, frozen=True):
+    """The GET operation that reports the states of a kind's resources, which `meridian get` shows next to the specs.
+
+    Its response can have `items`, each with the `name` and any `project` of a resource, the cursor `next`, and
+    `warnings` for people.
+
+    Attributes:
+        path: The path below /api/v1/, such as "webhooks".
+        takes_project: Whether the operation has the parameter `project`. Otherwise it is not called for a project.
+    """
+
+    path: str
+    takes_project: bool = False
 
 
 class ApplyRequest(ApiRequest, frozen=True):

@@ -79,7 +79,7 @@ def set_rules(shell: Shell, company: Company) -> None:
 
     shell.run("webhook test")
     eventually(company.receiver.accepted)
-    assert re.search(r"payments/deploy .* ok", shell.run("webhook list"))
+    assert re.search(r"(?s)payments/deploy .* ok;", shell.run("get webhooks"))
     assert re.findall(r"ci-builds|previews", shell.run("get RetentionPolicy")) == ["ci-builds", "previews"]
 
 

@@ -143,6 +143,11 @@ def policy_command(node: NodeProcess, *arguments: str) -> subprocess.CompletedPr
     return _run_command(node, "replication", "policy", *arguments)
 
 
+def get_command(node: NodeProcess, *arguments: str) -> subprocess.CompletedProcess[str]:
+    """Run `meridian get` against a node."""
+    return _run_command(node, "get", *arguments)
+
+
 def apply_command(
     node: NodeProcess, documents: Sequence[Mapping[str, Any]], *options: str
 ) -> subprocess.CompletedProcess[str]:

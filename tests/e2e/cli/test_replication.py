@@ -308,8 +308,8 @@ def test_wait_without_quorum_resolves_digests_but_not_tags(pair: ProcessCluster)
     by_tag = wait(":v1", "eu")
     assert by_tag.returncode == 3
     assert "  cannot get the current progress from the node: " in by_tag.stderr
-    policy = meridian("replication", "policy", "show", cwd=eu.directory)
-    assert (policy.returncode, "cannot confirm that this node's copy" in policy.stderr) == (3, True)
+    rules = meridian("get", "replication-rules", cwd=eu.directory)
+    assert "cannot confirm that it is up to date" in rules.stderr
 
 
 def is_responding(node: NodeProcess) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
@@ -185,12 +186,8 @@ def test_resources_are_listed_and_deleted(node: NodeProcess) -> None:
     node.apply(
         {"kind": "ReplicationRule", "name": "a", "owner": "team", "spec": {"mode": "prefetch", "repositories": ["a"]}}
     )
-    assert [line.split()[0] for line in succeeds(node.directory, "get").splitlines()] == ["KIND", *sorted(SPECS)]
-    assert succeeds(node.directory, "get", "ReplicationRule").splitlines()[1].split()[:3] == [
-        "ReplicationRule",
-        "a",
-        "team",
-    ]
-    assert "usually pulled: a\n" in succeeds(node.directory, "replication", "policy", "show")
+    assert re.findall(r"(?m)^\w+", succeeds(node.directory, "get")) == ["KIND", *sorted(SPECS)]
+    table = succeeds(node.directory, "get", "ReplicationRule")
+    assert (table.splitlines()[1].split()[0], "mode: prefetch" in table) == ("a", True)
     assert succeeds(node.directory, "delete", "replicationrule/a") == "ReplicationRule/a deleted\n"
     assert fails(node.directory, 1, "get", "ReplicationRule/a") == "ReplicationRule a not found"

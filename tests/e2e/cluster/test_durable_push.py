@@ -21,6 +21,7 @@ from tests.support.content import MIB
 from tests.support.nodes import (
     apply_command,
     blobs_at,
+    get_command,
     policy_command,
     replication_status,
     running_cluster,
@@ -95,8 +96,8 @@ def test_durable_push_survives_replicator_kill_during_mirroring(cluster: Process
     assert rejected.returncode == 1
     assert "resources.yaml:1: spec.copies: " in rejected.stderr
     set_policy(cluster["eu"], durability=[DURABLE | {"copies": 4}])
-    shown = retry_policy_command(cluster["us"], "show")
-    assert "pushes to team/* wait up to 1 min for copies in 4 regions" in shown.stdout
+    shown = eventually(lambda: not (found := get_command(cluster["us"], "DurabilityRule")).returncode and found)
+    assert "copies: 4" in shown.stdout
     assert "pushes to team/* will be rejected: they need copies in 4 regions" in shown.stderr
     set_policy(cluster["eu"], durability=[DURABLE | {"copies": 3}])
     layer, eu = os.urandom(30 * MIB), cluster["eu"]

@@ -24,6 +24,7 @@ from tests.support.nodes import (
     blobs_at,
     fetched_bytes,
     frozen_child,
+    get_command,
     policy_command,
     replication_status,
     running_cluster,
@@ -66,11 +67,7 @@ def test_rule_replicates_images_and_their_referrers(cluster: ProcessCluster) -> 
     eu, us, ap = (cluster[name] for name in ("eu", "us", "ap"))
     with eu.client() as client:
         before = push_layers(client, "before", os.urandom(MIB), os.urandom(5 * MIB))
-        nothing = policy_command(ap, "show")
-        assert (nothing.returncode, nothing.stdout) == (
-            0,
-            "no replication policy is set: regions fetch blobs when they are pulled\n",
-        )
+        assert get_command(ap, "ReplicationRule", "--json").stdout == "[]\n"
         assert preview(ap, rules=[PLACEMENT_RULE]) == [
             "member ap in ap would fetch 0 blobs (0 bytes)",
             "member eu in eu would fetch 0 blobs (0 bytes)",
@@ -124,10 +121,10 @@ def test_unsatisfiable_and_unconfirmed_policies_are_reported(cluster: ProcessClu
     previewed = apply_command(eu, unsatisfiable, "--dry-run")
     assert previewed.returncode == 0, previewed
     assert "pushes to prod/* will be rejected: they need copies in 4 regions" in previewed.stderr
-    assert "version" not in policy_command(eu, "show").stdout
+    assert get_command(eu, "DurabilityRule", "--json").stdout == "[]\n"
     two = PLACEMENT_RULE | {"min_regions": 2}
     set_policy(eu, rules=[two], residency=[{"repositories": ["team/hr"], "denied_regions": ["us"]}])
-    assert "ReplicationRule all has too few regions for some repositories" in policy_command(us, "show").stderr
+    assert "ReplicationRule all has too few regions for some repositories" in get_command(us, "ReplicationRule").stderr
     with eu.client() as client:
         push_layers(client, "v1", b"one", repository="team/hr")
     explained = policy_command(eu, "explain", "team/hr:v1")
@@ -137,10 +134,9 @@ def test_unsatisfiable_and_unconfirmed_policies_are_reported(cluster: ProcessClu
     eu.kill()
     us.kill()
     warning = "cannot confirm that this node's copy of the policy is the latest"  # Printed once the lease has expired.
-    shown = eventually(lambda: warning in (result := policy_command(ap, "show")).stderr and result)
-    assert (shown.returncode, "team/hr" in shown.stdout) == (3, True), shown
-    shown = policy_command(ap, "show", "--json")
-    assert (shown.returncode, json.loads(shown.stdout)["confirmed"], warning in shown.stderr) == (3, False, True), shown
+    eventually(lambda: not ap.api("/replication/policy").json().get("confirmed", True))
+    shown = get_command(ap, "ResidencyRule")
+    assert ("cannot confirm" in shown.stderr, "team/hr" in shown.stdout) == (True, True), shown
     explained = policy_command(ap, "explain", "team/hr:v1")
     assert (explained.returncode, "denied" in explained.stdout) == (3, True), explained
     assert warning in explained.stderr
@@ -176,7 +172,7 @@ def test_residency_rule_keeps_blobs_out_of_a_region(cluster: ProcessCluster) -> 
     eu, us, ap = (cluster[name] for name in ("eu", "us", "ap"))
     everywhere = PLACEMENT_RULE | {"repositories": ["**"], "regions": ["ap", "eu", "us"]}
     set_policy(eu, rules=[everywhere], residency=[RESIDENCY_RULE])
-    version = json.loads(policy_command(eu, "show", "--json").stdout)["version"]
+    version = eu.api("/replication/policy").json()["version"]
     with eu.client() as at_eu, ap.client() as at_ap:
         secret = push_layers(at_eu, "v1", b"salaries", b"names", repository="hr/payroll")
         common = push_layers(at_eu, "v1", b"common", b"for all", repository="team/app")

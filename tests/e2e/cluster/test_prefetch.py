@@ -42,8 +42,8 @@ def pull_stats(node: NodeProcess, reference: str) -> dict[str, Any]:
 
 def wait_for_policy(node: NodeProcess) -> None:
     """Wait until the node's replicator uses the current policy."""
-    shown = eventually(lambda: (found := policy_command(node, "show", "--json")).returncode == 0 and found)
-    version = json.loads(shown.stdout)["version"]
+    policy = eventually(lambda: (found := node.api("/replication/policy").json()).get("confirmed") and found)
+    version = policy["version"]
     eventually(lambda: replication_status(node)["backlog"]["policy"] == version)
 
 

@@ -106,9 +106,11 @@ def test_cosign_verifies_in_distribution_and_the_command_shows_the_mirrors(tmp_p
         apply_resource(node, "Mirror", "locked", **spec, password="wrong-password")
         check_signatures_verify(node, target, tmp_path / "home", username=USERNAME, password=PASSWORD)
         eventually(lambda: [status(node, name)["state"] for name in ("locked", "signed")] == ["failing", "ok"])
-        text = succeeds(node.directory, "repo", "mirrors")
-        assert "signed/tag:v1  failed  the target refused the login with 401" in text
-        assert json.loads(succeeds(node.directory, "repo", "mirrors", "--json"))[1]["target"] == f"{target}/copies"
+        text = succeeds(node.directory, "get", "mirrors")
+        assert "image: signed/tag:v1; reason: the target refused the login with 401" in " ".join(text.split())
+        assert (
+            json.loads(succeeds(node.directory, "get", "mirrors", "--json"))[1]["state"]["target"] == f"{target}/copies"
+        )
         assert 'meridian_mirror_failed_tags{mirror="locked"} 1' in node.admin("/metrics").text
         page = httpx.get(f"http://{node.address}/ui/policies/registries").text
         assert "signed/tag:v1" in page

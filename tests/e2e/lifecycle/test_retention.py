@@ -121,7 +121,7 @@ def test_pin_and_preview_commands(tmp_path: Path) -> None:
         assert total.startswith("would remove 1 tag and 1 manifest, with up to ")
         assert run(*hint.partition(": meridian ")[2].split()).startswith("removed 1 tag and 1 manifest\n")
         run("image", "pin", "delete", pin["name"])
-        assert json.loads(run("image", "pin", "list", "--json")) == {"items": []}
+        assert json.loads(run("get", "pins", "--json")) == []
 
 
 @pytest.mark.skipif(not shutil.which("skopeo"), reason="skopeo is not installed")

@@ -148,4 +148,4 @@ def test_commands_show_test_and_replay_a_webhook(cluster: ProcessCluster) -> Non
         receiver.status = 500
         assert "returned 500" in fails(node.directory, 1, "webhook", "test", "cli")
     assert "cli:v1" in succeeds(node.directory, "webhook", "history", "cli")
-    assert f"127.0.0.1:{receiver.server_port}" in succeeds(node.directory, "webhook", "list")
+    assert f"127.0.0.1:{receiver.server_port}" in succeeds(node.directory, "get", "webhooks")

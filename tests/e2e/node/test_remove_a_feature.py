@@ -20,20 +20,20 @@ URL = "https://example.invalid"
 
 
 class Removable(NamedTuple):
-    """A feature, one of its resources, and its command."""
+    """A feature, one of its resources, and its command if it has one."""
 
     package: str
     kind: str
     spec: dict[str, Any]
-    group: str
-    command: str
+    group: str = ""
+    command: str = ""
 
 
 WEBHOOKS = Removable("lifecycle.webhooks", "Webhook", {"url": URL, "secret": "change-me"}, "", "webhook")
 OTHERS = [
     Removable("identity.anomalies", "AnomalyPolicy", {}, "audit", "anomalies"),
-    Removable("external.mirrors", "Mirror", {"url": URL, "repositories": ["team/**"]}, "repo", "mirrors"),
-    Removable("external.upstreams", "Upstream", {"url": URL, "prefix": "cache"}, "repo", "upstreams"),
+    Removable("external.mirrors", "Mirror", {"url": URL, "repositories": ["team/**"]}),
+    Removable("external.upstreams", "Upstream", {"url": URL, "prefix": "cache"}),
 ]
 
 
@@ -86,7 +86,8 @@ def test_node_cli_and_console_work_without_the_feature(features: list[Removable]
             assert feature.kind not in exported
             assert feature.kind not in schemas
             assert f"meridian_{feature.kind.lower()}_" not in metrics
-            assert f"\n  {feature.command} " not in run(f"meridian {feature.group} --help", tree, node)
+            if feature.command:
+                assert f"\n  {feature.command} " not in run(f"meridian {feature.group} --help", tree, node)
 
         node.wait_for("controllers_started")
         assert node.errors_logged() == 0

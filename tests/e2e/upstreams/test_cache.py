@@ -299,8 +299,8 @@ def test_required_project_refuses_the_first_pull(node: NodeProcess, client: http
 def test_private_addresses_are_refused_and_shown(node: NodeProcess, origin: Origin, tmp_path: Path) -> None:
     origin.apply(node)
     apply_resource(node, "Upstream", "metadata", url="http://169.254.169.254", prefix="metadata")
-    output = succeeds(tmp_path, "repo", "upstreams", "--json", MERIDIAN_SERVER=f"http://{node.address}")
-    rows = {each["name"]: each for each in json.loads(output)}
+    output = succeeds(tmp_path, "get", "upstreams", "--json", MERIDIAN_SERVER=f"http://{node.address}")
+    rows = {upstream["name"]: upstream["state"] for upstream in json.loads(output)}
     assert (rows[origin.name]["state"], rows["metadata"]["state"]) == ("ok", "failing")
     assert "outbound.allowed_networks" in rows["metadata"]["error"]
 

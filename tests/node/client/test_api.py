@@ -35,7 +35,7 @@ def test_closed_connection_suggests_tls(server: ScriptedServer) -> None:
 def test_stale_pages_cause_one_warning(server: ScriptedServer) -> None:
     for name, after in (("a", "A/a"), ("b", None)):
         server.add(page(name, after), header="Meridian-Stale: 17")
-    result = server.run("get A --json")
+    result = server.run("export A -o json")
     assert (result.exit_code, len(json.loads(result.stdout))) == (0, 2)
     (warning,) = result.stderr.splitlines()
     assert "changes of the last 17 s may be missing" in warning

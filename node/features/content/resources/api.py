@@ -27,7 +27,16 @@ from node.management.services import Services
 from node.resources.plan import Key
 from node.schemas.api import ApiRequest, Limit, NameCursor, Page, page_of
 from node.schemas.base import Schema
-from node.schemas.resources import ApplyRequest, ApplyResult, KindName, Owner, ProjectRequest, ResourceDocument, Version
+from node.schemas.resources import (
+    ApplyRequest,
+    ApplyResult,
+    KindName,
+    Owner,
+    ProjectRequest,
+    ResourceDocument,
+    StateSource,
+    Version,
+)
 
 MAX_PAGE_BYTES = 1024 * 1024  # A page ends early once its specs have this size.
 
@@ -47,6 +56,7 @@ class KindSummary(Schema, frozen=True):
         schema: The JSON Schema of the spec.
         title: The name for people, such as "CI identity".
         group: The heading under which the console lists the kind.
+        state: The operation that reports the states of the resources, or null.
     """
 
     name: str
@@ -56,6 +66,7 @@ class KindSummary(Schema, frozen=True):
     max_per_project: int = 0
     title: str = ""
     group: str = ""
+    state: StateSource | None = None
 
 
 class AllResourcesQuery(ApiRequest, frozen=True):
@@ -115,6 +126,7 @@ async def list_kinds(services: Services, _: ApiRequest) -> Page[KindSummary]:
             max_per_project=kind.max_per_project,
             title=kind.title or re.sub("(?<=[a-z])(?=[A-Z])", " ", kind.name).capitalize(),
             group=kind.group,
+            state=kind.state,
         )
         for kind in services.resources.kinds.values()
     )

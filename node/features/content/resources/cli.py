@@ -1,9 +1,10 @@
-"""The commands `apply`, `get`, `delete` and `export`, which manage resources of any kind."""
+"""The commands `apply`, `get`, `edit`, `delete` and `export`, which manage resources of any kind."""
 
 from __future__ import annotations
 
 import difflib
 import re
+import tempfile
 import textwrap
 from collections.abc import Iterable, Sequence
 from pathlib import Path
@@ -17,11 +18,22 @@ from consensus.model.projects import NO_PROJECT, PROJECT_KIND, qualified_name
 from node.client.api import SLOW_TIMEOUT_SECONDS, ApiClient, ApiError
 from node.client.connection import pass_client
 from node.client.options import yes_option
-from node.client.output import json_option, row_of, show_json, show_table, warn
+from node.client.output import format_age, json_option, show_json, show_table, warn
 from node.client.previews import confirm_impact, dry_run_option, show_impact
+from node.errors import NotFound
 from node.features.content.resources import api
-from node.features.content.resources.documents import InvalidDocuments, SourceDocument, read_documents, to_mapping
+from node.features.content.resources.blocked_tags import BlockedTags, find_blocked_tags, show_blocked_tags
+from node.features.content.resources.documents import (
+    InvalidDocuments,
+    SourceDocument,
+    describe_values,
+    read_documents,
+    to_mapping,
+)
 from node.features.content.resources.options import project_option, resolve_name
+from node.features.content.resources.states import describe_state, read_with_states
+from node.resources.kinds import SINGLETON_NAME
+from node.resources.validation import find_kind
 from node.schemas.api import ApiRequest
 from node.schemas.resources import ApplyRequest, ApplyResult, ResourceChange, ResourceDocument
 
@@ -59,14 +71,15 @@ def apply(
     """Create or replace resources from files.
 
     All documents take effect together, or none does. A directory stands for the *.yaml, *.yml and *.json files in it
-    and below it, except hidden ones. `meridian get` lists the kinds.
+    and below it, except hidden ones. `meridian explain` describes the kinds, and has an example of each.
 
     A document that has a `version` is applied only if the resource still has that version. A secret field that a
     document omits keeps its value. Without --owner, --prune deletes only resources that have no owner. Those of a
     project are then pruned only with --project.
 
     --dry-run shows a diff, each spec with its defaults, and the images that the change would block, remove, copy or
-    expose. On a terminal, the command asks before a change that blocks or removes images. Scripts are not asked.
+    expose. It also lists every tag that an AdmissionPolicy in the input would block if it were enforced. On a
+    terminal, the command asks before a change that blocks or removes images. Scripts are not asked.
 
     \b
     Example document:
@@ -91,7 +104,9 @@ def apply(
     except InvalidDocuments as error:
         click.echo("\n".join(error.args), err=True)
         raise click.ClickException("nothing was applied") from error
-    _show_result(result, as_json=as_json)
+
+    blocked = find_blocked_tags(client, result.changes) if dry_run else None
+    _show_result(result, blocked, as_json=as_json)
 
 
 def _apply(client: ApiClient, request: ApplyRequest, documents: Sequence[SourceDocument], *, yes: bool) -> ApplyResult:
@@ -121,45 +136,106 @@ def _apply(client: ApiClient, request: ApplyRequest, documents: Sequence[SourceD
 @pass_client
 @json_option
 def get(client: ApiClient, kind: str | None, name: str | None, *, output: str, project: str, as_json: bool) -> None:
-    """Show resources, or list the kinds.
+    """Show resources with their specs and states, or list the kinds.
 
     KIND is not case-sensitive, and may be plural. NAME selects one resource, which can also be written as KIND/NAME.
     A project's resource is NAME with --project, or PROJECT/NAME. Secret fields are never shown. A maintainer also sees
     the cluster-wide rules that apply to their projects, marked as read-only.
 
-    You can edit the YAML or JSON output and apply it. It includes each resource's version, so the edit fails if the
-    resource has changed in the meantime.
+    Some kinds have a state, such as the usage of a Quota, or the last error of a Webhook, a Mirror or an Upstream.
+
+    You can apply the YAML output, so a list in YAML leaves out what is read-only. It includes each resource's version,
+    and applying it fails if the resource has changed in the meantime.
 
     \b
     Examples:
-      meridian get
-      meridian get replicationrules
-      meridian get RetentionPolicy --project payments
-      meridian get ReplicationRule releases -o yaml > releases.yaml
+      meridian get replication-rules
+      meridian get quotas
+      meridian get webhooks --project payments
+      meridian get ReplicationRule releases -o yaml
     """
-    items: Sequence[msgspec.Struct]
+    output = "json" if as_json else output
     if kind is None:
-        kinds = client.call(api.list_kinds, ApiRequest()).items
-        items = kinds
-        columns = ["kind", "description"]
-        rows = [row_of(known, kind=known.name, description=_first_sentence(known.schema)) for known in kinds]
-    else:
-        kind, project, name = _split_reference(kind, name, project)
-        if name is None:
-            query = api.ResourcesQuery(kind=kind, project=project, cluster_rules=bool(project))
-            documents = list(client.items(api.list_resources, query))
-        else:
-            documents = [client.call(api.get_resource, api.ResourceQuery(kind=kind, name=name, project=project))]
-        items = documents
-        columns = _columns(documents)
-        rows = list(map(row_of, items))
+        _show_kinds(client.call(api.list_kinds, ApiRequest()).items, output)
+        return
 
-    if as_json or output == "json":
-        show_json(items if name is None else items[0])
+    kind, project, name = _split_reference(kind, name, project)
+    documents = read_with_states(client, _find_kind(client, kind), project, name)
+    if output == "json":
+        show_json(documents if name is None else documents[0])
     elif output == "yaml":
-        click.echo(_to_yaml(items), nl=False)
+        click.echo(_to_yaml(document for document in documents if name or not document.read_only), nl=False)
     else:
-        show_table(columns, rows)
+        _show_documents(documents)
+
+
+@click.command("edit")
+@click.argument("kind")
+@click.argument("name", required=False, metavar="NAME")
+@project_option("The project to which the resource belongs.")
+@yes_option
+@pass_client
+def edit(client: ApiClient, *, kind: str, name: str | None, project: str, yes: bool) -> None:
+    """Change a resource in your editor.
+
+    KIND and NAME identify the resource, as in `meridian get`. The editor is $VISUAL or $EDITOR. Secret fields are not
+    shown, and keep their values unless you add them. The command fails if the resource changes while you edit it.
+    After an error, your text remains in a file.
+
+    \b
+    Examples:
+      meridian edit ReplicationRule releases --project payments
+      meridian edit ClusterSettings
+    """
+    client.linearizable = True
+    kind, project, name = _split_reference(kind, name, project)
+    current = _editable_document(client, _find_kind(client, kind), project, name)
+    original = _to_yaml([msgspec.structs.replace(current, updated="", updated_by="")]).encode()
+    with tempfile.NamedTemporaryFile(prefix="meridian-edit-", suffix=".yaml", delete=False) as file:
+        file.write(original)
+
+    path = Path(file.name)
+    try:
+        click.edit(filename=file.name)
+        _apply_edit(client, current, path, yes=yes)
+    except InvalidDocuments as error:
+        click.echo("\n".join(error.args), err=True)
+        raise click.ClickException("nothing was applied") from error
+    else:
+        path.unlink()
+    finally:
+        if path.exists():
+            click.echo(f"your text is saved; correct it, and run `meridian apply -f {path}`", err=True)
+
+
+def _editable_document(client: ApiClient, kind: api.KindSummary, project: str, name: str | None) -> ResourceDocument:
+    """Return the resource to edit. The one resource of a singleton kind needs no name, and need not exist yet."""
+    if kind.singleton and name in (None, SINGLETON_NAME) and not project:
+        existing = client.items(api.list_resources, api.ResourcesQuery(kind=kind.name))
+        document = next(existing, ResourceDocument(kind.name, SINGLETON_NAME, {}, version=0))
+    elif name is None:
+        raise click.UsageError("Missing argument 'NAME'.")
+    else:
+        document = client.call(api.get_resource, api.ResourceQuery(kind=kind.name, name=name, project=project))
+
+    if document.read_only:
+        raise click.ClickException(f"only an administrator can change {_reference(document)}")
+    return document
+
+
+def _apply_edit(client: ApiClient, current: ResourceDocument, path: Path, *, yes: bool) -> None:
+    """Apply the edited file, provided that the resource still has the version of `current`."""
+    documents = read_documents([path])
+    resources = [_without_metadata(document.resource) for document in documents]
+    if resources in ([], [_without_metadata(current)]):
+        click.echo(f"{_reference(current)} unchanged")
+        return
+    if list(map(_reference, resources)) != [_reference(current)]:
+        raise click.ClickException("an edit cannot add a document, or change the kind, the project or the name")
+
+    edited = msgspec.structs.replace(resources[0], version=current.version)
+    result = _apply(client, ApplyRequest(resources=(edited,)), documents, yes=yes)
+    _show_result(result, as_json=False)
 
 
 @click.command("delete")
@@ -251,28 +327,58 @@ def _split_reference(kind: str, name: str | None, project: str) -> tuple[str, st
     return match["kind"], NO_PROJECT if is_the_project else project, name
 
 
-def _reference(change: ResourceChange) -> str:
-    return f"{change.kind}/{qualified_name(change.project, change.name)}"
+def _find_kind(client: ApiClient, text: str) -> api.KindSummary:
+    kinds = {kind.name: kind for kind in client.call(api.list_kinds, ApiRequest()).items}
+    try:
+        return find_kind(text, kinds)
+    except NotFound as error:
+        raise click.ClickException(str(error)) from error
 
 
-def _columns(documents: Sequence[ResourceDocument]) -> list[str]:
-    columns = ["kind", "name", "owner", "version", "updated", "updated by"]
-    if any(document.project for document in documents):
-        columns.insert(1, "project")
-    if any(document.read_only for document in documents):
-        columns.append("read only")
-    return columns
+def _reference(resource: ResourceChange | ResourceDocument) -> str:
+    return f"{resource.kind}/{qualified_name(resource.project, resource.name)}"
 
 
-def _show_result(result: ApplyResult, *, as_json: bool) -> None:
+def _show_kinds(kinds: Sequence[api.KindSummary], output: str) -> None:
+    if output == "json":
+        show_json(kinds)
+    elif output == "yaml":
+        click.echo(_to_yaml(kinds), nl=False)
+    else:
+        rows = [{"kind": kind.name, "description": _first_sentence(kind.schema)} for kind in kinds]
+        show_table(["kind", "description"], rows)
+
+
+def _show_documents(documents: Sequence[ResourceDocument]) -> None:
+    rows = [
+        {
+            "name": document.qualified_name + (" (read-only)" if document.read_only else ""),
+            "updated": format_age(document.updated),
+            "spec": "; ".join(describe_values(document.spec)),
+            "state": "; ".join(describe_state(document)),
+        }
+        for document in documents
+    ]
+    columns = ["name", "updated", "spec"]
+    if any(document.state for document in documents):
+        columns.append("state")
+    show_table(columns, rows)
+
+
+def _show_result(result: ApplyResult, blocked: BlockedTags | None = None, *, as_json: bool) -> None:
     if as_json:
-        show_json(result)
+        admission = {"admission": blocked} if blocked else {}
+        show_json(msgspec.structs.asdict(result) | admission)
     else:
         for change in result.changes:
             click.echo(f"{_reference(change)} {change.action}{' (dry run)' if result.dry_run else ''}")
             if result.dry_run:
                 _show_diff(change)
-        show_impact(result.impact)
+        has_changes = any(change.action != "unchanged" for change in result.changes)
+        if has_changes:
+            show_impact(result.impact)
+        if blocked:
+            show_blocked_tags(blocked)
         for note in result.notes:
             click.echo(f"note: {note}")
     for warning in result.warnings:

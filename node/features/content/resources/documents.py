@@ -57,22 +57,19 @@ def to_mapping(document: msgspec.Struct) -> dict[str, Any]:
     return identity | fields
 
 
-def describe_spec(document: ResourceDocument) -> list[str]:
-    """Return one short text for each field of a spec, such as "keep_last: 10"."""
-    return _describe_fields(document.spec)
+def describe_values(fields: dict[str, Any]) -> list[str]:
+    """Return one short text for each field of a spec or a state, such as "keep_last: 10"."""
+    return [f"{name}: {_describe_value(value)}" for name, value in fields.items()]
 
 
-def _describe_fields(fields: dict[str, Any]) -> list[str]:
-    texts = []
-    for name, value in fields.items():
-        if isinstance(value, list) and all(isinstance(entry, str) for entry in value):
-            text = ", ".join(value)
-        elif isinstance(value, dict):
-            text = "{" + ", ".join(_describe_fields(value)) + "}"
-        else:
-            text = value if isinstance(value, str) else msgspec.json.encode(value).decode()
-        texts.append(f"{name}: {text}")
-    return texts
+def _describe_value(value: object) -> str:
+    if isinstance(value, dict):
+        return "{" + "; ".join(describe_values(value)) + "}"
+    if isinstance(value, list) and value:
+        return ", ".join(map(_describe_value, value))
+    if isinstance(value, str) and value:
+        return " ".join(value.split())  # A key or a certificate has several lines.
+    return msgspec.json.encode(value).decode()
 
 
 def read_documents(paths: Sequence[Path]) -> list[SourceDocument]:

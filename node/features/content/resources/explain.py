@@ -14,9 +14,10 @@ import yaml
 
 from node.client.options import resource_kinds
 from node.client.output import json_option, show_json
+from node.errors import NotFound
 from node.features.content.resources.fields import FieldHelp, describe_fields
-from node.resources.kinds import SINGLETON_NAME, ResourceKind
-from node.resources.validation import similar_name, unknown_kind_message
+from node.resources.kinds import GROUP_PURPOSES, SINGLETON_NAME, KindGroup, ResourceKind
+from node.resources.validation import find_kind, similar_name
 
 EXAMPLES_FILE = Path(__file__).with_name("examples.yaml")
 _COLUMNS = 100
@@ -70,9 +71,10 @@ def _find(path: str) -> tuple[ResourceKind[Any], FieldHelp | None]:
     """Return the kind and the field, if any, that a path names. Raises UsageError if there is no such thing."""
     kind_name, *names = path.split(".")
     kinds = {kind.name: kind for kind in resource_kinds().public}
-    kind = next((kind for kind in kinds.values() if kind.name.lower() == kind_name.lower()), None)
-    if kind is None:
-        raise click.UsageError(unknown_kind_message(kind_name, kinds))
+    try:
+        kind = find_kind(kind_name, kinds)
+    except NotFound as error:
+        raise click.UsageError(str(error)) from error
     if names[:1] == ["spec"]:
         del names[0]
 
@@ -92,20 +94,37 @@ def _find(path: str) -> tuple[ResourceKind[Any], FieldHelp | None]:
 
 
 def _list_kinds(*, as_json: bool) -> None:
-    summaries = sorted((kind.name, _description(kind).partition("\n\n")[0]) for kind in resource_kinds().public)
+    kinds = sorted(resource_kinds().public, key=lambda kind: kind.name)
     if as_json:
-        show_json({"items": [{"kind": name, "description": summary} for name, summary in summaries]})
-    else:
-        formatter = click.HelpFormatter(width=_COLUMNS)
-        formatter.write_dl(summaries)
-        click.echo(formatter.getvalue(), nl=False)
+        show_json({"items": [{"kind": kind.name, "description": _summary(kind)} for kind in kinds]})
+        return
+
+    formatter = click.HelpFormatter(width=_COLUMNS)
+    for group in KindGroup:
+        members = [kind for kind in kinds if kind.group is group]
+        if members:
+            with formatter.section(GROUP_PURPOSES.get(group, group).rstrip(".")):
+                formatter.write_dl([(_marked_name(kind), _summary(kind)) for kind in members])
+    click.echo(formatter.getvalue())
+    click.echo("A kind with * can belong to a project, whose maintainers can then write it.")
+    click.echo("`meridian explain KIND` shows the fields, and an example for `meridian apply -f FILE`.")
+
+
+def _marked_name(kind: ResourceKind[Any]) -> str:
+    return f"{kind.name} *" if kind.max_per_project else kind.name
+
+
+def _summary(kind: ResourceKind[Any]) -> str:
+    return _description(kind).partition("\n\n")[0]
 
 
 def _show_kind(kind: ResourceKind[Any], *, as_json: bool) -> None:
     fields = describe_fields(kind.schema)
     examples = yaml.safe_load(EXAMPLES_FILE.read_bytes())
     example = {"kind": kind.name, **examples[kind.name]} if kind.name in examples else None
-    scope = "cluster-wide, or in a project" if kind.max_per_project else "cluster-wide"
+    scope = "cluster-wide, so the document has no `project`"
+    if kind.max_per_project:
+        scope = "cluster-wide, or in a project if the document has `project: NAME` next to `name`"
     if kind.singleton:
         scope = f"one for the cluster, named {SINGLETON_NAME}"
 
@@ -118,10 +137,11 @@ def _show_kind(kind: ResourceKind[Any], *, as_json: bool) -> None:
     click.echo(f"KIND:  {kind.name}\nSCOPE: {scope}\n\nDESCRIPTION:")
     _show_text(_description(kind), "  ")
     if kind.max_per_project and kind.has_selector:
-        click.echo("\n  With `project` next to `name`, `repositories` defaults to the whole project.")
+        click.echo("\n  In a project, `repositories` is optional, and defaults to the whole project.")
     click.echo("\nFIELDS OF spec:")
     _show_fields(fields, indent="  ")
     if example:
+        click.echo("Save the example as a file, adapt it, and run `meridian apply -f FILE`.\n")
         click.echo("EXAMPLE:\n" + yaml.safe_dump(example, sort_keys=False), nl=False)
 
 

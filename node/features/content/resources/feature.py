@@ -27,7 +27,13 @@ def _server_parts() -> ServerParts:
 FEATURE = Feature(
     commands=(
         CliCommand("apply", f"{__package__}.cli:apply", "Create or replace resources from files.", "Resources"),
-        CliCommand("get", f"{__package__}.cli:get", "Show resources, or list the kinds.", "Resources"),
+        CliCommand(
+            "get",
+            f"{__package__}.cli:get",
+            "Show resources with their specs and states, or list the kinds.",
+            "Resources",
+        ),
+        CliCommand("edit", f"{__package__}.cli:edit", "Change a resource in your editor.", "Resources"),
         CliCommand(
             "explain", f"{__package__}.explain:explain", "Describe the fields of a kind of resource.", "Resources"
         ),

@@ -21,7 +21,7 @@ from node.features.content.resources import api
 from node.features.content.resources.choices import get_choices
 from node.features.content.resources.documents import to_mapping
 from node.features.content.resources.visibility import RULE_KINDS
-from node.resources.kinds import ORIGIN_FIELD, SINGLETON_NAME, KindGroup
+from node.resources.kinds import GROUP_PURPOSES, ORIGIN_FIELD, SINGLETON_NAME, KindGroup
 from node.schemas.api import ApiRequest
 from node.schemas.resources import MANUAL_OWNER, ApplyResult, ProjectRequest, ResourceDocument
 
@@ -29,14 +29,6 @@ _NEW = "/settings/{kind}/new"
 _EXISTING = "/settings/{kind}/resources/{name:path}"
 _ACCESS_KINDS = (PROJECT_KIND, "Robot", "RoleBinding", "WorkloadIdentity")  # Pruning these would lock people out.
 
-_GROUP_PURPOSES = {
-    KindGroup.REPLICATION: "Choose which regions store images, and how fast they get there.",
-    KindGroup.LIFECYCLE: "Protect releases, remove old images and limit storage.",
-    KindGroup.SECURITY: "Scan images, and block those that are unsigned or vulnerable.",
-    KindGroup.ACCESS: "Decide who can log in, and what they can do.",
-    KindGroup.INTEGRATIONS: "Connect other registries, and send events to other systems.",
-    KindGroup.CLUSTER: "Set defaults, and control backups, history and upgrades.",
-}
 RESOURCES_PER_KIND = 5  # On the page of a group.
 
 PAGES = PageGroup(__file__, Tab("Settings", "/settings", position=10))
@@ -45,7 +37,7 @@ PAGES = PageGroup(__file__, Tab("Settings", "/settings", position=10))
 @PAGES.get("/settings")
 async def show_groups(view: View) -> Response:
     """List the groups with their kinds."""
-    return view.render("kinds", groups=await _kinds_by_group(view), purposes=_GROUP_PURPOSES)
+    return view.render("kinds", groups=await _kinds_by_group(view), purposes=GROUP_PURPOSES)
 
 
 @PAGES.get("/settings/groups/{group}")

@@ -1,6 +1,6 @@
 """The declaration of the `mirrors` feature."""
 
-from node.features.declaration import CliCommand, Feature, ServerParts
+from node.features.declaration import Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
@@ -20,13 +20,4 @@ def _server_parts() -> ServerParts:
     )
 
 
-FEATURE = Feature(
-    commands=(
-        CliCommand(
-            "repo mirrors",
-            f"{__package__}.cli:list_mirrors",
-            "Show each mirror's state, backlog, last error and failed images.",
-        ),
-    ),
-    server_parts=_server_parts,
-)
+FEATURE = Feature(server_parts=_server_parts)

@@ -14,6 +14,7 @@ from node.features.external.client.spec import SECRET_SCOPE, NamePrefix, RemoteR
 from node.features.security.advisories.feeds import REPOSITORY as ADVISORY_REPOSITORY
 from node.registry.headers import MIRROR_KIND
 from node.resources.kinds import KindGroup, ResourceKind, Review
+from node.schemas.resources import StateSource
 
 
 class Mirror(RemoteRegistry, frozen=True, kw_only=True):
@@ -67,6 +68,7 @@ MIRROR: ResourceKind[Mirror] = ResourceKind(
     MIRROR_KIND,
     Mirror,
     title="Mirror to another registry",
+    state=StateSource("mirrors"),
     group=KindGroup.INTEGRATIONS,
     max_count=32,
     secret_scope=SECRET_SCOPE,

@@ -1,6 +1,6 @@
 """The declaration of the `upstreams` feature."""
 
-from node.features.declaration import CliCommand, Feature, ServerParts
+from node.features.declaration import Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
@@ -18,13 +18,4 @@ def _server_parts() -> ServerParts:
     )
 
 
-FEATURE = Feature(
-    commands=(
-        CliCommand(
-            "repo upstreams",
-            f"{__package__}.cli:upstreams",
-            "Check the login to each registry that the pull-through cache fetches from.",
-        ),
-    ),
-    server_parts=_server_parts,
-)
+FEATURE = Feature(server_parts=_server_parts)

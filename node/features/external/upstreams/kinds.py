@@ -26,6 +26,7 @@ from node.features.external.client.spec import (
 )
 from node.features.external.upstreams import queries
 from node.resources.kinds import KindGroup, ResourceKind, Review
+from node.schemas.resources import StateSource
 from replication.placement.rules import denied_regions
 
 UPSTREAM_KIND = "Upstream"
@@ -171,6 +172,7 @@ UPSTREAM: ResourceKind[Upstream] = ResourceKind(
     UPSTREAM_KIND,
     Upstream,
     title="Pull-through cache",
+    state=StateSource("upstreams"),
     group=KindGroup.INTEGRATIONS,
     max_count=100,
     secret_scope=SECRET_SCOPE,

@@ -15,14 +15,12 @@ from node.client.options import yes_option
 from node.client.output import json_option, printable, row_of, show_json, show_table, warn
 from node.client.previews import confirm_impact, dry_run_option, show_impact
 from node.features.content.resources import api as resources
-from node.features.content.resources.documents import describe_spec
+from node.features.content.resources.documents import describe_values
 from node.features.content.resources.options import complete_projects
 from node.features.identity.access.cli.accounts import complete_roles
 from node.features.identity.projects import api
 from node.features.identity.projects.members import ProjectMember, parse_subject
 from node.schemas.resources import ApplyResult, ResourceDocument
-
-MAX_SUMMARY_CHARACTERS = 100
 
 _name_argument = click.argument("name", shell_complete=complete_projects)
 
@@ -277,11 +275,6 @@ def _show_resources(heading: str, documents: Sequence[ResourceDocument]) -> None
     if not documents:
         return
 
-    rows = []
-    for document in documents:
-        summary = "; ".join(describe_spec(document))
-        if len(summary) > MAX_SUMMARY_CHARACTERS:
-            summary = f"{summary[:MAX_SUMMARY_CHARACTERS]}..."
-        rows.append(row_of(document, spec=summary))
+    rows = [row_of(document, spec="; ".join(describe_values(document.spec))) for document in documents]
     click.echo(f"\n{heading}")
     show_table(("kind", "name", "spec"), rows)

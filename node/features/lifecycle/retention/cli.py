@@ -182,7 +182,7 @@ def undo(client: ApiClient, run_id: int, repositories: str, project: str, as_jso
 def pin() -> None:
     """Protect images that are in use from retention policies.
 
-    The word `create` is optional before an image.
+    The word `create` is optional before an image. `meridian get pins` lists the pins.
     """
 
 
@@ -233,24 +233,6 @@ def create_pins(client: ApiClient, images: tuple[str, ...], seconds: float, reas
         raise click.ClickException("some images were not pinned")
 
 
-@pin.command("list")
-@_repository_option
-@_project_option
-@pass_client
-@json_option
-def list_pins(client: ApiClient, *, repositories: str, project: str, as_json: bool) -> None:
-    """List pins.
-
-    \b
-    Example:
-      meridian image pin list --repository 'team/**'
-    """
-    _show_pins(
-        client.call(pins.list_pins, pins.PinQuery(_limit_to(client, project, repositories))).items,
-        as_json=as_json,
-    )
-
-
 @pin.command("delete")
 @click.argument("name")
 @dry_run_option
@@ -258,7 +240,7 @@ def list_pins(client: ApiClient, *, repositories: str, project: str, as_json: bo
 @pass_client
 @json_option
 def delete_pin(client: ApiClient, name: str, *, dry_run: bool, yes: bool, as_json: bool) -> None:
-    """Delete a pin by the name that `meridian image pin list` shows.
+    """Delete a pin by the name that `meridian get pins` shows.
 
     \b
     Example:

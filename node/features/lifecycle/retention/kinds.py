@@ -15,6 +15,7 @@ from consensus.model.rules import PIN_KIND, RETENTION_KIND, Pin, RuleIndex, Scop
 from consensus.model.spec import CLUSTER_WIDE_ONLY, choices_from
 from consensus.state.read.view import ReadTxn
 from node.resources.kinds import KindGroup, ResourceKind, Review
+from node.schemas.resources import StateSource
 
 _Count = Annotated[int, Meta(ge=1, le=1_000_000)] | None
 _Seconds = Annotated[int, Meta(ge=1, le=MAX_SECONDS)] | None
@@ -172,7 +173,9 @@ RETENTION_POLICY = ResourceKind(
     related=(RETENTION_KIND,),
     is_reviewed_per_project=True,
 )
-PIN = ResourceKind(PIN_KIND, Pin, title="Pinned image", group=KindGroup.LIFECYCLE)
+PIN = ResourceKind(
+    PIN_KIND, Pin, title="Pinned image", state=StateSource("pins", takes_project=True), group=KindGroup.LIFECYCLE
+)
 
 _POLICIES = RuleIndex(RETENTION_KIND, RetentionPolicy)
 

@@ -14,7 +14,7 @@ from msgspec import Meta
 from consensus.model import globs
 from consensus.model.history import DAY_SECONDS
 from consensus.model.names import Digest, RepositoryName, parse_reference
-from consensus.model.projects import project_of
+from consensus.model.projects import OptionalProject, project_of
 from consensus.model.rules import AUTOMATIC_PIN_PREFIX, PIN_KIND, Pin, automatic_pin_name
 from consensus.state.commands.base import MAX_TIME_MS
 from consensus.state.commands.resources import ResourceWrite, WriteResources
@@ -54,9 +54,10 @@ class PinRequest(ApiRequest, frozen=True):
 
 
 class PinQuery(ApiRequest, frozen=True):
-    """A request for the pins in the repositories that match a glob."""
+    """A request for the pins in the repositories that match a glob, and that are in `project` if it is given."""
 
     repositories: globs.RepositoryGlob = ALL_REPOSITORIES
+    project: OptionalProject = ""
 
 
 class UnpinRequest(ApiRequest, frozen=True):
@@ -135,7 +136,8 @@ async def list_pins(services: Services, query: PinQuery) -> Page[PinRecord]:
         records = []
         for stored, pin in queries.pins(txn, prefix):
             is_visible = services.caller.allows(Action.PULL, pin.repository)
-            if is_visible and globs.matches((query.repositories,), pin.repository):
+            is_in_project = query.project in ("", project_of(pin.repository))
+            if is_visible and is_in_project and globs.matches((query.repositories,), pin.repository):
                 records.append(_record(stored.name, pin, stored.actor))
         return sorted(records, key=lambda record: (record.repository, record.digest, record.name))
 

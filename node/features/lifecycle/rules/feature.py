@@ -21,7 +21,6 @@ def _server_parts() -> ServerParts:
 
 FEATURE = Feature(
     commands=(
-        CliCommand("repo quotas", f"{__package__}.cli:list_quotas", "List the quotas with their usage and limits."),
         CliCommand(
             "tag rules",
             f"{__package__}.cli:show_rules",

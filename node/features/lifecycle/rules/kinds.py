@@ -13,6 +13,7 @@ from consensus.model.rules import (
     TagRule,
 )
 from node.resources.kinds import KindGroup, ResourceKind, Review
+from node.schemas.resources import StateSource
 
 MAX_RULES = 1000  # Of each kind.
 MAX_PER_PROJECT = 20
@@ -42,6 +43,7 @@ KINDS = tuple(
         review=review_globs,
         related=tuple(_TYPES),
         max_per_project=0 if name == QUOTA_KIND else MAX_PER_PROJECT,
+        state=StateSource("quotas", takes_project=True) if name == QUOTA_KIND else None,
     )
     for name, spec_type in _TYPES.items()
 )

@@ -1,8 +1,6 @@
-"""The `meridian webhook` commands, which show the state of webhooks, test them, and replay events."""
+"""The `meridian webhook` commands, which show the deliveries of webhooks, test them, and replay events."""
 
 from __future__ import annotations
-
-from collections.abc import Sequence
 
 import click
 
@@ -22,26 +20,9 @@ _project_option = project_option("The project to which the webhook belongs.")
 def webhook() -> None:
     """Inspect and test webhooks, and replay events.
 
-    A webhook is a resource of the kind Webhook, which you create with `meridian apply`.
+    A webhook is a resource of the kind Webhook, which you create with `meridian apply`. `meridian get webhooks` shows
+    the state of each one.
     """
-
-
-@webhook.command("list")
-@project_option("Show only the webhooks of this project.")
-@pass_client
-@json_option
-def list_webhooks(client: ApiClient, project: str, as_json: bool) -> None:
-    """Show each webhook's state, pending events and last error.
-
-    \b
-    Examples:
-      meridian webhook list
-    """
-    page = client.call(api.list_webhooks, api.WebhooksQuery(project=project))
-    if as_json:
-        show_json(page.items)
-    else:
-        _show_statuses(page.items)
 
 
 @webhook.command("history")
@@ -118,20 +99,10 @@ def replay(client: ApiClient, name: str, project: str, after: str, as_json: bool
     if as_json:
         show_json(status)
     else:
-        _show_statuses([status])
+        pending = f"{status.pending}+" if status.more_pending else status.pending
+        click.echo(f"{qualified_name(project, name)} continues after cursor {status.cursor}; pending events: {pending}")
 
 
 def _request(name: str, project: str) -> api.WebhookRequest:
     project, name = resolve_name(name, project)
     return api.WebhookRequest(name, project=project)
-
-
-def _show_statuses(statuses: Sequence[api.WebhookStatus]) -> None:
-    rows = []
-    for status in statuses:
-        pending = f"{status.pending}+" if status.more_pending else status.pending
-        rows.append(
-            row_of(status, name=qualified_name(status.project, status.name), pending=pending)
-            | {"failing since": format_age(status.failing_since)}
-        )
-    show_table(["name", "host", "state", "cursor", "pending", "failing since", "error"], rows)

@@ -23,6 +23,7 @@ from consensus.system.tls import verifying_context
 from node.features.lifecycle.webhooks.formats import FORMATS, FormatName
 from node.outbound import is_valid_url
 from node.resources.kinds import MAX_SECRET_CHARACTERS, KindGroup, ResourceKind, Review, Secret
+from node.schemas.resources import StateSource
 
 SECRET_PREFIX = "whsec_"  # noqa: S105
 MIN_DECODED_KEY_BYTES = 6
@@ -173,6 +174,7 @@ async def review_webhooks(review: Review) -> None:
 WEBHOOK = ResourceKind(
     WEBHOOK_KIND,
     Webhook,
+    state=StateSource("webhooks", takes_project=True),
     group=KindGroup.INTEGRATIONS,
     max_count=100,
     max_per_project=10,

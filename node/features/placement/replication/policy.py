@@ -33,6 +33,7 @@ from node.cluster.client import UnreachableMember
 from node.features.placement.replication.placement import patterns_without_region, policy_warnings, warning_lines
 from node.resources.kinds import KindGroup, ResourceKind, Review
 from node.schemas.replication import MemberPlan, PolicyDraft
+from node.schemas.resources import StateSource
 from replication.placement.rules import denied_regions
 
 PROJECT_KINDS = (REPLICATION_KIND, DURABILITY_KIND)
@@ -237,6 +238,7 @@ KINDS = tuple(
     ResourceKind(
         name,
         spec_type,
+        state=StateSource("replication/policy"),
         group=KindGroup.REPLICATION,
         max_count=MAX_RULES,
         max_per_project=MAX_PER_PROJECT if name in PROJECT_KINDS else 0,

@@ -175,12 +175,14 @@ class PolicyStatus(PolicyWarnings, frozen=True, kw_only=True):
         set_ms: The time of that change.
         confirmed: Whether the policy is confirmed to be the latest. If false, this is the node's local copy, and a
             newer version may exist.
+        warnings: The parts that cannot be satisfied, as sentences.
     """
 
     version: int
     set_ms: int
     policy: ReplicationPolicy
     confirmed: bool = True
+    warnings: tuple[str, ...] = ()
 
 
 class PolicyPlan(PolicyWarnings, frozen=True, kw_only=True):

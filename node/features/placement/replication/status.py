@@ -27,7 +27,7 @@ from node.features.placement.replication.explain import (
     member_blob_status,
     member_image_status,
 )
-from node.features.placement.replication.placement import explain_placement, policy_warnings
+from node.features.placement.replication.placement import explain_placement, policy_warnings, warning_lines
 from node.features.placement.replication.schemas import (
     BlobStatus,
     FetchImageResponse,
@@ -38,6 +38,7 @@ from node.features.placement.replication.schemas import (
     PolicyExplanation,
     PolicyPlan,
     PolicyStatus,
+    PolicyWarnings,
 )
 from node.management.services import Services
 from node.metadata.lease_reads import read_options
@@ -227,7 +228,12 @@ class ReplicationStatus:
         await self._this_member.status()  # This refreshes the known regions of the other members.
         warnings = await self._warning_fields(active.policy.for_project(NO_PROJECT))
         return PolicyStatus(
-            version=active.version, set_ms=active.set_ms, policy=active.policy, confirmed=confirmed, **warnings
+            version=active.version,
+            set_ms=active.set_ms,
+            policy=active.policy,
+            confirmed=confirmed,
+            warnings=tuple(warning_lines(PolicyWarnings(**warnings))),
+            **warnings,
         )
 
     async def plan(self, policy: ReplicationPolicy) -> PolicyPlan:

@@ -248,5 +248,5 @@ def _draft_warnings(draft: AdmissionPolicy, trust: SignerSet) -> tuple[str, ...]
         return ()
     return (
         "no signature has been verified against some of the draft's signers, so their images appear to be unsigned. "
-        "Apply the policy with mode: warn, and preview it again.",
+        "Apply the policy with mode: warn, and repeat the dry run.",
     )

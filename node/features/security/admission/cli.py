@@ -1,21 +1,15 @@
-"""The `meridian admission` commands, which explain and preview the verdicts of admission policies."""
+"""The `meridian admission` commands, which explain the verdicts of admission policies."""
 
-from collections.abc import Iterator, Sequence
-from itertools import chain
-from pathlib import Path
+from collections.abc import Iterator
 
 import click
 
-from node.client.api import SLOW_TIMEOUT_SECONDS, ApiClient
+from node.client.api import ApiClient
 from node.client.connection import pass_client
-from node.client.output import json_option, printable, row_of, show_json, show_table, warn
+from node.client.output import json_option, printable, show_json
 from node.client.references import parse_image
-from node.features.content.resources.documents import InvalidDocuments, read_documents
-from node.features.content.resources.options import project_option, resolve_name
 from node.features.security.admission import api
-from node.features.security.admission.kinds import ADMISSION_POLICY
 from node.features.security.scanning.api import ImageSelector
-from node.units import format_count
 
 
 @click.group("admission")
@@ -74,77 +68,3 @@ def _describe(status: api.AdmissionStatus) -> Iterator[tuple[str, str]]:
         yield "  builder", signature.builder
     for reason in status.rejected:
         yield "rejected", reason
-
-
-@admission.command("preview")
-@click.argument("policy", default="")
-@click.option(
-    "--filename",
-    "-f",
-    "file",
-    type=click.Path(exists=True, allow_dash=True, path_type=Path),
-    help="Check the policies in this file instead of the stored ones. This needs the permission to apply them.",
-)
-@project_option("Check only this project's repositories. POLICY is then one of the project.")
-@pass_client
-@json_option
-def preview(client: ApiClient, policy: str, file: Path | None, project: str, as_json: bool) -> None:
-    """List the tags that one policy, or all, would block if enforced.
-
-    \b
-    Examples:
-      meridian admission preview
-      meridian admission preview --project payments
-      meridian admission preview -f policy.yaml
-    """
-    client.timeout = SLOW_TIMEOUT_SECONDS
-    project, policy = resolve_name(policy, project)
-    pages: list[api.AdmissionPreview] = []
-    if file:
-        for draft in _drafts(file, policy, project):
-            pages += client.pages(api.preview_admission_draft, draft)
-    else:
-        pages += client.pages(api.preview_admission, api.AdmissionPreviewQuery(policy, project=project))
-
-    result = _merge(pages)
-    for warning in result.warnings:
-        warn(warning)
-
-    if as_json:
-        show_json(result)
-    elif result.checked:
-        _show_preview(result)
-    else:
-        click.echo("No tag was checked, because no policy selects a repository that has tags.")
-
-
-def _merge(pages: Sequence[api.AdmissionPreview]) -> api.AdmissionPreview:
-    checked = sum(page.checked for page in pages)
-    tags = chain.from_iterable(page.items for page in pages)
-    warnings = chain.from_iterable(page.warnings for page in pages)
-    return api.AdmissionPreview(checked, tuple(tags), tuple(dict.fromkeys(warnings)), None)
-
-
-def _show_preview(result: api.AdmissionPreview) -> None:
-    rows = []
-    for image in result.items:
-        rows += [row_of(violation, image=f"{image.repository}:{image.tag}") for violation in image.violations]
-    show_table(("image", "policy", "mode", "reason"), rows)
-
-    blocked = {row["image"] for row in rows}
-    click.echo(f"{format_count(len(blocked), 'tag')} would be blocked, after {format_count(result.checked, 'check')}")
-
-
-def _drafts(path: Path, name: str, project: str) -> list[api.AdmissionDraft]:
-    try:
-        resources = [document.resource for document in read_documents([path])]
-    except InvalidDocuments as error:
-        raise click.ClickException("\n".join(error.args)) from error
-
-    policies = [resource for resource in resources if resource.kind == ADMISSION_POLICY.name]
-    if name:
-        policies = [policy for policy in policies if policy.name == name]
-    if not policies:
-        wanted = f"AdmissionPolicy named {name}" if name else "AdmissionPolicy"
-        raise click.ClickException(f"{path} has no {wanted}")
-    return [api.AdmissionDraft(policy.name, spec=policy.spec, project=policy.project or project) for policy in policies]

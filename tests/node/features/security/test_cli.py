@@ -105,11 +105,11 @@ async def test_verdicts_are_explained_and_previewed(
     text = await terminal.run("image promote team/app:bad --to team/web", code=1)
     assert ("is blocked by AdmissionPolicy safe" in text, "whoami" in text) == (True, False)
 
-    monkeypatch.setattr("node.client.api.MAX_PAGE_SIZE", 1)
-    assert (await terminal.run("admission preview")).endswith("1 tag would be blocked, after 2 checks\n")
-    assert not (await terminal.json("admission preview signed"))["items"]
-    spec = {"blocked_digests": [python_image(click="8.0").digest], **TEAM}
+    monkeypatch.setattr("node.features.security.admission.api.PAGE_SECONDS", -1)  # Each page has one tag.
+    unchanged = await terminal.run("export AdmissionPolicy")
+    assert "would block 1 tag in total" in await terminal.run("apply -f - --dry-run", unchanged)
+    signed = await terminal.run("get AdmissionPolicy signed -o yaml")
+    assert not (await terminal.json("apply -f - --dry-run", stdin=signed))["admission"]["items"]
+    spec = {"blocked_digests": [python_image(click="8.0").digest], "mode": "warn", **TEAM}
     drafts = json.dumps([document("AdmissionPolicy", "draft", spec), document("Robot", "ci")])
-    assert "team/app:good  draft" in await terminal.run("admission preview -f -", drafts)
-    assert "has no AdmissionPolicy named other" in await terminal.run("admission preview other -f -", drafts, 1)
-    assert "<stdin>:1: " in await terminal.run("admission preview -f -", "[", 1)
+    assert "team/app:good  draft" in await terminal.run("apply -f - --dry-run", drafts)

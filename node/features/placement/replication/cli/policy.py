@@ -1,40 +1,25 @@
-"""The `meridian replication policy` commands, which show and explain the replication policy."""
+"""The `meridian replication policy` commands, which explain the replication policy."""
 
 from __future__ import annotations
 
 import click
 
-from consensus.model.policy import BandwidthLimit, DurabilityRule, ReplicationPolicy, ReplicationRule
+from consensus.model.policy import DurabilityRule
 from node.client.api import NOT_READY, ApiClient
 from node.client.connection import pass_client
-from node.client.output import json_option, show_json, show_table, warn
+from node.client.output import json_option, show_json, show_table
 from node.client.references import parse_image
-from node.features.placement.replication.api import explain_replication_policy, get_replication_policy
+from node.features.placement.replication.api import explain_replication_policy
 from node.features.placement.replication.cli.progress import (
     platforms_suffix,
     uncached_platforms_line,
     unmatched_platforms_line,
 )
-from node.features.placement.replication.placement import warning_lines
-from node.features.placement.replication.schemas import PolicyExplanation, PolicyStatus, RegionPlacement
-from node.schemas.api import ApiRequest
+from node.features.placement.replication.schemas import PolicyExplanation, RegionPlacement
 from node.schemas.images import ImageQuery
-from node.telemetry.logs import timestamp
 from node.units import format_duration, format_size
 from replication.reports import PullStatsReport
 
-_RULE_COLUMNS = [
-    "rule",
-    "repositories",
-    "tags",
-    "types",
-    "platforms",
-    "regions",
-    "min regions",
-    "priority",
-    "deadline",
-    "slo",
-]
 _PLACEMENT_COLUMNS = ["region", "role", "rules", "priority", "deadline", "state", "missing"]
 
 
@@ -46,28 +31,6 @@ def policy() -> None:
     BandwidthLimit, DurabilityRule and PullOnlyRule. Change it with `meridian apply` and
     `meridian delete`.
     """
-
-
-@policy.command("show")
-@pass_client
-@json_option
-def show(client: ApiClient, as_json: bool) -> None:
-    """Show the active replication policy.
-
-    Exits with code 3 if the node cannot confirm that its copy of the policy is the latest.
-
-    \b
-    Examples:
-      meridian replication policy show
-      meridian replication policy show --json
-    """
-    result = client.call(get_replication_policy, ApiRequest())
-    if as_json:
-        show_json(result)
-    else:
-        _show_policy(result)
-    _warn_unconfirmed(result)
-    click.get_current_context().exit(0 if result.confirmed else NOT_READY)
 
 
 @policy.command("explain")
@@ -112,30 +75,6 @@ def explain(client: ApiClient, image: str, as_json: bool) -> None:
     click.get_current_context().exit(NOT_READY if incomplete or result.unsatisfiable_rules else 0)
 
 
-def _show_policy(result: PolicyStatus) -> None:
-    if result.policy == ReplicationPolicy():
-        click.echo("no replication policy is set: regions fetch blobs when they are pulled")
-        return
-
-    click.echo(f"version {result.version}, set {timestamp(result.set_ms)}")
-    if result.policy.rules:
-        show_table(_RULE_COLUMNS, list(map(_rule_row, result.policy.rules)))
-
-    for rule in result.policy.residency:
-        click.echo(f"denied in {rule.denied}: {' '.join(rule.repositories)}")
-    for limit in result.policy.limits:
-        click.echo(_limit_line(limit))
-
-    for durability in (*result.policy.durability, *result.policy.project_durability):
-        click.echo(_durability_line(durability))
-    if result.policy.pull_only:
-        click.echo(f"pull-only: {', '.join(result.policy.pull_only)}")
-    for prefetch in result.policy.prefetch:
-        click.echo(f"prefetched where similar images are usually pulled: {' '.join(prefetch.repositories)}")
-    for line in warning_lines(result):
-        warn(line)
-
-
 def _prefetch_line(stats: PullStatsReport) -> str:
     """Describe whether the next image with a similar tag will be prefetched, and why."""
     similar = f"like {stats.tags}"
@@ -152,35 +91,12 @@ def _prefetch_line(stats: PullStatsReport) -> str:
     return f"prefetched{wait}: {pulled}{usual}"
 
 
-def _limit_line(limit: BandwidthLimit) -> str:
-    sources = ", ".join(limit.sources) or "anywhere"
-    targets = ", ".join(limit.targets) or "anywhere"
-    hours = " from {:02}:00 to {:02}:00 UTC".format(*limit.hours) if limit.hours else ""
-    classes = f" for {', '.join(limit.classes)}" if limit.classes else ""
-    return f"at most {format_size(limit.bytes_per_second)}/s{classes} from {sources} to {targets}{hours}"
-
-
 def _durability_line(durability: DurabilityRule) -> str:
     patterns = " ".join(durability.repositories)
     if not durability.wait_on_push:
         return f"copies of each layer of {patterns}: {durability.copies}"
     seconds = format_duration(durability.deadline_seconds)
     return f"pushes to {patterns} wait up to {seconds} for copies in {durability.copies} regions"
-
-
-def _rule_row(rule: ReplicationRule) -> dict[str, object]:
-    return {
-        "rule": rule.name,
-        "repositories": " ".join(rule.repositories),
-        "tags": " ".join(rule.tags) or None,
-        "types": " ".join(rule.types) or None,
-        "platforms": " ".join(rule.platforms) or None,
-        "regions": " ".join(rule.regions),
-        "min regions": rule.min_regions or len(rule.regions),
-        "priority": rule.priority,
-        "deadline": format_duration(rule.deadline_seconds),
-        "slo": f"{100 * rule.slo:g} %" if rule.slo else None,
-    }
 
 
 def _placement_row(placement: RegionPlacement) -> dict[str, object]:
@@ -196,6 +112,6 @@ def _placement_row(placement: RegionPlacement) -> dict[str, object]:
     }
 
 
-def _warn_unconfirmed(result: PolicyStatus | PolicyExplanation) -> None:
+def _warn_unconfirmed(result: PolicyExplanation) -> None:
     if not result.confirmed:
         click.echo("cannot confirm that this node's copy of the policy is the latest version", err=True)

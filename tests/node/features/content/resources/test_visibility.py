@@ -117,7 +117,7 @@ async def test_listing_reads_no_resources_of_other_projects(team: Team, monkeypa
         seen.extend(found)
         return found
 
-    monkeypatch.setattr(ReadTxn, "rows", record)
+    monkeypatch.setattr(ReadTxn, "unobserved_rows", record)
     for command in ("export", "project list", "project show pay"):
         await team.run("carol", command)
     assert ("pay/user-carol" in str(seen), "team-" in str(seen)) == (True, False)

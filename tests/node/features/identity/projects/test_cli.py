@@ -131,7 +131,7 @@ async def test_refused_document_gets_advice_that_a_maintainer_can_follow(team: T
 
 async def test_default_quota_is_shown_with_units(team: Team) -> None:
     await team.node.admin.apply(document("ClusterSettings", "default", {"default_quota": {"max_bytes": "100GiB"}}))
-    assert "default_quota: {max_bytes: 100.0 GiB}" in await team.run("carol", "project show pay")
+    assert "default_quota: {max_bytes: 100GiB}" in await team.run("carol", "project show pay")
 
 
 async def test_members_do_not_reveal_the_robots_of_others(team: Team) -> None:
@@ -253,7 +253,7 @@ async def test_one_file_can_create_several_projects_with_their_resources(team: T
     assert "all.yaml:1: project" in await team.run("root", "apply -f all.yaml --project pay", code=1)
     await team.run("root", "apply -f all.yaml")
     table = (await team.run("root", "get TagRule")).splitlines()
-    assert [line.split()[1:3] for line in table] == [["PROJECT", "NAME"], ["hr", "v"], ["pay", "v"]]
+    assert [line.split()[0] for line in table] == ["NAME", "hr/v", "pay/v"]
 
 
 async def test_empty_project_option_does_not_mean_the_whole_cluster(team: Team) -> None:

@@ -197,7 +197,7 @@ async def test_maintainer_uses_the_commands(terminal: Terminal) -> None:
     await set_tags(terminal.node.admin, "v1", "v2")
     await terminal.log_in(await maintainer_of(terminal.node, "team"))
 
-    assert "team/deploy" in await terminal.run("webhook list --project team")
+    assert (await terminal.json("get webhook team/deploy"))["state"]["state"] == "ok"
     assert "allowed_networks_for_projects" in await terminal.run("webhook test deploy --project team", code=1)
     assert "webhook.test" in await terminal.run("webhook history team/deploy")
     assert (await terminal.json("webhook replay deploy --project team --after latest"))["pending"] == 0
@@ -205,4 +205,3 @@ async def test_maintainer_uses_the_commands(terminal: Terminal) -> None:
     run = await terminal.json("retention run --project team")
     assert (await terminal.json("retention history --project team"))["items"] == [run]
     assert "restored 1 tag" in await terminal.run(f"retention undo {run['id']} --project team")
-    assert "No tag was checked" in await terminal.run("admission preview --project team")

@@ -22,9 +22,14 @@ _KINDS = {
 
 
 def policy_documents(policy: ReplicationPolicy | Mapping[str, Any]) -> list[dict[str, Any]]:
-    """Return one resource document for each rule. Rules without a name are named after their position."""
+    """Return one document for each rule, as a user writes it."""
     stored = msgspec.json.decode(msgspec.json.encode(policy))
-    fields = format_spec(stored, ReplicationPolicy)
+    return split_policy(format_spec(stored, ReplicationPolicy))
+
+
+def split_policy(policy: ReplicationPolicy | Mapping[str, Any]) -> list[dict[str, Any]]:
+    """Return one resource for each rule, with its fields unchanged. A rule without a name gets its position as one."""
+    fields = msgspec.json.decode(msgspec.json.encode(policy))
     documents = []
     for key, kind in _KINDS.items():
         for position, spec in enumerate(fields.get(key, ())):

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from chaos.harness.policy import policy_documents
+from chaos.harness.policy import split_policy
 from consensus.errors import InvalidPolicy
 from consensus.model.names import _REPOSITORY
 from consensus.model.policy import MAX_RULES, POLICY_KINDS, ReplicationPolicy, build_policy
@@ -19,7 +19,7 @@ RULE = {"name": "all", "repositories": ["*"], "regions": ["eu", "us"]}
 
 def parsed(**fields: Any) -> ReplicationPolicy:
     """Split a policy into its resources, and combine them again."""
-    documents = policy_documents(fields)
+    documents = split_policy(fields)
     return build_policy((each["kind"], each["name"], msgspec.json.encode(each["spec"])) for each in documents)
 
 

@@ -3,7 +3,7 @@
 import msgspec
 from hypothesis import strategies as st
 
-from chaos.harness.policy import policy_documents
+from chaos.harness.policy import split_policy
 from consensus.model.policy import (
     MAX_PUSH_SECONDS,
     MIN_BYTES_PER_SECOND,
@@ -24,7 +24,7 @@ TYPES = st.sampled_from(["application/vnd.oci.image.*", "application/vnd.cncf.he
 
 def write_policy(policy: ReplicationPolicy) -> WriteResources:
     """Return a command that puts the resources of a policy. It deletes no other resource."""
-    documents = policy_documents(policy)
+    documents = split_policy(policy)
     return WriteResources(
         tuple(ResourceWrite(each["kind"], each["name"], msgspec.json.encode(each["spec"])) for each in documents)
     )

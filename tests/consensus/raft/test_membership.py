@@ -323,7 +323,7 @@ def test_node_accepts_messages_from_only_one_cluster(tmp_path: Path) -> None:
 
         def accepts(node: RaftCore, cluster_id: str) -> bool:
             message = {"type": "append_entries", "to": node.identity.member.id, "cluster_id": cluster_id}
-            return node.accepts("a", decode_message(message | {"round": 1, "number": 1}))
+            return node.accepts("a", decode_message(message | {"term": 1, "round": 1, "number": 1}))
 
         assert not accepts(member, "second")
         assert accepts(member, membership(cluster, "b").cluster_id)

@@ -17,18 +17,17 @@ import msgspec
 from consensus.errors import ManifestDamaged
 from consensus.model.manifest import parse_manifest
 from consensus.model.names import Digest, Reference, RepositoryName, Tag
-from consensus.model.tag_order import UNDATED
 from consensus.state.commands.scans import NoticeType
 from consensus.state.read import events
 from consensus.state.read.events import Event, EventType
 from consensus.state.read.repository_names import current_name
 from consensus.state.read.view import ReadTxn
+from node.features.content.catalog.queries import get_tag
 from node.features.content.history.events import EventPage
 from node.features.external.client.client import RemoteManifest
 from node.features.external.client.copy import CopyError, ImageCopier, ImageCopy
 from node.features.external.client.layout import LayoutWriter, writing_layout
 from node.features.external.client.session import RemoteError
-from node.features.external.mirrors.queries import tag_time
 from node.features.operations.divergence import queries
 from node.management.operation import PREFIX
 from node.schemas.api import MAX_PAGE_SIZE
@@ -222,7 +221,9 @@ class _MemberImages:
         return []
 
     async def tag_time(self, image: ImageCopy, tag: Tag) -> int:
-        return tag_time(self._txn, image.source, tag) or UNDATED
+        listed = get_tag(self._txn, self._txn.repository_id(image.source) or 0, tag.value)
+        assert listed
+        return listed.time_ms if listed.source_ms is None else listed.source_ms
 
     async def _chunks(self, digest: Digest) -> AsyncGenerator[bytes]:
         try:

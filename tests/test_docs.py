@@ -253,7 +253,7 @@ def test_example_commands_exist() -> None:
 @pytest.mark.parametrize(
     ("markdown", "errors"),
     [
-        ("```sh\nmeridian replication why x\n```", ["unknown command why"]),
+        ("```sh\nmeridian image why x\n```", ["unknown command why"]),
         ("```\nA=1 .venv/bin/meridian admin node-status \\\n  --all\n```", ["unknown option --all"]),
         ("1. Run:\n\n    ```sh\n    cat f | meridian policy set -\n    ```", ["unknown command policy"]),
         ("```console\n$ meridian version --json | jq -r .\nmeridian 0.1.0\n```", [None]),

@@ -6,7 +6,7 @@ import contextlib
 import json
 import sys
 import textwrap
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
 
 import click
@@ -74,6 +74,15 @@ def format_subject(*, resource: str, repository: str, tag: str, digest: str, det
 def row_of(item: msgspec.Struct, **cells: object) -> dict[str, object]:
     """Return a table row with a column for each field, with spaces for underscores, and the additional `cells`."""
     return {name.replace("_", " "): value for name, value in msgspec.structs.asdict(item).items()} | cells
+
+
+def show_fields(fields: Iterable[tuple[str, str]]) -> None:
+    """Print each label with its value, aligned and wrapped at MAX_COLUMNS. Empty values are left out."""
+    rows = [(f"{label}:", printable(value)) for label, value in fields if value]
+    label_width = max((len(label) for label, _ in rows), default=0)
+    widths = (label_width, MAX_COLUMNS - label_width - len(_GAP))
+    for row in rows:
+        click.echo("\n".join(_format_row(row, widths)))
 
 
 def show_table(columns: Sequence[str], rows: Sequence[Mapping[str, object]]) -> None:

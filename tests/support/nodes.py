@@ -138,14 +138,14 @@ def blob_file(node: NodeProcess, digest: str) -> Path:
     return node.data_dir / "blobs" / "sha256" / name[:2] / name
 
 
-def policy_command(node: NodeProcess, *arguments: str) -> subprocess.CompletedProcess[str]:
-    """Run `meridian replication policy` against a node."""
-    return _run_command(node, "replication", "policy", *arguments)
-
-
 def get_command(node: NodeProcess, *arguments: str) -> subprocess.CompletedProcess[str]:
     """Run `meridian get` against a node."""
     return _run_command(node, "get", *arguments)
+
+
+def show_image(node: NodeProcess, *arguments: str) -> subprocess.CompletedProcess[str]:
+    """Run `meridian image show` against a node."""
+    return _run_command(node, "image", "show", *arguments)
 
 
 def apply_command(

@@ -4,12 +4,13 @@ from node.features.declaration import CliCommand, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
-    from node.features.reports import diff, packages, pulls, tags, verdicts
+    from node.features.reports import diff, image, packages, pulls, tags, verdicts
     from node.features.reports.check import api, region
     from node.features.reports.pages import image_reports, images, operations, overview, repositories, security
 
     return ServerParts(
         operations=(
+            image.get_image_report,
             tags.list_tag_details,
             verdicts.list_verdicts,
             pulls.count_pulls,
@@ -28,6 +29,11 @@ FEATURE = Feature(
             "tag list",
             f"{__package__}.cli.lists:list_tags",
             "List the tags of a repository, with their verdicts, findings and pulls.",
+        ),
+        CliCommand(
+            "image show",
+            f"{__package__}.cli.show:show",
+            "Show what an image is, where it is stored, and whether it is admitted.",
         ),
         CliCommand("image packages", f"{__package__}.cli.lists:list_packages", "List the packages of an image."),
         CliCommand(

@@ -1,12 +1,14 @@
-"""The queries for the pulls of single images."""
+"""The queries for the push and the pulls of single images."""
 
 from __future__ import annotations
 
 import sqlite3
+from bisect import bisect_left
 
 from consensus.model.names import Digest, RepositoryName
 from consensus.model.projects import project_of
 from consensus.state.commands.usage import UsageKind
+from consensus.state.read import events
 from consensus.state.read.repository_names import NameTimes
 from consensus.state.read.view import ReadTxn
 
@@ -49,3 +51,25 @@ def unlogged_last_pulls_ms(
         for digest in digests:
             times_ms.update(pulls_file.execute(query, (*name, digest)))
     return times_ms
+
+
+def push_region(txn: ReadTxn, repository: RepositoryName, digest: Digest) -> str | None:
+    """Return the region that received the first push of an existing manifest, or None if its event is not found.
+
+    Events have no index by digest, so this searches for the time of the push.
+    """
+
+    def event_time_ms(cursor: int) -> int:
+        return int(txn.query("SELECT time_ms FROM events WHERE cursor = ?", cursor)[0][0])
+
+    query = (
+        "SELECT coalesce(m.first_ms, m.time_ms) FROM contents c"
+        " CROSS JOIN manifests m ON m.content = c.id AND m.repository = ? WHERE c.digest = ?"
+    )
+    ((pushed_ms,),) = txn.query(query, txn.repository_id(repository), digest.packed)
+    cursors = range(events.anchor(txn).cursor + 1, events.latest_cursor(txn) + 1)
+    first = cursors.start + bisect_left(cursors, pushed_ms, key=event_time_ms)
+
+    query = "SELECT region FROM events WHERE cursor BETWEEN ? AND ? AND time_ms = ? AND digest = ? AND region <> ''"
+    rows = txn.query(query, first, first + events.MAX_SCANNED, pushed_ms, digest.packed)
+    return rows[0][0] if rows else None

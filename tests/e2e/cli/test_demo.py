@@ -16,7 +16,7 @@ def test_second_demo_adds_nothing_and_refused_resources_are_a_warning(tmp_path: 
         read_until(machine.up(), "ready")
         assert "8 pushed, 0 already present" in machine.cli("local", "demo")
         assert "DEMO-2026-0001" in machine.cli("image", "scan", "demo/shop/web:2.0.0", "--wait")
-        assert "admitted with warnings" in machine.cli("admission", "check", "demo/shop/web:2.0.0")
+        assert "admitted with warnings" in machine.cli("image", "check", "demo/shop/web:2.0.0")
         status = machine.cli("advisories", "status")
         assert "older release" not in status
         assert "stale" not in status

@@ -1,4 +1,4 @@
-"""Tests for `meridian replication` against real clusters and a standalone node."""
+"""Tests for the commands about replication against real clusters and a standalone node."""
 
 from __future__ import annotations
 
@@ -83,10 +83,10 @@ def test_status_shows_local_selected_or_all_members(regions: IsolatedRegions) ->
 def test_wait_fetches_the_image_and_lag_is_recorded(regions: IsolatedRegions) -> None:
     push_image(regions.clients[EU], "fetch")
     digest = layer_of("fetch")
-    before = ReplicationCommand(regions, EU, "replication", "explain", digest)
+    before = ReplicationCommand(regions, EU, "image", "show", digest)
     assert before.code == 0
-    assert f"{digest}: 500 B, pushed 20" in before.out
-    assert "referenced by: team/app@sha256:" in before.out
+    assert "500 B" in before.out
+    assert "team/app@sha256:" in before.out
     rows = {line.split()[0]: line for line in before.out.splitlines() if line[:5] in {"eu-1 ", "us-1 ", "ap-1 "}}
     assert rows["eu-1"].split() == ["eu-1", "eu", "present", "yes", "present"]
     assert "not requested at this member recently; present on eu-1" in rows["us-1"]
@@ -99,7 +99,7 @@ def test_wait_fetches_the_image_and_lag_is_recorded(regions: IsolatedRegions) ->
     ]
     after = {
         each["member"]: each
-        for each in ReplicationCommand(regions, AP, "replication", "explain", digest, "--json").json["members"]
+        for each in ReplicationCommand(regions, AP, "image", "show", digest, "--json").json["members"]
     }
     assert {name: each["state"] for name, each in after.items()} == {
         "eu-1": "present",
@@ -135,8 +135,8 @@ def test_wait_without_fetch_times_out_and_lists_missing_blobs(regions: IsolatedR
 def test_invalid_arguments_are_reported_in_one_line(regions: IsolatedRegions) -> None:
     push_image(regions.clients[EU], "v1")
     for arguments, code, text in (
-        (("replication", "explain", "sha256:zz"), 2, "invalid digest"),
-        (("replication", "explain", f"sha256:{'0' * 64}"), 1, "not found: it was never pushed"),
+        (("image", "show", "sha256:zz"), 2, "invalid digest"),
+        (("image", "show", f"sha256:{'0' * 64}"), 1, "not found: it was never pushed"),
         (("image", "replicate", "team/app:none"), 1, "none not found in repository team/app"),
         (("image", "replicate", "no/such@sha256:" + "0" * 64), 1, "not found in repository no/such"),
         (("image", "replicate", "No Such:1"), 2, "expected REPOSITORY:TAG or REPOSITORY@DIGEST"),
@@ -169,7 +169,7 @@ def test_shell_completion_offers_regions_and_members(regions: IsolatedRegions) -
         result = meridian(cwd=directory, _MERIDIAN_COMPLETE="bash_complete", **variables, **config)
         return [line.partition(",")[2] for line in result.stdout.splitlines()]
 
-    assert complete("meridian", "replication", "w") == ["wait", "watch"]
+    assert complete("meridian", "image", "rep") == ["replicate"]
     # Completion offers nothing if the node does not respond within a second.
     eventually(lambda: complete("meridian", "image", "replicate", "--region", "eu,a") == ["eu,ap", "eu,ap-1"])
     eventually(lambda: complete("meridian", "region", "transfers", "--region", "us") == ["us", "us-1"])
@@ -332,7 +332,8 @@ def test_commands_work_on_a_standalone_node(tmp_path: Path) -> None:
         (local,) = run_json("region", "transfers", "--all", "--json")["members"]
         assert (local["state"], local["reason"]) == ("standalone", "this node is not a member of a cluster")
         assert run_json("image", "replicate", "team/app:v1", "--json")["members"][0]["state"] == "complete"
-        assert run_json("replication", "explain", layer_of("v1"), "--json")["members"][0]["state"] == "present"
+        assert run_json("image", "show", "team/app:v1", "--json")["reasons"] == {local["region"]: ["pushed here"]}
+        assert run_json("image", "show", layer_of("v1"), "--json")["members"][0]["state"] == "present"
         move_leader = meridian("admin", "move-leader", local["member"], cwd=tmp_path)
         assert (move_leader.returncode, move_leader.stderr) == (
             1,
@@ -345,7 +346,7 @@ def test_commands_report_an_unreachable_node(tmp_path: Path) -> None:
     for arguments in (
         ("region", "transfers"),
         ("region", "transfers", "--watch"),
-        ("replication", "explain", f"sha256:{'0' * 64}"),
+        ("image", "show", f"sha256:{'0' * 64}"),
         ("image", "replicate", "team/app:v1"),
     ):
         result = meridian(*arguments, cwd=tmp_path, MERIDIAN_LISTEN_ADDRESS=f"127.0.0.1:{port}")

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 import shutil
 import signal
-import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -22,10 +22,10 @@ from tests.support.nodes import (
     apply_command,
     blobs_at,
     get_command,
-    policy_command,
     replication_status,
     running_cluster,
     set_policy,
+    show_image,
     wait_until_ready,
 )
 from tests.support.oci_client import push_layers, retry_on_503
@@ -46,13 +46,6 @@ def try_push(client: httpx.Client, tag: str, layers: list[bytes]) -> set[str]:
     with contextlib.suppress(AssertionError, httpx.HTTPError):
         return push_layers(client, tag, *layers)
     return set()
-
-
-def retry_policy_command(node: NodeProcess, *arguments: str) -> subprocess.CompletedProcess[str]:
-    """Run `meridian replication policy`, retrying while the cluster has no leader."""
-    result = eventually(lambda: (attempt := policy_command(node, *arguments)).returncode == 0 and attempt)
-    assert isinstance(result, subprocess.CompletedProcess)
-    return result
 
 
 def try_pull(client: httpx.Client, path: str) -> bytes | None:
@@ -85,8 +78,8 @@ def test_acknowledged_push_survives_loss_of_its_region(cluster: ProcessCluster) 
         shutil.move(lost.directory / "gone", lost.data_dir / "blobs")
         lost.start()
         wait_until_ready(cluster[name])
-    explained = retry_policy_command(cluster["ap"], "explain", "team/app:v0").stdout
-    assert "pushes to team/* wait up to 1 min for copies in 2 regions; this image is complete in: " in explained
+    shown = eventually(lambda: show_image(cluster["ap"], "team/app:v0", "--json").stdout)
+    assert json.loads(shown)["durability"]["copies"] == 2
 
 
 @pytest.mark.timeout(300)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import signal
 from collections.abc import Iterator
 from pathlib import Path
@@ -25,10 +26,10 @@ from tests.support.nodes import (
     fetched_bytes,
     frozen_child,
     get_command,
-    policy_command,
     replication_status,
     running_cluster,
     set_policy,
+    show_image,
     wait_until_ready,
 )
 from tests.support.oci_client import push_blob, push_layers, retry_on_503
@@ -81,10 +82,8 @@ def test_rule_replicates_images_and_their_referrers(cluster: ProcessCluster) -> 
         signature = push_layers(client, "", b"signature", subject=digest)
         elsewhere = push_layers(client, "v1", b"elsewhere", repository="tools")
         eventually(lambda: after | signature <= blobs_at(us))
-        eventually(lambda: policy_command(ap, "explain", "team/app:after").returncode == 0)
-        explained = eventually(
-            lambda: (result := policy_command(us, "explain", "team/app:after", "--json")).stdout and result
-        )
+        eventually(lambda: len(re.findall(r"(?m)^(eu|us) +yes", show_image(ap, "team/app:after").stdout)) == 2)
+        explained = eventually(lambda: (result := show_image(us, "team/app:after", "--json")).stdout and result)
         locations = json.loads(explained.stdout)
         assert locations["blobs"] == 2
         assert {each["region"]: (each["role"], each["state"]) for each in locations["regions"]} == {
@@ -127,18 +126,18 @@ def test_unsatisfiable_and_unconfirmed_policies_are_reported(cluster: ProcessClu
     assert "ReplicationRule all has too few regions for some repositories" in get_command(us, "ReplicationRule").stderr
     with eu.client() as client:
         push_layers(client, "v1", b"one", repository="team/hr")
-    explained = policy_command(eu, "explain", "team/hr:v1")
-    assert explained.returncode == 3, explained
-    assert "rule 'all' requires more copies than there are regions" in explained.stdout
-    eventually(lambda: policy_command(ap, "explain", "team/hr:v1").returncode == 3)
+    explained = show_image(eu, "team/hr:v1")
+    assert explained.returncode == 0, explained
+    assert "ReplicationRule all needs more regions" in explained.stdout
+    eventually(lambda: show_image(ap, "team/hr:v1").returncode == 0)
     eu.kill()
     us.kill()
     warning = "cannot confirm that this node's copy of the policy is the latest"  # Printed once the lease has expired.
     eventually(lambda: not ap.api("/replication/policy").json().get("confirmed", True))
     shown = get_command(ap, "ResidencyRule")
     assert ("cannot confirm" in shown.stderr, "team/hr" in shown.stdout) == (True, True), shown
-    explained = policy_command(ap, "explain", "team/hr:v1")
-    assert (explained.returncode, "denied" in explained.stdout) == (3, True), explained
+    explained = show_image(ap, "team/hr:v1")
+    assert (explained.returncode, "denied" in explained.stdout) == (0, True), explained
     assert warning in explained.stderr
     later = apply_command(ap, unsatisfiable)
     assert (later.returncode, later.stdout) == (3, ""), later
@@ -188,13 +187,11 @@ def test_residency_rule_keeps_blobs_out_of_a_region(cluster: ProcessCluster) -> 
         assert "a residency rule does not allow hr/payroll in ap" in waiting.stderr
         waiting = meridian("image", "replicate", "hr/payroll:v1", "--timeout", "30", cwd=eu.directory)
         assert (waiting.returncode, "skipped, because a residency rule" in waiting.stdout) == (0, True), waiting
-        explained = policy_command(ap, "explain", "hr/payroll:v1")
+        explained = show_image(ap, "hr/payroll:v1")
         assert explained.returncode == 0, explained
-        assert [line.split()[:2] for line in explained.stdout.splitlines()[2:]] == [
-            ["ap", "denied"],
-            ["eu", "required"],
-            ["us", "required"],
-        ]
+        rows = {line.split()[0]: line for line in explained.stdout.splitlines() if line}
+        assert "barred by ResidencyRule" in rows["ap"]
+        assert all("ReplicationRule" in rows[region] for region in ("eu", "us"))
         assert preview(eu, rules=[everywhere]) == [
             "member ap in ap would fetch 2 blobs (13 bytes)",
             "member eu in eu would fetch 0 blobs (0 bytes)",

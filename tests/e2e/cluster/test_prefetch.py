@@ -17,10 +17,10 @@ from tests.support.consensus.policies import prefetch_rules
 from tests.support.content import MIB
 from tests.support.nodes import (
     blobs_at,
-    policy_command,
     replication_status,
     running_cluster,
     set_policy,
+    show_image,
 )
 from tests.support.oci_client import push_layers
 from tests.support.waiting import eventually
@@ -33,9 +33,9 @@ def cluster(tmp_path: Path) -> Iterator[ProcessCluster]:
 
 
 def pull_stats(node: NodeProcess, reference: str) -> dict[str, Any]:
-    """Return each region's pull statistics from `meridian replication policy explain`."""
-    result = policy_command(node, "explain", reference, "--json")
-    if result.returncode not in {0, 3}:  # The cluster has no leader.
+    """Return each region's pull statistics from `meridian image show`."""
+    result = show_image(node, reference, "--json")
+    if result.returncode != 0:  # The cluster has no leader.
         return {"": []}
     return {each["region"]: each["pull_stats"] for each in json.loads(result.stdout)["regions"]}
 
@@ -69,12 +69,10 @@ def test_release_is_prefetched_only_where_similar_tags_were_pulled(cluster: Proc
         second = push_layers(client, "v1.1", os.urandom(1000), os.urandom(MIB))
         eventually(lambda: second <= blobs_at(us))
         expected_lines = (  # The output omits a replicator that does not respond within a second.
-            "us: prefetched: 1 of the last 1 pushes like v#.# were pulled in this region, half of them within",
+            "us: prefetched: 1 of the last 1 pushes like v#.# were pulled in this region, half of",
             "ap: not prefetched: 0 of the last 1 pushes like v#.# were pulled in this region",
         )
-        eventually(
-            lambda: all(line in policy_command(us, "explain", "team/app:v1.1").stdout for line in expected_lines)
-        )
+        eventually(lambda: all(line in show_image(us, "team/app:v1.1").stdout for line in expected_lines))
         pull(us, "v1.1")
         eventually(lambda: 'meridian_prefetch_images_total{outcome="pulled"} 1.0' in us.admin("/metrics").text)
         assert not (second | build) & blobs_at(ap)

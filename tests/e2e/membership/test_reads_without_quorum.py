@@ -64,9 +64,7 @@ def test_console_shows_old_data(survivor: NodeProcess, path: str) -> None:
     assert "team/app" in page
 
 
-@pytest.mark.parametrize(
-    "command", ["admission check team/app:v1", "image scan team/app:v1", "image search CVE-2024-1"]
-)
+@pytest.mark.parametrize("command", ["image check team/app:v1", "image scan team/app:v1", "image search CVE-2024-1"])
 def test_checks_for_pipelines_refuse_stale_results(survivor: NodeProcess, tmp_path: Path, command: str) -> None:
     result = meridian(*command.split(), f"--server=http://{survivor.address}", cwd=tmp_path)
     assert result.returncode == NOT_READY, result

@@ -292,6 +292,7 @@ def check_scan_operations(call: ValidatingClient, manifest: bytes) -> None:
     call("GET /pull-counts/{repository}?digests=" + digest_of(manifest), 200, repository="team/app")
     call("GET /packages/{repository}?reference=v1", 200, repository="team/app")
     call("GET /comparisons/{repository}?reference=v1&old_reference=v1", 200, repository="team/app")
+    call("GET /image-reports/{repository}?reference=v1", 200, repository="team/app")
     call("GET /pull-checks/{repository}?reference=v1", 200, repository="team/app")
     call("GET /scans/{repository}?reference=missing", 404, repository="team/app")
     call("POST /scans/{repository}", 200, {"reference": "v1"}, repository="team/app")

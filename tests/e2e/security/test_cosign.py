@@ -149,7 +149,7 @@ def test_provenance_admits_and_shows_source_and_builder(registry: SigningRegistr
     assert registry.refusal(repository) == ""
     (claim,) = node.api(f"/admissions/{repository}?reference=v1").json()["verified"]
     assert (claim["source"], claim["builder"], claim["revision"]) == (SOURCE, BUILDER, "a" * 40)
-    shown = meridian("admission", "check", f"{repository}:v1", cwd=node.directory)
+    shown = meridian("image", "check", f"{repository}:v1", cwd=node.directory)
     assert (shown.returncode, SOURCE in shown.stdout, BUILDER in shown.stdout) == (0, True, True), shown
     enforce(node, "built", require_provenance=rule | {"builders": ["https://other.example.com/*"]})
     assert f"names the builder {BUILDER!r}" in registry.refusal(repository)

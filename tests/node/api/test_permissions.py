@@ -77,7 +77,7 @@ _OPERATION_GROUPS = {
     "fetch_image": PUSHERS,
     "get_repository_rules": PULLERS,
     "get_scan get_admission": PULLERS,
-    "list_tag_details list_verdicts count_pulls list_packages compare_images": PULLERS,
+    "get_image_report list_tag_details list_verdicts count_pulls list_packages compare_images": PULLERS,
     "check_pull": LOGGED_IN,
     "request_scan": PUSHERS,
     "search_contents": holders("reader writer maintainer admin", ALL, OWN, OTHER),

@@ -262,7 +262,10 @@ async def webhook(site: Site) -> bool:
 async def describe_image(site: Site) -> bool:
     await site.push(APP, IMAGE)
     await site.restrict()
-    return PLATFORM in (await site.call("GET", f"/images/{APP}/manifests/v1")).text
+    description = await site.call("GET", f"/images/{APP}/manifests/v1")
+    report = await site.call("GET", f"/image-reports/{APP}", reference="v1")
+    assert (PLATFORM in report.text) == (PLATFORM in description.text)
+    return PLATFORM in description.text
 
 
 async def compare_images(site: Site) -> bool:

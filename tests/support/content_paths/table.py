@@ -68,7 +68,7 @@ WAYS = (
     Way("Scan", paths.scan, (R, P, S, P, P), "scan.cataloged", "request_scan scanner advisory-matching"),
     Way("Scan externally", paths.scan_externally, (R, P, S, R, P), "content.read", "request_scan scanner"),
     Way("Webhook", paths.webhook, (R, P, S, P, P), "content.read", "webhooks send_webhook_test replay_webhook"),
-    Way("Describe an image", paths.describe_image, (R, P, S, P, P), "content.read", "describe_image"),
+    Way("Describe an image", paths.describe_image, (R, P, S, P, P), "content.read", "describe_image get_image_report"),
     Way("Compare images", paths.compare_images, (R, P, S, P, P), "content.read", "compare_images"),
     Way("List images", paths.list_images, (R, P, S, P, P), "content.read", "list_images"),
     Way("Console", paths.console, (R, P, S, P, P), "content.read"),

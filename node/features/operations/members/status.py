@@ -250,7 +250,7 @@ async def get_cluster_summary(services: Services, _: ApiRequest) -> ClusterSumma
     quorum = await _confirm_quorum(services)
     members = known_members(services.config, services.members.membership)
     names = {services.config.node.region} | {member.region for member in members if member.region}
-    drains = services.state.read(active_drains)
+    drains = services.state.read_local(active_drains)
     regions = tuple(RegionSummary(name, drained=name in drains) for name in sorted(names))
     return ClusterSummary(quorum.is_confirmed, regions)
 

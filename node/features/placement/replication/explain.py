@@ -115,6 +115,7 @@ def member_image_status(
         extra_bytes=sum(blob.size_bytes for blob in extra),
         unmatched_platforms=part.platforms if part and not part.pulled else (),
         required_platforms=part.platforms if part else (),
+        recorded_bytes=sum(blob.size_bytes for blob in blobs if reply.store_id in blob.stores),
     )
     if presence is None:
         status = replace(status, state="unreachable", missing=(), reason=reply.reason)

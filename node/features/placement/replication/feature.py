@@ -27,12 +27,6 @@ def _server_parts() -> ServerParts:
 FEATURE = Feature(
     commands=(
         CliCommand(
-            "replication",
-            f"{__package__}.cli.commands:replication",
-            "Monitor and manage replication between regions.",
-            "Operations",
-        ),
-        CliCommand(
             "image replicate",
             f"{__package__}.cli.commands:replicate",
             "Copy an image to other regions, and wait until they have all of it.",

@@ -53,6 +53,9 @@ def explain_placement(
     complete = [member for member in image.members if member.state == "complete"]
     complete_regions = {member.region for member in complete if not member.skipped_blobs}
     excluded = non_quorum_regions(active.policy, image.repository)
+    durability = durability_of(active.policy, image.repository)
+    if durability:  # The rule's globs can name projects that the caller may not see.
+        durability = replace(durability, repositories=(image.repository,))
     return PolicyExplanation(
         repository=image.repository,
         digest=image.digest,
@@ -72,7 +75,7 @@ def explain_placement(
             for region in regions
         ),
         unsatisfiable_rules=placement.unsatisfiable_rules,
-        durability=durability_of(active.policy, image.repository),
+        durability=durability,
         durable_regions=tuple(sorted(region for region in complete_regions if region not in excluded)),
         confirmed=confirmed,
         uncached_platforms=image.uncached_platforms,
@@ -193,6 +196,7 @@ def _region_placement(
         pull_stats=tuple(stats for reply in regional_replies for stats in reply.pull_stats),
         platforms=part.platforms if part and requirement else (),
         unmatched_platforms=part.platforms if part and not part.pulled else (),
+        recorded_bytes=member.recorded_bytes if member else 0,
     )
 
 

@@ -85,6 +85,7 @@ class MemberImageStatus(Schema, frozen=True):
         unmatched_platforms: The platforms that the region's rules select, if the index has an image for none of them.
             The member then needs the whole index to be complete.
         required_platforms: The platforms that the region's rules select, whether or not the repository has them.
+        recorded_bytes: The size of the blobs for which the log lists the member as a location.
     """
 
     member: str
@@ -104,6 +105,7 @@ class MemberImageStatus(Schema, frozen=True):
     extra_bytes: int = 0
     unmatched_platforms: tuple[str, ...] = ()
     required_platforms: tuple[str, ...] = ()
+    recorded_bytes: int = 0
 
 
 class ImageStatus(Schema, frozen=True):
@@ -204,6 +206,7 @@ class RegionPlacement(Schema, frozen=True):
             and the missing blobs cover only these.
         unmatched_platforms: The platforms that the region's rules select, if the index has an image for none of them.
             Those rules then do not require it.
+        recorded_bytes: The size of the blobs for which the log lists that member as a location.
     """
 
     region: str
@@ -217,6 +220,7 @@ class RegionPlacement(Schema, frozen=True):
     pull_stats: tuple[PullStatsReport, ...] = ()
     platforms: tuple[str, ...] = ()
     unmatched_platforms: tuple[str, ...] = ()
+    recorded_bytes: int = 0
 
 
 class PolicyExplanation(Schema, frozen=True):

@@ -6,6 +6,7 @@ from typing import Literal
 
 import msgspec
 
+from node.features.security.admission.api import AdmissionStatus
 from node.schemas.base import Schema
 from node.units import format_duration, format_size
 
@@ -69,6 +70,7 @@ class PullCheck(Schema, frozen=True):
         digest: The digest of the image, or "" if it is not stored or the caller may not see it.
         not_checked: The things that can still affect a real pull.
         regions: The regions that can be checked.
+        admission: The verdict and the signatures, or null if the image is not stored or the caller may not pull it.
     """
 
     subject: str
@@ -81,6 +83,7 @@ class PullCheck(Schema, frozen=True):
     sources: tuple[LayerSource, ...] = ()
     not_checked: tuple[str, ...] = ()
     regions: tuple[str, ...] = ()
+    admission: AdmissionStatus | None = None
 
     @property
     def summary(self) -> str:

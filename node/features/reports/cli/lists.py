@@ -14,6 +14,7 @@ from node.client.output import format_age, json_option, printable, row_of, short
 from node.client.references import parse_image, repository_of
 from node.features.content.catalog import api as catalog
 from node.features.reports import packages, tags
+from node.features.reports.verdicts import ScanState
 from node.features.security.inspection.model import Severity
 from node.schemas.api import MAX_PAGE_SIZE
 from node.units import format_size
@@ -59,15 +60,18 @@ def _brief_row(tag: catalog.TagSummary) -> dict[str, object]:
     return row_of(tag, tag=tag.name, size=format_size(tag.size_bytes), updated=updated)
 
 
+def format_findings(counts: Mapping[Severity, int], scan: ScanState) -> str:
+    """Summarize the findings of an image. The result is "none" only if the scan is complete."""
+    findings = _format_counts(counts)
+    if not findings:
+        return {"complete": "none", "incomplete": "unknown", "failed": "scan failed"}.get(scan, "not scanned")
+    return findings if scan == "complete" else f"{findings} (incomplete)"
+
+
 def _detail_cells(tag: tags.TagDetails) -> dict[str, object]:
     verdict = tag.verdict.replace("_", " ")
     most_severe = dict(islice(tag.findings.items(), 1))
-    findings = _format_counts(most_severe)
-    if not findings:
-        findings = {"complete": "none", "incomplete": "unknown", "failed": "scan failed"}.get(tag.scan, "not scanned")
-    elif tag.scan != "complete":
-        findings += " (incomplete)"
-
+    findings = format_findings(most_severe, tag.scan)
     if tag.admitted_until:
         verdict += f", ends {format_age(tag.admitted_until)}"
     return {"digest": short_digest(tag.digest), "verdict": verdict, "findings": findings}

@@ -1,6 +1,6 @@
 """The declaration of the `admission` feature."""
 
-from node.features.declaration import CliCommand, Feature, ServerParts
+from node.features.declaration import Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
@@ -18,14 +18,4 @@ def _server_parts() -> ServerParts:
     )
 
 
-FEATURE = Feature(
-    commands=(
-        CliCommand(
-            "admission",
-            f"{__package__}.cli:admission",
-            "Check images against the admission policies.",
-            "Security",
-        ),
-    ),
-    server_parts=_server_parts,
-)
+FEATURE = Feature(server_parts=_server_parts)

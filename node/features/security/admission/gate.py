@@ -197,7 +197,7 @@ def enforce(verdict: Verdict, name: str, *, is_promotion: bool = False, is_exemp
     reason = f"{name} is blocked by {describe_violations(verdict.enforced).removesuffix('.')}"
     if verdict.is_pending:
         raise ImageRefused(reason, "Retry shortly.", is_pending=True)
-    advice = "Nothing was promoted." if is_promotion else "See `meridian admission check`."
+    advice = "Nothing was promoted." if is_promotion else "See `meridian image check`."
     raise ImageRefused(reason, advice, is_pending=False)
 
 

@@ -179,3 +179,16 @@ async def test_command_exits_with_the_result(terminal: Terminal) -> None:
     assert "It is unknown" in await terminal.run("image check team/app:v1 --as robot+ci", code=3)
     assert (await terminal.json("image check team/app:v1 --as robot:ci --address 10.0.0.1"))["allowed"]
     assert "the regions are: eu" in await terminal.run("image check team/app:v1 --region mars", code=1)
+
+
+async def test_blocked_image_fails_a_pipeline_whose_robot_may_pull_it(terminal: Terminal) -> None:
+    node = terminal.node
+    await ScanningNode(node.admin).push("team/app", IMAGE, "v1")
+    await node.admin.apply(document("Role", "signer", {"actions": ["pull", "pull-unverified"]}))
+    await terminal.log_in(await node.robot("ci", "signer", "team/**"))
+    assert (await terminal.json("image check team/app:v1"))["admitted"]
+
+    await node.admin.apply(
+        document("AdmissionPolicy", "strict", {"repositories": ["**"], "blocked_digests": [IMAGE.digest]})
+    )
+    assert "strict (enforce)" in await terminal.run("image check team/app:v1", code=1)

@@ -96,10 +96,10 @@ async def test_verdicts_are_explained_and_previewed(
 ) -> None:
     async with node.controllers():
         await set_up_shop(node)
-    text = await terminal.run("admission check team/app:bad", code=1)
-    for expected in ("verdict:    blocked", "safe (enforce)", "CVE-2024-2", SOURCE, REVISION, BUILDER):
+    text = await terminal.run("image check team/app:bad", code=1)
+    for expected in ("Refused: ", "safe (enforce)", "CVE-2024-2", SOURCE, REVISION, BUILDER):
         assert expected in text
-    assert (await terminal.json("admission check team/app:good"))["admitted"]
+    assert (await terminal.json("image check team/app:good"))["admitted"]
     assert (await terminal.run("auth can-i pull-unverified team/app", code=1)).startswith("no: ")
 
     text = await terminal.run("image promote team/app:bad --to team/web", code=1)

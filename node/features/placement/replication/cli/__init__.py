@@ -1,1 +1,1 @@
-"""The `meridian replication` commands."""
+"""The commands that monitor replication and wait for it."""

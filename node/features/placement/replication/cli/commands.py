@@ -1,4 +1,4 @@
-"""The `meridian replication` commands, which monitor replication, locate blobs and wait for images."""
+"""The commands `meridian region transfers` and `meridian image replicate`."""
 
 from __future__ import annotations
 
@@ -9,16 +9,13 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 import click
 
-from consensus.errors import InvalidName
-from consensus.model.names import Digest
 from consensus.system import clock
 from node.client.api import NOT_READY, ApiClient
 from node.client.connection import connect, pass_client
 from node.client.options import Duration
 from node.client.output import format_age, json_option, row_of, short_digest, show_json, show_table
-from node.client.references import parse_image, split_reference
-from node.features.placement.replication.api import BlobQuery, get_blob, get_cluster_replication, get_replication
-from node.features.placement.replication.cli.policy import policy
+from node.client.references import parse_image
+from node.features.placement.replication.api import get_cluster_replication, get_replication
 from node.features.placement.replication.cli.progress import (
     member_label,
     member_row,
@@ -34,7 +31,6 @@ from node.features.placement.replication.cli.wait import ImageWaiter, print_time
 from node.features.placement.replication.schemas import MemberStatuses
 from node.schemas.api import ApiRequest
 from node.schemas.replication import MemberStatus
-from node.telemetry.logs import timestamp
 from node.units import format_size
 
 if TYPE_CHECKING:
@@ -64,14 +60,6 @@ def complete_regions(ctx: click.Context, param: click.Parameter, incomplete: str
         for member in client.call(get_cluster_replication, ApiRequest()).members:
             names |= {member.region, member.member}
     return [CompletionItem(f"{prefix}{comma}{name}") for name in sorted(names) if name and name.startswith(last)]
-
-
-@click.group("replication", commands=[policy])
-def replication() -> None:
-    """Monitor and manage replication between regions.
-
-    These commands connect to one node, which queries the other members.
-    """
 
 
 @click.command("transfers")
@@ -123,38 +111,6 @@ def _watch(client: ApiClient, region: str | None) -> None:
             while True:
                 time.sleep(POLL_SECONDS)
                 live.update(_render_next_frame(client, region), refresh=True)
-
-
-@replication.command("explain")
-@click.argument("digest")
-@pass_client
-@json_option
-def explain(client: ApiClient, digest: str, as_json: bool) -> None:
-    """Show where a blob is stored and why it is missing elsewhere.
-
-    DIGEST is the digest of the blob. Each member checks its store, and nothing is fetched. The RECORDED column shows
-    whether the log lists the member as a location of the blob, as it does for members that received the push.
-
-    \b
-    Example:
-      meridian replication explain sha256:e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855
-    """
-    blob = _parse_digest(client, digest)
-    result = client.call(get_blob, BlobQuery(digest=str(blob)))
-    if as_json:
-        show_json(result)
-        return
-
-    click.echo(f"{result.digest}: {format_size(result.size_bytes)}, pushed {timestamp(result.pushed_ms)}")
-    click.echo(f"repositories: {', '.join(result.repositories) or 'none'}")
-    for manifest in result.manifests:
-        click.echo(f"referenced by: {manifest.repository}@{manifest.digest}")
-
-    rows = [row_of(member) for member in result.members]
-    click.echo()
-    show_table(["member", "region", "state", "recorded", "reason"], rows)
-    for store in result.lost_stores:
-        click.echo(f"the log also lists store {store}, which belongs to no reachable member")
 
 
 @click.command("replicate")
@@ -305,12 +261,3 @@ def _parse_names(regions: str | None) -> list[str] | None:
     if not names:
         raise click.BadParameter("specify at least one region or member", param_hint="'--region'")
     return names
-
-
-def _parse_digest(client: ApiClient, text: str) -> Digest:
-    if "@" in text:
-        text = split_reference(client, text).digest
-    try:
-        return Digest.parse(text)
-    except InvalidName as error:
-        raise click.BadParameter(str(error), param_hint="'DIGEST'") from error

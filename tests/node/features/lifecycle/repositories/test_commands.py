@@ -282,7 +282,7 @@ async def test_deleting_and_restoring_does_not_admit_an_image(
     for _ in range(2):
         await team.run("carol", "repo delete pay/old --yes")
         await team.run("carol", "repo restore pay/old")
-    assert "expression is false" in await team.run("carol", "admission check pay/old:v1", code=1)
+    assert "expression is false" in await team.run("carol", "image check pay/old:v1", code=1)
 
 
 async def test_a_rename_does_not_gain_the_vex_statements_about_a_name(team: Team) -> None:

@@ -8,6 +8,7 @@ from typing import Any
 from unittest.mock import AsyncMock, Mock, patch
 
 import click
+import msgspec
 import pytest
 from click.testing import CliRunner
 
@@ -18,8 +19,9 @@ from consensus.state.read.view import ReadTxn
 from node.cluster.candidates import recipients
 from node.errors import TooLarge
 from node.features.placement.replication.cli.commands import replicate
-from node.features.placement.replication.cli.policy import explain
 from node.features.placement.replication.status import ReplicationStatus
+from node.features.reports.cli.show import show
+from node.features.reports.image import ImageReport
 from replication.reports import MemberReport
 from tests.support.console.client import LIVE, Browser, Document
 from tests.support.content import typed_digest
@@ -246,8 +248,8 @@ async def test_commands_point_out_an_index_without_the_platform(api: ManagedNode
     await api.apply(rule("linux/s390x"))
     service = ReplicationStatus(api.services)
     image = await service.image(RepositoryName("team/app"), Tag("v1"))
-    explanation = await service.explain(RepositoryName("team/app"), Tag("v1"))
+    report = msgspec.convert(await api.get("/image-reports/team/app", reference="v1"), ImageReport)
 
     hint = "eu: no rule requires this index, because it has no image for linux/s390x"
     assert hint in command_output(replicate, image, "--no-fetch", "--timeout", "1ms")
-    assert hint in command_output(explain, explanation)
+    assert hint in command_output(show, report)

@@ -93,14 +93,14 @@ async def test_third_party_software_is_refused_only_on_request(terminal: Termina
 
     report = await node.api.get("/scans/team/app", reference="v1")
     assert [gap["reason"] for gap in report["gaps"]] == ["third_party", "third_party"]
-    await terminal.run("admission check team/app:v1")
+    await terminal.run("image check team/app:v1")
     await terminal.run("image scan team/app:v1 --require-coverage", code=1)
     assert "third-party software" in await terminal.run("image scan team/app:v1 --sarif -")
     assert "--fail-on ignores the content" in await terminal.run("image scan team/app:v1 --json --fail-on critical")
 
     policy["vulnerabilities"] = {"third_party": "deny", "not_covered": "allow"}
     await node.api.apply(document("AdmissionPolicy", "default", policy))
-    assert "third-party software" in await terminal.run("admission check team/app:v1", code=1)
+    assert "third-party software" in await terminal.run("image check team/app:v1", code=1)
     assert (await node.api.node.client.get("/v2/team/app/manifests/v1")).status_code == 403
 
 
@@ -215,7 +215,7 @@ async def test_stale_advisories_are_visible_but_refuse_no_image(terminal: Termin
         ("image scan team/app:v1 --require-coverage", 1),
         ("image search CVE-2024-1", 3),
         ("advisories status", 0),
-        ("admission check team/app:v1", 0),
+        ("image check team/app:v1", 0),
     ):
         assert "advisories for PyPI are stale" in await terminal.run(command, code=code)
     (finding,) = check_advisories(msgspec.convert(await node.api.get("/advisories"), AdvisoryStatus))

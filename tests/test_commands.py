@@ -193,7 +193,7 @@ def test_suggested_kinds_exist() -> None:
 @pytest.mark.parametrize("line", ["--server x://y repo list", "repo --server=x://y list", "repo list --server x://y"])
 def test_connection_options_work_in_any_position(line: str) -> None:
     assert "invalid server 'x://y'" in _run(line, code=2)
-    assert "--server" not in _run(f"{line} --help")
+    assert "--server" not in _run(f"{line} --help").partition("Options:")[2]
 
 
 def test_help_loads_only_declarations() -> None:

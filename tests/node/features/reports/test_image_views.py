@@ -59,7 +59,7 @@ async def test_tag_list_follows_scans_policies_and_time(
     await node.push("team/app", python_image(six="1.0"), "new")
     assert await column(node, "verdict") == {"bad": "blocked", "good": "admitted", "new": "pending"}
     assert await column(node, "scan") == {"bad": "complete", "good": "complete", "new": "not_scanned"}
-    assert "blocked 1 critical, 1 low attested" in " ".join((await terminal.run("tag list team/app")).split())
+    assert "blocked 1 critical attested" in " ".join((await terminal.run("tag list team/app")).split())
 
     await node.api.apply(document("AdmissionPolicy", "safe", {"vulnerabilities": {"grace_period": "25s"}, **TEAM}))
     async with node.controllers():

@@ -1,7 +1,10 @@
 """Tests for the commands `status` and `node list`."""
 
+from unittest.mock import AsyncMock
+
 import pytest
 
+from node.features.operations.members import status as api
 from node.features.operations.members.cli.status import format_status
 from node.features.operations.members.status import ClusterStatus, MemberRow
 from node.features.placement.copies.api import AffectedImage, BlobSafety
@@ -9,7 +12,9 @@ from tests.support.terminal import Terminal
 from tests.support.terminal import terminal as terminal  # noqa: PLC0414
 
 
-async def test_status_shows_what_the_caller_may_see(terminal: Terminal) -> None:
+async def test_status_shows_what_the_caller_may_see(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
+    # The in-process node has no metadata server that could confirm a quorum.
+    monkeypatch.setattr(api, "_confirm_quorum", AsyncMock(return_value=api._QuorumCheck(is_confirmed=True)))
     await terminal.log_in(await terminal.node.user("root", "admin"))
     assert "default_copies: 2" in await terminal.run("status")
     await terminal.node.admin.apply({"kind": "ClusterSettings", "name": "default", "spec": {"default_copies": 1}})

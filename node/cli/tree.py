@@ -147,8 +147,8 @@ class CommandGroup(click.Group):
         if takes_a_kind and not ctx.resilient_parsing:
             noun = "image" if ":" in words[1] else singular(words[1])
             if noun in _NOT_RESOURCES:
-                advice = _suggest(ctx, [noun, args[0]]) or f"`meridian {noun} --help`"
-                raise click.UsageError(f"{words[1]!r} is not a kind of resource. Use {advice}.", ctx)
+                command = _suggest(ctx, [noun, args[0]]) or f"`meridian {noun} --help`"
+                raise click.UsageError(f"{words[1]!r} is not a kind of resource. Use {command}.", ctx)
 
         try:
             return super().resolve_command(ctx, [name, *args[1:]])

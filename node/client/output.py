@@ -86,8 +86,11 @@ def show_fields(fields: Iterable[tuple[str, str]]) -> None:
 
 
 def show_table(columns: Sequence[str], rows: Sequence[Mapping[str, object]]) -> None:
-    """Print the result of `format_table`."""
-    click.echo("\n".join(format_table(columns, rows)))
+    """Print the result of `format_table`. On a terminal, a rule separates the header from the rows."""
+    lines = format_table(columns, rows)
+    if sys.stdout.isatty() and sys.stdout.encoding.lower() == "utf-8":
+        lines.insert(1, "\u2500" * max(map(len, lines)))
+    click.echo("\n".join(lines))
 
 
 def format_table(columns: Sequence[str], rows: Sequence[Mapping[str, object]]) -> list[str]:

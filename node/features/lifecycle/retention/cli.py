@@ -81,8 +81,9 @@ def run(  # noqa: PLR0913
     On a terminal, the command shows what it would remove and asks first. A script is not asked. If a repository would
     lose an unusual share of its tags and images, a script removes nothing and gets exit code 1, unless --yes is given.
 
-    In a dry run, a row without a tag is an untagged image, a child of an index, or a signature. To preview a policy
-    before you apply it, run `meridian apply -f FILE --dry-run`.
+    In a dry run, a row without a tag is an untagged image, a child of an index, or a signature.
+
+    `meridian apply -f FILE --dry-run` previews a policy before you apply it.
 
     \b
     Examples:

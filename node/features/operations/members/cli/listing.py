@@ -45,8 +45,8 @@ def list_members(client: ApiClient, as_json: bool) -> None:
 
     if as_json:
         members: dict[str, dict[str, object]] = {}
-        for report in (*leases.members, *versions.members, *status.members):
-            members.setdefault(report.member, {}).update(asdict(report))
+        for fields in map(asdict, (*leases.members, *versions.members, *status.members)):
+            members.setdefault(fields["member"], {}).update(fields)
         show_json(asdict(versions) | asdict(leases) | {"members": list(members.values()), "links": status.links})
     else:
         show_table(_COLUMNS, [_row(member, status) for member in status.members])

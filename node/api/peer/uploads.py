@@ -16,7 +16,7 @@ from functools import partial
 from itertools import count
 
 from consensus.model.names import RepositoryName
-from node.api.oci.access import requester_of
+from node.api.oci.access import reauthenticate, requester_of
 from node.api.oci.context import Context
 from node.api.oci.routes import Endpoint, Route
 from node.errors import RegionDenied
@@ -48,6 +48,7 @@ def upload_tail_route(uploads: UploadTails) -> Route:
         if range_match is None:
             raise MalformedRequest("reading an upload requires a Range header of the form bytes=START-[END]")
 
+        await reauthenticate(context.access.authenticator, request)  # Routing sets no caller without an action.
         requester = requester_of(context, request, Purpose.REPLICATION)
         destination = ContentDestination(request.header(REGION_HEADER.encode()) or "")
         check = partial(context.registry.checks.authorize_read, requester, repository, destination=destination)

@@ -290,8 +290,8 @@ class TooManyDeletedBlobs(RuleViolated):
             f"{format_size(self.violation.usage)}, and the limit for those is {format_size(self.violation.limit)}. "
             "The space of an image returns when garbage collection erases it, which is the rollback window "
             f"({format_duration(self.rollback_window_seconds)}) plus gc_grace_seconds after its deletion. Deleting "
-            "more images does not help. An administrator can raise max_bytes, shorten rollback_window_seconds in the "
-            "HistoryPolicy, or erase deleted images with `meridian image purge`."
+            "more images does not help. An administrator can raise max_bytes, shorten history.rollback_window in "
+            "ClusterSettings, or erase deleted images with `meridian image purge`."
         )
 
 

@@ -210,11 +210,11 @@ def test_resource_examples_are_valid() -> None:
     ("markdown", "valid"),
     [
         (
-            "```yaml\n{kind: UpgradePolicy, name: default, spec: {}}\n---\n{kind: X, name: x, spec: {}}\n```",
+            "```yaml\n{kind: ClusterSettings, name: default, spec: {}}\n---\n{kind: X, name: x, spec: {}}\n```",
             [True, False],
         ),
-        ("1. Write:\n\n    ```yaml\n    {kind: UpgradePolicy, name: default, spec: {held: true}}\n    ```", [False]),
-        ("```sh\ncat > a.yaml <<'EOF'\n{kind: UpgradePolicy, spec: {}}\nEOF\n```", [False]),
+        ("1. Write:\n\n    ```yaml\n    {kind: ClusterSettings, name: default, spec: {held: true}}\n    ```", [False]),
+        ("```sh\ncat > a.yaml <<'EOF'\n{kind: ClusterSettings, spec: {}}\nEOF\n```", [False]),
     ],
 )
 def test_resource_check_on_examples(markdown: str, valid: list[bool]) -> None:

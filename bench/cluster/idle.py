@@ -30,10 +30,10 @@ from consensus.state.commands.base import Command
 from consensus.state.commands.blobs import BlobDescriptor, RecordBlobs
 from consensus.state.commands.manifests import PutManifest
 from consensus.system import clock
+from node.cluster.settings import ClusterSettings
 
 BLOBS_PER_IMAGE = 10
 GOAL_PERCENT = 3
-SETTINGS = {**PRODUCTION_SETTINGS, "cluster.default_copies": None}
 
 CpuPercent = dict[str, float]  # The percentage of one core, by the name of the process.
 
@@ -116,7 +116,8 @@ async def sample(cluster: ProcessCluster, seconds: float) -> dict[str, CpuPercen
 async def measure(directory: Path, blobs: int, *, settle_seconds: float, seconds: float) -> dict[str, CpuPercent]:
     """Start a cluster with this many blobs in `directory`, and return the CPU use of each member."""
     started = clock.monotonic()
-    with loopback_cluster(directory, settings=SETTINGS, relayed=(), prefix=KILL_ON_PARENT_EXIT) as cluster:
+    with loopback_cluster(directory, settings=PRODUCTION_SETTINGS, relayed=(), prefix=KILL_ON_PARENT_EXIT) as cluster:
+        cluster.default_copies = ClusterSettings().default_copies
         try:
             await cluster.start()
             if blobs:

@@ -34,6 +34,7 @@ BLOB_BYTES = 1000
 FILL_CLIENTS = 8
 CLIENTS = 4
 IMAGES = 40
+NO_ROLLBACK = {"rollback_window": "0s"}
 GRACE_SECONDS = 8.0
 BASELINE_SECONDS = 40.0
 WINDOW_SECONDS = 5.0
@@ -139,7 +140,7 @@ def measure(directory: Path, blobs: int) -> GcResult:
     contents = [SyntheticBlob.create(f"unused {number}", BLOB_BYTES) for number in range(blobs)]
     with start(MERIDIAN, directory) as server:
         # Let garbage collection take the layers of deleted images, so that it competes with the clients' pushes.
-        _put_singleton(server.address, "HistoryPolicy", rollback_window="0s")
+        _put_settings(server.address, history=NO_ROLLBACK)
         load.run_concurrently(server.address, contents, _push, clients=FILL_CLIENTS)
         with BackgroundClients(server.address) as clients:
             deadline = clock.monotonic() + BASELINE_SECONDS
@@ -150,7 +151,7 @@ def measure(directory: Path, blobs: int) -> GcResult:
         baseline_p99 = clients.p99s()
 
     with start(MERIDIAN, directory) as server:
-        _put_singleton(server.address, "ClusterSettings", gc_grace=f"{GRACE_SECONDS}s")
+        _put_settings(server.address, history=NO_ROLLBACK, gc_grace=f"{GRACE_SECONDS}s")
         started = clock.monotonic()
         with BackgroundClients(server.address) as clients:
             while _deleted_blob_count(directory) < blobs:
@@ -159,10 +160,12 @@ def measure(directory: Path, blobs: int) -> GcResult:
         return GcResult(blobs, seconds, baseline_p99, clients.p99s())
 
 
-def _put_singleton(address: str, kind: str, **spec: float) -> None:
+def _put_settings(address: str, **spec: object) -> None:
     body = json.dumps({"spec": spec})
     with closing(load.connect(address)) as connection:
-        connection.request("PUT", f"/api/v1/resources/{kind}/default", body, {"Content-Type": "application/json"})
+        connection.request(
+            "PUT", "/api/v1/resources/ClusterSettings/default", body, {"Content-Type": "application/json"}
+        )
         oci.read_body(connection.getresponse(), 200)
 
 

@@ -66,6 +66,8 @@ class ProcessCluster:
     def __init__(self, cluster_id: str, nodes: dict[str, NodeProcess]) -> None:
         self.cluster_id = cluster_id
         self.nodes = nodes
+        self.default_copies = 1  # Most tests and benchmarks rely on a blob staying in the region of its push.
+        self._is_initialized = False
         self.relay = Links({})
         self.mounts: dict[str, LossyMount] = {}
         self.create_node: Callable[[str], NodeProcess] | None = None  # Set if nodes can be added.
@@ -133,21 +135,23 @@ class ProcessCluster:
         await self.wait_ready(*stopped)
 
     async def wait_ready(self, *names: str) -> None:
-        """Wait until the named nodes (by default, all) are ready. If all are named, wait for the cluster version too.
+        """Wait until the named nodes (by default, all) are ready. If all are named, `initialize` the cluster too.
 
         Raises:
             NodeNotReady: a node exited or did not become ready in time (raised in an `ExceptionGroup`), or the cluster
-                version was not raised.
+                refused its settings.
         """
         async with asyncio.TaskGroup() as group:
             for name in names or self.nodes:
                 group.create_task(self.nodes[name].wait_ready(READY_TIMEOUT_SECONDS))
-        deadline = monotonic() + READY_TIMEOUT_SECONDS
-        is_complete = set(names or self.nodes) == set(self.nodes)
-        while is_complete and not all(node.is_initialized() for node in self.nodes.values()):
-            if monotonic() > deadline:
-                raise NodeNotReady(f"the cluster version was not raised: {self.log_tails()}")
-            await asyncio.sleep(_POLL_SECONDS)
+        if set(names or self.nodes) == set(self.nodes):
+            await asyncio.to_thread(self.initialize)
+
+    def initialize(self) -> None:
+        """Set `default_copies` in the settings of the running cluster. Only the first call has an effect."""
+        if not self._is_initialized:
+            next(iter(self.nodes.values())).change_settings(default_copies=self.default_copies)
+            self._is_initialized = True
 
     async def wait_metadata_serving(self, name: str) -> None:
         """Wait, without a timeout, until the metadata server of a node that was just started is serving."""
@@ -323,7 +327,6 @@ def enroll_member(directory: Path, authority: CertificateAuthority, peers: Mappi
         "cluster.members": tuple(f"{name}={raft}/{api.rpartition(':')[2]}" for name, (raft, api) in peers.items()),
         "cluster.bootstrap": next(iter(peers)),
         "cluster.role": "voter",
-        "cluster.default_copies": 1,  # Most tests and benchmarks rely on a blob staying in the region of its push.
         "cluster.ca": "tls/ca.crt",
         "cluster.certificate": "tls/node.crt",
         "cluster.key": "tls/node.key",

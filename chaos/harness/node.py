@@ -25,11 +25,10 @@ from chaos.harness.client import NO_TLS
 from chaos.harness.policy import replace_policy_request
 from chaos.harness.ports import free_addresses
 from consensus.model.policy import ReplicationPolicy
-from consensus.state.read.view import StateReader
 from consensus.system import linux
 from consensus.system.clock import monotonic
-from node.cluster.settings import initial_settings
 from node.config.schema import Config, NodeConfig
+from node.resources.singletons import with_resets
 from node.runtime.launch import API_SOCKET
 from node.supervisor.handles import runtime_directory
 
@@ -41,6 +40,7 @@ PRODUCTION_SETTINGS: Settings = {"node.gateways": 2}  # The production defaults 
 FAULT_TEST_SETTINGS: Settings = {**PRODUCTION_SETTINGS, **SHORT_LOG, "telemetry.access_log": False}
 KILL_ON_PARENT_EXIT = ("setpriv", "--pdeathsig=KILL")  # A prefix that ends a process with the thread that started it.
 READY_TIMEOUT_SECONDS = 60.0
+SETTINGS_PATH = "/resources/ClusterSettings/default"
 
 _SOURCE_ROOT = Path(__file__).resolve().parents[2]
 _UNINHERITED_VARIABLES = ("MERIDIAN_", "PROMETHEUS_", "COVERAGE_")  # Measuring coverage would slow the node down.
@@ -93,7 +93,6 @@ class NodeProcess:
         self._source_root = source_root or _SOURCE_ROOT
         self.environment = dict(environment or {})
         self._log_start = 0
-        self._is_initialized = False
         self._settings: dict[str, object] = {
             "node.data_dir": str(self.data_dir),
             "node.runtime_dir": str(self.runtime_dir),
@@ -139,14 +138,13 @@ class NodeProcess:
         self.wait_for("node_serving")
 
     async def wait_ready(self, seconds: float = READY_TIMEOUT_SECONDS) -> None:
-        """Wait until /readyz returns 200, and until a standalone node has raised its cluster version.
+        """Wait until /readyz returns 200.
 
         Raises:
             NodeNotReady: the node exited, or was not ready within `seconds`.
         """
         assert self.process is not None
         deadline = monotonic() + seconds
-        is_member = "cluster.members" in self._settings
         async with httpx.AsyncClient(timeout=5.0, trust_env=False, verify=NO_TLS) as client:
             while monotonic() < deadline:
                 if self.process.poll() is not None:
@@ -155,21 +153,10 @@ class NodeProcess:
                     response = await client.get(f"http://{self.admin_address}/readyz")
                 except httpx.TransportError:
                     response = None
-                if response is not None and response.status_code == 200 and (is_member or self.is_initialized()):
+                if response is not None and response.status_code == 200:
                     return
                 await asyncio.sleep(_POLL_SECONDS)
         raise NodeNotReady(f"the node was not ready within {seconds} s: {self.log_tail()}")
-
-    def is_initialized(self) -> bool:
-        """Return whether the node, which must be serving, has the initial settings of its cluster.
-
-        A new cluster records them just after it has started, which adds an event. Once that has happened, this method
-        no longer reads the node's disk, which may be faulty.
-        """
-        if not self._is_initialized:
-            with contextlib.closing(StateReader(self.data_dir / "state")) as reader, reader.snapshot() as txn:
-                self._is_initialized = initial_settings(txn) is not None
-        return self._is_initialized
 
     def kill(self) -> None:
         """Send SIGKILL to every process of the node and wait until all have exited. A stopped node is left alone."""
@@ -200,7 +187,6 @@ class NodeProcess:
         """Kill the node and delete its data directory, as if its disk were replaced. Its configuration is kept."""
         self.kill()
         shutil.rmtree(self.data_dir)
-        self._is_initialized = False
 
     def freeze(self) -> None:
         """Send SIGSTOP to every process of the node. The processes stay alive but do nothing until `thaw`."""
@@ -278,6 +264,20 @@ class NodeProcess:
     def apply(self, *documents: Mapping[str, Any]) -> None:
         """Create or replace resources, which must succeed."""
         self._apply({"resources": documents})
+
+    def change_settings(self, **fields: Any) -> None:
+        """Replace some fields or whole sections of ClusterSettings, and keep the others. This waits for a leader."""
+        deadline = monotonic() + READY_TIMEOUT_SECONDS
+        while True:
+            response = self.api(SETTINGS_PATH)
+            if response.status_code in (200, 404):
+                current = response.json().get("spec", {})
+                response = self.api(SETTINGS_PATH, {"spec": with_resets(current, current | fields)}, method="PUT")
+            if response.is_success:
+                return
+            if response.status_code != 503 or monotonic() > deadline:
+                raise NodeNotReady(f"the settings were not changed: {response.status_code} {response.text}")
+            time.sleep(_POLL_SECONDS)
 
     def set_policy(self, policy: ReplicationPolicy | Mapping[str, Any]) -> None:
         """Replace the replication policy, which must succeed."""

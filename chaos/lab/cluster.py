@@ -48,7 +48,7 @@ class LabSettings:
 
     `wal` holds settings of the `[wal]` section. `data` maps a region to the directory under which its node
     stores data; the other regions use the lab's directory. `environment` holds extra environment variables, and
-    `access_log` enables request logging. `default_copies` is `cluster.default_copies`. `dns` gives each region a name
+    `access_log` enables request logging. `default_copies` goes into ClusterSettings. `dns` gives each region a name
     server for the global name. With the `engine` etcd, each region also has an etcd member. With `volumes`, each
     node's data is on a file system of its own if that is possible, so that a drill can fill it.
     """
@@ -237,6 +237,7 @@ def create_lab(
         }
 
         cluster = Lab(lab_id, topology, wan, authority.cluster_id, nodes)
+        cluster.default_copies = settings.default_copies
         cluster.no_volume_reason = no_volume_reason
         if isinstance(wan, EtcdWan):
             cluster.etcd = LabEtcd(topology, wan, work_dir, _lab_id_prefix(lab_id))
@@ -286,7 +287,6 @@ def _create_node(
         "telemetry.access_log": lab_settings.access_log,
         "cluster.congestion_control": congestion,
         **enroll_member(directory, authority, peer_addresses),
-        "cluster.default_copies": lab_settings.default_copies,
         **lab_settings.wal,
     }
     return NodeProcess(

@@ -44,7 +44,7 @@ from chaos.lab.faults import LabFault, LabFaults
 from chaos.lab.nameservers import GLOBAL_NAME, dns_unavailable_reason
 from chaos.lab.topology import Topology
 from chaos.lab.wan import REGISTRY_PORT, WanKind
-from node.config.schema import ClusterConfig
+from node.cluster.settings import ClusterSettings
 
 _STOP_TIMEOUT_SECONDS = 30.0
 _RESPONSE_TIMEOUT_SECONDS = _STOP_TIMEOUT_SECONDS + 15.0
@@ -70,7 +70,7 @@ async def serve(
 
     lab_id = token_hex(16)
     no_dns = dns_unavailable_reason(kind)
-    copies = ClusterConfig().default_copies
+    copies = ClusterSettings().default_copies
     settings = LabSettings(default_copies=copies, dns=not no_dns, engine=engine, volumes=kind == "namespaces")
     with (
         contextlib.suppress(asyncio.CancelledError),

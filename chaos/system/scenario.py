@@ -74,8 +74,13 @@ def lifecycle_rules(public_key: str, *, durable: bool) -> list[Json]:
     every_repository = {"repositories": ["**"], "interval": "5s", "max_removed_percent": 100}
     builds = {"tags": [f"{BUILD_PREFIX}*"], "keep_last": KEEP_LAST, "remove_untagged_after": f"{ROLLBACK_SECONDS}s"}
     rules = [
-        resource("ClusterSettings", "default", default_copies=2, gc_grace=f"{GC_GRACE_SECONDS}s"),
-        resource("HistoryPolicy", "default", rollback_window=f"{ROLLBACK_SECONDS}s", event_retention="5m"),
+        resource(
+            "ClusterSettings",
+            "default",
+            default_copies=2,
+            gc_grace=f"{GC_GRACE_SECONDS}s",
+            history={"rollback_window": f"{ROLLBACK_SECONDS}s", "event_retention": "5m"},
+        ),
         resource("RetentionPolicy", "builds", **builds, **every_repository),
         resource("RetentionPolicy", "age", tags=[FIXED_TAG], keep_younger_than="7d", **every_repository),
         resource("ResidencyRule", "vault", repositories=["vault/**"], denied_regions=[DENIED_REGION]),

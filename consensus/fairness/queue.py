@@ -206,7 +206,7 @@ class ProposalQueue:
         if events_delay > MAX_DELAY_SECONDS:
             raise HistoryFull(
                 f"the event history is nearly full and {share} has made too many of its changes, so it can make the "
-                f"next one in {math.ceil(events_delay)} s. An administrator can raise max_events in the HistoryPolicy."
+                f"next one in {math.ceil(events_delay)} s. An administrator can raise max_events in ClusterSettings."
             )
         return max(time_delay, events_delay)
 

@@ -1,4 +1,4 @@
-"""The history policy: how long events are kept, and how far back tags can be rolled."""
+"""The section `history` of the cluster's settings: how long events and deleted images are kept."""
 
 from __future__ import annotations
 
@@ -8,13 +8,12 @@ from msgspec import Meta
 
 from consensus.model.spec import ResourceSpec
 
-HISTORY_POLICY_KIND = "HistoryPolicy"
 DAY_SECONDS = 86_400
 MAX_SECONDS = 3660 * DAY_SECONDS
 
 
-class HistoryPolicy(ResourceSpec, frozen=True):
-    """The limits on the history that the cluster keeps. Without this resource, the defaults apply."""
+class HistorySettings(ResourceSpec, frozen=True):
+    """The limits on the history that the cluster keeps."""
 
     rollback_window_seconds: Annotated[
         int,
@@ -36,6 +35,5 @@ class HistoryPolicy(ResourceSpec, frozen=True):
     def __post_init__(self) -> None:
         if self.event_retention_seconds < self.rollback_window_seconds:
             raise ValueError(
-                f"event_retention_seconds must be at least rollback_window_seconds ({self.rollback_window_seconds}), "
-                "because a rollback reads the events"
+                "event_retention must be at least as long as rollback_window, because a rollback reads the events"
             )

@@ -16,6 +16,7 @@ import msgspec
 from msgspec import Meta
 
 from consensus.model import globs
+from consensus.model.history import HistorySettings
 from consensus.model.manifest import MAX_INTEGER
 from consensus.model.names import Digest
 from consensus.model.projects import project_of
@@ -29,6 +30,9 @@ RULE_KINDS = (TAG_RULE_KIND, QUOTA_KIND)
 PIN_KIND = "Pin"
 AUTOMATIC_PIN_PREFIX = "auto-"  # Of the pins that were not applied as resources. Only those are deleted on expiry.
 SETTINGS_KIND = "ClusterSettings"
+# These sections have mod indexes of their own, as kinds do, so other settings do not invalidate work based on them.
+HISTORY_SETTINGS = f"{SETTINGS_KIND}.history"
+SCAN_SETTINGS = f"{SETTINGS_KIND}.scan"
 RETENTION_KIND = "RetentionPolicy"
 
 RepositoryGlobs = Annotated[
@@ -153,6 +157,7 @@ class ProjectSettings(ResourceSpec, frozen=True, forbid_unknown_fields=False):
 
     default_quota: DefaultQuota | None = None
     require_project: bool = False
+    history: HistorySettings = HistorySettings()
 
 
 class Pin(ResourceSpec, frozen=True):

@@ -1,54 +1,101 @@
-"""The settings that apply to the whole cluster (decision 58).
-
-A setting has the value in the `ClusterSettings` resource, or otherwise its initial value. The leader records the
-initial values once, from the members' configuration files (`node.features.placement.settings`). That record is an
-internal resource, so neither `delete` nor `apply --prune` removes it. Until it exists, a member uses its own file.
-"""
+"""The settings that apply to the whole cluster, which are in the `ClusterSettings` resource (decision 58)."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Collection
 from typing import Annotated
 
 import msgspec
 from msgspec import Meta
 
 from consensus.model import rules
+from consensus.model.globs import RepositoryGlob
+from consensus.model.history import HistorySettings
 from consensus.model.rules import DefaultQuota
-from consensus.model.spec import ResourceSpec
+from consensus.model.spec import ResourceSpec, choices_from
 from consensus.state.read.rows import ResourceRows
 from consensus.state.read.view import ReadTxn
-from node.config.schema import Config
-from node.schemas.base import Schema
 
 SETTINGS_KIND = rules.SETTINGS_KIND
-INITIAL_SETTINGS_KIND = "InitialSettings"
-SETTINGS_KINDS = (SETTINGS_KIND, INITIAL_SETTINGS_KIND)
+
+_GIB = 1024**3
+
+
+class ScannerSettings(ResourceSpec, frozen=True):
+    """The settings of the built-in scanner."""
+
+    repositories: Annotated[
+        Annotated[tuple[RepositoryGlob, ...], Meta(max_length=64)] | None,
+        Meta(description="The repositories to scan on push. The default is all, once the cluster has advisories."),
+    ] = None
+    store_sbom: Annotated[bool, Meta(description="Whether to attach a CycloneDX SBOM to each scanned image.")] = True
+    use_syft: Annotated[bool, Meta(description="Whether to use syft as well, if the members have it.")] = True
+    timeout_seconds: Annotated[float, Meta(ge=1, le=86_400, description="The time limit for one image.")] = 900
+    max_memory_bytes: Annotated[
+        int, Meta(ge=_GIB // 4, le=1024 * _GIB, description="The memory limit of the scanning process.")
+    ] = 2 * _GIB
+    max_unpacked_bytes: Annotated[
+        int,
+        Meta(ge=1024, le=2**50, description="The limit on the uncompressed size of one layer."),
+        Meta(title="Maximum size of an unpacked layer"),
+    ] = 20 * _GIB
+    max_advisory_age_seconds: Annotated[
+        int,
+        Meta(ge=1, le=10**9, description="The age at which advisories are reported as stale. No image is refused."),
+    ] = 5 * 86_400
+
+
+class UpgradeSettings(ResourceSpec, frozen=True):
+    """The operator's control over the cluster version. By default, the version is raised automatically."""
+
+    hold: Annotated[
+        bool,
+        Meta(description="Whether to keep the current cluster version, so that upgraded members can be rolled back."),
+        Meta(title="Hold the cluster version"),
+    ] = False
+
+
+class AnomalySettings(ResourceSpec, frozen=True):
+    """The settings for the detection of unusual activity."""
+
+    enabled: Annotated[bool, Meta(description="Whether to learn from activity and report what is unusual.")] = True
+    learning_seconds: Annotated[
+        int,
+        Meta(ge=0, le=90 * 86_400, description="How long activity is observed before it counts as normal."),
+        Meta(title="Learning period"),
+    ] = 7 * 86_400
+    ignored_principals: Annotated[
+        tuple[str, ...],
+        Meta(max_length=256, description="Principals that are never reported, such as `robot:mirror`."),
+        choices_from("subjects"),
+        Meta(title="Ignored accounts"),
+    ] = ()
 
 
 class ClusterSettings(ResourceSpec, frozen=True, kw_only=True):
     """The settings of the whole cluster.
 
-    If `default_copies` or `gc_grace` is left out, it has its initial value, which the cluster took from the
-    members' configuration files when it was created. Unless those files said otherwise, that is two copies and one day.
+    A document must have every field that is set now, so that a change of one setting cannot reset another. `null`
+    resets a field or a section to its default.
     """
 
     default_copies: Annotated[
-        Annotated[int, Meta(ge=1, le=32)] | None,
+        int,
+        Meta(ge=1, le=32),
         Meta(
             description="The number of regions to which blobs are copied if no DurabilityRule matches "
             "their repository. 1 switches default copies off."
         ),
-    ] = None
+    ] = 2
     gc_grace_seconds: Annotated[
-        Annotated[float, Meta(ge=0, le=10 * 365 * 86400)] | None,
+        float,
+        Meta(ge=0, le=10 * 365 * 86400),
         Meta(
             description="The time after which garbage collection deletes a blob that no manifest references. "
-            "0 disables garbage collection."
+            "0s disables garbage collection."
         ),
         Meta(title="Delay of garbage collection"),
-    ] = None
+    ] = 86_400.0
     default_quota: Annotated[
         DefaultQuota | None,
         Meta(
@@ -59,61 +106,24 @@ class ClusterSettings(ResourceSpec, frozen=True, kw_only=True):
     require_project: Annotated[
         bool, Meta(description="Whether a Project resource must exist before anything is added to its repositories.")
     ] = False
-
-
-class SettingValues(Schema, frozen=True):
-    """A value for every field of ClusterSettings that has an initial value."""
-
-    default_copies: int
-    gc_grace_seconds: float
-
-    @classmethod
-    def from_config(cls, config: Config) -> SettingValues:
-        """Return the values in a node's configuration."""
-        return cls(config.cluster.default_copies, config.gc.grace_seconds)
-
-    @classmethod
-    def safest(cls, candidates: Collection[SettingValues]) -> SettingValues:
-        """Return the most copies and the longest grace period. A grace period of 0 never ends."""
-        grace_periods = [values.gc_grace_seconds for values in candidates]
-        return cls(
-            default_copies=max(values.default_copies for values in candidates),
-            gc_grace_seconds=max(grace_periods, key=lambda seconds: seconds or math.inf),
-        )
-
-    def overridden_by(self, spec: ClusterSettings) -> SettingValues:
-        """Return these values with the fields that the resource sets."""
-        return SettingValues(
-            default_copies=self.default_copies if spec.default_copies is None else spec.default_copies,
-            gc_grace_seconds=self.gc_grace_seconds if spec.gc_grace_seconds is None else spec.gc_grace_seconds,
-        )
+    history: Annotated[HistorySettings, Meta(description="How long deleted images and events are kept.")] = (
+        HistorySettings()
+    )
+    scan: Annotated[ScannerSettings, Meta(description="The settings of the built-in scanner.")] = ScannerSettings()
+    upgrade: Annotated[UpgradeSettings, Meta(description="When the cluster version is raised.")] = UpgradeSettings()
+    anomalies: Annotated[AnomalySettings, Meta(description="The detection of unusual activity.")] = AnomalySettings()
 
     def capped_by_grace(self, seconds: float) -> float:
         """Return `seconds`, or the grace period if that is shorter and garbage collection is enabled."""
         return min(seconds, self.gc_grace_seconds or math.inf)
 
 
-def current_settings(config: Config, txn: ReadTxn) -> SettingValues:
-    """Return the values that are in effect."""
-    initial = initial_settings(txn) or SettingValues.from_config(config)
-    return initial.overridden_by(applied_settings(txn))
-
-
-def applied_settings(txn: ReadTxn) -> ClusterSettings:
-    """Return the resource, or an empty one if it does not exist."""
+def current_settings(txn: ReadTxn) -> ClusterSettings:
+    """Return the settings that are in effect."""
     return txn.compiled((SETTINGS_KIND,), decode_settings)
 
 
-def initial_settings(txn: ReadTxn) -> SettingValues | None:
-    """Return the initial values, or None if they have not been recorded yet."""
-    return txn.compiled((INITIAL_SETTINGS_KIND,), _decode_initial)
-
-
 def decode_settings(rows: ResourceRows) -> ClusterSettings:
-    """Decode the stored resource, or return an empty one if there is no row."""
+    """Decode the stored resource, or return the defaults if there is no row."""
     specs = (msgspec.json.decode(spec, type=ClusterSettings) for _, _, spec in rows)
     return next(specs, ClusterSettings())
-
-
-def _decode_initial(rows: ResourceRows) -> SettingValues | None:
-    return next((msgspec.json.decode(spec, type=SettingValues) for _, _, spec in rows), None)

@@ -325,20 +325,6 @@ class StorageConfig(ConfigSection, frozen=True):
     ] = ()
 
 
-class GcConfig(ConfigSection, frozen=True):
-    """Garbage collection of unreferenced blobs."""
-
-    grace_seconds: Annotated[
-        float,
-        Meta(ge=0, le=10 * 365 * 86400),
-        Meta(
-            description="The initial value of gc_grace_seconds in the ClusterSettings resource. It is read only once, "
-            "when a new cluster or standalone node first starts. The longest time of "
-            "any member is taken, and 0, which disables garbage collection, counts as the longest."
-        ),
-    ] = 86400.0
-
-
 class WalConfig(ConfigSection, frozen=True):
     """The write-ahead log (WAL) that stores metadata changes."""
 
@@ -392,15 +378,6 @@ class ClusterConfig(ConfigSection, frozen=True):
             "has fewer than three. A node that replaces a member takes over that member's role."
         ),
     ] = "auto"
-    default_copies: Annotated[
-        int,
-        Meta(ge=1, le=32),
-        Meta(
-            description="The initial value of default_copies in the ClusterSettings resource. It is read only once, "
-            "when a new cluster or standalone node first starts. The highest value "
-            "of any member is taken."
-        ),
-    ] = 2
     ca: Annotated[str, Meta(description="The path of a PEM file with the certificate of the cluster's CA.")] = ""
     certificate: Annotated[
         str,
@@ -499,7 +476,6 @@ class Config(ConfigSection, frozen=True):
     outbound: OutboundConfig = OutboundConfig()
     limits: LimitsConfig = LimitsConfig()
     storage: StorageConfig = StorageConfig()
-    gc: GcConfig = GcConfig()
     s3: S3Config = S3Config()
     azure: AzureConfig = AzureConfig()
     gcs: GcsConfig = GcsConfig()

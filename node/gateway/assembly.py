@@ -177,7 +177,7 @@ def _create_services(
         keyring=keyring,
         this_member=cluster.this_member,
         cluster=cluster,
-        impact=ImpactEstimator(IMPACT_CHECKS, config, cluster),
+        impact=ImpactEstimator(IMPACT_CHECKS, cluster),
     )
 
     return Services(

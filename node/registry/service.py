@@ -133,7 +133,6 @@ class Registry:
         self._access = BlobAccess(views, blobs, self._remote_blobs, health, config.node)
         self.redirect_url = self._access.redirect_url
         self._config = config.registry
-        self._read_settings = partial(current_settings, config)
         self._name = config.node.name
         self._region = config.node.region
         self._manifest_cache = ManifestCache(config.limits.manifest_cache_bytes)
@@ -493,7 +492,7 @@ class Registry:
         This becomes true only halfway through the grace period, so that a slow push does not have to start over on
         every retry. It becomes true earlier if the remaining time would be shorter than a manifest may wait for copies.
         """
-        keep_seconds = self._read_settings(txn).gc_grace_seconds
+        keep_seconds = current_settings(txn).gc_grace_seconds
         push_wait_seconds = grace_seconds(txn, 0.0)
         threshold_seconds = min(keep_seconds / 2, grace_seconds(txn, keep_seconds) - push_wait_seconds)
         return is_marked(txn, repository, digest, clock.cluster_ms() - int(1000 * threshold_seconds))

@@ -93,7 +93,7 @@ class CacheEvictor:
 
             started_at = clock.monotonic()
             await self._run_round(read_local)
-            settings = await read_local(partial(current_settings, self._config))
+            settings = await read_local(current_settings)
             await asyncio.sleep(max(settings.capped_by_grace(SCAN_INTERVAL_SECONDS), clock.monotonic() - started_at))
 
     async def record_reads(self, digests: Sequence[Digest]) -> None:
@@ -134,7 +134,7 @@ class CacheEvictor:
         return latest_cursor(txn) if has_rules else None
 
     def _min_age_seconds(self, txn: ReadTxn) -> float:
-        settings = current_settings(self._config, txn)
+        settings = current_settings(txn)
         return grace_seconds(txn, settings.capped_by_grace(MIN_AGE_SECONDS))
 
     async def _is_caught_up(self) -> bool:

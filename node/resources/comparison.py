@@ -24,7 +24,6 @@ from node.units import format_count
 
 if TYPE_CHECKING:
     from node.cluster.client import ClusterClient
-    from node.config.schema import Config
 
 MAX_EXAMPLES = 3
 MAX_REASONS = 10
@@ -84,7 +83,6 @@ class Comparison:
     after: ReadTxn
     writes: Sequence[ResourceWrite]
     caller: Caller
-    config: Config
     prefixes: Sequence[str]
     regions: frozenset[str]
     deadline: float

@@ -24,7 +24,6 @@ from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.access import ALL_REPOSITORIES, Action, Caller
 from node.cluster.client import ClusterClient
-from node.config.schema import Config
 from node.resources.comparison import Comparison, ImpactCheck
 from node.schemas.impact import Consequence, EffectType, Impact
 
@@ -41,9 +40,8 @@ log = logging.getLogger(__name__)
 class ImpactEstimator:
     """The previews of one gateway. Shares take turns on one thread, and administrators have another."""
 
-    def __init__(self, checks: Sequence[ImpactCheck], config: Config, cluster: ClusterClient) -> None:
+    def __init__(self, checks: Sequence[ImpactCheck], cluster: ClusterClient) -> None:
         self._checks = checks
-        self._config = config
         self._cluster = cluster
         self._open = Counter[str]()
         self._turns = WeakValueDictionary[str, asyncio.Lock]()
@@ -109,7 +107,6 @@ class ImpactEstimator:
                         after=after,
                         writes=writes,
                         caller=caller,
-                        config=self._config,
                         prefixes=_disjoint_prefixes(scope),
                         regions=regions,
                         deadline=clock.monotonic() + seconds,

@@ -110,7 +110,8 @@ class ResourceKind(Generic[S]):
         name: The name in documents, in CamelCase.
         spec_type: The type of the spec. Its docstring describes the kind.
         since: The lowest cluster version that allows the kind.
-        singleton: Whether the kind has at most one resource, whose name is "default".
+        singleton: Whether the kind has at most one resource, whose name is "default". Each of its fields needs a
+            default. It is never pruned, and only `null` resets a field (see `node.resources.singletons`).
         max_count: The maximum number of cluster-wide resources of this kind.
         max_per_project: The maximum number in each project. With 0, a resource cannot belong to a project.
         selects_repositories: Whether the field `repositories`, if there is one, says what the resource acts on. In a

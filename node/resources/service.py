@@ -31,6 +31,7 @@ from node.resources.impact import ImpactEstimator
 from node.resources.keys import Keyring
 from node.resources.kinds import HIDDEN_FIELD, ORIGIN_FIELD, KindGroup, ResourceKind, Review
 from node.resources.plan import Key, Plan, Pruning, Wanted, read_plan
+from node.resources.singletons import omitted_fields
 from node.resources.validation import find_kind, validate
 from node.runtime.pacing import paced
 from node.schemas.resources import MANUAL_OWNER, ApplyRequest, ApplyResult, ResourceChange, ResourceDocument
@@ -218,6 +219,8 @@ class ResourceService:
             self._authorize_change(caller, key, entry, stored)
             if not (self.kinds[key.kind].is_account and revocations.only_disables(entry, stored)):
                 _check_preconditions(entry, stored)
+            if stored and self.kinds[key.kind].singleton:
+                _check_nothing_is_omitted(entry, self.to_document(stored))
             origins.check_origin(entry, stored, caller)
             if stored is None and entry.document.expected_repositories is not None:
                 await self._read(partial(origins.check_repositories, entry))
@@ -303,6 +306,9 @@ class ResourceService:
             project, _ = split_name(key.name)
             is_pruned_project = key.kind == PROJECT_KIND and key.name == pruning.project
             if key in wanted or is_pruned_project or not pruning.selects(project, stored.owner):
+                continue
+            if self.kinds[key.kind].singleton:
+                plan.warnings.append(f"{key.kind} {key.name} is not pruned; to reset a field, set it to null")
                 continue
             if pruning.lacks_owner:
                 message = "every document names an owner, but pruning would delete the resources that have none"
@@ -542,6 +548,17 @@ def _check_preconditions(entry: Wanted, stored: StoredResource | None) -> None:
         if stored and document.version:
             message += f", because {stored.actor} has changed it in the meantime"
         raise Conflict(entry.problem(message, "version"))
+
+
+def _check_nothing_is_omitted(entry: Wanted, current: ResourceDocument) -> None:
+    omitted = ", ".join(omitted_fields(current.spec, entry.document.spec))
+    if omitted:
+        change = "deleting it" if entry.spec is None else "this document"
+        message = (
+            f"{change} would reset {omitted}. Keep each field that is set now, or reset it with null; "
+            f"`meridian edit {current.kind}` starts from the current values"
+        )
+        raise InvalidRequest(entry.problem(message, "spec"))
 
 
 def _review_problem(message: str, entries: list[Wanted]) -> Problem:

@@ -15,6 +15,7 @@ from consensus.model.projects import PROJECT_KIND, PROJECT_PATTERN, is_within, r
 from node.config.unit_fields import parse_spec, spec_field_name
 from node.errors import InvalidRequest, NotFound, Problem
 from node.resources.kinds import SINGLETON_NAME, ResourceKind
+from node.resources.singletons import without_resets
 from node.schemas.resources import ResourceDocument
 
 MAX_SPEC_BYTES = 64 * 1024
@@ -50,6 +51,8 @@ def validate(
         raise InvalidRequest(Problem(f"a cluster has one {kind.name}, which must be named {SINGLETON_NAME}", "name"))
 
     given_spec = document.spec
+    if kind.singleton:
+        given_spec = without_resets(given_spec, kind.effective_spec({}))
     if document.project:
         _check_project_is_allowed(kind)
         if kind.has_selector and "repositories" not in given_spec:

@@ -87,7 +87,6 @@ RESTARTS: Mapping[str, Mapping[str, frozenset[str]]] = {
         "cache_max_bytes": REPLICATOR,
         "backup_destinations": NODE,
     },
-    "gc": {"grace_seconds": REPLICATOR},
     "s3": {
         "bucket": NODE,
         "endpoint": NODE,
@@ -119,7 +118,6 @@ RESTARTS: Mapping[str, Mapping[str, frozenset[str]]] = {
         "members": NODE,
         "bootstrap": NODE,
         "role": NODE,
-        "default_copies": NO_EXTRA,
         "ca": NODE,
         "certificate": NODE,
         "key": NODE,

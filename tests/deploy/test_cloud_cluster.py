@@ -150,9 +150,6 @@ def test_garbage_is_collected_in_every_cloud(cluster: ProcessCluster, services: 
         eventually(lambda: all({kept, deleted} <= digests_in(service) for service in services.values()))
         assert client.delete(f"/v2/team/app/manifests/{digest_of(manifest)}").status_code == 202
 
-    node.apply(
-        {"kind": "HistoryPolicy", "name": "default", "spec": {"rollback_window": "0s"}},
-        {"kind": "ClusterSettings", "name": "default", "spec": {"gc_grace": "10s"}},
-    )
+    node.change_settings(gc_grace="10s", history={"rollback_window": "0s"})
     eventually(lambda: not any(deleted in digests_in(service) for service in services.values()), 180)
     assert all(kept in digests_in(service) for service in services.values())

@@ -17,6 +17,7 @@ from node.management.operation import PREFIX
 from node.management.services import Services
 from node.resources.keys import Keyring
 from node.resources.kinds import ResourceKind
+from node.resources.singletons import with_resets
 from node.telemetry.audit import Auditor, no_audit
 from tests.support.gateway.node import InProcessNode, healthy, in_process_node
 
@@ -53,6 +54,12 @@ class ManagedNode:
     async def apply(self, *documents: Json, **options: Any) -> Json:
         """Apply resources, which must succeed, and return the result."""
         return _body(await self.try_apply(*documents, **options))
+
+    async def change_settings(self, **fields: Any) -> Json:
+        """Replace some fields or whole sections of ClusterSettings, keep the others, and return the result."""
+        response = await self.client.get("/resources/ClusterSettings/default")
+        current = response.json().get("spec", {})
+        return await self.apply(document("ClusterSettings", "default", with_resets(current, current | fields)))
 
     async def try_apply(self, *documents: Json, **options: Any) -> httpx.Response:
         """Apply resources and return the response, whatever its status."""

@@ -43,7 +43,7 @@ def running_node(
     try:
         if start:
             node.start_and_wait()
-            eventually(node.is_initialized)
+            node.wait_for("controllers_started")
         yield node
     finally:
         node.kill()
@@ -82,7 +82,7 @@ def running_cluster(  # noqa: PLR0913
         for node in cluster.nodes.values():
             node.start()
         wait_until_ready(*cluster.nodes.values())
-        eventually(lambda: all(node.is_initialized() for node in cluster.nodes.values()))
+        cluster.initialize()
         eventually(lambda: all(len(_recorded_stores(node)) >= len(cluster.nodes) for node in cluster.nodes.values()))
         yield cluster
 

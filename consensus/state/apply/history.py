@@ -17,10 +17,9 @@ from typing import NamedTuple
 import msgpack
 from msgspec.structs import replace
 
-from consensus.model.history import HISTORY_POLICY_KIND
 from consensus.model.manifest import MAX_INTEGER, ManifestFacts
 from consensus.model.names import Digest, RepositoryName, Tag
-from consensus.model.rules import attachment_subject
+from consensus.model.rules import HISTORY_SETTINGS, attachment_subject
 from consensus.model.shares import is_limited
 from consensus.state.apply import events, gc, manifests, removal, resources, tags
 from consensus.state.apply.context import ApplyContext, StoredRepository, find_repository, repository_by_id
@@ -369,7 +368,7 @@ def _restore_manifests(
 
 def expire_manifests(ctx: ApplyContext, command: ExpireManifests) -> CommandResult:
     """Remove a batch of the oldest deleted manifests, which releases their blobs for garbage collection."""
-    if resources.kind_mod_index(ctx, HISTORY_POLICY_KIND) != command.policy_version:
+    if resources.kind_mod_index(ctx, HISTORY_SETTINGS) != command.policy_version:
         return resources.conflict(ctx)
 
     query = (
@@ -393,7 +392,7 @@ def expire_manifests(ctx: ApplyContext, command: ExpireManifests) -> CommandResu
 
 def trim_events(ctx: ApplyContext, command: TrimEvents) -> CommandResult:
     """Remove the oldest events. The last of them stays in the table as the anchor of the hash chain."""
-    if resources.kind_mod_index(ctx, HISTORY_POLICY_KIND) != command.policy_version:
+    if resources.kind_mod_index(ctx, HISTORY_SETTINGS) != command.policy_version:
         return resources.conflict(ctx)
     ctx.write("DELETE FROM events WHERE cursor < min(?, (SELECT max(cursor) FROM events))", command.upto)
     events.forget_trimmed(ctx)

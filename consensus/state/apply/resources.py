@@ -15,7 +15,7 @@ from consensus.errors import DECODE_ERRORS
 from consensus.model.merges import ResourceMerge
 from consensus.model.projects import NO_PROJECT, PROJECT_KIND, project_of_resource
 from consensus.model.resource_index import StoredResource
-from consensus.model.rules import ENFORCED_SPECS, QUOTA_KIND
+from consensus.model.rules import ENFORCED_SPECS, HISTORY_SETTINGS, QUOTA_KIND, SCAN_SETTINGS, SETTINGS_KIND
 from consensus.state.apply import events, quotas, webhooks
 from consensus.state.apply.context import ApplyContext
 from consensus.state.commands.base import CommandResult, ResultReason, ResultStatus
@@ -60,7 +60,23 @@ def write_resources(ctx: ApplyContext, command: WriteResources) -> CommandResult
         _write(ctx, write)
         if write.kind in _ON_WRITE:
             _ON_WRITE[write.kind](ctx, write.name, old_spec, write.spec)
+        if write.kind == SETTINGS_KIND:
+            _touch_changed_settings(ctx, old_spec, write.spec)
     return ctx.done(ctx.index, created=bool(changed))
+
+
+class _SettingsSections(msgspec.Struct, frozen=True):
+    history: msgspec.Raw = msgspec.Raw(b"{}")
+    scan: msgspec.Raw = msgspec.Raw(b"{}")
+
+
+def _touch_changed_settings(ctx: ApplyContext, old_spec: bytes | None, new_spec: bytes | None) -> None:
+    old = msgspec.json.decode(old_spec or b"{}", type=_SettingsSections)
+    new = msgspec.json.decode(new_spec or b"{}", type=_SettingsSections)
+    if old.history != new.history:
+        touch_section(ctx, HISTORY_SETTINGS, NO_PROJECT)
+    if old.scan != new.scan:
+        touch_section(ctx, SCAN_SETTINGS, NO_PROJECT)
 
 
 def _merged(write: ResourceWrite, merge: ResourceMerge | None, spec: bytes | None, owner: str) -> ResourceWrite | None:
@@ -83,7 +99,7 @@ def kind_mod_index(ctx: ApplyContext, kind: str) -> int:
 
 
 def touch_section(ctx: ApplyContext, kind: str, project: str) -> None:
-    """Raise the mod index of a project's resources of a kind, because they apply to other images now."""
+    """Raise the mod index of a project's resources of a kind, although none of them is written."""
     ctx.record_kind_change(kind, events.event_time(ctx))
     ctx.write(_WRITE_SECTION, kind, project, ctx.index, 0)
 

@@ -38,7 +38,7 @@ _SECURITY_SCHEMES = {
 
 def openapi_document(operations: Sequence[Operation[Any, Any]], kinds: Sequence[ResourceKind[Any]]) -> _Json:
     """Return the OpenAPI document."""
-    types = [ErrorResponse, ResourceDocument]
+    types: list[type] = [ErrorResponse, ResourceDocument]
     for operation in operations:
         types += [operation.request_type, operation.response_type]
     schemas, components = msgspec.json.schema_components(types, ref_template="#/components/schemas/{name}")

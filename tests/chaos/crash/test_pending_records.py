@@ -105,7 +105,7 @@ def intent_cluster(directory: Path, *, lossy: bool) -> Iterator[IntentCluster]:
         for node in cluster.nodes.values():
             node.start()
         wait_until_ready(*cluster.nodes.values())
-        eventually(lambda: all(node.is_initialized() for node in cluster.nodes.values()))
+        cluster.initialize()
         yield IntentCluster(cluster)
 
 

@@ -46,8 +46,6 @@ PLACEMENT = {
     "four/app": REGIONS,
     "five/app": REGIONS,
 }
-# Garbage collection removes unused blobs within a minute, so that the stores can match the policy exactly.
-SETTINGS = {region: {"gc.grace_seconds": 20} for region in REGIONS}
 
 
 def policy_for(placement: Mapping[str, Sequence[str]]) -> dict[str, Any]:
@@ -150,7 +148,9 @@ def blobs_in_state(node: NodeProcess) -> tuple[set[str], set[str]]:
 @pytest.mark.timeout(300 + 20 * KILLS)
 def test_placement_converges_after_kills_and_policy_changes(tmp_path: Path) -> None:
     seed = SEED + 1
-    with running_cluster(tmp_path, *REGIONS, gateways=2, settings=SETTINGS) as cluster:
+    with running_cluster(tmp_path, *REGIONS, gateways=2) as cluster:
+        # Garbage collection removes unused blobs within a minute, so that the stores can match the policy exactly.
+        cluster[REGIONS[0]].change_settings(gc_grace="20s")
         nodes = list(cluster.nodes.values())
         pusher, number = ImagePusher(nodes, seed), 0
         children = ("metadata", "gateway-0", "gateway-1")

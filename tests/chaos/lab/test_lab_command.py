@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import click.testing
+import httpx
 import pytest
 
 import chaos.harness.cluster
@@ -155,7 +156,8 @@ def test_node_commands_stop_start_and_replace_nodes(cli: LabCli) -> None:
     cli.start()
     left = cli.record()["regions"]["left"]  # This node has created the cluster.
     config = Path(left["config_file"])
-    assert "cluster.default_copies = 2" in config.read_text()
+    with httpx.Client(transport=httpx.HTTPTransport(uds=left["api_socket"])) as api:
+        assert api.get("http://localhost/api/v1/cluster/settings").json()["effective"]["default_copies"] == 2
     assert Path(left["api_socket"]).is_socket()
     assert "no region 'up'" in cli.fail("kill", "up")
     for verb, region in (("wipe", "left"), ("stop", "right"), ("kill", "top")):

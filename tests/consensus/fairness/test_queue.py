@@ -10,7 +10,7 @@ import pytest
 from consensus.errors import HistoryFull, LogBusy
 from consensus.fairness import queue as queue_module
 from consensus.fairness.queue import CONTENDED_SHARE_UNITS, ProposalQueue
-from consensus.model.history import HistoryPolicy
+from consensus.model.history import HistorySettings
 from consensus.model.names import Digest, RepositoryName, Tag
 from consensus.state.commands.base import Actor, Command
 from consensus.state.commands.blobs import DeleteBlob
@@ -114,7 +114,7 @@ async def test_share_that_fills_the_history_is_slowed_down_but_can_delete(clock:
     ],
 )
 def test_only_the_largest_shares_are_slowed_down(counts: dict[str, int], slowed: dict[str, float]) -> None:
-    assert slowed_shares(counts, HistoryPolicy(rollback_window_seconds=100_000, max_events=100_000)) == slowed
+    assert slowed_shares(counts, HistorySettings(rollback_window_seconds=100_000, max_events=100_000)) == slowed
 
 
 async def test_one_long_command_costs_more_than_short_ones_under_contention() -> None:

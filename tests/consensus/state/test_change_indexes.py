@@ -19,12 +19,11 @@ from msgspec.structs import replace
 from consensus.db import files
 from consensus.errors import CursorExpired, CursorUnknown
 from consensus.log.port import Entry
-from consensus.model.history import HISTORY_POLICY_KIND
 from consensus.model.names import Digest, Tag
 from consensus.model.parts import MIN_MULTIPART_BYTES, part_count
 from consensus.model.project_limits import ProjectLimits
 from consensus.model.resource_index import ResourceIndex
-from consensus.model.rules import Rules
+from consensus.model.rules import SETTINGS_KIND, Rules
 from consensus.state.apply import tombstones
 from consensus.state.apply.history import plan_restore
 from consensus.state.commands.blobs import BlobDescriptor, DeleteBlob, RecordBlobs
@@ -60,7 +59,7 @@ pytestmark = pytest.mark.timeout(300)
 ALL = tuple(DIGESTS)
 NONE: tuple[Digest, ...] = ()
 UNKNOWN = typed_digest(b"never")
-KINDS = ("ReplicationRule", "DurabilityRule", HISTORY_POLICY_KIND)
+KINDS = ("ReplicationRule", "DurabilityRule", SETTINGS_KIND)
 ANCHOR: Query = (events.anchor, ())
 # Trimming has no mod index. Between two trims, these results must follow the same rule as all others.
 RETAINED_EVENT_QUERIES: list[Query] = [

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from consensus.errors import CursorExpired, CursorUnknown
-from consensus.model.history import HISTORY_POLICY_KIND
 from consensus.model.names import Digest, RepositoryName, Tag
+from consensus.model.rules import SETTINGS_KIND
 from consensus.state.commands.base import Command, ResultReason, ResultStatus
 from consensus.state.commands.blobs import DeleteBlob, MarkBlobs, MountBlob
 from consensus.state.commands.cluster import AddLeaseHolder, RaiseClusterVersion
@@ -252,7 +252,7 @@ def test_cursors_and_the_hash_chain_continue_after_all_events_are_trimmed(state:
 
 def test_changed_history_policy_stops_a_stale_trim(state: Timeline) -> None:
     state.push(OLD)
-    version = state.put_resource(HISTORY_POLICY_KIND, b"{}")
+    version = state.put_resource(SETTINGS_KIND, b'{"history":{"max_events":1}}')
     assert state.attempt(TrimEvents(2, 0)).reason is ResultReason.RESOURCE_CHANGED
     assert len(state.events()) == 3
     state.apply(TrimEvents(2, version))

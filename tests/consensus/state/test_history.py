@@ -7,8 +7,8 @@ from collections.abc import Iterator
 import pytest
 
 from chaos.harness.images import IMAGE_MANIFEST, descriptor
-from consensus.model.history import HISTORY_POLICY_KIND
 from consensus.model.names import Digest, RepositoryName, Tag
+from consensus.model.rules import SETTINGS_KIND
 from consensus.state.apply import history
 from consensus.state.commands.base import ResultReason
 from consensus.state.commands.blobs import DeleteBlob, MarkBlobs, SweepBlobs
@@ -237,8 +237,8 @@ def test_one_command_expires_only_the_oldest_batch(state: Timeline, monkeypatch:
 
 def test_changed_history_policy_stops_a_stale_expiry(state: Timeline) -> None:
     push_and_delete(state, OLD)
-    stale = state.put_resource(HISTORY_POLICY_KIND, b'{"rollback_window_seconds":0}')
-    current = state.put_resource(HISTORY_POLICY_KIND, None)
+    stale = state.put_resource(SETTINGS_KIND, b'{"history":{"rollback_window_seconds":0}}')
+    current = state.put_resource(SETTINGS_KIND, None)
     for version in (0, stale):
         assert state.attempt(ExpireManifests(START_MS, version)).reason is ResultReason.RESOURCE_CHANGED
     assert keeps_blob(state, OLD)

@@ -8,9 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from chaos.harness.access import RBAC, apply, create_robot
+from chaos.harness.access import RBAC, create_robot
 from tests.support.cli import meridian, succeeds
-from tests.support.management import document
 from tests.support.nodes import running_cluster
 from tests.support.waiting import eventually
 
@@ -21,7 +20,7 @@ def test_burst_of_denials_on_a_follower_becomes_an_event(tmp_path: Path) -> None
     with running_cluster(tmp_path, "eu", "us", gateways=1, relayed=(), settings={"eu": RBAC, "us": RBAC}) as cluster:
         asyncio.run(cluster.move_leader("eu"))
         eu, us = cluster["eu"], cluster["us"]
-        apply(eu, document("AnomalyPolicy", "default", {"learning": "0s"}))
+        eu.change_settings(anomalies={"learning": "0s"})
         credentials = create_robot(eu, "ci", "reader", ["team/**"])
 
         def probe_and_list() -> str:

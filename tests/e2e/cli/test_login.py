@@ -17,7 +17,6 @@ from tests.clients.security import TLS_HOST, Certificate, Security
 from tests.clients.workspace import TOOLS, Workspace
 from tests.support.certificates import make_certificate
 from tests.support.cli import meridian, succeeds
-from tests.support.waiting import eventually
 
 PASSWORD = "the password of alice"
 
@@ -37,7 +36,6 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeProcess]:
     assert "meridian user create" in succeeds(directory, "cluster", "create", *member_options("eu"))
     try:
         first.start_and_wait()
-        eventually(first.is_initialized)
         yield first
     finally:
         first.kill()

@@ -14,7 +14,6 @@ from chaos.harness.node import NodeProcess
 from tests.clients.layouts import Layout
 from tests.support.cli import MERIDIAN, clean_environment
 from tests.support.project import other_system
-from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.slow
 
@@ -26,7 +25,6 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeProcess]:
     node = NodeProcess(tmp_path_factory.mktemp("node"), {"node.gateways": 1, "auth.mode": "rbac"})
     try:
         node.start_and_wait()
-        eventually(node.is_initialized)
         command = [*MERIDIAN, "user", "create", "alice", "--role=admin", "--password-stdin"]
         subprocess.run(command, cwd=node.directory, env=clean_environment({}), input=PASSWORD, text=True, check=True)
         yield node

@@ -22,20 +22,16 @@ PUBLIC_KEY = SigningKey().public_pem
 SPECS = {
     "ReplicationRule": {"repositories": ["team/**"], "regions": ["eu"], "tags": ["*", "1.0", "no", "2030-01-31"]},
     "ResidencyRule": {"repositories": ["hr/**"], "denied_regions": ["us"]},
-    "BandwidthLimit": {"bytes_per_second": 25_000_000, "hours": [22, 6]},
+    "BandwidthLimit": {"bytes_per_second": "25MB/s", "hours": [22, 6]},
     "DurabilityRule": {"repositories": ["prod/**"], "copies": 2, "wait_on_push": True},
     "PullOnlyRule": {"regions": ["ap"]},
-    "HistoryPolicy": {"max_events": 1000},
-    "UpgradePolicy": {},
-    "ClusterSettings": {"default_copies": 1},
+    "ClusterSettings": {"default_copies": 1, "history": {"rollback_window": "30d"}, "scan": {"repositories": []}},
     "Project": {"description": "The default team", "public": True},
-    "AnomalyPolicy": {"ignored_principals": ["robot:mirror"]},
     "TagRule": {"repositories": ["prod/**"], "immutable": ["v*"]},
-    "Quota": {"repositories": ["team/**"], "max_bytes": 10_000_000_000},
+    "Quota": {"repositories": ["team/**"], "max_bytes": "10GB"},
     "RetentionPolicy": {"repositories": ["team/**"], "tags": ["ci-*"], "keep_last": 10},
     "Pin": {"repository": "team/app", "digest": f"sha256:{'0' * 64}", "expires": "2030-01-31T00:00:00Z"},
     "BackupSchedule": {"destination": "/mnt/backups", "keep": 3},
-    "ScanPolicy": {"repositories": [], "store_sbom": False},
     "ExternalScanner": {"url": "http://127.0.0.1:9", "registry_url": "http://127.0.0.1:9", "repositories": ["hr/**"]},
     "VulnerabilityException": {
         "repositories": ["team/**"],
@@ -75,6 +71,7 @@ def shared_node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeProces
 @pytest.fixture
 def node(shared_node: NodeProcess) -> NodeProcess:
     """A node without resources."""
+    shared_node.change_settings(default_copies=None, history=None, scan=None)
     for name in stored(shared_node):
         shared_node.api(f"/resources/{name}", method="DELETE").raise_for_status()
     return shared_node
@@ -112,8 +109,8 @@ def test_export_applied_to_an_empty_node_exports_the_same(node: NodeProcess, tmp
         assert succeeds(empty.directory, "export") == exported
         again = apply(empty, succeeds(node.directory, "export", "-o", "json"))
         assert again.stdout.splitlines() == [f"{name} unchanged" for name in stored(node)]
-    selected = json.loads(succeeds(node.directory, "export", "upgradepolicy", "pullonlyrules", "-o", "json"))
-    assert [each["kind"] for each in selected] == ["PullOnlyRule", "UpgradePolicy"]
+    selected = json.loads(succeeds(node.directory, "export", "retentionpolicy", "pullonlyrules", "-o", "json"))
+    assert [each["kind"] for each in selected] == ["PullOnlyRule", "RetentionPolicy"]
 
 
 def test_bad_documents_are_located_and_nothing_is_applied(node: NodeProcess) -> None:

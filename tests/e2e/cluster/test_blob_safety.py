@@ -79,12 +79,12 @@ def single_copies_match_the_stores(first: NodeProcess, second: NodeProcess) -> b
 
 @pytest.mark.timeout(300)
 def test_lost_region_keeps_copied_images_and_others_are_repaired_by_a_push(tmp_path: Path) -> None:
-    settings = {name: {"cluster.default_copies": 2} for name in MEMBERS}
     layers = {name: write_image(tmp_path / name) for name in ("crane", "skopeo")}
     with (
-        running_cluster(tmp_path, *MEMBERS, gateways=1, settings=settings, relayed=()) as cluster,
+        running_cluster(tmp_path, *MEMBERS, gateways=1, relayed=()) as cluster,
         runbook("recover-a-cluster.md", "Recover from a lost region") as book,
     ):
+        cluster["us-1"].change_settings(default_copies=2)
         us, eu, ap = (cluster[name] for name in MEMBERS)
         asyncio.run(cluster.move_leader("us-1"))
         us.apply(document("DurabilityRule", "scratch", {"repositories": ["scratch/**"], "copies": 1}))

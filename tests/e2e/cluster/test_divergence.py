@@ -30,7 +30,7 @@ from tests.support.waiting import eventually
 PAGE = "recover-a-node.md"
 CONFIG = "/etc/meridian/meridian.toml"
 APP = "/v2/team/app"
-HOLD = {"kind": "UpgradePolicy", "name": "default", "spec": {"hold": True}}
+HOLD = {"kind": "ClusterSettings", "name": "default", "spec": {"default_copies": 1, "upgrade": {"hold": True}}}
 
 
 @pytest.fixture
@@ -129,7 +129,7 @@ def test_writes_lost_by_a_block_level_rollback_are_detected_and_salvaged(cluster
     with httpx.Client(verify=False, trust_env=False) as anonymous:  # noqa: S501
         assert anonymous.get(f"https://{peer_api}/api/v1/events").status_code in (401, 403, 404)
 
-    names = ["UpgradePolicy/default", "team/app:lost", "team/app:multi", "team/app:old", "team/app:contested"]
+    names = ["ClusterSettings/default", "team/app:lost", "team/app:multi", "team/app:old", "team/app:contested"]
     names += [f"team/app@{digest_of(each)}" for each in (lost, contested, index)]
     with runbook(PAGE, "Salvage the writes of a halted member") as book:
         assert salvage(book, eu) == (0, set(names))

@@ -334,7 +334,6 @@ def test_files_from_init_start_a_cluster_that_moves_blobs_and_renews_certificate
     for name, content in CertificateAuthority.load(tmp_path / "cluster/authority").issue("ap-1", days=1).files.items():
         (ap.directory / name).write_bytes(content)
     expiring = certificate_expiry(config_of(ap))
-    eventually(eu.is_initialized)
     assert "rotate-ca --import" in eu.api("/cluster/tokens", {}).text
     with runbook("manage-certificates.md", "Import the CA") as book:
         succeeds(eu.directory, *book.arguments("cluster rotate-ca", {"./cluster": tmp_path / "cluster"}))

@@ -58,7 +58,7 @@ def test_eviction_keeps_required_pushed_and_last_reachable_copies(cluster: Proce
     eventually(lambda: kept in blobs_at(us))
     pull(us, *others)
     assert blobs_at(us) == {kept, own, *others}
-    us.apply({"kind": "ClusterSettings", "name": "default", "spec": {"gc_grace": f"{GRACE_SECONDS}s"}})
+    us.change_settings(gc_grace=f"{GRACE_SECONDS}s")
     us.configure(CACHE_SETTINGS)
     us.signal(signal.SIGHUP)
     us.wait_for("node_reloaded")

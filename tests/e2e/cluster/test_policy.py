@@ -218,9 +218,9 @@ def test_residency_rule_keeps_blobs_out_of_a_region(cluster: ProcessCluster) -> 
 
 @pytest.mark.timeout(300)
 def test_new_residency_rule_removes_blobs_once_copied_elsewhere(tmp_path: Path) -> None:
-    settings = {name: {"gc.grace_seconds": 10} for name in ("eu", "us", "ap")}  # New blobs are kept for this long.
-    with running_cluster(tmp_path, "eu", "us", "ap", gateways=1, settings=settings) as cluster:
+    with running_cluster(tmp_path, "eu", "us", "ap", gateways=1) as cluster:
         eu, us, ap = (cluster[name] for name in ("eu", "us", "ap"))
+        eu.change_settings(gc_grace="10s")  # New blobs are kept for this long.
         with ap.client() as client:
             secret = push_layers(client, "v1", b"salaries", os.urandom(5 * MIB), b"names", repository="hr/payroll")
             common = push_layers(client, "v1", b"common", b"names")
@@ -238,7 +238,6 @@ def test_new_residency_rule_removes_blobs_once_copied_elsewhere(tmp_path: Path) 
 
 def test_region_outside_an_allow_list_refuses_older_and_newer_images(cluster: ProcessCluster) -> None:
     eu, ap = cluster["eu"], cluster["ap"]
-    eventually(eu.is_initialized)
     with eu.client() as at_eu, ap.client() as at_ap:
         older = push_layers(at_ap, "older", b"before the rule", repository="hr/payroll")
         set_policy(eu, residency=[{"repositories": ["hr/**"], "allowed_regions": ["eu", "us"]}])

@@ -52,13 +52,13 @@ def next_build(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @contextmanager
 def held_cluster(directory: Path, build: Path, settings: Settings) -> Iterator[ProcessCluster]:
-    """Yield a cluster whose members all run `build`, and whose UpgradePolicy holds this build's cluster version."""
+    """Yield a cluster whose members all run `build`, and whose settings hold this build's cluster version."""
     settings = {**TEST_SETTINGS, "node.gateways": 1, **settings}
     with loopback_cluster(directory, MEMBERS, settings, relayed=(), prefix=KILL_ON_PARENT_EXIT) as cluster:
         for name in ("eu", "us"):
             cluster[name].use_source_root(build)
             cluster[name].start()
-        start(None, cluster["ap"])  # This member holds the version until the policy exists.
+        start(None, cluster["ap"])  # This member holds the version until the settings do.
         wait_until_ready(*cluster.nodes.values())
         wait_for_version(MAX_CLUSTER_VERSION, *cluster.nodes.values())
         set_hold(cluster["eu"], hold=True)
@@ -88,8 +88,7 @@ def post(node: NodeProcess, path: str, body: object) -> httpx.Response:
 
 
 def set_hold(node: NodeProcess, *, hold: bool) -> None:
-    policy = {"kind": "UpgradePolicy", "name": "default", "spec": {"hold": hold}}
-    post(node, "/apply", {"resources": [policy]}).raise_for_status()
+    node.change_settings(default_copies=1, upgrade={"hold": hold})
 
 
 @contextmanager

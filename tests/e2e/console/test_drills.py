@@ -39,9 +39,9 @@ def shared_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Process
         key = directory / f"{region}.key"
         make_certificate(certificate, key)
         settings[region] = {**RBAC, "listen.tls_certificate": str(certificate), "listen.tls_key": str(key)}
-        settings[region]["cluster.default_copies"] = 2
 
     with running_cluster(directory, *REGION_NAMES, gateways=1, settings=settings, relayed=()) as cluster:
+        cluster["eu"].change_settings(default_copies=2)
         apply(cluster["eu"], document("Role", "driller", {"actions": ["drill", "inspect"]}))
         create_user(cluster["eu"], "ada", "admin")
         create_user(cluster["eu"], "sam", "driller")

@@ -48,8 +48,7 @@ def regions(tmp_path: Path, volumes: dict[str, Volume]) -> Iterator[MonitoredClu
         for name, node in cluster.nodes.items():
             move_to_volume(node, volumes[name])
 
-    settings = {name: {"cluster.default_copies": 1} for name in REGIONS}
-    with monitored_cluster(tmp_path, prepare=prepare, settings=settings) as cluster:
+    with monitored_cluster(tmp_path, prepare=prepare) as cluster:
         yield cluster
         for node in cluster.cluster.nodes.values():
             node.stop()  # This removes the files that a node keeps in memory.
@@ -134,7 +133,6 @@ def test_standalone_node_frees_its_own_disk_and_restarts_on_a_full_one(
     with running_node(tmp_path, gateways=1, settings=access.RBAC, start=False) as node:
         move_to_volume(node, volume)
         node.start_and_wait()
-        eventually(node.is_initialized)
         robot = access.create_robot(node, "ci", "admin")
         leaked = access.create_robot(node, "leaked", "admin")
         layer = bytes(20 * MIB)

@@ -142,10 +142,9 @@ def test_disk_use_falls_in_every_region_after_the_window_and_the_grace_period(tm
     def disk_bytes(node: NodeProcess) -> int:
         return sum(file.stat().st_size for file in (node.data_dir / "blobs").rglob("*") if file.is_file())
 
-    settings = {name: {"gc.grace_seconds": 4.0} for name in NAMES}
     with (
         running_node(tmp_path / "source") as source,
-        running_cluster(tmp_path, *NAMES, gateways=1, settings=settings) as cluster,
+        running_cluster(tmp_path, *NAMES, gateways=1) as cluster,
     ):
         nodes = [*cluster.nodes.values()]
         for number in range(5):
@@ -155,8 +154,8 @@ def test_disk_use_falls_in_every_region_after_the_window_and_the_grace_period(tm
             for node in nodes:
                 copy(url(node, f"team/app:ci-{number}"), f"dir:{tmp_path / 'pulled'}")
         eventually(lambda: all(disk_bytes(node) >= 6 * LAYER_BYTES for node in nodes))
-        window = document("HistoryPolicy", "default", {"rollback_window": "2s"})
-        nodes[0].apply(window, policy(tags=["ci-*"], keep_last=1))
+        nodes[0].change_settings(gc_grace="4s", history={"rollback_window": "2s"})
+        nodes[0].apply(policy(tags=["ci-*"], keep_last=1))
         assert succeeds(tmp_path, "retention", "run", **environment(nodes[1])).startswith("removed 4 tags")
         eventually(lambda: all(len(blobs_at(node)) == 3 for node in nodes))
         for node in nodes:

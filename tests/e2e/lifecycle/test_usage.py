@@ -66,7 +66,8 @@ def check_stopped_member(regions: IsolatedRegions, pulls: int, tmp_path: Path) -
 
 
 def test_report_matches_known_pushes_and_pulls(tmp_path: Path) -> None:
-    with isolated_regions(tmp_path, {"cluster.default_copies": 2}) as regions:
+    with isolated_regions(tmp_path) as regions:
+        regions.nodes[EU].change_settings(default_copies=2)
         eu, us, ap = regions.clients
         eventually(lambda: regions.nodes[EU].api("/usage").is_success)  # The cluster has raised its version.
         residency = document("ResidencyRule", "not-ap", {"repositories": ["web/**"], "denied_regions": ["ap"]})

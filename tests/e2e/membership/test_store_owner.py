@@ -42,6 +42,7 @@ def unattended_nodes(directory: Path, settings: dict[str, Settings]) -> Iterator
             node.configure(settings[name])
         start(*cluster.nodes.values())
         wait_for_voters(cluster, *settings)
+        cluster.initialize()
         yield [*cluster.nodes.values()]
 
 
@@ -113,11 +114,11 @@ def test_adopted_directory_keeps_its_blobs_until_the_command(tmp_path: Path) -> 
         node.stop()
         for name in ("wal", "state"):
             shutil.rmtree(node.data_dir / name)
-        node.configure({"gc.grace_seconds": 1})
         start_and_expect_refusal(node)
 
         run(node, "admin", "adopt-store", "--yes")
         wait_until_ready(node)
+        node.change_settings(gc_grace="1s")
         eventually(lambda: "meridian_gc_unknown_blobs 1" in node.admin("/metrics").text)
         assert "1 blobs that are unknown" in run(node, "doctor")
         assert json.loads(run(node, "admin", "gc", "unknown", "--json"))["members"][0]["examples"] == [digest]
@@ -128,10 +129,10 @@ def test_adopted_directory_keeps_its_blobs_until_the_command(tmp_path: Path) -> 
 
 
 def test_purge_replacement_and_recovery_with_a_shared_bucket(bucket: BucketStores, tmp_path: Path) -> None:
-    shared = {**node_settings(bucket.config), "node.region": "eu", "gc.grace_seconds": 0}
-    settings: dict[str, Settings] = {"eu-1": shared, "eu-2": shared, "us": {"gc.grace_seconds": 0}}
+    shared = {**node_settings(bucket.config), "node.region": "eu"}
+    settings: dict[str, Settings] = {"eu-1": shared, "eu-2": shared, "us": {}}
     with unattended_nodes(tmp_path, settings) as (first, second, us):
-        eventually(first.is_initialized)
+        first.change_settings(gc_grace="0s")
         secret = push(first, b"secret")
         assert pull(us, secret) == b"secret"
         eventually(lambda: secret in blobs_at(us))

@@ -53,8 +53,8 @@ TAGS = [f"t{number}" for number in range(12)]
 @pytest.fixture
 def node(tmp_path: Path) -> Iterator[NodeProcess]:
     """A node that collects the blobs of a deleted manifest without waiting for a rollback window."""
-    with running_node(tmp_path, settings={"gc.grace_seconds": GRACE_SECONDS}) as node:
-        node.apply({"kind": "HistoryPolicy", "name": "default", "spec": {"rollback_window": "0s"}})
+    with running_node(tmp_path) as node:
+        node.change_settings(gc_grace=f"{GRACE_SECONDS}s", history={"rollback_window": "0s"})
         yield node
 
 
@@ -101,7 +101,7 @@ async def test_clock_check_requires_a_majority() -> None:
 
 
 async def test_grace_period_covers_the_durability_deadline(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Blobs are kept for as long as the policy lets a push wait for copies, even if gc.grace_seconds is shorter."""
+    """Blobs are kept for as long as the policy lets a push wait for copies, even if gc_grace is shorter."""
     now_ms = clock.wall_ms()
     spec = json.dumps({"repositories": ["**"], "copies": 2, "wait_on_push": True, "deadline_seconds": 600}).encode()
     async with store_with_log(tmp_path) as fixture:

@@ -17,7 +17,7 @@ MANIFESTS = "/v2/team/app/manifests"
 
 
 def set_rollback_window(node: NodeProcess, seconds: int) -> None:
-    node.apply({"kind": "HistoryPolicy", "name": "default", "spec": {"rollback_window": f"{seconds}s"}})
+    node.change_settings(gc_grace=f"{GRACE_SECONDS}s", history={"rollback_window": f"{seconds}s"})
 
 
 def push_index(client: httpx.Client, tag: str) -> list[bytes]:
@@ -53,7 +53,7 @@ def roll_back(client: httpx.Client, tag: str) -> httpx.Response:
 
 
 def test_deleted_images_can_be_restored_only_within_the_rollback_window(tmp_path: Path) -> None:
-    with running_node(tmp_path, settings={"gc.grace_seconds": GRACE_SECONDS}) as node, node.client() as client:
+    with running_node(tmp_path) as node, node.client() as client:
         set_rollback_window(node, 600)
         images = {"single": [push_image(client, "single")], "multi": push_index(client, "multi")}
         contents, blobs = {tag: pull(client, tag) for tag in images}, blobs_at(node)

@@ -110,7 +110,7 @@ def populate(node: NodeProcess) -> dict[str, list[str]]:
     node.apply(
         RULE,
         document("ReplicationRule", "prefetch", {"mode": "prefetch", "repositories": ["**"]}),
-        document("HistoryPolicy", "default"),
+        document("ClusterSettings", "default"),
     )
     return {
         "repository": ["team/app", "app"],
@@ -375,7 +375,7 @@ def check_policy_operations(call: ValidatingClient) -> None:
     call("POST /apply", 400, {"resources": [RULE, RULE]})
     call("POST /apply", 413, {"resources": [RULE] * 30_000})
     call("POST /apply", 415)
-    name: dict[str, Any] = {"kind": "HistoryPolicy", "name": "default"}
+    name: dict[str, Any] = {"kind": "ClusterSettings", "name": "default"}
     call(f"PUT {RESOURCE}", 200, {"spec": {}}, **name)
     for request in ("GET /kinds", "GET /resources", "GET /resources/{kind}", f"GET {RESOURCE}", f"DELETE {RESOURCE}"):
         call(request, 200, **name)
@@ -500,7 +500,11 @@ def test_every_operation_of_a_cluster_responds_as_documented(pair: ProcessCluste
         has_quorum = ENGINE == "etcd"  # The quorum is then etcd's, which the loss of a member does not affect.
         policy = call("GET /replication/policy", 200, until=lambda content: content["confirmed"] == has_quorum)
         assert policy["version"]
-        call("POST /apply", 200 if has_quorum else 503, {"resources": [document("UpgradePolicy", "default")]})
+        call(
+            "POST /apply",
+            200 if has_quorum else 503,
+            {"resources": [document("Group", "devs", {"members": ["user:ada"]})]},
+        )
         call(f"GET {IMAGE}", 200, repository="team/app", reference=digest_of(manifest))
         call(f"GET {BLOB}", 200, digest=layer)
 

@@ -37,7 +37,7 @@ def test_changed_congestion_control_is_reported_as_needing_a_restart(member: Nod
 def test_reload_restarts_only_the_processes_that_read_a_changed_key(member: NodeProcess) -> None:
     for change, restarted in (
         ({"storage.min_free_bytes": 1000}, {"metadata", "replicator"}),
-        ({"gc.grace_seconds": 1000}, {"replicator"}),
+        ({"storage.cache_max_bytes": 1000}, {"replicator"}),
         ({"wal.retain_bytes": 100_000_000}, {"metadata"}),
         ({"limits.page_size": 10, "telemetry.access_log": False}, set()),
     ):

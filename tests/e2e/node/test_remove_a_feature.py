@@ -31,7 +31,7 @@ class Removable(NamedTuple):
 
 WEBHOOKS = Removable("lifecycle.webhooks", "Webhook", {"url": URL, "secret": "change-me"}, "", "webhook")
 OTHERS = [
-    Removable("identity.anomalies", "AnomalyPolicy", {}, "audit", "anomalies"),
+    Removable("identity.anomalies", "ClusterSettings", {"anomalies": {"learning": "1d"}}, "audit", "anomalies"),
     Removable("external.mirrors", "Mirror", {"url": URL, "repositories": ["team/**"]}),
     Removable("external.upstreams", "Upstream", {"url": URL, "prefix": "cache"}),
 ]
@@ -83,8 +83,9 @@ def test_node_cli_and_console_work_without_the_feature(features: list[Removable]
         schemas = node.api("/openapi.json").json()["components"]["schemas"]
         metrics = node.admin("/metrics").raise_for_status().text
         for feature in features:
-            assert feature.kind not in exported
-            assert feature.kind not in schemas
+            is_shared = feature.kind == "ClusterSettings"  # Its section stays valid, and has no effect.
+            assert (feature.kind in exported) == is_shared
+            assert (f"spec.{feature.kind}" in schemas) == is_shared
             assert f"meridian_{feature.kind.lower()}_" not in metrics
             if feature.command:
                 assert f"\n  {feature.command} " not in run(f"meridian {feature.group} --help", tree, node)

@@ -12,7 +12,6 @@ import pytest
 
 from chaos.harness.cluster import ProcessCluster
 from chaos.harness.images import digest_of
-from chaos.harness.node import Settings
 from tests.support.gateway.traces import PARENT_ID, ReceivedSpan, otlp_collector
 from tests.support.nodes import replication_status, running_cluster, set_policy
 from tests.support.oci_client import push_blob, push_layers, retry_on_503
@@ -46,8 +45,7 @@ class TracedCluster:
 def traced(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TracedCluster]:
     with otlp_collector() as (url, received), pytest.MonkeyPatch.context() as monkeypatch:
         monkeypatch.setenv("OTEL_BSP_SCHEDULE_DELAY", "50")
-        one_copy: Settings = {"cluster.default_copies": 1}  # A background copy could otherwise start the fetch.
-        settings = {"eu": {**one_copy, "telemetry.otlp_endpoint": url, "telemetry.trace_ratio": 0}, "us": one_copy}
+        settings = {"eu": {"telemetry.otlp_endpoint": url, "telemetry.trace_ratio": 0}}
         directory = tmp_path_factory.mktemp("tracing")
         with running_cluster(directory, "eu", "us", gateways=1, relayed=(), settings=settings) as cluster:
             us = cluster["us"]

@@ -13,7 +13,7 @@ from tests.support.cli import meridian
 from tests.support.nodes import running_cluster, set_policy
 from tests.support.oci_client import retry_on_503
 from tests.support.security.images import python_image
-from tests.support.security.remote import apply_resource, final_report, push, scanned_layers
+from tests.support.security.remote import final_report, push, scanned_layers
 from tests.support.waiting import eventually
 
 
@@ -30,7 +30,7 @@ def test_member_without_syft_leaves_its_scans_to_the_others(tmp_path: Path) -> N
 
     with running_cluster(tmp_path, "eu-1", "us-1", gateways=1, prepare=install_syft) as cluster:
         odd = cluster.nodes["us-1"]
-        apply_resource(odd, "ScanPolicy", "default", repositories=["**"])
+        odd.change_settings(scan={"repositories": ["**"]})
         set_policy(odd, residency=[{"repositories": ["local/**"], "denied_regions": ["eu"]}])
         with odd.client() as client:
             push(client, "team/app", python_image(flask="1"), "v1")

@@ -18,7 +18,7 @@ from tests.support.content import MIB
 from tests.support.nodes import running_node
 from tests.support.security.images import image_of, python_image
 from tests.support.security.layers import jar, layer, link
-from tests.support.security.remote import apply_resource, enforce, final_report, push, refusal
+from tests.support.security.remote import enforce, final_report, push, refusal
 
 pytestmark = pytest.mark.slow
 
@@ -64,7 +64,7 @@ def files_outside(node: NodeProcess) -> set[Path]:
 
 def test_bombs_fail_with_a_reason_and_paths_stay_in_the_root(tmp_path: Path) -> None:
     with running_node(tmp_path / "node", gateways=1) as node, node.client() as client:
-        apply_resource(node, "ScanPolicy", "default", repositories=["**"], use_syft=False)
+        node.change_settings(scan={"repositories": ["**"], "use_syft": False})
         enforce(node, "prod", vulnerabilities={"unscanned": "allow", "not_covered": "allow"})
         push(client, "prod/app", python_image(flask="1"), "first")
         assert final_report(node, "prod/app", "first")["status"] == "completed"

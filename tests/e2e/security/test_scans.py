@@ -39,7 +39,7 @@ def advisories(regions: IsolatedRegions) -> None:
     """Import advisories and copy them to every region, because test clusters keep only one copy by default."""
     everywhere = ["eu", "us", "ap"]
     apply_resource(regions.nodes[EU], "ReplicationRule", "feeds", repositories=["meridian/**"], regions=everywhere)
-    apply_resource(regions.nodes[EU], "ScanPolicy", "default", repositories=["pushed/**"], use_syft=False)
+    regions.nodes[EU].change_settings(scan={"repositories": ["pushed/**"], "use_syft": False})
     import_advisories(regions.nodes[EU], osv_record("CVE-2024-1", "PyPI", "flask", severity="critical"))
     eventually(lambda: all(blobs_at(each) == blobs_at(regions.nodes[EU]) for each in regions.nodes))
 

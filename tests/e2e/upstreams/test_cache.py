@@ -288,11 +288,11 @@ def test_quota_refuses_the_first_pull(node: NodeProcess, client: httpx.Client, o
 def test_required_project_refuses_the_first_pull(node: NodeProcess, client: httpx.Client, origin: Origin) -> None:
     origin.apply(node)
     origin.publish("v1")
-    apply_resource(node, "ClusterSettings", "default", require_project=True)
+    node.change_settings(require_project=True)
     try:
         response = get_manifest(client, origin.cached, "v1")
     finally:
-        apply_resource(node, "ClusterSettings", "default", require_project=False)
+        node.change_settings(require_project=False)
     assert (response.status_code, "meridian project create" in message_of(response)) == (403, True), response.text
 
 

@@ -149,7 +149,7 @@ async def test_share_that_has_to_wait_gets_429_before_the_log_but_can_revoke(
 
 @pytest.mark.parametrize("globs", ["a/**", "**"])
 async def test_flood_of_events_is_slowed_down_and_erases_no_history(node: SecuredNode, globs: str) -> None:
-    await node.admin.apply(document("HistoryPolicy", "default", {"max_events": 1500}))
+    await node.admin.change_settings(history={"max_events": 1500})
     flooder, other = await node.robot("flooder", "writer", globs), await robot_of(node, "b")
     for number in range(2):
         await put(node, other, "b/app", index_of(number=number), tag="v1")
@@ -166,7 +166,7 @@ async def test_flood_of_events_is_slowed_down_and_erases_no_history(node: Secure
     assert await node.services.read(lambda txn: plan_trim(txn, (), clock.cluster_ms())) is None
     assert (await node.call(other, "POST", "/rollbacks", repositories="b/app", tags="v1")).status_code == 200
 
-    await node.admin.apply(document("HistoryPolicy", "default", {"max_events": 5000}))
+    await node.admin.change_settings(history={"max_events": 5000})
     assert (await put(node, flooder, "a/app", index_of(), **TAGS)).status_code == 201
 
 

@@ -12,7 +12,6 @@ from node.errors import Conflict
 from node.features.security.scanning.api import ImageSelector
 from tests.support.access import SecuredNode
 from tests.support.console.client import LIVE, Browser, Document
-from tests.support.management import document
 from tests.support.security.images import python_image
 from tests.support.security.node import ScanningNode, speed_up
 from tests.support.security.shop import REVISION, SOURCE, set_up_shop
@@ -55,7 +54,7 @@ async def test_findings_verdicts_and_policies_are_shown(
     monkeypatch.setattr("node.features.reports.pages.security.PAGE_SIZE", 1)
     first, second = [await text_of(admin, f"{REPORT}:bad{query}") for query in ("", "?after=1")]
     assert [("CVE-2024-1" in each, "Next page" in each) for each in (first, second)] == [(False, True), (True, False)]
-    await secured.admin.apply(document("ScanPolicy", "default", {"max_advisory_age": "1m"}))
+    await secured.admin.change_settings(scan={"max_advisory_age": "1m"})
     for path in ("/ui/security", "/ui/security/advisories", f"{REPORT}:good", f"{REPORT}:good?summary=1"):
         assert "advisories for PyPI are stale" in await text_of(admin, path)
     outsider = await Browser(secured).log_in(await secured.user("bob", "reader", "other/**"))

@@ -45,7 +45,10 @@ SPECS: dict[str, dict[str, Any]] = {  # A kind that is not listed needs no field
     "Quota": {"max_bytes": 0, **TEAM},
     "RetentionPolicy": {"tags": [], "remove_untagged_after": "1m", "interval": "0s", **TEAM},
     "Pin": {"repository": "team/app", "digest": f"sha256:{'0' * 64}", "expires": "2099-01-01T00:00:00Z"},
-    "ScanPolicy": {"repositories": [], "store_sbom": False},
+    "ClusterSettings": {
+        "scan": {"repositories": [], "store_sbom": False},
+        "anomalies": {"enabled": False, "ignored_principals": ["robot:mirror"]},
+    },
     "ExternalScanner": {"url": URL, "registry_url": URL, "registry_password": SECRET, **TEAM},
     "VulnerabilityException": {
         "repositories": ["team/**"],
@@ -64,7 +67,6 @@ SPECS: dict[str, dict[str, Any]] = {  # A kind that is not listed needs no field
     "Webhook": {"url": URL, "events": ["tag.*"], "secret": SECRET, "timeout": "0.5s"},
     "Mirror": {"url": "https://registry.example.com", "username": "ci", "password": SECRET, **TEAM},
     "Upstream": {"url": "https://registry.example.com", "prefix": "example"},
-    "AnomalyPolicy": {"enabled": False, "ignored_principals": ["robot:mirror"]},
     "Toy": {"text": "\nfirst\r\nsecond\n"},
 }
 TOY_PAGE, HOOK_PAGE = "/ui/settings/Toy/resources/a", "/ui/settings/Hook/resources/a"
@@ -90,7 +92,8 @@ async def test_every_kind_is_unchanged_by_its_own_form(api: ManagedNode, browser
         assert SECRET not in editor.text + preview.text
         assert (await browser.submit(preview, "Preview", apply="yes")).status_code == 303
         assert await api.get(f"/resources/{kind}/default") == before
-        (await api.client.delete(f"/resources/{kind}/default")).raise_for_status()
+        if kind != "ClusterSettings":
+            (await api.client.delete(f"/resources/{kind}/default")).raise_for_status()
 
 
 async def test_a_new_kind_is_listed_previewed_created_and_deleted(api: ManagedNode, browser: Browser) -> None:

@@ -23,7 +23,7 @@ pytestmark = pytest.mark.e2e
 WITHOUT_CONTENT = """
     abort_migration anomalies apply_resources audit-checkpoints audit-event-export audit-expiry
     audit-file-export audit_chain audit_requests blob-report
-    store-gc residency scrub initial-settings ignored-settings get_cluster_settings configured_settings get_choices
+    store-gc residency scrub get_cluster_settings configured_settings get_choices
     check_outbound member-removal bootstrap-list blob_presence ca-rotation cancel_removal
     change_fault check_permission clear_fault create_checkpoint create_personal_token create_robot_key
     create_tokens delete_blob delete_image delete_manifest delete_personal_token delete_resource

@@ -6,7 +6,6 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequen
 from contextlib import aclosing, asynccontextmanager
 from unittest.mock import Mock
 
-import msgspec
 import pytest
 
 from consensus.model.names import Digest, RepositoryName
@@ -14,7 +13,6 @@ from consensus.model.policy import DurabilityRule, ReplicationPolicy, Replicatio
 from consensus.state.commands.blobs import BlobDescriptor
 from consensus.system import clock
 from node.cluster.client import ClusterClient
-from node.config.schema import GcConfig
 from node.features.placement.residency.enforcer import ResidencyEnforcer
 from node.management.controllers import create_context
 from node.metadata.watch import StateWatch
@@ -23,6 +21,7 @@ from replication.peers.messages import PeerRequest, PeerRequester, PeerResponse
 from replication.stores import StoreFailed
 from tests.support.gateway.cluster import REPOSITORY, ClusterNode, InProcessCluster
 from tests.support.gateway.controllers import in_background
+from tests.support.gateway.policy import write_grace_period
 from tests.support.gateway.replication import blob_locations, copy_requests, set_policy, three_regions
 from tests.support.http_server import on_uvloop
 from tests.support.waiting import until
@@ -63,13 +62,14 @@ async def run_enforcer(
     node: ClusterNode, callback: Callable[[], Awaitable[object]] | None = None
 ) -> AsyncIterator[None]:
     """Run the node's residency enforcer, with short rounds, for the duration of the block."""
+    await node.management.proposer.propose(write_grace_period(0.2))
     members = node.services.cluster
     if callback:
         assert members._peers
         members = ClusterClient(node.services.this_member, members.others, InterceptingPeers(members._peers, callback))
     async with aclosing(StateWatch(node.management.metadata, node.directory / "state")) as state_watch:
         context = create_context(
-            msgspec.structs.replace(node.management.config, gc=GcConfig(grace_seconds=0.2)),
+            node.management.config,
             read_local=node.management.read,
             metadata=node.management.metadata,
             state_watch=state_watch,

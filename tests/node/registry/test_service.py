@@ -22,14 +22,15 @@ from consensus.state.commands.blobs import MarkBlobs, RecordBlobs, SweepBlobs
 from consensus.state.commands.manifests import DeleteTag, PutManifest, StageContent
 from consensus.state.read.view import StateReader
 from consensus.system import clock
-from node.config.schema import Config, GcConfig
+from node.cluster.settings import ClusterSettings
+from node.config.schema import Config
 from node.errors import BlobUnknown, ManifestUnknown, OutcomeUnknown, RegionDenied, StateUnconfirmed, TagConflict
 from node.registry.conditions import ANYTHING, UNCONDITIONAL, Condition
 from node.registry.manifest_push import ManifestPush
 from replication.stores import BlobReader
 from tests.support.content import single_chunk, typed_digest
 from tests.support.gateway.controllers import watching
-from tests.support.gateway.policy import replace_policy
+from tests.support.gateway.policy import replace_policy, write_grace_period
 from tests.support.registries import (
     APP,
     PLAIN_MEDIA_TYPE,
@@ -172,7 +173,7 @@ async def test_marked_blob_is_available_for_half_of_grace_period(
         registry = make_registry(replica, views)
         await registry.uploads.push(APP, single_chunk(b"content"), digest)
         await Proposer(replica, "collector").propose(MarkBlobs(APP, (digest,), views.applied()))
-        half_ms = int(500 * Config().gc.grace_seconds)
+        half_ms = int(500 * ClusterSettings().gc_grace_seconds)
         monkeypatch.setattr(clock, "wall_ms", lambda: now_ms + half_ms - 1)
         await registry.require_available(APP, digest, 7)
         monkeypatch.setattr(clock, "wall_ms", lambda: now_ms + half_ms)
@@ -189,7 +190,8 @@ async def test_marked_blob_is_unavailable_if_durability_wait_could_outlast_it(
         durability=(DurabilityRule(repositories=("**",), copies=2, wait_on_push=True, deadline_seconds=600),)
     )
     async with standalone_replica(tmp_path) as (replica, views):
-        registry = make_registry(replica, views, config=Config(gc=GcConfig(grace_seconds=1000)))
+        registry = make_registry(replica, views)
+        await Proposer(replica, "operator").propose(write_grace_period(1000))
         await registry.uploads.push(APP, single_chunk(b"content"), digest)
         collector = Proposer(replica, "collector")
         await collector.propose(MarkBlobs(APP, (digest,), views.applied()))

@@ -15,7 +15,7 @@ from consensus.model.policy import DurabilityRule, ReplicationPolicy
 from consensus.state.commands.blobs import BlobDescriptor, RecordBlobs
 from consensus.system import clock, disk
 from node.cluster.store_listing import StoreListing
-from node.config.schema import Config, GcConfig, StorageConfig
+from node.config.schema import Config, StorageConfig
 from node.metadata.consistency import StandaloneConsistency
 from node.replicator.eviction import CacheEvictor
 from node.schemas.replication import BlobPresence, DigestsRequest
@@ -24,7 +24,7 @@ from node.telemetry.metrics import metrics
 from replication.peers.directory import PeerDirectory, PeerIdentity
 from replication.peers.messages import PeerRequest, PeerResponse
 from replication.placement.eviction import CachedBlob, least_recently_read
-from tests.support.gateway.policy import replace_policy
+from tests.support.gateway.policy import replace_policy, write_grace_period
 from tests.support.registries import APP
 from tests.support.storage.garbage import StoreWithLog, store_with_log
 from tests.support.storage.suite import push
@@ -76,9 +76,10 @@ async def running_evictor(
 ) -> AsyncIterator[ConfirmingPeer]:
     """Run an evictor whose cache by default has no room for any blob."""
     assert isinstance(node.store, FilesystemStore)
+    await node.log.propose(write_grace_period(grace_seconds))
     peer, settings = (
         ConfirmingPeer(),
-        Config(storage=StorageConfig(cache_max_bytes=max_bytes), gc=GcConfig(grace_seconds=grace_seconds)),
+        Config(storage=StorageConfig(cache_max_bytes=max_bytes)),
     )
     task = asyncio.create_task(
         CacheEvictor(

@@ -28,7 +28,7 @@ from tests.support.security.layers import layer, npm_package
 from tests.support.security.node import scanning_node
 
 # These kinds affect only future requests, transfers and events.
-WITHOUT_IMPACT = {"AnomalyPolicy", "RateLimit", "UpgradePolicy", "Webhook"}
+WITHOUT_IMPACT = {"RateLimit", "Webhook"}
 FUTURE = "2100-01-01T00:00:00Z"
 URL = "https://other.example"
 
@@ -87,7 +87,11 @@ async def test_each_kind_reports_its_creation_and_deletion(repo: Repo) -> None:
         (document("Upstream", "hub", upstream), [("remove", 4)], [("block", 4), ("restrict", 4)]),
         (document("BackupSchedule", "daily", {"destination": "/backups"}), [("copy", 5)], [("restrict", 5)]),
         (document("ClusterSettings", "default", {"default_quota": {"max_tags": 2}}), [("restrict", 1)], []),
-        (document("ClusterSettings", "default", {"require_project": True}), [("restrict", 2)], []),
+        (
+            document("ClusterSettings", "default", {"default_quota": None, "require_project": True}),
+            [("restrict", 2)],
+            [],
+        ),
     ]
     for resource, created, deleted in cases:
         assert await preview(repo.api, resource) == created, resource
@@ -215,7 +219,7 @@ async def test_scheduling_a_manual_policy_removes_images(repo: Repo) -> None:
 async def test_seconds_that_were_meant_as_days(repo: Repo, monkeypatch: pytest.MonkeyPatch) -> None:
     await repo.delete(await repo.image())
     advance_wall_clock(monkeypatch, 60)
-    window = document("HistoryPolicy", "default", {"rollback_window": "30s"})
+    window = document("ClusterSettings", "default", {"history": {"rollback_window": "30s"}})
     for resource, removed in ((policy(keep_younger_than="30s"), 4), (window, 1)):
         result = await repo.api.apply(resource, dry_run=True)
         assert counts(result) == [("remove", removed)]
@@ -356,7 +360,7 @@ async def test_admitted_platform_of_a_blocked_index_counts(repo: Repo) -> None:
 
 async def test_shorter_rollback_window_erases_deleted_tags(repo: Repo) -> None:
     await repo.delete("v1")
-    shorter = document("HistoryPolicy", "default", {"rollback_window": "0s"})
+    shorter = document("ClusterSettings", "default", {"history": {"rollback_window": "0s"}})
     assert await preview(repo.api, shorter) == [("remove", 1)]
 
 

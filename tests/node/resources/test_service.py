@@ -92,7 +92,7 @@ async def test_invalid_document_names_its_field_and_nothing_is_applied(
         (document("Toys", "a"), "kind", "unknown kind 'Toys'; did you mean Toy?"),
         (document("SecretKey", "a"), "kind", "unknown kind"),
         (document("Toy", "a b"), "name", "such as team-releases"),
-        (document("UpgradePolicy", "mine"), "name", "must be named default"),
+        (document("ClusterSettings", "mine"), "name", "must be named default"),
         (toy("valid"), "name", "twice"),
         (toy("a", labels={}), "labels", "unknown field"),
         (toy("a", -1), "spec.size", "Toy a: expected int >= 0"),
@@ -173,8 +173,10 @@ async def test_prune_without_an_owner_is_refused_if_all_documents_have_one(api: 
 
 
 async def test_shortening_the_history_is_warned_about(api: ManagedNode) -> None:
-    (warning,) = (await api.apply(document("HistoryPolicy", "default", {"max_events": 5}), dry_run=True))["warnings"]
-    assert warning.startswith("max_events falls from 2000000 to 5")
+    (warning,) = (
+        await api.apply(document("ClusterSettings", "default", {"history": {"max_events": 5}}), dry_run=True)
+    )["warnings"]
+    assert warning.startswith("history.max_events falls from 2000000 to 5")
 
 
 @pytest.mark.parametrize("field_type", [Secret | None, tuple[Secret, ...]])

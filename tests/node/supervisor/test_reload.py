@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from node.config.loader import key_types, section_types
-from node.config.schema import AuthConfig, Config, GcConfig, ListenConfig, S3Config
+from node.config.schema import AuthConfig, Config, ListenConfig, S3Config, StorageConfig
 from node.supervisor.reload import NODE, RESTARTS, ReloadPlan, plan_reload
 
 ROOT = Path(__file__).parents[3]
@@ -33,10 +33,10 @@ def test_unchanged_configuration_restarts_only_the_maintenance_process() -> None
 
 
 def test_keys_that_need_a_node_restart_are_reverted_and_the_others_are_applied() -> None:
-    gc = GcConfig(grace_seconds=5)
-    new = Config(listen=ListenConfig(address="[::1]:1", raft="[::1]:2", tls_key="key.pem"), gc=gc)
+    storage = StorageConfig(cache_max_bytes=5)
+    new = Config(listen=ListenConfig(address="[::1]:1", raft="[::1]:2", tls_key="key.pem"), storage=storage)
     plan = plan_reload(Config(), new)
-    assert plan.config == Config(listen=ListenConfig(tls_key="key.pem"), gc=gc)
+    assert plan.config == Config(listen=ListenConfig(tls_key="key.pem"), storage=storage)
     assert plan.needs_node_restart == ("listen.address", "listen.raft")
     assert plan.restarts == {"maintenance", "replicator"}
 

@@ -10,10 +10,9 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from consensus.log.port import Entry
-from consensus.model.history import HISTORY_POLICY_KIND
 from consensus.model.manifest import MAX_INTEGER, OCI_INDEX, OCI_MANIFEST, ManifestFacts
 from consensus.model.names import RepositoryName, StoreId, Tag
-from consensus.model.rules import PIN_KIND, QUOTA_KIND, TAG_RULE_KIND
+from consensus.model.rules import PIN_KIND, QUOTA_KIND, SETTINGS_KIND, TAG_RULE_KIND
 from consensus.state.commands.base import MAX_TIME_MS, SYSTEM, Actor, Command, Envelope
 from consensus.state.commands.blobs import (
     BlobDescriptor,
@@ -137,7 +136,7 @@ WRITES = st.sampled_from(
         ("ReplicationRule", "images", b'{"mode":"prefetch","repositories":["r"]}'),
         ("ReplicationRule", "other", b'{"mode":"prefetch","repositories":["s"]}'),
         ("ReplicationRule", "other", b'{"mode":"prefetch","repositories":["**"]}'),
-        (HISTORY_POLICY_KIND, "default", b"{}"),
+        (SETTINGS_KIND, "default", b'{"history":{"max_events":1}}'),
     ]
 ).flatmap(
     lambda row: st.builds(

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import msgspec
+
 from consensus.model.policy import POLICY_KINDS, ReplicationPolicy
 from consensus.state.commands.resources import ResourceWrite, WriteResources
 from consensus.state.read.resources import list_resources
 from consensus.state.read.view import StateReader
+from node.cluster.settings import SETTINGS_KIND, ClusterSettings
 from tests.support.consensus.policies import write_policy
 
 
@@ -15,3 +18,9 @@ def replace_policy(views: StateReader, policy: ReplicationPolicy) -> WriteResour
     writes = {(each.kind, each.name): ResourceWrite(each.kind, each.name, None) for each in stored}
     writes |= {(each.kind, each.name): each for each in write_policy(policy).writes}
     return WriteResources(tuple(writes.values()))
+
+
+def write_grace_period(seconds: float) -> WriteResources:
+    """Return a command that replaces the cluster's settings with a grace period for garbage collection."""
+    spec = msgspec.json.encode(ClusterSettings(gc_grace_seconds=seconds))
+    return WriteResources((ResourceWrite(SETTINGS_KIND, "default", spec),))

@@ -16,7 +16,7 @@ from consensus.state.read.view import StateReader
 from consensus.system import clock
 from node.cluster.client import ClusterClient
 from node.cluster.this_member import ThisMember
-from node.config.schema import Config, GcConfig, NodeConfig
+from node.config.schema import Config, NodeConfig
 from node.features.loaded import KIND_CATALOG
 from node.features.placement.gc.collector import GarbageCollector
 from node.features.placement.gc.controller import CONTROLLER
@@ -24,6 +24,7 @@ from node.management.controllers import ControllerContext, create_context
 from node.metadata.consistency import StandaloneConsistency
 from node.metadata.watch import StateWatch
 from tests.support.gateway.controllers import WATCH_INTERVAL_SECONDS, metadata_of
+from tests.support.gateway.policy import write_grace_period
 from tests.support.registries import APP, standalone_replica
 from tests.support.storage.buckets import BucketStores
 from tests.support.storage.file_stores import FileStores
@@ -68,14 +69,15 @@ class StoreWithLog:
 
         Yield a function that returns how many rounds both of them have started.
         """
+        await self.log.propose(write_grace_period(keep_seconds))
         rounds = {"controller": 0, "collector": 0}
 
         async def count_round(job: str) -> bool:
             rounds[job] += 1
             return await is_clock_in_sync()
 
-        collector = GarbageCollector(self._controller_context(keep_seconds, partial(count_round, "collector")))
-        context = self._controller_context(keep_seconds, partial(count_round, "controller"))
+        collector = GarbageCollector(self._controller_context(partial(count_round, "collector")))
+        context = self._controller_context(partial(count_round, "controller"))
         tasks = [asyncio.create_task(collector.run()), asyncio.ensure_future(CONTROLLER.run(context))]
         try:
             yield lambda: min(rounds.values())
@@ -87,8 +89,8 @@ class StoreWithLog:
             if not task.cancelled():
                 task.result()
 
-    def _controller_context(self, keep_seconds: float, is_clock_in_sync: AsyncPredicate) -> ControllerContext:
-        config = Config(node=NodeConfig(data_dir=str(self._directory)), gc=GcConfig(grace_seconds=keep_seconds))
+    def _controller_context(self, is_clock_in_sync: AsyncPredicate) -> ControllerContext:
+        config = Config(node=NodeConfig(data_dir=str(self._directory)))
         this_member = ThisMember("test", "eu", state=self._directory / "state", blobs=self.store, replicator=None)
         cluster = ClusterClient(this_member, (), None)
         return create_context(

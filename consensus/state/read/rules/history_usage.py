@@ -14,7 +14,8 @@ from typing import NamedTuple
 
 import msgspec
 
-from consensus.model.history import HISTORY_POLICY_KIND, HistoryPolicy
+from consensus.model.history import HistorySettings
+from consensus.model.rules import SETTINGS_KIND, ProjectSettings
 from consensus.model.shares import is_limited
 from consensus.state.commands.usage import DAY_MS
 from consensus.system.clock import MAX_CLOCK_SKEW_MS
@@ -28,21 +29,18 @@ _COUNTS = "SELECT share, events FROM event_counts WHERE day >= ? AND last_ms BET
 class HistoryUsage(NamedTuple):
     """The number of events in the rollback window, and the seconds that each slowed share must wait for each event."""
 
-    policy: HistoryPolicy = HistoryPolicy()
+    policy: HistorySettings = HistorySettings()
     events: int = 0
     slowed: Mapping[str, float] = {}
 
 
-def read_policy(connection: sqlite3.Connection) -> HistoryPolicy:
-    """Return the history policy, or the default one if none is stored or it is invalid."""
-    row = connection.execute("SELECT spec FROM resources WHERE kind = ?", (HISTORY_POLICY_KIND,)).fetchone()
-    try:
-        return msgspec.json.decode(row[0], type=HistoryPolicy) if row else HistoryPolicy()
-    except msgspec.MsgspecError:
-        return HistoryPolicy()
+def read_policy(connection: sqlite3.Connection) -> HistorySettings:
+    """Return the section `history` of the cluster's settings."""
+    row = connection.execute("SELECT spec FROM resources WHERE kind = ?", (SETTINGS_KIND,)).fetchone()
+    return msgspec.json.decode(row[0], type=ProjectSettings).history if row else HistorySettings()
 
 
-def read_usage(connection: sqlite3.Connection, policy: HistoryPolicy, now_ms: int) -> HistoryUsage:
+def read_usage(connection: sqlite3.Connection, policy: HistorySettings, now_ms: int) -> HistoryUsage:
     """Return the usage at a Unix time in milliseconds. The first day of the window may count in full."""
     start_ms = now_ms - 1000 * policy.rollback_window_seconds
     counts = Counter[str]()
@@ -51,7 +49,7 @@ def read_usage(connection: sqlite3.Connection, policy: HistoryPolicy, now_ms: in
     return HistoryUsage(policy, sum(counts.values()), slowed_shares(counts, policy))
 
 
-def slowed_shares(counts: Mapping[str, int], policy: HistoryPolicy) -> dict[str, float]:
+def slowed_shares(counts: Mapping[str, int], policy: HistorySettings) -> dict[str, float]:
     """Return the shares to slow down, with the seconds for each of their events. `counts` has the events by share.
 
     At that rate, the largest share adds `max_events` in one rollback window, the second half as many, and so on.

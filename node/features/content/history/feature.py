@@ -7,7 +7,6 @@ def _server_parts() -> ServerParts:
     from node.features.content.history import events, impact, pages, rollback, trimming
 
     return ServerParts(
-        kinds=(trimming.HISTORY_POLICY,),
         impact_checks=(impact.CHECK,),
         controllers=(trimming.CONTROLLER,),
         operations=(events.list_events, events.list_recent_events, events.list_tag_history, rollback.roll_back_tags),

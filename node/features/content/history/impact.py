@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from consensus.system import clock
 from node.access import Action
+from node.cluster.settings import SETTINGS_KIND, current_settings
 from node.features.content.history import queries
-from node.features.content.history.trimming import HISTORY_POLICY, history_policy
 from node.resources.comparison import Comparison, Effect, ImpactCheck
 from node.units import format_duration
 
@@ -14,8 +14,8 @@ _COUNTERS = {"deleted manifest": queries.count_deleted_manifests, "deleted tag":
 
 
 def _compare(comparison: Comparison) -> None:
-    before, _ = history_policy(comparison.before)
-    after, _ = history_policy(comparison.after)
+    before = current_settings(comparison.before).history
+    after = current_settings(comparison.after).history
     now_ms = clock.cluster_ms()
     old_start_ms = now_ms - 1000 * before.rollback_window_seconds
     new_start_ms = now_ms - 1000 * after.rollback_window_seconds
@@ -28,4 +28,4 @@ def _compare(comparison: Comparison) -> None:
                 comparison.add(_ERASED, repository, [reason], count=count, unit=unit)
 
 
-CHECK = ImpactCheck("the rollback window", (HISTORY_POLICY.name,), _compare)
+CHECK = ImpactCheck("the rollback window", (SETTINGS_KIND,), _compare)

@@ -13,16 +13,14 @@ import logging
 from functools import partial
 from typing import NamedTuple
 
-import msgspec
-
-from consensus.model.history import DAY_SECONDS, HISTORY_POLICY_KIND, HistoryPolicy
+from consensus.model.history import DAY_SECONDS, HistorySettings
+from consensus.model.rules import HISTORY_SETTINGS
 from consensus.state.commands.events import TrimEvents
 from consensus.state.read import events
-from consensus.state.read.rows import ResourceRows
 from consensus.state.read.view import ReadTxn
 from consensus.system import clock
+from node.cluster.settings import current_settings
 from node.management.controllers import Controller, ControllerContext
-from node.resources.kinds import KindGroup, ResourceKind, Review
 from node.telemetry import metrics
 
 BATCH_SIZE = 2000  # Events per command. Deleting more at once would delay pushes.
@@ -32,33 +30,6 @@ MAX_WAIT_FACTOR = 2  # How many times `max_events` the table may hold for a slow
 log = logging.getLogger(__name__)
 
 
-async def review_history_policy(review: Review) -> None:
-    """Warn about each limit that is lowered, because the history beyond it is deleted permanently."""
-    before = _limits(review.before)
-    for name, limit in _limits(review.after).items():
-        if limit < before[name]:
-            review.warnings.append(
-                f"{name} falls from {before[name]} to {limit}; the history beyond that is deleted permanently"
-            )
-            if review.dry_run and name.endswith("_seconds"):
-                review.warn_if_short(HISTORY_POLICY_KIND, name, limit)
-
-
-def _limits(rows: ResourceRows) -> dict[str, int]:
-    policies = [msgspec.json.decode(spec, type=HistoryPolicy) for _, _, spec in rows]
-    return msgspec.structs.asdict(policies[0] if policies else HistoryPolicy())
-
-
-HISTORY_POLICY = ResourceKind(
-    HISTORY_POLICY_KIND,
-    HistoryPolicy,
-    group=KindGroup.CLUSTER,
-    singleton=True,
-    review=review_history_policy,
-    related=(HISTORY_POLICY_KIND,),
-)
-
-
 class Trim(NamedTuple):
     """A command that trims one batch, and the number of events that each controller misses because of it."""
 
@@ -66,9 +37,9 @@ class Trim(NamedTuple):
     missed: dict[str, int]
 
 
-def history_policy(txn: ReadTxn) -> tuple[HistoryPolicy, int]:
+def history_policy(txn: ReadTxn) -> tuple[HistorySettings, int]:
     """Return the history policy, and the version that commands which rely on it must restate."""
-    return HISTORY_POLICY.get(txn) or HistoryPolicy(), txn.kind_mod_index(HISTORY_POLICY_KIND)
+    return current_settings(txn).history, txn.kind_mod_index(HISTORY_SETTINGS)
 
 
 def plan_trim(txn: ReadTxn, controllers: tuple[Controller, ...], now_ms: int) -> Trim | None:
@@ -116,7 +87,7 @@ def _count_batches(txn: ReadTxn) -> int:
 
 async def trim_events(context: ControllerContext) -> None:
     """Trim the events that the history policy no longer keeps. The fallback timer covers their age."""
-    async for _ in context.watch(HISTORY_POLICY, _count_batches):
+    async for _ in context.watch(HISTORY_SETTINGS, _count_batches):
         plan = partial(plan_trim, controllers=context.controllers, now_ms=clock.cluster_ms())
         while (trim := await context.read_local(plan)) and await context.is_clock_in_sync():
             await context.propose(trim.command)

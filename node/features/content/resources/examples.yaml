@@ -5,9 +5,6 @@ AdmissionPolicy:
 AdvisorySource:
   name: pypi
   spec: {url: "https://osv-vulnerabilities.storage.googleapis.com/PyPI/all.zip", interval: 6h}
-AnomalyPolicy:
-  name: default
-  spec: {ignored_principals: ["robot:mirror"]}
 BackupSchedule:
   name: daily
   spec: {destination: "s3://backups/meridian", interval: 1d, keep: 14, region: eu, passphrase: replace-this-passphrase}
@@ -16,7 +13,7 @@ BandwidthLimit:
   spec: {targets: [us], bytes_per_second: 25MB/s, hours: [6, 22], classes: [policy, repair]}
 ClusterSettings:
   name: default
-  spec: {default_copies: 2, default_quota: {max_bytes: 100GiB}}
+  spec: {default_copies: 2, default_quota: {max_bytes: 100GiB}, history: {rollback_window: 30d}}
 DurabilityRule:
   name: two-regions
   spec: {repositories: ["**"], copies: 2, wait_on_push: true}
@@ -26,9 +23,6 @@ ExternalScanner:
 Group:
   name: developers
   spec: {members: ["user:alice", "user:bob"]}
-HistoryPolicy:
-  name: default
-  spec: {rollback_window: 30d, event_retention: 365d}
 LdapProvider:
   name: directory
   spec: {url: "ldaps://ldap.example.com", user_base_dn: "ou=people,dc=example,dc=com"}
@@ -74,15 +68,9 @@ Role:
 RoleBinding:
   name: team-ci
   spec: {subjects: ["robot:ci"], role: writer, repositories: [team/**]}
-ScanPolicy:
-  name: default
-  spec: {repositories: [prod/**, team/**]}
 TagRule:
   name: releases
   spec: {repositories: [team/**], immutable: [v*], deny: [latest]}
-UpgradePolicy:
-  name: default
-  spec: {hold: true}
 Upstream:
   name: docker-hub
   spec: {url: "https://registry-1.docker.io", prefix: hub, tag_ttl: 5m}

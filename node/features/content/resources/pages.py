@@ -22,6 +22,7 @@ from node.features.content.resources.choices import get_choices
 from node.features.content.resources.documents import to_mapping
 from node.features.content.resources.visibility import RULE_KINDS
 from node.resources.kinds import GROUP_PURPOSES, ORIGIN_FIELD, SINGLETON_NAME, KindGroup
+from node.resources.singletons import with_resets
 from node.schemas.api import ApiRequest
 from node.schemas.resources import MANUAL_OWNER, ApplyResult, ProjectRequest, ResourceDocument
 
@@ -111,6 +112,8 @@ async def save(view: View) -> Response:
 
     project = current.project if current else view["project"].strip()
     spec = forms.spec_from(_fields(kind, project, current), view.form, current.spec if current else {})
+    if current and kind.singleton:  # The form showed every field of this version, so an empty one was cleared.
+        spec = with_resets(current.spec, spec)
     if current:
         name = current.name
         owner = current.owner

@@ -17,7 +17,7 @@ from consensus.state.read.view import ReadTxn
 from consensus.system import atomic_file, clock
 from node.cluster.calls import MemberContext, peer_call
 from node.cluster.client import ClusterClient
-from node.features.identity.anomalies.api import POLICY, AnomalyPolicy
+from node.cluster.settings import current_settings
 from node.features.identity.anomalies.detector import (
     RELEASE_TAG,
     TAG_EVENTS,
@@ -85,7 +85,8 @@ async def detect(context: ControllerContext) -> None:
     has_changed = False
 
     while True:
-        policy = await context.read_local(POLICY.get) or AnomalyPolicy()
+        settings = await context.read_local(current_settings)
+        policy = settings.anomalies
         detector.learning_ms = 1000 * policy.learning_seconds
         detector.ignored = policy.ignored_principals
 

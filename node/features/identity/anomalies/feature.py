@@ -7,7 +7,6 @@ def _server_parts() -> ServerParts:
     from node.features.identity.anomalies import api, controller, metrics, pages, summary
 
     return ServerParts(
-        kinds=(api.POLICY,),
         controllers=(controller.CONTROLLER,),
         operations=(api.list_anomalies,),
         peer_calls=(summary.recent_activity, controller.save_profiles),

@@ -158,7 +158,7 @@ def history(client: ApiClient, project: str, as_json: bool) -> None:
 def undo(client: ApiClient, run_id: int, repositories: str, project: str, as_json: bool) -> None:
     """Restore the tags, images and signatures that a run removed.
 
-    This works within the rollback window of the HistoryPolicy, which is 14 days by default. Restored tags keep their
+    This works within the rollback window, which is 14 days by default. Restored tags keep their
     age, so correct the policy or pin the images before the next run.
 
     \b

@@ -319,27 +319,15 @@ def check_blobs(blobs: BlobSafety) -> Iterator[Finding]:
 
 
 def check_cluster_settings(report: SettingsReport) -> Iterator[Finding]:
-    """Report the configuration keys that have no effect, and those with which an election would change behavior."""
-    for ignored in report.ignored_keys:
-        problem = (
-            f"{ignored.key} ({ignored.configured:.10g}) has no effect on {ignored.member}, "
-            f"and the cluster uses {ignored.effective:.10g}"
-        )
-        fix = f"Set {ignored.field} in the ClusterSettings resource, and remove the key from the configuration."
-        yield Finding("hint" if ignored.configured == ignored.effective else "warning", "settings", problem, fix)
-
+    """Report the configuration keys with which an election would change behavior."""
     for key in report.differing_keys:
         problem = f"the members have different values of {key}, and controllers use the leader's"
         yield Finding("warning", "settings", problem, "Set the same value on every member, unless this is intended.")
 
-    if report.initial is None and report.unchecked_members:
-        problem = f"garbage collection may be waiting for the settings of {', '.join(report.unchecked_members)}"
-        yield Finding("hint", "settings", problem, "Start or upgrade these members.")
-
 
 def check_catalogers(choice: CatalogerChoice) -> Iterator[Finding]:
     """Report members that differ in what lists the packages of images, and what the cluster therefore uses."""
-    fix = "Install the same release and the same syft on every member, or set use_syft to false in the ScanPolicy."
+    fix = "Install the same release and the same syft on every member, or disable scan.use_syft in ClusterSettings."
     unfit = [member for member, cataloger in choice.members.items() if not cataloger.can_act_as(choice.cataloger)]
     if unfit and len(unfit) == len(choice.members):
         yield Finding("error", "scanning", f"no member has the cataloger {choice.cataloger}, so scans wait", fix)

@@ -9,7 +9,6 @@ def _server_parts() -> ServerParts:
     from node.resources.kinds import InternalKind
 
     return ServerParts(
-        kinds=(upgrade.UPGRADE_POLICY,),
         controllers=(bootstrap.CONTROLLER, removal.CONTROLLER, upgrade.CONTROLLER),
         operations=(
             api.get_status,

@@ -139,7 +139,7 @@ async def get_removal(services: Services, request: MemberRequest) -> Removal:
         return Removal(name, removed=True, warnings=tuple(_warnings(membership)))
 
     require_member(membership, name)
-    layout = await survey_layout(services.config, services.cluster, services.this_member.read_local)
+    layout = await survey_layout(services.cluster, services.this_member.read_local)
     if all(holder.name != name for holder in layout.holders):  # It was removed during the survey.
         return await get_removal.handler(services, request)
     return await _progress(services.this_member.read_local, membership, layout, name)
@@ -160,7 +160,7 @@ async def _remove_by_force(services: Services, request: RemovalRequest) -> Remov
     warnings = _warnings(membership)
     warnings += await revoke_access(services, name)
 
-    layout = await survey_layout(services.config, services.cluster, services.read)
+    layout = await survey_layout(services.cluster, services.read)
     counts = await BlobCounts().updated(services.this_member.read_local)
     safety = await assess(services.this_member.read_local, services.cluster, layout, counts)
     return Removal(name, removed=True, warnings=tuple(warnings), images=safety.images, truncated=safety.truncated)
@@ -302,7 +302,7 @@ async def finish_removal(context: ControllerContext, name: str, *, waits_for_int
     if membership is None or member is None or not member.leaving:
         return
 
-    layout = await survey_layout(context.config, context.cluster, context.read_local)
+    layout = await survey_layout(context.cluster, context.read_local)
     is_reachable = any(holder.name == name and holder.reachable for holder in layout.holders)
     intents = await context.read_local(partial(intents_of, member=name))
     if waits_for_intents and is_reachable and intents:

@@ -8,40 +8,23 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from typing import Annotated
 
-from msgspec import Meta
-
-from consensus.model.spec import ResourceSpec
 from consensus.state.commands.cluster import RaiseClusterVersion
 from consensus.state.read.view import ReadTxn
 from consensus.version import MAX_CLUSTER_VERSION, RELEASE
 from node.access import Action
 from node.cluster.calls import MemberContext, peer_call
 from node.cluster.client import ClusterClient, UnreachableMember
+from node.cluster.settings import SETTINGS_KIND, current_settings
 from node.management.controllers import Controller, ControllerContext
 from node.management.operation import operation
 from node.management.services import Services
-from node.resources.kinds import KindGroup, ResourceKind
 from node.schemas.api import ApiRequest
 from node.schemas.base import NoArguments, Schema
 
 INTERVAL_SECONDS = 1.0
 
 log = logging.getLogger(__name__)
-
-
-class UpgradePolicy(ResourceSpec, frozen=True):
-    """The operator's control over the cluster version. Without this resource, the version is raised automatically."""
-
-    hold: Annotated[
-        bool,
-        Meta(description="Whether to keep the current cluster version, so that upgraded members can be rolled back."),
-        Meta(title="Hold the cluster version"),
-    ] = False
-
-
-UPGRADE_POLICY = ResourceKind("UpgradePolicy", UpgradePolicy, group=KindGroup.CLUSTER, singleton=True)
 
 
 class MemberVersion(Schema, frozen=True):
@@ -64,7 +47,7 @@ class ClusterVersion(Schema, frozen=True):
     """The cluster version in this node's state, and the releases of the members.
 
     Attributes:
-        held: Whether the UpgradePolicy prevents the version from being raised.
+        held: Whether `upgrade.hold` in ClusterSettings prevents the version from being raised.
     """
 
     cluster_version: int
@@ -94,7 +77,7 @@ async def get_cluster_version(services: Services, _: ApiRequest) -> ClusterVersi
 async def raise_version(context: ControllerContext) -> None:
     """Raise the cluster version as far as all members allow, until it is the highest that this build supports."""
     while await context.read_local(lambda txn: txn.cluster_version) < MAX_CLUSTER_VERSION:
-        await context.until(lambda txn: not _is_held(txn), UPGRADE_POLICY)
+        await context.until(lambda txn: not _is_held(txn), SETTINGS_KIND)
         members = await _member_versions(context.cluster)
         supported = min(member.max_cluster_version or 0 for member in members)
 
@@ -122,7 +105,7 @@ def _version_and_hold(txn: ReadTxn) -> tuple[int, bool]:
 
 
 def _is_held(txn: ReadTxn) -> bool:
-    return (UPGRADE_POLICY.get(txn) or UpgradePolicy()).hold
+    return current_settings(txn).upgrade.hold
 
 
 CONTROLLER = Controller("upgrade", raise_version)

@@ -172,7 +172,7 @@ async def get_drain(services: Services, request: RegionRequest) -> DrainStatus:
     intents = await services.this_member.read_local(
         partial(intents_on, repository=None)
     )  # Their blobs are counted next.
-    layout = await services.this_member.read_local(partial(read_layout, services.config, stores))
+    layout = await services.this_member.read_local(partial(read_layout, stores))
     dependent = await _dependent_blobs(services.this_member.read_local, layout, region)
     progress = DrainProgress(
         region=region,

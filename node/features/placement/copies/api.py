@@ -93,7 +93,7 @@ class BlobSafety(Schema, frozen=True):
 async def get_blob_safety(services: Services, _: ApiRequest) -> BlobSafety:
     """Count the blobs that have only one copy, and list up to 1,000 images whose blobs are lost or unreachable."""
     layout, repairs = await asyncio.gather(
-        survey_layout(services.config, services.cluster, services.read), _repair_reports(services.cluster)
+        survey_layout(services.cluster, services.read), _repair_reports(services.cluster)
     )
     counts = await current_counts(services.config, services.this_member.read_local)
     counts = await without_copied_blobs(services.config, services.this_member.read_local, layout, counts)

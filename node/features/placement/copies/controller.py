@@ -17,7 +17,7 @@ from consensus.state.read.events import EventType, latest_cursor
 from consensus.system import clock
 from consensus.system.tasks import run_all
 from node.cluster.drains import DRAIN_KIND
-from node.cluster.settings import SETTINGS_KINDS
+from node.cluster.settings import SETTINGS_KIND
 from node.cluster.stores import STORES_KIND
 from node.features.placement.copies.api import assess
 from node.features.placement.copies.copier import BATCH_SIZE, STEP_SIZE, Copier
@@ -53,7 +53,7 @@ async def keep_blobs_safe(context: ControllerContext) -> None:
         return
     await context.until(get_membership, MEMBERSHIP)
     replies = await survey(context.cluster)
-    layout = await context.read_local(partial(read_layout, context.config, replies))
+    layout = await context.read_local(partial(read_layout, replies))
     await _CopyController(context, replies, layout).run()
 
 
@@ -108,7 +108,7 @@ class _Reporter:
         reachable = {name: reply is not None for name, reply in replies.items() if name != config.node.name}
         self.peers = len(reachable)
         metrics.replace_series(metrics.metrics().peer_reachable, reachable)
-        return await self._context.read_local(partial(read_layout, config, replies))
+        return await self._context.read_local(partial(read_layout, replies))
 
     async def _set_gauges(self, layout: Layout) -> None:
         # Every member reports, so asking all members about every missing blob grows with the square of their number.
@@ -134,7 +134,7 @@ class _CopyController:
         self._layout = layout
         self._copier = Copier(context)
         self._copy_needed = context.watch(
-            last_blob_change, MEMBERSHIP, STORES_KIND, DRAIN_KIND, *POLICY_KINDS, *SETTINGS_KINDS
+            last_blob_change, MEMBERSHIP, STORES_KIND, DRAIN_KIND, *POLICY_KINDS, SETTINGS_KIND
         )
         self._stepped = asyncio.Event()  # Set after each step of the copier, of which each survey causes one.
 
@@ -164,7 +164,7 @@ class _CopyController:
 
     async def _copy(self, cursor: int) -> None:
         while True:
-            self._layout = await self._context.read_local(partial(read_layout, self._context.config, self._replies))
+            self._layout = await self._context.read_local(partial(read_layout, self._replies))
             cursor, changed = await self._context.read_local(partial(changed_blobs, after=cursor, limit=MAX_PENDING))
             self._copier.add_changed(dict(changed), MAX_PENDING)
             if len(changed) == MAX_PENDING:

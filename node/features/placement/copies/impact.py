@@ -14,7 +14,7 @@ _COPIED = Effect("copy", "more regions would keep a copy of {}")
 def _compare(comparison: Comparison) -> None:
     def copies(txn: ReadTxn, repository: str) -> int:
         policy = txn.policy().policy
-        wanted = copies_of(policy, repository, current_settings(comparison.config, txn).default_copies)
+        wanted = copies_of(policy, repository, current_settings(txn).default_copies)
         excluded = non_quorum_regions(policy, repository)
         return min(wanted, sum(region not in excluded for region in comparison.regions))
 

@@ -16,7 +16,6 @@ from node.cluster.client import ClusterClient
 from node.cluster.drains import active_drains
 from node.cluster.settings import current_settings
 from node.cluster.stores import STORES_KIND, MemberStore, member_stores
-from node.config.schema import Config
 from node.features.placement.copies.plan import Holder, Layout
 from node.metadata.background_reads import LocalReader
 from node.schemas.replication import BlobPresence, DigestsRequest
@@ -30,7 +29,7 @@ async def survey(cluster: ClusterClient) -> Replies:
     return {reply.member: reply if isinstance(reply, BlobPresence) else None for reply in replies}
 
 
-def read_layout(config: Config, replies: Replies, txn: ReadTxn) -> Layout:
+def read_layout(replies: Replies, txn: ReadTxn) -> Layout:
     """Combine the replies with the state. Without a recorded membership, the members are those in `replies`."""
     membership = get_membership(txn)
     members = membership.members if membership else [Member(name, "") for name in sorted(replies)]
@@ -49,15 +48,15 @@ def read_layout(config: Config, replies: Replies, txn: ReadTxn) -> Layout:
         holders=tuple(holders),
         former={record.store: record.member for record in records if record.store not in current_stores},
         policy=txn.policy().policy,
-        default_copies=current_settings(config, txn).default_copies,
+        default_copies=current_settings(txn).default_copies,
         drained=frozenset(active_drains(txn)),
     )
 
 
-async def survey_layout(config: Config, cluster: ClusterClient, read_local: LocalReader) -> Layout:
+async def survey_layout(cluster: ClusterClient, read_local: LocalReader) -> Layout:
     """Ask all members for their stores, and return the resulting layout."""
     replies = await survey(cluster)
-    return await read_local(partial(read_layout, config, replies))
+    return await read_local(partial(read_layout, replies))
 
 
 def record_stores(replies: Replies, txn: ReadTxn) -> WriteResources | None:

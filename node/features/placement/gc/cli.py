@@ -34,8 +34,8 @@ def status(client: ApiClient, as_json: bool) -> None:
 
     Garbage collection runs automatically, and this command changes nothing. A blob that no manifest references is
     marked, and is deleted one grace period later unless it is pushed, mounted or referenced again before then.
-    The blobs of a deleted manifest count as referenced until the rollback window of the HistoryPolicy has passed.
-    To change the grace period, set gc_grace_seconds in the ClusterSettings resource with `meridian apply`.
+    The blobs of a deleted manifest count as referenced until the rollback window has passed.
+    To change the grace period, set gc_grace with `meridian edit ClusterSettings`.
 
     A blob that several repositories share is counted in each. Its disk space is freed when the last one drops it.
 
@@ -53,7 +53,7 @@ def status(client: ApiClient, as_json: bool) -> None:
     suffix = "" if result.complete else " or more"
     click.echo(f"unreferenced blobs: {result.blobs}{suffix}, {format_size(result.size_bytes)}{suffix}")
     if not result.grace_seconds:
-        click.echo("the grace period is 0, so no blobs are deleted: see gc_grace_seconds in ClusterSettings")
+        click.echo("the grace period is 0, so no blobs are deleted: see gc_grace in ClusterSettings")
     else:
         click.echo(f"grace period: {format_duration(result.grace_seconds)}; marked for deletion: {result.marked}")
     if result.repositories:

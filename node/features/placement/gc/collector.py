@@ -81,7 +81,7 @@ class GarbageCollector:
         await protection.update_checkpoint(self._blobs, applied, self._context.started_ms)
 
     async def _count_unknown(self) -> None:
-        settings = await self._read_local(partial(current_settings, self._context.config))
+        settings = await self._read_local(current_settings)
         reported = 0
         while True:
             scan = UnknownContentScan(self._eraser, settings)
@@ -169,7 +169,7 @@ class GarbageCollector:
         Only blobs that were stored between the Unix times `protected_ms` and `before` (in seconds) are deleted.
         Nothing is deleted if the grace period is no longer `keep_seconds`, so that an operator can stop a long round.
         """
-        settings = await self._read_local(partial(current_settings, self._context.config))
+        settings = await self._read_local(current_settings)
         if settings.gc_grace_seconds != keep_seconds:
             return 0
 

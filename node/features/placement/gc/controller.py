@@ -16,10 +16,13 @@ from consensus.state.commands.manifests import ExpireManifests
 from consensus.state.read.events import expiry_cutoff
 from consensus.state.read.gc_queries import START, LinkCursor, grace_seconds, has_expired_manifests, marked_blobs
 from consensus.system import clock
-from node.cluster.settings import SETTINGS_KINDS, SettingValues, applied_settings, current_settings, initial_settings
+from node.cluster.settings import (
+    SETTINGS_KIND,
+    ClusterSettings,
+    current_settings,
+)
 from node.features.content.history.trimming import history_policy
 from node.features.placement.gc.queries import unreferenced_links
-from node.features.placement.settings.controller import safest_configured
 from node.management.controllers import Controller, ControllerContext
 from node.metadata.background_reads import throttle
 
@@ -36,12 +39,12 @@ def round_seconds(keep_seconds: float) -> float:
     return min(MAX_ROUND_SECONDS, keep_seconds / 4) if keep_seconds else MAX_ROUND_SECONDS
 
 
-async def wait_for_round(context: ControllerContext, factor: float = 1.0) -> SettingValues:
+async def wait_for_round(context: ControllerContext, factor: float = 1.0) -> ClusterSettings:
     """Wait for `factor` times the pause between rounds, and return the settings. A change to them adjusts the wait."""
     started_at = clock.monotonic()
-    changes = context.watch(*SETTINGS_KINDS)
+    changes = context.watch(SETTINGS_KIND)
     while True:
-        settings = await context.read_local(partial(current_settings, context.config))
+        settings = await context.read_local(current_settings)
         remaining_seconds = started_at + factor * round_seconds(settings.gc_grace_seconds) - clock.monotonic()
         if remaining_seconds <= 0:
             return settings
@@ -55,7 +58,8 @@ async def collect(context: ControllerContext) -> None:
     while True:
         await wait_for_round(context)
         await context.metadata.sync()
-        keep_seconds = await _agreed_grace_seconds(context)
+        settings = await context.read_local(current_settings)
+        keep_seconds = settings.gc_grace_seconds
         if not keep_seconds:
             continue
         if not await context.is_clock_in_sync():
@@ -68,19 +72,6 @@ async def collect(context: ControllerContext) -> None:
         index = await context.read_local(lambda txn: txn.applied)
         await _mark(context, previous_index)
         previous_index = index
-
-
-async def _agreed_grace_seconds(context: ControllerContext) -> float:
-    """Return the grace period, or 0 if it is disabled or depends on the file of a member that has not reported it."""
-    applied = await context.read_local(applied_settings)
-    if applied.gc_grace_seconds is not None:
-        return applied.gc_grace_seconds
-
-    initial = await context.read_local(initial_settings) or await safest_configured(context)
-    if initial is None:
-        log.warning("gc_failed", extra={"reason": "the grace period is unknown until all members are up"})
-        return 0.0
-    return initial.gc_grace_seconds
 
 
 async def _expire_manifests(context: ControllerContext) -> None:
@@ -118,7 +109,8 @@ async def _sweep_marked(context: ControllerContext, keep_seconds: float) -> None
     while after is not None:
         started = clock.monotonic()
         page = await context.read_local(partial(marked_blobs, before_ms=before_ms, after=after, limit=PAGE_SIZE))
-        if page and await _agreed_grace_seconds(context) != keep_seconds:
+        settings = await context.read_local(current_settings)
+        if page and settings.gc_grace_seconds != keep_seconds:
             return  # An operator who extends the grace period must not have to wait for the end of a long sweep.
         for repository, digests in _batch_by_repository((name, digest) for _, name, digest in page):
             await context.propose(SweepBlobs(repository, digests, before_ms))

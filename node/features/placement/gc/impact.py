@@ -9,7 +9,6 @@ from consensus.system import clock
 from node.access import Action
 from node.cluster.settings import SETTINGS_KIND, current_settings
 from node.features.content.history.queries import count_deleted_manifests
-from node.features.content.history.trimming import history_policy
 from node.features.placement.gc.controller import PAGE_SIZE
 from node.features.placement.gc.queries import unreferenced_links
 from node.resources.comparison import Comparison, Effect, ImpactCheck
@@ -20,8 +19,8 @@ _EXPIRED = Effect("remove", "garbage collection would erase {}")
 
 
 def _compare(comparison: Comparison) -> None:
-    old_seconds = current_settings(comparison.config, comparison.before).gc_grace_seconds or math.inf
-    new_seconds = current_settings(comparison.config, comparison.after).gc_grace_seconds or math.inf
+    old_seconds = current_settings(comparison.before).gc_grace_seconds or math.inf
+    new_seconds = current_settings(comparison.after).gc_grace_seconds or math.inf
     if new_seconds >= old_seconds:
         return
     if math.isinf(old_seconds):
@@ -40,7 +39,7 @@ def _compare(comparison: Comparison) -> None:
 
 def _count_expired_manifests(comparison: Comparison) -> None:
     """Deleted manifests outlast the rollback window while garbage collection is disabled."""
-    policy, _ = history_policy(comparison.after)
+    policy = current_settings(comparison.after).history
     start_ms = clock.cluster_ms() - 1000 * policy.rollback_window_seconds
     reason = "it was deleted before the rollback window"
     for repository, count in count_deleted_manifests(comparison.before, 0, start_ms).items():

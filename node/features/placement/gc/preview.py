@@ -62,7 +62,7 @@ async def get_gc_status(services: Services, _: ApiRequest) -> GcStatus:
         after = page[-1].cursor if len(page) == SCAN_BATCH_SIZE else None
         await asyncio.sleep(clock.monotonic() - started)
 
-    settings = await services.this_member.read_local(partial(current_settings, services.config))
+    settings = await services.this_member.read_local(current_settings)
     largest_first = sorted(sizes, key=lambda name: (-sizes[name], name))
     return GcStatus(
         grace_seconds=settings.gc_grace_seconds,

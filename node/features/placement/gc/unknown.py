@@ -22,7 +22,7 @@ from consensus.system import clock
 from node.access import Action
 from node.cluster.calls import peer_call
 from node.cluster.client import UnreachableMember
-from node.cluster.settings import SettingValues, current_settings
+from node.cluster.settings import ClusterSettings, current_settings
 from node.cluster.store_listing import StoreListing
 from node.errors import NotFound
 from node.features.placement.gc.erasure import ERASE_SECONDS, BlobEraser, call_member
@@ -98,7 +98,7 @@ class StoreScanRequest(Schema, frozen=True):
 class UnknownContentScan:
     """One scan of a node's store. The attributes are those of `UnknownContent`, and grow while the scan runs."""
 
-    def __init__(self, eraser: BlobEraser, settings: SettingValues, *, delete: bool = False) -> None:
+    def __init__(self, eraser: BlobEraser, settings: ClusterSettings, *, delete: bool = False) -> None:
         self._eraser = eraser
         self._store = eraser.blobs
         self._recent_seconds = settings.capped_by_grace(RECENT_SECONDS)
@@ -172,7 +172,7 @@ async def scan_store(services: Services, request: StoreScanRequest) -> UnknownCo
     if refusal := services.store_refusal():
         return UnknownContent(services.this_member.member, services.this_member.region, problem=refusal)
 
-    settings = await services.this_member.read_local(partial(current_settings, services.config))
+    settings = await services.this_member.read_local(current_settings)
     scan = UnknownContentScan(BlobEraser.of(services), settings, delete=request.delete)
     try:
         async with asyncio.timeout(request.timeout_seconds):

@@ -102,7 +102,7 @@ class ResidencyEnforcer:
                     yield Digest.from_bytes(blob.packed)
 
     def _min_age_seconds(self, txn: ReadTxn) -> float:
-        settings = current_settings(self._context.config, txn)
+        settings = current_settings(txn)
         return grace_seconds(txn, settings.capped_by_grace(MIN_AGE_SECONDS))
 
     async def _remove(self, digests: list[Digest]) -> int:

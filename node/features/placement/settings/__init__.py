@@ -1,1 +1,1 @@
-"""The `ClusterSettings` resource and its initial values. `node.cluster.settings` reads them."""
+"""The `ClusterSettings` resource. `node.cluster.settings` has its model."""

@@ -1,4 +1,4 @@
-"""The operation that shows the cluster's settings, and compares the members' configuration files with them."""
+"""The operation that shows the cluster's settings, and compares the members' configuration files."""
 
 from __future__ import annotations
 
@@ -7,18 +7,15 @@ from collections.abc import Sequence
 
 import msgspec
 
-from consensus.state.read.view import ReadTxn
 from node.access import Action
 from node.cluster.calls import peer_call
-from node.cluster.client import ClusterClient, UnreachableMember
-from node.cluster.settings import SettingValues, applied_settings, current_settings, initial_settings
+from node.cluster.client import UnreachableMember
+from node.cluster.settings import current_settings
 from node.config.schema import Config
 from node.management.operation import operation
 from node.management.services import Services
 from node.schemas.api import ApiRequest
 from node.schemas.base import NoArguments, Schema
-
-CONFIG_KEYS = {"default_copies": "cluster.default_copies", "gc_grace_seconds": "gc.grace_seconds"}  # By field.
 
 
 class MemberSettings(Schema, frozen=True):
@@ -30,7 +27,6 @@ class MemberSettings(Schema, frozen=True):
 
     member: str
     region: str
-    values: SettingValues
     leader_keys: dict[str, str]
 
     @classmethod
@@ -43,31 +39,25 @@ class MemberSettings(Schema, frozen=True):
             "storage.backup_destinations": sorted(config.storage.backup_destinations),
         }
         hashes = {key: hashlib.sha256(msgspec.json.encode(value)).hexdigest() for key, value in leader_keys.items()}
-        return cls(config.node.name, config.node.region, SettingValues.from_config(config), hashes)
+        return cls(config.node.name, config.node.region, hashes)
 
 
-class IgnoredKey(Schema, frozen=True):
-    """A key of a member's configuration that has no effect. `field` is its replacement in ClusterSettings."""
+class SettingValues(Schema, frozen=True):
+    """The settings that decide how blobs are kept."""
 
-    member: str
-    key: str
-    field: str
-    configured: float
-    effective: float
+    default_copies: int
+    gc_grace_seconds: float
 
 
 class SettingsReport(Schema, frozen=True):
     """The settings that are in effect.
 
     Attributes:
-        initial: The values of the fields that ClusterSettings leaves out, or null until the cluster has recorded them.
         differing_keys: The configuration keys of which the leader's value applies, and on which the members disagree.
         unchecked_members: The members that are unreachable.
     """
 
     effective: SettingValues
-    initial: SettingValues | None
-    ignored_keys: tuple[IgnoredKey, ...]
     differing_keys: tuple[str, ...]
     unchecked_members: tuple[str, ...]
 
@@ -80,50 +70,18 @@ async def configured_settings(services: Services, request: NoArguments) -> Membe
 
 @operation("GET", "/cluster/settings", Action.INSPECT)
 async def get_cluster_settings(services: Services, _: ApiRequest) -> SettingsReport:
-    """Get the cluster-wide settings, and the keys of the members' configuration files that are ignored or differ."""
-    replies = await query_members(services.config, services.cluster)
-    members = [reply for reply in replies if isinstance(reply, MemberSettings)]
-
-    def report(txn: ReadTxn) -> SettingsReport:
-        return SettingsReport(
-            effective=current_settings(services.config, txn),
-            initial=initial_settings(txn),
-            ignored_keys=tuple(key for member in members for key in ignored_keys(member, txn)),
-            differing_keys=_differing_keys(members),
-            unchecked_members=tuple(reply.member for reply in replies if isinstance(reply, UnreachableMember)),
-        )
-
-    return await services.read(report)
+    """Get the cluster-wide settings, and the keys of the members' configuration files that differ."""
+    replies = await services.cluster.call_others(configured_settings, NoArguments())
+    others = [reply for reply in replies if isinstance(reply, MemberSettings)]
+    settings = await services.read(current_settings)
+    return SettingsReport(
+        effective=SettingValues(settings.default_copies, settings.gc_grace_seconds),
+        differing_keys=_differing_keys(MemberSettings.from_config(services.config), others),
+        unchecked_members=tuple(reply.member for reply in replies if isinstance(reply, UnreachableMember)),
+    )
 
 
-async def query_members(config: Config, cluster: ClusterClient) -> list[MemberSettings | UnreachableMember]:
-    """Return the configured values of all members, starting with this one."""
-    others = await cluster.call_others(configured_settings, NoArguments())
-    return [MemberSettings.from_config(config), *others]
-
-
-def ignored_keys(member: MemberSettings, txn: ReadTxn) -> list[IgnoredKey]:
-    """Return the keys that the member sets to no effect, and those whose default hides another initial value."""
-    initial = initial_settings(txn)
-    if initial is None:
-        return []
-    applied = applied_settings(txn)
-    current = initial.overridden_by(applied)
-    defaults = SettingValues.from_config(Config())
-
-    ignored = []
-    for field, key in CONFIG_KEYS.items():
-        configured = getattr(member.values, field)
-        effective = getattr(current, field)
-        is_set = configured != getattr(defaults, field)
-        hides_initial_value = getattr(applied, field) is None and configured != effective
-        if is_set or hides_initial_value:
-            ignored.append(IgnoredKey(member.member, key, field, configured, effective))
-    return ignored
-
-
-def _differing_keys(members: Sequence[MemberSettings]) -> tuple[str, ...]:
-    own, *others = members
+def _differing_keys(own: MemberSettings, others: Sequence[MemberSettings]) -> tuple[str, ...]:
     differing = []
     for key, own_hash in own.leader_keys.items():
         if any(other.leader_keys.get(key, own_hash) != own_hash for other in others):

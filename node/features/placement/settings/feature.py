@@ -4,14 +4,16 @@ from node.features.declaration import Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
-    from node.cluster.settings import INITIAL_SETTINGS_KIND
-    from node.features.placement.settings import api, controller, kinds
+    from consensus.model.rules import HISTORY_SETTINGS, SCAN_SETTINGS
+    from node.features.placement.settings import api, kinds
     from node.resources.kinds import InternalKind
 
     return ServerParts(
         kinds=(kinds.CLUSTER_SETTINGS,),
-        internal_kinds=(InternalKind(INITIAL_SETTINGS_KIND, is_restored=True),),
-        controllers=(controller.RECORDER, controller.REPORTER),
+        internal_kinds=(
+            InternalKind(HISTORY_SETTINGS, is_restored=True),
+            InternalKind(SCAN_SETTINGS, is_restored=True),
+        ),
         operations=(api.get_cluster_settings,),
         peer_calls=(api.configured_settings,),
     )

@@ -2,64 +2,60 @@
 
 from __future__ import annotations
 
-from node.cluster.settings import (
-    SETTINGS_KIND,
-    ClusterSettings,
-    SettingValues,
-    decode_settings,
-    initial_settings,
-)
+import msgspec
+
+from consensus.model.history import HistorySettings
+from node.cluster.settings import SETTINGS_KIND, ClusterSettings, decode_settings
+from node.config.unit_fields import spec_field_name
 from node.resources.kinds import KindGroup, ResourceKind, Review
-from node.units import format_count, format_duration
+from node.units import exact_duration, format_count
 
 SLOW_PUSH_SECONDS = 3600
 
 
 async def review_settings(review: Review) -> None:
-    """Warn about values that are probably mistakes. Raises ValueError if a dropped field would lower a setting."""
-    await _check_dropped_fields(review)
-    settings = decode_settings(review.after)
+    """Warn about the changes that lose data or are probably mistakes."""
+    before = decode_settings(review.before)
+    after = decode_settings(review.after)
 
+    if after.default_copies != before.default_copies:
+        await _review_copies(review, after.default_copies)
+    if after.gc_grace_seconds != before.gc_grace_seconds and 0 < after.gc_grace_seconds < SLOW_PUSH_SECONDS:
+        review.warnings.append(
+            f"gc_grace is only {exact_duration(after.gc_grace_seconds)}, so a slow push can fail because "
+            f"its layers are deleted before its manifest arrives. Use at least {exact_duration(SLOW_PUSH_SECONDS)}"
+        )
+    if before.scan.use_syft and not after.scan.use_syft:
+        review.warnings.append(
+            "images that syft has scanned are scanned again without it, so policies may admit images that they refuse"
+        )
+    _review_history(review, before.history, after.history)
+
+
+async def _review_copies(review: Review, copies: int) -> None:
     await review.this_member.status()  # This refreshes the known regions of the other members.
     region_count = len(review.cluster.regions)
-    if settings.default_copies and settings.default_copies > region_count:
+    if copies > region_count:
         review.warnings.append(
-            f"default_copies is {settings.default_copies}, but the cluster has only "
+            f"default_copies is {copies}, but the cluster has only "
             f"{format_count(region_count, 'known region')}, and each region counts as one copy"
         )
 
-    if settings.gc_grace_seconds and settings.gc_grace_seconds < SLOW_PUSH_SECONDS:
-        review.warnings.append(
-            f"gc_grace_seconds is only {format_duration(settings.gc_grace_seconds)}, so a slow push can fail because "
-            f"its layers are deleted before its manifest arrives. Use at least {format_duration(SLOW_PUSH_SECONDS)}"
-        )
 
-
-async def _check_dropped_fields(review: Review) -> None:
-    """Refuse to drop a field whose initial value keeps less data, because `apply --prune` can do that by accident.
-
-    Raises:
-        ValueError: the change would lower a setting without naming the new value.
-    """
-    before = decode_settings(review.before)
-    after = decode_settings(review.after)
-    initial = await review.this_member.read_local(initial_settings)
-
-    for field in SettingValues.__struct_fields__:
-        is_dropped = getattr(before, field) is not None and getattr(after, field) is None
-        if not is_dropped:
+def _review_history(review: Review, before: HistorySettings, after: HistorySettings) -> None:
+    for attribute, limit in msgspec.structs.asdict(after).items():
+        old_limit = getattr(before, attribute)
+        if limit >= old_limit:
             continue
-        if initial is None:
-            raise ValueError(f"ClusterSettings must keep {field} until all members have reported its initial value")
 
-        initial_value = getattr(initial, field)
-        safest = SettingValues.safest([initial, initial.overridden_by(before)])
-        if getattr(safest, field) != initial_value:
-            raise ValueError(
-                f"removing {field} from ClusterSettings would change it from {getattr(before, field):.10g} to its "
-                f"initial value {initial_value:.10g}, which keeps less data. "
-                f"Keep the field, or set it to {initial_value:.10g} before you remove it"
-            )
+        is_duration = attribute.endswith("_seconds")
+        show = exact_duration if is_duration else str
+        review.warnings.append(
+            f"history.{spec_field_name(attribute)} falls from {show(old_limit)} to {show(limit)}; "
+            "the history beyond that is deleted permanently"
+        )
+        if review.dry_run and is_duration:
+            review.warn_if_short(SETTINGS_KIND, f"history.{attribute}", limit)
 
 
 CLUSTER_SETTINGS = ResourceKind(

@@ -13,6 +13,7 @@ from consensus.model.project_limits import ADVISORY_REPOSITORY
 from consensus.state.read import catalog
 from consensus.state.read.catalog import ListedRepository
 from consensus.system import clock
+from node.cluster.settings import SETTINGS_KIND
 from node.features.security.admission.kinds import admission_policies
 from node.features.security.admission.verdict import (
     UNCHECKED_ATTACHMENT,
@@ -171,5 +172,5 @@ def _compare_scanners(comparison: Comparison) -> None:
         comparison.add_repository(_EXPOSED, repository, [f"ExternalScanner {name} selects it" for name in names])
 
 
-CHECK = ImpactCheck("admission", (*SETTINGS_KINDS, SOURCE.name), _compare)
+CHECK = ImpactCheck("admission", (SETTINGS_KIND, *SETTINGS_KINDS, SOURCE.name), _compare)
 SCANNERS_CHECK = ImpactCheck("external scanners", (EXTERNAL_SCANNER.name, RESIDENCY_KIND), _compare_scanners)

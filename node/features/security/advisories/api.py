@@ -46,7 +46,7 @@ class FeedStatus(Schema, frozen=True):
 class AdvisoryStatus(Schema, frozen=True):
     """The feeds, and whether all packages have been matched against them. `error` is the reason if that fails.
 
-    `stale` has each ecosystem whose advisories are older than `max_advisory_age_seconds` in the ScanPolicy.
+    `stale` has each ecosystem whose advisories are older than `scan.max_advisory_age` in ClusterSettings.
     """
 
     feeds: tuple[FeedStatus, ...]

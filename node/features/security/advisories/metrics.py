@@ -7,7 +7,7 @@ ADVISORIES_AGE = Gauge(
 )
 STALE_ECOSYSTEMS = Gauge(
     "meridian_advisories_stale_ecosystems",
-    "Ecosystems whose advisories are older than the ScanPolicy allows. Only the leader reports it.",
+    "Ecosystems whose advisories are older than ClusterSettings allows. Only the leader reports it.",
 )
 MATCHING_SECONDS = Gauge(
     "meridian_advisory_matching_seconds", "The duration of the last full matching. Only the leader reports it."

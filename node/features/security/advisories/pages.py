@@ -23,7 +23,7 @@ async def set_up_advisories(view: View) -> Response:
     consequences = [
         "The leader downloads the OSV exports, EPSS and KEV from the internet, and checks them every six hours.",
         "The downloads can exceed 1 GB. For fewer ecosystems or a mirror, run `meridian advisories setup` instead.",
-        "All images are then scanned, unless a ScanPolicy selects only some.",
+        "All images are then scanned, unless the cluster settings select only some.",
     ]
     if question := view.confirm("Set up the standard sources?", "Set up", "/security/advisories", consequences):
         return question

@@ -11,6 +11,7 @@ from msgspec import Meta
 from msgspec.structs import replace
 
 from consensus.model.globs import END
+from consensus.model.rules import SCAN_SETTINGS
 from consensus.model.spec import ResourceSpec
 from consensus.state.commands.scans import FEED_KIND
 from consensus.state.read.resources import list_resources
@@ -30,7 +31,6 @@ from node.features.security.advisories.metrics import (
 from node.features.security.inspection.model import CONVERT_FEED, ConvertRequest
 from node.features.security.inspection.sandbox import InspectionFailed, ProcessLimits
 from node.features.security.scanning.coverage import stale_feeds
-from node.features.security.scanning.kinds import SCAN_POLICY
 from node.management.controllers import Controller, ControllerContext
 from node.outbound import Outbound, OutboundError
 from node.registry.purposes import Purpose
@@ -69,7 +69,7 @@ class _State(NamedTuple):
 
 async def sync_sources(context: ControllerContext) -> None:
     """Sync the sources that are due, one at a time, remove what deleted sources leave, and report the metrics."""
-    changes = context.watch(SOURCE.name, feeds.TASK_KIND, FEED_KIND, SCAN_POLICY.name, _feed_tags_version)
+    changes = context.watch(SOURCE.name, feeds.TASK_KIND, FEED_KIND, SCAN_SETTINGS, _feed_tags_version)
     try:
         while True:
             state = await context.read_local(_read_state)

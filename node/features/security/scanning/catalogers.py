@@ -22,10 +22,11 @@ from consensus.state.read.view import ReadTxn
 from node.access import Action
 from node.cluster.calls import MemberContext, peer_call
 from node.cluster.client import ClusterClient, UnreachableMember
+from node.cluster.settings import current_settings
 from node.features.security.inspection.model import CATALOG_REVISION, Cataloger
 from node.features.security.inspection.sandbox import program_path
 from node.features.security.scanning.results import ScanResult
-from node.features.security.scanning.settings import ScanSettings, scan_policy
+from node.features.security.scanning.settings import ScanSettings
 from node.management.controllers import ControllerContext
 from node.management.operation import operation
 from node.management.services import Services
@@ -150,13 +151,13 @@ async def update_choice(context: ControllerContext, unfit: Container[str]) -> No
 def _next_choice(reports: Reports, txn: ReadTxn) -> CatalogerChoice:
     """Return the choice after the reports. A syft that is turned off, and that no member has, is given up."""
     choice = choose(recorded_choice(txn), reports)
-    if scan_policy(txn).use_syft or any(cataloger and cataloger.syft for cataloger in reports.values()):
+    if current_settings(txn).scan.use_syft or any(cataloger and cataloger.syft for cataloger in reports.values()):
         return choice
     return choose(replace(choice, cataloger=_under_policy(txn, choice.cataloger)), reports)
 
 
 def _under_policy(txn: ReadTxn, cataloger: Cataloger) -> Cataloger:
-    return cataloger if scan_policy(txn).use_syft else replace(cataloger, syft="")
+    return cataloger if current_settings(txn).scan.use_syft else replace(cataloger, syft="")
 
 
 def cluster_cataloger(txn: ReadTxn) -> Cataloger | None:
@@ -171,7 +172,7 @@ def is_outdated(txn: ReadTxn, used: Cataloger) -> bool:
 
 
 def is_rescan_due(txn: ReadTxn, result: ScanResult, settings: ScanSettings) -> bool:
-    """Return whether a result is outdated. A failed rescan is repeated only with another cataloger or ScanPolicy."""
+    """Return whether a result is outdated. A failed rescan is repeated only with another cataloger or settings."""
     if not result.rescan_error:
         return is_outdated(txn, result.cataloger)
     return result.policy_version != settings.policy_version or is_outdated(txn, result.rescan_cataloger)
@@ -216,7 +217,7 @@ def cataloger_of_layer(body: bytes) -> Cataloger:
 
 @operation("GET", "/cluster/catalogers", Action.INSPECT)
 async def get_catalogers(services: Services, _: ApiRequest) -> CatalogerChoice:
-    """Get the cataloger that scans use, and that of each member. Both omit syft if the ScanPolicy turns it off."""
+    """Get the cataloger that scans use, and that of each member. Both omit syft if `scan.use_syft` is false."""
     reports = await ask_members(services.cluster)
 
     def describe(txn: ReadTxn) -> CatalogerChoice:

@@ -19,9 +19,9 @@ from consensus.state.read.scans import MatchedFeeds, matched_feeds
 from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from consensus.version import MAX_CLUSTER_VERSION
+from node.cluster.settings import current_settings
 from node.features.security.inspection.advisories.lookup import THIRD_PARTY, ecosystem_of, is_third_party
 from node.features.security.inspection.model import MATCH_REVISION
-from node.features.security.scanning.settings import scan_policy
 from node.schemas.base import Schema
 from node.units import format_duration
 
@@ -135,8 +135,8 @@ def advisory_ages(txn: ReadTxn) -> dict[str, float]:
 
 
 def stale_feeds(txn: ReadTxn) -> dict[str, CoverageGap]:
-    """Return a gap for each ecosystem whose advisories are older than the limit of the ScanPolicy."""
-    max_age_seconds = scan_policy(txn).max_advisory_age_seconds
+    """Return a gap for each ecosystem whose advisories are older than `scan.max_advisory_age`."""
+    max_age_seconds = current_settings(txn).scan.max_advisory_age_seconds
     gaps = {}
     for ecosystem, age_seconds in advisory_ages(txn).items():
         if age_seconds > max_age_seconds:

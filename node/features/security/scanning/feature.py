@@ -6,13 +6,13 @@ from node.features.declaration import CliCommand, Feature, ServerParts
 def _server_parts() -> ServerParts:
     from node.features.security.scanning import catalogers, metrics, pages, planner, worker
     from node.features.security.scanning.api import get_scan, request_scan
-    from node.features.security.scanning.kinds import EXCEPTION, EXTERNAL_SCANNER, SCAN_POLICY, VEX_SOURCE
+    from node.features.security.scanning.kinds import EXCEPTION, EXTERNAL_SCANNER, VEX_SOURCE
     from node.features.security.scanning.search.api import search_contents
     from node.features.security.scanning.suppression import withdrawals
     from node.resources.kinds import InternalKind
 
     return ServerParts(
-        kinds=(SCAN_POLICY, EXTERNAL_SCANNER, EXCEPTION, VEX_SOURCE),
+        kinds=(EXTERNAL_SCANNER, EXCEPTION, VEX_SOURCE),
         internal_kinds=(
             InternalKind(catalogers.CHOICE_KIND),
             InternalKind(withdrawals.WITHDRAWALS_KIND, is_restored=True),

@@ -10,10 +10,9 @@ import msgspec
 from msgspec import Meta
 
 from consensus.errors import DECODE_ERRORS
-from consensus.model.globs import END, RepositoryGlob, TextGlob, without_classes
+from consensus.model.globs import END, TextGlob, without_classes
 from consensus.model.rules import ScopedSpec
 from consensus.model.spec import ResourceSpec, choices_from
-from consensus.state.read.rows import ResourceRows
 from consensus.system import clock
 from node.features.security.inspection.model import KeylessSigner, NotationSigner, Pem, VexStatement
 from node.features.security.inspection.signatures.trust import (
@@ -25,7 +24,6 @@ from node.features.security.inspection.signatures.vex import parse_vex
 from node.outbound import is_valid_url
 from node.resources.kinds import KindGroup, ResourceKind, Review, Secret
 
-GIB = 1024**3
 _EXCEPTION_KIND = "VulnerabilityException"
 _EXAMPLE_DIGEST = "sha256:9b923016166fade15a9249a492c1075d667d1c85e293f889a39982a58acfa974"
 _URL_OR_VERSION = re.compile(r"^pkg:|.@|[<>=]")
@@ -36,30 +34,6 @@ DigestText = Annotated[
 Text = Annotated[str, Meta(min_length=1, max_length=200, pattern=f"^[^\\x00-\\x1f]+{END}")]
 ShortGlob = Annotated[TextGlob, Meta(min_length=1, max_length=200)]
 _Url = Annotated[str, Meta(max_length=2048, pattern=f"^https?://[!-~]+{END}", examples=["https://host.example.com"])]
-
-
-class ScanPolicy(ResourceSpec, frozen=True):
-    """The settings of the built-in scanner."""
-
-    repositories: Annotated[
-        Annotated[tuple[RepositoryGlob, ...], Meta(max_length=64)] | None,
-        Meta(description="The repositories to scan on push. The default is all, once the cluster has advisories."),
-    ] = None
-    store_sbom: Annotated[bool, Meta(description="Whether to attach a CycloneDX SBOM to each scanned image.")] = True
-    use_syft: Annotated[bool, Meta(description="Whether to use syft as well, if the members have it.")] = True
-    timeout_seconds: Annotated[float, Meta(ge=1, le=86_400, description="The time limit for one image.")] = 900
-    max_memory_bytes: Annotated[
-        int, Meta(ge=GIB // 4, le=1024 * GIB, description="The memory limit of the scanning process.")
-    ] = 2 * GIB
-    max_unpacked_bytes: Annotated[
-        int,
-        Meta(ge=1024, le=2**50, description="The limit on the uncompressed size of one layer."),
-        Meta(title="Maximum size of an unpacked layer"),
-    ] = 20 * GIB
-    max_advisory_age_seconds: Annotated[
-        int,
-        Meta(ge=1, le=10**9, description="The age at which advisories are reported as stale. No image is refused."),
-    ] = 5 * 86_400
 
 
 class ExternalScanner(ScopedSpec, frozen=True):
@@ -195,25 +169,6 @@ async def _review_exceptions(review: Review) -> None:
             review.warnings.append(f"{package} in {kind} {name} matches nothing; give a name without a version")
 
 
-async def _review_policy(review: Review) -> None:
-    def uses_syft(rows: ResourceRows) -> bool:
-        return all(msgspec.json.decode(spec, type=ScanPolicy).use_syft for _, _, spec in rows)
-
-    if uses_syft(review.before) and not uses_syft(review.after):
-        review.warnings.append(
-            "images that syft has scanned are scanned again without it, so policies may admit images that they refuse"
-        )
-
-
-SCAN_POLICY = ResourceKind(
-    "ScanPolicy",
-    ScanPolicy,
-    title="Scanner settings",
-    group=KindGroup.SECURITY,
-    singleton=True,
-    review=_review_policy,
-    related=("ScanPolicy",),
-)
 EXTERNAL_SCANNER = ResourceKind(
     "ExternalScanner", ExternalScanner, group=KindGroup.SECURITY, max_count=8, secret_scope=("url", "registry_url")
 )

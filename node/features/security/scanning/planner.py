@@ -16,6 +16,7 @@ from typing import NamedTuple
 from consensus.errors import LogFull
 from consensus.model.names import Digest, RepositoryName
 from consensus.model.projects import NO_PROJECT, project_of
+from consensus.model.rules import SCAN_SETTINGS
 from consensus.state.commands.manifests import DeleteManifest
 from consensus.state.commands.scans import FEED_KIND, Job, JobKind, JobPriority
 from consensus.state.read import events
@@ -66,7 +67,7 @@ SWEEP_SECONDS = 3600.0
 CHECK_SECONDS = 2.0  # The interval between checks of the members that have jobs.
 MAX_BACKLOG = 1000  # The examination of all manifests pauses while it has queued more jobs than this.
 
-_SWEEP_KINDS = (kinds.SCAN_POLICY.name, kinds.EXTERNAL_SCANNER.name, FEED_KIND, catalogers.CHOICE_KIND, *SIGNER_KINDS)
+_SWEEP_KINDS = (SCAN_SETTINGS, kinds.EXTERNAL_SCANNER.name, FEED_KIND, catalogers.CHOICE_KIND, *SIGNER_KINDS)
 JOB_QUEUE = writes_while(has_jobs)
 
 _Manifest = tuple[RepositoryName, Digest]

@@ -17,7 +17,7 @@ from node.features.security.scanning.queries import PackageRow
 from node.registry.images.graph import ManifestReader
 from node.registry.images.manifests import ManifestInfo
 
-ALWAYS_RETRY = -1  # No ScanPolicy has this version.
+ALWAYS_RETRY = -1  # The scan settings never have this version.
 MAX_ADDITIONS = 4000  # These fit in a command beside the package URLs. Further ones get no grace period.
 
 T = TypeVar("T")
@@ -32,7 +32,7 @@ class ScanResult(_Stored, frozen=True):
 
     Attributes:
         error: The reason why the scan failed, or "".
-        policy_version: The version of the ScanPolicy with which the scan or the rescan failed, or ALWAYS_RETRY.
+        policy_version: The version of the scan settings with which the scan or the rescan failed, or ALWAYS_RETRY.
         sbom: The digest of the SBOM's manifest, or "" if none was stored.
         cataloger: What made the result. `engine` names only the programs that this image needed.
         rescan_error: Why a later scan, with `rescan_cataloger`, failed. The rest is from the last successful one.

@@ -12,17 +12,17 @@ from consensus.model import globs
 from consensus.model.policy import RESIDENCY_KIND
 from consensus.model.projects import NO_PROJECT, project_of
 from consensus.model.resource_index import ResourceIndex
-from consensus.model.rules import RuleIndex
+from consensus.model.rules import SCAN_SETTINGS, RuleIndex
 from consensus.state.commands.scans import FEED_KIND
-from consensus.state.read.rows import ResourceRows
 from consensus.state.read.view import ReadTxn
+from node.cluster.settings import current_settings
 from node.features.security.inspection.model import VexStatement
 from node.features.security.scanning import kinds, queries
-from node.features.security.scanning.kinds import ExternalScanner, ScanPolicy, VexSource, VulnerabilityException
+from node.features.security.scanning.kinds import ExternalScanner, VexSource, VulnerabilityException
 from node.features.security.scanning.signatures import ADMISSION_KIND, SIGNER_KINDS, SignersByProject
 from node.registry.checks import is_region_allowed
 
-_OWN_KINDS = (kinds.SCAN_POLICY.name, kinds.EXTERNAL_SCANNER.name, kinds.EXCEPTION.name, kinds.VEX_SOURCE.name)
+_OWN_KINDS = (SCAN_SETTINGS, kinds.EXTERNAL_SCANNER.name, kinds.EXCEPTION.name, kinds.VEX_SOURCE.name)
 SETTINGS_KINDS = (*_OWN_KINDS, *SIGNER_KINDS, RESIDENCY_KIND)  # Everything that a report depends on.
 PROJECT_SETTINGS_KINDS = (ADMISSION_KIND, kinds.EXCEPTION.name)  # Those that can belong to a project.
 
@@ -34,26 +34,17 @@ _VEX_STATEMENTS = ResourceIndex(
 )
 
 
-def _decode_policy(rows: ResourceRows) -> ScanPolicy:
-    return msgspec.json.decode(rows[0][2], type=ScanPolicy) if rows else ScanPolicy()
-
-
-def scan_policy(txn: ReadTxn) -> ScanPolicy:
-    """Return the ScanPolicy, or its defaults."""
-    return txn.compiled((kinds.SCAN_POLICY.name,), _decode_policy)
-
-
 class ScanSettings:
     """The settings as of one transaction. The object can be used after it, and in any thread."""
 
     def __init__(self, txn: ReadTxn) -> None:
-        self.policy = scan_policy(txn)
+        self.policy = current_settings(txn).scan
         self._exceptions = txn.indexed(_EXCEPTIONS)
         self._omits_project_exceptions = False
         self.vex = txn.indexed(_VEX_SOURCES)
         statements = txn.indexed(_VEX_STATEMENTS).all
         self.statements: Callable[[str], tuple[VexStatement, ...]] = lambda name: statements[name]()
-        self.policy_version = txn.kind_mod_index(kinds.SCAN_POLICY.name)
+        self.policy_version = txn.kind_mod_index(SCAN_SETTINGS)
         self.signers = SignersByProject(txn)
         self.trust = self.signers.of(NO_PROJECT)
         self._scanners = txn.indexed(_SCANNERS)

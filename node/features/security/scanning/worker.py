@@ -25,11 +25,11 @@ from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from consensus.system.tasks import task_group
 from consensus.system.turns import Turns
+from node.cluster.settings import ScannerSettings
 from node.errors import RegistryError
 from node.features.security.scanning import catalogers, queries
 from node.features.security.scanning.assignment import NO_MEMBER
 from node.features.security.scanning.jobs import JobRun
-from node.features.security.scanning.kinds import GIB, ScanPolicy
 from node.features.security.scanning.planner import JOB_QUEUE
 from node.management.controllers import Controller, ControllerContext
 from node.registry.rules import limits_of
@@ -43,7 +43,7 @@ BACKLOG_TURN = 4  # One start in this many goes to the backlog or to a retry, so
 RESULTS_FACTOR = 2  # A result is never refused, so no job runs while the metadata exceeds its limit by this factor.
 GIVE_UP_SECONDS = 3600.0  # A job that has kept failing for this long gets a failure as its result.
 CPUS_PER_SCAN = 4
-NODE_MEMORY_BYTES = 2 * GIB  # For everything but scans.
+NODE_MEMORY_BYTES = 2 * 1024**3  # For everything but scans.
 EXTRA_SLOTS = 2  # `JobScheduler` adds one for an idle project and one for a request.
 
 _LIMIT_FILES = (Path("/sys/fs/cgroup/memory.max"), Path("/sys/fs/cgroup/memory/memory.limit_in_bytes"))
@@ -67,7 +67,7 @@ def scan_slots(cpus: int, memory_bytes: int | None) -> int:
     """
     slots = cpus // CPUS_PER_SCAN
     if memory_bytes is not None:
-        fitting = (memory_bytes - NODE_MEMORY_BYTES) // ScanPolicy().max_memory_bytes
+        fitting = (memory_bytes - NODE_MEMORY_BYTES) // ScannerSettings().max_memory_bytes
         slots = min(slots, fitting - EXTRA_SLOTS)
     return max(1, slots)
 

@@ -43,7 +43,7 @@ FIELDS: dict[str, Any] = {
     "tags": "v1",
     "digest": f"sha256:{'0' * 64}",
     "digests": f"sha256:{'0' * 64}",
-    "kind": "UpgradePolicy",
+    "kind": "ClusterSettings",
     "name": "default",
     "spec": {},
     "policy": {},
@@ -69,7 +69,7 @@ FIELDS: dict[str, Any] = {
     "scenario": "region-loss",
     "progress": {"drill": "region-loss"},
     "report": drill_summary(),
-    "resources": [document("UpgradePolicy", "default")],
+    "resources": [document("ClusterSettings", "default")],
 }
 
 
@@ -158,7 +158,7 @@ async def test_unknown_path_is_404(api: ManagedNode, path: str) -> None:
 
 
 async def test_unknown_method_is_405_with_all_methods_of_the_path(api: ManagedNode) -> None:
-    response = await api.client.post("/resources/UpgradePolicy/default", json={})
+    response = await api.client.post("/resources/ClusterSettings/default", json={})
     assert problems(response, 405)
     assert {*response.headers["allow"].split(", ")} == {"GET", "HEAD", "PUT", "DELETE"}
     assert problems(await api.client.get("/apply"), 405)
@@ -209,8 +209,8 @@ async def test_malformed_request_names_the_field(api: ManagedNode, subtests: pyt
         ("GET /resources?limit=1001", None, "limit", "<= 1000"),
         ("GET /resources?limit=many", None, "limit", "expected int"),
         ("GET /resources?limit=1&limit=2", None, "limit", "repeated"),
-        ("GET /resources/UpgradePolicy?kind=HistoryPolicy", None, "kind", "differs"),
-        ("DELETE /resources/UpgradePolicy/default?dryrun=true", None, "dryrun", "did you mean dry_run?"),
+        ("GET /resources/ClusterSettings?kind=Quota", None, "kind", "differs"),
+        ("DELETE /resources/ClusterSettings/default?dryrun=true", None, "dryrun", "did you mean dry_run?"),
         ("POST /apply?dry_run=true", {"resources": []}, "dry_run", "no query parameters"),
         ("POST /apply", {"resources": [], "dryRun": True}, "dryRun", "did you mean dry_run?"),
         ("POST /apply", {"resources": [], "dry_run": "true"}, "dry_run", "expected bool"),
@@ -281,7 +281,7 @@ async def test_failure_of_the_node_is_503(
         raise error
 
     monkeypatch.setattr(api.services.proposer, "propose", fail)
-    response = await api.try_apply(document("UpgradePolicy", "default"))
+    response = await api.try_apply(document("ClusterSettings", "default"))
     assert message in problems(response, 503)[""]
     assert response.headers["retry-after"] == "1"
     assert "/private" not in response.text

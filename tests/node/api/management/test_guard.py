@@ -13,7 +13,7 @@ from node.errors import NotLoopback
 from node.http.loopback import require_local
 from tests.support.management import ManagedNode, api_client, document, managed_node, problems
 
-HOLD = {"resources": [document("UpgradePolicy", "default", {"hold": True})]}
+HOLD = {"resources": [document("ClusterSettings", "default", {"upgrade": {"hold": True}})]}
 
 
 @pytest.fixture
@@ -98,6 +98,6 @@ async def test_socket_serves_any_host_and_is_recorded_as_the_actor(api: ManagedN
     start = len(await api.items("/events"))
     async with api_client(api.socket_app, "") as client:
         assert (await client.post("/apply", json=HOLD, headers={"host": "meridian"})).status_code == 200
-    await api.apply(document("UpgradePolicy", "default"))
+    await api.change_settings(upgrade={})
     actors = [(event["actor"], event["address"]) for event in await api.items("/events")]
     assert actors[start:] == [("system:socket", ""), ("anonymous", "127.0.0.1")]

@@ -47,7 +47,7 @@ def _require_digest(client: ApiClient, parts: ReferenceParts) -> None:
 def history(client: ApiClient, image: str, as_json: bool) -> None:
     """Show the changes to a tag, newest first.
 
-    The tag may have been deleted. The history reaches back as far as the HistoryPolicy retains events.
+    The tag may have been deleted. The history reaches back as far as the cluster retains events.
 
     \b
     Example:
@@ -91,7 +91,7 @@ def rollback(
     """Move tags back to earlier manifests.
 
     Without --to and --at, this undoes the last change to the tag. A deleted manifest is restored if it is within the
-    rollback window of the HistoryPolicy, which is 14 days by default.
+    rollback window, which is 14 days by default.
 
     With --at, the repository and the tag can be globs, and tags that were created later are deleted. All tags change
     atomically. On a terminal, a rollback asks for confirmation if it has a glob or deletes a tag. If any change is

@@ -10,7 +10,7 @@ import click
 import msgspec
 
 from consensus.errors import DECODE_ERRORS
-from consensus.model.history import HISTORY_POLICY_KIND
+from consensus.model.rules import SETTINGS_KIND
 from node.client.api import NOT_READY, ApiClient, ApiError, ApiUnavailable
 from node.client.connection import pass_client
 from node.client.output import warn
@@ -156,7 +156,7 @@ def _verify_copy(
             # A member may have newer events than the header. In a file, anyone can append events that are not signed.
             if _stores_checkpoint(record) and (is_export or record.cursor <= header.latest):
                 stored = record.cursor
-            changes_policy = record.resource.startswith(f"{HISTORY_POLICY_KIND}/")
+            changes_policy = record.resource.startswith(f"{SETTINGS_KIND}/")
             if changes_policy and (record.cursor <= covered or not is_export):
                 policy_change = record.cursor
             yield record

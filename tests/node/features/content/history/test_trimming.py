@@ -10,7 +10,8 @@ from typing import Any, cast
 
 import pytest
 
-from consensus.model.history import HISTORY_POLICY_KIND, HistoryPolicy
+from consensus.model.history import HistorySettings
+from consensus.model.rules import SETTINGS_KIND
 from consensus.state.commands.base import Command
 from consensus.state.commands.events import SaveCursor, TrimEvents
 from consensus.state.read.view import ReadTxn
@@ -22,7 +23,7 @@ from node.telemetry import metrics
 from tests.support.consensus.state_node import StateNode
 from tests.support.consensus.timeline import DAY_MS, START_MS, Timeline
 
-RETENTION_MS = 1000 * HistoryPolicy().event_retention_seconds
+RETENTION_MS = 1000 * HistorySettings().event_retention_seconds
 CONTROLLERS = tuple(Controller(name, trim_events) for name in ("slow", "fast", "without-cursor"))
 
 
@@ -62,8 +63,8 @@ def add_events(state: Timeline, *days: int) -> None:
 
 def limit_events(state: Timeline, max_events: int) -> int:
     """Set a history policy without a rollback window, which creates one event, and return its version."""
-    policy = {"max_events": max_events, "rollback_window": "0s"}
-    return state.put_resource(HISTORY_POLICY_KIND, json.dumps(policy).encode())
+    policy = {"max_events": max_events, "rollback_window_seconds": 0}
+    return state.put_resource(SETTINGS_KIND, json.dumps({"history": policy}).encode())
 
 
 def plan(state: Timeline, now_ms: int = START_MS) -> Trim | None:
@@ -91,9 +92,9 @@ def test_events_are_trimmed_by_count_in_batches(state: Timeline, monkeypatch: py
 
 
 def test_events_in_the_rollback_window_are_not_trimmed_by_count(state: Timeline) -> None:
-    version = state.put_resource(HISTORY_POLICY_KIND, b'{"max_events": 1}')
+    version = state.put_resource(SETTINGS_KIND, b'{"history": {"max_events": 1}}')
     add_events(state, 0, 1, 1, 1, 1)
-    window_ms = 1000 * HistoryPolicy().rollback_window_seconds
+    window_ms = 1000 * HistorySettings().rollback_window_seconds
     assert plan(state, START_MS + window_ms - 1) is None
     assert plan(state, START_MS + window_ms) == Trim(TrimEvents(2, version), {})
 

@@ -22,7 +22,7 @@ async def api(data_dir: Path) -> AsyncIterator[ManagedNode]:
 async def test_kinds_are_listed_with_their_schemas(api: ManagedNode) -> None:
     kinds = {kind["name"]: kind for kind in await api.items("/kinds")}
     assert [*kinds] == sorted(kind.name for kind in (*KINDS, TOY, HOOK))
-    assert (kinds["UpgradePolicy"]["singleton"], kinds["Toy"]["singleton"]) == (True, False)
+    assert (kinds["ClusterSettings"]["singleton"], kinds["Toy"]["singleton"]) == (True, False)
     assert kinds["Hook"]["schema"]["properties"]["token"]["writeOnly"]
     assert kinds["Toy"]["schema"]["properties"]["color"]["x-since"] == NEXT_VERSION
 
@@ -45,18 +45,18 @@ async def test_put_get_and_delete_respect_versions_and_dry_runs(api: ManagedNode
 
 
 async def test_kind_in_a_path_may_be_lower_case_or_plural(api: ManagedNode) -> None:
-    await api.client.put("/resources/upgradepolicies/default", json={"spec": {}})
-    for kind in ("UpgradePolicy", "upgradepolicy", "UpgradePolicies"):
-        assert [each["kind"] for each in await api.items(f"/resources/{kind}")] == ["UpgradePolicy"]
+    await api.client.put("/resources/retentionpolicies/default", json={"spec": {"repositories": ["a"], "keep_last": 1}})
+    for kind in ("RetentionPolicy", "retentionpolicy", "RetentionPolicies"):
+        assert [each["kind"] for each in await api.items(f"/resources/{kind}")] == ["RetentionPolicy"]
     assert await api.items("/resources/toys") == []
-    assert "did you mean UpgradePolicy?" in problems(await api.client.get("/resources/UpgradPolicy"), 404)[""]
+    assert "did you mean RetentionPolicy?" in problems(await api.client.get("/resources/RetentonPolicy"), 404)[""]
 
 
 async def test_pages_have_no_gaps_or_repeats_across_kinds(api: ManagedNode, subtests: pytest.Subtests) -> None:
     limits = [1, 2, 3, 4, 9, 10]
     names = ["B", "a", "a-1", "z"]
     documents = [document("Hook", name, {"url": ""}) for name in names] + [document("Toy", name) for name in names]
-    documents.append(document("UpgradePolicy", "default"))
+    documents.append(document("User", "default"))
     await api.apply(*reversed(documents))
 
     for limit in limits:

@@ -30,6 +30,8 @@ async def test_every_kind_returns_the_fields_that_have_their_default(team: Team)
         written["spec"] |= {
             name: value for name, value in change["effective_spec"].items() if value not in ("", [], {})
         }
+        if written["kind"] == "ClusterSettings":  # The default is null, which resets the field.
+            written["spec"]["scan"]["repositories"] = []
     await team.node.admin.apply(*documents)
 
     exported = await team.run("root", "export")

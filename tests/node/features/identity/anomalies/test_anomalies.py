@@ -24,7 +24,7 @@ from tests.support.console.client import Browser, Document
 from tests.support.gateway.audit import record
 from tests.support.gateway.controllers import controller_context
 from tests.support.lifecycle.webhooks import put_manifest
-from tests.support.management import ManagedNode, document, managed_node
+from tests.support.management import ManagedNode, managed_node
 from tests.support.waiting import until
 
 START = 3000 * WEEK_MS
@@ -219,7 +219,7 @@ async def test_next_leader_continues_with_what_was_learned(api: ManagedNode, mon
 )
 async def test_policy_decides_what_is_reported(api: ManagedNode, spec: dict[str, Any], expected: set[str]) -> None:
     (api.services.config.data / controller.PROFILES_FILE).write_bytes(b"damaged")
-    await api.apply(document("AnomalyPolicy", "default", {"learning": "0s", **spec}))
+    await api.change_settings(anomalies={"learning": "0s", **spec})
     pull(api, 50, "robot:earlier")
     async with detecting(api):
         pull(api, 50, "user:corp/émile")

@@ -82,7 +82,7 @@ async def pair(data_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) 
         record(pair.us, (LOGIN, "user:alice", ""))
         await api.node.push_image("team/app", "v1")
         record(pair.eu, (PULL, "user:alice", "team/app"), (DENIAL, "anonymous", "secret/app"))
-        await api.apply(document("HistoryPolicy", "default"))
+        await api.change_settings(history={})
         record(pair.us, (PULL, "user:bob", "secret/app"), (PULL, "user:bob", "team/app"))
         yield pair
 

@@ -15,6 +15,7 @@ import msgspec
 import pytest
 
 from consensus.db import files
+from consensus.model.rules import HISTORY_SETTINGS
 from consensus.state.commands.events import TrimEvents
 from consensus.state.read import events
 from consensus.state.read.resources import list_resources
@@ -30,7 +31,7 @@ from replication.peers.messages import PeerRequest, PeerResponse
 from tests.support.access import advance_wall_clock
 from tests.support.gateway.audit import record, run_audit, tamper
 from tests.support.gateway.controllers import controller_context
-from tests.support.management import ManagedNode, document, managed_node, problems
+from tests.support.management import ManagedNode, managed_node, problems
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.e2e
@@ -167,7 +168,7 @@ async def test_outside_checkpoint_and_key_detect_an_attacker_who_signs_again(api
 
 async def test_trimming_is_not_tampering(api: ManagedNode, tmp_path: Path) -> None:
     (saved := tmp_path / "saved").write_text(await success(api, "checkpoint"))
-    await api.apply(document("HistoryPolicy", "default", {"max_events": 2, "rollback_window": "0s"}))
+    await api.change_settings(history={"max_events": 2, "rollback_window": "0s"})
     for name in "de":
         await api.node.push_image(f"team/{name}", "v1")
     plan = api.services.state.read_local(lambda txn: plan_trim(txn, (), 0))
@@ -176,7 +177,7 @@ async def test_trimming_is_not_tampering(api: ManagedNode, tmp_path: Path) -> No
     assert "the events up to 12 have been trimmed" in await success(api, "verify", unsigned=2)
     assert problems(await api.client.get("/audit/chain?after=3"), 410)
     assert "no trusted checkpoint" in await failure(api, "--checkpoint", saved)
-    await api.apply(document("HistoryPolicy", "default"))
+    await api.change_settings(history={})
     saved.write_text(saved.read_text() + await success(api, "checkpoint"))
     (file := tmp_path / "export").write_text(await success(api, "list", "--json"))
     for source in ((), (file,)):
@@ -184,13 +185,13 @@ async def test_trimming_is_not_tampering(api: ManagedNode, tmp_path: Path) -> No
 
 
 async def trim(api: ManagedNode, upto: int) -> None:
-    version = api.services.state.read_local(lambda txn: txn.kind_mod_index("HistoryPolicy"))
+    version = api.services.state.read_local(lambda txn: txn.kind_mod_index(HISTORY_SETTINGS))
     await api.services.proposer.propose(TrimEvents(upto, version))
 
 
 async def test_faked_trimming_of_an_export_is_detected(api: ManagedNode, tmp_path: Path) -> None:
-    await api.apply(
-        document("HistoryPolicy", "default", {"max_events": 2, "rollback_window": "0s"})
+    await api.change_settings(
+        history={"max_events": 2, "rollback_window": "0s"}
     )  # Anyone could append this unsigned event.
     header, *lines = map(json.loads, (await success(api, "list", "--json")).splitlines())
     anchor, file = lines[0] | {"cursor": 3, "hash": lines[3]["hash"]}, tmp_path / "export"
@@ -222,7 +223,7 @@ async def test_trimming_by_age_is_judged_by_signed_times(api: ManagedNode, monke
 
 
 async def test_trimming_by_count_or_by_a_new_policy_is_accepted(api: ManagedNode, tmp_path: Path) -> None:
-    await api.apply(document("HistoryPolicy", "default", {"max_events": 5, "rollback_window": "0s"}))
+    await api.change_settings(history={"max_events": 5, "rollback_window": "0s"})
     await trim(api, 5)
     await success(api, "verify", unsigned=1)
     await api.post("/audit/checkpoints")
@@ -306,7 +307,7 @@ async def test_lag_writes_and_trimming_during_the_check_are_accepted(
         await trim(api, 10)
         await other.catch_up()
 
-    await api.apply(document("HistoryPolicy", "default", {"max_events": 2, "rollback_window": "0s"}))
+    await api.change_settings(history={"max_events": 2, "rollback_window": "0s"})
     with monkeypatch.context() as patch:
         patch.setattr(members, "CATCH_UP_SECONDS", 0)
         assert (await run_audit(api, "verify")).exit_code == 3
@@ -350,7 +351,7 @@ async def test_controller_signs_only_after_changes(data_dir: Path, monkeypatch: 
         task = asyncio.create_task(checkpoints.sign_periodically(replace(context, config=config)))
         await until(lambda: len(rounds) > 5)
         assert api.services.state.read_local(events.latest_cursor) == 3
-        await api.apply(document("HistoryPolicy", "default"))
+        await api.change_settings(history={})
         rounds.clear()
         await until(lambda: len(rounds) > 5)
         task.cancel()

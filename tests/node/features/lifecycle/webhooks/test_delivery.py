@@ -24,7 +24,7 @@ from node.management.controllers import ControllerContext
 from tests.support.gateway.controllers import controller_context
 from tests.support.lifecycle.receiver import WebhookReceiver, running_receiver
 from tests.support.lifecycle.webhooks import FakeLeases, delivering, put_manifest, set_tags, webhook
-from tests.support.management import Json, ManagedNode, document, managed_node, problems
+from tests.support.management import Json, ManagedNode, managed_node, problems
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.e2e
@@ -49,7 +49,7 @@ async def test_only_later_events_that_pass_every_filter_are_sent(api: ManagedNod
     await set_tags(api, "v0")
     await api.apply(webhook(receiver.url, events=[], repositories=["team/**"], tags=["v*"]))
     await set_tags(api, "v1", repository="other")
-    await api.apply(document("HistoryPolicy", "default"))
+    await api.change_settings(history={})
     await set_tags(api, "v1", "latest", "v2")
     assert (await status(api))["pending"] == 2
     async with delivering(api):
@@ -197,7 +197,7 @@ async def test_replay_repeats_events_and_ignores_earlier_senders(api: ManagedNod
 async def test_trimming_waits_and_forced_trimming_is_logged(api: ManagedNode, receiver: WebhookReceiver) -> None:
     await api.apply(webhook(receiver.url))
     start = await latest(api)
-    await api.apply(document("HistoryPolicy", "default", {"max_events": 4, "rollback_window": "0s"}))
+    await api.change_settings(history={"max_events": 4, "rollback_window": "0s"})
     subjects = await set_tags(api, "a", "b", "c")
     trim = await api.services.read(lambda txn: plan_trim(txn, CONTROLLERS, 0))
     assert trim is not None

@@ -5,13 +5,11 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
-import msgspec
 import pytest
 
 from consensus.state.commands.blobs import DeleteBlob
-from consensus.state.commands.resources import ResourceWrite, WriteResources
-from node.cluster.settings import SETTINGS_KIND, ClusterSettings
 from node.features.placement.gc.collector import GarbageCollector
+from tests.support.gateway.policy import write_grace_period
 from tests.support.registries import APP
 from tests.support.storage.garbage import store_with_log
 
@@ -28,10 +26,10 @@ async def test_round_stops_deleting_when_the_grace_period_changes(
         await asyncio.sleep(2 * GRACE_SECONDS)
 
         async def change_during_clock_check() -> bool:
-            spec = msgspec.json.encode(ClusterSettings(gc_grace_seconds=new_seconds))
-            await node.log.propose(WriteResources((ResourceWrite(SETTINGS_KIND, "default", spec),)))
+            await node.log.propose(write_grace_period(new_seconds))
             return True
 
-        context = node._controller_context(GRACE_SECONDS, change_during_clock_check)
+        await node.log.propose(write_grace_period(GRACE_SECONDS))
+        context = node._controller_context(change_during_clock_check)
         await GarbageCollector(context)._run_round(GRACE_SECONDS)
         assert node.store.contains_now(digest) == is_kept

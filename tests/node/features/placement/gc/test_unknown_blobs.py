@@ -11,7 +11,7 @@ from consensus.model.names import Digest
 from consensus.state.commands.blobs import DeleteBlob
 from consensus.state.commands.images import PurgeImages
 from consensus.system import clock
-from node.cluster.settings import SettingValues
+from node.cluster.settings import ClusterSettings
 from node.cluster.store_listing import StoreListing
 from node.features.placement.gc.collector import PURGE_CURSOR_FILE
 from node.features.placement.gc.erasure import BlobEraser
@@ -128,7 +128,7 @@ async def test_unreadable_directory_is_reported_and_keeps_the_protection(tmp_pat
 
         intents = make_registry(node.replica, node.views).intents.lookup
         eraser = BlobEraser(tmp_path, node.store, node.log, StandaloneConsistency(node.views).read, intents)
-        scan = UnknownContentScan(eraser, SettingValues(2, 60), delete=True)
+        scan = UnknownContentScan(eraser, ClusterSettings(gc_grace_seconds=60), delete=True)
         await scan.run(StoreListing(node.store))
         assert str(directory) in scan.problem
         assert await protected_before_ms(node.store, tmp_path)

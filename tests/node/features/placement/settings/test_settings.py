@@ -1,7 +1,8 @@
-"""The cluster takes the safest values from its members' files once, and nothing lowers them by accident."""
+"""Nothing resets a cluster setting by accident, and a change of one section leaves the others alone."""
 
 from __future__ import annotations
 
+import asyncio
 from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock
@@ -9,99 +10,96 @@ from unittest.mock import AsyncMock
 import pytest
 
 from chaos.harness.images import digest_of
+from consensus.model.projects import NO_PROJECT
+from consensus.state.read.resources import mod_index_for
+from consensus.state.read.view import ReadTxn
 from consensus.system import clock
-from node.cluster.client import UnreachableMember
-from node.cluster.settings import SettingValues, current_settings
-from node.config.schema import Config, GcConfig
+from node.features.content.history.trimming import history_policy
 from node.features.operations.members.diagnosis import check_cluster_settings
-from node.features.placement.gc.controller import _agreed_grace_seconds
 from node.features.placement.settings.api import MemberSettings, get_cluster_settings
-from node.features.placement.settings.controller import log_ignored_keys, record_initial_settings
+from node.features.security.scanning.settings import SETTINGS_KINDS
 from node.schemas.api import ApiRequest
-from tests.support.gateway.controllers import controller_context, in_background
-from tests.support.management import ManagedNode, managed_node
+from tests.support.console.client import Browser
+from tests.support.management import managed_node
 from tests.support.security.images import python_image
 from tests.support.security.node import ScanningNode
-from tests.support.waiting import until
 
+PATH = "/resources/ClusterSettings/default"
 WEEK = 7 * 86400
 
 
-def document(**spec: float) -> dict[str, Any]:
+def document(**spec: object) -> dict[str, Any]:
     return {"kind": "ClusterSettings", "name": "default", "spec": spec}
 
 
-def seen_by_another_leader(node: ManagedNode) -> SettingValues:
-    config = Config(gc=GcConfig(grace_seconds=1))
-    return node.services.state.read_local(lambda txn: current_settings(config, txn))
-
-
-@pytest.mark.parametrize(("other_seconds", "expected_seconds"), [(WEEK, WEEK), (5, 60), (0, 0)])
-async def test_safest_values_are_recorded_once_all_members_respond(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, other_seconds: int, expected_seconds: int
-) -> None:
-    async with managed_node(tmp_path, gc={"grace_seconds": 60}) as node:
-        context = controller_context(node)
-        others = AsyncMock(return_value=[UnreachableMember("us-1", "us", "HTTP status 404")])
-        monkeypatch.setattr(context.cluster, "call_others", others)
-        async with in_background(record_initial_settings(context)) as recorder:
-            await until(lambda: others.call_count > 1)
-            assert await _agreed_grace_seconds(context) == 0
-            others.return_value = [MemberSettings("us-1", "us", SettingValues(3, other_seconds), {})]
-            assert await _agreed_grace_seconds(context) == expected_seconds
-            await recorder
-
-        others.return_value = []
-        await record_initial_settings(context)
-        await node.apply({"kind": "UpgradePolicy", "name": "default", "spec": {}}, prune=True)
-        assert seen_by_another_leader(node) == SettingValues(3, expected_seconds)
-
-
-@pytest.mark.parametrize("spec", [{"gc_grace": f"{WEEK}s"}, {"gc_grace": "0s"}, {"default_copies": 3}])
-async def test_only_an_explicit_value_lowers_a_setting(tmp_path: Path, spec: dict[str, int]) -> None:
-    unrelated = {"kind": "UpgradePolicy", "name": "default", "spec": {}}
+async def test_only_null_resets_a_setting(tmp_path: Path) -> None:
+    spec = {"gc_grace": "7d", "history": {"rollback_window": "30d", "max_events": 5000}}
     async with managed_node(tmp_path) as node:
-        await record_initial_settings(controller_context(node))
         await node.apply(document(**spec))
         for response in (
-            await node.try_apply(unrelated, prune=True),
-            await node.try_apply(document()),
-            await node.client.delete("/resources/ClusterSettings/default"),
+            await node.try_apply(document(scan={"use_syft": False})),
+            await node.try_apply(document(gc_grace="7d", history={"max_events": 5000}), dry_run=True),
+            await node.client.put(PATH, json={"spec": {"history": {}}}),
+            await node.client.delete(PATH),
         ):
-            assert response.is_client_error
-            assert "keeps less data" in response.text
-        assert (await node.get("/cluster/settings"))["effective"].items() >= spec.items()
+            assert response.status_code == 400
+            assert "history.rollback_window" in response.text
+        assert "unknown field" in (await node.try_apply(document(**spec, histroy=None))).text
 
-        await node.apply(document(default_copies=1, gc_grace="1m"))
-        assert seen_by_another_leader(node) == SettingValues(1, 60)
-        await node.apply(unrelated, prune=True)
-        assert seen_by_another_leader(node) == SettingValues(2, 86400)
+        pruned = await node.apply({"kind": "User", "name": "ada", "spec": {}}, prune=True)
+        assert "is not pruned" in pruned["warnings"][0]
+        assert (await node.get(PATH))["spec"] == spec
+
+        await node.apply(document(gc_grace=None, history={"rollback_window": None, "max_events": 5000}))
+        assert (await node.get(PATH))["spec"] == {"history": {"max_events": 5000}}
+        await node.apply(document(history=None))
+        (await node.client.delete(PATH)).raise_for_status()
 
 
-async def test_ignored_and_differing_keys_are_reported(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
-    async with managed_node(tmp_path, gc={"grace_seconds": WEEK}) as node:
-        context = controller_context(node)
-        other = MemberSettings("us-1", "us", SettingValues.from_config(Config()), {"audit.otlp_endpoint": "another"})
-        monkeypatch.setattr(context.cluster, "call_others", AsyncMock(return_value=[other]))
-        await record_initial_settings(context)
-        async with in_background(log_ignored_keys(context)):
-            await node.apply(document(gc_grace="1m"))
-            await until(lambda: "setting_ignored" in caplog.messages)
+async def test_one_of_two_concurrent_snippets_is_refused(tmp_path: Path) -> None:
+    async with managed_node(tmp_path) as node:
+        snippets = (document(upgrade={"hold": True}), document(scan={"use_syft": False}))
+        responses = await asyncio.gather(*map(node.try_apply, snippets))
+        assert sorted(response.status_code for response in responses) == [200, 400]
 
-        ignored, differing = check_cluster_settings(await get_cluster_settings.handler(node.services, ApiRequest()))
-        assert ignored.problem == "gc.grace_seconds (604800) has no effect on eu-1, and the cluster uses 60"
+
+async def test_form_resets_only_the_fields_that_were_cleared(tmp_path: Path) -> None:
+    async with managed_node(tmp_path) as node:
+        await node.apply(document(gc_grace="7d", history={"rollback_window": "30d", "max_events": 5000}))
+        browser = Browser(node, "http://localhost")
+        editor = await browser.get("/ui/settings/ClusterSettings/resources/default")
+        await browser.submit(editor, "Preview", apply="yes", **{"spec.gc_grace": "", "spec.history.max_events": ""})
+        assert (await node.get(PATH))["spec"] == {"history": {"rollback_window": "30d"}}
+
+
+async def test_a_section_keeps_its_version_while_others_change(tmp_path: Path) -> None:
+    def versions(txn: ReadTxn) -> dict[str, int]:
+        return {"scan": mod_index_for(txn, SETTINGS_KINDS, NO_PROJECT), "history": history_policy(txn)[1]}
+
+    sections = {"scan": {"timeout": "1m"}, "history": {"max_events": 5000}, "upgrade": {"hold": True}}
+    async with managed_node(tmp_path) as node:
+        for name, fields in (*sections.items(), ("scan", None)):
+            before = await node.services.read(versions)
+            await node.change_settings(**{name: fields})
+            after = await node.services.read(versions)
+            assert {section for section in after if after[section] != before[section]} == {name} - {"upgrade"}
+
+
+async def test_differing_keys_are_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with managed_node(tmp_path) as node:
+        other = MemberSettings("us-1", "us", {"audit.otlp_endpoint": "another"})
+        monkeypatch.setattr(node.services.cluster, "call_others", AsyncMock(return_value=[other]))
+        (differing,) = check_cluster_settings(await get_cluster_settings.handler(node.services, ApiRequest()))
         assert "audit.otlp_endpoint" in differing.problem
 
 
 async def test_too_many_copies_and_a_short_grace_period_get_warnings(tmp_path: Path) -> None:
     async with managed_node(tmp_path) as node:
         for dry_run in (True, False):
-            result = await node.apply(document(default_copies=2, gc_grace="5s"), dry_run=dry_run)
+            result = await node.apply(document(default_copies=3, gc_grace="5s"), dry_run=dry_run)
             copies_warning, grace_warning = result["warnings"]
-            assert "default_copies is 2, but the cluster has only 1 known region," in copies_warning
-            assert "gc_grace_seconds is only 5.0 s" in grace_warning
+            assert "default_copies is 3, but the cluster has only 1 known region," in copies_warning
+            assert "gc_grace is only 5s" in grace_warning
 
         for seconds in (0, 3600):
             result = await node.apply(document(default_copies=1, gc_grace=f"{seconds}s"))

@@ -4,8 +4,9 @@ from pathlib import Path
 
 import pytest
 
-from node.features.security.scanning.kinds import GIB
 from node.features.security.scanning.worker import container_memory_bytes, scan_slots
+
+GIB = 1024**3
 
 
 @pytest.mark.parametrize(("limit", "slots"), [("max", 16), (2**63, 16), (16 * GIB, 5), (8 * GIB, 1), (GIB, 1)])

@@ -123,7 +123,7 @@ class Scanner:
     async def install(self, cataloger: Cataloger) -> None:
         """Change the cataloger, and the policy too, so that the leader asks again at once."""
         self.installed = cataloger
-        await self.node.api.apply(document("ScanPolicy", "default", {"timeout": f"{100 + len(self.used_syft)}s"}))
+        await self.node.api.change_settings(scan={"timeout": f"{100 + len(self.used_syft)}s"})
 
     async def enforce(self, **rule: Any) -> str:
         """Apply a rule on vulnerabilities, and return the reason for which it refuses the image, or ""."""
@@ -162,7 +162,7 @@ async def test_new_cataloger_reads_the_layers_again_while_the_old_result_counts(
 
     scanner.may_read.set()
     await scanner.until_scanned_with(SYFT)
-    await scanner.node.api.apply(document("ScanPolicy", "default", {"use_syft": False}))
+    await scanner.node.api.change_settings(scan={"use_syft": False})
     await scanner.until_scanned_with(BUILT_IN)
     assert scanner.used_syft == [False, True, False]
     assert (await scanner.node.api.get("/cluster/catalogers"))["cataloger"] == {"revision": CATALOG_REVISION}
@@ -184,7 +184,7 @@ async def test_loss_of_syft_keeps_the_results_until_it_is_turned_off(scanner: Sc
     await scanner.node.push("team/new", python_image(flask="2.0"), "v1")
     assert "meridian doctor" in (await scanner.node.api.get("/scans/team/new", reference="v1"))["reason"]
 
-    result = await scanner.node.api.apply(document("ScanPolicy", "default", {"use_syft": False}))
+    result = await scanner.node.api.change_settings(scan={"use_syft": False})
     assert "may admit" in result["warnings"][0]
     await scanner.until_scanned_with(BUILT_IN)
     await until(lambda: recorded().cataloger == BUILT_IN)
@@ -315,7 +315,7 @@ async def test_rescans_wait_until_the_leader_has_an_index(scanner: Scanner, monk
     await scanner.install(SYFT)
     await until(lambda: scanner.node.api.services.state.read_local(catalogers.cluster_cataloger) == SYFT)
     plan_jobs.reset_mock()
-    await scanner.node.api.apply(document("ScanPolicy", "default", {"timeout": "50s"}))
+    await scanner.node.api.change_settings(scan={"timeout": "50s"})
     await until(lambda: plan_jobs.called)
     assert plan_jobs.call_args.args[1] == []
 

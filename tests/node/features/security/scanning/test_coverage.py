@@ -224,7 +224,7 @@ async def test_stale_advisories_are_visible_but_refuse_no_image(terminal: Termin
     async with running_controller(node.api, sources.CONTROLLER):
         await until(lambda: next(iter(STALE_ECOSYSTEMS.collector.collect())).samples[0].value == 2)
 
-    await node.api.apply(document("ScanPolicy", "default", {"max_advisory_age": "1000d"}))
+    await node.api.change_settings(scan={"max_advisory_age": "1000d"})
     await terminal.run("image scan team/app:v1 --require-coverage")
 
 

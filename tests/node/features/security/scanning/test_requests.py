@@ -39,7 +39,7 @@ async def fill_backlog(node: ScanningNode, monkeypatch: pytest.MonkeyPatch) -> N
         await run(job_run, is_last_attempt=is_last_attempt)
 
     monkeypatch.setattr(JobRun, "run", hang_if_busy)
-    await node.api.apply(document("ScanPolicy", "default", {"repositories": []}))
+    await node.api.change_settings(scan={"repositories": []})
     await node.advise(osv_record("PYSEC-1", "PyPI", "other"))
     await node.push("team/app", IMAGE, "v1")
     await node.push("team/app", SBOM)

@@ -187,7 +187,7 @@ def sbom_of(content: object) -> Evidence:
 
 @pytest.mark.parametrize("form", ["tag", "bundle", "buildkit", "second layer"])
 async def test_sbom_is_read_in_every_form_and_on_request(node: ScanningNode, form: str) -> None:
-    await node.api.apply(document("ScanPolicy", "default", {"repositories": []}))
+    await node.api.change_settings(scan={"repositories": []})
     await node.advise(*RECORDS)
     await node.push("team/app", IMAGE, "v1")
     assert not (await node.scan("team/app", "v1"))["needs_request"]
@@ -238,12 +238,12 @@ async def test_deleted_image_leaves_nothing_behind(node: ScanningNode) -> None:
 
 
 async def test_failed_scan_is_repeated_when_the_limits_change(node: ScanningNode) -> None:
-    await node.api.apply(document("ScanPolicy", "default", {"repositories": ["team/**"], "max_unpacked_bytes": 1024}))
+    await node.api.change_settings(scan={"repositories": ["team/**"], "max_unpacked_bytes": 1024})
     await node.push("team/app", image_of(layer(python_package("flask", "1.0") | {"big": "x" * 100_000})), "v1")
     report = await node.report("team/app", "v1")
     assert (report["status"], report["reason"][:13]) == ("failed", "layer sha256:")
     assert "scan.failed" in [each["type"] for each in (await node.api.get("/events"))["items"]]
-    await node.api.apply(document("ScanPolicy", "default", {"repositories": ["team/**"]}))
+    await node.api.change_settings(scan={"repositories": ["team/**"]})
 
     async def is_completed() -> bool:
         return bool((await node.report("team/app", "v1"))["status"] == "completed")

@@ -39,10 +39,10 @@ from dataclasses import dataclass
 from typing import ClassVar, NamedTuple
 
 from consensus.model.names import Digest, Reference, RepositoryName, Tag
-from consensus.model.project_limits import is_creator_quota, is_project_quota
-from consensus.model.projects import project_of, split_name
+from consensus.model.project_limits import is_creator_quota
+from consensus.model.projects import split_name
 from consensus.model.residency import DeniedRegions
-from consensus.model.rules import Rules, TagRule, Violation, attachment_subject
+from consensus.model.rules import TagRule, TagRules, Violation, attachment_subject
 from node.units import format_duration, format_size
 from replication.durability.quorum import MissingCopies
 
@@ -250,7 +250,7 @@ class ImageRefused(RegistryError):
 class RuleViolated(RegistryError):
     """A rule or a quota forbids the change. With `rules`, the message lists the patterns of a tag rule."""
 
-    def __init__(self, violation: Violation, rules: Rules | None = None) -> None:
+    def __init__(self, violation: Violation, rules: TagRules | None = None) -> None:
         if violation.kind == "project":
             message = _describe_missing_project(violation)
         elif violation.kind == "residency":
@@ -295,7 +295,7 @@ class TooManyDeletedBlobs(RuleViolated):
         )
 
 
-def _describe_tag_rule(violation: Violation, rules: Rules | None) -> str:
+def _describe_tag_rule(violation: Violation, rules: TagRules | None) -> str:
     tag = f"tag {violation.repository}:{violation.tag}"
     name = violation.rule
     project, _ = split_name(name)
@@ -308,7 +308,7 @@ def _describe_tag_rule(violation: Violation, rules: Rules | None) -> str:
             f"To allow that, {owner} can change the rule."
         )
 
-    rule = rules.tags.all.get(name) if rules else None
+    rule = rules.all.get(name) if rules else None
     reason = describe_allowed_names(rule) if rule else "refuses it"
     advice = "Use another tag."
     if attachment_subject(violation.tag):
@@ -350,14 +350,12 @@ def _describe_quota(violation: Violation) -> str:
         exact = f"{amount} {singular if amount == 1 else plural}"
         return f"{format_size(amount)} ({exact})" if plural == "bytes" and amount >= 1024 else exact
 
-    name = f"quota {violation.rule}"
-    remedy = "raise the limit"
     if is_creator_quota(violation.rule):
         name = f"shared quota of the {violation.rule}"
         remedy = "run `meridian project create` for this project, which then counts on its own"
-    elif is_project_quota(violation.rule):
-        name = f"default quota of project {project_of(violation.rule)}"
-        remedy = f"raise max_{violation.kind.replace('metadata', 'metadata_bytes')} in a Quota for {violation.rule}"
+    else:
+        name = f"quota of project {violation.rule}"
+        remedy = f"raise max_{violation.kind.replace('metadata', 'metadata_bytes')} in a Quota named {violation.rule}"
 
     measure = "usage of metadata" if violation.kind == "metadata" else "usage"
     return (

@@ -22,7 +22,7 @@ STAGING = "shop/staging"
 PRODUCTION = "shop/production"  # It admits only signed images, and is mirrored.
 BASE = "shop/base"
 HELD = "shop/held"  # Its image is blocked and unblocked.
-RENAMED = ("tools/left", "tools/right")
+RENAMED = ("tools/app", "tools/a", "tools/b", "tools/c")  # The first is renamed to each of the others in turn.
 VAULT = "vault/data"
 BATCH = "batch/jobs"  # Its project sends bursts, exceeds its quota, and has a webhook that always fails.
 CACHE = "cache/library"
@@ -61,7 +61,7 @@ def changing_rule(rule: str, value: str, held_digest: str) -> Json:
     """Return the document that gives a rule one of its RULE_VALUES."""
     kind, _, name = rule.partition("/")
     if rule == QUOTA_RULE:
-        return resource(kind, name, repositories=["batch/**"], max_tags=int(value))
+        return resource(kind, name, max_tags=int(value))
     if rule == GUEST_RULE:
         repository = BASE if value == "allow" else "shop/unused"
         return resource(kind, name, subjects=[f"robot:{GUEST}"], role="reader", repositories=[repository])

@@ -41,6 +41,7 @@ class Workload:
         self._durable = durable
         self._builds = itertools.count(1)
         self._signatures = itertools.cycle(("valid", "other-key", "valid", "other-image"))
+        self._new_names = itertools.cycle(RENAMED[1:])
         self._rule_values = {rule: itertools.cycle(values) for rule, values in scenario.RULE_VALUES.items()}
         self._leaving_member = ""
         self._pushes: set[asyncio.Event] = set()
@@ -57,7 +58,7 @@ class Workload:
 
     async def run(self, stop: asyncio.Event) -> None:
         """Run the clients until `stop` is set."""
-        builds = [partial(self._build, repository) for repository in (APP, VAULT, *RENAMED)]
+        builds = [partial(self._build, repository) for repository in (APP, VAULT, RENAMED[0])]
         contention: list[Action] = [self._overwrite, self._swap, self._delete_and_roll_back, self._delete_tag]
         clients: list[tuple[float, Sequence[Action]]] = [  # The mean pause in seconds, and the actions.
             (4.0, builds),
@@ -211,17 +212,18 @@ class Workload:
         await self._client.call(call, api_request("/promotions", {"images": [image]}))
 
     async def _rename(self) -> None:
-        """Rename a repository while builds are pushed to both names. Delete the new name if it is in use."""
-        old, new = self._rng.sample(RENAMED, 2)
+        """Rename a repository while builds are pushed to it. Then delete it, so that its name becomes free again."""
+        old = RENAMED[0]
+        new = next(self._new_names)
         request = api_request(f"/repository-renames/{old}", {"target": new})
-        if self._rng.random() < 0.5:
-            await self.push(new, "latest")
-        reply = await self._client.call(Call("rename", old, value=new), request)
-        if reply.status == 409:
-            await self._client.call(Call("delete-repository", new), api_request(f"/repository-deletions/{new}", {}))
+        for _ in range(2):  # The second attempt finds the new name in use.
+            await self.push(old, "latest")
             await self._client.call(Call("rename", old, value=new), request)
-        for repository in RENAMED:
-            await self._client.list_tags(repository)
+            await self._client.list_tags(old)
+            await self._client.list_tags(new)
+
+        await self._client.pull(new, "latest")
+        await self._client.call(Call("delete-repository", new), api_request(f"/repository-deletions/{new}", {}))
 
     # Rules, and attempts to break them
 

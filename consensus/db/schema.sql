@@ -78,6 +78,7 @@ CREATE TABLE repositories (
   manifests INTEGER NOT NULL DEFAULT 0,
   size_bytes INTEGER NOT NULL DEFAULT 0,
   changed_index INTEGER NOT NULL DEFAULT 0, -- the last change to its manifests, their results or its tags
+  quota INTEGER NOT NULL, -- the row of `quotas` that counts its project
   is_removed INTEGER NOT NULL DEFAULT 0, -- see consensus.state.apply.repositories
   metadata_bytes INTEGER NOT NULL DEFAULT 512, -- see "Metadata usage"
   pending_blobs INTEGER NOT NULL DEFAULT 0 -- its rows in `pending_links`
@@ -652,7 +653,8 @@ CREATE TABLE usage_sources (
 -- Quotas
 -- =====================================================================================================================
 
--- The usage of each quota (see consensus.state.apply.quotas). Each project also has a row, named `PROJECT/**`.
+-- The usage of each project, under its name (see consensus.state.apply.quotas). Each account that has started projects
+-- by pushing also has a row, which counts only their metadata.
 CREATE TABLE quotas (
   id INTEGER PRIMARY KEY,
   name TEXT NOT NULL UNIQUE,
@@ -665,13 +667,7 @@ CREATE TABLE quotas (
   creator_quota TEXT -- the name of the row that also counts this project's metadata
 ) STRICT;
 
-CREATE TABLE quota_repositories (
-  repository INTEGER NOT NULL,
-  quota INTEGER NOT NULL,
-  PRIMARY KEY (repository, quota)
-) STRICT, WITHOUT ROWID;
-
-CREATE INDEX quota_repositories_by_quota ON quota_repositories (quota);
+CREATE INDEX repositories_by_quota ON repositories (quota);
 
 -- An item is a blob's id, or the negated id of a manifest's content. `uses` is the number of references to it in the
 -- quota's repositories. A row without uses is a deleted blob: no manifest of the quota references it, but it is still
@@ -709,58 +705,58 @@ END;
 
 CREATE TRIGGER quota_blob_added AFTER INSERT ON manifest_blobs BEGIN
   INSERT INTO quota_items SELECT quota, new.blob, 1, (SELECT size_bytes FROM blobs WHERE id = new.blob)
-  FROM quota_repositories WHERE repository = new.repository ON CONFLICT DO UPDATE SET uses = uses + 1;
+  FROM repositories WHERE id = new.repository ON CONFLICT DO UPDATE SET uses = uses + 1;
 END;
 
 CREATE TRIGGER quota_blob_removed AFTER DELETE ON manifest_blobs BEGIN
   UPDATE quota_items SET uses = uses - 1
-  WHERE item = old.blob AND quota IN (SELECT quota FROM quota_repositories WHERE repository = old.repository);
+  WHERE item = old.blob AND quota = (SELECT quota FROM repositories WHERE id = old.repository);
 END;
 
 CREATE TRIGGER quota_manifest_added AFTER INSERT ON manifests BEGIN
   INSERT INTO quota_items SELECT quota, -new.content, 1, (SELECT size_bytes FROM contents WHERE id = new.content)
-  FROM quota_repositories WHERE repository = new.repository ON CONFLICT DO UPDATE SET uses = uses + 1;
+  FROM repositories WHERE id = new.repository ON CONFLICT DO UPDATE SET uses = uses + 1;
 END;
 
 CREATE TRIGGER quota_manifest_removed AFTER DELETE ON manifests BEGIN
   UPDATE quota_items SET uses = uses - 1
-  WHERE item = -old.content AND quota IN (SELECT quota FROM quota_repositories WHERE repository = old.repository);
+  WHERE item = -old.content AND quota = (SELECT quota FROM repositories WHERE id = old.repository);
 END;
 
 CREATE TRIGGER quota_tags_changed AFTER UPDATE OF tags ON repositories WHEN new.tags <> old.tags BEGIN
   UPDATE quotas SET tags = tags + new.tags - old.tags
-  WHERE id IN (SELECT quota FROM quota_repositories WHERE repository = new.id);
+  WHERE id = new.quota;
 END;
 
 CREATE TRIGGER quota_repositories_changed AFTER UPDATE OF manifests, pending_blobs ON repositories
 WHEN (new.manifests + new.pending_blobs > 0) <> (old.manifests + old.pending_blobs > 0) BEGIN
   UPDATE quotas SET used_repositories = used_repositories + iif(new.manifests + new.pending_blobs, 1, -1)
-  WHERE id IN (SELECT quota FROM quota_repositories WHERE repository = new.id);
+  WHERE id = new.quota;
 END;
 
 CREATE TRIGGER deleted_blob_forgotten AFTER DELETE ON quota_items WHEN old.uses = 0 AND old.item > 0 BEGIN
   UPDATE quotas SET deleted_bytes = max(deleted_bytes - old.size_bytes, 0) WHERE id = old.quota;
 END;
 
--- The quotas of a blob's last repository are charged for it, even if no manifest has ever referenced it.
+-- The quota of a blob's last repository is charged for it, even if no manifest has ever referenced it.
 CREATE TRIGGER last_link_removed AFTER DELETE ON links
 WHEN NOT EXISTS (SELECT 1 FROM links WHERE blob = old.blob)
 AND EXISTS (SELECT 1 FROM blob_locations WHERE blob = old.blob) BEGIN
   UPDATE quotas SET deleted_bytes = min(deleted_bytes + (SELECT size_bytes FROM blobs WHERE id = old.blob), 1 << 62)
-  WHERE id IN (SELECT quota FROM quota_repositories WHERE repository = old.repository)
+  WHERE id = (SELECT quota FROM repositories WHERE id = old.repository)
   AND NOT EXISTS (SELECT 1 FROM quota_items WHERE quota = quotas.id AND item = old.blob);
   INSERT OR IGNORE INTO quota_items SELECT quota, old.blob, 0, (SELECT size_bytes FROM blobs WHERE id = old.blob)
-  FROM quota_repositories WHERE repository = old.repository;
+  FROM repositories WHERE id = old.repository;
 END;
 
 -- A quota is not charged for a blob that only other quotas keep, or that no store has.
 CREATE TRIGGER other_link_removed AFTER DELETE ON links
 WHEN EXISTS (SELECT 1 FROM links WHERE blob = old.blob)
 OR NOT EXISTS (SELECT 1 FROM blob_locations WHERE blob = old.blob) BEGIN
-  DELETE FROM quota_items WHERE quota IN (SELECT quota FROM quota_repositories WHERE repository = old.repository)
+  DELETE FROM quota_items WHERE quota = (SELECT quota FROM repositories WHERE id = old.repository)
   AND item = old.blob AND uses < 1
   AND NOT EXISTS (
-    SELECT 1 FROM links l CROSS JOIN quota_repositories k ON k.repository = l.repository AND k.quota = quota_items.quota
+    SELECT 1 FROM links l CROSS JOIN repositories k ON k.id = l.repository AND k.quota = quota_items.quota
     WHERE l.blob = old.blob
   );
 END;
@@ -784,7 +780,7 @@ END;
 
 CREATE TRIGGER quota_metadata_changed AFTER UPDATE OF metadata_bytes ON repositories BEGIN
   UPDATE quotas SET metadata_bytes = metadata_bytes + new.metadata_bytes - old.metadata_bytes
-  WHERE id IN (SELECT quota FROM quota_repositories WHERE repository = new.id);
+  WHERE id = new.quota;
 END;
 
 CREATE TRIGGER creator_metadata_changed AFTER UPDATE OF metadata_bytes ON quotas

@@ -1,20 +1,18 @@
-"""The limits that apply to every project: the default quota, the built-in limits, and whether a project must exist.
+"""The limits of a project: its quota or the default one, the built-in limits, and whether a project must exist.
 
 Every member makes these decisions when it applies a command, so they must never change after their release.
 """
 
 from __future__ import annotations
 
-from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 import msgspec
 
-from consensus.model.projects import project_of, repositories_of
-from consensus.model.rules import QUOTA_KIND, SETTINGS_KIND, DefaultQuota, ProjectSettings, Quota
+from consensus.model.projects import project_of
+from consensus.model.rules import DefaultQuota, ProjectSettings, Quota
 
-PROJECT_LIMIT_KINDS = (QUOTA_KIND, SETTINGS_KIND)
 ADVISORY_REPOSITORY = "meridian/advisories"  # The cluster stores advisories here, whatever the settings are.
 
 BUILT_IN_REPOSITORIES = 10_000
@@ -24,23 +22,16 @@ CREATOR_FACTOR = 4  # The projects that one account has created by pushing share
 MIN_METADATA_BYTES = 4 * 2**20
 
 _CREATOR_PREFIX = "projects of "
+_NO_QUOTA = DefaultQuota()
 
 
 class QuotaLimits(NamedTuple):
-    """The limits that are in effect for a quota or a project. None means no limit."""
+    """The limits that are in effect for a project. None means no limit."""
 
     max_bytes: int | None = None
     max_tags: int | None = None
     max_repositories: int | None = None
     max_metadata_bytes: int | None = None
-
-
-def limits_of_quota(quota: Quota | DefaultQuota) -> QuotaLimits:
-    """Return the limits of a quota. Its `max_bytes` implies a limit on metadata."""
-    metadata_bytes = quota.max_metadata_bytes
-    if metadata_bytes is None and quota.max_bytes is not None:
-        metadata_bytes = min(2 * quota.max_bytes + MIN_METADATA_BYTES, 2**62)
-    return QuotaLimits(quota.max_bytes, quota.max_tags, quota.max_repositories, metadata_bytes)
 
 
 def creator_quota(account: str) -> str:
@@ -53,60 +44,54 @@ def is_creator_quota(name: str) -> bool:
     return name.startswith(_CREATOR_PREFIX)
 
 
-def is_project_quota(name: str) -> bool:
-    """Return whether a name is `PROJECT/**`, under which a project is counted."""
-    return name.endswith("/**") and not is_creator_quota(name)
+def project_settings(rows: Sequence[tuple[str, str, bytes]]) -> ProjectSettings:
+    """Decode the cluster's settings from their kind, name and JSON spec. Without a row, return the defaults."""
+    if not rows:
+        return ProjectSettings()
+    _, _, spec = rows[-1]
+    return msgspec.json.decode(spec, type=ProjectSettings)
 
 
 class ProjectLimits:
-    """The resources of PROJECT_LIMIT_KINDS, given as their kind, name and JSON spec.
+    """The limits of all projects, which follow from the cluster's settings and from the quotas by project."""
 
-    A project's own quotas are those that list `PROJECT/**`. Other patterns do not replace the default quota, because
-    they leave out some repositories, or because they are shared with projects that they do not name.
-    """
-
-    def __init__(self, rows: Sequence[tuple[str, str, bytes]]) -> None:
-        self.settings = ProjectSettings()
-        self._own_quotas = defaultdict[str, list[Quota]](list)  # By pattern.
-        for kind, _, spec in rows:
-            if kind == SETTINGS_KIND:
-                self.settings = msgspec.json.decode(spec, type=ProjectSettings)
-                continue
-            quota = msgspec.json.decode(spec, type=Quota)
-            for glob in quota.repositories:
-                self._own_quotas[glob].append(quota)
-        self._default = self.settings.default_quota or DefaultQuota()
+    def __init__(self, settings: ProjectSettings, quotas: Mapping[str, Quota]) -> None:
+        self.settings = settings
+        self.quotas = quotas
+        self._default = settings.default_quota or _NO_QUOTA
 
     def has_own_quota(self, project: str) -> bool:
         """Return whether a Quota replaces the default quota of a project."""
-        return repositories_of(project) in self._own_quotas
+        return project in self.quotas
 
     def requires_project(self, repository: str) -> bool:
         """Return whether content can be added to a repository only if its `Project` exists."""
         return self.settings.require_project and repository != ADVISORY_REPOSITORY
 
     def of(self, repository: str) -> QuotaLimits:
-        """Return the limits on a project's total that apply to additions to one of its repositories."""
-        project = project_of(repository)
-        is_bare = repository == project  # `PROJECT/**` does not match the repository `PROJECT`.
-        own = [] if is_bare else self._own_quotas.get(repositories_of(project), [])
-        is_exempt = bool(own) or repository == ADVISORY_REPOSITORY
-        default = QuotaLimits() if is_exempt else limits_of_quota(self._default)
-
-        repositories = self._default.max_repositories
-        if any(quota.max_repositories is not None for quota in own):
-            repositories = None
-        elif repositories is None:
-            repositories = BUILT_IN_REPOSITORIES
-
-        metadata_bytes = self._default.max_metadata_bytes
-        if any(quota.max_metadata_bytes is not None for quota in own):
-            metadata_bytes = None
-        elif metadata_bytes is None:
-            metadata_bytes = min(BUILT_IN_METADATA_BYTES, default.max_metadata_bytes or BUILT_IN_METADATA_BYTES)
-        return QuotaLimits(default.max_bytes, default.max_tags, repositories, metadata_bytes)
+        """Return the limits on a project's total, given the project or the repository to which content is added."""
+        default = _NO_QUOTA if repository == ADVISORY_REPOSITORY else self._default
+        quota = self.quotas.get(project_of(repository), default)
+        return QuotaLimits(
+            quota.max_bytes, quota.max_tags, self._max_repositories(quota), self._max_metadata_bytes(quota)
+        )
 
     def of_creator(self) -> QuotaLimits:
         """Return the limits on all projects together that one account has created by pushing."""
         project_bytes = max(BUILT_IN_METADATA_BYTES, self._default.max_metadata_bytes or 0)
         return QuotaLimits(max_metadata_bytes=min(CREATOR_FACTOR * project_bytes, 2**62))
+
+    def _max_repositories(self, quota: DefaultQuota) -> int:
+        candidates = (quota.max_repositories, self._default.max_repositories, BUILT_IN_REPOSITORIES)
+        return next(limit for limit in candidates if limit is not None)
+
+    def _max_metadata_bytes(self, quota: DefaultQuota) -> int:
+        if quota.max_metadata_bytes is not None:
+            return quota.max_metadata_bytes
+
+        limit_bytes = self._default.max_metadata_bytes
+        if limit_bytes is None:
+            limit_bytes = BUILT_IN_METADATA_BYTES
+        if quota.max_bytes is None:
+            return limit_bytes
+        return min(limit_bytes, 2 * quota.max_bytes + MIN_METADATA_BYTES)

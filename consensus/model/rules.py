@@ -8,9 +8,9 @@ from __future__ import annotations
 import hashlib
 import re
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from datetime import UTC, datetime, timedelta
-from typing import Annotated, Any, Literal, NamedTuple, TypeVar
+from typing import Annotated, Literal, NamedTuple, TypeVar
 
 import msgspec
 from msgspec import Meta
@@ -26,7 +26,6 @@ from consensus.model.spec import ResourceSpec
 COSIGN_SUFFIXES = (".sig", ".att", ".sbom")
 TAG_RULE_KIND = "TagRule"
 QUOTA_KIND = "Quota"
-RULE_KINDS = (TAG_RULE_KIND, QUOTA_KIND)
 PIN_KIND = "Pin"
 AUTOMATIC_PIN_PREFIX = "auto-"  # Of the pins that were not applied as resources. Only those are deleted on expiry.
 SETTINGS_KIND = "ClusterSettings"
@@ -108,48 +107,43 @@ class TagRule(ScopedSpec, frozen=True):
 
 
 _Limit = Annotated[int, Meta(ge=0, le=MAX_INTEGER)]
-MaxBytes = Annotated[
-    _Limit | None,
-    Meta(description="The limit on the size of all manifests and their blobs. Shared content counts once."),
-    Meta(title="Maximum size"),
-]
-MaxTags = Annotated[_Limit | None, Meta(description="The limit on the number of tags.")]
-MaxRepositories = Annotated[
-    _Limit | None,
-    Meta(
-        description="The limit on the number of repositories that have a manifest, or a blob that waits for one. "
-        "It replaces a project's built-in limit of 10,000."
-    ),
-]
-MaxMetadataBytes = Annotated[
-    _Limit | None,
-    Meta(
-        description="The limit on the space in every member's database. It replaces a project's built-in limit of "
-        "1 GiB. Without it, `max_bytes` implies a limit of twice its value plus 4 MiB."
-    ),
-    Meta(title="Maximum size of metadata"),
-]
-
-
-class Quota(ScopedSpec, frozen=True):
-    """Limits on the total content of some repositories, in all regions together. Without limits, it only measures.
-
-    A quota that lists `PROJECT/**` replaces the default quota of that project.
-    """
-
-    max_bytes: MaxBytes = None
-    max_tags: MaxTags = None
-    max_repositories: MaxRepositories = None
-    max_metadata_bytes: MaxMetadataBytes = None
 
 
 class DefaultQuota(ResourceSpec, frozen=True):
     """The limits of each project that has no Quota of its own."""
 
-    max_bytes: MaxBytes = None
-    max_tags: MaxTags = None
-    max_repositories: MaxRepositories = None
-    max_metadata_bytes: MaxMetadataBytes = None
+    max_bytes: Annotated[
+        _Limit | None,
+        Meta(description="The limit on the size of all manifests and their blobs. Shared content counts once."),
+        Meta(title="Maximum size"),
+    ] = None
+    max_tags: Annotated[_Limit | None, Meta(description="The limit on the number of tags.")] = None
+    max_repositories: Annotated[
+        _Limit | None,
+        Meta(
+            description="The limit on the number of repositories that have a manifest, or a blob that waits for one. "
+            "It replaces a project's built-in limit of 10,000."
+        ),
+    ] = None
+    max_metadata_bytes: Annotated[
+        _Limit | None,
+        Meta(
+            description="The limit on the space in every member's database. It replaces a project's built-in limit of "
+            "1 GiB. Without it, `max_bytes` implies a limit of twice its value plus 4 MiB."
+        ),
+        Meta(title="Maximum size of metadata"),
+    ] = None
+
+
+class Quota(DefaultQuota, frozen=True):
+    """Limits on the total content of the project that has the quota's name, in all regions together.
+
+    It replaces the default quota of that project. Only administrators can change it.
+    """
+
+    def __post_init__(self) -> None:
+        if all(limit is None for limit in msgspec.structs.astuple(self)):
+            raise ValueError("max_bytes, max_tags, max_repositories or max_metadata_bytes is required")
 
 
 class ProjectSettings(ResourceSpec, frozen=True, forbid_unknown_fields=False):
@@ -267,23 +261,12 @@ class _Selector:
             yield from self._names_by_glob[glob]
 
 
-_TAG_RULES = RuleIndex(TAG_RULE_KIND, TagRule)
-_QUOTAS = RuleIndex(QUOTA_KIND, Quota)
-
-
-class Rules:
-    """The resources of the kinds in RULE_KINDS. It is false if empty. `fill` is like `ReadTxn.indexed`."""
-
-    def __init__(self, fill: Callable[[RuleIndex[Any]], RuleIndex[Any]]) -> None:
-        self.tags: RuleIndex[TagRule] = fill(_TAG_RULES)
-        self.quotas: RuleIndex[Quota] = fill(_QUOTAS)
-
-    def __bool__(self) -> bool:
-        return bool(self.tags.all or self.quotas.all)
+class TagRules(RuleIndex[TagRule]):
+    """The index of all tag rules."""
 
     def protecting(self, repository: str) -> dict[str, TagRule]:
         """Return the rules that make some tags of a repository immutable, sorted by name."""
-        return {name: rule for name, rule in self.tags.of(repository).items() if rule.immutable}
+        return {name: rule for name, rule in self.of(repository).items() if rule.immutable}
 
     def check_tag(
         self,
@@ -299,7 +282,7 @@ class Rules:
         Signing tools move their tags, so a tag that `holds_attachment` is never immutable. A tag that
         `gets_attachment` through the change can have any name, unless a rule denies such tags by name.
         """
-        rules = self.tags.of(repository)
+        rules = self.of(repository)
         if change != "create" and not holds_attachment:
             for name, rule in rules.items():
                 is_allowed = rule.allow_move if change == "move" else rule.allow_delete
@@ -314,6 +297,8 @@ class Rules:
         return None
 
 
+TAG_RULES = TagRules(TAG_RULE_KIND, TagRule)
+QUOTAS = ResourceIndex(QUOTA_KIND, lambda stored: msgspec.json.decode(stored.spec, type=Quota))
 PINS = ResourceIndex(
     PIN_KIND,
     lambda stored: msgspec.json.decode(stored.spec, type=Pin),

@@ -409,24 +409,24 @@ tests:
     input_series:
       - {series: 'up{job="meridian", instance="eu-1"}', values: 1x30}
       - {series: 'meridian_caught_up{job="meridian", instance="eu-1"}', values: 1x30}
-      - {series: 'meridian_quota_used_repositories{job="meridian", instance="eu-1", quota="a/**"}', values: 90x9 91x20}
-      - {series: 'meridian_quota_limit_repositories{job="meridian", instance="eu-1", quota="a/**"}', values: 100x30}
-      - {series: 'meridian_quota_used_metadata_bytes{job="meridian", instance="eu-1", quota="b/**"}', values: 90x9 91x20}
-      - {series: 'meridian_quota_limit_metadata_bytes{job="meridian", instance="eu-1", quota="b/**"}', values: 100x30}
-      - {series: 'meridian_quota_used_repositories{job="meridian", instance="eu-1", quota="b/**"}', values: 1x30}
-      - {series: 'meridian_quota_limit_repositories{job="meridian", instance="eu-1", quota="b/**"}', values: 100x30}
-      - {series: 'meridian_quota_used_deleted_bytes{job="meridian", instance="eu-1", quota="c/**"}', values: 90x9 91x20}
-      - {series: 'meridian_quota_limit_deleted_bytes{job="meridian", instance="eu-1", quota="c/**"}', values: 100x30}
-      - {series: 'meridian_quota_used_metadata_bytes{job="meridian", instance="eu-1", quota="d/**"}', values: 90x30}
-      - {series: 'meridian_quota_limit_metadata_bytes{job="meridian", instance="eu-1", quota="d/**"}', values: 100x30}
+      - {series: 'meridian_quota_used_repositories{job="meridian", instance="eu-1", quota="a"}', values: 90x9 91x20}
+      - {series: 'meridian_quota_limit_repositories{job="meridian", instance="eu-1", quota="a"}', values: 100x30}
+      - {series: 'meridian_quota_used_metadata_bytes{job="meridian", instance="eu-1", quota="b"}', values: 90x9 91x20}
+      - {series: 'meridian_quota_limit_metadata_bytes{job="meridian", instance="eu-1", quota="b"}', values: 100x30}
+      - {series: 'meridian_quota_used_repositories{job="meridian", instance="eu-1", quota="b"}', values: 1x30}
+      - {series: 'meridian_quota_limit_repositories{job="meridian", instance="eu-1", quota="b"}', values: 100x30}
+      - {series: 'meridian_quota_used_deleted_bytes{job="meridian", instance="eu-1", quota="c"}', values: 90x9 91x20}
+      - {series: 'meridian_quota_limit_deleted_bytes{job="meridian", instance="eu-1", quota="c"}', values: 100x30}
+      - {series: 'meridian_quota_used_metadata_bytes{job="meridian", instance="eu-1", quota="d"}', values: 90x30}
+      - {series: 'meridian_quota_limit_metadata_bytes{job="meridian", instance="eu-1", quota="d"}', values: 100x30}
     promql_expr_test:
       - {expr: *firing, eval_time: 20m}
       - expr: *firing
         eval_time: 26m
         exp_samples:
-          - {value: 1, labels: '{alertname="MeridianQuotaNearlyFull", severity="warning", quota="a/**"}'}
-          - {value: 1, labels: '{alertname="MeridianQuotaNearlyFull", severity="warning", quota="b/**"}'}
-          - {value: 1, labels: '{alertname="MeridianQuotaNearlyFull", severity="warning", quota="c/**"}'}
+          - {value: 1, labels: '{alertname="MeridianQuotaNearlyFull", severity="warning", quota="a"}'}
+          - {value: 1, labels: '{alertname="MeridianQuotaNearlyFull", severity="warning", quota="b"}'}
+          - {value: 1, labels: '{alertname="MeridianQuotaNearlyFull", severity="warning", quota="c"}'}
   - name: A healthy standalone node with daily backups restarts once.
     interval: 1m
     input_series:

@@ -98,10 +98,7 @@ class ClusterSettings(ResourceSpec, frozen=True, kw_only=True):
     ] = 86_400.0
     default_quota: Annotated[
         DefaultQuota | None,
-        Meta(
-            description="The limits of each project, with or without a Project resource, unless a Quota lists "
-            "`PROJECT/**`."
-        ),
+        Meta(description="The limits of each project, with or without a Project resource, unless it has a Quota."),
     ] = None
     require_project: Annotated[
         bool, Meta(description="Whether a Project resource must exist before anything is added to its repositories.")

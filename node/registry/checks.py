@@ -19,6 +19,7 @@ from consensus.model import globs
 from consensus.model.names import Digest, RepositoryName
 from consensus.model.policy import RESIDENCY_KIND, ReplicationPolicy, ResidencyRule
 from consensus.model.project_limits import ADVISORY_REPOSITORY
+from consensus.model.projects import project_of
 from consensus.model.residency import DeniedRegions
 from consensus.model.rules import ProjectSettings
 from consensus.proposer import current_actor
@@ -30,7 +31,7 @@ from node.metadata.background_reads import LocalReader
 from node.metadata.consistency import LinearizableReader
 from node.registry.admission import AdmissionCheck
 from node.registry.purposes import ContentCheck, Purpose, Requester
-from node.registry.rules import Addition, allowed_blob_bytes, check_additions, is_under_quota, require_project
+from node.registry.rules import Addition, allowed_blob_bytes, check_additions, require_project
 from node.telemetry.audit import AuditType
 from replication.placement.rules import denied_regions
 
@@ -192,8 +193,8 @@ class ContentChecks:
             names = sorted({target.value for target in targets})
             if isinstance(error, RuleViolated) and error.violation.repository:
                 names = [error.violation.repository]
-            elif isinstance(error, RuleViolated) and len(names) > 1:
-                names = await self.read_local(partial(_under_quota, names, error.violation.rule))
+            elif isinstance(error, RuleViolated):  # The quota of an account can concern all of the targets.
+                names = [name for name in names if project_of(name) == error.violation.rule] or names
             for name in names:
                 _record_denial(error, requester, name, HERE)
             raise
@@ -249,8 +250,7 @@ class ContentChecks:
         warnings = {}
 
         async def admit(target: RepositoryName, source: RepositoryName, digest: Digest) -> None:
-            verb = "moving" if requester.purpose is Purpose.RENAME else "promoting"
-            name = f"{verb} {source}@{digest} to {target}"
+            name = f"promoting {source}@{digest} to {target}"
             with _recording_denial(requester, target.value, digest=str(digest)):
                 warning = await self._verdicts.check(source, digest, name, target=target.value)
             if warning:
@@ -258,11 +258,6 @@ class ContentChecks:
 
         await asyncio.gather(*(admit(added.repository, *image) for added in additions for image in added.copies))
         return warnings
-
-
-def _under_quota(repositories: list[str], quota: str, txn: ReadTxn) -> list[str]:
-    """Return the repositories that a quota concerns. The quota of an account can concern all of them."""
-    return [repository for repository in repositories if is_under_quota(txn, repository, quota)] or repositories
 
 
 def _check_project(txn: ReadTxn, requester: Requester, repository: RepositoryName) -> None:

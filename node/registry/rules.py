@@ -13,7 +13,7 @@ from typing import NamedTuple
 from consensus.db.metadata_prices import LINK_BYTES, REPOSITORY_BYTES
 from consensus.model.names import Digest, RepositoryName, Tag
 from consensus.model.project_limits import QuotaLimits
-from consensus.model.projects import PROJECT_KIND, project_of, repositories_of
+from consensus.model.projects import PROJECT_KIND, project_of
 from consensus.model.rules import TagChange, Violation
 from consensus.state.read.resources import get_resource
 from consensus.state.read.rules import history_usage, quotas
@@ -54,15 +54,10 @@ class Addition(NamedTuple):
     copies: Sequence[tuple[RepositoryName, Digest]] = ()
 
 
-def limit_source(txn: ReadTxn, account: str = "") -> LimitSource:
-    """Return the limits in this state. The result is valid until the transaction ends."""
-    projects = txn.project_limits()
-    return txn.inspect(lambda connection: LimitSource(connection, projects, account))
-
-
 def limits_of(txn: ReadTxn, repository: str, account: str = "") -> dict[str, QuotaLimits]:
     """Return the limits on what an account adds to a repository, by the name under which the usage is counted."""
-    return limit_source(txn, account).of(repository, txn.rules().quotas.of(repository))
+    projects = txn.project_limits()
+    return txn.inspect(lambda connection: LimitSource(connection, projects, account).of(repository))
 
 
 def require_project(txn: ReadTxn, repository: RepositoryName) -> None:
@@ -82,14 +77,16 @@ def check_additions(additions: Sequence[Addition], txn: ReadTxn) -> None:
         created_tags = _check_tags(txn, addition)
         if not (addition.tags or addition.manifests or addition.blobs):
             continue  # A linearizable read of the usage would wait for every region.
-        for name, quota in limits_of(txn, addition.repository.value).items():
-            limits[name] = quota
-            new_tags[name] += created_tags
-            if quota.max_bytes is not None:
-                new_manifests[name] |= _uncounted(txn, name, addition.manifests, quotas.is_manifest_counted)
-                new_blobs[name] |= _uncounted(txn, name, addition.blobs, quotas.is_counted)
-                if addition.copies:  # A push was checked when its blobs arrived, and a rollback adds none.
-                    check_deleted(txn, name, quota.max_bytes, addition.blobs)
+
+        project = project_of(addition.repository.value)
+        quota = txn.project_limits().of(addition.repository.value)
+        limits[project] = quota
+        new_tags[project] += created_tags
+        if quota.max_bytes is not None:
+            new_manifests[project] |= _uncounted(txn, project, addition.manifests, quotas.is_manifest_counted)
+            new_blobs[project] |= _uncounted(txn, project, addition.blobs, quotas.is_counted)
+            if addition.copies:  # A push was checked when its blobs arrived, and a rollback adds none.
+                _check_deleted(txn, project, quota.max_bytes, addition.blobs)
 
     for name in sorted(limits):
         new_bytes = sum(new_manifests[name].values()) + sum(new_blobs[name].values())
@@ -183,7 +180,7 @@ def _check_link(txn: ReadTxn, repository: RepositoryName, blob: ArrivingBlob, li
             raise RuleViolated(violation)
 
 
-def check_deleted(txn: ReadTxn, quota: str, max_bytes: int, blobs: Collection[Digest | None]) -> None:
+def _check_deleted(txn: ReadTxn, quota: str, max_bytes: int, blobs: Collection[Digest | None]) -> None:
     """Raise TooManyDeletedBlobs if a quota's deleted blobs exceed their limit, and one of `blobs` may be new to it."""
     deleted_bytes = txn.inspect(partial(quotas.usage, name=quota)).deleted_bytes
     limit_bytes = DELETED_QUOTA_FACTOR * max_bytes
@@ -197,14 +194,9 @@ def check_deleted(txn: ReadTxn, quota: str, max_bytes: int, blobs: Collection[Di
             raise TooManyDeletedBlobs(violation, window_seconds)
 
 
-def is_under_quota(txn: ReadTxn, repository: str, quota: str) -> bool:
-    """Return whether a repository counts towards a Quota, or towards the project that is counted under that name."""
-    return quota == repositories_of(project_of(repository)) or quota in txn.rules().quotas.of(repository)
-
-
 def _reserved_sizes(txn: ReadTxn, quota: str, reserved: Sequence[Addition]) -> dict[bytes, int]:
     """Return the sizes of the reserved blobs that are new to a quota, by packed digest."""
-    blobs = [addition.arriving for addition in reserved if is_under_quota(txn, addition.repository.value, quota)]
+    blobs = [addition.arriving for addition in reserved if project_of(addition.repository.value) == quota]
     return {
         blob.digest.packed: blob.size_bytes
         for blob in blobs
@@ -230,7 +222,7 @@ def _allowed_bytes(
     if blob.size_bytes > allowed_bytes:
         raise RuleViolated(Violation("bytes", quota, usage=used_bytes, needed=blob.size_bytes, limit=max_bytes))
     if blob.digest or blob.is_start:
-        check_deleted(txn, quota, max_bytes, [blob.digest])
+        _check_deleted(txn, quota, max_bytes, [blob.digest])
     if blob.digest is None:
         return allowed_bytes  # An upload is checked again with its digest before it is committed.
 

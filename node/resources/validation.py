@@ -12,6 +12,7 @@ import msgspec
 from consensus.model.globs import CLASS_ADVICE
 from consensus.model.project_limits import ADVISORY_REPOSITORY
 from consensus.model.projects import PROJECT_KIND, PROJECT_PATTERN, is_within, repositories_of
+from consensus.model.rules import QUOTA_KIND
 from node.config.unit_fields import parse_spec, spec_field_name
 from node.errors import InvalidRequest, NotFound, Problem
 from node.resources.kinds import SINGLETON_NAME, ResourceKind
@@ -78,7 +79,7 @@ def validate(
     spec = {name: value for name, value in spec.items() if value or name not in kind.secret_fields}
     if document.project and kind.has_selector:
         _check_within_project(spec.get("repositories", ()), document.project)
-    if document.kind == PROJECT_KIND and not re.fullmatch(PROJECT_PATTERN, document.name):
+    if document.kind in (PROJECT_KIND, QUOTA_KIND) and not re.fullmatch(PROJECT_PATTERN, document.name):
         message = "the name of a project starts the names of its repositories, so use lowercase letters and digits"
         raise InvalidRequest(Problem(f"{message}, with single separators between them", "name"))
     if document.kind == PROJECT_KIND and is_within(ADVISORY_REPOSITORY, document.name):

@@ -8,10 +8,11 @@ from typing import Any, NamedTuple, TypeVar
 
 from consensus.db.compiled_resources import CompiledCache, Index
 from consensus.db.files import StateMeta
+from consensus.db.metadata_prices import REPOSITORY_BYTES
 from consensus.model.names import Digest, RepositoryName
-from consensus.model.project_limits import PROJECT_LIMIT_KINDS, ProjectLimits
-from consensus.model.projects import project_of, repositories_of
-from consensus.model.rules import RULE_KINDS, Rules
+from consensus.model.project_limits import ProjectLimits, project_settings
+from consensus.model.projects import project_of
+from consensus.model.rules import QUOTAS, SETTINGS_KIND, TAG_RULES, TagRules
 from consensus.state.commands.base import SYSTEM, CommandResult, ResultReason, ResultStatus
 from consensus.state.read.rows import ResourceRows, in_chunks, repository_id_of, select_in
 from consensus.state.read.rules.limits import creator_of_new_project
@@ -78,9 +79,9 @@ class ApplyContext:
         """Return an index filled with the resources of its kind (see `ReadTxn.indexed`)."""
         return self._cache.index(self.connection, empty, self._mod_index((empty.kind,)))
 
-    def rules(self) -> Rules:
-        """Return the tag rules and the quotas."""
-        return self._cache.result(Rules, self._mod_index(RULE_KINDS), lambda: Rules(self.indexed))
+    def rules(self) -> TagRules:
+        """Return the tag rules."""
+        return self.indexed(TAG_RULES)
 
     def _mod_index(self, kinds: tuple[str, ...]) -> int:
         self._cache.open_index = self.index
@@ -99,8 +100,9 @@ class ApplyContext:
         self._mod_indexes.clear()
 
     def project_limits(self) -> ProjectLimits:
-        """Return the default quota and the other limits that apply to every project."""
-        return self.compiled(PROJECT_LIMIT_KINDS, ProjectLimits)
+        """Return the quotas and the other limits of all projects."""
+        settings = self.compiled((SETTINGS_KIND,), project_settings)
+        return ProjectLimits(settings, self.indexed(QUOTAS).all)
 
     def row(self, query: str, *values: object) -> Any:
         """Run a query and return its only row, or None."""
@@ -168,41 +170,24 @@ def get_or_create_repository(ctx: ApplyContext, name: RepositoryName) -> int:
         return repository_id
 
     ctx.catalog_mod_index = ctx.index
+    quota = _get_or_create_counters(ctx, project_of(name.value))
+    ctx.write("UPDATE quotas SET metadata_bytes = metadata_bytes + ? WHERE id = ?", REPOSITORY_BYTES, quota)
     query = (
-        "INSERT INTO repositories (name, mod_index, tags_mod_index, created_ms, updated_ms) VALUES (?1, ?2, ?2, ?3, ?3)"
+        "INSERT INTO repositories (name, quota, mod_index, tags_mod_index, created_ms, updated_ms)"
+        " VALUES (?1, ?2, ?3, ?3, ?4, ?4)"
     )
-    repository_id = ctx.insert(query, name.value, ctx.index, ctx.proposed_ms)
-    for quota in ctx.rules().quotas.of(name.value):
-        add_to_quota(ctx, repository_id, quota)
-
-    project = project_of(name.value)
-    _start_counting(ctx, project)
-    add_to_quota(ctx, repository_id, repositories_of(project))
-    return repository_id
+    return ctx.insert(query, name.value, quota, ctx.index, ctx.proposed_ms)
 
 
-def add_to_quota(ctx: ApplyContext, repository: int, quota: str) -> None:
-    """Make a repository part of a quota, and count it and its metadata. The caller counts any content and tags."""
-    ctx.write("INSERT INTO quota_repositories SELECT ?, id FROM quotas WHERE name = ?", repository, quota)
-    query = "SELECT manifests + pending_blobs > 0, metadata_bytes FROM repositories WHERE id = ?"
-    is_used, metadata_bytes = ctx.row(query, repository)
+def _get_or_create_counters(ctx: ApplyContext, project: str) -> int:
+    """Return the id of the row of `quotas` that counts a project."""
+    if row := ctx.row("SELECT id FROM quotas WHERE name = ?", project):
+        return int(row[0])
 
-    query = (
-        "UPDATE quotas SET used_repositories = used_repositories + ?, metadata_bytes = metadata_bytes + ?"
-        " WHERE name = ?"
-    )
-    ctx.write(query, is_used, metadata_bytes, quota)
-
-
-def _start_counting(ctx: ApplyContext, project: str) -> None:
-    """Create the row of `quotas` that counts a project, unless it exists."""
-    name = repositories_of(project)
-    if ctx.row("SELECT 1 FROM quotas WHERE name = ?", name):
-        return
     creator = creator_of_new_project(ctx.connection, ctx.project_limits(), project, ctx.actor.name)
     if creator:
         ctx.write("INSERT OR IGNORE INTO quotas (name) VALUES (?)", creator)
-    ctx.write("INSERT INTO quotas (name, creator_quota) VALUES (?, ?)", name, creator)
+    return ctx.insert("INSERT INTO quotas (name, creator_quota) VALUES (?, ?)", project, creator)
 
 
 def find_content(ctx: ApplyContext, digest: Digest) -> StoredContent | None:

@@ -33,15 +33,14 @@ def apply_within_rules(
     if not command.limits & (Limit.QUOTAS | Limit.TAG_RULES):
         return handler(ctx, command)
 
-    rules = ctx.rules()
     targets = sorted(map(str, command.charged_repositories())) if Limit.QUOTAS in command.limits else []
-    if not rules and not targets:
+    if not targets and not ctx.rules().all:
         return handler(ctx, command)
 
     source = LimitSource(ctx.connection, ctx.project_limits(), ctx.actor.name)
     limits: list[tuple[str, QuotaLimits]] = []  # Two repositories of one project can have different limits.
     for repository in targets:
-        limits += source.of(repository, rules.quotas.of(repository)).items()
+        limits += source.of(repository).items()
     limits = list(dict.fromkeys(limits))
 
     before = {name: quotas.usage(ctx.connection, name) for name, _ in limits}

@@ -1,21 +1,16 @@
-"""The usage of each quota: the distinct manifests in its repositories, the blobs that they reference, and the tags.
+"""The usage of each project: the distinct manifests in its repositories, the blobs that they reference, and the tags.
 
 `quota_items` counts the references to each manifest and blob. Triggers keep it and the totals in `quotas` up to date
 (see `consensus/db/schema.sql`). Uploaded blobs that no manifest references, and deleted manifests, are not counted.
 Gateways limit their blobs separately, with `pending_blobs` and `Usage.deleted_bytes`.
 
-A quota also counts repositories and metadata (see `consensus.db.metadata_prices`), and every project is counted like a
-quota with the name `PROJECT/**`.
+Repositories and metadata are counted too (see `consensus.db.metadata_prices`). Every project is counted, whether or not
+it has a Quota, so writing a Quota counts nothing.
 """
 
 from __future__ import annotations
 
-import msgspec
-
-from consensus.model import globs
-from consensus.model.projects import project_of, repositories_of
-from consensus.model.rules import Quota, Rules
-from consensus.state.apply.context import ApplyContext, add_to_quota
+from consensus.state.apply.context import ApplyContext
 
 _COUNT = " ON CONFLICT DO UPDATE SET uses = uses + 1"
 _ADD_BLOBS = (
@@ -31,87 +26,48 @@ _ADD_DELETED_BLOBS = (
     " CROSS JOIN blobs b ON b.id = l.blob WHERE l.repository = ?2"
     " AND NOT EXISTS (SELECT 1 FROM pending_links p WHERE p.repository = ?2 AND p.blob = l.blob) RETURNING size_bytes"
 )
-# These take the repository ?2 out of the quota ?1.
-_REMOVE_REPOSITORY = (
-    "DELETE FROM quota_repositories WHERE quota = ?1 AND repository = ?2",
-    "UPDATE quotas SET tags = quotas.tags - r.tags, metadata_bytes = quotas.metadata_bytes - r.metadata_bytes,"
-    " used_repositories = used_repositories - (r.manifests + r.pending_blobs > 0)"
-    " FROM repositories r WHERE quotas.id = ?1 AND r.id = ?2",
+# This adds the counts of the repository ?2 to the quota ?1, or subtracts them if ?3 is -1.
+_ADD_COUNTS = (
+    "UPDATE quotas SET tags = quotas.tags + ?3 * r.tags,"
+    " metadata_bytes = quotas.metadata_bytes + ?3 * r.metadata_bytes,"
+    " used_repositories = used_repositories + ?3 * (r.manifests + r.pending_blobs > 0)"
+    " FROM repositories r WHERE quotas.id = ?1 AND r.id = ?2"
+)
+# These take the content of the repository ?2 out of its former quota ?1.
+_REMOVE_CONTENT = (
     "UPDATE quota_items SET uses = uses - 1"
     " WHERE quota = ?1 AND item IN (SELECT -content FROM manifests WHERE repository = ?2)",
     "UPDATE quota_items SET uses = uses - (SELECT count(*) FROM manifest_blobs WHERE repository = ?2 AND blob = item)"
     " WHERE quota = ?1 AND item IN (SELECT blob FROM links WHERE repository = ?2)",
     "DELETE FROM quota_items WHERE quota = ?1 AND item IN (SELECT blob FROM links WHERE repository = ?2) AND uses < 1"
-    " AND NOT EXISTS (SELECT 1 FROM links l CROSS JOIN quota_repositories k ON k.repository = l.repository"
+    " AND NOT EXISTS (SELECT 1 FROM links l CROSS JOIN repositories k ON k.id = l.repository"
     " AND k.quota = ?1 WHERE l.blob = item)",
 )
 
 
-def write_quota(ctx: ApplyContext, name: str, old_spec: bytes | None, new_spec: bytes | None) -> None:
-    """Count the usage of a quota that is new or has other repositories, and forget that of a deleted one.
-
-    The time taken is proportional to the content of the repositories. A change to the limits alone takes none.
-    """
-    old = msgspec.json.decode(old_spec, type=Quota).repositories if old_spec else ()
-    new = msgspec.json.decode(new_spec, type=Quota).repositories if new_spec else ()
-    if old == new:
+def move_repository(ctx: ApplyContext, repository: int, project: str) -> None:
+    """Move a repository's usage to a project that is already counted, in time proportional to its content."""
+    (old_quota,) = ctx.row("SELECT quota FROM repositories WHERE id = ?", repository)
+    new_quota, deleted_bytes = ctx.row("SELECT id, deleted_bytes FROM quotas WHERE name = ?", project)
+    if old_quota == new_quota:
         return
 
-    for glob in new:
-        _release_from_creator(ctx, glob)
-    for (quota,) in ctx.rows("DELETE FROM quotas WHERE name = ? RETURNING id", name):
-        ctx.write("DELETE FROM quota_repositories WHERE quota = ?", quota)
-        ctx.write("DELETE FROM quota_items WHERE quota = ?", quota)
-    if not new:
-        return
+    ctx.write("UPDATE repositories SET quota = ? WHERE id = ?", new_quota, repository)
+    ctx.write(_ADD_COUNTS, old_quota, repository, -1)
+    ctx.write(_ADD_COUNTS, new_quota, repository, 1)
+    for statement in _REMOVE_CONTENT:
+        ctx.write(statement, old_quota, repository)
 
-    quota = ctx.insert("INSERT INTO quotas (name) VALUES (?)", name)
-    query = "SELECT id, name FROM repositories WHERE name >= ?1 AND name < ?1 || '~'"
-    candidates = set()
-    for prefix in {globs.literal_prefix(glob) for glob in new}:
-        candidates.update(ctx.rows(query, prefix))
-
-    for repository, repository_name in sorted(candidates):
-        if globs.matches(new, repository_name):
-            _add_repository(ctx, repository, quota, name)
+    # The blobs count as deleted until the references to them are added.
+    deleted_bytes += sum(size_bytes for (size_bytes,) in ctx.rows(_ADD_DELETED_BLOBS, new_quota, repository))
+    ctx.write("UPDATE quotas SET deleted_bytes = ? WHERE id = ?", min(deleted_bytes, 2**62), new_quota)
+    ctx.write(_ADD_BLOBS, new_quota, repository)
+    ctx.write(_ADD_MANIFESTS, new_quota, repository)
 
 
-def _add_repository(ctx: ApplyContext, repository: int, quota: int, name: str) -> None:
-    add_to_quota(ctx, repository, name)
-    query = "UPDATE quotas SET tags = tags + (SELECT tags FROM repositories WHERE id = ?) WHERE id = ?"
-    ctx.write(query, repository, quota)
-    ctx.write(_ADD_BLOBS, quota, repository)
-    ctx.write(_ADD_MANIFESTS, quota, repository)
-
-
-def counting(rules: Rules, repository: str) -> set[str]:
-    """Return the names of the quotas that count a repository, including that of its project."""
-    return {repositories_of(project_of(repository)), *rules.quotas.of(repository)}
-
-
-def move_repository(ctx: ApplyContext, repository: int, old_name: str, new_name: str) -> None:
-    """Move a repository's usage to the quotas of another name, in time proportional to its content if they differ."""
-    old_quotas = counting(ctx.rules(), old_name)
-    for name in sorted(old_quotas ^ counting(ctx.rules(), new_name)):
-        quota, deleted_bytes = ctx.row("SELECT id, deleted_bytes FROM quotas WHERE name = ?", name)
-        if name in old_quotas:
-            for statement in _REMOVE_REPOSITORY:
-                ctx.write(statement, quota, repository)
-            continue
-
-        # The blobs count as deleted until the references to them are added.
-        deleted_bytes += sum(size_bytes for (size_bytes,) in ctx.rows(_ADD_DELETED_BLOBS, quota, repository))
-        ctx.write("UPDATE quotas SET deleted_bytes = ? WHERE id = ?", min(deleted_bytes, 2**62), quota)
-        _add_repository(ctx, repository, quota, name)
-
-
-def write_project(ctx: ApplyContext, name: str, old_spec: bytes | None, new_spec: bytes | None) -> None:
-    """Stop charging a project to the account that created it by pushing, now that it has a resource."""
-    _release_from_creator(ctx, repositories_of(name))
-
-
-def _release_from_creator(ctx: ApplyContext, project_quota: str) -> None:
+def release_from_creator(ctx: ApplyContext, project: str, old_spec: bytes | None, new_spec: bytes | None) -> None:
+    """Stop charging a project to the account that created it by pushing, now that it has a Project or a Quota."""
     query = "SELECT metadata_bytes, creator_quota FROM quotas WHERE name = ? AND creator_quota IS NOT NULL"
-    for metadata_bytes, creator in ctx.rows(query, project_quota):
+    for metadata_bytes, creator in ctx.rows(query, project):
         ctx.write("UPDATE quotas SET metadata_bytes = metadata_bytes - ? WHERE name = ?", metadata_bytes, creator)
-        ctx.write("UPDATE quotas SET creator_quota = NULL WHERE name = ?", project_quota)
+        ctx.write("UPDATE quotas SET creator_quota = NULL WHERE name = ?", project)

@@ -30,8 +30,8 @@ _WRITE_SECTION = (
 )
 # The kinds that have state besides their spec. Each function takes a resource's name and its old and new specs.
 _ON_WRITE = {
-    PROJECT_KIND: quotas.write_project,
-    QUOTA_KIND: quotas.write_quota,
+    PROJECT_KIND: quotas.release_from_creator,
+    QUOTA_KIND: quotas.release_from_creator,
     WEBHOOK_KIND: webhooks.write_webhook,
 }
 

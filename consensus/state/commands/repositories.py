@@ -18,14 +18,11 @@ MAX_README_CHARACTERS = 30_000  # At four bytes each, they fit in one command.
 
 
 class RenameRepository(Command, frozen=True):
-    """A command that gives a repository the name `target`, which must have no manifests.
+    """A command that gives a repository the name `target`, which must have no content, not even deleted content.
 
     Attributes:
         checked_index: The log index up to which the proposer has checked the tags. Apply checks the newer ones.
         policy_kinds, policy_version: The kinds on which the proposer relied, and their highest mod index.
-        needs_same_images: Whether any change to the images or their scans after `checked_index` is a conflict.
-        max_cost: The caller's limit on `rename_cost`, if it has one. A higher cost is a conflict.
-        needs_unused_target: Whether deleted images or a description under the new name are a conflict.
     """
 
     cost = COSTLY
@@ -37,9 +34,6 @@ class RenameRepository(Command, frozen=True):
     checked_index: Index = 0
     policy_kinds: tuple[Label, ...] = ()
     policy_version: Index = 0
-    needs_same_images: bool = False
-    max_cost: Index | None = None
-    needs_unused_target: bool = False
 
     def charged_repositories(self) -> set[RepositoryName]:
         """Return the new name."""

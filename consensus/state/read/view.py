@@ -42,8 +42,16 @@ from consensus.db.hash import state_hash
 from consensus.db.reader import DatabaseReader, open_reader
 from consensus.model.names import Digest, Reference, RepositoryName, StoreId, Tag
 from consensus.model.policy import NO_POLICY, POLICY_KINDS, CurrentPolicy, ManifestSelectors, build_policy
-from consensus.model.project_limits import PROJECT_LIMIT_KINDS, ProjectLimits
-from consensus.model.rules import RULE_KINDS, Rules, TagChange, Violation, attachment_subject
+from consensus.model.project_limits import ProjectLimits, project_settings
+from consensus.model.rules import (
+    QUOTAS,
+    SETTINGS_KIND,
+    TAG_RULES,
+    TagChange,
+    TagRules,
+    Violation,
+    attachment_subject,
+)
 from consensus.state.read import queries, tombstones
 from consensus.state.read.rows import ResourceRows, select_in
 from consensus.state.read.rules.tag_rules import ChangedTag, check_digest_tag
@@ -448,13 +456,14 @@ class ReadTxn:
         version, set_ms = max(changes.get(kind, (0, 0)) for kind in _POLICY_KINDS)
         return CurrentPolicy(version, set_ms, self.compiled(_POLICY_KINDS, build_policy))
 
-    def rules(self) -> Rules:
-        """Return the tag rules and the quotas."""
-        return self._compiled.result(Rules, self.kind_mod_index(*RULE_KINDS), lambda: Rules(self.indexed))
+    def rules(self) -> TagRules:
+        """Return the tag rules."""
+        return self.indexed(TAG_RULES)
 
     def project_limits(self) -> ProjectLimits:
-        """Return the default quota and the other limits that apply to every project."""
-        return self.compiled(PROJECT_LIMIT_KINDS, ProjectLimits)
+        """Return the quotas and the other limits of all projects."""
+        settings = self.compiled((SETTINGS_KIND,), project_settings)
+        return ProjectLimits(settings, self.indexed(QUOTAS).all)
 
     def check_tag(
         self, repository: str, tag: str, change: TagChange, target: Digest | None = None, source: str = ""

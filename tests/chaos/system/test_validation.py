@@ -182,7 +182,7 @@ def test_only_a_valid_signature_admits(script: Script, signature: str, expected:
 
 @pytest.mark.parametrize(("removed", "expected"), [("ci-9", []), ("ci-1", ["retention"]), ("v1", ["retention"])])
 def test_retention_follows_the_log_across_a_rename(script: Script, removed: str, expected: list[str]) -> None:
-    old, new = RENAMED
+    old, new = RENAMED[:2]
     for tag in ("v1", "ci-9", "ci-1", "ci-2", "ci-3"):
         script.push(old, tag, tag)
     rename = script.call("rename", old, 200, value=new)

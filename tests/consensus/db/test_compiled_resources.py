@@ -16,7 +16,7 @@ from consensus.db import files
 from consensus.log.port import Entry
 from consensus.model import globs
 from consensus.model.resource_index import ResourceIndex, StoredResource
-from consensus.model.rules import TAG_RULE_KIND, Rules, TagRule
+from consensus.model.rules import TAG_RULE_KIND, TagRule, TagRules
 from consensus.state.apply.context import ApplyContext
 from consensus.state.apply.resources import write_resources
 from consensus.state.commands.base import Command, Envelope
@@ -60,15 +60,15 @@ def apply_context(node: StateNode) -> ApplyContext:
     return ApplyContext(connection, files.read_meta(connection), node.state._compiled)
 
 
-def check_rules(rules: Rules, stored: list[StoredResource]) -> None:
+def check_rules(rules: TagRules, stored: list[StoredResource]) -> None:
     expected = {resource.name: msgspec.json.decode(resource.spec, type=TagRule) for resource in stored}
-    assert list(rules.tags.all.items()) == list(expected.items())
+    assert list(rules.all.items()) == list(expected.items())
     for repository in REPOSITORIES:
         selected = [(name, rule) for name, rule in expected.items() if globs.matches(rule.repositories, repository)]
-        assert list(rules.tags.of(repository).items()) == selected
+        assert list(rules.of(repository).items()) == selected
     for project in ("", "r", "s", "r/nested"):
         names = [name for name in expected if name.rpartition("/")[0] == project]
-        assert list(rules.tags.in_project(project)) == names
+        assert list(rules.in_project(project)) == names
 
 
 def read_stored(node: StateNode) -> list[StoredResource]:
@@ -84,7 +84,7 @@ def test_updated_index_equals_a_fresh_one(steps: list[tuple[tuple[list[Command],
         closing(StateNode(Path(directory, "node"))) as node,
         closing(StateNode(Path(directory, "leader"))) as leader,
     ):
-        earlier: list[tuple[Rules, list[StoredResource]]] = []
+        earlier: list[tuple[TagRules, list[StoredResource]]] = []
         for (commands, how), is_checked in steps:
             entries = entries_for(node, commands)
             if how == "fail":  # An entry that is out of order makes the whole transaction roll back.
@@ -117,11 +117,11 @@ def test_changes_of_an_unfinished_entry_are_not_cached(node: StateNode) -> None:
     ctx.index = node.state.applied + 1
     ctx.write("SAVEPOINT command")
     write_resources(ctx, rule("r/undone", "r/**"))
-    assert list(ctx.rules().tags.all) == ["r/one", "r/undone"]
+    assert list(ctx.rules().all) == ["r/one", "r/undone"]
 
     ctx.write("ROLLBACK TO command")
     write_resources(ctx, rule("r/two", "r/**"))
-    assert list(ctx.rules().tags.all) == ["r/one", "r/two"]
+    assert list(ctx.rules().all) == ["r/one", "r/two"]
     ctx.write("RELEASE command")
 
 

@@ -8,9 +8,9 @@ from consensus.model.rules import (
     PIN_KIND,
     PINS,
     TAG_RULE_KIND,
+    TAG_RULES,
     Pin,
     Quota,
-    Rules,
     TagChange,
     TagRule,
     Version,
@@ -27,7 +27,7 @@ ROWS = [
     (TAG_RULE_KIND, "all", b'{"repositories":["prod/*"],"immutable":["*"],"allow_delete":true}'),
     (TAG_RULE_KIND, "names", b'{"repositories":["prod/*"],"allow":["rc-*"],"allow_versions":true,"deny":["*-dev"]}'),
 ]
-RULES = Rules(lambda index: index.filled(ROWS))
+RULES = TAG_RULES.filled(ROWS)
 
 
 @pytest.mark.parametrize(
@@ -76,9 +76,9 @@ def test_attachment_subject() -> None:
         (TagRule, {"repositories": ["a"], "immutable": [], "deny": ["*"], "except_tags": ["v*"]}, "without immutable"),
         (TagRule, {"repositories": ["a"]}, "is required"),
         (TagRule, {"repositories": ["a"], "allow": ["a/b"]}, "matching regex"),
-        (Quota, {"repositories": []}, "length >= 1"),
-        (Quota, {"repositories": ["a"], "max_bytes": -1}, ">= 0"),
-        (Quota, {"repositories": ["a"], "max_tags": 2**63}, "<="),
+        (Quota, {}, "is required"),
+        (Quota, {"max_bytes": -1}, ">= 0"),
+        (Quota, {"max_tags": 2**63}, "<="),
         (Pin, PIN | {"repository": "team/*"}, "not a glob"),
         (Pin, PIN | {"digest": "sha256:ab"}, "matching regex"),
         (Pin, PIN | {"expires": "2030-01-01T00:00:00"}, "timezone"),

@@ -23,7 +23,7 @@ from consensus.model.names import Digest, Tag
 from consensus.model.parts import MIN_MULTIPART_BYTES, part_count
 from consensus.model.project_limits import ProjectLimits
 from consensus.model.resource_index import ResourceIndex
-from consensus.model.rules import SETTINGS_KIND, Rules
+from consensus.model.rules import SETTINGS_KIND
 from consensus.state.apply import tombstones
 from consensus.state.apply.history import plan_restore
 from consensus.state.commands.blobs import BlobDescriptor, DeleteBlob, RecordBlobs
@@ -148,8 +148,6 @@ def run_query(reader: StateReader, query: Query) -> tuple[object, int]:
             result = type(error)
         assert txn.applied == files.read_meta(txn._connection).applied
     assert txn.mod_index <= txn.applied
-    if isinstance(result, Rules):
-        result = result.tags.all, result.quotas.all
     if isinstance(result, ResourceIndex):
         result = result.all
     if isinstance(result, ProjectLimits):

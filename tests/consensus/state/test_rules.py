@@ -20,7 +20,6 @@ from consensus.model.names import RepositoryName
 from consensus.model.rules import (
     PIN_KIND,
     QUOTA_KIND,
-    RULE_KINDS,
     TAG_RULE_KIND,
     Violation,
 )
@@ -101,29 +100,37 @@ def test_naming_rule_refuses_new_tags_but_old_ones_can_be_deleted(images: ImageN
 
 def test_quota_counts_shared_content_once_and_no_history(images: ImageNode) -> None:
     images.run(manifest("a", "v1", into="t/a", blobs=["base"]), manifest("x", "v1", blobs=["base", "x"]))
-    images.run(resource(QUOTA_KIND, repositories=["t/**", "t/a"]))
-    assert quotas.usage(images.connection, "rule")[:3] == (101, 101, 1)
+    assert quotas.usage(images.connection, "t")[:3] == (101, 101, 1)
     second = manifest("b", "v1", "v2", into="t/b", blobs=["base", "own"])
     images.run(second, manifest("a", into="t/b", blobs=["base"]))
-    assert quotas.usage(images.connection, "rule")[:3] == (202, 403, 3)
-    assert [quotas.is_counted(images.connection, "rule", digest(each)) for each in ("own", "x")] == [True, False]
+    assert quotas.usage(images.connection, "t")[:3] == (202, 403, 3)
+    assert [quotas.is_counted(images.connection, "t", digest(each)) for each in ("own", "x")] == [True, False]
     images.run(DeleteManifest(second.repository, second.digest))
-    assert quotas.usage(images.connection, "rule")[:3] == (101, 202, 1)
+    assert quotas.usage(images.connection, "t")[:3] == (101, 202, 1)
+
+
+def test_new_quota_limits_earlier_content_without_counting_it_again(images: ImageNode) -> None:
+    images.run(manifest("a", "v1", blobs=["x"]), resource("Project", "r", public=False))
+    queries = ("SELECT * FROM quotas", "SELECT * FROM quota_items")
+    before = [images.connection.execute(query).fetchall() for query in queries]
+    images.run(resource(QUOTA_KIND, "r", max_tags=1))
+    assert [images.connection.execute(query).fetchall() for query in queries] == before
+    assert images.refuse(manifest("a", "v2")).violation == Violation("tags", "r", usage=1, needed=1, limit=1)
 
 
 def test_quota_can_be_reached_but_not_exceeded(images: ImageNode) -> None:
-    images.run(resource(QUOTA_KIND, repositories=["**"], max_bytes=102, max_tags=1), manifest("a", "v1", blobs=["x"]))
-    assert images.refuse(manifest("bb", into="new")).violation == Violation("bytes", "rule", "", "", 101, 2, 102)
-    assert images.refuse(manifest("b", "v2")).violation == Violation("tags", "rule", "", "", 1, 1, 1)
+    images.run(resource(QUOTA_KIND, "r", max_bytes=102, max_tags=1), manifest("a", "v1", blobs=["x"]))
+    assert images.refuse(manifest("bb", into="r/new")).violation == Violation("bytes", "r", "", "", 101, 2, 102)
+    assert images.refuse(manifest("b", "v2")).violation == Violation("tags", "r", "", "", 1, 1, 1)
     images.run(manifest("b", "v1", blobs=["x"]))
 
 
 def test_quota_that_is_exceeded_allows_whatever_adds_nothing(images: ImageNode) -> None:
     images.run(manifest("a", "v1", "v2"), manifest("b"), manifest("c", into="s"))
-    images.run(resource(QUOTA_KIND, repositories=["r"], max_bytes=0, max_tags=0))
+    images.run(resource(QUOTA_KIND, "r", max_bytes=0, max_tags=0))
     images.run(manifest("a", "v1"), move("a", "b"), DeleteManifest(REPOSITORY, digest("a")))
     for command in (move("b", "a"), RestoreImages(REPOSITORY, steps("a"), "undo"), promotion("c", "s")):
-        assert images.refuse(command).violation == Violation("bytes", "rule", usage=1, needed=1)
+        assert images.refuse(command).violation == Violation("bytes", "r", usage=1, needed=1)
 
 
 def test_installed_snapshot_brings_its_own_rules(images: ImageNode, tmp_path: Path) -> None:
@@ -134,7 +141,7 @@ def test_installed_snapshot_brings_its_own_rules(images: ImageNode, tmp_path: Pa
         assert [other.propose(manifest("a", tag)).violation is None for tag in ("v1", "v2")] == [True, False]
 
 
-@pytest.mark.parametrize("kind", [*RULE_KINDS, PIN_KIND])
+@pytest.mark.parametrize("kind", [TAG_RULE_KIND, QUOTA_KIND, PIN_KIND])
 @pytest.mark.parametrize("spec", [b"", b"{}", b"\xff", b'{"repositories":["r"],"unknown":1}'])
 def test_spec_that_would_stop_every_member_is_refused(images: ImageNode, kind: str, spec: bytes) -> None:
     assert images.refuse(WriteResources((ResourceWrite(kind, "bad", spec),))).reason is ResultReason.MALFORMED
@@ -174,9 +181,9 @@ def apply_and_check(state: StateMachine, connection: sqlite3.Connection, entry: 
     if not isinstance(command, WriteResources):
         recounted = invariants.recount_quotas(connection)
         for name, spec in specs(connection, QUOTA_KIND).items():
-            usage = recounted[name]
+            usage = recounted.get(name, (0, 0, 0))
             for position, limit in ((0, "max_bytes"), (2, "max_tags")):
-                assert usage[position] <= max(usages[name][position], spec.get(limit, usage[position]))
+                assert usage[position] <= max(usages.get(name, (0, 0, 0))[position], spec.get(limit, usage[position]))
     after = invariants.tags(connection)
     renamed = command.repository.value if isinstance(command, RenameRepository) else ""
     for key in {key for key, _ in tags.items() ^ after.items()}:

@@ -125,7 +125,7 @@ def test_statement_does_not_scan_an_unbounded_table(empty: sqlite3.Connection, s
         ("AND manifests > 0", "repositories_with_manifests (name>?)"),
         ("UPDATE quota_items", "quota_items USING PRIMARY KEY (quota=? AND item=?)"),
         ("DELETE FROM quota_items WHERE quota = ? AND item = ?", "quota_items USING PRIMARY KEY (quota=? AND item=?)"),
-        ("FROM quota_repositories WHERE repository", "quota_repositories USING PRIMARY KEY (repository=?)"),
+        ("SELECT quota FROM repositories WHERE id", "repositories USING INTEGER PRIMARY KEY (rowid=?)"),
         ("FROM deleted_attachments", "PRIMARY KEY (content=? AND repository=?"),
         ("WHERE repository = ? AND child = ?", "manifest_children_by_child (repository=? AND child=?)"),
         ("UPDATE manifests SET", "PRIMARY KEY (content=? AND repository=?)"),

@@ -41,7 +41,7 @@ def test_client_is_small_and_manages_images(client: Path, tmp_path: Path) -> Non
 
     images = Layout(tmp_path / "images")
     digest = images.tag("v1", images.add_image(seed="laptop"))
-    (tmp_path / "quota.yaml").write_text("{kind: Quota, name: team, spec: {repositories: [team/**], max_bytes: 1GiB}}")
+    (tmp_path / "quota.yaml").write_text("{kind: Quota, name: team, spec: {max_bytes: 1GiB}}")
     variables = {"XDG_CONFIG_HOME": str(tmp_path), "DOCKER_CONFIG": str(tmp_path), "PYTHONPATH": ""}
 
     def run(program: list[str], line: str, stdin: str = "") -> str:

@@ -69,7 +69,7 @@ def expectations(host: str, digest: str) -> list[tuple[str, int, str]]:
 def test_remote_commands_work_without_linux(node: NodeProcess, tmp_path: Path) -> None:
     images = Layout(tmp_path / "images")
     digest = images.tag("v1", images.add_image(seed="laptop"))
-    (tmp_path / "rule.yaml").write_text("{kind: Quota, name: team, spec: {repositories: [team/**], max_bytes: 1GiB}}")
+    (tmp_path / "rule.yaml").write_text("{kind: Quota, name: team, spec: {max_bytes: 1GiB}}")
     expected = expectations(node.address, digest)
 
     command = [sys.executable, "-P", other_system.__file__, json.dumps([line for line, _, _ in expected])]

@@ -28,7 +28,7 @@ SPECS = {
     "ClusterSettings": {"default_copies": 1, "history": {"rollback_window": "30d"}, "scan": {"repositories": []}},
     "Project": {"description": "The default team", "public": True},
     "TagRule": {"repositories": ["prod/**"], "immutable": ["v*"]},
-    "Quota": {"repositories": ["team/**"], "max_bytes": "10GB"},
+    "Quota": {"max_bytes": "10GB"},
     "RetentionPolicy": {"repositories": ["team/**"], "tags": ["ci-*"], "keep_last": 10},
     "Pin": {"repository": "team/app", "digest": f"sha256:{'0' * 64}", "expires": "2030-01-31T00:00:00Z"},
     "BackupSchedule": {"destination": "/mnt/backups", "keep": 3},

@@ -157,7 +157,6 @@ def test_target_gets_its_durable_copies_and_its_replicas(regions: IsolatedRegion
         retry_on_503(lambda: regions.clients[US].post(path, json={"target": target})).raise_for_status()
         return blobs
 
-    assert push_and_rename("durable/renamed") <= blobs_at(us) & blobs_at(ap)
     replicated = push_and_rename("mirror/renamed")
     eventually(lambda: replicated <= blobs_at(ap))
 

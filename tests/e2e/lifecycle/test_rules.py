@@ -34,7 +34,9 @@ def regions(tmp_path_factory: pytest.TempPathFactory) -> Iterator[IsolatedRegion
 
 def apply_rule(regions: IsolatedRegions, kind: str, name: str, **spec: Any) -> None:
     """Apply a resource to the repositories below its own name."""
-    request = {"resources": [document(kind, name, {"repositories": [f"{name}/**"], **spec})]}
+    if kind != "Quota":
+        spec["repositories"] = [f"{name}/**"]
+    request = {"resources": [document(kind, name, spec)]}
     retry_on_503(lambda: regions.nodes[0].api("/apply", request)).raise_for_status()
 
 
@@ -113,8 +115,8 @@ def test_parallel_pushes_never_exceed_a_quota(regions: IsolatedRegions, tmp_path
     ("kind", "name", "spec", "message"),
     [
         ("TagRule", "named", {"allow": ["ci-*"]}, "TagRule named allows only"),
-        ("Quota", "full", {"max_bytes": 0}, "quota full exceeded"),
-        ("Quota", "small", {"max_bytes": MIB}, "quota small exceeded"),
+        ("Quota", "full", {"max_bytes": 0}, "quota of project full exceeded"),
+        ("Quota", "small", {"max_bytes": MIB}, "quota of project small exceeded"),
     ],
 )
 def test_clients_show_the_refusal(  # noqa: PLR0917

@@ -249,7 +249,7 @@ def check_repository_operations(call: ValidatingClient) -> None:
 
 
 def check_rule_operations(call: ValidatingClient) -> None:
-    quota = {"kind": "Quota", "name": "team", "spec": {"repositories": ["team/**"], "max_tags": 1}}
+    quota = {"kind": "Quota", "name": "team", "spec": {"max_tags": 1}}
     call("POST /apply", 200, {"resources": [quota]})
     assert call("GET /quotas", 200)["items"][0]["tags"] == 1
     assert call("GET /usage", 200)["items"]

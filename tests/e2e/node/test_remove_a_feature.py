@@ -68,7 +68,7 @@ def test_node_cli_and_console_work_without_the_feature(features: list[Removable]
 
     with running_node(tmp_path / "node", gateways=1) as node:
         node.apply(*({"kind": feature.kind, "name": "default", "spec": feature.spec} for feature in features))
-        node.apply({"kind": "Quota", "name": "team", "spec": {"repositories": ["team/**"], "max_tags": 9}})
+        node.apply({"kind": "Quota", "name": "team", "spec": {"max_tags": 9}})
         assert node.stop() == 0
         node.use_source_root(tree)
         node.start_and_wait()

@@ -279,7 +279,7 @@ def test_host_and_default_select_only_configured_upstreams(
 def test_quota_refuses_the_first_pull(node: NodeProcess, client: httpx.Client, origin: Origin) -> None:
     origin.apply(node)
     origin.publish("v1", new_image(50_000))
-    apply_resource(node, "Quota", origin.name, repositories=[f"{origin.name}/**"], max_bytes=10_000)
+    apply_resource(node, "Quota", origin.name, max_bytes=10_000)
     response = get_manifest(client, origin.cached, "v1")
     assert not origin.proxy.count("GET", "/blobs/")
     assert (response.status_code, "uota" in message_of(response)) == (403, True), response.text

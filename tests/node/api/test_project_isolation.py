@@ -117,7 +117,7 @@ async def world(data_dir: Path) -> AsyncIterator[World]:
             document("RoleBinding", "lead", {"subjects": ["user:lead"], "role": "maintainer"}, project=OWN),
             document("WorkloadIdentity", HIDDEN, PROJECT_SPECS["WorkloadIdentity"]),
             document("Webhook", "target", {"url": f"https://{HIDDEN}.example.com/"}),
-            document("Quota", "target", {"repositories": [f"{VICTIM}/**", f"{HIDDEN}/**"]}),
+            *(document("Quota", project, {"max_tags": 1000}) for project in (VICTIM, HIDDEN)),
             document("TagRule", "target", {"repositories": [f"{OWN}/**", f"{HIDDEN}/**"], "immutable": ["fixed"]}),
         )
         await admin.apply(*resources_of(VICTIM, "target"), *resources_of(VICTIM, HIDDEN))

@@ -94,14 +94,15 @@ async def test_loops_over_access_checks_yield_to_other_requests(
     """Every check is treated as slow, so each round of the event loop may check only one repository."""
     for name in NAMES:
         await secured.admin.node.push_image(name, "v1")
-    quotas = [document("Quota", f"q{number}", {"repositories": [name]}) for number, name in enumerate(NAMES)]
-    await secured.admin.apply(*quotas)
+    projects = [f"q{number}" for number in range(len(NAMES))]
+    await secured.admin.apply(*(document("Quota", project, {"max_tags": 1}) for project in projects))
+    quota_globs = [f"{project}/**" for project in projects]
 
     checked: list[set[str]] = [set()]  # In each round.
     allows = Principal.allows
 
     def recording_allows(principal: Principal, action: Any, repositories: str = "**") -> bool:
-        if repositories in NAMES and asyncio._get_running_loop():
+        if repositories in NAMES + quota_globs and asyncio._get_running_loop():
             checked[-1].add(repositories)
         return allows(principal, action, repositories)
 
@@ -121,7 +122,7 @@ async def test_loops_over_access_checks_yield_to_other_requests(
             sender = headers_of(("lead", "the password of lead")) if "/token" in target else lead
             responses = await asyncio.gather(*(secured.client.get(target, headers=sender) for _ in range(3)))
             assert [response.status_code for response in responses] == [200] * 3, target
-            assert set().union(*checked) == set(NAMES), target
+            assert set().union(*checked) == set(quota_globs if "quotas" in target else NAMES), target
             assert max(map(len, checked)) == 1, target
     finally:
         counting.cancel()

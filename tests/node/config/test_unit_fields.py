@@ -52,7 +52,9 @@ def document_with(path: FieldPath, value: object) -> Any:
 
 
 def stored_spec(kind_name: str, **spec: object) -> dict[str, Any]:
-    document = ResourceDocument(kind=kind_name, name="default", spec={"repositories": ["**"], **spec})
+    if kind_name != "Quota":
+        spec["repositories"] = ["**"]
+    document = ResourceDocument(kind=kind_name, name="default", spec=spec)
     return validate(document, {kind.name: kind for kind in KINDS}, MAX_CLUSTER_VERSION)
 
 

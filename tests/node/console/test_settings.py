@@ -42,7 +42,7 @@ SPECS: dict[str, dict[str, Any]] = {  # A kind that is not listed needs no field
         "allow_delete": True,
         **TEAM,
     },
-    "Quota": {"max_bytes": 0, **TEAM},
+    "Quota": {"max_bytes": 0},
     "RetentionPolicy": {"tags": [], "remove_untagged_after": "1m", "interval": "0s", **TEAM},
     "Pin": {"repository": "team/app", "digest": f"sha256:{'0' * 64}", "expires": "2099-01-01T00:00:00Z"},
     "ClusterSettings": {

@@ -15,8 +15,8 @@ def test_only_names_of_kinds_are_replaced() -> None:
 
 async def test_violated_constraints_become_instructions(admin: Browser) -> None:
     for kind, fields, expected in (
-        ("Quota", {}, "Enter at least 1 value."),
-        ("Quota", {"spec.repositories": "a", "spec.max_tags": "1.5"}, "Enter a whole number."),
+        ("TagRule", {}, "Enter at least 1 value."),
+        ("Quota", {"spec.max_tags": "1.5"}, "Enter a whole number."),
         ("WorkloadIdentity", {"spec.issuer": "https://a.example", "spec.session": "25"}, "at most 1d."),
     ):
         response = await admin.submit(f"/ui/settings/{kind}/new", "Preview", name="a", **fields)

@@ -20,7 +20,7 @@ from tests.support.waiting import until
 
 PRIVATE = image_of(b"a private layer", config=b'{"architecture":"private","os":"linux"}')
 BLOBS = [bytes([number]) * 500 for number in range(10)]
-QUOTA = document("Quota", "small", {"repositories": ["team-a/**"], "max_bytes": 1000})
+QUOTA = document("Quota", "team-a", {"max_bytes": 1000})
 
 
 async def cache_of(site: Site, *blobs: bytes, declares_sizes: bool = True) -> list[str]:
@@ -75,7 +75,7 @@ async def test_readers_of_a_cache_store_no_more_than_its_quota(site: Site, decla
     pulls = [site.send("GET", f"/v2/team-a/app{blob[0]}/blobs/{digest_of(blob)}") for blob in BLOBS]
     refusals = [response for response in await asyncio.gather(*pulls) if response.is_error]
     assert len(refusals) == 8
-    assert "Quota small has no room" in refusals[0].text
+    assert "Quota team-a has no room" in refusals[0].text
 
 
 @pytest.mark.parametrize("way", ["upload", "mount"])

@@ -17,7 +17,6 @@ RESTRICTIONS = {
     # Allow lists do not name the regions that they deny, so these two also cover regions that are added later.
     "region": document("ResidencyRule", "not-here", {**SCOPE, "allowed_regions": ["us"]}),
     "destination": document("ResidencyRule", "not-there", {**SCOPE, "allowed_regions": ["eu"]}),
-    "quota": document("Quota", "tiny", {**SCOPE, "max_bytes": 1}),
 }
 
 
@@ -27,6 +26,8 @@ RESTRICTIONS = {
 async def test_way_meets_check(site: Site, way: Way, check: str) -> None:
     if check == "access":
         site.robot = await site.node.robot("outsider", "maintainer", "other/**")
+    elif check == "quota":
+        site.restrictions += [document("Quota", project, {"max_bytes": 1}) for project in ("team", "meridian")]
     elif check in RESTRICTIONS:
         site.restrictions.append(RESTRICTIONS[check])
 

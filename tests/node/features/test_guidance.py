@@ -37,7 +37,7 @@ async def test_errors_name_the_next_step(team: Team) -> None:
 
 async def test_deleted_repository_can_be_found_again(team: Team) -> None:
     await push(team.node, "pay/app")
-    await team.run("carol", "repo rename pay/app pay/api")
+    await team.run("root", "repo rename pay/app pay/api")
     await push(team.node, "pay/app")
     await team.run("carol", "repo delete pay/app --yes")
     assert re.search("it was deleted. .*repo restore pay/app", await team.run("carol", "repo show pay/app", code=1))

@@ -19,6 +19,7 @@ from node.features.loaded import IMPACT_CHECKS, KINDS
 from node.resources import impact
 from node.resources.comparison import Comparison, ImpactCheck
 from tests.support.access import advance_wall_clock, secured_node
+from tests.support.gateway.quotas import quota
 from tests.support.identity.project_resources import in_project, maintainer_of, projects
 from tests.support.lifecycle.retention import Repo, policy
 from tests.support.management import Json, ManagedNode, document, managed_node
@@ -77,8 +78,8 @@ async def test_each_kind_reports_its_creation_and_deletion(repo: Repo) -> None:
         (rule("DurabilityRule", copies=2, wait_on_push=True), [("restrict", 1)], []),
         (rule("TagRule", immutable=["v1"]), [("restrict", 1)], [("admit", 1)]),
         (rule("TagRule", deny=["ci-*"]), [("restrict", 2)], [("admit", 2)]),
-        (rule("Quota", max_tags=3), [("restrict", 1)], []),
-        (rule("Quota", max_tags=5), [], []),
+        (quota(max_tags=3), [("restrict", 1)], []),
+        (quota(max_tags=5), [], []),
         (rule("Mirror", url=URL, tags=["v*"], username="a", password="b"), [("expose", 2)], []),
         (rule("Mirror", url=URL, paused=True), [], []),
         (rule("ExternalScanner", url=URL, registry_url=URL), [("expose", 4)], []),
@@ -139,11 +140,11 @@ async def test_admission_previews_leave_out_the_advisories(repo: Repo) -> None:
 
 async def test_new_quota_is_measured_as_the_state_machine_does(repo: Repo) -> None:
     await Repo(repo.api, "team/copy").images("v1")
-    await repo.api.apply(rule("Quota"))
+    await repo.api.apply(quota(max_tags=100))
     (status,) = await repo.api.items("/quotas")
     await repo.api.apply(prune=True)
-    assert await preview(repo.api, rule("Quota", max_bytes=status["size_bytes"])) == [("restrict", 2)]
-    assert await preview(repo.api, rule("Quota", max_bytes=status["size_bytes"] + 1)) == []
+    assert await preview(repo.api, quota(max_bytes=status["size_bytes"])) == [("restrict", 2)]
+    assert await preview(repo.api, quota(max_bytes=status["size_bytes"] + 1)) == []
 
 
 @pytest.mark.e2e
@@ -313,10 +314,10 @@ async def test_endless_query_is_interrupted_and_delays_no_change(repo: Repo, mon
 
     monkeypatch.setattr(repo.api.services.resources.impact, "_checks", [ImpactCheck("x", ["Quota"], endless)])
     monkeypatch.setattr(Comparison, "is_overdue", lambda _: applied.is_set())
-    dry_run = asyncio.create_task(repo.api.apply(rule("Quota"), dry_run=True))
+    dry_run = asyncio.create_task(repo.api.apply(quota(max_tags=100), dry_run=True))
     try:
         assert await asyncio.to_thread(started.wait, 30)
-        await repo.api.apply(rule("Quota"))
+        await repo.api.apply(quota(max_tags=100))
     finally:
         applied.set()
     assert "ran out of time" in (await dry_run)["impact"]["unchecked"][0]

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from consensus.model.manifest import MAX_INTEGER, MAX_MANIFEST_BYTES, ManifestFacts
 from consensus.model.names import Digest, RepositoryName, StoreId, Tag
 from consensus.model.parts import MIN_MULTIPART_BYTES, PART_BYTES, part_count
-from consensus.model.rules import PIN_KIND, RULE_KINDS, Violation
+from consensus.model.rules import PIN_KIND, QUOTA_KIND, TAG_RULE_KIND, Violation
 from consensus.state.commands.base import (
     MAX_TIME_MS,
     Actor,
@@ -170,7 +170,7 @@ USAGE_COUNTS = st.builds(
     UsageCount, up_to(30_000), st.sampled_from(UsageKind), LABELS, LABELS, LABELS, up_to(MAX_AMOUNT)
 )
 PROMOTIONS = st.builds(Promotion, REPOSITORIES, DIGESTS, REPOSITORIES, short_tuples(TAGS))
-KINDS = st.sampled_from([*RULE_KINDS, PIN_KIND]) | LABELS
+KINDS = st.sampled_from([TAG_RULE_KIND, QUOTA_KIND, PIN_KIND]) | LABELS
 WRITES = st.builds(
     ResourceWrite, KINDS, LABELS, st.none() | st.binary(max_size=50), st.none() | COUNTS, OPTIONAL_LABELS
 )

@@ -87,7 +87,8 @@ from tests.support.content import MIB, typed_digest
 
 START_MS = 1_800_000_000_000
 APP, BASE, NESTED = (RepositoryName(f"demo/{name}") for name in ("app", "base", "nested"))
-PROD, CI = (RepositoryName(f"demo/{name}") for name in ("prod", "ci"))
+PROD = RepositoryName("prod/app")
+CI = RepositoryName("demo/ci")
 EU, US = StoreId("e" * 32), StoreId("f" * 32)
 STABLE, LATEST = Tag("stable"), Tag("latest")
 
@@ -215,9 +216,9 @@ def _write_repositories(log: LogWriter) -> None:
     log.propose(RestoreRepository(old, deletion, sparse=True))
     log.propose(DeleteRepository(new, log.id_of(new)))
     checks = (log.last_index, ("Quota",), log.version_of("Quota"))
-    rename = RenameRepository(old, log.id_of(old), new, *checks, needs_same_images=True)
-    log.propose(replace(rename, needs_unused_target=True), ResultStatus.CONFLICT)
-    log.propose(replace(rename, max_cost=50_000))
+    rename = RenameRepository(old, log.id_of(old), new, *checks)
+    log.propose(rename, ResultStatus.CONFLICT)
+    log.propose(replace(rename, target=RepositoryName("new/unused")))
 
 
 def _write_project(log: LogWriter) -> None:
@@ -235,7 +236,7 @@ def _write_project(log: LogWriter) -> None:
     log.propose(first)
     log.refuse(second, "repositories")
 
-    write("Quota", project, repositories=[f"{project}/**"], max_repositories=2, max_metadata_bytes=1)
+    write("Quota", project, max_repositories=2, max_metadata_bytes=1)
     log.refuse(second, "metadata")
     write("TagRule", f"{project}/releases", repositories=[f"{project}/**"], immutable=["*"])
     log.refuse(DeleteManifest(first.repository, first.digest), "delete")
@@ -420,17 +421,17 @@ def _write_garbage_collection(log: LogWriter) -> None:
 
 
 def _rule(kind: str, **spec: object) -> WriteResources:
-    return WriteResources((ResourceWrite(kind, "demo", msgspec.json.encode(spec)),))
+    return WriteResources((ResourceWrite(kind, "prod", msgspec.json.encode(spec)),))
 
 
 def _write_rules(log: LogWriter) -> None:
     """Append a promotion, every kind of rule, and every kind of violation."""
     scope, multi = [PROD.value], put(build_index([]), media_type=OCI_INDEX)
     large, small = (put(image(each)).digest for each in (blob("large", 5 * MIB), blob("small", algorithm="sha512")))
-    log.propose(_rule("Quota", repositories=scope, max_bytes=MIB, max_tags=2))
+    log.propose(_rule("Quota", max_bytes=MIB, max_tags=2))
     names = {"allow": ["stable", "latest"], "allow_versions": True, "deny": ["0*"]}
     log.propose(_rule("TagRule", repositories=scope, immutable=["*"], except_tags=["latest"], **names))
-    log.propose(_rule("Quota", repositories=[]), ResultStatus.REJECTED)
+    log.propose(_rule("Quota"), ResultStatus.REJECTED)
     version = log.version_of(*POLICY_KINDS)
     log.propose(PromoteImages((Promotion(APP, small, PROD, (STABLE, LATEST)),), version, withheld=((0, large),)))
     outdated = PromoteImages((Promotion(APP, small, PROD, (LATEST,)),), version, plan_digest=large)
@@ -443,7 +444,7 @@ def _write_rules(log: LogWriter) -> None:
     for tag, violation in ((STABLE, "move"), (Tag("0.1.0"), "name"), (Tag("1.0.0"), "tags")):
         log.refuse(replace(multi, repository=PROD, tags=(tag,)), violation)
     log.refuse(DeleteManifest(PROD, small), "delete")
-    log.propose(_rule("Quota", repositories=[*scope, BASE.value, CI.value]))
+    log.propose(_rule("Quota", max_tags=100))
     log.propose(too_large)
     log.propose(PurgeImages(PROD, (RemovalStep(STABLE, small),), (), delete_only=True))
     log.propose(PurgeImages(PROD, (RemovalStep(STABLE, small), RemovalStep(None, small)), (), force=True))

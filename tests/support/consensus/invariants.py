@@ -4,7 +4,6 @@ Each query selects the rows that violate one invariant. An empty result means th
 """
 
 import hashlib
-import json
 import sqlite3
 from itertools import pairwise
 
@@ -142,7 +141,7 @@ _QUOTA_CONTENT = """
     UNION ALL SELECT r.name, 'blob', b.digest, b.size_bytes FROM manifest_blobs n JOIN blobs b ON b.id = n.blob
     JOIN repositories r ON r.id = n.repository"""
 _ORPHANS = """
-    SELECT quota FROM quota_items UNION SELECT quota FROM quota_repositories EXCEPT SELECT id FROM quotas
+    SELECT quota FROM quota_items UNION SELECT quota FROM repositories EXCEPT SELECT id FROM quotas
     UNION ALL SELECT item FROM quota_items
     WHERE uses < iif(item > 0, 0, 1)
     UNION ALL SELECT content FROM deleted_attachments
@@ -172,14 +171,14 @@ _USAGE_VIOLATIONS = {
         WHERE pending_blobs <> (SELECT count(*) FROM pending_links WHERE repository = r.id)""",
     "a quota counts its repositories and their metadata": """
         SELECT * FROM quotas q WHERE name NOT GLOB 'projects of *' AND (used_repositories, metadata_bytes) <> (
-            SELECT total(r.manifests > 0 OR r.pending_blobs > 0), total(r.metadata_bytes) FROM quota_repositories k
-            JOIN repositories r ON r.id = k.repository WHERE k.quota = q.id)""",
+            SELECT total(r.manifests > 0 OR r.pending_blobs > 0), total(r.metadata_bytes) FROM repositories r
+            WHERE r.quota = q.id)""",
     "a quota counts its deleted blobs": """
         SELECT * FROM quotas q
         WHERE deleted_bytes <> (SELECT total(size_bytes) FROM quota_items WHERE quota = q.id AND uses = 0)""",
     "a deleted blob counts only while its quota has a link to it, or while it waits to be erased": """
         SELECT * FROM quota_items i WHERE uses = 0
-        AND item NOT IN (SELECT blob FROM links JOIN quota_repositories USING (repository) WHERE quota = i.quota)
+        AND item NOT IN (SELECT blob FROM links JOIN repositories r ON r.id = repository WHERE quota = i.quota)
         AND item NOT IN (SELECT blob FROM blob_locations EXCEPT SELECT blob FROM links)""",
     "an account is charged for the projects that it created": """
         SELECT * FROM quotas q WHERE name GLOB 'projects of *'
@@ -215,11 +214,9 @@ def check(connection: sqlite3.Connection) -> None:
 
 
 def recount_quotas(connection: sqlite3.Connection) -> dict[str, tuple[int, int, int]]:
-    """Return the distinct bytes, the logical bytes and the tags of each quota and project, from their content."""
-    quotas = connection.execute("SELECT name, spec FROM resources WHERE kind = 'Quota'")
-    selectors = {name: tuple(json.loads(spec)["repositories"]) for name, spec in quotas}
+    """Return the distinct bytes, the logical bytes and the tags of each project, from their content."""
     projects = {name.split("/")[0] for (name,) in connection.execute("SELECT name FROM repositories")}
-    selectors |= {f"{project}/**": (project, f"{project}/**") for project in projects}
+    selectors = {project: (project, f"{project}/**") for project in projects}
 
     usages = {}
     for name, patterns in selectors.items():

@@ -204,7 +204,7 @@ _STEPS = st.one_of(
 _GLOBS = st.sampled_from([["r"], ["s"], ["r", "s"], ["**"], ["r*", "?"]])
 _RULE_SPECS = {
     QUOTA_KIND: st.fixed_dictionaries(
-        {"repositories": _GLOBS}, optional={"max_bytes": st.integers(0, 70), "max_tags": st.integers(0, 5)}
+        {"max_repositories": st.just(9)}, optional={"max_bytes": st.integers(0, 70), "max_tags": st.integers(0, 5)}
     ),
     TAG_RULE_KIND: st.builds(
         lambda globs, fields: {"repositories": globs, **fields},
@@ -230,7 +230,7 @@ def rule_writes(kind: str) -> st.SearchStrategy[tuple[Command, ...]]:
     specs = st.tuples(_RULE_SPECS[kind], st.integers(0, 4)).map(
         lambda drawn: msgspec.json.encode(drawn[0]) if drawn[1] < 4 else None
     )
-    writes = st.builds(ResourceWrite, st.just(kind), st.sampled_from("ab"), specs)
+    writes = st.builds(ResourceWrite, st.just(kind), st.sampled_from("rs"), specs)
     return writes.map(lambda write: (WriteResources((write,)),))
 
 
@@ -255,10 +255,13 @@ def repository_changes(draw: st.DrawFn) -> tuple[Command, ...]:
     """Generate renames, deletions, restores and descriptions. Each is tried with the ids that it is likely to need."""
     name, other = draw(st.permutations([RepositoryName("r"), RepositoryName("s")]))
     first_cursor = draw(st.integers(1, 15))
+    unused = RepositoryName(f"{other}/renamed")
     steps: list[list[Command]] = [
         [DescribeRepository(other, "Zoë's", draw(st.sampled_from([None, "", "# Title"])))],
         [DeleteRepository(other, number) for number in (1, 2)],
         [RenameRepository(name, number, other) for number in (1, 2)],
+        [RenameRepository(name, number, unused) for number in (1, 2)],
+        [RenameRepository(unused, number, name) for number in (1, 2)],
         [RestoreRepository(other, cursor) for cursor in range(first_cursor, first_cursor + 4)],
     ]
     return tuple(command for step in steps if draw(st.integers(0, 3)) < 3 for command in step)

@@ -16,9 +16,9 @@ def settings(**spec: Any) -> Json:
     return document("ClusterSettings", "default", spec)
 
 
-def quota(*repositories: str, **spec: Any) -> Json:
-    """Return the document of a Quota that is named `team`."""
-    return document("Quota", "team", {"repositories": list(repositories), **spec})
+def quota(**spec: Any) -> Json:
+    """Return the document of the Quota of the project `team`."""
+    return document("Quota", "team", spec)
 
 
 async def upload(api: ManagedNode, repository: str, blob: bytes) -> httpx.Response:

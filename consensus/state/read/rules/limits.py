@@ -3,17 +3,14 @@
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Mapping
 from typing import NamedTuple
 
 from consensus.model.project_limits import (
     ProjectLimits,
     QuotaLimits,
     creator_quota,
-    limits_of_quota,
 )
-from consensus.model.projects import PROJECT_KIND, project_of, repositories_of
-from consensus.model.rules import Quota
+from consensus.model.projects import PROJECT_KIND, project_of
 
 _CREATOR = "SELECT creator_quota FROM quotas WHERE name = ?"
 
@@ -25,16 +22,13 @@ class LimitSource(NamedTuple):
     projects: ProjectLimits
     account: str = ""
 
-    def of(self, repository: str, quotas: Mapping[str, Quota]) -> dict[str, QuotaLimits]:
-        """Return a repository's limits, by the name under which the usage is counted. `quotas` are its own."""
-        limits = {name: limits_of_quota(quota) for name, quota in quotas.items()}
-
+    def of(self, repository: str) -> dict[str, QuotaLimits]:
+        """Return the limits of a repository's project and of that project's creator, by the name of their usage."""
         project = project_of(repository)
-        name = repositories_of(project)
-        row = self.connection.execute(_CREATOR, (name,)).fetchone()
+        row = self.connection.execute(_CREATOR, (project,)).fetchone()
         creator = row[0] if row else creator_of_new_project(self.connection, self.projects, project, self.account)
 
-        limits[name] = self.projects.of(repository)
+        limits = {project: self.projects.of(repository)}
         if creator:
             limits[creator] = self.projects.of_creator()
         return limits

@@ -7,7 +7,6 @@ from typing import NamedTuple
 
 from consensus.model.names import Digest
 from consensus.model.project_limits import QuotaLimits
-from consensus.model.projects import repositories_of
 from consensus.model.rules import Violation
 
 
@@ -27,18 +26,13 @@ class Usage(NamedTuple):
 
 
 def usage(connection: sqlite3.Connection, name: str) -> Usage:
-    """Return the usage of a quota."""
+    """Return the usage of a project or of a `creator_quota`. It is zero if there is no repository."""
     query = (
         "SELECT size_bytes, logical_bytes, tags, used_repositories, metadata_bytes, deleted_bytes FROM quotas"
         " WHERE name = ?"
     )
     row = connection.execute(query, (name,)).fetchone()
     return Usage(*row) if row else Usage()
-
-
-def project_usage(connection: sqlite3.Connection, project: str) -> Usage:
-    """Return the usage of a project. It is zero if the project has no repository."""
-    return usage(connection, repositories_of(project))
 
 
 def is_counted(connection: sqlite3.Connection, name: str, blob: Digest) -> bool:
@@ -72,7 +66,7 @@ def pending_blobs(connection: sqlite3.Connection, name: str, limit: int) -> list
     """
     query = (
         "SELECT b.digest, iif(i.uses > 0, 0, b.size_bytes) FROM quotas q"
-        " CROSS JOIN quota_repositories r ON r.quota = q.id CROSS JOIN pending_links p ON p.repository = r.repository"
+        " CROSS JOIN repositories r ON r.quota = q.id CROSS JOIN pending_links p ON p.repository = r.id"
         " CROSS JOIN blobs b ON b.id = p.blob LEFT JOIN quota_items i ON i.quota = q.id AND i.item = b.id"
         " WHERE q.name = ? LIMIT ?"
     )

@@ -6,7 +6,7 @@ import sqlite3
 from typing import NamedTuple
 
 from consensus.model.names import Digest
-from consensus.model.rules import COSIGN_SUFFIXES, Rules, TagChange, Violation, attachment_subject
+from consensus.model.rules import COSIGN_SUFFIXES, TagChange, TagRules, Violation, attachment_subject
 from consensus.state.read import reachability
 from consensus.state.read.rows import repository_id_of
 
@@ -23,7 +23,7 @@ class ChangedTag(NamedTuple):
     source: str = ""
 
 
-def check_digest_tag(connection: sqlite3.Connection, rules: Rules, tag: ChangedTag) -> Violation | None:
+def check_digest_tag(connection: sqlite3.Connection, rules: TagRules, tag: ChangedTag) -> Violation | None:
     """Return the first rule that forbids a change to a tag of the form `sha256-<hex>`, with or without a suffix.
 
     A target that the repository does not have yet is assumed to be an attachment. The state machine stores a manifest

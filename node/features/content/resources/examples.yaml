@@ -46,7 +46,7 @@ PullOnlyRule:
   spec: {regions: [ap]}
 Quota:
   name: team
-  spec: {repositories: [team/**], max_bytes: 10GiB}
+  spec: {max_bytes: 10GiB}
 RateLimit:
   name: per-address
   spec: {requests_per_second: 100, per: address}

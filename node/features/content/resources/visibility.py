@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from consensus.model import globs
 from consensus.model.projects import NO_PROJECT, PROJECT_KIND, project_of, project_of_resource, repositories_of
 from consensus.model.resource_index import StoredResource
-from consensus.model.rules import SETTINGS_KIND
+from consensus.model.rules import QUOTA_KIND, SETTINGS_KIND
 from consensus.state.read.resources import Section, list_resources, list_section
 from consensus.state.read.view import ReadTxn
 from node.access import Action, Caller
@@ -100,6 +100,8 @@ class VisibleResources:
         """Return a cluster-wide rule without the globs of other projects, or None if it applies to none of these."""
         if stored.kind == SETTINGS_KIND:
             return self._view_of_default_quota(stored, projects)
+        if stored.kind == QUOTA_KIND:
+            return replace(self._service.to_document(stored), read_only=True) if stored.name in projects else None
         if stored.kind not in RULE_KINDS:
             return None
 

@@ -6,7 +6,6 @@ import re
 from collections.abc import Container, Mapping
 from operator import attrgetter
 
-from consensus.model.projects import repositories_of
 from consensus.model.rules import QUOTA_KIND
 from consensus.state.read.events import EventType
 from node.features.external.harbor.accounts import AccountConverter
@@ -118,7 +117,7 @@ def _add_quota(draft: Draft, export: ProjectExport, target: str, *, is_merged: b
         return
     if is_merged:
         raise Unconvertible(f"it would also count Meridian's own images in {target}")
-    draft.add(QUOTA_KIND, f"harbor-{target}", {"repositories": [repositories_of(target)], "max_bytes": limit_bytes})
+    draft.add(QUOTA_KIND, target, {"max_bytes": limit_bytes})
 
 
 def _add_upstream(draft: Draft, export: ProjectExport, target: str, *, is_merged: bool) -> None:

@@ -95,8 +95,8 @@ def update(
 def rename_repository(client: ApiClient, *, old: str, new: str, dry_run: bool, yes: bool, as_json: bool) -> None:
     """Rename a repository, together with its history.
 
-    The change is atomic, and OLD stops working at once. NEW must have no images. A rename is refused if the repository
-    has an immutable tag, or if it would escape a rule. On a terminal, the command asks for confirmation.
+    Only administrators can do this. The change is atomic, and OLD stops working at once. NEW must have no images, not
+    even deleted ones. Tag rules, quotas and residency rules can refuse it. On a terminal, it asks for confirmation.
 
     \b
     Examples:

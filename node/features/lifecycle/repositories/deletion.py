@@ -225,7 +225,7 @@ def _plan_deletion(name: str, continued: int | None, txn: ReadTxn) -> tuple[quer
             )
 
     misnamed = 0
-    if txn.rules().tags.of(name):
+    if txn.rules().of(name):
         for tag, packed in queries.all_tags(txn, counts.id):
             if violation := txn.check_tag(name, tag, "delete"):
                 raise RuleViolated(violation)

@@ -48,12 +48,6 @@ def all_tags(txn: ReadTxn, repository: int) -> Iterator[tuple[str, bytes]]:
         after, _ = page[-1]
 
 
-def referenced_blobs(txn: ReadTxn, repository: int, limit: int) -> list[bytes]:
-    """Return the digests of up to `limit` blobs that the manifests reference."""
-    query = "SELECT digest FROM blobs WHERE id IN (SELECT blob FROM manifest_blobs WHERE repository = ?) LIMIT ?"
-    return [packed for (packed,) in txn.query(query, repository, limit)]
-
-
 def uncounted_bytes(txn: ReadTxn, repository: int, quota: str) -> int:
     """Return the size of the manifests and their blobs that a quota does not count yet."""
     query = (
@@ -64,12 +58,6 @@ def uncounted_bytes(txn: ReadTxn, repository: int, quota: str) -> int:
         " WHERE quota = (SELECT id FROM quotas WHERE name = ?2) AND item = own AND uses > 0)"
     )
     return int(txn.query(query, repository, quota)[0][0])
-
-
-def pending_sizes(txn: ReadTxn, repository: int) -> dict[bytes, int]:
-    """Return the sizes in bytes of the blobs that wait for a manifest, by digest."""
-    query = "SELECT digest, size_bytes FROM pending_links CROSS JOIN blobs ON id = blob WHERE repository = ?"
-    return dict(txn.query(query, repository))
 
 
 def deletions(txn: ReadTxn, repository: int, upto: int, limit: int) -> list[DeletionRow]:

@@ -5,25 +5,18 @@ The checks run on one state. The command restates what they relied on, and the c
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Iterator
 from functools import partial
 from typing import NamedTuple
 
-from msgspec.structs import replace
-
-from consensus.db.metadata_prices import REPOSITORY_BYTES
-from consensus.model.names import Digest, RepositoryName
-from consensus.model.policy import ReplicationPolicy
-from consensus.model.projects import PROJECT_KIND, project_of
-from consensus.model.rules import AUTOMATIC_PIN_PREFIX, PINS_BY_REPOSITORY, Violation, attachment_subject
-from consensus.proposer import current_actor
-from consensus.state.apply.quotas import counting
+from consensus.model.names import RepositoryName
+from consensus.model.policy import RESIDENCY_KIND, ReplicationPolicy
+from consensus.model.projects import project_of
+from consensus.model.rules import TAG_RULE_KIND
 from consensus.state.apply.repositories.rename import (
     MAX_MOVED_ROWS,
-    has_former_content,
-    moved_rows,
-    rename_cost,
+    has_content,
+    is_too_large,
     tag_violation,
 )
 from consensus.state.commands.base import ResultStatus
@@ -33,37 +26,29 @@ from consensus.state.read.rules import quotas
 from consensus.state.read.view import ReadTxn
 from node import errors
 from node.access import Action, Caller, Forbidden
-from node.auth.kinds import REPOSITORY_ACTIONS, ROLE
 from node.auth.principal import Principal
-from node.errors import Conflict, InvalidRequest, NotDurable, NotFound, Problem, RuleViolated, TooLarge
+from node.errors import Conflict, InvalidRequest, NotFound, Problem, RuleViolated, TooLarge
 from node.features.lifecycle.repositories import queries
 from node.features.lifecycle.repositories.conditions import RESERVED_PREFIX, require_removable
-from node.features.lifecycle.repositories.rule_changes import RuleChanges, selecting_kinds
-from node.http.errors import ClientLimitExceeded, Overloaded
 from node.management.operation import operation
 from node.management.reads import read_in_background
 from node.management.services import Services
-from node.registry.checks import ROLLBACK_ACTIONS, ContentDestination
+from node.registry.checks import ContentDestination
 from node.registry.purposes import Purpose
-from node.registry.rules import MAX_PENDING_BLOBS, PENDING_QUOTA_FACTOR, Addition, check_deleted, limits_of
+from node.registry.rules import Addition
 from node.schemas.api import ApiRequest, Repository
 from node.schemas.base import Schema
 from node.units import format_count
-from replication.placement.rules import denied_regions, durability_of
+from replication.placement.rules import denied_regions
 
 MAX_ATTEMPTS = 8
-MAX_CHECKED_IMAGES = 2000  # If the new name has other admission policies.
-MAX_COPIED_BLOBS = 50_000  # If the new name has a stricter durability rule.
-MAX_DELEGATED_ROWS = 50_000  # For anyone but an administrator, because all other writes wait for a rename.
-CONCURRENT_VERDICTS = 32
-COPY_BATCH_SIZE = 1000
-COPY_WAIT_SECONDS = 45.0
 
-_TOO_LARGE_ADVICE = "Remove old images first, or copy those that you need with `meridian image promote`."
+_CHECKED_KINDS = (RESIDENCY_KIND, TAG_RULE_KIND, "Upstream")
+_PROMOTE_INSTEAD = "Copy the images with `meridian image promote`, and then run `meridian repo delete` on the old name."
 
 
 class RenameRequest(ApiRequest, frozen=True):
-    """A request to give a repository the name `target`, which must have no images."""
+    """A request to give a repository the name `target`, which must have no content, not even deleted content."""
 
     repository: Repository
     target: Repository
@@ -82,57 +67,38 @@ class RenamedRepository(Schema, frozen=True):
 
 
 class _Plan(NamedTuple):
-    """A command, the `images` that must be admitted before it, and the `blobs` that need more copies."""
+    """A checked command, with the content that it moves and its consequences for people."""
 
     command: RenameRepository
     counts: queries.RepositoryCounts
-    policy: ReplicationPolicy
-    images: list[Digest]
-    blobs: list[Digest]
     consequences: list[str]
 
 
-@operation("POST", "/repository-renames/{repository}", Action.DELETE, NotFound, Conflict, NotDurable)
+@operation("POST", "/repository-renames/{repository}", Action.MANAGE, NotFound, Conflict, delegated=Action.DELETE)
 async def rename_repository(services: Services, request: RenameRequest) -> RenamedRepository:
     """Rename a repository atomically, with its tag history, deleted images, scans, pins and description.
 
-    The caller needs the permissions pull, push and delete on the old name, and push on the new one. A move to another
-    project also needs grant on the old name, and a new name with deleted images needs pull and delete. A rename that
-    would escape a rule is refused.
+    Only administrators can do this. The new name must have no images, blobs or deleted images. Tag rules, quotas and
+    residency rules can refuse a rename.
     """
+    if not services.caller.allows(Action.MANAGE):
+        raise Forbidden(f"only an administrator can rename a repository. {_PROMOTE_INSTEAD}")
+
     old = RepositoryName(request.repository)
     new = RepositoryName.parse(request.target)
     if old == new:
         raise InvalidRequest(Problem("the new name is the same as the old one", "target"))
-    _authorize_caller(services.caller, old.value, new.value)
     require_removable(services.config, old.value)
 
     for _ in range(MAX_ATTEMPTS):
         plan = await read_in_background(services, partial(_plan, services, old, new))
-        caller = await services.reauthenticate()  # Its role bindings must be at least as new as the plan's.
-        _authorize_caller(caller, old.value, new.value)
-        _check_former_content(plan.command, caller)
         await _authorize_content(services, plan)
 
         if request.dry_run or await _commit(services, plan):
-            consequences = (*plan.consequences, *_exposure(caller, old.value, new.value))
+            consequences = (*plan.consequences, *_exposure(services.caller, old.value, new.value))
             counts = plan.counts
             return RenamedRepository(request.dry_run, old.value, new.value, counts.tags, counts.manifests, consequences)
     raise Conflict(f"the images or the rules of {old} keep changing, so it was not renamed. Pause pushes, and retry.")
-
-
-def _authorize_caller(caller: Caller, old: str, new: str) -> None:
-    for action in ROLLBACK_ACTIONS:  # The deleted images move too.
-        caller.authorize(action, old)
-    caller.authorize(Action.PUSH, new)
-    if project_of(old) != project_of(new):
-        caller.authorize(Action.GRANT, old)
-
-    # A limited token must not hide what its account gains.
-    account = caller.grants.permissions if isinstance(caller, Principal) else caller
-    for action in sorted(REPOSITORY_ACTIONS | {Action.PULL_UNVERIFIED}):
-        if any(holder.allows(action, new) and not holder.allows(action, old) for holder in (caller, account)):
-            raise Forbidden(f"cannot rename {old} to {new}: {caller.name} would gain the permission {action} on it")
 
 
 def _exposure(caller: Caller, old: str, new: str) -> list[str]:
@@ -150,35 +116,21 @@ def _plan(services: Services, old: RepositoryName, new: RepositoryName, txn: Rea
         raise NotFound(f"repository {old} not found")
     _check_names(services, txn, old, new)
 
-    kinds = selecting_kinds(services.resources.kinds.values())
-    relied_on = (*(kind.name for kind in kinds), PROJECT_KIND, ROLE.name, "Group", "Upstream")
     command = RenameRepository(
         repository=old,
         repository_id=counts.id,
         target=new,
         checked_index=txn.applied,
-        policy_kinds=relied_on,
-        policy_version=txn.kind_mod_index(*relied_on),
-        max_cost=None if services.caller.allows(Action.MANAGE) else MAX_DELEGATED_ROWS,
-        needs_unused_target=not txn.inspect(partial(has_former_content, name=new.value)),
+        policy_kinds=_CHECKED_KINDS,
+        policy_version=txn.kind_mod_index(*_CHECKED_KINDS),
     )
-    taken_over = _check_former_content(command, services.caller)
     _check_tags(txn, command)
-    changes = RuleChanges(txn, kinds, services.caller, old.value, new.value)
-    changes.authorize()
     _check_size(txn, command)
-    _check_quotas(txn, command, counts, services.caller.name)
+    if project_of(old.value) != project_of(new.value):
+        _check_quota(txn, new.value, counts)
 
-    policy = txn.policy().policy
-    needs_copies = _required_copies(policy, new) > _required_copies(policy, old)
-    return _Plan(
-        command=replace(command, needs_same_images=changes.may_block_images or needs_copies),
-        counts=counts,
-        policy=policy,
-        images=_images_to_admit(txn, counts.id) if changes.may_block_images else [],
-        blobs=_blobs_to_copy(txn, counts.id) if needs_copies else [],
-        consequences=[*_consequences(policy, old.value, new.value, counts), *taken_over, *changes.consequences()],
-    )
+    consequences = _consequences(txn.policy().policy, old.value, new.value, counts)
+    return _Plan(command, counts, list(consequences))
 
 
 def _check_names(services: Services, txn: ReadTxn, old: RepositoryName, new: RepositoryName) -> None:
@@ -189,47 +141,21 @@ def _check_names(services: Services, txn: ReadTxn, old: RepositoryName, new: Rep
         if services.registry.upstreams.is_cached(name, txn):
             raise Conflict(f"{refusal}: {name} is the cache of an upstream. Copy images with `meridian image promote`.")
     if queries.counts(txn, new.value).manifests:
-        raise Conflict(f"{refusal}: {new} already exists. Choose another name, or delete that repository first.")
+        raise Conflict(f"{refusal}: {new} already exists. Choose another name.")
+    if txn.inspect(partial(has_content, name=new.value)):
+        raise Conflict(
+            f"{refusal}: {new} still has deleted images that can be restored, or blobs. Choose another name, or wait "
+            "until the rollback window has ended and garbage collection has erased them."
+        )
     if len(list(name_periods(txn, old.value))) > MAX_RENAMES:
         raise Conflict(f"{refusal}: its history has {MAX_RENAMES} renames. Wait until the oldest have been trimmed.")
 
-    for pin in txn.indexed(PINS_BY_REPOSITORY).group(old.value):
-        if not pin.startswith(AUTOMATIC_PIN_PREFIX) and not services.caller.allows(Action.MANAGE):
-            raise Forbidden(f"{refusal}: only an administrator can change Pin {pin}, which has the old name")
-
-
-def _check_former_content(command: RenameRepository, caller: Caller) -> list[str]:
-    """Authorize replacing the history of the new name, and return the consequences."""
-    new = command.target.value
-    if command.needs_unused_target:
-        return []
-    if not all(caller.allows(action, new) for action in ROLLBACK_ACTIONS):
-        raise Forbidden(
-            f"the name {new} has been in use, so a rename to it needs the permissions pull and delete there. "
-            "Choose another name, or ask a maintainer."
-        )
-    return [
-        f"The tag history and the description of the former {new} are replaced.",
-        "Its deleted images become part of this repository, and a restore adds them to it.",
-    ]
-
 
 def _check_size(txn: ReadTxn, command: RenameRepository) -> None:
-    old = command.repository.value
-    refusal = f"cannot rename {old} to {command.target}"
-    rows = txn.inspect(partial(moved_rows, rules=txn.rules(), command=command))
-    if rows > MAX_MOVED_ROWS:
+    if txn.inspect(partial(is_too_large, command=command)):
         raise TooLarge(
-            f"{refusal}: more than {MAX_MOVED_ROWS:,} manifests and references would move to other quotas, or be "
-            f"taken over from the new name. {_TOO_LARGE_ADVICE}"
-        )
-
-    pins = len(txn.indexed(PINS_BY_REPOSITORY).group(old))
-    cost = txn.inspect(partial(rename_cost, command=command, rows=rows, pins=pins))
-    if command.max_cost is not None and cost > command.max_cost:
-        raise TooLarge(
-            f"{refusal}: moving this many images, pins and queued scans, or taking over the new name's deleted "
-            "images, would delay other projects. Ask an administrator to rename it."
+            f"cannot rename {command.repository} to {command.target}: more than {MAX_MOVED_ROWS:,} manifests and "
+            f"references would move to another project. {_PROMOTE_INSTEAD}"
         )
 
 
@@ -244,68 +170,26 @@ def _check_tags(txn: ReadTxn, command: RenameRepository) -> None:
         ) from cause
 
 
-def _check_quotas(txn: ReadTxn, command: RenameRepository, counts: queries.RepositoryCounts, account: str) -> None:
-    """Check the quotas that only the new name has, so that a dry run fails as the state machine would."""
-    rules = txn.rules()
-    limits = limits_of(txn, command.target.value, account)
-    is_new_name = not queries.counts(txn, command.target.value).id
-    for name in sorted(counting(rules, command.target.value) - counting(rules, command.repository.value)):
-        before = txn.inspect(partial(quotas.usage, name=name))
-        after = before._replace(
-            size_bytes=before.size_bytes + queries.uncounted_bytes(txn, counts.id, name),
-            tags=before.tags + counts.tags,
-            repositories=before.repositories + is_new_name,
-            metadata_bytes=before.metadata_bytes + counts.metadata_bytes - (0 if is_new_name else REPOSITORY_BYTES),
-        )
-        if violation := quotas.excess(name, limits[name], before, after):
-            raise RuleViolated(violation)
-        max_bytes = limits[name].max_bytes
-        if max_bytes is not None:
-            check_deleted(txn, name, max_bytes, [None])
-            _check_pending_blobs(txn, counts.id, name, PENDING_QUOTA_FACTOR * max_bytes)
-
-
-def _check_pending_blobs(txn: ReadTxn, repository: int, quota: str, limit_bytes: int) -> None:
-    """Blobs without a manifest move too, so they must fit in the limit that their uploads would have had."""
-    moved = queries.pending_sizes(txn, repository)
-    present = dict(txn.inspect(partial(quotas.pending_blobs, name=quota, limit=MAX_PENDING_BLOBS)))
-    together = moved | present
-    total_bytes = sum(together.values())
-    if moved and (total_bytes > limit_bytes or len(together) > MAX_PENDING_BLOBS):
-        violation = Violation("bytes", quota, usage=total_bytes, needed=sum(moved.values()), limit=limit_bytes)
-        raise errors.TooManyPendingBlobs(violation)
-
-
-def _required_copies(policy: ReplicationPolicy, repository: RepositoryName) -> int:
-    rule = durability_of(policy, repository.value)
-    return rule.copies if rule else 1
-
-
-def _images_to_admit(txn: ReadTxn, repository: int) -> list[Digest]:
-    """Return the tagged images. All other manifests are checked when a client pulls them."""
-    tagged = {packed for tag, packed in queries.all_tags(txn, repository) if not attachment_subject(tag)}
-    if len(tagged) > MAX_CHECKED_IMAGES:
-        raise TooLarge(
-            f"at most {MAX_CHECKED_IMAGES:,} images can be checked against the admission policies of the new name. "
-            f"{_TOO_LARGE_ADVICE}"
-        )
-    return list(map(Digest.from_bytes, sorted(tagged)))
-
-
-def _blobs_to_copy(txn: ReadTxn, repository: int) -> list[Digest]:
-    blobs = queries.referenced_blobs(txn, repository, MAX_COPIED_BLOBS + 1)
-    if len(blobs) > MAX_COPIED_BLOBS:
-        raise TooLarge(
-            f"at most {MAX_COPIED_BLOBS:,} blobs can be copied for the durability rule of the new name. "
-            f"{_TOO_LARGE_ADVICE}"
-        )
-    return list(map(Digest.from_bytes, blobs))
+def _check_quota(txn: ReadTxn, new: str, counts: queries.RepositoryCounts) -> None:
+    """Check the quota of the new name's project, so that a dry run fails as the state machine would."""
+    project = project_of(new)
+    replaced = queries.counts(txn, new)
+    before = txn.inspect(partial(quotas.usage, name=project))
+    after = before._replace(
+        size_bytes=before.size_bytes + queries.uncounted_bytes(txn, counts.id, project),
+        tags=before.tags + counts.tags,
+        repositories=before.repositories + 1,
+        metadata_bytes=before.metadata_bytes + counts.metadata_bytes - replaced.metadata_bytes,
+    )
+    if violation := quotas.excess(project, txn.project_limits().of(new), before, after):
+        raise RuleViolated(violation)
 
 
 def _consequences(policy: ReplicationPolicy, old: str, new: str, counts: queries.RepositoryCounts) -> Iterator[str]:
     content = f"{format_count(counts.tags, 'tag')} and {format_count(counts.manifests, 'manifest')}"
     yield f"{content} move to {new}, with their history, scans and pins."
     yield f"Pulls of {old} fail in every region, and a later push to it starts a new repository."
+    yield f"The role bindings, rules and retention policies that select {new} apply in place of those of {old}."
     if project_of(old) != project_of(new):
         yield f"The members of the project {project_of(new)} get access to the images, including deleted ones."
     if closed := denied_regions(policy, new) - denied_regions(policy, old):
@@ -313,7 +197,7 @@ def _consequences(policy: ReplicationPolicy, old: str, new: str, counts: queries
 
 
 async def _authorize_content(services: Services, plan: _Plan) -> None:
-    """Apply the checks of a promotion: residency, the required project and the new name's admission policies."""
+    """Check access to both names, residency, and that the new name's project exists if it must."""
     old = plan.command.repository
     new = plan.command.target
     requester = services.requester(Purpose.RENAME)
@@ -321,39 +205,13 @@ async def _authorize_content(services: Services, plan: _Plan) -> None:
     try:
         await checks.authorize_read(requester, old, destination=ContentDestination(repository=new), dry_run=True)
         await checks.authorize_add(requester, Addition(new))
-        for start in range(0, len(plan.images), CONCURRENT_VERDICTS):
-            copies = [(old, digest) for digest in plan.images[start : start + CONCURRENT_VERDICTS]]
-            await checks.authorize_add(requester, Addition(new, copies=copies))
     except errors.TargetLessRestricted as error:
         raise Conflict(f"cannot rename {old} to {new}: {error}") from error
-    except errors.ImageRefused as error:
-        advice = "Retry shortly." if error.is_pending else "Make that image meet the policy, or delete its tags."
-        raise Conflict(f"cannot rename {old} to {new}: {error.reason}. {advice}") from error
 
 
 async def _commit(services: Services, plan: _Plan) -> bool:
     """Propose the rename. Return False if the plan is out of date."""
-    await _wait_for_copies(services, plan)
     result = await services.proposer.propose(plan.command)
     if result.violation:
         raise RuleViolated(result.violation, services.state.read_local(ReadTxn.rules))
     return result.status is ResultStatus.DONE
-
-
-async def _wait_for_copies(services: Services, plan: _Plan) -> None:
-    old = plan.command.repository
-    new = plan.command.target
-    share = current_actor.get().share
-    try:
-        async with asyncio.timeout(COPY_WAIT_SECONDS):
-            for start in range(0, len(plan.blobs), COPY_BATCH_SIZE):
-                blobs = tuple(plan.blobs[start : start + COPY_BATCH_SIZE])
-                for locations in await services.registry.ensure_copies(new, blobs, plan.policy, share):
-                    await services.proposer.propose(replace(locations, repository=old))
-    except (TimeoutError, errors.WriteQuorumNotMet) as error:
-        raise NotDurable(
-            f"{old} was not renamed: its blobs are not yet in as many regions as the durability rule of {new} "
-            "requires. Check that enough regions are up, and retry; copied data is kept."
-        ) from error
-    except (Overloaded, ClientLimitExceeded) as error:
-        raise errors.TooManyRequests(str(error)) from error

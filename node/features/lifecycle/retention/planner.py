@@ -156,7 +156,7 @@ def circumstances_of(
         return None
 
     pins = txn.indexed(PINS)
-    has_rules = bool(txn.rules())
+    has_rules = bool(txn.rules().all)
 
     def protecting_rule(tag: str) -> str:
         violation = txn.check_tag(name, tag, "delete") if has_rules else None

@@ -2,24 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator
 from functools import partial
 from typing import Annotated
 
 from msgspec import Meta
 
-from consensus.model import globs
 from consensus.model.names import RepositoryName, Tag
-from consensus.model.project_limits import QuotaLimits, is_project_quota, limits_of_quota
 from consensus.model.projects import OptionalProject, project_of, repositories_of
 from consensus.model.rules import (
     QUOTA_KIND,
     SETTINGS_KIND,
     TAG_RULE_KIND,
-    Quota,
-    Rules,
+    DefaultQuota,
     TagChange,
     TagRule,
+    TagRules,
     attachment_subject,
 )
 from consensus.state.read.rules import quotas
@@ -29,14 +27,14 @@ from node.errors import describe_allowed_names
 from node.features.lifecycle.rules import queries
 from node.management.operation import operation
 from node.management.services import Services
-from node.registry.rules import DELETED_QUOTA_FACTOR, limit_source
+from node.registry.rules import DELETED_QUOTA_FACTOR
 from node.schemas.api import ApiRequest, Limit, NameCursor, Page, Repository, page_of
 from node.schemas.base import Schema
 from node.units import format_size
 
 
 class QuotaQuery(ApiRequest, frozen=True):
-    """A request for a page of quotas, or of those that concern one project."""
+    """A request for a page of quotas, or for the quota of one project."""
 
     after: NameCursor = ""
     limit: Limit = 100
@@ -44,10 +42,11 @@ class QuotaQuery(ApiRequest, frozen=True):
 
 
 class QuotaStatus(Schema, frozen=True):
-    """A quota and its usage. A limit is null if the quota has none.
+    """The limits and the usage of a project. A limit is null if the project has none.
 
     Attributes:
-        name: The name of a Quota, or `PROJECT/**` for the default quota and the built-in limits of a project.
+        name: The name of the project.
+        is_default: Whether the project has no Quota, so that only the default quota and the built-in limits apply.
         size_bytes: The size of all manifests and their blobs, each counted once. `max_bytes` applies to this.
         logical_bytes: The size that they would have if no manifests shared any content.
         saved_bytes: The difference, which deduplication saves.
@@ -58,7 +57,7 @@ class QuotaStatus(Schema, frozen=True):
     """
 
     name: str
-    repositories: tuple[str, ...]
+    is_default: bool
     size_bytes: int
     max_bytes: int | None
     tags: int
@@ -110,49 +109,33 @@ async def list_quotas(services: Services, query: QuotaQuery) -> Page[QuotaStatus
     """List the quotas with their usage, sorted by name.
 
     The list includes each project to which the default quota applies. With `project`, it always includes that project.
-    A caller without the permission inspect sees the quotas whose repositories it can all pull.
+    A caller without the permission inspect sees the projects whose repositories it can all pull.
     """
 
-    def is_visible(patterns: Sequence[str]) -> bool:
-        if services.caller.allows(Action.INSPECT):
-            return True
-        return all(services.caller.allows(Action.PULL, glob) for glob in patterns)
+    caller = services.caller
+    sees_all = caller.allows(Action.INSPECT)
+    if query.project and not sees_all:
+        caller.authorize(Action.PULL, repositories_of(query.project))
 
-    if query.project and not services.caller.allows(Action.INSPECT):
-        services.caller.authorize(Action.PULL, repositories_of(query.project))
-
-    selectors = await services.read(partial(quota_selectors, query.project))
-    later_names = (name for name in sorted(selectors) if name > query.after)
-    names = [name async for name in services.paced(later_names) if is_visible(selectors[name])]
+    projects = [query.project] if query.project else await services.read(_limited_projects)
+    later_names = services.paced(name for name in projects if name > query.after)
+    names = [name async for name in later_names if sees_all or caller.allows(Action.PULL, repositories_of(name))]
     statuses = await services.read(lambda txn: list(quota_statuses(txn, names[: query.limit + 1])))
     return page_of(statuses, query.limit, lambda status: status.name)
 
 
-def quota_selectors(project: str, txn: ReadTxn) -> dict[str, tuple[str, ...]]:
-    """Return the repository globs of the quotas to list, by name."""
-    selectors = {name: quota.repositories for name, quota in txn.rules().quotas.all.items()}
-    if project:
-        selectors = {name: patterns for name, patterns in selectors.items() if _concerns(patterns, project)}
-
+def _limited_projects(txn: ReadTxn) -> list[str]:
+    """Return the sorted projects that have a Quota, or to which the default quota applies."""
     limits = txn.project_limits()
-    if project:
-        selectors[repositories_of(project)] = (repositories_of(project),)
-    elif limits.settings.default_quota:
-        for name in queries.project_quota_names(txn):
-            if not limits.has_own_quota(project_of(name)):
-                selectors[name] = (name,)
-    return selectors
-
-
-def _concerns(patterns: Sequence[str], project: str) -> bool:
-    """Return whether one of the patterns may match a repository of the project."""
-    prefixes = map(globs.literal_prefix, patterns)
-    return any(prefix.startswith(f"{project}/") or f"{project}/".startswith(prefix) for prefix in prefixes)
+    projects = set(limits.quotas)
+    if limits.settings.default_quota:
+        projects.update(queries.counted_projects(txn))
+    return sorted(projects)
 
 
 @operation("GET", "/repositories/{repository}/rules", Action.PULL)
 async def get_repository_rules(services: Services, query: RulesQuery) -> RepositoryRules:
-    """Show the tag rules and quotas that apply to a repository, or to one of its tags."""
+    """Show the tag rules and the quota that apply to a repository, or to one of its tags."""
     repository = RepositoryName.parse(query.repository).value
     tag = Tag.parse(query.tag).value if query.tag else ""
     rules = await services.read(ReadTxn.rules)
@@ -163,27 +146,20 @@ async def get_repository_rules(services: Services, query: RulesQuery) -> Reposit
 
     # Without a suffix, the exemption depends on the manifest that is pushed, so the rules are shown.
     is_exempt = bool(attachment_subject(tag)) and "." in tag and not forbidden
-    applied = tuple(_applied_rules(rules, repository, tag, is_exempt=is_exempt))
-    default_quota = await services.read(partial(_default_quota, repository))
-    return RepositoryRules(rules=(*applied, *default_quota), forbidden=forbidden)
+    applied = () if is_exempt else tuple(_applied_rules(rules, repository, tag))
+    quota = await services.read(partial(_applied_quota, repository))
+    return RepositoryRules(rules=(*applied, *quota), forbidden=forbidden)
 
 
-def quota_statuses(txn: ReadTxn, names: list[str] | None = None) -> Iterator[QuotaStatus]:
-    """Yield the status of the named quotas, or of all Quota resources. The name `PROJECT/**` stands for a project."""
-    specs = txn.rules().quotas.all
-    source = limit_source(txn)
-    for name in specs if names is None else names:
-        if name in specs:
-            limits = limits_of_quota(specs[name])
-        elif is_project_quota(name):
-            limits = source.of(name, {})[name]
-        else:
-            continue
-
+def quota_statuses(txn: ReadTxn, projects: Iterable[str]) -> Iterator[QuotaStatus]:
+    """Yield the limits and the usage of each project."""
+    project_limits = txn.project_limits()
+    for name in projects:
+        limits = project_limits.of(name)
         usage = txn.inspect(partial(quotas.usage, name=name))
         yield QuotaStatus(
             name=name,
-            repositories=specs[name].repositories if name in specs else (name,),
+            is_default=not project_limits.has_own_quota(name),
             size_bytes=usage.size_bytes,
             tags=usage.tags,
             used_repositories=usage.repositories,
@@ -196,27 +172,25 @@ def quota_statuses(txn: ReadTxn, names: list[str] | None = None) -> Iterator[Quo
         )
 
 
-def _default_quota(repository: str, txn: ReadTxn) -> list[AppliedRule]:
-    """Describe the default quota if it applies to a repository."""
-    name = repositories_of(project_of(repository))
-    limits = limit_source(txn).of(repository, {}).get(name)
-    is_applied = txn.project_limits().settings.default_quota and not txn.project_limits().has_own_quota(
-        project_of(name)
-    )
-    return [AppliedRule(SETTINGS_KIND, "default_quota", _describe_quota(limits))] if limits and is_applied else []
+def _applied_quota(repository: str, txn: ReadTxn) -> list[AppliedRule]:
+    """Describe the Quota or the default quota of a repository's project, if there is one."""
+    project = project_of(repository)
+    limits = txn.project_limits()
+    if quota := limits.quotas.get(project):
+        return [AppliedRule(QUOTA_KIND, project, _describe_quota(quota))]
+    if default := limits.settings.default_quota:
+        return [AppliedRule(SETTINGS_KIND, "default_quota", _describe_quota(default))]
+    return []
 
 
-def _applied_rules(rules: Rules, repository: str, tag: str, *, is_exempt: bool) -> Iterator[AppliedRule]:
+def _applied_rules(rules: TagRules, repository: str, tag: str) -> Iterator[AppliedRule]:
     """Describe the rules without their repository globs, which can name repositories that the caller may not see."""
-    if not is_exempt:
-        for name, rule in rules.tags.of(repository).items():
-            is_protected = rule.protects(tag) if tag else bool(rule.immutable)
-            if is_protected:
-                yield AppliedRule(TAG_RULE_KIND, name, _describe_immutability(rule), immutable=True)
-            if allowed_names := describe_allowed_names(rule):
-                yield AppliedRule(TAG_RULE_KIND, name, allowed_names)
-    for name, quota in rules.quotas.of(repository).items():
-        yield AppliedRule(QUOTA_KIND, name, _describe_quota(quota))
+    for name, rule in rules.of(repository).items():
+        is_protected = rule.protects(tag) if tag else bool(rule.immutable)
+        if is_protected:
+            yield AppliedRule(TAG_RULE_KIND, name, _describe_immutability(rule), immutable=True)
+        if allowed_names := describe_allowed_names(rule):
+            yield AppliedRule(TAG_RULE_KIND, name, allowed_names)
 
 
 def _describe_immutability(rule: TagRule) -> str:
@@ -230,7 +204,7 @@ def _describe_immutability(rule: TagRule) -> str:
     return f"forbids {verbs} {', '.join(rule.immutable)}{exceptions}"
 
 
-def _describe_quota(quota: Quota | QuotaLimits) -> str:
+def _describe_quota(quota: DefaultQuota) -> str:
     limits = []
     if quota.max_bytes is not None:
         limits.append(format_size(quota.max_bytes))

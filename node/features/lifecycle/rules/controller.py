@@ -55,11 +55,12 @@ async def report_quotas(context: ControllerContext) -> None:
 
 
 def _statuses_to_report(txn: ReadTxn) -> list[QuotaStatus]:
-    """Return the status of every Quota, and of the projects and their creators that are closest to a limit."""
-    projects = quota_statuses(txn, queries.project_quota_names(txn))
+    """Return the status of every Quota, and of the other projects and their creators that are closest to a limit."""
+    with_quota = txn.project_limits().quotas
+    projects = quota_statuses(txn, [name for name in queries.counted_projects(txn) if name not in with_quota])
     fullest_projects = heapq.nlargest(MAX_REPORTED_PROJECTS, projects, key=_fullness)
     fullest_creators = heapq.nlargest(MAX_REPORTED_CREATORS, _creator_statuses(txn), key=_fullness)
-    return [*quota_statuses(txn), *fullest_projects, *fullest_creators]
+    return [*quota_statuses(txn, with_quota), *fullest_projects, *fullest_creators]
 
 
 def _creator_statuses(txn: ReadTxn) -> Iterator[QuotaStatus]:
@@ -71,7 +72,7 @@ def _creator_statuses(txn: ReadTxn) -> Iterator[QuotaStatus]:
     for project, metadata_bytes in queries.creator_usage(txn):
         yield QuotaStatus(
             name=f"creator of {project}",
-            repositories=(),
+            is_default=True,
             size_bytes=0,
             max_bytes=None,
             tags=0,

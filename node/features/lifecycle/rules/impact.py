@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from functools import cache, partial
+from functools import partial
 
-from consensus.model import globs
 from consensus.model.names import Digest
 from consensus.model.project_limits import QuotaLimits
 from consensus.model.projects import PROJECT_KIND, project_of
@@ -13,8 +12,6 @@ from consensus.model.rules import QUOTA_KIND, SETTINGS_KIND, TAG_RULE_KIND, TagC
 from consensus.state.read.resources import get_resource
 from consensus.state.read.rules import quotas
 from consensus.state.read.view import ReadTxn
-from node.features.lifecycle.rules import queries
-from node.registry.rules import limit_source
 from node.resources.comparison import Comparison, Effect, ImpactCheck
 from node.units import format_size
 
@@ -28,7 +25,7 @@ _CHANGES: dict[TagChange, str] = {"move": "moving", "delete": "deleting"}
 
 def _compare_tag_rules(comparison: Comparison) -> None:
     for repository in comparison.repositories():
-        if comparison.before.rules().tags.of(repository.name) == comparison.after.rules().tags.of(repository.name):
+        if comparison.before.rules().of(repository.name) == comparison.after.rules().of(repository.name):
             continue
 
         for tag in comparison.tags(repository):
@@ -50,30 +47,13 @@ def _refusals(txn: ReadTxn, repository: str, tag: str, digest: Digest) -> dict[T
 
 
 def _compare_quotas(comparison: Comparison) -> None:
-    repositories = list(comparison.repositories())
-    old_quotas = comparison.before.rules().quotas
-    new_quotas = comparison.after.rules().quotas
-
-    def is_counted(name: str) -> bool:
-        old = old_quotas.all.get(name)
-        return name not in new_quotas.all or (old is not None and old.repositories == new_quotas.all[name].repositories)
-
-    @cache
-    def usage(name: str) -> quotas.Usage:
-        if is_counted(name):
-            return comparison.before.inspect(partial(quotas.usage, name=name))
-        patterns = new_quotas.all[name].repositories
-        selected = (found for found in comparison.until_deadline(repositories) if globs.matches(patterns, found.name))
-        return queries.usage_of_repositories(comparison.before, list(map(comparison.id_of, selected)))
-
-    for repository in comparison.until_deadline(repositories):
-        before = limit_source(comparison.before).of(repository.name, old_quotas.of(repository.name))
-        after = limit_source(comparison.after).of(repository.name, new_quotas.of(repository.name))
-        reasons: list[str] = []
-        for name, limits in after.items():
-            if limits != before.get(name) or not is_counted(name):
-                reasons += _reached_limits(name, limits, usage(name))
-        comparison.add(_OVER_QUOTA, repository.name, reasons, unit="repository")
+    for repository in comparison.repositories():
+        limits = comparison.after.project_limits().of(repository.name)
+        if limits != comparison.before.project_limits().of(repository.name):
+            project = project_of(repository.name)
+            usage = comparison.before.inspect(partial(quotas.usage, name=project))
+            reasons = list(_reached_limits(project, limits, usage))
+            comparison.add(_OVER_QUOTA, repository.name, reasons, unit="repository")
 
         if _lacks_project(comparison.after, repository.name) and not _lacks_project(comparison.before, repository.name):
             reason = "require_project is set, and it has no Project"

@@ -2,20 +2,23 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import msgspec
 
 from consensus.model import globs
+from consensus.model.projects import PROJECT_KIND
 from consensus.model.rules import (
     QUOTA_KIND,
     TAG_RULE_KIND,
     Quota,
-    ScopedSpec,
     TagRule,
 )
+from node.features.lifecycle.rules import queries
 from node.resources.kinds import KindGroup, ResourceKind, Review
 from node.schemas.resources import StateSource
 
-MAX_RULES = 1000  # Of each kind.
+MAX_RULES = 1000
 MAX_PER_PROJECT = 20
 
 
@@ -30,20 +33,36 @@ async def review_globs(review: Review) -> None:
             )
 
 
-_TYPES: dict[str, type[ScopedSpec]] = {
-    TAG_RULE_KIND: TagRule,
-    QUOTA_KIND: Quota,
-}
-KINDS = tuple(
+async def _review_quotas(review: Review) -> None:
+    """Warn about each new or changed quota whose project has neither a `Project` nor a repository."""
+    changed = set(review.after) - set(review.before)
+    names = {name for kind, name, _ in changed if kind == QUOTA_KIND}
+    declared = {name for kind, name, _ in review.after if kind == PROJECT_KIND}
+    unknown = await review.this_member.read_local(partial(queries.unknown_projects, names=names - declared))
+    for name in unknown:
+        review.warnings.append(
+            f"Quota {name} limits nothing yet, because there is no project {name}; a quota has the name of its project"
+        )
+
+
+KINDS = (
     ResourceKind(
-        name,
-        spec_type,
+        TAG_RULE_KIND,
+        TagRule,
         group=KindGroup.LIFECYCLE,
         max_count=MAX_RULES,
         review=review_globs,
-        related=tuple(_TYPES),
-        max_per_project=0 if name == QUOTA_KIND else MAX_PER_PROJECT,
-        state=StateSource("quotas", takes_project=True) if name == QUOTA_KIND else None,
-    )
-    for name, spec_type in _TYPES.items()
+        related=(TAG_RULE_KIND,),
+        max_per_project=MAX_PER_PROJECT,
+        field_hints={"tags": "list the tags under immutable, allow or deny"},
+    ),
+    ResourceKind(
+        QUOTA_KIND,
+        Quota,
+        group=KindGroup.LIFECYCLE,
+        review=_review_quotas,
+        related=(QUOTA_KIND, PROJECT_KIND),
+        field_hints={"repositories": "a Quota limits the whole project that has its name"},
+        state=StateSource("quotas", takes_project=True),
+    ),
 )

@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
-import json
-
-from consensus.model.project_limits import is_project_quota
-from consensus.state.read.rules.quotas import Usage
+from consensus.model.project_limits import is_creator_quota
+from consensus.model.projects import PROJECT_KIND
 from consensus.state.read.view import ReadTxn
 
 
-def project_quota_names(txn: ReadTxn) -> list[str]:
-    """Return the name `PROJECT/**` for each project that has ever had a repository."""
-    return [name for (name,) in txn.query("SELECT name FROM quotas") if is_project_quota(name)]
+def counted_projects(txn: ReadTxn) -> list[str]:
+    """Return each project that has ever had a repository."""
+    return [name for (name,) in txn.query("SELECT name FROM quotas") if not is_creator_quota(name)]
+
+
+def unknown_projects(txn: ReadTxn, names: set[str]) -> list[str]:
+    """Return the sorted names that have no `Project` resource, and have never had a repository."""
+    query = "SELECT 1 FROM quotas WHERE name = ?1 UNION ALL SELECT 1 FROM resources WHERE kind = ?2 AND name = ?1"
+    return [name for name in sorted(names) if not txn.query(query, name, PROJECT_KIND)]
 
 
 def creator_usage(txn: ReadTxn) -> list[tuple[str, int]]:
@@ -21,20 +25,3 @@ def creator_usage(txn: ReadTxn) -> list[tuple[str, int]]:
         " JOIN quotas c ON c.name = p.creator_quota GROUP BY c.id"
     )
     return [(name, metadata_bytes) for name, metadata_bytes, _ in txn.query(query)]
-
-
-def usage_of_repositories(txn: ReadTxn, repository_ids: list[int]) -> Usage:
-    """Return the bytes, tags, repositories and metadata that a new quota would count in some repositories."""
-    ids = json.dumps(repository_ids)
-    query = (
-        "SELECT (SELECT total(size_bytes) FROM blobs WHERE id IN"
-        " (SELECT blob FROM manifest_blobs WHERE repository IN (SELECT value FROM json_each(?1))))"
-        " + (SELECT total(size_bytes) FROM contents WHERE id IN"
-        " (SELECT content FROM manifests WHERE repository IN (SELECT value FROM json_each(?1)))),"
-        " total(tags) FROM repositories WHERE id IN (SELECT value FROM json_each(?1))"
-    )
-    ((size_bytes, tags),) = txn.query(query, ids)
-
-    query = "SELECT total(metadata_bytes) FROM repositories WHERE id IN (SELECT value FROM json_each(?))"
-    ((metadata_bytes,),) = txn.query(query, ids)
-    return Usage(int(size_bytes), tags=int(tags), repositories=len(repository_ids), metadata_bytes=int(metadata_bytes))

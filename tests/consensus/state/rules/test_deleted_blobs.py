@@ -3,7 +3,7 @@
 import pytest
 
 from consensus.model.names import RepositoryName
-from consensus.model.rules import QUOTA_KIND, SETTINGS_KIND
+from consensus.model.rules import SETTINGS_KIND
 from consensus.state.commands.base import Command
 from consensus.state.commands.blobs import (
     BlobDescriptor,
@@ -34,17 +34,10 @@ def upload(repository: RepositoryName, store: int = 0) -> RecordBlobs:
 
 
 def deleted_after(images: ImageNode, *commands: Command) -> int:
-    """Apply commands, and return the deleted bytes of the project, which must equal those of its Quota."""
+    """Apply commands, and return the deleted bytes of the project."""
     images.run(*commands)
     invariants.check(images.connection)
-    deleted_bytes = quotas.project_usage(images.connection, "team").deleted_bytes
-    assert quotas.usage(images.connection, "rule").deleted_bytes == deleted_bytes
-    return deleted_bytes
-
-
-@pytest.fixture(autouse=True)
-def _quota(images: ImageNode) -> None:
-    images.run(resource(QUOTA_KIND, repositories=["team/**"]))
+    return quotas.usage(images.connection, "team").deleted_bytes
 
 
 @pytest.mark.parametrize("by_retention", [False, True])
@@ -52,7 +45,7 @@ def test_layer_counts_through_every_step_of_garbage_collection(images: ImageNode
     assert deleted_after(images, manifest("a", into=APP.value, blobs=["layer"])) == 0
     removal = RemoveImages(APP, steps("a"), images.state.applied, 10**6, 0, "retention")
     assert deleted_after(images, removal if by_retention else DELETE) == BLOB_BYTES
-    assert not quotas.is_counted(images.connection, "rule", LAYER)
+    assert not quotas.is_counted(images.connection, "team", LAYER)
     assert deleted_after(images, ExpireManifests(10**6, 0)) == BLOB_BYTES
     mark = MarkBlobs(APP, (LAYER,), images.state.applied)
     assert deleted_after(images, mark, SweepBlobs(APP, (LAYER,), 10**6)) == BLOB_BYTES
@@ -61,9 +54,9 @@ def test_layer_counts_through_every_step_of_garbage_collection(images: ImageNode
 
 def test_restored_layer_counts_as_used_again(images: ImageNode) -> None:
     images.run(manifest("a", into=APP.value, blobs=["layer"]))
-    before = quotas.usage(images.connection, "rule")
+    before = quotas.usage(images.connection, "team")
     assert deleted_after(images, DELETE, RestoreImages(APP, steps("a"), "undo")) == 0
-    assert quotas.usage(images.connection, "rule") == before
+    assert quotas.usage(images.connection, "team") == before
 
 
 def test_layer_counts_once_and_only_when_no_image_of_the_quota_has_it(images: ImageNode) -> None:
@@ -102,7 +95,7 @@ def rows(images: ImageNode, table: str) -> int:
 
 
 def metadata_bytes(images: ImageNode) -> int:
-    return quotas.project_usage(images.connection, "team").metadata_bytes
+    return quotas.usage(images.connection, "team").metadata_bytes
 
 
 def test_row_of_a_collected_blob_is_charged_until_it_is_deleted(images: ImageNode) -> None:

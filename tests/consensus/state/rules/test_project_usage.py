@@ -51,22 +51,22 @@ def test_advisories_need_no_project(images: ImageNode) -> None:
 def test_refused_blob_is_recorded_for_garbage_collection_but_in_no_repository(images: ImageNode) -> None:
     images.run(resource(SETTINGS_KIND, "default", default_quota={"max_repositories": 0}))
     result = images.propose(RecordBlobs(APP, STORES[0], (BlobDescriptor(digest("layer"), 5),)))
-    assert result.violation == Violation("repositories", "team/**", usage=0, needed=1, limit=0)
+    assert result.violation == Violation("repositories", "team", usage=0, needed=1, limit=0)
     counts = "SELECT (SELECT count(*) FROM blob_locations), (SELECT count(*) FROM links), count(*) FROM repositories"
     assert images.connection.execute(counts).fetchone() == (1, 0, 0)
 
 
 def test_scan_results_count_once_and_until_their_image_is_gone(images: ImageNode) -> None:
     images.run(manifest("a", into=APP.value, blobs=["layer"]))
-    before = quotas.project_usage(images.connection, "team").metadata_bytes
+    before = quotas.usage(images.connection, "team").metadata_bytes
     job = Job(JobKind.SCAN, APP, digest("a"))
     for _ in range(2):
         images.run(AssignJobs(((job, ""),), JobPriority.PUSH), FinishJob(job, bytes(1000), ("pkg:pypi/a@1",)))
         images.run(RecordLayer(digest("layer"), bytes(2000)))
-    assert quotas.project_usage(images.connection, "team").metadata_bytes == before + 3064
+    assert quotas.usage(images.connection, "team").metadata_bytes == before + 3064
 
     images.run(DeleteManifest(APP, digest("a")), ExpireManifests(10**6, 0), DeleteBlob(APP, digest("layer")))
-    assert quotas.project_usage(images.connection, "team") == quotas.Usage(metadata_bytes=640, deleted_bytes=100)
+    assert quotas.usage(images.connection, "team") == quotas.Usage(metadata_bytes=640, deleted_bytes=100)
 
 
 def test_staged_parts_displace_only_those_of_the_largest_project(

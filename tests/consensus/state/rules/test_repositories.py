@@ -14,7 +14,7 @@ from consensus.model.rules import PINS_BY_REPOSITORY, automatic_pin_name
 from consensus.state.apply import history
 from consensus.state.apply.repositories import deletion, rename
 from consensus.state.commands.base import Command, ResultReason, ResultStatus
-from consensus.state.commands.blobs import BlobDescriptor, MarkBlobs, RecordBlobs, SweepBlobs
+from consensus.state.commands.blobs import BlobDescriptor, RecordBlobs
 from consensus.state.commands.images import LastPull, RecordPulls
 from consensus.state.commands.manifests import DeleteManifest, ExpireManifests
 from consensus.state.commands.repositories import (
@@ -27,7 +27,7 @@ from consensus.state.commands.scans import AssignJobs, Job, JobKind, JobPriority
 from consensus.state.read import events
 from consensus.state.read.catalog import read_texts
 from consensus.state.read.lookup_cache import LookupCache
-from consensus.state.read.rules.quotas import project_usage
+from consensus.state.read.rules.quotas import usage
 from consensus.state.read.view import ReadTxn
 from tests.support.consensus import invariants
 from tests.support.consensus.images import BLOB_BYTES, ImageNode, digest, manifest, resource, signature_tag
@@ -95,11 +95,11 @@ def test_history_follows_the_repository_and_not_its_old_name(node: ImageNode) ->
 
 def test_usage_moves_to_the_other_project_with_the_deleted_blobs(node: ImageNode) -> None:
     node.run(manifest("gone", blobs=["gone layer"]), DeleteManifest(OLD, digest("gone")))
-    before = project_usage(node.connection, "r")
+    before = usage(node.connection, "r")
     node.run(checked_rename(node))
     assert before.deleted_bytes == BLOB_BYTES
-    assert project_usage(node.connection, "s") == before
-    assert not any(project_usage(node.connection, "r")._replace(metadata_bytes=0))
+    assert usage(node.connection, "s") == before
+    assert not any(usage(node.connection, "r")._replace(metadata_bytes=0))
 
 
 @pytest.mark.parametrize(
@@ -107,7 +107,7 @@ def test_usage_moves_to_the_other_project_with_the_deleted_blobs(node: ImageNode
     [
         (resource("TagRule", repositories=["**"], immutable=["late"]), "delete"),
         (resource("TagRule", repositories=["s"], deny=["late"]), "name"),
-        (resource("Quota", repositories=["s"], max_tags=2), "tags"),
+        (resource("Quota", "s", max_tags=2), "tags"),
         (resource("ClusterSettings", "default", require_project=True), "project"),
     ],
 )
@@ -123,32 +123,28 @@ def test_rules_apply_to_a_push_that_overtakes_the_rename(node: ImageNode, rule: 
     "change",
     [
         resource("ResidencyRule", repositories=["r"], denied_regions=["us"]),
-        manifest("unchecked"),
+        RecordBlobs(NEW, STORES[0], (BlobDescriptor(digest("upload"), BLOB_BYTES),), create_links=True),
         manifest("first", into="s"),
         RenameRepository(OLD, 1, RepositoryName("third")),
     ],
 )
 def test_rename_conflicts_with_a_change_to_what_was_checked(node: ImageNode, change: Command) -> None:
-    command = replace(checked_rename(node), policy_kinds=("ResidencyRule",), needs_same_images=True)
+    command = replace(checked_rename(node), policy_kinds=("ResidencyRule",))
     node.run(change)
     assert node.refuse(command).status is ResultStatus.CONFLICT
 
 
-def test_size_limits_only_a_rename_to_other_quotas(node: ImageNode, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_size_limits_only_a_rename_to_another_project(node: ImageNode, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rename, "MAX_MOVED_ROWS", 3)
     assert node.refuse(checked_rename(node)).reason is ResultReason.TOO_MANY_REFERENCES
     node.run(replace(checked_rename(node), target=RepositoryName("r/app")))
 
 
-def test_deleted_repository_stays_restorable_when_a_rename_takes_its_name(node: ImageNode) -> None:
-    node.run(manifest("former", "v0", into="s", blobs=["base", "own"]), manifest("untagged", into="s", blobs=["base"]))
-    node.run(DeleteRepository(NEW, 2), checked_rename(node))
-    invariants.check(node.connection)
-    assert not node.manifests("r", "deleted_manifests")
-
-    blobs = (digest("base"), digest("own"))
-    node.run(MarkBlobs(NEW, blobs, 999), SweepBlobs(NEW, blobs, 999), RestoreRepository(NEW, last_deletion(node)))
-    assert node.tags("s") == TAGS | {"v0": "former"}
+def test_rename_does_not_take_the_name_of_a_restorable_repository(node: ImageNode) -> None:
+    node.run(manifest("former", "v0", into="s"), DeleteRepository(NEW, 2))
+    assert node.refuse(checked_rename(node)).status is ResultStatus.CONFLICT
+    node.run(RestoreRepository(NEW, last_deletion(node)))
+    assert node.tags("s") == {"v0": "former"}
 
 
 def test_pins_jobs_and_late_records_follow(node: ImageNode) -> None:
@@ -244,21 +240,6 @@ def test_restore_skips_only_the_tree_that_is_too_large_to_read(
 
 
 def test_readme_counts_as_metadata(node: ImageNode) -> None:
-    limit = project_usage(node.connection, "r").metadata_bytes + 100
-    node.run(resource("Quota", repositories=["r"], max_metadata_bytes=limit), DescribeRepository(OLD, readme="x" * 100))
+    limit = usage(node.connection, "r").metadata_bytes + 100
+    node.run(resource("Quota", "r", max_metadata_bytes=limit), DescribeRepository(OLD, readme="x" * 100))
     assert node.refuse(DescribeRepository(OLD, readme="é" * 100)).violation
-
-
-def test_rename_does_not_delay_the_collection_of_the_garbage_at_the_new_name(node: ImageNode) -> None:
-    def upload(repository: RepositoryName, *names: str) -> RecordBlobs:
-        return RecordBlobs(repository, STORES[0], tuple(BlobDescriptor(digest(name), BLOB_BYTES) for name in names))
-
-    names = ["garbage", "layer", "uploaded to the old name", "uploaded again"]
-    blobs = tuple(map(digest, names))
-    node.run(upload(NEW, *names))
-    node.run(MarkBlobs(NEW, blobs, node.state.applied))
-    node.run(upload(OLD, "uploaded to the old name"), upload(NEW, "uploaded again"))
-    node.run(checked_rename(node), SweepBlobs(NEW, blobs, before_ms=node.now_ms))
-
-    with node.views.snapshot() as txn:
-        assert [name for name in names if not txn.blob(NEW, digest(name))] == ["garbage"]

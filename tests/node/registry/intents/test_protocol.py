@@ -210,7 +210,7 @@ async def test_late_record_does_not_undo_a_deletion(
 async def test_manifest_fails_with_the_reason_for_a_refused_record(
     cluster: SharedLogCluster, layer: str, name: str
 ) -> None:
-    await cluster.direct.propose(resource(QUOTA_KIND, "tiny", repositories=["team/**"], max_metadata_bytes=1))
+    await cluster.direct.propose(resource(QUOTA_KIND, "team", max_metadata_bytes=1))
     response = await put_image(cluster.members[name], layer)
     assert (response.status_code, error_code(response)) == (403, "DENIED")
     assert "tiny" in response.text
@@ -247,7 +247,7 @@ async def test_blobs_beyond_the_limit_wait_for_the_log(
 
 
 async def test_pending_blobs_use_quota(cluster: SharedLogCluster, ap: SharedLogMember) -> None:
-    await cluster.direct.propose(resource(QUOTA_KIND, repositories=["team/**"], max_bytes=100))
+    await cluster.direct.propose(resource(QUOTA_KIND, "team", max_bytes=100))
     statuses = [(await ap.send(oci.post_blob(APP, bytes([number]) * 90))).status_code for number in range(3)]
     assert statuses == [201, 201, 403]
 

@@ -22,7 +22,6 @@ pytestmark = pytest.mark.e2e
 SPECS: dict[str, dict[str, Any]] = {
     "AdmissionPolicy": {"vulnerabilities": {}},
     "DurabilityRule": {"copies": 2, "wait_on_push": True},
-    "Quota": {"max_tags": 10},
     "ReplicationRule": {"regions": ["eu"]},
     "ResidencyRule": {"denied_regions": ["us"]},
     "RetentionPolicy": {"keep_last": 3, "ignore_pulls_by": ["robot:secret-scanner"]},
@@ -42,7 +41,7 @@ def test_glob_that_cannot_match_the_project(glob: str) -> None:
 
 
 async def test_maintainer_sees_only_the_part_of_each_rule_that_applies(team: Team) -> None:
-    for kind in RULE_KINDS:
+    for kind in set(RULE_KINDS) - {"Quota"}:
         shared = document(kind, "shared", {**SPECS[kind], "repositories": ["secret/**", "pay/**"]})
         await team.node.admin.apply(shared, document(kind, "secret", {**SPECS[kind], "repositories": ["secret/**"]}))
     hook = document("Webhook", "secret", {"url": "https://example.com/", "repositories": ["pay/**"]})
@@ -56,11 +55,11 @@ async def test_maintainer_sees_only_the_part_of_each_rule_that_applies(team: Tea
         ]
     assert "secret" not in json.dumps([listed, shown])
 
-    for command in ("get Quota", "get Quota --project pay", "get Quota shared -o yaml", "project show pay"):
+    for command in ("get TagRule", "get TagRule --project pay", "get TagRule shared -o yaml", "project show pay"):
         output = await team.run("carol", command)
         assert ("shared" in output, "secret" in output) == (True, False)
-    assert "not found" in await team.run("carol", "get Quota secret", code=1)
-    assert await team.json("carol", "get Quota --project secret") == []
+    assert "not found" in await team.run("carol", "get TagRule secret", code=1)
+    assert await team.json("carol", "get TagRule --project secret") == []
 
 
 async def test_maintainer_sees_the_default_quota_while_it_applies(team: Team) -> None:
@@ -71,8 +70,11 @@ async def test_maintainer_sees_the_default_quota_while_it_applies(team: Team) ->
         document("ClusterSettings", "default", {"default_quota": {"max_tags": 5}, "default_copies": 1})
     )
     assert await rules() == [{"default_quota": {"max_tags": 5}}]
-    await team.node.admin.apply(document("Quota", "pay", {"repositories": ["pay/**"]}))
-    assert await rules() == [{"repositories": ["pay/**"]}]
+    await team.node.admin.apply(document("Quota", "pay", {"max_tags": 7}), document("Quota", "secret", {"max_tags": 8}))
+    assert await rules() == [{"max_tags": 7}]
+    assert "secret" not in await team.run("carol", "get Quota")
+    await team.run("carol", "delete Quota pay", code=1)
+    assert await rules() == [{"max_tags": 7}]
 
 
 async def test_partial_view_is_neither_exported_nor_applied(team: Team) -> None:

@@ -131,11 +131,11 @@ async def test_settings_become_resources_that_apply_accepts(terminal: Terminal, 
     specs = written(report)
     assert (specs["Project/team"].get("public"), specs["Project/hub"].get("public")) == (True, None)
     assert [name for name in specs if name.startswith(("Quota", "User"))] == [
-        "Quota/harbor-team",
+        "Quota/team",
         "User/ann",
         "User/bob",
     ]
-    assert specs["Quota/harbor-team"] == {"repositories": ["team/**"], "max_bytes": 2**30}
+    assert specs["Quota/team"] == {"max_bytes": 2**30}
     assert specs["RoleBinding/team/harbor-list-pull-push-delete"]["subjects"] == ["user:bob"]
     assert specs["RoleBinding/hub/harbor-reader"]["subjects"] == ["user:ann"]
     assert specs["Robot/team/ci"]["expires"] == "2033-05-18T03:33:20Z"
@@ -198,7 +198,7 @@ async def test_what_cannot_be_read_is_listed_and_stops_retention(terminal: Termi
     harbor.failing = {".*/(immutabletagrules|members|summary|users|robots)": 403}
 
     report = await terminal.json(command(harbor))
-    assert list(written(report)) == ["Project/team", "Quota/harbor-team"]
+    assert list(written(report)) == ["Project/team", "Quota/team"]
     for subject in ("team: immutability rules", "team: members", "system robots", "users"):
         assert f"{subject}: could not be read: the source returned 403" in omitted(report)
     assert "it could remove immutable tags" in omitted(report)

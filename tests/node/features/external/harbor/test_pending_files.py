@@ -212,7 +212,7 @@ async def test_a_late_file_does_not_replace_a_rule_that_a_user_created(terminal:
     harbor.project("team", storage=2**30)
     await terminal.run(command(harbor))
 
-    await terminal.node.admin.apply(document("Quota", "harbor-team", {"repositories": ["ours/**"], "max_bytes": 1}))
+    await terminal.node.admin.apply(document("Quota", "team", {"max_bytes": 1}))
     await require_refusal(terminal, "harbor.yaml")
 
 

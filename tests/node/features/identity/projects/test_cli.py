@@ -122,7 +122,7 @@ async def test_forgotten_project_option_is_suggested(team: Team) -> None:
         ("{kind: TagRule, name: v, spec: {immutable: [v*]}}", "required, unless the document names a project"),
         ("{kind: TagRule, name: v, spec: {project: pay}}", "outside the spec"),
         ("{kind: TagRule, project: pya, name: v, spec: {immutable: [v*]}}", "you do not maintain the project pya"),
-        ("{kind: Quota, name: pay, spec: {repositories: [pay/**]}}", "only an administrator can change"),
+        ("{kind: Quota, name: pay, spec: {max_tags: 9}}", "only an administrator can change"),
     ],
 )
 async def test_refused_document_gets_advice_that_a_maintainer_can_follow(team: Team, source: str, advice: str) -> None:
@@ -218,7 +218,7 @@ async def test_two_teams_manage_robots_with_the_same_name(team: Team) -> None:
 @pytest.mark.parametrize("has_rule", [False, True])
 async def test_export_applies_without_a_change(team: Team, user: str, option: str, has_rule: bool) -> None:
     await team.run("carol", "robot create ci --project pay --role writer")
-    await team.node.admin.apply(document("Quota", "all", {"repositories": ["**"], "max_tags": 9}, owner="platform"))
+    await team.node.admin.apply(document("Quota", "pay", {"max_tags": 9}, owner="platform"))
     if has_rule:
         hook = document("Webhook", "hook", {"url": "https://example.com/", "authorization": "x"}, project="pay")
         await team.node.admin.apply(document("TagRule", "releases", {"immutable": ["*"]}, project="pay"), hook)

@@ -80,7 +80,7 @@ PROD = {"repositories": ["prod/**"]}
         (f"stage/b:v1@sha256:{'0' * 64} prod/b", None, 409, "stage/b:v1 points to"),
         ("stage/b:v1 prod/b:old", ("TagRule", PROD | {"immutable": ["*"]}), 409, "prod/b:old is immutable"),
         ("stage/b:v1 prod/b:x", ("TagRule", PROD | {"allow": ["v*"]}), 409, 'allows only "v*"'),
-        ("stage/b:v1 prod/b", ("Quota", PROD | {"max_tags": 2}), 409, "needs at least 2 tags more"),
+        ("stage/b:v1 prod/b", ("Quota", {"max_tags": 2}), 409, "needs at least 2 tags more"),
         (
             "stage/b:v1 prod/b",
             ("ResidencyRule", {"repositories": ["stage/b"], "denied_regions": ["us"]}),
@@ -95,7 +95,7 @@ async def test_one_problem_refuses_everything_also_in_a_dry_run(
     for repository, tag in (("stage/a", "v1"), ("stage/b", "v1"), ("prod/b", "old")):
         await api.node.push_image(repository, tag, repository)
     if resource:
-        await api.apply(document(resource[0], "rule", resource[1]))
+        await api.apply(document(resource[0], "prod", resource[1]))
     for dry_run in (True, False):
         (text,) = problems(await promote(api, "stage/a:v1 prod/a", second, dry_run=dry_run), status).values()
         assert message in text
@@ -106,11 +106,11 @@ async def test_dry_run_predicts_the_usage_exactly(api: ManagedNode) -> None:
     for name in "ab":
         await api.node.push_image(f"stage/{name}", "v1", name)
     await api.node.push_image("prod/old", "v1", "a")
-    await api.apply(document("Quota", "stage", {"repositories": ["stage/**"]}))
+    await api.apply(document("Quota", "stage", {"max_tags": 9}))
     size_bytes = (await api.items("/quotas"))[0]["size_bytes"]
     request = ("stage/a:v1 prod/a", "stage/b:v1 prod/b", "stage/b:v1 prod/c")
     for limit, status in ((size_bytes - 1, 409), (size_bytes, 200)):
-        await api.apply(document("Quota", "prod", PROD | {"max_bytes": limit}))
+        await api.apply(document("Quota", "prod", {"max_bytes": limit}))
         assert [(await promote(api, *request, dry_run=each)).status_code for each in (True, False)] == [status] * 2
 
 
@@ -121,7 +121,7 @@ async def test_dry_run_predicts_the_usage_exactly(api: ManagedNode) -> None:
         ("ResidencyRule", {"repositories": ["other"], "denied_regions": ["us"]}, 200),
         ("ResidencyRule", {"repositories": ["stage/**"], "denied_regions": ["us"]}, 409),
         ("DurabilityRule", PROD | {"copies": 2, "wait_on_push": True}, 503),
-        ("Quota", PROD | {"max_tags": 0}, 409),
+        ("Quota", {"max_tags": 0}, 409),
         ("AdmissionPolicy", {"repositories": ["other"], "expression": "false"}, 200),
         ("AdmissionPolicy", {"repositories": ["stage/**"], "expression": "false"}, 403),
         ("AdmissionPolicy", PROD | {"expression": "false"}, 403),
@@ -134,7 +134,7 @@ async def test_rule_that_is_added_after_the_preview_applies(
 
     async def apply_first(command: Command) -> CommandResult:
         if isinstance(command, PromoteImages):
-            await api.apply(document(kind, "late", spec))
+            await api.apply(document(kind, "prod", spec))
         return await propose(command)
 
     monkeypatch.setattr(api.services.proposer, "propose", apply_first)

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import json
 import re
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from chaos.harness.images import digest_of
 from consensus.state.apply import history as restores
 from consensus.state.apply.repositories import deletion as batches
 from consensus.state.commands.events import TrimEvents
@@ -23,32 +21,14 @@ from tests.support.management import Json, document, problems
 from tests.support.terminal import terminal as terminal
 
 AT_OLD = {"repositories": ["pay/app"]}
-AT_NEW = {"repositories": ["pay/api"]}
-BLOCKING = {"blocked_digests": ["sha256:" + "b" * 64]}
-EXCEPTION = {"vulnerabilities": ["CVE-1"], "owner": "us", "reason": "none", "expires": "2999-01-01T00:00:00Z"}
-# The user who may not rename pay/app to pay/api, the rule, and a part of the error.
-REFUSALS: list[tuple[str, str, Json, str]] = [
-    ("root", "TagRule", {"repositories": ["pay/**"], "immutable": ["*"]}, "pay/app:v1 is immutable"),
-    ("root", "TagRule", AT_OLD | {"immutable": ["*"], "allow_delete": True}, "would no longer apply"),
-    ("root", "TagRule", AT_NEW | {"deny": ["v1"]}, "pay/api:v1 is not allowed"),
-    ("root", "Quota", AT_NEW | {"max_bytes": 1}, "quota rule exceeded"),
-    ("root", "ResidencyRule", AT_OLD | {"allowed_regions": ["eu"]}, "a residency rule keeps"),
-    ("root", "AdmissionPolicy", AT_OLD | BLOCKING, "AdmissionPolicy rule would no longer apply"),
-    ("root", "AdmissionPolicy", AT_NEW | {"expression": "false"}, "is blocked by"),
-    ("root", "DurabilityRule", AT_OLD | {"copies": 2, "wait_on_push": True}, "would no longer apply"),
-    ("root", "RoleBinding", AT_OLD | {"subjects": ["user:bob"], "role": "reader", "effect": "deny"}, "no longer apply"),
-    ("root", "Upstream", {"url": "https://example.com", "prefix": "pay"}, "cache of an upstream"),
-    ("carol", "Quota", AT_OLD, "Quota rule would no longer apply"),
-    ("carol", "RetentionPolicy", AT_OLD | {"keep_tags": ["*"]}, "would no longer apply"),
-    ("carol", "Mirror", AT_OLD | {"url": "https://example.com"}, "a resource of the kind Mirror"),
-    ("carol", "VulnerabilityException", AT_NEW | EXCEPTION, "could admit images"),
-    (
-        "carol",
-        "AdmissionPolicy",
-        {"repositories": ["**"], "expression": "image.repository != 'pay/app'"},
-        "could admit",
-    ),
-    ("carol", "RoleBinding", AT_NEW | {"subjects": ["user:carol"], "role": "signer"}, "gain the permission"),
+AT_NEW = {"repositories": ["shop/api"]}
+# A resource that forbids renaming pay/app to shop/api, and a part of the error.
+REFUSALS: list[tuple[str, Json, str]] = [
+    ("TagRule", AT_OLD | {"immutable": ["*"]}, "pay/app:v1 is immutable"),
+    ("TagRule", AT_NEW | {"deny": ["v1"]}, "shop/api:v1 is not allowed"),
+    ("Quota", {"max_bytes": 1}, "quota of project shop exceeded"),
+    ("ResidencyRule", AT_OLD | {"allowed_regions": ["eu"]}, "a residency rule keeps"),
+    ("Upstream", {"url": "https://example.com", "prefix": "pay"}, "cache of an upstream"),
 ]
 
 
@@ -61,38 +41,40 @@ async def undo(team: Team, output: str, code: int = 0) -> str:
 
 
 @pytest.mark.e2e
-async def test_rename_escapes_no_rule(team: Team) -> None:
+async def test_rename_obeys_tag_rules_quotas_and_residency(team: Team) -> None:
     admin = team.node.admin
     await push(team.node, "pay/app")
-    await admin.apply(document("Role", "signer", {"actions": ["pull-unverified"]}))
-    for user, kind, spec, message in REFUSALS:
-        await admin.apply(document(kind, "rule", spec))
-        for dry_run in (True, False):
-            fields = {"target": "pay/api", "dry_run": dry_run}
-            response = await team.node.call(team.users[user], "POST", "/repository-renames/pay/app", **fields)
-            assert response.status_code in (403, 409), (kind, response.text)
-            assert message in response.text
-        (await admin.client.delete(f"/resources/{kind}/rule")).raise_for_status()
+    for kind, spec, message in REFUSALS:
+        await admin.apply(document(kind, "shop", spec))
+        for option in ("--dry-run", ""):
+            assert message in await team.run("root", f"repo rename pay/app shop/api {option}", code=1)
+        (await admin.client.delete(f"/resources/{kind}/shop")).raise_for_status()
+    assert "renamed pay/app to shop/api" in await team.run("root", "repo rename pay/app shop/api")
 
-    await push(team.node, "pay/web")
-    assert "already exists" in await team.run("carol", "repo rename pay/app pay/web", code=1)
+
+async def test_only_administrators_rename_and_only_to_a_name_without_content(team: Team) -> None:
+    for name in ("pay/app", "pay/web"):
+        await push(team.node, name)
+    assert "meridian image promote" in await team.run("carol", "repo rename pay/app pay/api", code=1)
     assert "reserved" in await team.run("root", "repo rename pay/app meridian/advisories", code=1)
-    assert "lacks the permission push" in await team.run("carol", "repo rename pay/app other/app", code=1)
-    await admin.apply(
-        document("DurabilityRule", "rule", {"repositories": ["pay/safe"], "copies": 2, "wait_on_push": True})
-    )
-    response = await admin.client.post("/repository-renames/pay/app", json={"target": "pay/safe"})
-    assert "durability rule" in problems(response, 503)[""]
-    assert "renamed pay/app to pay/api" in await team.run("carol", "repo rename pay/app pay/api")
+    assert "already exists" in await team.run("root", "repo rename pay/app pay/web", code=1)
+    await team.run("carol", "repo delete pay/web --yes")
+    assert "can be restored" in await team.run("root", "repo rename pay/app pay/web", code=1)
+
+    await team.run("root", "repo rename pay/app pay/api")
+    await team.run("root", "repo rename pay/api pay/app")
 
 
 async def test_rule_that_arrives_after_the_checks_stops_the_rename(team: Team, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def add_rule(*_: Any) -> None:
-        await team.node.admin.apply(document("AdmissionPolicy", "late", AT_OLD | BLOCKING, project="pay"))
+    commit = rename._commit
+
+    async def add_rule_and_commit(*arguments: Any) -> bool:
+        await team.node.admin.apply(document("TagRule", "late", {"immutable": ["*"]}, project="pay"))
+        return await commit(*arguments)
 
     await push(team.node, "pay/app")
-    monkeypatch.setattr(rename, "_wait_for_copies", add_rule)
-    assert "AdmissionPolicy pay/late" in await team.run("root", "repo rename pay/app pay/api", code=1)
+    monkeypatch.setattr(rename, "_commit", add_rule_and_commit)
+    assert "TagRule pay/late" in await team.run("root", "repo rename pay/app pay/api", code=1)
 
 
 async def test_history_moves_to_another_project_without_naming_the_first(team: Team) -> None:
@@ -122,7 +104,7 @@ async def test_retention_run_can_be_undone_after_a_rename(team: Team) -> None:
         await admin.node.push_image("pay/app", tag, tag)
     await admin.apply(document("RetentionPolicy", "last", {"keep_last": 1}, project="pay"))
     run = await admin.post("/retention/runs", confirm=True)
-    await team.run("carol", "repo rename pay/app pay/api")
+    await team.run("root", "repo rename pay/app pay/api")
     await admin.post("/retention/undo", run=run["id"])
     assert await tags_of(team, "pay/api") == ["v1", "v2"]
 
@@ -209,51 +191,6 @@ async def test_restore_reports_that_the_first_events_of_the_deletion_are_trimmed
     assert deletion.PARTLY_EXPIRED in await team.run("carol", "repo restore pay/app", code=1)
 
 
-async def test_move_to_another_project_has_the_limits_of_a_writer(team: Team, monkeypatch: pytest.MonkeyPatch) -> None:
-    admin = team.node.admin
-    await admin.post("/projects", name="shop", maintainers=["user:bob"])
-    await admin.apply(document("RoleBinding", "guest", {"subjects": ["user:carol"], "role": "writer"}, project="shop"))
-    for name in ("pay/app", "shop/old"):
-        await push(team.node, name)
-    await team.run("bob", "repo delete shop/old --yes")
-    assert "needs the permissions pull and delete" in await team.run("carol", "repo rename pay/app shop/old", code=1)
-    assert "the former shop/old" in await team.run("root", "repo rename pay/app shop/old --dry-run")
-
-    await admin.apply(document("Quota", "small", {"repositories": ["shop/small"], "max_bytes": 5000}))
-    blob = bytes(20_000)
-    await admin.node.client.post("/v2/pay/app/blobs/uploads/", params={"digest": digest_of(blob)}, content=blob)
-    assert "without a manifest" in await team.run("carol", "repo rename pay/app shop/small", code=1)
-
-    monkeypatch.setattr(rename, "MAX_DELEGATED_ROWS", 1)
-    assert "Ask an administrator" in await team.run("carol", "repo rename pay/app shop/app", code=1)
-    await team.run("carol", "repo rename pay/app pay/api")
-    await team.run("root", "repo rename pay/api shop/app")
-
-
-async def test_limits_of_a_writer_hold_for_content_that_arrives_after_the_checks(
-    team: Team, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    async def use_the_new_name(*_: Any) -> None:
-        await push(team.node, "shop/old")
-        await admin.post("/repository-deletions/shop/old")
-
-    async def grow(*_: Any) -> None:
-        for tag in "abcde":
-            await admin.node.push_image("pay/app", tag, tag)
-
-    admin = team.node.admin
-    await admin.post("/projects", name="shop", maintainers=["user:bob"])
-    await admin.apply(document("RoleBinding", "guest", {"subjects": ["user:carol"], "role": "writer"}, project="shop"))
-    await push(team.node, "pay/app")
-    monkeypatch.setattr(rename, "_wait_for_copies", use_the_new_name)
-    assert "needs the permissions pull and delete" in await team.run("carol", "repo rename pay/app shop/old", code=1)
-
-    monkeypatch.setattr(rename, "_wait_for_copies", grow)
-    monkeypatch.setattr(rename, "MAX_DELEGATED_ROWS", 10)
-    await team.run("carol", "repo rename pay/app shop/app --dry-run")
-    assert "Ask an administrator" in await team.run("carol", "repo rename pay/app shop/app", code=1)
-
-
 async def test_tags_are_deleted_and_restored_together(team: Team) -> None:
     for name in ("pay/app", "pay/web", "pay/fixed", "other/app"):
         await push(team.node, name)
@@ -283,37 +220,6 @@ async def test_deleting_and_restoring_does_not_admit_an_image(
         await team.run("carol", "repo delete pay/old --yes")
         await team.run("carol", "repo restore pay/old")
     assert "expression is false" in await team.run("carol", "image check pay/old:v1", code=1)
-
-
-async def test_a_rename_does_not_gain_the_vex_statements_about_a_name(team: Team) -> None:
-    await push(team.node, "pay/old")
-    statement = {"vulnerability": "CVE-2030-1", "status": "not_affected", "products": ["pkg:oci/cleared"]}
-    vex = json.dumps({"@context": "https://openvex.dev/ns", "statements": [statement]})
-    await team.node.admin.apply(document("VexSource", "vendor", {"repositories": ["**"], "document": vex}))
-
-    await team.run("carol", "repo rename pay/old pay/new")
-    assert "could admit images" in await team.run("carol", "repo rename pay/new pay/cleared", code=1)
-    await team.run("root", "repo rename pay/new pay/cleared")
-
-
-@pytest.mark.e2e
-@pytest.mark.parametrize(
-    ("status", "product", "code"),
-    [
-        ("not_affected", "pkg:docker/old/app", 0),
-        ("affected", "pkg:docker/old/app", 1),
-        ("not_affected", "pkg:oci/app?repository_url=registry.example/pay/new/app", 1),
-        ("not_affected", "pkg:docker/new/app?tag=v1", 0),
-    ],
-)
-async def test_vex_statements_prevent_only_a_rename_that_could_clear_findings(
-    team: Team, status: str, product: str, code: int
-) -> None:
-    await push(team.node, "pay/old/app")
-    statement = {"vulnerability": "CVE-2030-1", "status": status, "products": [product]}
-    vex = json.dumps({"@context": "https://openvex.dev/ns", "statements": [statement]})
-    await team.node.admin.apply(document("VexSource", "vendor", {"repositories": ["**"], "document": vex}))
-    await team.run("carol", "repo rename pay/old/app pay/new/app", code=code)
 
 
 async def test_index_is_listed_deleted_and_restored_as_one_image(team: Team) -> None:

@@ -17,7 +17,7 @@ pytestmark = pytest.mark.e2e
 MAX_BYTES = 10_000
 LAYERS = [noise(9000, number) for number in range(DELETED_QUOTA_FACTOR * MAX_BYTES // 9000 + 1)]
 NEW_LAYER = noise(8000)
-QUOTAS = {"team": quota("team/**", max_bytes=MAX_BYTES), "team/**": settings(default_quota={"max_bytes": MAX_BYTES})}
+QUOTAS = {"team": quota(max_bytes=MAX_BYTES), "default": settings(default_quota={"max_bytes": MAX_BYTES})}
 
 
 async def push_and_delete_images(api: ManagedNode) -> None:
@@ -44,15 +44,15 @@ async def test_loop_of_push_and_delete_is_bounded(api: ManagedNode, name: str, d
     await (push_and_delete_images if deletes_images else upload_and_delete_blobs)(api)
 
     response = await upload(api, "team/new", NEW_LAYER)
-    assert refusal(response) == ("bytes", name)
+    assert refusal(response) == ("bytes", "team")
     assert "rollback window (14" in message(response)
     assert "raise max_bytes" in message(response)
-    assert refusal(await api.node.client.post("/v2/team/app/blobs/uploads/")) == ("bytes", name)
+    assert refusal(await api.node.client.post("/v2/team/app/blobs/uploads/")) == ("bytes", "team")
     (status,) = await api.items("/quotas")
     assert status["deleted_bytes"] > status["max_deleted_bytes"] == DELETED_QUOTA_FACTOR * MAX_BYTES
 
     assert (await push(api, "other/app", "v1", NEW_LAYER)).status_code == 201
-    await api.apply(quota("team/**", max_bytes=2 * MAX_BYTES))
+    await api.apply(quota(max_bytes=2 * MAX_BYTES))
     assert (await push(api, "team/new", "v1", NEW_LAYER)).status_code == 201
 
 

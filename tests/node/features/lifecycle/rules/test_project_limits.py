@@ -39,11 +39,11 @@ async def put_index(api: ManagedNode, repository: str, content: bytes) -> httpx.
 
 
 async def project_status(api: ManagedNode, project: str) -> Json:
-    return next(item for item in await api.items("/quotas", project=project) if item["name"] == f"{project}/**")
+    return next(item for item in await api.items("/quotas", project=project) if item["name"] == project)
 
 
 async def test_promoted_annotations_count_in_each_repository(api: ManagedNode) -> None:
-    await api.apply(quota("team/**", max_bytes=2 * MIB, max_tags=1))
+    await api.apply(quota(max_bytes=2 * MIB, max_tags=1))
     content = referrer(MIB)
     assert (await put_index(api, "team/app", content)).status_code == 201
 
@@ -60,17 +60,17 @@ async def test_promoted_annotations_count_in_each_repository(api: ManagedNode) -
 async def test_deleted_manifests_count_as_metadata_and_can_always_be_deleted(api: ManagedNode) -> None:
     first, second = referrer(10_000), referrer(10_001)
     assert (await put_index(api, "team/app", first)).status_code == 201
-    await api.apply(quota("team/**", max_metadata_bytes=0))
+    await api.apply(quota(max_metadata_bytes=0))
     assert (await api.node.client.delete(f"/v2/team/app/manifests/{digest_of(first)}")).status_code == 202
 
-    await api.apply(quota("team/**", max_metadata_bytes=30_000))
+    await api.apply(quota(max_metadata_bytes=30_000))
     assert refusal(await put_index(api, "team/app", second)) == ("metadata", "team")
     assert (await put_index(api, "team/app", first)).status_code == 201
 
 
 async def test_uploads_and_mounts_create_repositories_and_empty_ones_do_not_count(api: ManagedNode) -> None:
     await api.node.push_blob("base/app", b"layer")
-    await api.apply(quota("team/**", max_repositories=1))
+    await api.apply(quota(max_repositories=1))
     mount = {"mount": digest_of(b"layer"), "from": "base/app"}
     assert (await api.node.client.post("/v2/team/a/blobs/uploads/", params=mount)).status_code == 201
 
@@ -94,11 +94,11 @@ async def test_built_in_limit_stops_one_project_and_can_be_raised(
     monkeypatch.setattr(project_limits, "BUILT_IN_METADATA_BYTES", 30_000)
     assert (await put_index(api, "team/a", referrer(10_000))).status_code == 201
     response = await put_index(api, "team/b", referrer(10_000))
-    assert refusal(response) == ("metadata", "team/**")
-    assert "raise max_metadata_bytes in a Quota for team/**" in response.text
+    assert refusal(response) == ("metadata", "team")
+    assert "raise max_metadata_bytes in a Quota named team" in response.text
     assert (await put_index(api, "other/a", referrer(10_000))).status_code == 201
 
-    await api.apply(quota("team/**", max_metadata_bytes=MIB))
+    await api.apply(quota(max_metadata_bytes=MIB))
     assert (await put_index(api, "team/b", referrer(10_000))).status_code == 201
 
 
@@ -117,23 +117,23 @@ async def test_new_first_segments_share_one_limit_until_they_are_projects(
 async def test_default_quota_applies_to_each_project_and_counts_earlier_content(api: ManagedNode) -> None:
     assert (await push(api, "team/app", "v1", noise(6000))).status_code == 201
     await api.apply(settings(default_quota={"max_bytes": "10KiB"}))
-    assert refusal(await push(api, "team/other", "v1", noise(6001))) == ("bytes", "team/**")
-    assert refusal(await push(api, "team", "v1", noise(6001))) == ("bytes", "team/**")
+    assert refusal(await push(api, "team/other", "v1", noise(6001))) == ("bytes", "team")
+    assert refusal(await push(api, "team", "v1", noise(6001))) == ("bytes", "team")
     assert (await push(api, "other/app", "v1", noise(6001))).status_code == 201
     assert (await promote(api, "other/app:v1", "team/app:v2")).status_code == 409
-    assert [item["name"] for item in await api.items("/quotas")] == ["other/**", "team/**"]
+    assert [item["name"] for item in await api.items("/quotas")] == ["other", "team"]
     assert (await project_status(api, "team"))["max_bytes"] == 10_240
     reported = api.services.state.read_local(controller._statuses_to_report)
-    assert {status.name for status in reported if status.max_bytes} == {"other/**", "team/**"}
+    assert {status.name for status in reported if status.max_bytes} == {"other", "team"}
 
 
 @pytest.mark.parametrize("has_own_quota", [False, True])
 async def test_metrics_show_the_built_in_limits_of_the_fullest_projects(
     api: ManagedNode, monkeypatch: pytest.MonkeyPatch, has_own_quota: bool
 ) -> None:
-    monkeypatch.setattr(controller, "MAX_REPORTED_PROJECTS", 2)
+    monkeypatch.setattr(controller, "MAX_REPORTED_PROJECTS", 1 if has_own_quota else 2)
     if has_own_quota:
-        await api.apply(quota("team/**", max_tags=5))
+        await api.apply(quota(max_tags=5))
     for repository in ("small/app", "team/a", "team/b"):
         await push(api, repository, "v1")
     assert (await put_index(api, "wordy/app", referrer(200_000))).status_code == 201
@@ -143,25 +143,20 @@ async def test_metrics_show_the_built_in_limits_of_the_fullest_projects(
         return {sample.labels["quota"]: sample.value for sample in samples if not math.isnan(sample.value)}
 
     controller._report(api.services.state.read_local(controller._statuses_to_report))
-    assert reported(metrics.QUOTA_LIMIT_REPOSITORIES) == {"team/**": 10_000, "wordy/**": 10_000}
-    assert reported(metrics.QUOTA_USED_REPOSITORIES)["team/**"] == 2
-    limits = {"team/**": 2**30, "wordy/**": 2**30, "creator of wordy/**": 2**32}
+    assert reported(metrics.QUOTA_LIMIT_REPOSITORIES) == {"team": 10_000, "wordy": 10_000}
+    assert reported(metrics.QUOTA_USED_REPOSITORIES)["team"] == 2
+    limits = {"team": 2**30, "wordy": 2**30, "creator of wordy": 2**32}
     assert reported(metrics.QUOTA_LIMIT_METADATA_BYTES) == limits
     used = reported(metrics.QUOTA_USED_METADATA_BYTES)
-    assert used["creator of wordy/**"] > used["wordy/**"] > 400_000
+    assert used["creator of wordy"] > used["wordy"] > 400_000
     controller._report(())
     assert not reported(metrics.QUOTA_USED_METADATA_BYTES)
 
 
-@pytest.mark.parametrize(
-    ("pattern", "repository", "status"),
-    [("team/**", "team/app", 201), ("team/**", "team", 403), ("team/app", "team/app", 403), ("**", "team/app", 403)],
-)
-async def test_only_a_quota_of_the_whole_project_replaces_the_default(
-    api: ManagedNode, pattern: str, repository: str, status: int
-) -> None:
-    await api.apply(settings(default_quota={"max_tags": 0}), quota(pattern, max_tags=10))
-    assert (await push(api, repository, "v1")).status_code == status
+async def test_quota_replaces_the_default_only_in_its_project(api: ManagedNode) -> None:
+    await api.apply(settings(default_quota={"max_tags": 0}), quota(max_tags=2))
+    for repository, status in (("team/app", 201), ("team-b/app", 403), ("team", 201), ("team/a/b", 403)):
+        assert (await push(api, repository, "v1")).status_code == status
 
 
 async def test_default_quota_limits_unreferenced_blobs(api: ManagedNode) -> None:
@@ -199,5 +194,5 @@ async def test_lead_sees_the_limits_of_its_project_only(tmp_path: Path) -> None:
         lead = await project_with_lead(node, "team")
         await node.admin.apply(settings(default_quota={"max_tags": 5}))
         (status,) = (await node.call(lead, "GET", "/quotas", project="team")).json()["items"]
-        assert (status["name"], status["max_tags"], status["max_repositories"]) == ("team/**", 5, 10_000)
+        assert (status["name"], status["max_tags"], status["max_repositories"]) == ("team", 5, 10_000)
         assert (await node.call(lead, "GET", "/quotas", project="other")).status_code == 403

@@ -6,7 +6,6 @@ import math
 from collections.abc import AsyncIterator
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
 from unittest.mock import AsyncMock, Mock
 
 import httpx
@@ -23,14 +22,11 @@ from tests.support.access import secured_node
 from tests.support.console.client import Browser, Document
 from tests.support.content import noise
 from tests.support.gateway.node import image
-from tests.support.management import Json, ManagedNode, document, problems
+from tests.support.gateway.quotas import quota
+from tests.support.management import ManagedNode, document, problems
 
 LAYER = noise(10_000)
 UPLOADS = "/v2/team/app/blobs/uploads/"
-
-
-def quota(**spec: Any) -> Json:
-    return document("Quota", "team", {"repositories": ["team/**"], **spec})
 
 
 async def push(api: ManagedNode, repository: str, tag: str, *layers: bytes) -> httpx.Response:
@@ -133,7 +129,7 @@ async def test_rollback_reports_the_quota(api: ManagedNode) -> None:
     digest = await api.node.push_image("team/app", "v1")
     await api.apply(quota(max_tags=1))
     response = await api.client.post("/rollbacks", json={"repositories": "team/app", "tags": "v2", "to": digest})
-    assert "quota team exceeded: the usage is 1 tag, the limit is 1 tag" in problems(response, 409)[""]
+    assert "quota of project team exceeded: the usage is 1 tag, the limit is 1 tag" in problems(response, 409)[""]
 
 
 async def test_usage_in_the_api_the_console_and_the_metrics(api: ManagedNode) -> None:
@@ -142,17 +138,27 @@ async def test_usage_in_the_api_the_console_and_the_metrics(api: ManagedNode) ->
     (status,) = await api.items("/quotas")
     assert [status[name] for name in ("size_bytes", "saved_bytes", "tags")] == [used_bytes, used_bytes, 2]
     assert "Full" in Document(await Browser(api, "http://localhost").get("/ui/policies/quotas")).text
-    controller._report(api.node.state_reader.read_local(lambda txn: [*quota_statuses(txn)]))
+    controller._report(api.node.state_reader.read_local(lambda txn: [*quota_statuses(txn, ["team"])]))
     gauge = QUOTA_LIMIT_BYTES.labels("team")._value
     assert gauge.get() == used_bytes
     controller._report(())
     assert math.isnan(gauge.get())
 
 
-async def test_user_sees_the_quotas_whose_repositories_it_can_all_pull(tmp_path: Path) -> None:
-    globs = {"a": ["team/**"], "b": ["team/app", "secret/**"], "c": ["**"], "d": ["team/app"]}
+async def test_member_sees_the_quota_of_its_project_only(tmp_path: Path) -> None:
     async with secured_node(tmp_path) as node:
-        await node.admin.apply(*(document("Quota", name, {"repositories": each}) for name, each in globs.items()))
+        await node.admin.apply(quota(max_tags=1), document("Quota", "secret", {"max_tags": 1}))
         response = await node.call(await node.robot("ci", "reader", "team/**"), "GET", "/quotas")
-        assert [each["name"] for each in response.json()["items"]] == ["a", "d"]
-        assert [each["name"] for each in await node.admin.items("/quotas", limit=1)] == [*globs]
+        assert [status["name"] for status in response.json()["items"]] == ["team"]
+        assert [status["name"] for status in await node.admin.items("/quotas", limit=1)] == ["secret", "team"]
+
+
+async def test_quota_does_not_silently_limit_nothing(api: ManagedNode) -> None:
+    await push(api, "pushed/app", "v1")
+    await api.apply(document("Project", "empty"))
+    quotas = [document("Quota", name, {"max_tags": 5}) for name in ("pushed", "empty", "new", "typo")]
+    (warning,) = (await api.apply(document("Project", "new"), *quotas))["warnings"]
+    assert "there is no project typo" in warning
+
+    for invalid in (quota(), document("Quota", "team..a", {"max_tags": 5})):
+        assert (await api.try_apply(invalid)).status_code == 400

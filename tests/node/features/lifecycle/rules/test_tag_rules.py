@@ -102,18 +102,17 @@ async def test_rollback_preview_shows_violations(api: ManagedNode) -> None:
 
 
 async def test_rules_of_a_repository_and_of_a_tag(api: ManagedNode) -> None:
-    await api.apply(
-        immutable(allow_delete=True), NAMING, document("Quota", "q", {"repositories": ["**"], "max_tags": 5})
-    )
+    await api.apply(immutable(allow_delete=True), NAMING, document("Quota", "team", {"max_tags": 5}))
 
     async def applied(repository: str, tag: str = "") -> tuple[list[str], list[str]]:
         result = await api.get(f"/repositories/{repository}/rules", tag=tag)
         return [each["name"] for each in result["rules"]], result["forbidden"]
 
-    assert await applied("team/app") == (["names", "releases", "q"], [])
-    assert await applied("team/app", "v1.0.0") == (["names", "releases", "q"], ["move"])
-    assert await applied("team/app", "latest") == (["names", "q"], ["create", "move"])
-    assert await applied("team/app", f"sha256-{'0' * 64}.sig") == await applied("other") == (["q"], [])
+    assert await applied("team/app") == (["names", "releases", "team"], [])
+    assert await applied("team/app", "v1.0.0") == (["names", "releases", "team"], ["move"])
+    assert await applied("team/app", "latest") == (["names", "team"], ["create", "move"])
+    assert await applied("team/app", f"sha256-{'0' * 64}.sig") == (["team"], [])
+    assert await applied("other") == ([], [])
 
 
 async def test_console_lists_rules_and_marks_immutable_tags(api: ManagedNode) -> None:

@@ -253,7 +253,7 @@ async def test_failed_scan_is_repeated_when_the_limits_change(node: ScanningNode
 
 async def test_full_quota_only_omits_the_sbom(node: ScanningNode) -> None:
     await node.push("team/app", IMAGE, "v1")
-    await node.api.apply(document("Quota", "team", {"repositories": ["team/**"], "max_bytes": 1}))
+    await node.api.apply(document("Quota", "team", {"max_bytes": 1}))
     report = await node.scan("team/app", "v1")
     assert (report["status"], report["sboms"]) == ("completed", [])
     await node.advise(*RECORDS)

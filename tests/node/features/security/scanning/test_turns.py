@@ -67,7 +67,7 @@ async def test_no_more_results_are_stored_far_above_the_limit_on_metadata(
 ) -> None:
     async with scanning_node(tmp_path, monkeypatch) as node:
         await node.push("team/app", python_image(flask="1.0"), "v1")
-        await node.api.apply(document("Quota", "team", {"repositories": ["team/**"], "max_metadata_bytes": 100}))
+        await node.api.apply(document("Quota", "team", {"max_metadata_bytes": 100}))
         await node.api.post("/scans/team/app", reference="v1")
         await until(lambda: not node.api.services.state.read_local(has_jobs))
         assert node.api.services.state.read_local(lambda txn: txn.unobserved_rows("SELECT 1 FROM job_results")) == []

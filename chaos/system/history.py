@@ -97,6 +97,7 @@ class Event(msgspec.Struct, frozen=True, omit_defaults=True):
     digest: str = ""
     resource: str = ""
     detail: str = ""
+    other_repository: str = ""
 
 
 class FaultPeriod(msgspec.Struct):

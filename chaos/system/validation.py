@@ -24,8 +24,6 @@ from chaos.system import scenario
 from chaos.system.history import Call, Event, SystemHistory
 from chaos.system.model import Model, State, apply_call
 
-_RENAMED_TO = "renamed to "
-
 
 class Replay:
     """The states through which the events lead. A position is an index into `states`.
@@ -97,8 +95,8 @@ def _apply_events(state: State, events: Sequence[Event], call: Call | None) -> S
     for event in events:
         if event.tag:
             state = state.with_tag(event.repository, event.tag, event.digest if event.type == "tag.set" else "")
-        elif event.detail.startswith(_RENAMED_TO):
-            state = state.renamed(event.repository, event.detail.removeprefix(_RENAMED_TO))
+        elif event.type == "repository.renamed":  # The entry's second event reports the same rename under the new name.
+            return state.renamed(event.repository, event.other_repository)
         elif event.resource and call:
             state = state.with_rule(event.resource, call.value)
     return state

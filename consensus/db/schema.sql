@@ -457,6 +457,18 @@ CREATE INDEX resource_sections_by_deletion ON resource_sections (kind, deleted_i
 -- Events and webhooks
 -- =====================================================================================================================
 
+-- The renames whose events have not been trimmed. `cursor`, `entry` and `time_ms` are those of the first event.
+CREATE TABLE renames (
+  cursor INTEGER PRIMARY KEY,
+  entry INTEGER NOT NULL,
+  time_ms INTEGER NOT NULL,
+  old_name TEXT NOT NULL,
+  new_name TEXT NOT NULL
+) STRICT;
+
+CREATE INDEX renames_by_old_name ON renames (old_name);
+CREATE INDEX renames_by_new_name ON renames (new_name);
+
 -- See consensus.state.read.events. The first row is the anchor of the hash chain.
 CREATE TABLE events (
   cursor INTEGER PRIMARY KEY,
@@ -472,13 +484,13 @@ CREATE TABLE events (
   previous BLOB NOT NULL,
   resource TEXT NOT NULL,
   detail TEXT NOT NULL,
+  other_repository TEXT NOT NULL,
   hash BLOB NOT NULL
 ) STRICT;
 
-INSERT INTO events VALUES (0, 0, 0, '', '', '', '', '', '', x'', x'', '', '', zeroblob(32));
+INSERT INTO events VALUES (0, 0, 0, '', '', '', '', '', '', x'', x'', '', '', '', zeroblob(32));
 
 CREATE INDEX events_by_tag ON events (repository, tag) WHERE tag <> '';
-CREATE INDEX rename_events ON events (repository) WHERE type = 'repository.renamed';
 
 -- A repeated purge finds the blobs of the first one through its events.
 CREATE INDEX purge_events_by_digest ON events (digest) WHERE type IN ('blob.purged', 'manifest.purged');

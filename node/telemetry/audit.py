@@ -98,7 +98,8 @@ class AuditRecord(Schema, frozen=True, omit_defaults=True, gc=False):
     Attributes:
         member: The member that served the request.
         id: The unique id of a request.
-        cursor: The position of a change among the events. `previous`, `resource`, `index` and `hash` are the event's.
+        cursor: The position of a change among the events. `previous`, `resource`, `other_repository`, `index` and
+            `hash` are the event's.
     """
 
     time: Time
@@ -114,6 +115,7 @@ class AuditRecord(Schema, frozen=True, omit_defaults=True, gc=False):
     id: str = ""
     previous: str = ""
     resource: str = ""
+    other_repository: str = ""
     cursor: int = 0
     index: int = 0
     hash: str = ""

@@ -8,7 +8,7 @@ from consensus.state.commands.usage import DAY_MS
 from consensus.state.read.events import EVENT_COLUMNS, EventType, chain_hash
 
 _MAX_ADJUSTMENT_MS = 60_000  # See `event_time`. The state depends on this value, so it must never change.
-_INSERT = f"INSERT INTO events ({EVENT_COLUMNS}) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)"  # noqa: S608
+_INSERT = f"INSERT INTO events ({EVENT_COLUMNS}) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)"  # noqa: S608
 _ADD_TO_COUNT = (
     "INSERT INTO event_counts VALUES (?1, ?2, ?3, ?4)"
     " ON CONFLICT DO UPDATE SET events = events + ?3, last_ms = max(last_ms, ?4)"
@@ -26,7 +26,7 @@ def event_time(ctx: ApplyContext) -> int:
     return previous_ms if 0 < previous_ms - ctx.proposed_ms <= _MAX_ADJUSTMENT_MS else ctx.proposed_ms
 
 
-def record(
+def record(  # noqa: PLR0913
     ctx: ApplyContext,
     event_type: EventType,
     repository: object = "",
@@ -36,6 +36,7 @@ def record(
     previous: Digest | None = None,
     resource: str = "",
     detail: str = "",
+    other_repository: str = "",
 ) -> None:
     """Append an event for a change that the current command has made."""
     last_cursor, _, last_hash = last_event(ctx)
@@ -43,9 +44,9 @@ def record(
     time_ms = event_time(ctx)
     head = (cursor, ctx.index, time_ms, event_type.value, ctx.actor.name, ctx.actor.address, ctx.region)
     head_fields = (*head, str(repository), tag)
-    event_hash = chain_hash(last_hash, (*head_fields, digest or "", previous or "", resource, detail))
+    event_hash = chain_hash(last_hash, (*head_fields, digest or "", previous or "", resource, detail, other_repository))
     packed = (digest.packed if digest else b"", previous.packed if previous else b"")
-    ctx.write(_INSERT, *head_fields, *packed, resource, detail, event_hash)
+    ctx.write(_INSERT, *head_fields, *packed, resource, detail, other_repository, event_hash)
     ctx.last_event = LastEvent(cursor, time_ms, event_hash)
 
 

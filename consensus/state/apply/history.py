@@ -395,6 +395,7 @@ def trim_events(ctx: ApplyContext, command: TrimEvents) -> CommandResult:
     if resources.kind_mod_index(ctx, HISTORY_SETTINGS) != command.policy_version:
         return resources.conflict(ctx)
     ctx.write("DELETE FROM events WHERE cursor < min(?, (SELECT max(cursor) FROM events))", command.upto)
+    ctx.write("DELETE FROM renames WHERE cursor < (SELECT min(cursor) FROM events)")
     events.forget_trimmed(ctx)
     return ctx.done(ctx.index)
 

@@ -19,7 +19,7 @@ from consensus.state.apply.context import ApplyContext, StoredRepository, get_or
 from consensus.state.commands.base import CommandResult, ResultReason
 from consensus.state.commands.images import PromoteImages, Promotion
 from consensus.state.read import reachability
-from consensus.state.read.events import PROMOTED_FROM, EventType
+from consensus.state.read.events import EventType
 from consensus.state.read.rows import repository_id_of, select_in
 
 MAX_PROMOTED_ROWS = 20_000  # Manifests and their references in one promotion. More would delay all other writes.
@@ -172,21 +172,30 @@ def promote_images(ctx: ApplyContext, command: PromoteImages) -> CommandResult:
 
 def _write(ctx: ApplyContext, image: Promotion, plan: PromotionPlan) -> None:
     repository = get_or_create_repository(ctx, image.target)
-    detail = f"{PROMOTED_FROM}{image.source}"
+    target = StoredRepository(repository, image.target)
+    source = image.source.value
+    detail = f"promoted from {source}"
     for manifest in plan.manifests:
         links = [(repository, blob, ctx.index) for blob in manifest.blobs]
         ctx.write_many("INSERT OR IGNORE INTO links VALUES (?, ?, ?)", links)
         _, is_new = manifests.write_manifest(ctx, manifests.ManifestRows(repository, *manifest))
         if is_new:
-            events.record(ctx, EventType.MANIFEST_PUSHED, image.target, digest=manifest.digest, detail=detail)
+            events.record(
+                ctx,
+                EventType.MANIFEST_PUSHED,
+                image.target,
+                digest=manifest.digest,
+                detail=detail,
+                other_repository=source,
+            )
         else:
             manifests.record_repeated_push(ctx, repository, manifest.content, by_digest=False)
 
     for name, digest in plan.attachment_tags:  # These come first, so that a signature is there when `tag.set` is.
         (tag,) = tags.find_tags(ctx, repository, [name])
-        tags.write_tag(ctx, StoredRepository(repository, image.target), tag, tag.digest or digest, detail)
+        tags.write_tag(ctx, target, tag, tag.digest or digest, detail, other_repository=source)
     for tag in tags.find_tags(ctx, repository, image.tags):
-        tags.write_tag(ctx, StoredRepository(repository, image.target), tag, image.digest, detail)
+        tags.write_tag(ctx, target, tag, image.digest, detail, other_repository=source)
 
 
 class _Planner:

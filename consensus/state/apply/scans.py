@@ -111,4 +111,13 @@ def _record(ctx: ApplyContext, notices: Iterable[Notice]) -> None:
     for notice in notices:
         event_type = EventType(notice.type)
         repository = notice.repository or ""
-        events.record(ctx, event_type, repository, digest=notice.digest, resource=notice.resource, detail=notice.detail)
+        other_repository = str(notice.other_repository or "")
+        events.record(
+            ctx,
+            event_type,
+            repository,
+            digest=notice.digest,
+            resource=notice.resource,
+            detail=notice.detail,
+            other_repository=other_repository,
+        )

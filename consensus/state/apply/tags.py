@@ -96,13 +96,14 @@ def write_tag(
     target: Digest | None,
     detail: str = "",
     *,
+    other_repository: str = "",
     is_expiry: bool = False,
     is_exempt: bool = False,
 ) -> int:
     """Point a tag at a manifest of the repository, or delete it if `target` is None. Return the tag's mod index.
 
-    `detail` is recorded in the event. The former target counts as recently used, which delays its removal by retention
-    policies, unless the change `is_expiry`.
+    `detail` and `other_repository` are recorded in the event. The former target counts as recently used, which delays
+    its removal by retention policies, unless the change `is_expiry`.
 
     Raises:
         TagRuleBroken: a rule forbids the change, `ctx.enforces_tag_rules` is set, and `is_exempt` is not.
@@ -140,7 +141,14 @@ def write_tag(
     event_type = EventType.TAG_SET if target else EventType.TAG_DELETED
     detail = MIRRORED_DETAIL if ctx.actor.is_mirror else detail
     events.record(
-        ctx, event_type, repository.name, tag=tag.name, digest=target or tag.digest, previous=tag.digest, detail=detail
+        ctx,
+        event_type,
+        repository.name,
+        tag=tag.name,
+        digest=target or tag.digest,
+        previous=tag.digest,
+        detail=detail,
+        other_repository=other_repository,
     )
     return ctx.index
 

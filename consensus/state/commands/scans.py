@@ -69,6 +69,7 @@ class Notice(CommandItem, frozen=True):
     repository: RepositoryName | None = None
     digest: Digest | None = None
     resource: OptionalLabel = ""
+    other_repository: RepositoryName | None = None
 
 
 class AssignJobs(Command, frozen=True):

@@ -19,16 +19,16 @@ import msgspec
 from consensus.errors import CursorExpired, CursorUnknown
 from consensus.model import globs
 from consensus.model.names import Digest
-from consensus.state.read.repository_names import RENAMED_FROM, RENAMED_TO, name_periods
+from consensus.state.read.repository_names import name_periods
 from consensus.state.read.view import ReadTxn
 from consensus.system.clock import MAX_CLOCK_SKEW_MS
 
 MAX_SCANNED = 5000  # Rows examined for one filtered page, which takes a few milliseconds.
-PROMOTED_FROM = "promoted from "  # The detail of a promotion's events, before the name of its source.
 _NOTABLE_TYPES = ("tag.", "manifest.deleted", "vulnerability.", "activity.", "signature.rejected", "scan.failed")
 
 EVENT_COLUMNS = (
-    "cursor, entry, time_ms, type, actor, address, region, repository, tag, digest, previous, resource, detail, hash"
+    "cursor, entry, time_ms, type, actor, address, region, repository, tag, digest, previous, resource, detail,"
+    " other_repository, hash"
 )
 _RESOURCE_NAME = "substr(resource, instr(resource, '/') + 1)"
 # The project of an event's repository or resource, or "". This must be the expression of the index `events_by_project`.
@@ -88,6 +88,7 @@ class Event(NamedTuple):
 
     `entry` is the log index of the command. `digest` is what was pushed or deleted, or the new target of a tag.
     `previous` is the former target of a tag that was moved or deleted. `resource` is `<kind>/<name>`.
+    `other_repository` is a repository that `detail` names, such as the source of a promotion.
     """
 
     cursor: int
@@ -103,6 +104,7 @@ class Event(NamedTuple):
     previous: str
     resource: str
     detail: str
+    other_repository: str
     hash: bytes
 
 
@@ -359,12 +361,19 @@ def controller_cursor(txn: ReadTxn, controller: str) -> int | None:
     return rows[0][0] if rows else None
 
 
-def visible_detail(detail: str, is_visible: Callable[[str], bool]) -> str:
-    """Return an event's detail, without the other repository of a promotion or a rename if it is not visible."""
-    for prefix in (PROMOTED_FROM, RENAMED_FROM, RENAMED_TO):
-        if detail.startswith(prefix) and not is_visible(detail.removeprefix(prefix)):
-            return "promoted" if prefix == PROMOTED_FROM else f"{prefix}another repository"
-    return detail
+def redacted_detail(event_type: str, resource: str) -> str:
+    """Return the detail to show in place of an event's own to a caller who may not see its `other_repository`."""
+    if event_type == EventType.ACTIVITY_UNUSUAL:
+        _, _, principal = resource.partition("/")
+        return f"{principal} moved a release tag in a hidden repository"
+    return "renamed" if event_type == EventType.REPOSITORY_RENAMED else "promoted"
+
+
+def redact(event: Event, is_visible: Callable[[str], bool]) -> Event:
+    """Return an event that does not name its other repository, unless that one is visible."""
+    if not event.other_repository or is_visible(event.other_repository):
+        return event
+    return event._replace(detail=redacted_detail(event.type, event.resource), other_repository="")
 
 
 def _query_filters(filters: tuple[str, ...], is_visible: Callable[[str], bool] | None) -> tuple[str, ...]:

@@ -186,7 +186,7 @@ def test_retention_follows_the_log_across_a_rename(script: Script, removed: str,
     for tag in ("v1", "ci-9", "ci-1", "ci-2", "ci-3"):
         script.push(old, tag, tag)
     rename = script.call("rename", old, 200, value=new)
-    script.event("repository.renamed", address=rename.address, repository=old, detail=f"renamed to {new}")
+    script.event("repository.renamed", address=rename.address, repository=old, other_repository=new)
     script.event("tag.deleted", actor="system:retention", repository=new, tag=removed)
     assert script.anomalies == expected
 

@@ -284,11 +284,13 @@ def _check_tag_events(connection: sqlite3.Connection) -> None:
     Once events have been trimmed, a tag is known only from its first remaining event onwards.
     """
     (is_trimmed,) = connection.execute("SELECT min(cursor) > 0 FROM events").fetchone()
-    query = "SELECT type, repository, tag, digest, previous, detail FROM events ORDER BY cursor"
+    query = (
+        "SELECT type, repository, tag, digest, previous, old_name FROM events e"
+        " LEFT JOIN renames r ON r.cursor = e.cursor - 1 ORDER BY e.cursor"
+    )
     replayed: dict[tuple[str, str], bytes] = {}  # A deleted tag has an empty digest.
-    for event_type, repository, tag, digest, previous, detail in connection.execute(query):
-        if event_type == "repository.renamed" and detail.startswith("renamed from "):
-            old = detail.removeprefix("renamed from ")
+    for event_type, repository, tag, digest, previous, old in connection.execute(query):
+        if old:
             assert not any(target for (name, _), target in replayed.items() if name == repository), "tags were replaced"
             others = {key: target for key, target in replayed.items() if key[0] not in (old, repository)}
             replayed = others | {(repository, key[1]): target for key, target in replayed.items() if key[0] == old}

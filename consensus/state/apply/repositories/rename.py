@@ -22,7 +22,6 @@ from consensus.state.commands.base import CommandResult, ResultReason
 from consensus.state.commands.repositories import RenameRepository
 from consensus.state.commands.resources import ResourceWrite, WriteResources
 from consensus.state.read.events import EventType
-from consensus.state.read.repository_names import RENAMED_FROM, RENAMED_TO
 from consensus.state.read.rows import repository_id_of
 from consensus.state.read.rules.tag_rules import is_exempt
 from consensus.state.read.tombstones import NO_REPOSITORY, RENAME
@@ -125,8 +124,7 @@ def rename_repository(ctx: ApplyContext, command: RenameRepository) -> CommandRe
     for name in (old, new):
         tombstones.add(ctx, NO_REPOSITORY, RENAME, name)
     ctx.catalog_mod_index = ctx.index
-    events.record(ctx, EventType.REPOSITORY_RENAMED, old, detail=RENAMED_TO + new)
-    events.record(ctx, EventType.REPOSITORY_RENAMED, new, detail=RENAMED_FROM + old)
+    _record_rename(ctx, old, new)
 
     _swap_fences(ctx, moved, emptied)
     _move_pins(ctx, old, new)
@@ -145,6 +143,13 @@ def _is_outdated(ctx: ApplyContext, command: RenameRepository) -> bool:
     kinds = command.policy_kinds
     projects = [project_of(command.repository.value), project_of(command.target.value)]
     return bool(kinds) and resources.has_changed_for(ctx, kinds, projects, command.policy_version)
+
+
+def _record_rename(ctx: ApplyContext, old: str, new: str) -> None:
+    events.record(ctx, EventType.REPOSITORY_RENAMED, old, detail=f"renamed to {new}", other_repository=new)
+    first = events.last_event(ctx)
+    events.record(ctx, EventType.REPOSITORY_RENAMED, new, detail=f"renamed from {old}", other_repository=old)
+    ctx.write("INSERT INTO renames VALUES (?, ?, ?, ?, ?)", first.cursor, ctx.index, first.time_ms, old, new)
 
 
 def _swap_fences(ctx: ApplyContext, first: int, second: int) -> None:

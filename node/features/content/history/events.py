@@ -94,6 +94,7 @@ class EventRecord(Schema, frozen=True):
         previous: The former target of a tag that was moved or deleted.
         resource: The resource that changed, as `<kind>/<name>`.
         detail: Additional text, such as "rollback".
+        other_repository: A repository that `detail` names, such as the source of a promotion, if the caller may see it.
         hash: The SHA-256 that chains this event to the one before it.
     """
 
@@ -110,6 +111,7 @@ class EventRecord(Schema, frozen=True):
     previous: str
     resource: str
     detail: str
+    other_repository: str
     hash: str
 
 
@@ -198,7 +200,9 @@ def _to_history_record(caller: Caller, event: events.Event, repository: str) -> 
     record = _to_record(caller, event)
     if _is_visible(caller, event.repository):
         return record
-    return msgspec.structs.replace(record, repository=repository, actor="", region="", detail="before a rename")
+    return msgspec.structs.replace(
+        record, repository=repository, actor="", region="", detail="before a rename", other_repository=""
+    )
 
 
 async def _read_page(services: Services, query: EventQuery) -> EventPage:
@@ -301,17 +305,8 @@ def _encode_messages(page: EventPage) -> bytes:
     return b"".join(messages)
 
 
-def _visible_detail(caller: Caller, event: events.Event) -> str:
-    """Return an event's detail without the names of repositories that are hidden from the caller."""
-    if event.resource.startswith("release-moved/"):  # This report of unusual activity belongs to no repository.
-        _, _, image = event.detail.partition(" moved the release tag ")
-        repository, _, _ = image.partition(":")
-        if not _is_visible(caller, repository):
-            return f"{event.resource.removeprefix('release-moved/')} moved a release tag in a hidden repository"
-    return events.visible_detail(event.detail, partial(_is_visible, caller))
-
-
 def _to_record(caller: Caller, event: events.Event) -> EventRecord:
+    event = events.redact(event, partial(_is_visible, caller))
     may_audit = caller.allows(Action.AUDIT, event.repository or ALL_REPOSITORIES)
     return EventRecord(
         cursor=str(event.cursor),
@@ -326,6 +321,7 @@ def _to_record(caller: Caller, event: events.Event) -> EventRecord:
         digest=event.digest,
         previous=event.previous,
         resource=event.resource,
-        detail=_visible_detail(caller, event),
+        detail=event.detail,
+        other_repository=event.other_repository,
         hash=event.hash.hex() if may_audit else "",
     )

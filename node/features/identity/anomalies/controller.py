@@ -11,6 +11,7 @@ from typing import NamedTuple
 import msgspec
 
 from consensus.errors import DECODE_ERRORS
+from consensus.model.names import RepositoryName
 from consensus.state.commands.scans import Notice, RecordNotices
 from consensus.state.read.events import Event, anchor, latest_cursor, tag_history
 from consensus.state.read.view import ReadTxn
@@ -141,7 +142,8 @@ def _observe(detector: ActivityDetector, summaries: list[ActivitySummary], chang
 async def _record_alarm(context: ControllerContext, alarm: ActivityAlarm) -> None:
     resource = _printable(f"{alarm.signal}/{alarm.principal}")
     detail = _printable(alarm.reason)
-    notice = Notice("activity.unusual", detail[:1000], resource=resource[:255])
+    repository = RepositoryName(alarm.repository) if alarm.repository else None
+    notice = Notice("activity.unusual", detail[:1000], resource=resource[:255], other_repository=repository)
     await context.propose(RecordNotices((notice,)))
     UNUSUAL_ACTIVITY.labels(alarm.signal).inc()
 

@@ -33,6 +33,7 @@ class ActivityAlarm(NamedTuple):
     signal: str
     principal: str
     reason: str
+    repository: str | None = None  # The repository that the reason names.
 
 
 class _Report(NamedTuple):
@@ -141,7 +142,8 @@ class ActivityDetector:
         if not set_times_ms:
             age = f"at least {age}"
         text = f"moved the release tag {event.repository}:{event.tag}, which had pointed to {previous[:19]} for {age}"
-        return self._report("release-moved", event.actor, text, event.time_ms)
+        alarms = self._report("release-moved", event.actor, text, event.time_ms)
+        return [alarm._replace(repository=event.repository) for alarm in alarms]
 
     def _profile(self, principal: str, now_ms: int) -> PrincipalProfile:
         """Return the profile of a principal, which becomes the most recently used one."""

@@ -187,6 +187,7 @@ def _follows(previous: AuditRecord, event: AuditRecord) -> bool:
         time_ms = to_milliseconds(datetime.fromisoformat(event.time))
         head = (previous.cursor + 1, event.index, time_ms, event.type)
         origin = (event.principal, event.address, event.region)
-        subject = (event.repository, event.tag, event.digest, event.previous, event.resource, event.detail)
-        return chain_hash(bytes.fromhex(previous.hash), (*head, *origin, *subject)).hex() == event.hash
+        subject = (event.repository, event.tag, event.digest, event.previous, event.resource)
+        cause = (event.detail, event.other_repository)
+        return chain_hash(bytes.fromhex(previous.hash), (*head, *origin, *subject, *cause)).hex() == event.hash
     return False

@@ -57,6 +57,7 @@ class _RawEvent(NamedTuple):
     previous: bytes
     resource: bytes
     detail: bytes
+    other_repository: bytes
     hash: bytes
 
 
@@ -108,6 +109,7 @@ def _to_record(event: _RawEvent) -> AuditRecord:
         previous=_digest(event.previous),
         resource=_text(event.resource),
         detail=_text(event.detail),
+        other_repository=_text(event.other_repository),
         hash=event.hash.hex(),
     )
 

@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from consensus.errors import DECODE_ERRORS
 from consensus.model import globs
 from consensus.state.commands.base import MAX_TIME_MS, TimeMs
-from consensus.state.read.events import visible_detail
+from consensus.state.read.events import redacted_detail
 from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.access import ALL_REPOSITORIES, Action
@@ -169,11 +169,14 @@ async def list_audit_records(services: Services, query: AuditQuery) -> AuditPage
     for scan in scans.values():
         scan.records[:] = [scanned async for scanned in services.paced(scan.records) if is_listed(scanned.record)]
 
-    def may_see_source(repository: str) -> bool:
-        return may_see(repository) or services.caller.allows(Action.PULL, repository)
+    def redact(record: AuditRecord) -> AuditRecord:
+        other = record.other_repository
+        if not other or may_see(other) or services.caller.allows(Action.PULL, other):
+            return record
+        return replace(record, detail=redacted_detail(record.type, record.resource), other_repository="")
 
     oldest = _take_oldest(list(scans.values()), query.limit)
-    records = tuple(replace(record, detail=visible_detail(record.detail, may_see_source)) for record in oldest)
+    records = tuple(map(redact, oldest))
     return AuditPage(items=records, next=_next_cursor(cursor, scans), unreachable=unreachable)
 
 

@@ -213,6 +213,7 @@ def _test_event(services: Services, webhook: str) -> events.Event:
         previous="",
         resource=f"{WEBHOOK.name}/{webhook}",
         detail="",
+        other_repository="",
         hash=entropy.token_bytes(32),
     )
 

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 from consensus.errors import InvalidName
 from consensus.model.names import Digest, RepositoryName
 from consensus.model.projects import project_of
-from consensus.state.read.events import Event, EventType, visible_detail
+from consensus.state.read.events import Event, EventType, redact
 from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.auth.kinds import PROJECT
@@ -41,7 +41,7 @@ MAX_CHILDREN = 64  # This keeps a body below 32 KiB.
 _DIGEST = re.compile(r"sha256:[0-9a-f]{64}|sha512:[0-9a-f]{128}")
 _PLATFORM = re.compile(r"[A-Za-z0-9._/-]+")
 
-_FIELDS = ("actor", "region", "repository", "tag", "digest", "previous", "resource", "detail")
+_FIELDS = ("actor", "region", "repository", "tag", "digest", "previous", "resource", "detail", "other_repository")
 
 
 class _Image(NamedTuple):
@@ -85,7 +85,7 @@ def as_seen_by(project: str, event: Event) -> Event:
     """Return an event without the name of another project's repository, or unchanged for a cluster-wide webhook."""
     if not project:
         return event
-    return event._replace(detail=visible_detail(event.detail, lambda repository: project_of(repository) == project))
+    return redact(event, lambda repository: project_of(repository) == project)
 
 
 def registry_host(config: Config) -> str:

@@ -104,7 +104,9 @@ def test_reports_and_memory_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None
 
 def tag_event(day: float, digest: str, previous: str = "") -> Event:
     kind, time_ms = "tag.set" if digest else "tag.deleted", START + int(day * DAY_MS)
-    return Event(0, 0, time_ms, kind, "robot:ci", "", "eu", "app", "1.2.3", digest or previous, previous, "", "", b"")
+    return Event(
+        0, 0, time_ms, kind, "robot:ci", "", "eu", "app", "1.2.3", digest or previous, previous, "", "", "", b""
+    )
 
 
 @pytest.mark.parametrize(

@@ -90,7 +90,7 @@ async def test_history_moves_to_another_project_without_naming_the_first(team: T
     history = await team.json("bob", "tag history shop/app:v1")
     assert [(event["repository"], event["actor"]) for event in history["items"]] == [("shop/app", "")] * 2
     events = await team.node.call(team.users["bob"], "GET", "/events")
-    assert "renamed from another repository" in events.text
+    assert '"detail":"renamed"' in events.text
     assert "pay" not in events.text
     assert first in await team.run("bob", "tag rollback shop/app:v1 --json")
     assert "renamed to shop/app" in await team.run("carol", "tag list pay/app", code=1)

@@ -58,7 +58,7 @@ async def test_teams_gets_an_adaptive_card(api: ManagedNode, receiver: WebhookRe
 
 def test_text_in_an_event_is_not_markup_in_a_chat() -> None:
     markup = "<!channel> <https://evil.example|login> [login](https://evil.example)"
-    event = Event(1, 1, 0, "scan.failed", "", "", "", "team/app", "", "", "", "", markup, b"")
+    event = Event(1, 1, 0, "scan.failed", "", "", "", "team/app", "", "", "", "", markup, "", b"")
     notification = Notification(event, {"data": event._asdict()}, "registry.example.com", is_public=False)
 
     slack = FORMATS["slack"].body(notification)
@@ -71,7 +71,7 @@ def test_text_in_an_event_is_not_markup_in_a_chat() -> None:
 
 @pytest.mark.parametrize("name", ["slack", "teams"])
 def test_long_detail_fits_in_a_chat_message(name: FormatName) -> None:
-    event = Event(1, 1, 0, "scan.failed", "", "", "", "team/app", "", "", "", "", "&\x00\U0001f600" * 20_000, b"")
+    event = Event(1, 1, 0, "scan.failed", "", "", "", "team/app", "", "", "", "", "&\x00\U0001f600" * 20_000, "", b"")
     notification = Notification(event, {"data": event._asdict()}, "registry.example.com", is_public=False)
     assert len(json.dumps(FORMATS[name].body(notification))) < 20_000
 

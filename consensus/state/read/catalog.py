@@ -11,7 +11,7 @@ MAX_LISTED_TAGS = 20
 
 _REPOSITORIES = (
     "SELECT name, tags, manifests, size_bytes, created_ms, updated_ms FROM repositories WHERE name > ?"
-    " AND manifests > 0 ORDER BY name LIMIT ?"
+    " AND name < ? AND manifests > 0 ORDER BY name LIMIT ?"
 )
 TAG_SET_INDEX = "coalesce(t.set_index, t.mod_index)"  # The log index at which the row `t` of `tags` was set.
 _TAGS = (
@@ -87,9 +87,10 @@ class ListedManifest(NamedTuple):
     tags: str | None
 
 
-def repositories(txn: ReadTxn, after: str, limit: int) -> list[ListedRepository]:
-    """Return up to `limit` repositories that have manifests and whose names follow `after` in ASCII order."""
-    return [ListedRepository(*row) for row in txn.query(_REPOSITORIES, after, limit)]
+def repositories(txn: ReadTxn, after: str, limit: int, prefix: str = "") -> list[ListedRepository]:
+    """Return up to `limit` repositories that have manifests, and whose names extend `prefix` and follow `after`."""
+    rows = txn.query(_REPOSITORIES, max(after, prefix), f"{prefix}~", limit)
+    return [ListedRepository(*row) for row in rows]
 
 
 def repositories_with_manifests(txn: ReadTxn, prefix: str) -> list[ListedRepository]:

@@ -8,6 +8,7 @@ from functools import partial
 from msgspec.structs import replace
 
 from consensus.model.names import Digest, RepositoryName
+from consensus.model.projects import OptionalProject
 from consensus.model.tag_order import UNDATED
 from consensus.state.read import catalog
 from consensus.state.read.repository_names import successor
@@ -24,10 +25,11 @@ from node.telemetry.logs import timestamp
 
 
 class RepositoryQuery(ApiRequest, frozen=True):
-    """A request for a page of repositories."""
+    """A request for a page of repositories, or of those of one project."""
 
     after: NameCursor = ""
     limit: Limit = 100
+    project: OptionalProject = ""
 
 
 class TagQuery(ApiRequest, frozen=True):
@@ -117,9 +119,10 @@ async def list_repositories(services: Services, query: RepositoryQuery) -> Page[
     """List the repositories that the caller may list, sorted by name."""
     rows: list[catalog.ListedRepository] = []
     after = query.after
+    prefix = f"{query.project}/" if query.project else ""
     batch_size = query.limit + 1
     while True:
-        batch = await services.read(partial(catalog.repositories, after=after, limit=batch_size))
+        batch = await services.read(partial(catalog.repositories, after=after, limit=batch_size, prefix=prefix))
         rows += [row async for row in services.paced(batch) if services.caller.allows(Action.LIST, row.name)]
         if len(rows) > query.limit or len(batch) < batch_size:
             break

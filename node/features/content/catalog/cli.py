@@ -18,9 +18,10 @@ def repo() -> None:
 
 
 @repo.command("list")
+@click.option("--project", default="", help="List only the repositories of this project.")
 @pass_client
 @json_option
-def list_repositories(client: ApiClient, as_json: bool) -> None:
+def list_repositories(client: ApiClient, project: str, as_json: bool) -> None:
     """List repositories, sorted by name.
 
     SIZE counts each blob of a repository once, including blobs that await garbage collection.
@@ -28,9 +29,9 @@ def list_repositories(client: ApiClient, as_json: bool) -> None:
     \b
     Examples:
       meridian repo list
-      meridian repo list --server http://127.0.0.1:5101 --json
+      meridian repo list --project payments --json
     """
-    repositories = list(client.items(api.list_repositories, api.RepositoryQuery()))
+    repositories = list(client.items(api.list_repositories, api.RepositoryQuery(project=project)))
     if as_json:
         show_json({"repositories": [repository.name for repository in repositories], "items": repositories})
     else:

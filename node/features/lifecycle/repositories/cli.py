@@ -15,8 +15,8 @@ from consensus.state.commands.repositories import MAX_README_CHARACTERS
 from node.client.api import SLOW_TIMEOUT_SECONDS, ApiClient
 from node.client.connection import pass_client
 from node.client.options import can_ask, yes_option
-from node.client.output import json_option, printable, row_of, show_json, show_table
-from node.client.references import parse_image, parse_repositories, repository_of, split_reference
+from node.client.output import json_option, row_of, show_json, show_table
+from node.client.references import parse_image, parse_repositories, split_reference
 from node.features.content.catalog.api import ManifestQuery, list_manifests
 from node.features.content.catalog.images import describe_image
 from node.features.lifecycle.repositories import deletion, descriptions, rename, tags
@@ -26,28 +26,6 @@ from node.units import format_count
 
 _SHORT_DIGEST = re.compile(r"sha(256|512):[0-9a-f]{12}")
 _dry_run_option = click.option("--dry-run", is_flag=True, help="Show the consequences without making the change.")
-
-
-@click.command("show")
-@click.argument("repository")
-@pass_client
-@json_option
-def show(client: ApiClient, repository: str, as_json: bool) -> None:
-    """Show the description and the README of a repository.
-
-    \b
-    Example:
-      meridian repo show team/app
-    """
-    query = descriptions.DescriptionQuery(repository_of(client, repository).value)
-    result = client.call(descriptions.get_repository_description, query)
-    if as_json:
-        show_json(result)
-        return
-
-    text = f"{result.description or '(no description)'}\n\n{result.readme or '(no README)'}"
-    for line in text.expandtabs(4).splitlines():
-        click.echo(printable(line))
 
 
 @click.command("update")

@@ -14,7 +14,8 @@ from consensus.state.read.catalog import read_texts
 from consensus.state.read.view import ReadTxn
 from node.access import Action, Caller
 from node.errors import Conflict, InvalidRequest, NotFound, Problem, RuleViolated
-from node.features.content.catalog.api import require_present
+from node.features.content.catalog.api import RepositorySummary, repository_summary, require_present
+from node.features.content.catalog.queries import get_repository
 from node.management.operation import operation
 from node.management.services import Services
 from node.schemas.api import ApiRequest, Repository
@@ -37,7 +38,7 @@ class DescriptionUpdate(ApiRequest, frozen=True):
 
 
 class RepositoryDescription(Schema, frozen=True):
-    """The texts of a repository.
+    """The texts of a repository, and the amount of its content.
 
     Attributes:
         description: One line of plain text.
@@ -47,11 +48,12 @@ class RepositoryDescription(Schema, frozen=True):
     repository: str
     description: str
     readme: str
+    summary: RepositorySummary
 
 
 @operation("GET", "/repository-descriptions/{repository}", Action.PULL, NotFound)
 async def get_repository_description(services: Services, query: DescriptionQuery) -> RepositoryDescription:
-    """Get the description and the README of a repository."""
+    """Get the description, the README and the counts of a repository."""
     return await services.read(partial(_read, services.caller, query.repository))
 
 
@@ -79,9 +81,12 @@ async def set_repository_description(services: Services, update: DescriptionUpda
         repository=name,
         description=old.description if update.description is None else update.description,
         readme=old.readme if update.readme is None else update.readme,
+        summary=old.summary,
     )
 
 
 def _read(caller: Caller, name: str, txn: ReadTxn) -> RepositoryDescription:
     repository = require_present(txn, caller, name)
-    return RepositoryDescription(name, *txn.inspect(partial(read_texts, repository=repository)))
+    texts = txn.inspect(partial(read_texts, repository=repository))
+    summary = repository_summary(get_repository(txn, repository))
+    return RepositoryDescription(name, texts.description, texts.readme, summary)

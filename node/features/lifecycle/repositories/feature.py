@@ -26,7 +26,9 @@ _CLI = f"{__package__}.cli"
 
 FEATURE = Feature(
     commands=(
-        CliCommand("repo show", f"{_CLI}:show", "Show the description and the README of a repository."),
+        CliCommand(
+            "repo show", f"{__package__}.show:show_repository", "Show a repository with its rules, quota and README."
+        ),
         CliCommand("repo update", f"{_CLI}:update", "Set the description and the README of a repository."),
         CliCommand("repo rename", f"{_CLI}:rename_repository", "Rename a repository, together with its history."),
         CliCommand("repo delete", f"{_CLI}:delete_repository", "Delete a repository with all of its images."),

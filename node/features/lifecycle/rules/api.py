@@ -98,10 +98,12 @@ class RepositoryRules(Schema, frozen=True):
 
     Attributes:
         forbidden: The changes to the tag that the tag rules forbid. It is empty without a tag.
+        quota: The limits and the usage of its project, or null if the caller may not pull all of the project.
     """
 
     rules: tuple[AppliedRule, ...]
     forbidden: tuple[TagChange, ...]
+    quota: QuotaStatus | None
 
 
 @operation("GET", "/quotas", Action.INSPECT, delegated=Action.PULL)
@@ -148,7 +150,12 @@ async def get_repository_rules(services: Services, query: RulesQuery) -> Reposit
     is_exempt = bool(attachment_subject(tag)) and "." in tag and not forbidden
     applied = () if is_exempt else tuple(_applied_rules(rules, repository, tag))
     quota = await services.read(partial(_applied_quota, repository))
-    return RepositoryRules(rules=(*applied, *quota), forbidden=forbidden)
+
+    project = project_of(repository)
+    status = None
+    if services.caller.allows(Action.PULL, repositories_of(project)):
+        status = await services.read(lambda txn: next(quota_statuses(txn, [project])))
+    return RepositoryRules(rules=(*applied, *quota), forbidden=forbidden, quota=status)
 
 
 def quota_statuses(txn: ReadTxn, projects: Iterable[str]) -> Iterator[QuotaStatus]:

@@ -1,6 +1,6 @@
 """The declaration of the `rules` feature."""
 
-from node.features.declaration import CliCommand, Feature, ServerParts
+from node.features.declaration import Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
@@ -19,13 +19,4 @@ def _server_parts() -> ServerParts:
     )
 
 
-FEATURE = Feature(
-    commands=(
-        CliCommand(
-            "tag rules",
-            f"{__package__}.cli:show_rules",
-            "Show the tag rules and quotas that apply to a repository or a tag.",
-        ),
-    ),
-    server_parts=_server_parts,
-)
+FEATURE = Feature(server_parts=_server_parts)

@@ -86,7 +86,9 @@ async def test_history_moves_to_another_project_without_naming_the_first(team: T
     assert "Anyone can pull" in await team.run("root", "repo rename pay/app shop/app --dry-run")
     await team.run("root", "repo rename pay/app shop/app")
 
-    assert await team.run("bob", "repo show shop/app") == "Payments\n\n# Use\\x1b[2J\n"
+    shown = await team.run("bob", "repo show shop/app")
+    assert "Payments\n" in shown
+    assert shown.endswith("\n\n# Use\\x1b[2J\n")
     history = await team.json("bob", "tag history shop/app:v1")
     assert [(event["repository"], event["actor"]) for event in history["items"]] == [("shop/app", "")] * 2
     events = await team.node.call(team.users["bob"], "GET", "/events")
@@ -96,6 +98,21 @@ async def test_history_moves_to_another_project_without_naming_the_first(team: T
     assert "renamed to shop/app" in await team.run("carol", "tag list pay/app", code=1)
     await admin.client.put("/projects/shop", json={"public": False})
     assert "it was renamed." in await team.run("carol", "tag list pay/app", code=1)
+
+
+async def test_show_and_list_repositories_of_a_project(team: Team) -> None:
+    for name in ("pay-eu/app", "pay/app", "pay2/app"):
+        await push(team.node, name)
+    assert (await team.json("root", "repo list --project pay"))["repositories"] == ["pay/app"]
+    assert "not found" in await team.run("carol", "repo show pay/new", code=1)
+
+    rule = document("TagRule", "releases", {"immutable": ["v*"], "deny": ["latest"]}, project="pay")
+    await team.node.admin.apply(rule, document("Quota", "pay", {"max_bytes": "10GiB"}))
+    shown = await team.run("carol", "repo show pay/app")
+    for expected in ("1 tag, 1 manifest", "of 10.0 GiB", "forbids moving and deleting v*", 'denies "latest"'):
+        assert expected in shown
+    assert (await team.json("carol", "repo show pay/app:v1"))["forbidden"] == ["move", "delete"]
+    assert "latest: create, move" in await team.run("carol", "repo show pay/new:latest")
 
 
 async def test_retention_run_can_be_undone_after_a_rename(team: Team) -> None:

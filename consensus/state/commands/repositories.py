@@ -23,6 +23,7 @@ class RenameRepository(Command, frozen=True):
     Attributes:
         checked_index: The log index up to which the proposer has checked the tags. Apply checks the newer ones.
         policy_kinds, policy_version: The kinds on which the proposer relied, and their highest mod index.
+        rescanned_kinds: The kinds to mark as changed in the new project, so that their controllers examine it again.
     """
 
     cost = COSTLY
@@ -34,6 +35,7 @@ class RenameRepository(Command, frozen=True):
     checked_index: Index = 0
     policy_kinds: tuple[Label, ...] = ()
     policy_version: Index = 0
+    rescanned_kinds: tuple[Label, ...] = ()
 
     def charged_repositories(self) -> set[RepositoryName]:
         """Return the new name."""

@@ -216,7 +216,7 @@ def _write_repositories(log: LogWriter) -> None:
     log.propose(RestoreRepository(old, deletion, sparse=True))
     log.propose(DeleteRepository(new, log.id_of(new)))
     checks = (log.last_index, ("Quota",), log.version_of("Quota"))
-    rename = RenameRepository(old, log.id_of(old), new, *checks)
+    rename = RenameRepository(old, log.id_of(old), new, *checks, rescanned_kinds=("ReplicationRule",))
     log.propose(rename, ResultStatus.CONFLICT)
     log.propose(replace(rename, target=RepositoryName("new/unused")))
 

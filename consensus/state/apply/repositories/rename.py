@@ -12,7 +12,6 @@ from collections.abc import Iterable
 import msgspec
 from msgspec.structs import replace
 
-from consensus.model.policy import REPLICATION_KIND
 from consensus.model.projects import project_of
 from consensus.model.rules import PIN_KIND, PINS_BY_REPOSITORY, TagRules, Violation, automatic_pin_name
 from consensus.state.apply import events, quotas, resources, tombstones
@@ -29,8 +28,6 @@ from consensus.state.read.tombstones import NO_REPOSITORY, RENAME
 MAX_MOVED_ROWS = 200_000  # Rows whose usage moves to another project. All other writes wait for them.
 MAX_NEW_TAGS = 5000  # Tags that were set after the proposer's check. More are a conflict.
 
-# The controllers of these kinds examine a project's images again when its resources change.
-_RESCANNED_KINDS = (REPLICATION_KIND, "AdmissionPolicy")
 _NEW_TAGS = (
     "SELECT name, digest FROM tags INDEXED BY tags_by_mod_index CROSS JOIN contents ON id = content"
     " WHERE mod_index > ? AND repository = ? ORDER BY mod_index LIMIT ?"
@@ -129,7 +126,7 @@ def rename_repository(ctx: ApplyContext, command: RenameRepository) -> CommandRe
     _swap_fences(ctx, moved, emptied)
     _move_pins(ctx, old, new)
     ctx.write("UPDATE OR REPLACE jobs SET repository = ? WHERE repository = ?", new, old)
-    for kind in _RESCANNED_KINDS:
+    for kind in command.rescanned_kinds:
         resources.touch_section(ctx, kind, project_of(new))
     return ctx.done(ctx.index, created=True)
 

@@ -10,7 +10,7 @@ from functools import partial
 from typing import NamedTuple
 
 from consensus.model.names import RepositoryName
-from consensus.model.policy import RESIDENCY_KIND, ReplicationPolicy
+from consensus.model.policy import REPLICATION_KIND, RESIDENCY_KIND, ReplicationPolicy
 from consensus.model.projects import project_of
 from consensus.model.rules import TAG_RULE_KIND
 from consensus.state.apply.repositories.rename import (
@@ -30,6 +30,7 @@ from node.auth.principal import Principal
 from node.errors import Conflict, InvalidRequest, NotFound, Problem, RuleViolated, TooLarge
 from node.features.lifecycle.repositories import queries
 from node.features.lifecycle.repositories.conditions import RESERVED_PREFIX, require_removable
+from node.features.security.scanning.signatures import ADMISSION_KIND
 from node.management.operation import operation
 from node.management.reads import read_in_background
 from node.management.services import Services
@@ -123,6 +124,7 @@ def _plan(services: Services, old: RepositoryName, new: RepositoryName, txn: Rea
         checked_index=txn.applied,
         policy_kinds=_CHECKED_KINDS,
         policy_version=txn.kind_mod_index(*_CHECKED_KINDS),
+        rescanned_kinds=(REPLICATION_KIND, ADMISSION_KIND),
     )
     _check_tags(txn, command)
     _check_size(txn, command)

@@ -56,10 +56,8 @@ def replay(trace: Trace, detector: ActivityDetector) -> Iterator[tuple[int, Acti
         for record in records:
             if record.type.startswith("tag.") and RELEASE_TAG.fullmatch(record.tag):
                 origin = (record.principal, record.address, record.region)
-                subject = (record.repository, record.tag)
-                event = Event(
-                    0, 0, _time_ms(record), record.type, *origin, *subject, record.digest, record.previous, "", "", b""
-                )
+                subject = (record.repository, record.tag, record.digest, record.previous)
+                event = Event(0, 0, _time_ms(record), record.type, *origin, *subject, "", "", "", b"")
                 if record.type == "tag.set" and now_ms > START_MS:
                     alarms += detector.observe_tag(event, tags[subject][:TAG_EVENTS], 0)
                 tags[subject].insert(0, event)
@@ -75,7 +73,7 @@ def evaluate(trace: Trace, learning_ms: int = WEEK_MS) -> Evaluation:
     delays = dict[Attack, float | None].fromkeys(trace.attacks)
     false_alarms = []
     for time_ms, alarm in replay(trace, detector):
-        signal, principal, _ = alarm
+        signal, principal, *_ = alarm
         own = (attack for attack in trace.attacks if attack.principal == principal)
         attacks = [attack for attack in own if attack.start_ms <= time_ms <= attack.end_ms + 2 * INTERVAL_MS]
         if not attacks:
@@ -96,7 +94,7 @@ def format_results(results: Sequence[Evaluation]) -> str:
     false = Counter[str]()
     for result in results:
         attacks += result.delays.items()
-        false.update(signal for signal, _, _ in result.false_alarms)
+        false.update(alarm.signal for alarm in result.false_alarms)
     principal_days = sum(result.principal_days for result in results)
     days = sum(result.days for result in results)
     lines = ["| kind | plain attacks detected | subtle attacks detected | false alarms | per principal and day |"]

@@ -122,7 +122,7 @@ def test_statement_does_not_scan_an_unbounded_table(empty: sqlite3.Connection, s
         ("AND k.child = ?", "manifest_children_by_child (repository=? AND child=?)"),
         ("FROM manifest_children g", "SEARCH g USING PRIMARY KEY (content=? AND repository=?)"),
         ("k LEFT JOIN contents", "SEARCH k USING PRIMARY KEY (content=? AND repository=?)"),
-        ("AND manifests > 0", "repositories_with_manifests (name>?)"),
+        ("AND manifests > 0 ORDER BY", "repositories_with_manifests (name>?"),
         ("UPDATE quota_items", "quota_items USING PRIMARY KEY (quota=? AND item=?)"),
         ("DELETE FROM quota_items WHERE quota = ? AND item = ?", "quota_items USING PRIMARY KEY (quota=? AND item=?)"),
         ("SELECT quota FROM repositories WHERE id", "repositories USING INTEGER PRIMARY KEY (rowid=?)"),

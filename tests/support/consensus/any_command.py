@@ -187,6 +187,7 @@ NOTICES = short_tuples(
         st.none() | REPOSITORIES,
         st.none() | DIGESTS,
         OPTIONAL_LABELS,
+        st.none() | REPOSITORIES,
     )
 )
 INTENTS = st.sampled_from(["1" * 32, "2" * 32])
@@ -218,9 +219,7 @@ _FIELDS: dict[type[Command], tuple[st.SearchStrategy[Any], ...]] = {
         COUNTS,
         short_tuples(KINDS),
         COUNTS,
-        st.booleans(),
-        st.none() | COUNTS,
-        st.booleans(),
+        short_tuples(KINDS),
     ),
     DeleteRepository: (REPOSITORIES, IDS),
     RestoreRepository: (REPOSITORIES, IDS, st.booleans()),

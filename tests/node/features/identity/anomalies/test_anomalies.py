@@ -65,7 +65,7 @@ def test_unusual_activity_is_reported_once(new: ActivitySummary, signal: str, re
     assert not trained(normal).observe(new, START + DAY_MS)
     assert not trained(normal).observe(activity(pulls=39, deletes=149, denials=39), LATER)
     subject = trained(normal)
-    assert subject.observe(new, LATER) == [(signal, "robot:ci", f"robot:ci {reason}")]
+    assert subject.observe(new, LATER) == [(signal, "robot:ci", f"robot:ci {reason}", None)]
     assert not subject.observe(new, LATER + 1000)
     assert not subject.observe(new, LATER + 2 * DAY_MS)
 

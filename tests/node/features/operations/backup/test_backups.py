@@ -357,7 +357,7 @@ async def test_unsuitable_destinations_are_refused(registry: Registry) -> None:
 
 async def test_restore_keeps_quotas_and_treats_later_pulls_as_unknown(registry: Registry) -> None:
     registry.push("v1")
-    registry.node.put_resource("Quota", b'{"max_tags": 2}', "team")
+    registry.node.apply(WriteResources((ResourceWrite("Quota", "team", b'{"max_tags": 2}'),)))
     registry.push("v2")
     await registry.create()
     started_ms, restored = clock.wall_ms(), await registry.restore()

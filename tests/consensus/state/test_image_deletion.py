@@ -11,7 +11,8 @@ from consensus.state.apply import removal
 from consensus.state.commands.base import Command
 from consensus.state.commands.images import DeleteImage
 from consensus.state.commands.resources import WriteResources
-from tests.support.consensus.images import REPOSITORY, ImageNode, digest, manifest, resource
+from tests.support.consensus.images import ImageNode, digest, manifest, resource
+from tests.support.consensus.state_node import REPOSITORY
 
 DELETION = DeleteImage(REPOSITORY, digest("index"), (Tag("v1"),))
 

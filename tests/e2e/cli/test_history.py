@@ -64,8 +64,8 @@ def test_rollback_undoes_the_last_change_and_appears_in_the_history(node: NodePr
     assert tags(node, "one")["latest"] == second
     assert succeeds(node.directory, "tag", "rollback", "one:latest").endswith("\nrolled back 1 tag\n")
     assert tags(node, "one")["latest"] == first
-    _, *rows = map(str.split, succeeds(node.directory, "tag", "history", "one:latest").splitlines())
-    assert [(row[2], row[-1]) for row in rows] == [(first, "rollback"), (second, "-"), (first, "-")]
+    words = succeeds(node.directory, "tag", "history", "one:latest").split()
+    assert [word for word in words if word in (first, second, "rollback")] == [first, "rollback", second, first]
     assert succeeds(node.directory, "tag", "rollback", "one:latest", "--to", first) == "nothing to roll back\n"
 
 

@@ -274,6 +274,7 @@ def test_writes_do_not_wait_for_a_drained_region(regions: IsolatedRegions, role:
 
 def test_lease_status_lists_leader_and_holders(regions: IsolatedRegions) -> None:
     directory = regions.nodes[US].directory
+    eventually(lambda: meridian("node", "list", cwd=directory).returncode == 0)  # The leader may be new.
     response = meridian("node", "list", cwd=directory)
     assert response.returncode == 0, response.stdout + response.stderr
     leader = MEMBERS[regions.leader()]

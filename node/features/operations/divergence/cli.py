@@ -17,7 +17,7 @@ from consensus.system import clock
 from node.client.api import NOT_READY, SLOW_TIMEOUT_SECONDS, ApiClient
 from node.client.connection import open_client, pass_client, use_outbound_settings
 from node.client.options import Duration, config_option, find_config
-from node.client.output import json_option, row_of, show_json, show_table, warn
+from node.client.output import format_age, json_option, row_of, show_json, show_table, warn
 from node.config.addresses import reachable_address
 from node.config.loader import environment, load
 from node.config.schema import Config
@@ -149,7 +149,10 @@ def salvage(*, path: Path | None, source: Path | None, server: str | None, layou
 
 
 def _show_report(report: SalvageReport, layout: Path | None) -> None:
-    rows = [row_of(write, digest="" if "@" in write.name else write.digest) for write in report.writes]
+    rows = [
+        row_of(write, time=format_age(write.time), digest="" if "@" in write.name else write.digest)
+        for write in report.writes
+    ]
     show_table(["type", "name", "digest", "time", "actor", "detail"], rows)
     click.echo("repeat the writes other than pushes on the cluster, starting with revocations and rules")
     if layout is None:

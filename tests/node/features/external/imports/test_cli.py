@@ -110,7 +110,7 @@ async def test_catching_up(terminal: Terminal, command: str, address: str) -> No
 async def test_failures_do_not_stop_other_images(terminal: Terminal, command: str, proxy: FaultyProxy) -> None:
     proxy.fault, proxy.only = "corrupt", str(typed_digest(b"other:dev"))
     output = await terminal.run(f"{command} --repository other --repository absent", code=1)
-    assert f"other:dev  copying  the source has wrong content for the blob {proxy.only}" in output
+    assert f"other:dev copying the source has wrong content for the blob {proxy.only}" in " ".join(output.split())
     assert "verified" not in output
     assert "absent     listing  the source has no such repository" in output
     assert [*await tags(terminal, "other")] == ["v1"]

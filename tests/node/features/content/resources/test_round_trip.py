@@ -13,6 +13,40 @@ from tests.support.identity.team import team as team
 from tests.support.management import document
 from tests.support.terminal import terminal as terminal
 
+EVERYDAY_RESOURCES = """\
+kind: ReplicationRule
+project: payments
+name: releases
+spec: {tags: ["v[0-9]*"], regions: [ap], deadline: 5m}
+---
+kind: DurabilityRule
+project: payments
+name: two-regions
+spec: {copies: 2, wait_on_push: true}
+---
+kind: ResidencyRule
+name: not-us
+spec: {repositories: ["payments/**"], denied_regions: [us]}
+---
+kind: TagRule
+project: payments
+name: releases
+spec: {immutable: ["v*"], deny: [latest]}
+---
+kind: Quota
+name: payments
+spec: {max_bytes: 10GiB}
+---
+kind: RetentionPolicy
+project: payments
+name: ci-builds
+spec: {tags: ["ci-*"], keep_last: 10, keep_younger_than: 30d}
+---
+kind: ClusterSettings
+name: default
+spec: {default_copies: 2, history: {rollback_window: 14d}}
+"""
+
 
 def field_paths(spec: dict[str, Any]) -> set[str]:
     paths = set(spec)
@@ -48,3 +82,21 @@ async def test_nested_fields_that_were_omitted_are_not_added(team: Team) -> None
     await team.node.admin.apply(document("AdmissionPolicy", "strict", spec))
     assert (await team.json("root", "get AdmissionPolicy strict"))["spec"] == spec
     assert "deny_severity: critical" in " ".join((await team.run("carol", "project show pay")).split())
+
+
+async def test_everyday_resources_come_back_as_written(team: Team) -> None:
+    assert "`meridian project create payments`" in await team.run("root", "apply -f -", EVERYDAY_RESOURCES, code=1)
+    await team.run("root", "project create payments")
+    await team.run("root", "apply -f -", EVERYDAY_RESOURCES)
+
+    await team.terminal.log_in(team.users["root"])
+    exported = list(yaml.safe_load_all(await team.run("root", "export")))
+    for written in yaml.safe_load_all(EVERYDAY_RESOURCES):
+        name = written["name"]
+        if "project" in written:
+            name = f"payments/{name}"
+            written["spec"]["repositories"] = ["payments/**"]
+        assert written in exported
+
+        shown = await team.terminal.json(f"get {written['kind']} {name}")
+        assert shown["spec"] == written["spec"]

@@ -73,7 +73,7 @@ class AnomalySettings(ResourceSpec, frozen=True):
 
 
 class ClusterSettings(ResourceSpec, frozen=True, kw_only=True):
-    """The settings of the whole cluster.
+    """The settings of the whole cluster, such as the default copies and quota, scans, and the rollback window.
 
     A document must have every field that is set now, so that a change of one setting cannot reset another. `null`
     resets a field or a section to its default.

@@ -103,7 +103,7 @@ def test_parallel_pushes_never_exceed_a_quota(regions: IsolatedRegions, tmp_path
         (status,) = (each for each in node.api("/quotas").json()["items"] if each["name"] == "limited")
         assert (status["size_bytes"], status["tags"]) == (sum(sizes.values()), tags)
     server = f"--server=http://{regions.nodes[0].address}"
-    assert "size_bytes:" in succeeds(tmp_path, "get", "quotas", server)
+    assert "of 50.0 KiB" in succeeds(tmp_path, "get", "quotas", server)
     assert "allows 50.0 KiB" in succeeds(tmp_path, "repo", "show", "limited/app0:v1", server)
     series = 'meridian_quota_limit_bytes{quota="limited"} 51200'
     eventually(lambda: any(series in node.admin("/metrics").text for node in regions.nodes))

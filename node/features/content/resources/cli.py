@@ -15,6 +15,7 @@ import msgspec
 import yaml
 
 from consensus.model.projects import NO_PROJECT, PROJECT_KIND, qualified_name
+from consensus.model.rules import QUOTA_KIND
 from node.client.api import SLOW_TIMEOUT_SECONDS, ApiClient, ApiError
 from node.client.connection import pass_client
 from node.client.options import yes_option
@@ -323,8 +324,8 @@ def _split_reference(kind: str, name: str | None, project: str) -> tuple[str, st
         return match["kind"], project, None
 
     project, name = resolve_name(match["name"], project)
-    is_the_project = match["kind"].lower().removesuffix("s") == PROJECT_KIND.lower() and name == project
-    return match["kind"], NO_PROJECT if is_the_project else project, name
+    is_named_after_project = match["kind"].capitalize().removesuffix("s") in (PROJECT_KIND, QUOTA_KIND)
+    return match["kind"], NO_PROJECT if is_named_after_project and name == project else project, name
 
 
 def _find_kind(client: ApiClient, text: str) -> api.KindSummary:

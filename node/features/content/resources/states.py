@@ -61,19 +61,32 @@ def read_with_states(
 
 
 def describe_state(document: ResourceDocument) -> list[str]:
-    """Return one short text for each field of a state that has a value, unless the spec has the same field."""
+    """Return one short text for each field of a state that has a value, unless the spec has the same field.
+
+    A limit, such as `max_tags`, is shown together with the field that it limits.
+    """
+    state = document.state or {}
     fields = {}
-    for name, value in (document.state or {}).items():
+    for name, value in state.items():
         is_empty = value is False or value in (None, "", [])
-        if is_empty or name in _IDENTIFYING_FIELDS or document.spec.get(name) is not None:
+        is_shown_elsewhere = name in _IDENTIFYING_FIELDS or name in document.spec or name.startswith("max_")
+        if is_empty or is_shown_elsewhere:
             continue
-        if name.endswith("_bytes"):
-            fields[name] = format_size(value)
-        else:
-            fields[name] = format_age(value) if name.endswith("_since") else value
+
+        fields[name] = _readable(name, value)
+        limit = state.get("max_" + name.removeprefix("size_").removeprefix("used_"))
+        if limit is not None:
+            percent = f" ({100 * value // limit}%)" if limit else ""
+            fields[name] = f"{fields[name]} of {_readable(name, limit)}{percent}"
 
     summary = [fields.pop("state")] if "state" in fields else []
     return summary + describe_values(fields)
+
+
+def _readable(field_name: str, value: Any) -> Any:
+    if field_name.endswith("_bytes"):
+        return format_size(value)
+    return format_age(value) if field_name.endswith("_since") else value
 
 
 def _read_resources(client: ApiClient, kind: str, project: str, name: str | None) -> list[ResourceDocument]:

@@ -87,6 +87,8 @@ async def test_reader_sees_pins_and_quotas_without_access_to_resources(team: Tea
 
     (quota,) = await team.json("bob", "get quotas --project pay")
     assert quota["state"]["tags"] == 1
+    await team.node.admin.apply(document("Quota", "pay", {"max_tags": 4}))
+    assert "tags: 1 of 4 (25%)" in await team.run("bob", "get quota pay --project pay")
     assert "denied" in await team.run("bob", "get webhooks", code=1)
 
 

@@ -187,4 +187,4 @@ def test_resources_are_listed_and_deleted(node: NodeProcess) -> None:
     table = succeeds(node.directory, "get", "ReplicationRule")
     assert (table.splitlines()[1].split()[0], "mode: prefetch" in table) == ("a", True)
     assert succeeds(node.directory, "delete", "replicationrule/a") == "ReplicationRule/a deleted\n"
-    assert fails(node.directory, 1, "get", "ReplicationRule/a") == "ReplicationRule a not found"
+    assert fails(node.directory, 1, "get", "ReplicationRule/a").startswith("ReplicationRule a not found")

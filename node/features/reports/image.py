@@ -75,7 +75,7 @@ async def get_image_report(services: Services, query: ImageQuery) -> ImageReport
 
         indexes = parent_indexes(txn, txn.repository_id(repository), digest, MAX_INDEXES)
         pushed_in = queries.push_region(txn, repository, digest)
-        copies = _required_copies(txn, repository, current_settings(services.config, txn).default_copies)
+        copies = _required_copies(txn, repository, current_settings(txn).default_copies)
         reasons = {
             region.region: storage_reasons(region, placement.size_bytes, pushed_in, copies)
             for region in placement.regions

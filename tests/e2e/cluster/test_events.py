@@ -34,7 +34,19 @@ EVENTS = "/api/v1/events"
 STREAM = {"accept": "text/event-stream"}
 REGIONS = ("eu", "us", "ap")
 REPOSITORIES, TAGS = ("load/a", "load/b"), ("v1", "v2", "v3", "v4")
-TEXT_FIELDS = ("type", "actor", "address", "region", "repository", "tag", "digest", "previous", "resource", "detail")
+TEXT_FIELDS = (
+    "type",
+    "actor",
+    "address",
+    "region",
+    "repository",
+    "tag",
+    "digest",
+    "previous",
+    "resource",
+    "detail",
+    "other_repository",
+)
 OPERATIONS = ("push", "delete tag", "delete manifest", "rollback")
 RETRY_SECONDS = 0.05  # The pause before a client tries another region.
 

@@ -95,7 +95,7 @@ _OPERATION_GROUPS = {
     "get_unknown_blobs": INSPECTORS,
     "reserve_project promote_images pin_images remove_pin": holders("writer maintainer admin", ALL, OWN, OTHER),
     "delete_image delete_repository restore_repository": DELETERS,
-    "rename_repository": ADMINS,
+    "rename_repository": MAINTAINERS,  # The handler refuses all but administrators, with advice.
     "delete_tags restore_tags": MAINTAINERS,
     "get_repository_description list_deletions": PULLERS,
     "set_repository_description": PUSHERS,

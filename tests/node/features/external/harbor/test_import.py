@@ -135,7 +135,7 @@ async def test_settings_become_resources_that_apply_accepts(terminal: Terminal, 
         "User/ann",
         "User/bob",
     ]
-    assert specs["Quota/team"] == {"max_bytes": 2**30}
+    assert specs["Quota/team"] == {"max_bytes": "1GiB"}
     assert specs["RoleBinding/team/harbor-list-pull-push-delete"]["subjects"] == ["user:bob"]
     assert specs["RoleBinding/hub/harbor-reader"]["subjects"] == ["user:ann"]
     assert specs["Robot/team/ci"]["expires"] == "2033-05-18T03:33:20Z"

@@ -121,7 +121,19 @@ async def test_tampering_with_an_export_is_named(api: ManagedNode, tmp_path: Pat
     def edited(cursor: int, /, **fields: object) -> list[str]:
         return [header, *lines[:cursor], json.dumps(json.loads(lines[cursor]) | fields), *lines[cursor + 1 :]]
 
-    fields = ("type", "principal", "address", "region", "repository", "tag", "digest", "previous", "resource", "detail")
+    fields = (
+        "type",
+        "principal",
+        "address",
+        "region",
+        "repository",
+        "tag",
+        "digest",
+        "previous",
+        "resource",
+        "detail",
+        "other_repository",
+    )
     cases = [(edited(3, **{name: "x"}), "event 3 was altered") for name in (*fields, "time", "hash")]
     cases += [
         (edited(3, index=99), "event 3 was altered"),

@@ -43,7 +43,18 @@ async def test_body_is_a_cloud_event(api: ManagedNode, receiver: WebhookReceiver
     body = request.event
     assert body.pop("source").startswith("/meridian/clusters/")
     assert body["data"].pop("image")["size_bytes"] == 2
-    fields = ("cursor", "actor", "region", "repository", "tag", "digest", "previous", "resource", "detail")
+    fields = (
+        "cursor",
+        "actor",
+        "region",
+        "repository",
+        "tag",
+        "digest",
+        "previous",
+        "resource",
+        "detail",
+        "other_repository",
+    )
     assert body == {
         "specversion": "1.0",
         "id": f"{event['cursor']}-{event['hash'][:12]}",

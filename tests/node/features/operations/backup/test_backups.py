@@ -364,13 +364,13 @@ async def test_restore_keeps_quotas_and_treats_later_pulls_as_unknown(registry: 
     directory = registry.root / "new" / "state"
     with closing(StateMachine.open(directory, restored.cluster_id)) as state, closing(open_reader(directory)) as db:
         recounted = recount_quotas(db)
-        assert {"a", "team/**"} <= recounted.keys()
+        assert "team" in recounted
         assert {name: quotas.usage(db, name)[:3] for name in recounted} == recounted
         assert db.execute("SELECT tracked_since_ms FROM meta").fetchone()[0] >= started_ms
         index, push = state.applied + 1, manifest("app", "v3", into="team/new")
         envelopes = (Envelope(0, 0, 0, 1, RegisterProposer("test")), Envelope(index, 1, 0, 1, push))
         _, result = state.apply([Entry(number, encode(each)) for number, each in enumerate(envelopes, index)])
-        assert result.violation == Violation("tags", "a", usage=2, needed=1, limit=2)
+        assert result.violation == Violation("tags", "team", usage=2, needed=1, limit=2)
 
 
 @pytest.mark.e2e

@@ -289,7 +289,7 @@ class TooManyDeletedBlobs(RuleViolated):
             f"Quota {self.violation.rule} has no room for new blobs: its deleted images and blobs still take "
             f"{format_size(self.violation.usage)}, and the limit for those is {format_size(self.violation.limit)}. "
             "The space of an image returns when garbage collection erases it, which is the rollback window "
-            f"({format_duration(self.rollback_window_seconds)}) plus gc_grace_seconds after its deletion. Deleting "
+            f"({format_duration(self.rollback_window_seconds)}) plus gc_grace after its deletion. Deleting "
             "more images does not help. An administrator can raise max_bytes, shorten history.rollback_window in "
             "ClusterSettings, or erase deleted images with `meridian image purge`."
         )

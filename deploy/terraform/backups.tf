@@ -12,7 +12,7 @@ locals {
     bucket_arn = aws_s3_bucket.backups[0].arn
     spec = {
       destination = local.backup_destinations[0]
-      interval    = "${var.backups.interval_hours}h"
+      interval    = var.backups.interval_hours % 24 == 0 ? "${var.backups.interval_hours / 24}d" : "${var.backups.interval_hours}h" # As `meridian get` prints it.
       keep        = var.backups.keep
       region      = var.backups.region
     }

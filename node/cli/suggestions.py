@@ -85,7 +85,8 @@ def suggest(words: Sequence[str], paths: Sequence[str]) -> str | None:
 
     `words` are the arguments without the options, and `paths` are all commands and groups, such as "tag list".
     """
-    first, second, *_ = (*map(str.lower, words), "")
+    first = words[0].lower()
+    second = words[1].lower() if len(words) > 1 else ""
     if _synonyms(first) and first not in paths:  # kubectl puts the verb first.
         advice = _for_noun_and_verb(second, first, paths) if second else None
         return advice or _from_table(first) or _for_kind("KIND", first)

@@ -152,7 +152,7 @@ def import_images(
     referrers, and no digest changes. Run the command again to resume it or to catch up: it copies only what Meridian
     lacks. It ends by verifying the digests, and exits with code 1 if any image failed.
 
-    `meridian image import` is short for `meridian image import`. Its counterpart is `meridian image export`.
+    The counterpart of this command is `meridian image export`.
 
     The source's password comes from standard input or $MERIDIAN_SOURCE_PASSWORD. Without --source-username, the login
     of `docker login` is used, or your AWS credentials for Amazon ECR. If the source has no catalog, name each

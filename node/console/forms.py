@@ -44,7 +44,8 @@ def spec_from(fields: Sequence[FormField], form: Form, current: Mapping[str, Any
     for field in fields:
         value = _read(field, f"{key}.{field.name}", form, current.get(field.name))
         is_default = field.name not in current and _is_default(field, value)
-        if value is None or is_default:
+        was_null = field.name in current and current[field.name] is None
+        if (value is None and not was_null) or is_default:
             spec.pop(field.name, None)
         else:
             spec[field.name] = value

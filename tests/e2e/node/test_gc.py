@@ -158,7 +158,7 @@ async def test_restored_log_is_detected_before_the_first_round(tmp_path: Path) -
     async with store_with_log(tmp_path) as fixture:
         await fixture.push(b"content")
         checkpoint_file = tmp_path / "gc-checkpoint"
-        checkpoint_file.write_text(f"{fixture.views.applied() + 1}\n")
+        checkpoint_file.write_text(f"{fixture.views.applied() + 2}\n")  # `collecting` writes one entry.
         async with fixture.collecting(24 * 3600) as rounds:
             await until(lambda: log_replaced_ms(fixture.store))
             assert not rounds()
@@ -171,7 +171,7 @@ async def test_restored_log_keeps_blobs_already_in_the_bucket(s3_server: Seaweed
     async with store_with_log(tmp_path, bucket=bucket) as fixture:
         (before,) = await fixture.push(b"before")
         await fixture.log.propose(DeleteBlob(APP, before))
-        checkpoint = str(fixture.views.applied() + 1)
+        checkpoint = str(fixture.views.applied() + 2)  # `collecting` writes one entry.
         await fixture.store.write_gc_checkpoint(checkpoint)
         await asyncio.sleep(2)  # S3 timestamps have a resolution of one second.
 

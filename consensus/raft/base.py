@@ -13,12 +13,7 @@ import msgspec
 
 from consensus.model.members import Member, Membership, histories_conflict
 from consensus.raft.identity import Position, RaftIdentity
-from consensus.raft.messages import (
-    Alive,
-    HelloMessage,
-    Join,
-    RaftMessage,
-)
+from consensus.raft.messages import Alive, HelloMessage, Join, RaftMessage
 from consensus.raft.pysyncobj_pin import Node, RaftRole, SyncObjAdapter, now
 from consensus.raft.storage import RaftStorage
 from consensus.system import clock

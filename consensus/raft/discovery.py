@@ -17,12 +17,7 @@ import msgspec
 from consensus.errors import MemberHalted
 from consensus.model.members import MAX_MEMBERS, Member
 from consensus.raft.base import RaftBase
-from consensus.raft.messages import (
-    Alive,
-    Hello,
-    HelloMessage,
-    Join,
-)
+from consensus.raft.messages import Alive, Hello, HelloMessage, Join
 from consensus.raft.pysyncobj_pin import Node, now
 from consensus.version import MAX_CLUSTER_VERSION
 

@@ -25,14 +25,7 @@ from __future__ import annotations
 from typing import Any
 
 from consensus.raft.base import RaftBase
-from consensus.raft.messages import (
-    PreVote,
-    PreVoteGranted,
-    RaftMessage,
-    RequestVote,
-    TimeoutNow,
-    Vote,
-)
+from consensus.raft.messages import PreVote, PreVoteGranted, RaftMessage, RequestVote, TimeoutNow, Vote
 from consensus.raft.pysyncobj_pin import Node, now
 from consensus.transport.port import Message
 

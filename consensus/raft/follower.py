@@ -12,10 +12,7 @@ from typing import Any
 from consensus.errors import LogFull, MemberHalted
 from consensus.model.members import Membership, has_two_leaders_in_a_term
 from consensus.raft.base import RaftBase
-from consensus.raft.messages import (
-    AppendEntries,
-    StaleTerm,
-)
+from consensus.raft.messages import AppendEntries, StaleTerm
 from consensus.raft.pysyncobj_pin import Node, RaftRole, now
 from consensus.transport.port import Message
 

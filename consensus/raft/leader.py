@@ -15,9 +15,7 @@ from msgspec.structs import replace
 from consensus.log.port import LeaderProof
 from consensus.model.members import MAX_TERMS, Membership, TermStart
 from consensus.raft.base import RaftBase
-from consensus.raft.messages import (
-    AppendResponse,
-)
+from consensus.raft.messages import AppendResponse
 from consensus.raft.pysyncobj_pin import Node, RaftRole, now
 from consensus.raft.storage import MEMBERSHIP, NO_OP, RaftEntry
 

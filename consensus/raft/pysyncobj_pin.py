@@ -25,9 +25,7 @@ from pysyncobj.node import Node
 from pysyncobj.transport import Transport
 from pysyncobj.version import VERSION
 
-from consensus.raft.messages import (
-    RaftMessage,
-)
+from consensus.raft.messages import RaftMessage
 from consensus.raft.storage import RaftStorage
 from consensus.system import clock
 from consensus.transport.port import Message

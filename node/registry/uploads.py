@@ -42,15 +42,7 @@ from node.registry.upload_retries import (
     yield_if_stalled,
 )
 from node.storage.base import require_not_erased
-from replication.stores import (
-    BlobStore,
-    StoreError,
-    Upload,
-    UploadBusy,
-    UploadNotFound,
-    UploadStore,
-    owner_of,
-)
+from replication.stores import BlobStore, StoreError, Upload, UploadBusy, UploadNotFound, UploadStore, owner_of
 
 LOCK_WAIT_SECONDS = 5.0  # Long enough for a stalled request to release the upload.
 FINISH_WAIT_SECONDS = 30.0  # A repeated final request may also have to wait for the first one to commit the blob.

@@ -19,13 +19,7 @@ from consensus.raft.core import _HANDLERS, RaftCore
 from consensus.raft.election import Election
 from consensus.raft.follower import Follower
 from consensus.raft.leader import Leader
-from consensus.raft.messages import (
-    AppendEntries,
-    AppendResponse,
-    PreVote,
-    RequestVote,
-    Vote,
-)
+from consensus.raft.messages import AppendEntries, AppendResponse, PreVote, RequestVote, Vote
 from consensus.raft.node import RaftNode
 from consensus.raft.pysyncobj_pin import Node, now
 from consensus.raft.storage import RaftStorage

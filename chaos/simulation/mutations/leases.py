@@ -39,9 +39,7 @@ from consensus.raft.base import RaftBase
 from consensus.raft.election import Election
 from consensus.raft.follower import Follower
 from consensus.raft.leader import Leader
-from consensus.raft.messages import (
-    RaftMessage,
-)
+from consensus.raft.messages import RaftMessage
 from consensus.raft.pysyncobj_pin import Node, now
 from consensus.state.machine import StateMachine
 from consensus.state.read.view import ReadTxn

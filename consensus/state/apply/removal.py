@@ -13,12 +13,7 @@ from msgspec.structs import replace
 
 from consensus.model.names import Digest, RepositoryName, Tag
 from consensus.model.projects import project_of
-from consensus.model.rules import (
-    PINS,
-    RETENTION_KIND,
-    attachment_subject,
-    pinned_until_ms,
-)
+from consensus.model.rules import PINS, RETENTION_KIND, attachment_subject, pinned_until_ms
 from consensus.state.apply import events, gc, manifests, resources, tags, tombstones
 from consensus.state.apply.context import (
     ApplyContext,

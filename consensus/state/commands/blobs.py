@@ -9,17 +9,7 @@ from msgspec import Meta
 from consensus.errors import InvalidCommand
 from consensus.model.names import Digest, RepositoryName
 from consensus.model.parts import valid_part_digests
-from consensus.state.commands.base import (
-    CHEAP,
-    COSTLY,
-    Command,
-    CommandItem,
-    Cost,
-    Index,
-    Limit,
-    Store,
-    TimeMs,
-)
+from consensus.state.commands.base import CHEAP, COSTLY, Command, CommandItem, Cost, Index, Limit, Store, TimeMs
 
 MAX_BLOB_BYTES = 2**50
 

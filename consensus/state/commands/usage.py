@@ -8,15 +8,7 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
-from consensus.state.commands.base import (
-    COSTLY,
-    Command,
-    Index,
-    Label,
-    Limit,
-    OptionalLabel,
-    TimeMs,
-)
+from consensus.state.commands.base import COSTLY, Command, Index, Label, Limit, OptionalLabel, TimeMs
 
 DAY_MS = 86_400_000
 MAX_AMOUNT = 2**53  # Amounts stop here, so that their sums cannot overflow.

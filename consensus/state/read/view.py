@@ -43,15 +43,7 @@ from consensus.db.reader import DatabaseReader, open_reader
 from consensus.model.names import Digest, Reference, RepositoryName, StoreId, Tag
 from consensus.model.policy import NO_POLICY, POLICY_KINDS, CurrentPolicy, ManifestSelectors, build_policy
 from consensus.model.project_limits import ProjectLimits, project_settings
-from consensus.model.rules import (
-    QUOTAS,
-    SETTINGS_KIND,
-    TAG_RULES,
-    TagChange,
-    TagRules,
-    Violation,
-    attachment_subject,
-)
+from consensus.model.rules import QUOTAS, SETTINGS_KIND, TAG_RULES, TagChange, TagRules, Violation, attachment_subject
 from consensus.state.read import queries, tombstones
 from consensus.state.read.rows import ResourceRows, select_in
 from consensus.state.read.rules.tag_rules import ChangedTag, check_digest_tag

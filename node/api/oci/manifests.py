@@ -21,13 +21,7 @@ from node.api.oci.context import Context
 from node.api.oci.preconditions import entity_tag, is_fresh, parse_condition, require_match
 from node.api.oci.upstreams import is_helm, may_be_pushing, precedes_push, skips_existing_images, upstreams_for
 from node.errors import ContentTooLarge, ImageRefused, ManifestUnknown, UpstreamUnavailable
-from node.http.errors import (
-    BodyTimeout,
-    ClientClosedRequest,
-    MalformedRequest,
-    MalformedTag,
-    TooManyParameters,
-)
+from node.http.errors import BodyTimeout, ClientClosedRequest, MalformedRequest, MalformedTag, TooManyParameters
 from node.http.request import Request
 from node.http.response import IMMUTABLE, Header, Response
 from node.registry.chart_push import is_pushing_chart

@@ -19,9 +19,7 @@ from consensus.leases import LEASE_SECONDS, drift_margin
 from consensus.model.members import Membership
 from consensus.raft.core import RaftCore
 from consensus.raft.membership import NAME_REUSE_SECONDS
-from consensus.raft.messages import (
-    decode_message,
-)
+from consensus.raft.messages import decode_message
 from consensus.raft.pysyncobj_pin import RaftRole
 from consensus.raft.status import describe_joining
 from consensus.transport.port import Message

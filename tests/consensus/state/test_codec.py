@@ -17,13 +17,7 @@ from msgspec.structs import replace
 
 from consensus.errors import InvalidCommand
 from consensus.log.port import MAX_PAYLOAD_BYTES
-from consensus.model.manifest import (
-    MAX_INTEGER,
-    MAX_MANIFEST_BYTES,
-    OCI_MANIFEST,
-    ManifestFacts,
-    parse_manifest,
-)
+from consensus.model.manifest import MAX_INTEGER, MAX_MANIFEST_BYTES, OCI_MANIFEST, ManifestFacts, parse_manifest
 from consensus.model.names import Digest, RepositoryName, StoreId, Tag
 from consensus.model.parts import MAX_PARTS, MIN_MULTIPART_BYTES, part_stop
 from consensus.state.commands.base import (

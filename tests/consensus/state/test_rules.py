@@ -17,12 +17,7 @@ from consensus.log.port import Entry
 from consensus.model import globs
 from consensus.model.manifest import OCI_INDEX
 from consensus.model.names import RepositoryName
-from consensus.model.rules import (
-    PIN_KIND,
-    QUOTA_KIND,
-    TAG_RULE_KIND,
-    Violation,
-)
+from consensus.model.rules import PIN_KIND, QUOTA_KIND, TAG_RULE_KIND, Violation
 from consensus.state.commands.base import Command, CommandResult, ResultReason, ResultStatus
 from consensus.state.commands.codec import decode, encode_command
 from consensus.state.commands.images import PromoteImages, Promotion, PurgeImages, RestoreImages

@@ -15,13 +15,7 @@ from chaos.harness.cluster import ProcessCluster
 from chaos.harness.node import NodeProcess
 from tests.support.consensus.policies import prefetch_rules
 from tests.support.content import MIB
-from tests.support.nodes import (
-    blobs_at,
-    replication_status,
-    running_cluster,
-    set_policy,
-    show_image,
-)
+from tests.support.nodes import blobs_at, replication_status, running_cluster, set_policy, show_image
 from tests.support.oci_client import push_layers
 from tests.support.waiting import eventually
 

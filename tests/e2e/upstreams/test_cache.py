@@ -20,15 +20,7 @@ from node.runtime.ipc import IpcClient
 from node.runtime.launch import UPSTREAM_SOCKET
 from tests.support.cli import succeeds
 from tests.support.content import MIB
-from tests.support.distribution.origin import (
-    STORED_ONLY,
-    Origin,
-    get_manifest,
-    is_stored,
-    message_of,
-    new_image,
-    pull,
-)
+from tests.support.distribution.origin import STORED_ONLY, Origin, get_manifest, is_stored, message_of, new_image, pull
 from tests.support.distribution.proxy import Fault
 from tests.support.nodes import blobs_at
 from tests.support.oci_client import read_at_least

@@ -17,13 +17,7 @@ from consensus.system import disk
 from node.storage.downloads import FilesystemDownload
 from node.telemetry.records import RequestRecord
 from tests.support.content import MIB, noise
-from tests.support.gateway.cluster import (
-    ClusterNode,
-    InProcessCluster,
-    part_digests,
-    peak_memory,
-    two_regions,
-)
+from tests.support.gateway.cluster import ClusterNode, InProcessCluster, part_digests, peak_memory, two_regions
 from tests.support.gateway.fake_peer import FakePeer, RangeRequest, fake_peer
 from tests.support.gateway.node import error_code
 from tests.support.gateway.replication import blob_url, peer_routes

@@ -5,11 +5,7 @@ from __future__ import annotations
 import sqlite3
 from typing import NamedTuple
 
-from consensus.model.project_limits import (
-    ProjectLimits,
-    QuotaLimits,
-    creator_quota,
-)
+from consensus.model.project_limits import ProjectLimits, QuotaLimits, creator_quota
 from consensus.model.projects import PROJECT_KIND, project_of
 
 _CREATOR = "SELECT creator_quota FROM quotas WHERE name = ?"

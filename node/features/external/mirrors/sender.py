@@ -26,12 +26,7 @@ from consensus.system.tasks import run_all
 from consensus.system.turns import Turns
 from node.errors import ImageRefused, MemberUnreachable, RegionDenied, RegistryError, TooLarge
 from node.features.external.client.copy import CopyError
-from node.features.external.client.session import (
-    REPLICATION_HEADERS,
-    RegistrySession,
-    RemoteError,
-    guarded_client,
-)
+from node.features.external.client.session import REPLICATION_HEADERS, RegistrySession, RemoteError, guarded_client
 from node.features.external.mirrors import queries
 from node.features.external.mirrors.kinds import MIRROR, Mirror
 from node.features.external.mirrors.plan import ImageSkipped, MirroredTag, changed_tags, tag_page

@@ -17,13 +17,7 @@ from consensus.model.names import RepositoryName, Tag
 from consensus.state.read.cluster import get_membership
 from consensus.state.read.rows import ResourceRows
 from consensus.state.read.view import ReadTxn
-from node.features.external.client.spec import (
-    SECRET_SCOPE,
-    UPSTREAM_ACTOR,
-    Host,
-    NamePrefix,
-    RemoteRegistry,
-)
+from node.features.external.client.spec import SECRET_SCOPE, UPSTREAM_ACTOR, Host, NamePrefix, RemoteRegistry
 from node.features.external.upstreams import queries
 from node.resources.kinds import KindGroup, ResourceKind, Review
 from node.schemas.resources import StateSource

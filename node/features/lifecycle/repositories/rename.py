@@ -13,12 +13,7 @@ from consensus.model.names import RepositoryName
 from consensus.model.policy import REPLICATION_KIND, RESIDENCY_KIND, ReplicationPolicy
 from consensus.model.projects import project_of
 from consensus.model.rules import TAG_RULE_KIND
-from consensus.state.apply.repositories.rename import (
-    MAX_MOVED_ROWS,
-    has_content,
-    is_too_large,
-    tag_violation,
-)
+from consensus.state.apply.repositories.rename import MAX_MOVED_ROWS, has_content, is_too_large, tag_violation
 from consensus.state.commands.base import ResultStatus
 from consensus.state.commands.repositories import RenameRepository
 from consensus.state.read.repository_names import MAX_RENAMES, name_periods

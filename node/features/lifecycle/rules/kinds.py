@@ -8,12 +8,7 @@ import msgspec
 
 from consensus.model import globs
 from consensus.model.projects import PROJECT_KIND
-from consensus.model.rules import (
-    QUOTA_KIND,
-    TAG_RULE_KIND,
-    Quota,
-    TagRule,
-)
+from consensus.model.rules import QUOTA_KIND, TAG_RULE_KIND, Quota, TagRule
 from node.features.lifecycle.rules import queries
 from node.resources.kinds import KindGroup, ResourceKind, Review
 from node.schemas.resources import StateSource

@@ -12,13 +12,7 @@ from consensus.model.globs import END
 from node.access import Action
 from node.errors import Conflict, NotFound
 from node.features.operations.drills.forwarding import forward, has_fault
-from node.features.operations.drills.runs import (
-    all_runs,
-    commit,
-    find_run,
-    progress_change,
-    stop_change,
-)
+from node.features.operations.drills.runs import all_runs, commit, find_run, progress_change, stop_change
 from node.features.operations.drills.schemas import DrillProgress, DrillRecord, DrillRun
 from node.management.operation import operation
 from node.management.services import Services

@@ -24,11 +24,7 @@ from consensus.state.read.gc_queries import grace_seconds, orphaned_blobs, unlin
 from consensus.system import atomic_file, clock
 from consensus.system.tasks import task_group
 from node.cluster.settings import current_settings
-from node.features.placement.gc.controller import (
-    PAGE_SIZE,
-    UNCONFIRMED_CLOCK,
-    wait_for_round,
-)
+from node.features.placement.gc.controller import PAGE_SIZE, UNCONFIRMED_CLOCK, wait_for_round
 from node.features.placement.gc.erasure import BlobEraser
 from node.features.placement.gc.metrics import GC_DELETED_BLOBS, GC_DELETED_BYTES
 from node.features.placement.gc.sweep import sweep

@@ -16,11 +16,7 @@ from consensus.state.commands.manifests import ExpireManifests
 from consensus.state.read.events import expiry_cutoff
 from consensus.state.read.gc_queries import START, LinkCursor, grace_seconds, has_expired_manifests, marked_blobs
 from consensus.system import clock
-from node.cluster.settings import (
-    SETTINGS_KIND,
-    ClusterSettings,
-    current_settings,
-)
+from node.cluster.settings import SETTINGS_KIND, ClusterSettings, current_settings
 from node.features.content.history.trimming import history_policy
 from node.features.placement.gc.queries import unreferenced_links
 from node.management.controllers import Controller, ControllerContext

@@ -12,16 +12,7 @@ from consensus.system import clock
 from node.client.api import NOT_READY, SLOW_TIMEOUT_SECONDS, ApiClient, ApiUnavailable, RequestFailed
 from node.client.connection import load_outbound_settings, pass_client
 from node.client.options import Duration
-from node.client.output import (
-    format_age,
-    json_option,
-    printable,
-    row_of,
-    show_json,
-    show_table,
-    spinner,
-    warn,
-)
+from node.client.output import format_age, json_option, printable, row_of, show_json, show_table, spinner, warn
 from node.features.security.advisories import api, directory, feeds
 from node.features.security.advisories.standard import StandardFile, standard_files
 from node.features.security.inspection.model import ConvertRequest

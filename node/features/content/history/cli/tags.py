@@ -16,10 +16,7 @@ from node.client.api import SLOW_TIMEOUT_SECONDS, ApiClient
 from node.client.connection import pass_client
 from node.client.options import can_ask, parse_time, yes_option
 from node.client.output import format_age, json_option, row_of, short_digest, show_json, show_table
-from node.client.references import (
-    ReferenceParts,
-    split_reference,
-)
+from node.client.references import ReferenceParts, split_reference
 from node.features.content.history.events import TagHistoryQuery, list_tag_history
 from node.features.content.history.rollback import RollbackRequest, RollbackResult, roll_back_tags
 

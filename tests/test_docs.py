@@ -161,7 +161,7 @@ def test_resources_reference_has_every_field() -> None:
     page = _reference("resources")
     assert sorted(_table_keys(page, "Document format")) == sorted(ResourceDocument.__struct_fields__)
     for kind in KINDS:
-        assert _table_keys(page, kind.name) == list(kind.spec_type.__struct_fields__)
+        assert _table_keys(page, kind.name) == list(kind.schema["properties"])
 
 
 def test_glob_examples_are_correct() -> None:

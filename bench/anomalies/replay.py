@@ -56,8 +56,9 @@ def replay(trace: Trace, detector: ActivityDetector) -> Iterator[tuple[int, Acti
         for record in records:
             if record.type.startswith("tag.") and RELEASE_TAG.fullmatch(record.tag):
                 origin = (record.principal, record.address, record.region)
-                subject = (record.repository, record.tag, record.digest, record.previous)
-                event = Event(0, 0, _time_ms(record), record.type, *origin, *subject, "", "", "", b"")
+                subject = (record.repository, record.tag)
+                targets = (record.digest, record.previous)
+                event = Event(0, 0, _time_ms(record), record.type, *origin, *subject, *targets, "", "", "", b"")
                 if record.type == "tag.set" and now_ms > START_MS:
                     alarms += detector.observe_tag(event, tags[subject][:TAG_EVENTS], 0)
                 tags[subject].insert(0, event)

@@ -41,7 +41,7 @@ def forget_advice(node: str, command: str = "") -> str:
     command = command or f"remove {node}"
     return (
         f"Make sure that {node} never starts with its old configuration again, "
-        f"and then run `meridian cluster {command} --forget-bootstrap`"
+        f"and then run `meridian node {command} --forget-bootstrap`"
     )
 
 

@@ -129,7 +129,8 @@ def test_statement_does_not_scan_an_unbounded_table(empty: sqlite3.Connection, s
         ("FROM deleted_attachments", "PRIMARY KEY (content=? AND repository=?"),
         ("WHERE repository = ? AND child = ?", "manifest_children_by_child (repository=? AND child=?)"),
         ("UPDATE manifests SET", "PRIMARY KEY (content=? AND repository=?)"),
-        ("|| '/'", "PRIMARY KEY (repository=? AND name>? AND name<?)"),
+        ("name < ?2 || '/'", "PRIMARY KEY (repository=? AND name>? AND name<?)"),
+        ("tag < ?2 || '/'", "events_by_tag (repository=? AND tag>? AND tag<?)"),
     ],
 )
 def test_statement_uses_its_most_selective_index(empty: sqlite3.Connection, fragment: str, search: str) -> None:

@@ -238,6 +238,7 @@ def test_command_label_values_are_fixed() -> None:
         "put_staged_manifest",
         "delete_tag",
         "delete_manifest",
+        "delete_image",
         "delete_blob",
         "move_tags",
         "remove_images",

@@ -213,7 +213,7 @@ async def test_manifest_fails_with_the_reason_for_a_refused_record(
     await cluster.direct.propose(resource(QUOTA_KIND, "team", max_metadata_bytes=1))
     response = await put_image(cluster.members[name], layer)
     assert (response.status_code, error_code(response)) == (403, "DENIED")
-    assert "tiny" in response.text
+    assert "quota of project team exceeded" in response.text
     assert not is_linked(cluster, layer)
 
 

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import json
+from unittest.mock import AsyncMock
 
 import pytest
 
 from consensus.state.commands.events import TrimEvents
+from node.access import UNRESTRICTED
 from node.features.content.history import events
 from node.features.content.history.events import EventQuery, stream_events
 from tests.support.management import ManagedNode, problems
@@ -60,7 +63,8 @@ async def test_filtered_stream_advances_the_cursor_and_sends_heartbeats(
     api: ManagedNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with asyncio.timeout(TIMEOUT_SECONDS):
-        stream = await stream_events(api.services, EventQuery(repositories="team/app", types="tag.*"))
+        services = dataclasses.replace(api.services, reauthenticate=AsyncMock(return_value=UNRESTRICTED))
+        stream = await stream_events(services, EventQuery(repositories="team/app", types="tag.*"))
         assert await anext(stream) == b"id: 0\n\n"
         await api.node.push_image("team/app", "v1")
         await api.node.push_image("team/other", "v1")

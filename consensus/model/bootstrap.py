@@ -38,10 +38,10 @@ def bootstrap_fix(node: str) -> str:
 
 def forget_advice(node: str, command: str = "") -> str:
     """Return how to drop the list of a node that is gone. `command` defaults to the removal of that node."""
-    command = command or f"remove {node}"
+    command = command or f"node remove {node}"
     return (
         f"Make sure that {node} never starts with its old configuration again, "
-        f"and then run `meridian node {command} --forget-bootstrap`"
+        f"and then run `meridian {command} --forget-bootstrap`"
     )
 
 
@@ -65,7 +65,7 @@ def bootstrap_refusal(old: Membership, new: Membership) -> str:
         problem = f"this change is unsafe: {bootstrap_problem(new, node, listed)}"
         if old.get(node) is None:
             return f"{problem}. It has been removed, but it may start again. {forget_advice(node)}"
-        if_lost = forget_advice(node, f"remove {node} --force")
+        if_lost = forget_advice(node, f"node remove {node} --force")
         return f"{problem}. {bootstrap_fix(node)}. If {node} is lost, do this instead: {if_lost}"
     return ""
 

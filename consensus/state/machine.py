@@ -65,7 +65,6 @@ from consensus.state.commands.blobs import (
     DropBlobLocations,
     MarkBlobs,
     MountBlob,
-    MountBlobIfUnchanged,
     RecordBlobs,
     SweepBlobs,
 )
@@ -118,7 +117,6 @@ MAX_TIME_STEP_MS = 60_000  # Limit per command, so that one wrong clock cannot a
 HANDLERS: dict[type[Command], Callable[[ApplyContext, Any], CommandResult]] = {
     RecordBlobs: blobs.record_blobs,
     MountBlob: blobs.mount_blob,
-    MountBlobIfUnchanged: blobs.mount_blob_if_unchanged,
     DeleteBlob: blobs.delete_blob,
     OpenIntent: intents.open_intent,
     EndIntents: intents.end_intents,

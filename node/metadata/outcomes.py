@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from consensus.proposer import Proposer
 from consensus.state.commands.base import Command, CommandResult, ResultReason, ResultStatus
-from consensus.state.commands.blobs import DeleteBlob, MountBlob, MountBlobIfUnchanged, RecordBlobs
+from consensus.state.commands.blobs import DeleteBlob, MountBlob, RecordBlobs
 from consensus.state.commands.manifests import DeleteManifest, DeleteTag, PutManifest
 from consensus.state.read.reachability import MAX_REFERENCES
 from node.errors import (
@@ -55,9 +55,9 @@ def error_for_result(command: Command, result: CommandResult) -> RegistryError:
             return ManifestInUse(command.digest, result.tags)
         case (PutManifest() | DeleteManifest(), ResultReason.TOO_MANY_REFERENCES):
             return TooManyReferences(command.digest, MAX_REFERENCES)
-        case (MountBlob() | MountBlobIfUnchanged() | DeleteBlob(), ResultReason.BLOB_UNKNOWN):
+        case (MountBlob() | DeleteBlob(), ResultReason.BLOB_UNKNOWN):
             return BlobUnknown(command.repository, command.digest)
-        case (MountBlobIfUnchanged(), ResultReason.RESOURCE_CHANGED):  # The client uploads the blob instead.
+        case (MountBlob(), ResultReason.RESOURCE_CHANGED):  # The client uploads the blob instead.
             return BlobUnknown(command.repository, command.digest)
         case (DeleteTag(), ResultReason.TAG_UNKNOWN):
             return ManifestUnknown(command.repository, command.tag)

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from consensus.model.names import Digest, RepositoryName
 from consensus.model.policy import RESIDENCY_KIND
-from consensus.state.commands.blobs import BlobDescriptor, MountBlob, MountBlobIfUnchanged
+from consensus.state.commands.blobs import BlobDescriptor, MountBlob
 from consensus.state.read.gc_queries import is_marked
 from consensus.state.read.view import ReadTxn, StateReader
 from node.access import ALL_REPOSITORIES, Action
@@ -30,7 +30,7 @@ class _Plan(NamedTuple):
 
     source: RepositoryName
     size_bytes: int
-    command: MountBlob | MountBlobIfUnchanged
+    command: MountBlob
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,7 +71,7 @@ class BlobMounts:
     ) -> _Plan:
         query = partial(_plan_mount, repository, digest, source)
         plan = self.views.read_local(query)
-        state_machine_decides = plan and isinstance(plan.command, MountBlobIfUnchanged) and not may_answer_early
+        state_machine_decides = plan and plan.command.residency_version is not None and not may_answer_early
         if not state_machine_decides:
             searched: list[RepositoryName | None] = list(dict.fromkeys((repository, source))) if source else [None]
             plan = await self.intents.lookup.read(query, searched, digest, is_optional=True)
@@ -110,4 +110,4 @@ def _plan_mount(
         return None
 
     rules_index = txn.kind_mod_index(RESIDENCY_KIND)
-    return _Plan(source, blob.size_bytes, MountBlobIfUnchanged(repository, digest, source, rules_index))
+    return _Plan(source, blob.size_bytes, MountBlob(repository, digest, source, rules_index))

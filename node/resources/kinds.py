@@ -126,7 +126,7 @@ class ResourceKind(Generic[S]):
             not start again if another one changes, so nobody can delay a revocation.
         is_account: Whether deleting or disabling a resource revokes access (see `node.resources.revocations`).
         is_reviewed_per_project: Whether `review` can check a project's resources without the cluster-wide ones of this
-            kind. Set it if maintainers can write those, so that they cannot delay the changes of other projects.
+            kind, so that a change in a project does not read them all.
         on_delete: A function of the keys of deleted resources. It returns the writes to other resources that accompany
             the deletion. They are not authorized or reported. Kinds that share a function are passed to it together.
         authorize: A function that sees all changes of a request by a caller without the permission manage, if the

@@ -13,7 +13,7 @@ from consensus.state.apply import events, gc, resources, tombstones
 from consensus.state.apply.context import MAX_RESULT_DIGESTS, ApplyContext, find_repository, get_or_create_repository
 from consensus.state.apply.fences import add_fence
 from consensus.state.commands.base import CommandResult, ResultReason, ResultStatus
-from consensus.state.commands.blobs import BlobDescriptor, DeleteBlob, MountBlob, MountBlobIfUnchanged, RecordBlobs
+from consensus.state.commands.blobs import BlobDescriptor, DeleteBlob, MountBlob, RecordBlobs
 from consensus.state.read.events import EventType
 from consensus.state.read.repository_names import names_since
 from consensus.state.read.rows import select_in
@@ -115,6 +115,9 @@ def record_refused_blobs(ctx: ApplyContext, command: RecordBlobs, quotas: Sequen
 
 def mount_blob(ctx: ApplyContext, command: MountBlob) -> CommandResult:
     """Link a known blob to the repository. An existing link is kept, whatever source the command names."""
+    if command.residency_version not in (None, resources.kind_mod_index(ctx, RESIDENCY_KIND)):
+        return resources.conflict(ctx)
+
     blob_row = ctx.row("SELECT id FROM blobs WHERE digest = ?", command.digest.packed)
     if blob_row is None:
         return ctx.not_found(ResultReason.BLOB_UNKNOWN, [command.digest], mod_index=0)
@@ -135,13 +138,6 @@ def mount_blob(ctx: ApplyContext, command: MountBlob) -> CommandResult:
     target = get_or_create_repository(ctx, command.repository)
     ctx.write("INSERT INTO links VALUES (?, ?, ?)", target, blob, ctx.index)
     return ctx.done(ctx.index, created=True)
-
-
-def mount_blob_if_unchanged(ctx: ApplyContext, command: MountBlobIfUnchanged) -> CommandResult:
-    """Mount a blob, unless the residency rules that allowed the mount have changed."""
-    if resources.kind_mod_index(ctx, RESIDENCY_KIND) != command.residency_version:
-        return resources.conflict(ctx)
-    return mount_blob(ctx, MountBlob(command.repository, command.digest, command.source))
 
 
 def delete_blob(ctx: ApplyContext, command: DeleteBlob) -> CommandResult:

@@ -57,7 +57,8 @@ class RecordBlobs(Command, frozen=True):
 class MountBlob(Command, frozen=True):
     """A command that links a known blob to the repository.
 
-    If `source` is given, the blob must be linked to that repository.
+    If `source` is given, the blob must be linked to that repository. If `residency_version` is given, the command is a
+    conflict unless the kind ResidencyRule still has that mod index.
     """
 
     cost = CHEAP
@@ -66,21 +67,7 @@ class MountBlob(Command, frozen=True):
     repository: RepositoryName
     digest: Digest
     source: RepositoryName | None
-
-
-class MountBlobIfUnchanged(Command, frozen=True):
-    """A `MountBlob` that is a conflict if a residency rule has changed since the proposer checked the rules.
-
-    `residency_version` is the mod index of the kind ResidencyRule.
-    """
-
-    cost = CHEAP
-    limits = Limit.QUOTAS | Limit.DISK_SPACE
-
-    repository: RepositoryName
-    digest: Digest
-    source: RepositoryName | None
-    residency_version: Index
+    residency_version: Index | None = None
 
 
 class DeleteBlob(Command, frozen=True):

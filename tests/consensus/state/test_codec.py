@@ -199,8 +199,7 @@ FIELDS: dict[str, tuple[dict[str, Any], dict[str, list[object]]]] = {
             ],
         },
     ),
-    "mount_blob": (TARGET | {"source": None}, {"source": [False]}),
-    "mount_blob_if_unchanged": (TARGET | {"source": None, "residency_version": 0}, {"residency_version": [-1, 2**63]}),
+    "mount_blob": (TARGET | {"source": None}, {"source": [False], "residency_version": [-1, 2**63]}),
     "put_staged_manifest": ({"repository": "team/app", "command_digest": PACKED}, {"command_digest": [b"", None]}),
     "stage_content": (
         TARGET | {"part": 0, "parts": 2, "content": b"x"},

@@ -127,7 +127,8 @@ async def test_share_that_has_to_wait_gets_429_before_the_log_but_can_revoke(
     node: SecuredNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     robot, other = await robot_of(node, "a"), await robot_of(node, "b")
-    await robot_of(node, "a", "leaked")
+    leaked = document("RoleBinding", "leaked", {"subjects": ["robot:b-ci"], "role": "reader"}, project="a")
+    await node.admin.apply(document("Project", "a"), leaked)
     monkeypatch.setattr(proposer, "MAX_QUEUED_SECONDS", 0)
     monkeypatch.setattr(queue, "MAX_WAIT_SECONDS", 0.1)
     with monkeypatch.context() as costly:
@@ -144,7 +145,7 @@ async def test_share_that_has_to_wait_gets_429_before_the_log_but_can_revoke(
         assert (response.status_code, response.headers["retry-after"]) == (429, "2")
     assert node.admin.node.replica.applied == applied
     assert (await put(node, other, "b/app", index_of())).status_code == 201
-    assert (await node.call(robot, "DELETE", "/resources/RoleBinding/robot-a-leaked")).status_code == 200
+    assert (await node.call(robot, "DELETE", "/resources/RoleBinding/leaked", project="a")).status_code == 200
 
 
 @pytest.mark.parametrize("globs", ["a/**", "**"])

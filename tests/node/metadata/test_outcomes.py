@@ -7,7 +7,7 @@ import pytest
 from consensus.model.manifest import ManifestFacts
 from consensus.model.names import Digest, RepositoryName, StoreId, Tag
 from consensus.state.commands.base import Command, CommandResult, ResultReason, ResultStatus
-from consensus.state.commands.blobs import DeleteBlob, MountBlob, MountBlobIfUnchanged, RecordBlobs
+from consensus.state.commands.blobs import DeleteBlob, MountBlob, RecordBlobs
 from consensus.state.commands.cluster import RegisterProposer
 from consensus.state.commands.manifests import DeleteManifest, DeleteTag, PutManifest, StageContent
 from node import errors
@@ -30,8 +30,8 @@ RECORD = RecordBlobs(APP, StoreId("a" * 32), ())
         (PUT, ResultReason.TOO_MANY_REFERENCES, errors.TooManyReferences),
         (DeleteManifest(APP, ONE), ResultReason.MANIFEST_IN_USE, errors.ManifestInUse),
         (DeleteManifest(APP, ONE), ResultReason.TOO_MANY_REFERENCES, errors.TooManyReferences),
-        (MountBlobIfUnchanged(APP, ONE, None, 0), ResultReason.BLOB_UNKNOWN, errors.BlobUnknown),
-        (MountBlobIfUnchanged(APP, ONE, None, 0), ResultReason.RESOURCE_CHANGED, errors.BlobUnknown),
+        (MountBlob(APP, ONE, None, 0), ResultReason.BLOB_UNKNOWN, errors.BlobUnknown),
+        (MountBlob(APP, ONE, None, 0), ResultReason.RESOURCE_CHANGED, errors.BlobUnknown),
         (RECORD, ResultReason.SIZE_MISMATCH, errors.SizeConflict),
         (MountBlob(APP, ONE, None), ResultReason.BLOB_UNKNOWN, errors.BlobUnknown),
         (DeleteTag(APP, Tag("v1"), None), ResultReason.TAG_MOVED, errors.TagConflict),

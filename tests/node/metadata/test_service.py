@@ -232,7 +232,6 @@ def test_command_label_values_are_fixed() -> None:
         "register_proposer",
         "record_blobs",
         "mount_blob",
-        "mount_blob_if_unchanged",
         "stage_content",
         "put_manifest",
         "put_staged_manifest",

@@ -12,7 +12,7 @@ import pytest
 from chaos.harness.images import IMAGE_INDEX, IMAGE_MANIFEST, descriptor_of, digest_of
 from consensus.model.policy import ReplicationPolicy, ReplicationRule, ResidencyRule
 from consensus.state.commands.base import Command, CommandResult
-from consensus.state.commands.blobs import BlobDescriptor, MountBlobIfUnchanged
+from consensus.state.commands.blobs import BlobDescriptor, MountBlob
 from tests.support.content import typed_digest
 from tests.support.gateway.cluster import ClusterNode, InProcessCluster, two_regions
 from tests.support.gateway.node import InProcessNode, image, in_process_node, index
@@ -129,7 +129,8 @@ async def test_rule_that_is_committed_just_before_the_mount_prevents_it(
     propose = node.proposer.propose
 
     async def add_rule_first(command: Command) -> CommandResult:
-        assert isinstance(command, MountBlobIfUnchanged)
+        assert isinstance(command, MountBlob)
+        assert command.residency_version is not None
         await propose(replace_policy(node.state_reader, POLICY))
         return await propose(command)
 

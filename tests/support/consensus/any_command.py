@@ -31,7 +31,6 @@ from consensus.state.commands.blobs import (
     DropBlobLocations,
     MarkBlobs,
     MountBlob,
-    MountBlobIfUnchanged,
     RecordBlobs,
     SweepBlobs,
 )
@@ -194,8 +193,7 @@ INTENTS = st.sampled_from(["1" * 32, "2" * 32])
 _FIELDS: dict[type[Command], tuple[st.SearchStrategy[Any], ...]] = {
     RegisterProposer: (LABELS,),
     RecordBlobs: (REPOSITORIES, STORES, short_tuples(BLOBS, min_size=1), st.booleans()),
-    MountBlob: (REPOSITORIES, DIGESTS, st.none() | REPOSITORIES),
-    MountBlobIfUnchanged: (REPOSITORIES, DIGESTS, st.none() | REPOSITORIES, COUNTS),
+    MountBlob: (REPOSITORIES, DIGESTS, st.none() | REPOSITORIES, st.none() | COUNTS),
     OpenIntent: (INTENTS, REPOSITORIES, LABELS, STORES),
     EndIntents: (short_tuples(INTENTS),),
     RecordPendingBlob: (INTENTS, COUNTS, REPOSITORIES, STORES, BLOBS, st.none() | REPOSITORIES),

@@ -22,7 +22,6 @@ from consensus.state.commands.blobs import (
     DropBlobLocations,
     MarkBlobs,
     MountBlob,
-    MountBlobIfUnchanged,
     RecordBlobs,
     SweepBlobs,
 )
@@ -406,8 +405,8 @@ def _write_nested_indexes(log: LogWriter) -> None:
 def _write_mounts(log: LogWriter) -> None:
     rule = ResourceWrite("ResidencyRule", "demo", b'{"repositories":["hr/*"],"denied_regions":["ap"]}')
     version, digest = log.propose(WriteResources((rule,))), blob("config").digest
-    log.propose(MountBlobIfUnchanged(NESTED, digest, APP, version - 1), ResultStatus.CONFLICT)
-    log.propose(MountBlobIfUnchanged(NESTED, digest, APP, version))
+    log.propose(MountBlob(NESTED, digest, APP, version - 1), ResultStatus.CONFLICT)
+    log.propose(MountBlob(NESTED, digest, APP, version))
 
 
 def _write_garbage_collection(log: LogWriter) -> None:

@@ -59,7 +59,6 @@ from consensus.state.commands.blobs import (
     DropBlobLocations,
     MarkBlobs,
     MountBlob,
-    MountBlobIfUnchanged,
     RecordBlobs,
     SweepBlobs,
 )
@@ -215,7 +214,7 @@ class Scenario:
         source = RepositoryName.parse(options["from"]) if "from" in options else None
         fields = RepositoryName.parse(words[0]), self._digest(words[1]), source
         if "residency" in options:
-            return MountBlobIfUnchanged(*fields, int(options["residency"]))
+            return MountBlob(*fields, int(options["residency"]))
         return MountBlob(*fields)
 
     def stage(self, words: list[str], _options: dict[str, str]) -> Command:

@@ -20,7 +20,6 @@ from consensus.state.commands.blobs import (
     DropBlobLocations,
     MarkBlobs,
     MountBlob,
-    MountBlobIfUnchanged,
     RecordBlobs,
     SweepBlobs,
 )
@@ -293,7 +292,7 @@ _IMAGE_OPERATIONS: list[st.SearchStrategy[tuple[Command, ...]]] = [
 ]
 COMMANDS: st.SearchStrategy[Command] = st.one_of(
     RECORDS,
-    st.builds(MountBlobIfUnchanged, REPOSITORIES, BLOB, st.none() | REPOSITORIES, VERSIONS),
+    st.builds(MountBlob, REPOSITORIES, BLOB, st.none() | REPOSITORIES, VERSIONS),
     st.builds(MountBlob, REPOSITORIES, BLOB, st.none() | REPOSITORIES),
     st.builds(DeleteTag, REPOSITORIES, TAGS, st.none() | DIGEST),
     st.builds(DeleteManifest, REPOSITORIES, DIGEST),

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 import click
 from msgspec.structs import asdict
 
 from consensus.model.names import RepositoryName, Tag
 from node.client.api import ApiClient, ApiError
 from node.client.connection import pass_client
-from node.client.output import format_age, json_option, printable, row_of, show_json, show_table, warn
+from node.client.output import format_age, json_option, printable, row_of, show_fields, show_json, show_table, warn
 from node.client.references import split_reference
 from node.features.lifecycle.repositories.descriptions import (
     DescriptionQuery,
@@ -44,11 +46,7 @@ def show_repository(client: ApiClient, reference: str, as_json: bool) -> None:
         show_json(fields | asdict(applied))
         return
 
-    click.echo(f"Repository:   {name}")
-    if about:
-        _show_summary(about)
-    if applied.quota:
-        _show_quota(applied.quota)
+    show_fields(_fields(name, about, applied))
     _show_rules(applied, tag)
 
     if about and about.readme:
@@ -67,27 +65,28 @@ def _read_description(client: ApiClient, name: str, *, must_exist: bool) -> Repo
         return None
 
 
-def _show_summary(about: RepositoryDescription) -> None:
-    summary = about.summary
-    if about.description:
-        click.echo(f"Description:  {printable(about.description)}")
-    click.echo(f"Content:      {format_count(summary.tags, 'tag')}, {format_count(summary.manifests, 'manifest')}")
-    click.echo(f"Size:         {format_size(summary.size_bytes)}")
-    click.echo(f"Updated:      {format_age(summary.updated)} (last push or deletion)")
+def _fields(name: str, about: RepositoryDescription | None, applied: RepositoryRules) -> Iterator[tuple[str, str]]:
+    yield "Repository", name
+    if about:
+        yield "Description", about.description
+        yield "Content", f"{format_count(about.summary.tags, 'tag')}, {format_size(about.summary.size_bytes)}"
+        yield "Updated", f"{format_age(about.summary.updated)} (last push or deletion)"
+    if applied.quota:
+        yield "Quota", _describe_usage(applied.quota)
+    if not applied.rules:
+        yield "Tag rules", "none"
 
 
-def _show_quota(quota: QuotaStatus) -> None:
+def _describe_usage(quota: QuotaStatus) -> str:
     size = format_size(quota.size_bytes)
     size += " (no limit)" if quota.max_bytes is None else f" of {format_size(quota.max_bytes)}"
     tags = "" if quota.max_tags is None else f" and {quota.tags} of {format_count(quota.max_tags, 'tag')}"
-    click.echo(f"Quota:        the project {quota.name} uses {size}{tags}")
+    return f"the project {quota.name} uses {size}{tags}"
 
 
 def _show_rules(applied: RepositoryRules, tag: str) -> None:
     if applied.rules:
         click.echo()
         show_table(["kind", "name", "effect"], list(map(row_of, applied.rules)))
-    else:
-        click.echo("Tag rules:    none")
     if tag:
         click.echo(f"\nforbidden changes to the tag {tag}: {', '.join(applied.forbidden) or 'none'}")

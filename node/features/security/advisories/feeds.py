@@ -74,11 +74,6 @@ class AdvisoryTask(Schema, frozen=True):
     synced_ms: int = 0  # The time of the last successful sync.
 
 
-def has_feeds(txn: ReadTxn) -> bool:
-    """Return whether the cluster has any advisories."""
-    return bool(list_resources(txn, FEED_KIND, limit=1))
-
-
 def read_feeds(txn: ReadTxn) -> dict[str, Feed]:
     """Return the feeds by name, oldest first."""
     resources = sorted(list_resources(txn, FEED_KIND), key=lambda resource: resource.version)

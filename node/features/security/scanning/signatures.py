@@ -15,7 +15,6 @@ from typing import NamedTuple
 import msgspec
 
 from consensus.model.names import Digest
-from consensus.model.projects import NO_PROJECT
 from consensus.model.resource_index import ResourceIndex, StoredResource
 from consensus.state.commands.scans import Job, JobKind
 from consensus.state.read.view import ReadTxn
@@ -77,11 +76,6 @@ class ImageClaims(NamedTuple):
 def signer_ids(signers: Signers) -> frozenset[str]:
     """Return the ids under which results name the signers."""
     return frozenset(map(_id_of, (*signers.public_keys, *signers.keyless, *signers.notation)))
-
-
-def cluster_trust(txn: ReadTxn) -> SignerSet:
-    """Return the signers of the cluster-wide resources."""
-    return SignersByProject(txn).of(NO_PROJECT)
 
 
 def read_claims(reader: ManifestReader, digest: Digest, trust: SignerSet, now_ms: int) -> ImageClaims:

@@ -206,7 +206,7 @@ def _check_bootstrap_lists(survivor: str, state: StateMachine, *, forget: bool) 
         else:
             raise click.ClickException(
                 f"{node} has cluster.bootstrap and does not list {survivor} in cluster.members, so it could create a "
-                f"second, empty cluster beside the recovered one. {forget_advice(node, 'recover')}"
+                f"second, empty cluster beside the recovered one. {forget_advice(node, 'cluster recover')}"
             )
 
 

@@ -229,7 +229,8 @@ async def test_a_named_tag_is_not_copied_without_its_push_time(terminal: Termina
     harbor.project("team")
     harbor.push("team/app", "v1")
     harbor.failing = {".*/artifacts": 403}
-    assert "push times are unknown" in await terminal.run(command(harbor, "--repository team/app --tag v1"), code=1)
+    output = await terminal.run(command(harbor, "--repository team/app --tag v1"), code=1)
+    assert "push times are unknown" in " ".join(output.split())
 
 
 async def test_a_list_that_shrinks_between_pages_is_read_again(

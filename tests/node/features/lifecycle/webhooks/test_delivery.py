@@ -16,7 +16,7 @@ from consensus.state.commands.resources import ResourceWrite, WriteResources
 from consensus.state.commands.scans import Notice, NoticeType, RecordNotices
 from consensus.state.read.resources import list_resources
 from consensus.state.read.webhooks import webhook_progress
-from node.access import Caller
+from node.access import UNRESTRICTED
 from node.features.content.history.trimming import plan_trim
 from node.features.lifecycle.webhooks import controller
 from node.features.loaded import CONTROLLERS
@@ -281,7 +281,7 @@ async def test_delivery_log_hides_repositories_that_the_caller_cannot_see(
     await set_tags(api, "a")
     async with delivering(api):
         await wait_for_status(api, pending=0)
-    monkeypatch.setattr(Caller, "allows", lambda _, action, repositories="**": repositories != "hidden")
+    monkeypatch.setattr(type(UNRESTRICTED), "allows", lambda _, action, repositories="**": repositories != "hidden")
     assert [each["subject"] for each in await api.items("/webhooks/deploy/deliveries")] == ["team/app:a", ""]
 
 

@@ -10,10 +10,11 @@ import pytest
 
 from consensus.model.manifest import OCI_ARTIFACT
 from consensus.model.names import Digest, RepositoryName
+from consensus.model.projects import NO_PROJECT
 from consensus.state.commands.scans import AssignJobs, FinishJob, Job, JobKind, JobPriority
 from node.features.security.admission import gate
 from node.features.security.inspection.model import Claim, Evidence, Verification
-from node.features.security.scanning.signatures import cluster_trust
+from node.features.security.scanning.signatures import SignersByProject
 from tests.support.management import document, managed_node, problems
 from tests.support.security.advisories import osv_record
 from tests.support.security.disguises import (
@@ -161,7 +162,7 @@ async def test_attached_sbom_cannot_satisfy_an_expression(node: ScanningNode) ->
 
 async def store_unchecked_result(node: ScanningNode, attachment: Pushable, subject: Pushable) -> None:
     """Store a valid message signature as the result of an attachment, without the check of its content."""
-    trust = await node.api.services.read(cluster_trust)
+    trust = await node.api.services.read(lambda txn: SignersByProject(txn).of(NO_PROJECT))
     claim = Claim("signature", "sigstore-bundle", (subject.digest,), tuple(trust.ids), "key")
     body = msgspec.msgpack.encode({"signers": trust.fingerprint, "verification": Verification((claim,))})
     job = Job(JobKind.SIGNATURE, RepositoryName("prod/app"), Digest.parse(attachment.digest))

@@ -13,6 +13,7 @@ import pytest
 from consensus.model.names import Tag
 from consensus.state.commands.manifests import DeleteTag
 from consensus.state.commands.scans import FEED_KIND
+from consensus.state.read.resources import list_resources
 from node.features.lifecycle.retention import runs
 from node.features.loaded import KIND_CATALOG
 from node.features.operations.backup.state import detach
@@ -34,14 +35,14 @@ async def tags(node: ManagedNode) -> list[str] | None:
 
 
 async def test_imports_add_up_and_a_repeated_one_changes_nothing(node: ManagedNode) -> None:
-    assert not await node.services.read(feeds.has_feeds)
+    assert not await node.services.read(lambda txn: list_resources(txn, FEED_KIND))
     names = [await import_records(node, FIRST), await import_records(node, SECOND)]
     await match_all(node)
     before = await node.get("/advisories"), await node.get("/events", after="latest")
     assert await import_records(node, FIRST) == names[0]
     assert (await node.get("/advisories"), await node.get("/events", after="latest")) == before
     assert await listed(node) == await tags(node) == sorted(names)
-    assert await node.services.read(feeds.has_feeds)
+    assert await node.services.read(lambda txn: list_resources(txn, FEED_KIND))
 
 
 async def test_a_deleted_tag_is_reported_and_repaired(node: ManagedNode) -> None:

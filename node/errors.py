@@ -334,7 +334,8 @@ def describe_allowed_names(rule: TagRule) -> str:
 _QUOTA_ADVICE = {
     "bytes": (
         "Deleting only a tag keeps its image, and deleting an index through the OCI API keeps its platforms as "
-        "untagged images. Free space with `meridian image delete` or a retention policy"
+        "untagged images, as does a refused push of an index (see `meridian image list --untagged`). "
+        "Free space with `meridian image delete` or a retention policy"
     ),
     "tags": "Delete tags",
     "repositories": "Use an existing repository, delete the images of another one",

@@ -13,11 +13,9 @@ import click
 import pytest
 from click.testing import CliRunner
 
-from node.cli import suggestions
 from node.cli.main import cli
 from node.cli.tree import COMMANDS, summary_of, visible_paths
 from node.client.options import Duration, Size
-from node.features.loaded import KINDS
 
 Tree = dict[str, click.Command]
 
@@ -173,6 +171,9 @@ def test_alias_runs_its_command(alias: str, command: str) -> None:
         ("regions", "status"),
         ("project members", "project show"),
         ("tag lsit", "tag list"),
+        ("ps", "status"),
+        ("config set x", "edit ClusterSettings"),
+        ("tag lock x", "explain TagRule"),
         ("srve", "serve"),
         ("config chek", "config check"),
         ("tags team/app", "tag list"),
@@ -184,10 +185,6 @@ def test_near_miss_names_the_command(guess: str, command: str) -> None:
 
 def test_unrelated_word_gets_the_list_of_commands() -> None:
     assert "Use one of these: create, list, revoke." in _run("token xyzzy", code=2)
-
-
-def test_suggested_kinds_exist() -> None:
-    assert set(suggestions.KINDS) <= {kind.name for kind in KINDS}
 
 
 @pytest.mark.parametrize("line", ["--server x://y repo list", "repo --server=x://y list", "repo list --server x://y"])

@@ -6,38 +6,6 @@ import re
 from collections.abc import Sequence
 from difflib import get_close_matches
 
-# The kinds that users may take for commands. An installation without the extra `server` cannot load the kinds.
-KINDS = (
-    "AdmissionPolicy",
-    "AdvisorySource",
-    "BackupSchedule",
-    "BandwidthLimit",
-    "ClusterSettings",
-    "DurabilityRule",
-    "ExternalScanner",
-    "Group",
-    "LdapProvider",
-    "Mirror",
-    "OidcProvider",
-    "Pin",
-    "Project",
-    "Quota",
-    "RateLimit",
-    "ReplicationRule",
-    "ResidencyRule",
-    "RetentionPolicy",
-    "Robot",
-    "Role",
-    "RoleBinding",
-    "TagRule",
-    "Upstream",
-    "User",
-    "VexSource",
-    "VulnerabilityException",
-    "Webhook",
-    "WorkloadIdentity",
-)
-
 # For each job, the verbs that mean it, and the advice for a kind of resource.
 _VERBS: dict[tuple[str, ...], str] = {
     ("list", "ls", "get", "status"): "`meridian get {kind}`",
@@ -70,6 +38,14 @@ _GUESSES = {
     "`meridian webhook history`": ("delivery",),
     "`meridian audit list`": ("audit log", "audit export"),
     "`meridian --help`": ("help",),
+    "`meridian apply -f FILE --dry-run` or `meridian image diff`": ("diff",),
+    "`meridian repo list` or `meridian image search`": ("search",),
+    "`meridian edit ClusterSettings`": ("config set", "config edit"),
+    "`meridian auth switch`": ("use-context",),
+    "`meridian tag rollback`": ("rollout",),
+    "`meridian image replicate`": ("wait", "replication wait"),
+    "`meridian explain TagRule`": ("lock", "protect"),
+    "`cosign sign`": ("sign",),
     "`meridian whoami`": ("auth status",),
     "`meridian events`": ("log",),
     "`meridian get`": ("policy", "rule", "resource"),
@@ -107,7 +83,7 @@ def suggest(words: Sequence[str], paths: Sequence[str]) -> str | None:
 
     same_word = [path for path in paths if singular(path.split()[-1]) == singular(first)]
     top_level = [path for path in paths if " " not in path]
-    advice = _from_table(singular(first)) or _quote(*same_word) or _by_spelling(first, top_level)
+    advice = _from_table(first) or _from_table(singular(first)) or _quote(*same_word) or _by_spelling(first, top_level)
     return advice or _for_noun_and_verb(first, "list", paths)
 
 
@@ -143,11 +119,14 @@ def _find_path(guess: str, paths: Sequence[str]) -> str | None:
 
 def _find_kind(noun: str) -> str | None:
     """Return the first kind whose name is the noun, or else has it as one word. Some words name other things."""
-    if noun in ("backup", "cluster", "tag", "policy", "rule"):
+    from node.client.options import resource_kinds  # `meridian --help` must not load this.
+
+    if noun in ("backup", "cluster", "tag", "policy", "rule", "pull"):
         return None
 
-    whole_names = [kind for kind in KINDS if singular(kind.lower()) == noun.replace("-", "")]
-    partial_names = [kind for kind in KINDS if noun.title() in map(singular, re.findall("[A-Z][a-z]+", kind))]
+    kinds = sorted(kind.name for kind in resource_kinds().public)
+    whole_names = [kind for kind in kinds if singular(kind.lower()) == noun.replace("-", "")]
+    partial_names = [kind for kind in kinds if noun.title() in map(singular, re.findall("[A-Z][a-z]+", kind))]
     return next(iter(whole_names + partial_names), None)
 
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
-from typing import NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeVar
 from urllib.parse import urlsplit
 
 import click
@@ -22,7 +22,9 @@ from node.client.api import ApiClient
 from node.client.connection import cluster_urls, region_urls
 from node.client.logins import read_logins
 from node.client.output import warn
+from node.schemas.api import MAX_PAGE_SIZE, Page
 
+_SHORT_DIGEST = re.compile(r"sha(256|512):[0-9a-f]{12}")
 _SCHEME = re.compile(r"(?:docker|oci|https?)://")
 _HOST = re.compile(r"(?P<name>[A-Za-z0-9._-]+|\[[0-9A-Fa-f:.]+\])(?::(?P<port>[0-9]{1,5}))?")
 _DEFAULT_PORTS = {"http": 80, "https": 443}
@@ -40,11 +42,31 @@ class ReferenceParts(NamedTuple):
 
 
 def parse_image(client: ApiClient, text: str) -> tuple[RepositoryName, Reference]:
-    """Parse the reference of an image. As in Docker, the default tag is `latest`, and a digest overrides a tag."""
+    """Parse the reference of an image. As in Docker, the default tag is `latest`, and a digest overrides a tag.
+
+    The digest may be abbreviated, as it is in tables.
+    """
     parts = split_reference(client, text)
     repository = _validated(RepositoryName.parse, parts.repository)
     tag = _validated(Tag.parse, parts.tag or "latest")
+    if _SHORT_DIGEST.fullmatch(parts.digest):
+        return repository, _complete_digest(client, repository, parts.digest)
     return repository, _validated(Digest.parse, parts.digest) if parts.digest else tag
+
+
+def _complete_digest(client: ApiClient, repository: RepositoryName, prefix: str) -> Digest:
+    digests = []
+    after: str | None = "0"
+    while after is not None:
+        query = [("after", after), ("limit", str(MAX_PAGE_SIZE))]
+        response = client.request("GET", f"repositories/{repository}/manifests", query, None)
+        page = client.decode(response, Page[dict[str, Any]])
+        digests += [manifest["digest"] for manifest in page.items if manifest["digest"].startswith(prefix)]
+        after = page.next
+
+    if len(digests) != 1:
+        raise click.ClickException(f"{repository}@{prefix} matches {len(digests)} images; see `meridian image list`")
+    return Digest.parse(digests[0])
 
 
 def repository_of(client: ApiClient, text: str) -> RepositoryName:

@@ -69,3 +69,15 @@ def test_checks_for_pipelines_refuse_stale_results(survivor: NodeProcess, tmp_pa
     result = meridian(*command.split(), f"--server=http://{survivor.address}", cwd=tmp_path)
     assert result.returncode == NOT_READY, result
     assert "no quorum" in result.stderr
+
+
+def test_image_report_is_stale_but_available(survivor: NodeProcess) -> None:
+    response = survivor.api("/image-reports/team/app?reference=v1").raise_for_status()
+    assert "meridian-stale" in response.headers
+    assert not response.json()["confirmed"]
+
+
+def test_summary_for_every_user_shows_the_outage(survivor: NodeProcess) -> None:
+    summary = survivor.api("/cluster/summary").raise_for_status().json()
+    assert not summary["has_quorum"]
+    assert {region["region"]: region["reachable"] for region in summary["regions"]} == {"eu": False, "us": True}

@@ -34,6 +34,7 @@ from node.features.content.resources.documents import (
 from node.features.content.resources.options import project_option, resolve_name
 from node.features.content.resources.states import describe_state, read_with_states
 from node.resources.kinds import SINGLETON_NAME
+from node.resources.singletons import with_resets
 from node.resources.validation import find_kind
 from node.schemas.api import ApiRequest
 from node.schemas.resources import ApplyRequest, ApplyResult, ResourceChange, ResourceDocument
@@ -190,7 +191,8 @@ def edit(client: ApiClient, *, kind: str, name: str | None, project: str, yes: b
     """
     client.linearizable = True
     kind, project, name = _split_reference(kind, name, project)
-    current = _editable_document(client, _find_kind(client, kind), project, name)
+    summary = _find_kind(client, kind)
+    current = _editable_document(client, summary, project, name)
     original = _to_yaml([msgspec.structs.replace(current, updated="", updated_by="")]).encode()
     with tempfile.NamedTemporaryFile(prefix="meridian-edit-", suffix=".yaml", delete=False) as file:
         file.write(original)
@@ -198,7 +200,7 @@ def edit(client: ApiClient, *, kind: str, name: str | None, project: str, yes: b
     path = Path(file.name)
     try:
         click.edit(filename=file.name)
-        _apply_edit(client, current, path, yes=yes)
+        _apply_edit(client, summary, current, path, yes=yes)
     except InvalidDocuments as error:
         click.echo("\n".join(error.args), err=True)
         raise click.ClickException("nothing was applied") from error
@@ -224,7 +226,7 @@ def _editable_document(client: ApiClient, kind: api.KindSummary, project: str, n
     return document
 
 
-def _apply_edit(client: ApiClient, current: ResourceDocument, path: Path, *, yes: bool) -> None:
+def _apply_edit(client: ApiClient, kind: api.KindSummary, current: ResourceDocument, path: Path, *, yes: bool) -> None:
     """Apply the edited file, provided that the resource still has the version of `current`."""
     documents = read_documents([path])
     resources = [_without_metadata(document.resource) for document in documents]
@@ -235,6 +237,8 @@ def _apply_edit(client: ApiClient, current: ResourceDocument, path: Path, *, yes
         raise click.ClickException("an edit cannot add a document, or change the kind, the project or the name")
 
     edited = msgspec.structs.replace(resources[0], version=current.version)
+    if kind.singleton:  # The editor showed every field, so the user has deleted those that are missing.
+        edited = msgspec.structs.replace(edited, spec=with_resets(current.spec, edited.spec))
     result = _apply(client, ApplyRequest(resources=(edited,)), documents, yes=yes)
     _show_result(result, as_json=False)
 

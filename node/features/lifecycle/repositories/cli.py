@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Sequence
 from typing import TextIO
 
@@ -17,14 +16,12 @@ from node.client.connection import pass_client
 from node.client.options import can_ask, yes_option
 from node.client.output import json_option, row_of, show_json, show_table
 from node.client.references import parse_image, parse_repositories, split_reference
-from node.features.content.catalog.api import ManifestQuery, list_manifests
 from node.features.content.catalog.images import describe_image
 from node.features.lifecycle.repositories import deletion, descriptions, rename, tags
 from node.features.lifecycle.repositories.images import ImageDeletion, delete_image
 from node.schemas.images import ImageQuery
 from node.units import format_count
 
-_SHORT_DIGEST = re.compile(r"sha(256|512):[0-9a-f]{12}")
 _dry_run_option = click.option("--dry-run", is_flag=True, help="Show the consequences without making the change.")
 
 
@@ -299,17 +296,10 @@ def _repository(client: ApiClient, text: str) -> str:
 
 
 def _resolve_image(client: ApiClient, text: str) -> tuple[str, str]:
-    """Return the repository and the digest of an image. Its digest may be abbreviated, as in tables."""
+    """Return the repository and the digest of an image."""
     parts = split_reference(client, text)
     if not (parts.tag or parts.digest):
         raise click.UsageError(f"{text!r} has no tag or digest. `meridian repo delete` deletes a whole repository.")
-
-    if _SHORT_DIGEST.fullmatch(parts.digest):
-        manifests = client.items(list_manifests, ManifestQuery(RepositoryName.parse(parts.repository).value))
-        digests = [manifest.digest for manifest in manifests if manifest.digest.startswith(parts.digest)]
-        if len(digests) != 1:
-            raise click.ClickException(f"{text} matches {len(digests)} images; see `meridian image list --json`")
-        return parts.repository, digests[0]
 
     repository, reference = parse_image(client, text)
     if isinstance(reference, Digest):

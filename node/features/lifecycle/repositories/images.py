@@ -110,12 +110,12 @@ def _plan(repository: RepositoryName, digest: Digest, txn: ReadTxn) -> tuple[Del
     if len(tags) > MAX_IMAGE_TAGS:
         raise Conflict(f"{name} has more than {MAX_IMAGE_TAGS:,} tags. Delete some first with `meridian tag delete`.")
 
-    misnamed = 0
     for tag in tags:
         if violation := txn.check_tag(repository.value, tag, "delete"):
             raise RuleViolated(violation)
-        if txn.check_tag(repository.value, tag, "create", digest):
-            misnamed += 1
+
+    restored_tags = tags or [_new_tag(digest)]
+    misnamed = sum(1 for tag in restored_tags if txn.check_tag(repository.value, tag, "create", digest))
 
     consequences = (
         "Clients in every region can no longer pull the image.",
@@ -131,8 +131,13 @@ def _describe_index(txn: ReadTxn, repository: RepositoryName, index: Digest) -> 
     return f"{repository}:{tags[0]}@{index}" if tags else f"{repository}@{index}"
 
 
+def _new_tag(digest: Digest) -> str:
+    """Return the tag that an untagged image gets when its deletion is undone."""
+    return f"restored-{digest.hex[:12]}"
+
+
 def _undo_command(command: DeleteImage) -> str:
     if not command.tags:
-        return f"meridian tag rollback {command.repository}:restored-{command.digest.hex[:12]} --to {command.digest}"
+        return f"meridian tag rollback {command.repository}:{_new_tag(command.digest)} --to {command.digest}"
     names = " ".join(f"{command.repository}:{tag}" for tag in command.tags)
     return f"meridian tag restore {names}"

@@ -69,7 +69,8 @@ def _fields(name: str, about: RepositoryDescription | None, applied: RepositoryR
     yield "Repository", name
     if about:
         yield "Description", about.description
-        yield "Content", f"{format_count(about.summary.tags, 'tag')}, {format_size(about.summary.size_bytes)}"
+        yield "Content", format_count(about.summary.tags, "tag")
+        yield "Size", f"{format_size(about.summary.size_bytes)}, including layers that await garbage collection"
         yield "Updated", f"{format_age(about.summary.updated)} (last push or deletion)"
     if applied.quota:
         yield "Quota", _describe_usage(applied.quota)

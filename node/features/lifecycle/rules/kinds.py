@@ -35,9 +35,7 @@ async def _review_quotas(review: Review) -> None:
     declared = {name for kind, name, _ in review.after if kind == PROJECT_KIND}
     unknown = await review.this_member.read_local(partial(queries.unknown_projects, names=names - declared))
     for name in unknown:
-        review.warnings.append(
-            f"Quota {name} limits nothing yet, because there is no project {name}; a quota has the name of its project"
-        )
+        review.warnings.append(f"there is no project {name} yet, so Quota {name} limits only future pushes to {name}/")
 
 
 KINDS = (

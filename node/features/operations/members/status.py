@@ -136,9 +136,10 @@ class ClusterStatus(Schema, frozen=True):
 
 
 class RegionSummary(Schema, frozen=True):
-    """A region that has a member."""
+    """A region. It is `reachable` if one of its members responds to the node that reports it."""
 
     region: str
+    reachable: bool
     drained: bool
 
 
@@ -246,12 +247,15 @@ async def get_cluster_status(services: Services, _: ApiRequest) -> ClusterStatus
 
 @operation("GET", "/cluster/summary", Action.CONNECT)
 async def get_cluster_summary(services: Services, _: ApiRequest) -> ClusterSummary:
-    """List the names of the regions, and report whether this node reaches a quorum."""
-    quorum = await _confirm_quorum(services)
+    """List the regions, and report whether this node reaches each of them, and a quorum."""
+    quorum, replies = await asyncio.gather(
+        _confirm_quorum(services), services.cluster.call_all(upgrade.version, NoArguments())
+    )
+    reachable = {reply.region for reply in replies if not isinstance(reply, UnreachableMember)}
     members = known_members(services.config, services.members.membership)
     names = {services.config.node.region} | {member.region for member in members if member.region}
     drains = services.state.read_local(active_drains)
-    regions = tuple(RegionSummary(name, drained=name in drains) for name in sorted(names))
+    regions = tuple(RegionSummary(name, reachable=name in reachable, drained=name in drains) for name in sorted(names))
     return ClusterSummary(quorum.is_confirmed, regions)
 
 

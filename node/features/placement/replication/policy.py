@@ -34,6 +34,7 @@ from node.features.placement.replication.placement import patterns_without_regio
 from node.resources.kinds import KindGroup, ResourceKind, Review
 from node.schemas.replication import MemberPlan, PolicyDraft
 from node.schemas.resources import StateSource
+from node.units import format_count
 from replication.placement.rules import denied_regions
 
 PROJECT_KINDS = (REPLICATION_KIND, DURABILITY_KIND)
@@ -80,6 +81,7 @@ async def review_policy(review: Review) -> None:
 
     await review.this_member.status()  # This refreshes the known regions of the other members.
     regions = frozenset(filter(None, review.cluster.regions))
+    review.warnings.extend(_too_many_copies(review, len(regions)))
     if review.is_delegated:
         warnings = await asyncio.to_thread(_new_warnings, _project_part(before), _project_part(after), regions)
         review.warnings.extend(warnings)
@@ -130,6 +132,17 @@ def _check_project_rules(review: Review, after: ReplicationPolicy) -> Iterator[s
                 f"{kind} {name} belongs to a project, so priority, deadline and slo have no effect; "
                 "an administrator can set them in a cluster-wide rule"
             )
+
+
+def _too_many_copies(review: Review, region_count: int) -> Iterator[str]:
+    """Yield a warning for each changed rule whose background copies need more regions than the cluster has."""
+    for kind, name, encoded in sorted(set(review.after) - set(review.before)):
+        if kind != DURABILITY_KIND:
+            continue
+        rule = msgspec.json.decode(encoded, type=DurabilityRule)
+        if rule.copies > region_count and not rule.wait_on_push:
+            known = format_count(region_count, "known region")
+            yield f"{kind} {name} needs {rule.copies} regions for its copies, but the cluster has only {known}"
 
 
 def _project_part(policy: ReplicationPolicy) -> ReplicationPolicy:

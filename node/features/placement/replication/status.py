@@ -339,11 +339,13 @@ class ReplicationStatus:
 
         This falls back to the local copy, because operators need to locate copies especially when regions are down.
         """
-        read_options.set(None)  # A stale read must not count as confirmed.
+        token = read_options.set(None)  # A stale read must not count as confirmed.
         try:
             return await self._read(ReadTxn.policy), True
         except StateUnconfirmed:
             return await self._this_member.read_local(ReadTxn.policy), False
+        finally:
+            read_options.reset(token)
 
     async def _warning_fields(self, policy: ReplicationPolicy) -> dict[str, Any]:
         """Return the fields of the policy's PolicyWarnings, as keyword arguments."""

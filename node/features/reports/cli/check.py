@@ -96,9 +96,9 @@ def _show(result: PullCheck) -> None:
 
 def _admission_fields(status: AdmissionStatus) -> Iterator[tuple[str, str]]:
     if status.admitted:
-        yield "verdict", "admitted with warnings" if status.violations else "admitted"
+        yield "admission", "admitted with warnings" if status.violations else "admitted"
     else:
-        yield "verdict", "blocked"
+        yield "admission", "blocked"
 
     for violation in status.violations:
         yield "violation", f"{violation.policy} ({violation.mode}): {violation.reason}"

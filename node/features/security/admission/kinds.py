@@ -88,7 +88,10 @@ class AdmissionPolicy(ScopedSpec, frozen=True):
     ] = "enforce"
     require_signature: Annotated[
         Signers | None,
-        Meta(description="The signers, one of which must have signed."),
+        Meta(
+            description="The signers, one of which must have signed. Sign an image in another repository and promote "
+            "it, or have an administrator give the signer a Role with the action `pull-unverified`."
+        ),
         Meta(title="Require a signature"),
     ] = None
     require_provenance: Annotated[

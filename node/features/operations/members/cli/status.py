@@ -65,7 +65,7 @@ def _show_summary(client: ApiClient, as_json: bool) -> bool:
     if as_json:
         show_json(summary)
     else:
-        show_table(["region", "drained"], [row_of(region) for region in summary.regions])
+        show_table(["region", "reachable", "drained"], [row_of(region) for region in summary.regions])
         condition = "has a quorum" if summary.has_quorum else "has no quorum, so writes fail"
         click.echo(f"\n{client.server} {condition}.\nTo see the members, you need the permission inspect.")
     return summary.has_quorum

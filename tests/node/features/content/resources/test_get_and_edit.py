@@ -108,6 +108,7 @@ async def test_edit(team: Team, monkeypatch: pytest.MonkeyPatch, tmp_path: Path)
 
     assert "unchanged" in await edit(str)
     assert "created" in await edit(lambda text: text.replace("{}", "{default_copies: 1}"), "ClusterSettings")
+    assert "updated" in await edit(lambda text: text.replace("default_copies: 1", "{}"), "ClusterSettings")
     assert "updated" in await edit(lambda text: text.replace("tag.*", "tag.deleted"))
     with_secret = document("Webhook", "deploy", HOOK | {"events": ["tag.deleted"]}, project="pay")
     assert (await team.node.admin.apply(with_secret))["changes"][0]["action"] == "unchanged"

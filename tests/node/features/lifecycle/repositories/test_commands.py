@@ -109,7 +109,7 @@ async def test_show_and_list_repositories_of_a_project(team: Team) -> None:
     rule = document("TagRule", "releases", {"immutable": ["v*"], "deny": ["latest"]}, project="pay")
     await team.node.admin.apply(rule, document("Quota", "pay", {"max_bytes": "10GiB"}))
     shown = await team.run("carol", "repo show pay/app")
-    for expected in ("1 tag, 8 B", "of 10.0 GiB", "forbids moving and deleting v*", 'denies "latest"'):
+    for expected in ("1 tag", "8 B", "of 10.0 GiB", "forbids moving and deleting v*", 'denies "latest"'):
         assert expected in shown
     assert (await team.json("carol", "repo show pay/app:v1"))["forbidden"] == ["move", "delete"]
     assert "latest: create, move" in await team.run("carol", "repo show pay/new:latest")

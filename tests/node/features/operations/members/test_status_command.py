@@ -26,7 +26,10 @@ async def test_status_shows_what_the_caller_may_see(terminal: Terminal, monkeypa
     assert {"role", "leases", "max_cluster_version"} <= set(member)
 
     await terminal.log_in(await terminal.node.user("bob", "reader"))
-    assert await terminal.json("status") == {"has_quorum": True, "regions": [{"region": "eu", "drained": False}]}
+    assert await terminal.json("status") == {
+        "has_quorum": True,
+        "regions": [{"region": "eu", "reachable": True, "drained": False}],
+    }
     assert "\neu " in await terminal.run("status")
 
 

@@ -151,6 +151,8 @@ async def test_only_newly_unsatisfiable_rules_cause_warnings(cluster: InProcessC
             "ReplicationRule all has too few regions for some repositories because of residency rules",
             "pushes to hr/** will be rejected: they need copies in 2 regions, but fewer are eligible",
         ]
+        (too_many,) = await dry_run_warnings(eu, document("DurabilityRule", repositories=["tools"], copies=3))
+        assert "needs 3 regions for its copies, but the cluster has only 2" in too_many
         assert await dry_run_warnings(eu, document("ReplicationRule", repositories=["tools"], regions=["uss"])) == [
             "region uss has no known member, so naming it in a rule has no effect; check its spelling"
         ]

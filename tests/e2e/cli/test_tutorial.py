@@ -19,7 +19,7 @@ from tests.support.cli import clean_environment
 ROOT = Path(__file__).parents[3]
 SHELL_BLOCK = re.compile(r"^```(sh|console)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 # A digest, or a number with its unit. These differ between runs.
-VARYING = re.compile(r"[0-9a-f]{8,}|\d+(?:[.,]\d+)*(?: (?:[KM]i)?B\b| blobs?)?")
+VARYING = re.compile(r"[0-9a-f]{8,}|\d+(?:[.,]\d+)*(?: (?:[KM]i)?B\b| blobs?| (?:s|min) ago)?")
 # The environment is already on the PATH, and the live view needs a terminal.
 NOT_RUN = {". .venv/bin/activate", ".venv/bin/meridian region transfers --watch"}
 

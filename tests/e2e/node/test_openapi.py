@@ -376,7 +376,7 @@ def check_policy_operations(call: ValidatingClient) -> None:
     call("POST /apply", 413, {"resources": [RULE] * 30_000})
     call("POST /apply", 415)
     name: dict[str, Any] = {"kind": "ClusterSettings", "name": "default"}
-    call(f"PUT {RESOURCE}", 200, {"spec": {}}, **name)
+    call(f"PUT {RESOURCE}", 200, {"spec": {"default_copies": None}}, **name)
     for request in ("GET /kinds", "GET /resources", "GET /resources/{kind}", f"GET {RESOURCE}", f"DELETE {RESOURCE}"):
         call(request, 200, **name)
     call(f"GET {RESOURCE}", 404, **name)

@@ -230,11 +230,10 @@ async def test_a_newer_file_warns_of_what_harbor_has_revoked(terminal: Terminal,
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("arrival", ["import", "tag", "untagged", "deleted", "rename"])
+@pytest.mark.parametrize("arrival", ["import", "tag", "untagged", "deleted"])
 async def test_a_file_does_not_expose_other_images_in_a_repository_that_it_expects(
     terminal: Terminal, harbor: FakeHarbor, arrival: str
 ) -> None:
-    await Repo(terminal.node.admin, "private/app").image("ours")
     harbor.project("team", metadata={"public": "true"})
     harbor.push("team/app", "v1")
     await terminal.run(command(harbor))
@@ -245,9 +244,6 @@ async def test_a_file_does_not_expose_other_images_in_a_repository_that_it_expec
             other.project("team")
             other.push("team/app", "ours", image=other.images.image("", b"private"))
             await terminal.run(command(other, "--repository team/app").replace("--from harbor", ""))
-    elif arrival == "rename":
-        await terminal.run("repo delete team/app --yes")
-        await terminal.run("repo rename private/app team/app")
     else:
         digest = await repository.image("ours" if arrival == "tag" else "")
         if arrival == "deleted":

@@ -1,8 +1,8 @@
 -- The whole schema of the initial cluster version. See "Change the data format" in CONTRIBUTING.md before you edit it.
 --
 -- Every row is determined by the log, except for `tombstones` and `meta.compacted_index`, which are local to each node
--- (see consensus.state.apply.tombstones). Digests are stored packed (see Digest.packed). Ids are assigned in log order, so
--- they are the same on every node. `mod_index` is the log index of the last change that is visible to readers.
+-- (see consensus.state.apply.tombstones). Digests are stored packed (see Digest.packed). Ids are assigned in log order,
+-- so they are the same on every node. `mod_index` is the log index of the last change that is visible to readers.
 
 -- =====================================================================================================================
 -- The log
@@ -305,8 +305,8 @@ CREATE INDEX tags_by_mod_index ON tags (mod_index);
 -- Deleted manifests and tags
 -- =====================================================================================================================
 
--- Manifests that were deleted at `time_ms` and can still be restored (see consensus.state.apply.history). `annotations` is as
--- in `referrers`, and `children` is a msgpack array of digests.
+-- Manifests that were deleted at `time_ms` and can still be restored (see consensus.state.apply.history).
+-- `annotations` is as in `referrers`, and `children` is a msgpack array of digests.
 CREATE TABLE deleted_manifests (
   content INTEGER NOT NULL,
   repository INTEGER NOT NULL,
@@ -364,8 +364,8 @@ CREATE INDEX removed_tags_by_time ON removed_tags (removed_ms);
 -- Garbage collection
 -- =====================================================================================================================
 
--- Links that are marked for garbage collection (see consensus.state.apply.gc). `time_ms` is when the mark was made, according
--- to the proposer's clock.
+-- Links that are marked for garbage collection (see consensus.state.apply.gc).
+-- `time_ms` is when the mark was made, according to the proposer's clock.
 CREATE TABLE gc_marks (
   repository INTEGER NOT NULL,
   blob INTEGER NOT NULL,
@@ -373,8 +373,8 @@ CREATE TABLE gc_marks (
   PRIMARY KEY (repository, blob)
 ) STRICT, WITHOUT ROWID;
 
--- Blobs that belong to no repository (see consensus.state.apply.gc). `repository` is the blob's last one, or 0. `time_ms` is
--- when the blob left it.
+-- Blobs that belong to no repository (see consensus.state.apply.gc). `repository` is the blob's last one, or 0.
+-- `time_ms` is when the blob left it.
 CREATE TABLE unlinked_blobs (
   blob INTEGER PRIMARY KEY,
   repository INTEGER NOT NULL,

@@ -169,9 +169,8 @@ async def get_drain(services: Services, request: RegionRequest) -> DrainStatus:
     if region not in drains or membership is None:
         return _not_drained(region, {report.region for report in reports})
 
-    intents = await services.this_member.read_local(
-        partial(intents_on, repository=None)
-    )  # Their blobs are counted next.
+    # The intents are read first, so that the blobs of one that ends meanwhile are counted.
+    intents = await services.this_member.read_local(partial(intents_on, repository=None))
     layout = await services.this_member.read_local(partial(read_layout, stores))
     dependent = await _dependent_blobs(services.this_member.read_local, layout, region)
     progress = DrainProgress(

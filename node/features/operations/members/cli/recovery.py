@@ -68,7 +68,7 @@ def rejoin(path: Path | None, yes: bool) -> None:
     click.echo(f"the log and the state are now in {config.data / 'previous'}; start the node to rejoin the cluster")
     if alarm and alarm.kind in ("diverged", "state_mismatch"):
         source = max((config.data / "previous").glob("*/alarm")).parent
-        click.echo("The cluster may lack writes that this member had. List and replay them with:")
+        click.echo("The cluster may lack writes that this member had. List and export them with:")
         config_argument = f" --config {path}" if path else ""
         click.echo(f"  meridian admin salvage{config_argument} --from-dir {source}")
 

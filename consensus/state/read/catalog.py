@@ -33,7 +33,8 @@ _ADDED_DELETED = (
     " AND d.content > iif(r.name = ?1, ?2, 0) AND max(r.mod_index, d.written_index) > ?4 ORDER BY 1, 2 LIMIT ?5"
 )
 _MANIFESTS = (
-    "SELECT m.content, c.digest, m.media_type, m.artifact_type, m.subject, m.image_bytes, m.time_ms, m.actor,"
+    "SELECT m.content, c.digest, m.media_type, m.artifact_type, m.subject, m.image_bytes,"
+    " coalesce(m.first_ms, m.time_ms), m.actor,"
     " (SELECT group_concat(name, ' ') FROM (SELECT name FROM tags t INDEXED BY tags_by_content"
     " WHERE t.repository = ?1 AND t.content = m.content LIMIT ?4))"
     " FROM manifests m INDEXED BY manifests_by_repository CROSS JOIN contents c ON c.id = m.content"

@@ -30,7 +30,8 @@ _TAG_RANK = (
     f"coalesce(t.source_ms, max(iif(t.source_ms IS NULL, t.time_ms, 0)) OVER (ORDER BY {TAG_SET_INDEX}, t.time_ms))"
 )
 _SELECT_MANIFESTS = (
-    "SELECT m.content, c.digest, m.media_type, m.artifact_type, m.subject, m.image_bytes, m.time_ms, m.actor,"
+    "SELECT m.content, c.digest, m.media_type, m.artifact_type, m.subject, m.image_bytes,"
+    " coalesce(m.first_ms, m.time_ms), m.actor,"
     " (SELECT group_concat(name, ' ') FROM (SELECT name FROM tags t INDEXED BY tags_by_content"
     " WHERE t.repository = ?1 AND t.content = m.content LIMIT ?2))"
 )
@@ -160,7 +161,7 @@ def find_manifests(txn: ReadTxn, repository: int, listing: Listing, *, only_unta
 
     A manifest counts as untagged unless it has a tag, is in an index, or refers to a manifest that exists.
     """
-    sort_columns = {"updated": "m.time_ms", "size": "m.image_bytes"}
+    sort_columns = {"updated": "coalesce(m.first_ms, m.time_ms)", "size": "m.image_bytes"}
     column = sort_columns.get(listing.sort)
     if column and not only_untagged:  # Looking up only the digests of the page is faster than joining all.
         order = _order(column, "m.content", listing.descending)

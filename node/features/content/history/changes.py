@@ -6,7 +6,7 @@ these steps, but only the index was ever meant to be pulled.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from functools import partial
 
 from consensus.model.names import Digest, RepositoryName
@@ -40,34 +40,32 @@ def tag_changes(txn: ReadTxn, repository: str, tag: str, newest: int | None = No
 
 
 def _classified_events(txn: ReadTxn, repository: str, tag: str, newest: int | None) -> Iterator[tuple[Event, bool]]:
-    """Yield each event of a tag, newest first, and whether it is only a step in the push of an index."""
-    before = None if newest is None else newest + 1
-    following = None
-    newer_children: set[str] = set()
-    while batch := events.tag_history(txn, repository, tag, before, BATCH_EVENTS):
-        children = _children_of_targets(txn, repository, batch)
-        for event in batch:
-            is_child = event.digest in children or event.digest in newer_children
-            yield event, is_child and following is not None and _is_brief_push(event, following)
-            following = event
+    """Yield each event of a tag, newest first, and whether it is only a step in the push of an index.
 
-        newer_children = children
-        before = batch[-1].cursor
-
-
-def _children_of_targets(txn: ReadTxn, repository: str, batch: Sequence[Event]) -> set[str]:
+    The steps are an unbroken sequence of pushes of children that ends in the push of their index.
+    """
     repository_id = txn.repository_id(RepositoryName(repository))
     children: set[str] = set()
-    for target in {event.digest for event in batch}:
-        read_entries = partial(reachability.first_entries, repository=repository_id, index=Digest.parse(target))
-        children.update(map(str, txn.inspect(read_entries)))
-    return children
+    following_ms = 0
+    for event in _tag_events(txn, repository, tag, newest):
+        is_push = event.type == EventType.TAG_SET and event.detail in ("", MIRRORED_DETAIL)
+        is_step = is_push and event.digest in children and following_ms - event.time_ms < MAX_PUSH_MS
+        yield event, is_step
+
+        if not is_step:
+            children.clear()
+        if is_push:
+            pushed = Digest.parse(event.digest)
+            read_entries = partial(reachability.first_entries, repository=repository_id, index=pushed)
+            children.update(map(str, txn.inspect(read_entries)))
+        following_ms = event.time_ms
 
 
-def _is_brief_push(event: Event, following: Event) -> bool:
-    """Return whether a push, and not a rollback or a promotion, set a tag that soon moved again."""
-    is_push = event.type == EventType.TAG_SET and event.detail in ("", MIRRORED_DETAIL)
-    return is_push and following.type == EventType.TAG_SET and following.time_ms - event.time_ms < MAX_PUSH_MS
+def _tag_events(txn: ReadTxn, repository: str, tag: str, newest: int | None) -> Iterator[Event]:
+    before = None if newest is None else newest + 1
+    while batch := events.tag_history(txn, repository, tag, before, BATCH_EVENTS):
+        yield from batch
+        before = batch[-1].cursor
 
 
 def _has_effect(change: Event) -> bool:

@@ -53,7 +53,7 @@ class Webhook(ResourceSpec, frozen=True):
         Meta(description="The end of the URL, from a `/` or `?` on, if it is a credential. It is appended to `url`."),
     ] = ""
     events: Annotated[
-        tuple[Glob, ...],
+        tuple[Annotated[Glob, Meta(examples=["tag.*"])], ...],
         Meta(max_length=32, description="The event types to send, such as `tag.*`. By default, all."),
         choices_from("events"),
     ] = ()

@@ -326,3 +326,18 @@ async def test_rollback_returns_to_a_release_that_later_became_a_child(
     await repo.index("v1", release, await repo.image())
     await api.post("/rollbacks", **V1)
     assert await repo.tags() == {"v1": release}
+
+
+async def test_only_the_children_right_before_the_push_of_their_index_are_steps(api: ManagedNode) -> None:
+    repo = Repo(api)
+    child = await repo.image("v1")
+    while_child_was_tagged = await now()
+    unrelated = await repo.image("v1")
+    index = await repo.index("v1", child, await repo.image())
+    await repo.push_again(child, "v1")
+    await api.post("/rollbacks", **V1)
+
+    history = await api.items("/repositories/team/app/tags/v1/history")
+    assert [change["digest"] for change in history] == [index, child, index, unrelated, child]
+    planned = await api.post("/rollbacks", **ALL, at=while_child_was_tagged, dry_run=True)
+    assert moves(planned) == [("team/app:v1", index, child)]

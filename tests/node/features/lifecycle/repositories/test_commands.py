@@ -251,6 +251,7 @@ async def test_index_is_listed_deleted_and_restored_as_one_image(team: Team) -> 
     await repo.image(subject=sbom)
     tags = await repo.tags()
     assert await listed() == [index]
+    before_deletion = await team.json("carol", "image list pay/app")
 
     assert f"pay/app:stable@{index}" in await team.run("carol", f"image delete pay/app@{arm} --yes", code=1)
     await team.run("bob", f"image delete pay/app@{index} --yes", code=1)
@@ -260,6 +261,8 @@ async def test_index_is_listed_deleted_and_restored_as_one_image(team: Team) -> 
     assert not await repo.manifests()
     await undo(team, output)
     assert (await repo.tags(), await repo.manifests()) == (tags, set(repo.pushed))
+    restored = await team.json("carol", "image list pay/app")
+    assert restored["items"][0]["pushed"] == before_deletion["items"][0]["pushed"]
 
     await repo.delete(index)
     assert {amd, arm} <= set(await listed())

@@ -8,6 +8,7 @@ DEV := $(VENV)/.dev
 DOCS := $(VENV)/.docs
 PIP := $(BIN)/python -m pip install --quiet --disable-pip-version-check
 INSTALL := $(BIN)/python deploy/install_packages.py
+INSTALL_SYFT = $(BIN)/python deploy/install_syft.py --channel "$(SYFT_CHANNEL)" --cache build/conda-forge
 LOCK := $(BIN)/uv pip compile --quiet --no-config --universal --generate-hashes --no-annotate --no-emit-index-url \
 	--no-emit-find-links --no-header
 
@@ -69,7 +70,10 @@ $(DOCS): requirements-docs.lock $(RUNTIME)
 	$(INSTALL) requirements-docs.lock
 	@touch $@
 
+# syft is downloaded in the background, and the regions start to scan when it has arrived.
 up: $(RUNTIME) ## Run three regions on this machine (REGIONS, BASE_PORT, AUTH).
+	@(test $(BIN)/syft -nt deploy/install_syft.py || reason=$$($(INSTALL_SYFT) $(VENV) 2>&1); \
+		test -x $(BIN)/syft || command -v syft >/dev/null || echo "scanning is off: $$reason") &
 	@exec $(BIN)/meridian local up
 
 down: $(RUNTIME) ## Stop the regions that `make up` started.
@@ -85,8 +89,7 @@ dist: $(RUNTIME) ## Build the wheel and the server bundle (ARCH, SERVER_PYTHON).
 	cp deploy/systemd/* build/bundle/meridian
 	echo $(SERVER_PYTHON) >build/bundle/meridian/python-version
 	$(BIN)/python deploy/select_requirements.py requirements.lock $(SERVER_PYTHON) >build/bundle/requirements.txt
-	$(BIN)/python deploy/install_syft.py --arch $(ARCH) --channel "$(SYFT_CHANNEL)" --cache build/conda-forge \
-		build/bundle/meridian/syft
+	$(INSTALL_SYFT) --arch $(ARCH) build/bundle/meridian/syft
 	$(BIN)/hatchling build --target wheel
 	$(BIN)/pip download --quiet --disable-pip-version-check --no-deps --require-hashes -r build/bundle/requirements.txt \
 		--python-version $(SERVER_PYTHON) $(foreach tag,_2_34 _2_28 _2_26 _2_17 2014,--platform manylinux$(tag)_$(ARCH)) \

@@ -34,7 +34,7 @@ PACKAGES = {
         f"linux-64/syft-{VERSION}-hfc2019e_0.conda", "52dd0df33a38f6c4d226431bba6da36e6af9a7ed85d1f30c6909bb307bca5f90"
     ),
 }
-_DESTINATIONS = {"bin/": "bin/", "info/licenses/": "share/licenses/syft/"}
+_DESTINATIONS = {"bin/syft": "bin/syft.new", "info/licenses/": "share/licenses/syft/"}
 
 
 def download(package: Package, channel: str, cache: Path) -> Path:
@@ -69,7 +69,10 @@ def unpack(file: Path, prefix: Path) -> None:
                 compressed = io.BytesIO(package.read(name))
                 with zstandard.open(compressed) as stream, tarfile.open(fileobj=stream, mode="r|") as archive:
                     _copy_files(archive, prefix)
-    (prefix / "bin/syft").chmod(0o755)
+
+    downloaded = prefix / _DESTINATIONS["bin/syft"]
+    downloaded.chmod(0o755)
+    downloaded.replace(prefix / "bin/syft")  # A running node must not find a partial file.
 
 
 def _copy_files(archive: tarfile.TarFile, prefix: Path) -> None:
@@ -93,7 +96,8 @@ def main() -> None:
     options = parser.parse_args()
 
     if options.arch not in PACKAGES:
-        print(f"warning: syft is left out, because no package is pinned for {options.arch}", file=sys.stderr)
+        advice = "Put syft on the PATH: see docs/how-to/load-advisories.md#install-syft."
+        print(f"syft is left out, because no package is pinned for {options.arch}. {advice}", file=sys.stderr)
         return
 
     file = download(PACKAGES[options.arch], options.channel or CHANNEL, options.cache)

@@ -583,13 +583,6 @@ CREATE TABLE job_results (
   PRIMARY KEY (content, kind, scanner)
 ) STRICT;
 
-CREATE TABLE layer_results (
-  blob INTEGER PRIMARY KEY,
-  body BLOB NOT NULL,
-  repository INTEGER, -- repositories share a result, which is charged to this one
-  charged_bytes INTEGER NOT NULL DEFAULT 0
-) STRICT;
-
 -- All images share one row per package version. `matches` is null until it has been matched against advisories.
 CREATE TABLE packages (
   id INTEGER PRIMARY KEY,
@@ -599,13 +592,28 @@ CREATE TABLE packages (
 
 CREATE INDEX unmatched_packages ON packages (url) WHERE matches IS NULL;
 
-CREATE TABLE image_packages (
-  content INTEGER NOT NULL,
+-- Images with the same packages share one set. `hash` is the SHA-256 of its sorted URLs.
+CREATE TABLE package_sets (
+  id INTEGER PRIMARY KEY,
+  hash BLOB NOT NULL UNIQUE,
+  repository INTEGER, -- the set is charged to the repository that had it first
+  charged_bytes INTEGER NOT NULL
+) STRICT;
+
+CREATE TABLE set_packages (
+  package_set INTEGER NOT NULL,
   package INTEGER NOT NULL,
-  PRIMARY KEY (content, package)
+  PRIMARY KEY (package_set, package)
 ) STRICT, WITHOUT ROWID;
 
-CREATE INDEX image_packages_by_package ON image_packages (package);
+CREATE INDEX set_packages_by_package ON set_packages (package);
+
+CREATE TABLE image_package_sets (
+  content INTEGER PRIMARY KEY,
+  package_set INTEGER NOT NULL
+) STRICT;
+
+CREATE INDEX images_by_package_set ON image_package_sets (package_set);
 
 -- The last change to any `packages.matches`, and the feeds against which all packages have been matched.
 CREATE TABLE matching (
@@ -619,16 +627,17 @@ INSERT INTO matching VALUES (1, 0, 0, '');
 
 CREATE TRIGGER content_removed AFTER DELETE ON contents BEGIN
   DELETE FROM job_results WHERE content = old.id;
-  DELETE FROM image_packages WHERE content = old.id;
+  DELETE FROM image_package_sets WHERE content = old.id;
 END;
 
-CREATE TRIGGER image_package_removed AFTER DELETE ON image_packages BEGIN
-  DELETE FROM packages
-  WHERE id = old.package AND NOT EXISTS (SELECT 1 FROM image_packages WHERE package = old.package);
+CREATE TRIGGER image_package_set_removed AFTER DELETE ON image_package_sets
+WHEN NOT EXISTS (SELECT 1 FROM image_package_sets WHERE package_set = old.package_set) BEGIN
+  DELETE FROM package_sets WHERE id = old.package_set;
+  DELETE FROM set_packages WHERE package_set = old.package_set;
 END;
 
-CREATE TRIGGER layer_removed AFTER DELETE ON links BEGIN
-  DELETE FROM layer_results WHERE blob = old.blob AND NOT EXISTS (SELECT 1 FROM links WHERE blob = old.blob);
+CREATE TRIGGER set_package_removed AFTER DELETE ON set_packages BEGIN
+  DELETE FROM packages WHERE id = old.package AND NOT EXISTS (SELECT 1 FROM set_packages WHERE package = old.package);
 END;
 
 -- =====================================================================================================================
@@ -940,14 +949,10 @@ CREATE TRIGGER job_results_replaced BEFORE INSERT ON job_results BEGIN
   DELETE FROM job_results WHERE content = new.content AND kind = new.kind AND scanner = new.scanner;
 END;
 
-CREATE TRIGGER layer_results_charged AFTER INSERT ON layer_results BEGIN
+CREATE TRIGGER package_sets_charged AFTER INSERT ON package_sets BEGIN
   UPDATE repositories SET metadata_bytes = metadata_bytes + new.charged_bytes WHERE id = new.repository;
 END;
 
-CREATE TRIGGER layer_results_refunded AFTER DELETE ON layer_results BEGIN
+CREATE TRIGGER package_sets_refunded AFTER DELETE ON package_sets BEGIN
   UPDATE repositories SET metadata_bytes = metadata_bytes - old.charged_bytes WHERE id = old.repository;
-END;
-
-CREATE TRIGGER layer_results_replaced BEFORE INSERT ON layer_results BEGIN
-  DELETE FROM layer_results WHERE blob = new.blob;
 END;

@@ -103,7 +103,7 @@ from consensus.state.commands.repositories import (
     RestoreRepository,
 )
 from consensus.state.commands.resources import WriteResources
-from consensus.state.commands.scans import AssignJobs, FinishJob, RecordLayer, RecordMatches, RecordNotices
+from consensus.state.commands.scans import AssignJobs, FinishJob, RecordMatches, RecordNotices
 from consensus.state.commands.usage import RecordUsage, TrimUsage
 from consensus.state.read.cluster import stored_membership
 from consensus.state.read.rules import history_usage
@@ -145,7 +145,6 @@ HANDLERS: dict[type[Command], Callable[[ApplyContext, Any], CommandResult]] = {
     RecordReplicated: replicated.record_replicated,
     AssignJobs: scans.assign_jobs,
     FinishJob: scans.finish_job,
-    RecordLayer: scans.record_layer,
     RecordMatches: scans.record_matches,
     RecordNotices: scans.record_notices,
     RecordUsage: usage.record_usage,

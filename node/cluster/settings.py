@@ -29,16 +29,15 @@ class ScannerSettings(ResourceSpec, frozen=True):
         Meta(description="The repositories to scan on push. The default is all, once the cluster has advisories."),
     ] = None
     store_sbom: Annotated[bool, Meta(description="Whether to attach a CycloneDX SBOM to each scanned image.")] = True
-    use_syft: Annotated[bool, Meta(description="Whether to use syft as well, if the members have it.")] = True
     timeout_seconds: Annotated[float, Meta(ge=1, le=86_400, description="The time limit for one image.")] = 900
     max_memory_bytes: Annotated[
         int, Meta(ge=_GIB // 4, le=1024 * _GIB, description="The memory limit of the scanning process.")
     ] = 2 * _GIB
     max_unpacked_bytes: Annotated[
         int,
-        Meta(ge=1024, le=2**50, description="The limit on the uncompressed size of one layer."),
-        Meta(title="Maximum size of an unpacked layer"),
-    ] = 20 * _GIB
+        Meta(ge=1024, le=2**50, description="The limit on the uncompressed size of one image."),
+        Meta(title="Maximum size of an unpacked image"),
+    ] = 50 * _GIB
     max_advisory_age_seconds: Annotated[
         int,
         Meta(ge=1, le=10**9, description="The age at which advisories are reported as stale. No image is refused."),

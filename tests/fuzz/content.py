@@ -1,4 +1,4 @@
-"""The fuzz targets for content that the registry inspects: layers, attachments, configurations and advisories."""
+"""The fuzz targets for content that the registry inspects: attachments, configurations and advisories."""
 
 from __future__ import annotations
 
@@ -16,7 +16,6 @@ import msgspec
 from msgspec.structs import replace
 
 from node.features.security.inspection.model import NotationSigner, PackageList, VexStatement
-from node.features.security.inspection.packages import tar
 from node.features.security.inspection.packages.sbom import read_sbom
 from node.features.security.inspection.sandbox import InspectionFailed
 from node.features.security.inspection.signatures import envelopes, trust
@@ -27,28 +26,14 @@ from node.registry.images import description
 from tests.fuzz.json_edits import edited
 from tests.support.security import layers
 from tests.support.security.advisories import CVSS_VECTORS, convert_file, index_files, osv_record
-from tests.support.security.catalog import DIGEST, catalog
+from tests.support.security.catalog import DIGEST
 from tests.support.security.cose import real_envelope
 from tests.support.security.signing import SigningKey, verify_layers
-from tests.support.security.unusual_layers import UNUSUAL_IMAGES
 
 _KEY = SigningKey()
 _SIGNATURES = (_KEY.tag_signature(DIGEST), _KEY.bundle_signature(DIGEST), _KEY.tag_attestation(DIGEST, "https://a", {}))
 _URL = "pkg:deb/debian/a@1.0?arch=all&distro=debian-12&upstream=b&epoch=1"
 _TIME = "2026-01-01T00:00:00Z"
-_POM = {"META-INF/maven/a/b/pom.properties": "groupId=a\nartifactId=b\nversion=1\n"}
-_PACKAGE_FILES = {
-    **layers.debian_system(12, {"a": "1.0-1"}),
-    **layers.python_package("a", "1.0"),
-    **layers.npm_package("a", "1.0.0"),
-    "var/lib/dpkg/info/a.md5sums": "0" * 32 + "  usr/bin/a\n",
-    "lib/apk/db/installed": "P:a\nV:1-r0\no:b\nm:c\nF:bin\nR:a\nZ:Q1AAAAAAAAAAAA\n",
-    "var/lib/rpm/rpmdb.sqlite": layers.rpm_database({1000: b"a", 1001: b"1", 1002: b"1.el9"}),
-    "usr/bin/a": layers.go_binary("dep\ta/b\tv1.0.0\n"),
-    "a.jar": layers.jar(_POM),
-    "a.war": layers.jar({"a.jar": layers.jar(_POM)}, compression=0),
-    "a.egg-info/PKG-INFO": "Name: a\nVersion: 1\nLicense: MIT\n",
-}
 DOCUMENTS = (
     {
         "bomFormat": "CycloneDX",
@@ -80,39 +65,6 @@ def _check_packages(found: PackageList) -> None:
     assert msgspec.msgpack.decode(msgspec.msgpack.encode(found), type=PackageList) == found
     for url in found.packages:
         parse_package(url)
-
-
-def _check_layer(layer: bytes) -> None:
-    with suppress(InspectionFailed):
-        _check_packages(catalog(layer, max_unpacked_bytes=1 << 20))
-
-
-def fuzz_layer(data: bytes) -> None:
-    """Check that a layer is refused or cataloged. Checksums are corrected, so that changed headers are parsed."""
-    archive = bytearray(data)
-    for start in range(0, len(data), tar.BLOCK_BYTES):
-        block = data[start : start + tar.BLOCK_BYTES]
-        if block[257:262] == b"ustar":
-            archive[start + 148 : start + 156] = b"%06o\0 " % sum(block[:148] + b" " * 8 + block[156:])
-    _check_layer(bytes(archive))
-
-
-def layer_seeds() -> Iterator[bytes]:
-    """Yield layers with links, whiteouts, extended headers, sparse files and each kind of compression."""
-    return (image.layers[-1] for image in UNUSUAL_IMAGES.values())
-
-
-def fuzz_package_file(data: bytes) -> None:
-    """Check that a package file is refused or cataloged. The first byte selects its path."""
-    path = list(_PACKAGE_FILES)[sum(data[:1]) % len(_PACKAGE_FILES)]
-    _check_layer(layers.layer({path: data[1:]}))
-
-
-def package_file_seeds() -> Iterator[bytes]:
-    """Yield a file of each format."""
-    for number, content in enumerate(_PACKAGE_FILES.values()):
-        assert isinstance(content, str | bytes)
-        yield bytes([number]) + (content.encode() if isinstance(content, str) else content)
 
 
 def fuzz_signature(data: bytes) -> None:

@@ -68,8 +68,6 @@ TARGETS = {
     "packages": _stateless(texts.fuzz_package, texts.package_seeds, "pkg: %00 ://"),
     "registry-headers": _stateless(remote.fuzz_registry_header, remote.registry_header_seeds, "own.test"),
     "join": _stateless(remote.fuzz_join, remote.join_seeds),
-    "layers": _stateless(content.fuzz_layer, content.layer_seeds, "../ .wh. GNU.sparse."),
-    "package-files": _stateless(content.fuzz_package_file, content.package_file_seeds),
     "signatures": _stateless(content.fuzz_signature, content.signature_seeds),
     "signers": _stateless(content.fuzz_signer, content.signer_seeds),
     "documents": _stateless(content.fuzz_document, lambda: edit_seeds(content.DOCUMENTS)),

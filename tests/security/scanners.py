@@ -1,18 +1,16 @@
 """Calls of our scanner in its sandbox, and of syft and osv-scanner."""
 
 import asyncio
-import functools
 import json
 import subprocess
-import tempfile
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
 from typing import Any
 
 from node.features.security.inspection import model
 from node.features.security.inspection.packages.package import parse_url
 from node.features.security.inspection.sandbox import ProcessLimits
-from tests.support.security.catalog import DIGEST, MAX_UNPACKED_BYTES
+from tests.support.security.catalog import MAX_UNPACKED_BYTES, image_request, real_syft
 
 LIMITS = ProcessLimits()
 
@@ -21,17 +19,13 @@ async def stream(content: bytes) -> AsyncIterator[bytes]:
     yield content
 
 
-@functools.cache  # The images share their large layers.
-def _catalog_layer(file: Path, use_syft: bool) -> bytes:
-    content = file.read_bytes()
-    request = model.LayerRequest(len(content), MAX_UNPACKED_BYTES, use_syft)
-    with tempfile.TemporaryDirectory() as scratch:
-        return asyncio.run(model.CATALOG_LAYER.run(request, Path(scratch), LIMITS, stream(content)))
-
-
-def scan(layers: list[Path], scratch: Path, *, use_syft: bool = False) -> model.PackageList:
-    request = model.ImageRequest(DIGEST, tuple(_catalog_layer(file, use_syft) for file in layers))
-    return asyncio.run(model.CATALOG_IMAGE.run(request, scratch, LIMITS))
+def scan(
+    layers: Sequence[Path | bytes], scratch: Path, max_unpacked_bytes: int = MAX_UNPACKED_BYTES
+) -> model.PackageList:
+    """List the packages of an image with the real syft, in the sandbox."""
+    contents = [layer.read_bytes() if isinstance(layer, Path) else layer for layer in layers]
+    request = image_request(contents, real_syft(), max_unpacked_bytes)
+    return asyncio.run(model.CATALOG_IMAGE.run(request, scratch, LIMITS, stream(b"".join(contents))))
 
 
 def find(inventory: model.PackageList, index: Path) -> set[str]:

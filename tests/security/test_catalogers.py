@@ -11,8 +11,6 @@ from cyclonedx.validation.json import JsonStrictValidator
 from node.features.security.inspection import model
 from tests.security import images
 from tests.security.scanners import LIMITS, find, osv_findings, run_json, scan, stream
-from tests.support.security.catalog import catalog
-from tests.support.security.layers import layer
 
 pytestmark = pytest.mark.timeout(900)  # The first run downloads packages and builds the images.
 
@@ -45,28 +43,8 @@ def test_we_read_the_sboms_of_syft(output: str, security_tools: Path, tmp_path: 
     archive = images.write_archive(images.application_image(), tmp_path / "image.tar")
     document = run_json(tmp_path, security_tools / "syft", f"docker-archive:{archive}", f"--output={output}")
 
-    ours = catalog(*(each.read_bytes() for each in images.application_image()))
+    ours = scan(images.application_image(), tmp_path)
     attached = asyncio.run(
         model.READ_SBOM.run("application/json", tmp_path, LIMITS, stream(json.dumps(document).encode()))
     )
-    assert set(attached.packages) == {*ours.packages, "pkg:npm/shop@1.0.0"}
-
-
-def test_syft_adds_ecosystems(security_tools: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    gem = 'Gem::Specification.new do |s|\n  s.name = "rack".freeze\n  s.version = "2.0.1"\nend\n'
-    (file := tmp_path / "layer").write_bytes(layer({"gems/specifications/rack.gemspec": gem}))
-    monkeypatch.setenv("PATH", str(security_tools))
-    alone, combined = scan([file], tmp_path), scan([file], tmp_path, use_syft=True)
-    assert (alone.packages, alone.not_covered) == ((), ("Ruby gems are not cataloged.",))
-    assert (combined.packages, combined.not_covered) == (("pkg:gem/rack@2.0.1",), ())
-
-
-def test_lock_file_that_syft_skips_stays_not_covered(
-    security_tools: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """In an image, syft reads the crates of Rust binaries, but not those of Cargo.lock."""
-    crates = 'version = 3\n[[package]]\nname = "itoa"\nversion = "1.0.1"\n'
-    (file := tmp_path / "layer").write_bytes(layer({"src/Cargo.lock": crates}))
-    monkeypatch.setenv("PATH", str(security_tools))
-    inventory = scan([file], tmp_path, use_syft=True)
-    assert (inventory.packages, inventory.not_covered) == ((), ("Rust crates are not cataloged.",))
+    assert set(attached.packages) == set(ours.packages)

@@ -44,30 +44,6 @@ class Difference(NamedTuple):
     patterns: list[str]
 
 
-# The patterns match "<package URL> <file>". The built-in reader neither lists these nor reports them as not covered.
-NOT_IN_BUILT_IN_READER = [
-    Difference(
-        "The package.json of an application or a tool is not in node_modules.",
-        {"reference", "application", "node"},
-        [r"pkg:npm/(shop|yarn)@\S+ /(app|srv|opt/yarn-v1.22.19)/package.json"],
-    ),
-    Difference(
-        "The tests and examples of a package have package.json files.",
-        {"node"},
-        [r"pkg:npm/\S+ \S+/node_modules/resolve/test/\S+", r"pkg:npm/\S+ \S+/node_modules/promzard/example/\S+"],
-    ),
-    Difference(
-        "A jar without a pom.properties belongs to a Debian package, whose advisories cover it.",
-        WITH_DEBIAN_LIBRARIES,
-        [r"pkg:maven/\S+ /usr/share/(java|maven-repo)/\S+"],
-    ),
-    Difference(
-        "A main Go module has no version.",
-        {"compiled", "distroless", *WITH_DEBIAN_LIBRARIES},
-        [r"pkg:golang/(example.com/server|github.com/tianon/gosu) \S+"],
-    ),
-]
-
 # The patterns match "<package> <version> <id>".
 ONLY_OUR_FINDINGS = [
     Difference(
@@ -135,16 +111,8 @@ ONLY_OSV_SCANNER_FINDINGS = [
 class ScannedImage(NamedTuple):
     name: str
     archive: Path
-    built_in: PackageList
-    with_syft: PackageList
+    inventory: PackageList
     syft_files: dict[str, str]  # The URLs that `syft IMAGE` lists, each with one of its files.
-
-
-@pytest.fixture(scope="module", autouse=True)
-def syft_on_path(security_tools: Path) -> Iterator[None]:
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("PATH", str(security_tools), prepend=":")
-        yield
 
 
 @pytest.fixture(scope="module", params=IMAGES)
@@ -156,9 +124,7 @@ def image(
     archive = images.write_archive(layers, directory / "image.tar")
     report = run_json(directory, security_tools / "syft", f"docker-archive:{archive}", "--output=syft-json")
 
-    built_in = scan(layers, directory)
-    with_syft = scan(layers, directory, use_syft=True)
-    yield ScannedImage(request.param, archive, built_in, with_syft, files_by_url(report))
+    yield ScannedImage(request.param, archive, scan(layers, directory), files_by_url(report))
     archive.unlink()
 
 
@@ -189,27 +155,16 @@ def assert_explained(found: set[str], image: ScannedImage, differences: list[Dif
     assert (unexplained, unused) == (set(), [])
 
 
-def test_packages_with_syft_equal_those_of_syft(image: ScannedImage) -> None:
-    assert urls_of(image.with_syft) == set(image.syft_files)
+def test_packages_equal_those_of_syft(image: ScannedImage) -> None:
+    assert urls_of(image.inventory) == set(image.syft_files)
 
-    shaded_spring = "The Java archive /app/shop.jar has classes of org.springframework, whose version is unknown."
-    assert image.with_syft.not_covered == ((shaded_spring,) if image.name == "shaded" else ())
-
-
-def test_built_in_reader_reports_what_it_lacks(image: ScannedImage) -> None:
-    assert set(image.built_in.packages) <= set(image.with_syft.packages)
-
-    listed = urls_of(image.built_in)
-    not_covered = " ".join(image.built_in.not_covered)
-    lacking = {url: path for url, path in image.syft_files.items() if url not in listed}
-    unreported = {f"{url} {path}" for url, path in lacking.items() if f" {path} " not in not_covered}
-    assert_explained(unreported, image, NOT_IN_BUILT_IN_READER)
+    assert image.inventory.not_covered == ()
 
 
 def test_findings_equal_those_of_osv_scanner(image: ScannedImage, security_tools: Path, index: Path) -> None:
     options = ("--offline", "--all-vulns", "--format=json", "--archive", image.archive)
     theirs = osv_findings(run_json(index.parent, security_tools / "osv-scanner", "scan", "image", *options))
-    ours = find(image.with_syft, index)
+    ours = find(image.inventory, index)
 
     assert len(ours & theirs) >= 3
     assert_explained(ours - theirs, image, ONLY_OUR_FINDINGS)
@@ -217,7 +172,7 @@ def test_findings_equal_those_of_osv_scanner(image: ScannedImage, security_tools
 
 
 def test_written_advisories_match_as_intended(index: Path, tmp_path: Path) -> None:
-    inventories = [scan(layers(), tmp_path, use_syft=True) for layers in IMAGES.values()]
+    inventories = [scan(layers(), tmp_path) for layers in IMAGES.values()]
     ids = {finding.split()[-1] for inventory in inventories for finding in find(inventory, index)}
     assert {record[0] for record in written_advisories.AFFECTING} - ids == set()
     assert {record[0] for record in written_advisories.NOT_AFFECTING} & ids == set()

@@ -40,7 +40,10 @@ _SCAN_TIMES = (
     " ORDER BY kind, scanner"
 )
 _CONTENTS = "SELECT id FROM contents WHERE digest IN"
-_PACKAGES = "SELECT package FROM image_packages WHERE content = ? ORDER BY package LIMIT ?"
+_PACKAGES = (
+    "SELECT package FROM image_package_sets CROSS JOIN set_packages USING (package_set) WHERE content = ?"
+    " ORDER BY package LIMIT ?"
+)
 _MATCHES = "SELECT matches FROM packages WHERE id = ?"
 _MATCHED_INDEX = "SELECT mod_index FROM matching WHERE one = 1"
 

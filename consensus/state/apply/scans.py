@@ -1,10 +1,12 @@
 """The handlers of the commands in `consensus.state.commands.scans`.
 
-Triggers delete a result together with its manifest or blob, and a package together with the last image that has it.
+Triggers delete a result together with its manifest. Images with the same packages share one set of them. A set goes
+with its last image, and a package with its last set.
 """
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Iterable
 
 from consensus.db.metadata_prices import REFERENCE_BYTES
@@ -18,7 +20,6 @@ from consensus.state.commands.scans import (
     Job,
     JobKind,
     Notice,
-    RecordLayer,
     RecordMatches,
     RecordNotices,
 )
@@ -30,12 +31,10 @@ _ASSIGN = (
 )
 _FINISH = "DELETE FROM jobs WHERE digest = ? AND kind = ? AND scanner = ? AND repository = ?"
 _TOUCH = "UPDATE repositories SET changed_index = ? WHERE id IN (SELECT repository FROM manifests WHERE content = ?)"
-_OWN_PACKAGES = "SELECT url, id FROM image_packages CROSS JOIN packages ON id = package WHERE content = ?"
-# A result counts as the metadata of one repository. It is never refused.
-_RECORD_LAYER = (
-    "INSERT OR REPLACE INTO layer_results (blob, body, repository, charged_bytes) SELECT id, ?1, repository, length(?1)"
-    " FROM blobs CROSS JOIN links ON blob = id WHERE digest = ?2 ORDER BY repository LIMIT 1"
-)
+_ADD_SET = "INSERT INTO package_sets (hash, repository, charged_bytes) VALUES (?, ?, ?)"
+_SET_OF_IMAGE = "SELECT package_set FROM image_package_sets WHERE content = ?"
+
+# A result or a set of packages counts as the metadata of one repository. It is never refused.
 _RECORD_RESULT = (
     "INSERT OR REPLACE INTO job_results (content, kind, scanner, body, time_ms, repository, charged_bytes)"
     " VALUES (?, ?, ?, ?, ?, ?, ?)"
@@ -60,20 +59,14 @@ def finish_job(ctx: ApplyContext, command: FinishJob) -> CommandResult:
     stored = find_content(ctx, job.digest)
     was_queued = ctx.write(_FINISH, *job_key(job))
     if was_queued and stored and command.body is not None:
-        charged_bytes = len(command.body)
+        repository = find_repository(ctx, job.repository)
         if job.kind is JobKind.SCAN:
-            charged_bytes += _set_packages(ctx, stored.id, set(command.packages))
+            _set_packages(ctx, stored.id, sorted(set(command.packages)), repository)
 
         row = (stored.id, job.kind.value, job.scanner, command.body, ctx.proposed_ms)
-        ctx.write(_RECORD_RESULT, *row, find_repository(ctx, job.repository), charged_bytes)
+        ctx.write(_RECORD_RESULT, *row, repository, len(command.body))
         ctx.write(_TOUCH, ctx.index, stored.id)
         _record(ctx, command.notices)
-    return ctx.done(ctx.index)
-
-
-def record_layer(ctx: ApplyContext, command: RecordLayer) -> CommandResult:
-    """Store the result if a repository has the blob."""
-    ctx.write(_RECORD_LAYER, command.body, command.digest.packed)
     return ctx.done(ctx.index)
 
 
@@ -95,16 +88,29 @@ def record_notices(ctx: ApplyContext, command: RecordNotices) -> CommandResult:
     return ctx.done(ctx.index)
 
 
-def _set_packages(ctx: ApplyContext, content: int, urls: set[str]) -> int:
-    """Replace the packages of an image, and return the bytes of metadata to charge for them."""
-    old = dict(ctx.rows(_OWN_PACKAGES, content))
-    removed = [(content, old[url]) for url in sorted(old.keys() - urls)]
-    ctx.write_many("DELETE FROM image_packages WHERE content = ? AND package = ?", removed)
-    added = sorted(urls - old.keys())
-    ctx.write_many("INSERT OR IGNORE INTO packages (url) VALUES (?)", [(url,) for url in added])
-    rows = [(content, url) for url in added]
-    ctx.write_many("INSERT INTO image_packages SELECT ?, id FROM packages WHERE url = ?", rows)
-    return sum(max(REFERENCE_BYTES, len(url)) for url in urls)
+def _set_packages(ctx: ApplyContext, content: int, urls: list[str], repository: int | None) -> None:
+    """Replace the packages of an image. The new set is stored first, so that shared packages keep their matches."""
+    package_set = _get_or_create_set(ctx, urls, repository) if urls else None
+    if ctx.row(_SET_OF_IMAGE, content) == (package_set,):
+        return
+
+    ctx.write("DELETE FROM image_package_sets WHERE content = ?", content)
+    if package_set is not None:
+        ctx.write("INSERT INTO image_package_sets VALUES (?, ?)", content, package_set)
+
+
+def _get_or_create_set(ctx: ApplyContext, urls: list[str], repository: int | None) -> int:
+    """Return the id of the set with these sorted URLs. A new set is charged to `repository`."""
+    set_hash = hashlib.sha256(" ".join(urls).encode()).digest()
+    if row := ctx.row("SELECT id FROM package_sets WHERE hash = ?", set_hash):
+        return int(row[0])
+
+    charged_bytes = sum(max(REFERENCE_BYTES, len(url)) for url in urls)
+    package_set = ctx.insert(_ADD_SET, set_hash, repository, charged_bytes)
+    ctx.write_many("INSERT OR IGNORE INTO packages (url) VALUES (?)", [(url,) for url in urls])
+    rows = [(package_set, url) for url in urls]
+    ctx.write_many("INSERT INTO set_packages SELECT ?, id FROM packages WHERE url = ?", rows)
+    return package_set
 
 
 def _record(ctx: ApplyContext, notices: Iterable[Notice]) -> None:

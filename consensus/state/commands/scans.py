@@ -107,17 +107,6 @@ class FinishJob(Command, frozen=True):
     notices: tuple[Notice, ...] = ()
 
 
-class RecordLayer(Command, frozen=True):
-    """A command that stores what a scan found in a layer. It is kept while any repository has the blob."""
-
-    cost = COSTLY
-    limits = Limit.NONE
-    max_bytes: ClassVar[int] = MAX_BULK_COMMAND_BYTES
-
-    digest: Digest
-    body: bytes
-
-
 class RecordMatches(Command, frozen=True):
     """A command that stores the advisories that match each package.
 

@@ -8,7 +8,6 @@ from typing import Any
 import pytest
 
 from consensus.model.names import Tag
-from consensus.state.commands.blobs import DeleteBlob
 from consensus.state.commands.manifests import DeleteManifest, DeleteTag, ExpireManifests
 from consensus.state.commands.resources import ResourceWrite, WriteResources
 from consensus.state.commands.scans import (
@@ -19,11 +18,9 @@ from consensus.state.commands.scans import (
     JobKind,
     JobPriority,
     Notice,
-    RecordLayer,
     RecordMatches,
 )
-from tests.support.consensus.state_node import REPOSITORY, StateNode, put, record
-from tests.support.consensus.strategies import BLOBS
+from tests.support.consensus.state_node import REPOSITORY, StateNode, put
 
 FIRST, SECOND = (Job(JobKind.SCAN, REPOSITORY, put(each).digest) for each in (b"first", b"second"))
 A, B, C = (f"pkg:pypi/{name}@1" for name in "abc")
@@ -74,16 +71,19 @@ def test_package_stays_exactly_while_an_image_has_it(node: StateNode) -> None:
     node.apply(ExpireManifests(10**12, 0))
     assert rows(node, "url", "packages") == [(B,)]
     node.apply(put(b"third"))  # It gets the id that the expired content had, and must not inherit its result.
-    assert len(rows(node, "*", "job_results")) == len(rows(node, "*", "image_packages")) == 1
+    assert len(rows(node, "*", "job_results")) == len(rows(node, "*", "image_package_sets")) == 1
 
 
-def test_layer_result_goes_with_the_last_link(node: StateNode) -> None:
-    node.apply(record(count=1))
-    for blob in BLOBS[:2]:
-        node.apply(RecordLayer(blob.digest, b"layer"))
-    assert len(rows(node, "*", "layer_results")) == 1
-    node.apply(DeleteBlob(REPOSITORY, BLOBS[0].digest))
-    assert not rows(node, "*", "layer_results")
+def test_images_with_the_same_packages_share_a_set_until_the_last_one_goes(node: StateNode) -> None:
+    scan(node, FIRST, A, B)
+    scan(node, SECOND, B, A)
+    assert len(rows(node, "*", "package_sets")) == 1
+
+    for job, remaining_rows in ((FIRST, 2), (SECOND, 0)):
+        node.apply(DeleteManifest(REPOSITORY, job.digest))
+        node.apply(ExpireManifests(10**12, 0))
+        assert len(rows(node, "*", "set_packages")) == len(rows(node, "*", "packages")) == remaining_rows
+    assert not rows(node, "*", "package_sets")
 
 
 def test_matches_against_replaced_feeds_are_refused(node: StateNode) -> None:

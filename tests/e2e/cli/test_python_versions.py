@@ -33,7 +33,7 @@ def environment_of(version: str) -> Path:
 def test_cluster_runs_the_demo_describes_its_api_and_scans(version: str, tmp_path: Path) -> None:
     base_port = free_base_port()
     settings = {"BASE_PORT": str(base_port), "MERIDIAN_DATA": str(tmp_path), "REGIONS": "eu,us", "MAKEFLAGS": ""}
-    environment = clean_environment(settings)
+    environment = clean_environment(settings | {"SYFT_CHANNEL": (tmp_path / "no-channel").as_uri()})
     # The empty RUNTIME keeps make from installing anything.
     make = ["make", "--silent", "-C", str(ROOT), f"VENV={environment_of(version)}", "RUNTIME="]
 

@@ -1,4 +1,4 @@
-"""Scans in three regions: killed members, shared layers and residency."""
+"""Scans in three regions: killed members and residency."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ import json
 import os
 import secrets
 import signal
-import tarfile
 from functools import partial
 
 import pytest
@@ -19,6 +18,7 @@ from tests.support.nodes import blobs_at, set_policy
 from tests.support.oci_client import push_blob, retry_on_503
 from tests.support.regions import AP, EU, MEMBERS, US, IsolatedRegions
 from tests.support.security.advisories import osv_record
+from tests.support.security.catalog import real_syft
 from tests.support.security.images import image_of, python_image
 from tests.support.security.layers import layer, python_package
 from tests.support.security.remote import (
@@ -26,9 +26,9 @@ from tests.support.security.remote import (
     enforce,
     final_refusal,
     final_report,
+    finished_scans,
     import_advisories,
     push,
-    scanned_layers,
     scratch_files,
 )
 from tests.support.waiting import eventually
@@ -37,30 +37,26 @@ from tests.support.waiting import eventually
 @pytest.fixture(scope="module", autouse=True)
 def advisories(regions: IsolatedRegions) -> None:
     """Import advisories and copy them to every region, because test clusters keep only one copy by default."""
+    real_syft()
     everywhere = ["eu", "us", "ap"]
     apply_resource(regions.nodes[EU], "ReplicationRule", "feeds", repositories=["meridian/**"], regions=everywhere)
-    regions.nodes[EU].change_settings(scan={"repositories": ["pushed/**"], "use_syft": False})
+    regions.nodes[EU].change_settings(scan={"repositories": ["pushed/**"]})
     import_advisories(regions.nodes[EU], osv_record("CVE-2024-1", "PyPI", "flask", severity="critical"))
     eventually(lambda: all(blobs_at(each) == blobs_at(regions.nodes[EU]) for each in regions.nodes))
 
 
-def slow_layer(version: str) -> bytes:
-    """Return a layer that takes about a second to scan."""
-    return tarfile.TarInfo("empty").tobuf() * 30_000 + layer(python_package("flask", version), "none")
-
-
 def layer_readers(node: NodeProcess) -> list[int]:
-    return [pid for pid in node.pids() if b"catalog_layer" in procfs.command_line(pid)]
+    return [pid for pid in node.pids() if b"catalog_image" in procfs.command_line(pid)]
 
 
 def is_given_jobs(node: NodeProcess) -> bool:
     """Return whether a member scans an image that only it stores. The leader notices a restart with a delay."""
-    scanned_before = scanned_layers(node)
+    scanned_before = finished_scans(node)
     tag = secrets.token_hex(8)
     with node.client() as client:
         push(client, "pushed/probe", python_image(probe=tag), tag)
     final_report(node, "pushed/probe", tag)
-    return scanned_layers(node) > scanned_before
+    return finished_scans(node) > scanned_before
 
 
 @pytest.mark.parametrize(
@@ -73,13 +69,13 @@ def is_given_jobs(node: NodeProcess) -> bool:
 )
 def test_killed_member_loses_no_scan(regions: IsolatedRegions, version: str, is_leader: bool, has_copy: bool) -> None:
     victim = (regions.leader() + (not is_leader)) % 3
-    node, other, content = regions.nodes[victim], (victim + 1) % 3, slow_layer(version)
+    node, other, content = regions.nodes[victim], (victim + 1) % 3, layer(python_package("flask", version))
     image = image_of(content, config=json.dumps({"os": "linux", "variant": version}).encode())
     eventually(lambda: is_given_jobs(node))  # The previous case may have just restarted it.
     if has_copy:  # The victim gets the job because it also has the configuration.
         push_blob(regions.clients[other], content, "pushed/killed")
     push(regions.clients[victim], "pushed/killed", image, version)
-    eventually(partial(layer_readers, node))
+    eventually(lambda: layer_readers(node) and scratch_files(node))
     node.kill()
     try:
         assert scratch_files(node), "the scan had already ended"
@@ -99,27 +95,17 @@ def test_killed_member_loses_no_scan(regions: IsolatedRegions, version: str, is_
 def test_killed_reader_does_not_fail_the_scan(regions: IsolatedRegions, signum: signal.Signals) -> None:
     """When a machine shuts down, the process that reads a layer can be the first to end."""
     node, version = regions.nodes[AP], f"1.{signum}"
-    push(regions.clients[AP], "pushed/signaled", image_of(slow_layer(version)), version)
+    push(regions.clients[AP], "pushed/signaled", image_of(layer(python_package("flask", version))), version)
     os.kill(eventually(partial(layer_readers, node))[0], signum)
     report = final_report(node, "pushed/signaled", version)
     assert (report["status"], len(report["findings"])) == ("completed", 1), report
-
-
-@pytest.mark.slow
-def test_shared_layer_is_read_once(regions: IsolatedRegions) -> None:
-    before = sum(map(scanned_layers, regions.nodes))
-    for region, client in enumerate(regions.clients):
-        push(client, f"pushed/app-{region}", python_image(flask="4", own=str(region)), "v1")
-        report = final_report(regions.nodes[region], f"pushed/app-{region}", "v1")
-        assert (report["packages"], len(report["findings"])) == (2, 1)
-    assert sum(map(scanned_layers, regions.nodes)) - before == 1 + len(regions.clients)
 
 
 def test_denied_region_stores_nothing_and_gives_the_same_verdict(regions: IsolatedRegions) -> None:
     denied, image = regions.nodes[US], python_image(flask="5", payroll="1")
     set_policy(denied, residency=[{"repositories": ["hr/**"], "denied_regions": ["us"]}])
     asyncio.run(regions.cluster.move_leader(MEMBERS[US]))
-    stored, scanned = blobs_at(denied), scanned_layers(denied)
+    stored, scanned = blobs_at(denied), finished_scans(denied)
     push(regions.clients[EU], "hr/app", image, "v1")
     for rescan in (False, True):
         retry_on_503(partial(denied.api, "/scans/hr/app", {"reference": "v1", "rescan": rescan})).raise_for_status()
@@ -137,4 +123,4 @@ def test_denied_region_stores_nothing_and_gives_the_same_verdict(regions: Isolat
     assert b"payroll" in regions.clients[AP].get(f"/v2/hr/app/blobs/{sbom}").content
     assert regions.clients[US].get(f"/v2/hr/app/blobs/{sbom}").status_code == 403
     assert {sbom, *map(digest_of, image.blobs[1:])}.isdisjoint(blobs_at(denied))
-    assert (blobs_at(denied), scanned_layers(denied)) == (stored, scanned)
+    assert (blobs_at(denied), finished_scans(denied)) == (stored, scanned)

@@ -113,7 +113,7 @@ _OPERATION_GROUPS = {
     "list_webhooks list_webhook_deliveries": MAINTAINERS | INSPECTORS,
     "send_webhook_test replay_webhook": MAINTAINERS,
     """list_users list_backup_schedules get_blob_safety get_removal get_status get_cluster_status get_leases
-       get_cluster_settings check_outbound get_catalogers get_reservation
+       get_cluster_settings check_outbound get_scanners get_reservation
        get_cluster_version get_check get_ca get_gc_status get_replication get_cluster_replication get_blob
        list_regions get_drain get_replication_policy""": INSPECTORS,
     """delete_user rotate_signing_key create_checkpoint remove_member cancel_removal move_leader update_member

@@ -268,7 +268,6 @@ def test_command_label_values_are_fixed() -> None:
         "record_pending_blob",
         "assign_jobs",
         "finish_job",
-        "record_layer",
         "record_matches",
         "record_notices",
         "record_usage",

@@ -82,7 +82,6 @@ from consensus.state.commands.scans import (
     JobPriority,
     Notice,
     NoticeType,
-    RecordLayer,
     RecordMatches,
     RecordNotices,
 )
@@ -236,7 +235,6 @@ _FIELDS: dict[type[Command], tuple[st.SearchStrategy[Any], ...]] = {
     RecordReplicated: (short_tuples(st.builds(TaggedImage, REPOSITORIES, TAGS, DIGESTS)),),
     AssignJobs: (short_tuples(st.tuples(JOBS, LABELS)), st.sampled_from(JobPriority), st.none() | LABELS),
     FinishJob: (JOBS, st.none() | BODIES, short_tuples(PACKAGES), NOTICES),
-    RecordLayer: (DIGESTS, BODIES),
     RecordMatches: (short_tuples(st.tuples(PACKAGES, BODIES)), COUNTS, st.booleans(), OPTIONAL_LABELS),
     RecordNotices: (NOTICES,),
     RaiseClusterVersion: (COUNTS,),

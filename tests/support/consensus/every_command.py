@@ -72,7 +72,6 @@ from consensus.state.commands.scans import (
     JobKind,
     JobPriority,
     Notice,
-    RecordLayer,
     RecordMatches,
     RecordNotices,
 )
@@ -317,7 +316,6 @@ def _write_scans(log: LogWriter) -> None:
     scan, external = Job(JobKind.SCAN, CI, manifest.digest), Job(JobKind.EXTERNAL, CI, manifest.digest, "trivy")
     log.propose(AssignJobs(((scan, "us-1"), (external, "us-1")), JobPriority.PUSH))
     log.propose(AssignJobs(((external, "eu-1"),), JobPriority.BACKLOG, replaces="us-1"))
-    log.propose(RecordLayer(layer.digest, b"layer"))
     notice = Notice("scan.cataloged", "2 packages", CI, manifest.digest, "ExternalScanner/trivy")
     log.propose(FinishJob(scan, b"result", ("pkg:pypi/b@1", "pkg:pypi/a@1"), (notice,)))
     log.propose(RecordMatches((("pkg:pypi/a@1", b"matches"),), 0, is_last=True, feeds_digest="sha256:feeds"))

@@ -163,7 +163,7 @@ _USAGE_VIOLATIONS = {
             UNION ALL SELECT repository, 64 + length(CAST(description || readme AS BLOB)) FROM repository_texts
             UNION ALL SELECT repository, 64 + length(CAST(description || readme AS BLOB)) FROM repository_deletions
             UNION ALL SELECT repository, charged_bytes FROM job_results
-            UNION ALL SELECT repository, charged_bytes FROM layer_results) WHERE repository = r.id)""",
+            UNION ALL SELECT repository, charged_bytes FROM package_sets) WHERE repository = r.id)""",
     "an unlinked blob is known, and in no repository": """
         SELECT * FROM unlinked_blobs WHERE blob NOT IN (SELECT id FROM blobs EXCEPT SELECT blob FROM links)""",
     "a repository counts its pending blobs": """

@@ -19,7 +19,7 @@ from consensus.state.commands.base import Actor
 from consensus.state.commands.scans import AssignJobs, FinishJob, Job, JobKind, JobPriority, Notice
 from consensus.state.read.view import ReadTxn
 from node.features.security.advisories import feeds, matching
-from node.features.security.inspection.model import CATALOG_REVISION, Cataloger, ConvertRequest, PackageMatches
+from node.features.security.inspection.model import ConvertRequest, PackageMatches
 from node.features.security.scanning.coverage import are_matched
 from node.features.security.scanning.results import ScanResult
 from node.management.controllers import Controller
@@ -84,7 +84,7 @@ async def record_scan(node: ManagedNode, repository: str, *packages: str) -> str
 async def store_scan(node: ManagedNode, repository: str, digest: str, *packages: str) -> None:
     """Store a scan result with these package URLs for a manifest."""
     job = Job(JobKind.SCAN, RepositoryName(repository), Digest.parse(digest))
-    result = msgspec.msgpack.encode(ScanResult(engine="test", cataloger=Cataloger(CATALOG_REVISION)))
+    result = msgspec.msgpack.encode(ScanResult(engine="test"))
     notice = Notice("scan.cataloged", "", job.repository, job.digest)
     await node.services.proposer.propose(AssignJobs(((job, "eu-1"),), JobPriority.PUSH))
     await node.services.proposer.propose(FinishJob(job, result, packages, (notice,)))

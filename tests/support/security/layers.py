@@ -25,7 +25,7 @@ def link(target: str, kind: bytes = tarfile.SYMTYPE) -> tarfile.TarInfo:
 def layer(files: Mapping[str, bytes | str | tarfile.TarInfo], compression: str = "gzip") -> bytes:
     """Return a tar archive of executable files that depends only on the arguments.
 
-    `compression` is "gzip", "zstd" or "none".
+    `compression` is "gzip" or "none".
     """
     buffer = io.BytesIO()
     with tarfile.open(fileobj=buffer, mode="w") as archive:
@@ -34,10 +34,6 @@ def layer(files: Mapping[str, bytes | str | tarfile.TarInfo], compression: str =
             content = value.encode() if isinstance(value, str) else value if isinstance(value, bytes) else b""
             entry.name, entry.size, entry.mode = name, len(content), 0o755
             archive.addfile(entry, io.BytesIO(content))
-    if compression == "zstd":
-        import zstandard
-
-        return zstandard.compress(buffer.getvalue())
     return gzip.compress(buffer.getvalue(), mtime=0) if compression == "gzip" else buffer.getvalue()
 
 
@@ -48,14 +44,6 @@ def jar(files: Mapping[str, bytes | str], compression: int = zipfile.ZIP_DEFLATE
         for name, content in files.items():
             archive.writestr(zipfile.ZipInfo(name), content, compression)
     return buffer.getvalue()
-
-
-def go_binary(modules: str = "", *, flags: int = 2, offset: int = 64) -> bytes:
-    """Return the start of a program that Go 1.22.1 has built, with the build information at `offset`."""
-    info = bytes.fromhex("3077af0c9274080241e1c107e6d618e6") + modules.encode() + bytes.fromhex("f932433186182072")
-    header = (b"\xff Go buildinf:\x08" + bytes([flags])).ljust(32, b"\0")
-    length = bytes([len(info)] if len(info) < 128 else [len(info) % 128 + 128, len(info) // 128])
-    return b"\x7fELF".ljust(offset, b"\0") + header + b"\x10go1.22.1 X:boring"[:17] + length + info
 
 
 def python_package(name: str, version: str) -> Files:

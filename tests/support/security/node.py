@@ -18,6 +18,7 @@ from node.features.security.advisories import matching
 from node.features.security.inspection.sandbox import IsolatedCall, ProcessLimits
 from node.features.security.scanning import planner, worker
 from tests.support.management import Json, ManagedNode, managed_node
+from tests.support.security.catalog import use_recordings
 from tests.support.security.feeds import import_records, is_matched, running_controller
 from tests.support.security.images import Pushable
 from tests.support.waiting import until
@@ -83,7 +84,7 @@ class ScanningNode:
 
 
 def speed_up(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Inspect content in this process instead of starting one for each call."""
+    """Inspect content in this process instead of starting one for each call, and use syft's recorded reports."""
 
     async def run(
         call: IsolatedCall[Any, Any],
@@ -98,7 +99,7 @@ def speed_up(monkeypatch: pytest.MonkeyPatch) -> None:
         return await asyncio.to_thread(function, request, io.BufferedReader(io.BytesIO(content)))
 
     monkeypatch.setattr(IsolatedCall, "run", run)
-    monkeypatch.setattr("shutil.which", lambda *_, **__: None)  # The results must not depend on whether syft exists.
+    use_recordings(monkeypatch)
 
 
 @asynccontextmanager

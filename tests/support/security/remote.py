@@ -71,9 +71,10 @@ def final_report(node: NodeProcess, repository: str, reference: str) -> dict[str
     return dict(eventually(read))
 
 
-def scanned_layers(node: NodeProcess) -> int:
-    """Return the number of layers that the node has begun to scan since it started."""
-    match = re.search(r"^meridian_scanned_layers_total (\S+)$", node.admin("/metrics").text, re.MULTILINE)
+def finished_scans(node: NodeProcess) -> int:
+    """Return the number of scans that the node has completed since it started."""
+    pattern = r'^meridian_scan_jobs_total\{kind="scan",outcome="ok"\} (\S+)$'
+    match = re.search(pattern, node.admin("/metrics").text, re.MULTILINE)
     return int(float(match[1])) if match else 0
 
 

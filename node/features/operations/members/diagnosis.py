@@ -20,7 +20,7 @@ from node.features.placement.copies.api import BlobSafety
 from node.features.placement.gc.unknown import UnknownContentReport
 from node.features.placement.settings.api import SettingsReport
 from node.features.security.advisories.api import AdvisoryStatus
-from node.features.security.scanning.catalogers import CatalogerChoice
+from node.features.security.scanning.members import Scanners
 from node.health import clock_check
 from node.health.checks import Check
 from node.health.effects import faults
@@ -325,25 +325,24 @@ def check_cluster_settings(report: SettingsReport) -> Iterator[Finding]:
         yield Finding("warning", "settings", problem, "Set the same value on every member, unless this is intended.")
 
 
-def check_catalogers(choice: CatalogerChoice) -> Iterator[Finding]:
-    """Report members that differ in what lists the packages of images, and what the cluster therefore uses."""
-    fix = "Install the same release and the same syft on every member, or disable scan.use_syft in ClusterSettings."
-    unfit = [member for member, cataloger in choice.members.items() if not cataloger.can_act_as(choice.cataloger)]
-    if unfit and len(unfit) == len(choice.members):
-        yield Finding("error", "scanning", f"no member has the cataloger {choice.cataloger}, so scans wait", fix)
-        return
+def check_scanners(scanners: Scanners) -> Iterator[Finding]:
+    """Report the members that lack syft although the cluster scans, and those that cannot confine a scan."""
+    without_syft = [scanner.member for scanner in scanners.members if not scanner.has_syft]
+    fix = "Install syft: see docs/how-to/load-advisories.md#install-syft."
+    if scanners.is_needed and len(without_syft) == len(scanners.members):
+        yield Finding("error", "scanning", "no member has syft, so images count as unscanned", fix)
+    elif scanners.is_needed and without_syft:
+        problem = f"syft is missing on {', '.join(without_syft)}, so other members fetch and scan those images"
+        yield Finding("warning", "scanning", problem, fix)
 
-    members_by_cataloger = defaultdict(list)
-    for member, cataloger in choice.members.items():
-        members_by_cataloger[cataloger].append(member)
-    if len(members_by_cataloger) < 2:
-        return
-
-    groups = [f"{', '.join(members)}: {cataloger}" for cataloger, members in members_by_cataloger.items()]
-    problem = f"the members have different catalogers ({'; '.join(groups)}), so scans use {choice.cataloger}"
-    if unfit:
-        problem += f" and do not run on {', '.join(unfit)}"
-    yield Finding("warning", "scanning", problem, fix)
+    for scanner in scanners.members:
+        if scanner.missing_confinement:
+            problem = (
+                f"{scanner.member} cannot confine scans, because it lacks {' and '.join(scanner.missing_confinement)}. "
+                "An image that exploits a flaw in syft could reach the cluster's keys"
+            )
+            fix = "Use Linux 5.13 or later with Landlock enabled, and allow its system calls in the container."
+            yield Finding("warning" if scanners.is_needed else "hint", "scanning", problem, fix)
 
 
 def check_unknown_blobs(report: UnknownContentReport) -> Iterator[Finding]:

@@ -25,10 +25,6 @@ async def review_settings(review: Review) -> None:
             f"gc_grace is only {exact_duration(after.gc_grace_seconds)}, so a slow push can fail because "
             f"its layers are deleted before its manifest arrives. Use at least {exact_duration(SLOW_PUSH_SECONDS)}"
         )
-    if before.scan.use_syft and not after.scan.use_syft:
-        review.warnings.append(
-            "images that syft has scanned are scanned again without it, so policies may admit images that they refuse"
-        )
     _review_history(review, before.history, after.history)
 
 

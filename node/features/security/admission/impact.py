@@ -54,7 +54,6 @@ def _compare(comparison: Comparison) -> None:
     old_settings = ScanSettings(comparison.before)
     new_settings = ScanSettings(comparison.after)
     changes_feeds = bool(comparison.changed(SOURCE.name))  # Without its feed, an ecosystem is not covered.
-    changes_findings = changes_feeds or old_settings.policy.use_syft != new_settings.policy.use_syft
 
     affected = []
     for repository in comparison.repositories():
@@ -64,7 +63,7 @@ def _compare(comparison: Comparison) -> None:
         new = Criteria(admission_policies(comparison.after).of(repository.name), new_settings, now_ms)
         if (old.policies or new.policies) and _inputs(old, repository.name) != _inputs(new, repository.name):
             affected.append((repository, old, new))
-        if changes_findings and _enforces_scans(new):
+        if changes_feeds and _enforces_scans(new):
             comparison.unchecked.add("admission may block images for findings or gaps that appear after the change")
 
     comparison.total_tags = sum(repository.tags for repository, _, _ in affected)
@@ -157,7 +156,7 @@ def _reason(violation: PolicyViolation) -> str:
         if is_unrated:
             cause = "it has a finding without a severity (unknown_severity: deny)"
     elif cause.startswith("the scan does not cover"):
-        cause += " (third_party: deny)" if "third_party: deny" in details else " (not_covered: deny)"
+        cause += " (not_covered: deny)"
     elif cause.startswith("it has not been scanned") and violation.rule == "vulnerabilities":
         cause += " (unscanned: deny)"
     return f"AdmissionPolicy {violation.policy}: {cause}"

@@ -13,7 +13,6 @@ from consensus.model.spec import CLUSTER_WIDE_ONLY, ResourceSpec
 from consensus.state.read.view import ReadTxn
 from node.features.security.admission.expression import compile_expression, unknown_fields
 from node.features.security.inspection.model import SEVERITIES, Severity
-from node.features.security.scanning.catalogers import cluster_cataloger
 from node.features.security.scanning.coverage import NOT_COVERED_REASONS, GapReason
 from node.features.security.scanning.kinds import DigestText, ShortGlob, Signers
 from node.features.security.scanning.signatures import ADMISSION_KIND
@@ -61,11 +60,6 @@ class VulnerabilityRule(ResourceSpec, frozen=True):
     grace_period_seconds: Annotated[
         int, Meta(ge=0, le=10**9, description="How long to ignore a finding that became known after the image's push.")
     ] = 0
-    third_party: Annotated[
-        _Choice,
-        Meta(description="What to do with programs without a package manager, and with OS packages of other vendors."),
-        Meta(title="Third-party software"),
-    ] = "allow"
 
     def denies(self, severity: Severity) -> bool:
         """Return whether a finding of this severity can block an image."""
@@ -75,8 +69,6 @@ class VulnerabilityRule(ResourceSpec, frozen=True):
 
     def denies_gap(self, reason: GapReason) -> bool:
         """Return whether content that the scan does not cover for this reason blocks an image."""
-        if reason == "third_party":
-            return self.third_party == "deny"
         return reason in NOT_COVERED_REASONS and self.not_covered == "deny"
 
 
@@ -136,11 +128,6 @@ class AdmissionPolicy(ScopedSpec, frozen=True):
             self.require_provenance.check("require_provenance")
 
     @property
-    def denies_third_party(self) -> bool:
-        """Whether it refuses third-party software."""
-        return self.vulnerabilities is not None and self.vulnerabilities.third_party == "deny"
-
-    @property
     def signer_groups(self) -> list[Signers]:
         """The signers of `require_signature` and of `require_provenance`, as far as those are set."""
         return [signers for signers in (self.require_signature, self.require_provenance) if signers]
@@ -172,11 +159,6 @@ def check_expression(name: str, policy: AdmissionPolicy) -> None:
             raise ValueError(f"{ADMISSION_KIND} {name} cannot be used, because its {error}") from None
 
 
-def _uses_syft(txn: ReadTxn) -> bool:
-    cataloger = cluster_cataloger(txn)
-    return bool(cataloger and cataloger.syft)
-
-
 async def _review(review: Review) -> None:
     changed = set(review.after) - set(review.before)
     for name, policy in _POLICIES.filled(changed).all.items():
@@ -187,10 +169,6 @@ async def _review(review: Review) -> None:
         for glob in filter(ends_in_single_star, policy.repositories):
             review.warnings.append(
                 f"{ADMISSION_KIND} {name} does not cover the repositories nested below {glob}; use {glob}* for those"
-            )
-        if policy.denies_third_party and not await review.this_member.read_local(_uses_syft):
-            review.warnings.append(
-                f"{ADMISSION_KIND} {name} cannot refuse programs without a package manager until the cluster uses syft"
             )
         if unknown := ", ".join(unknown_fields(policy.expression)):
             review.warnings.append(

@@ -341,11 +341,8 @@ class _Facts:
             yield f"it has vulnerabilities that the policy does not allow: {named}{more}"
 
         denied = [gap for gap in report.gaps if rule.denies_gap(gap.reason)]
-        since_ms = min((self._builder.gaps_since_ms[gap.reason] for gap in denied), default=None)
-        if denied and not self._is_in_grace_period(rule, since_ms):
-            first = min(denied, key=lambda gap: gap.detail)
-            setting = ", and the policy has third_party: deny" if first.reason == "third_party" else ""
-            yield f"the scan does not cover all of it: {first.detail}{setting}"
+        if denied:
+            yield f"the scan does not cover all of it: {min(gap.detail for gap in denied)}"
 
     def _blocks(self, rule: VulnerabilityRule, finding: ScanFinding) -> bool:
         if not rule.denies(finding.severity):

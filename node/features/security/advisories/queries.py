@@ -42,8 +42,8 @@ def packages_after(txn: ReadTxn, url: str, limit: int) -> list[StoredPackage]:
 def matches_of(txn: ReadTxn, manifest: Digest) -> dict[str, PackageMatches] | None:
     """Return the matches of a manifest by package URL, or None until all of its packages have been matched."""
     query = (
-        "SELECT url, matches FROM contents CROSS JOIN image_packages ON content = contents.id"
-        " CROSS JOIN packages ON packages.id = package WHERE digest = ?"
+        "SELECT url, matches FROM contents CROSS JOIN image_package_sets ON content = contents.id"
+        " CROSS JOIN set_packages USING (package_set) CROSS JOIN packages ON packages.id = package WHERE digest = ?"
     )
     bodies = dict(txn.query(query, manifest.packed))
     if None in bodies.values():
@@ -67,9 +67,10 @@ def images_with_packages(txn: ReadTxn, urls: list[str], limit: int) -> Iterator[
     """Yield up to `limit` images that have any of the packages. Those of an attached SBOM count for its subject."""
     query = """
         SELECT name, coalesce(subject, digest), group_concat(positions), count(subject) FROM (
-          SELECT content, group_concat(key) AS positions FROM json_each(?) CROSS JOIN packages ON url = value
-          CROSS JOIN image_packages ON package = packages.id GROUP BY content
-        ) CROSS JOIN manifests USING (content) CROSS JOIN contents ON contents.id = content
+          SELECT package_set, group_concat(key) AS positions FROM json_each(?) CROSS JOIN packages ON url = value
+          CROSS JOIN set_packages ON package = packages.id GROUP BY package_set
+        ) CROSS JOIN image_package_sets USING (package_set)
+        CROSS JOIN manifests USING (content) CROSS JOIN contents ON contents.id = content
         CROSS JOIN repositories ON repositories.id = repository GROUP BY 1, 2 LIMIT ?"""
     for name, packed, positions, sboms in txn.query(query, msgspec.json.encode(urls).decode(), limit):
         package_urls = [urls[int(position)] for position in positions.split(",")]

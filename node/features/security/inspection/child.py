@@ -9,17 +9,21 @@ import os
 import resource
 import signal
 import sys
+import sysconfig
 from pathlib import Path
 
 import msgspec
 
-from node.features.security.inspection.model import CALLS
+import consensus
+import node
+from node.features.security.inspection.confinement import confine
+from node.features.security.inspection.model import CALLS, ImageRequest
 from node.features.security.inspection.sandbox import InspectionFailed
 
 NICENESS = 5
-MAX_REASON_CHARACTERS = 400
 
 _PR_SET_PDEATHSIG = 1
+_SYSTEM_PATHS = ("/bin", "/usr/bin", "/lib", "/lib64", "/usr/lib", "/usr/lib64", "/etc/ld.so.cache")
 
 
 def main() -> None:
@@ -43,8 +47,7 @@ def main() -> None:
     else:
         return
 
-    printable = "".join(character if character.isprintable() else "?" for character in reason[:MAX_REASON_CHARACTERS])
-    (directory / "error").write_text(printable)
+    (directory / "error").write_text(reason, errors="replace")
 
 
 def _limit_process(memory_bytes: int, file_bytes: int) -> None:
@@ -62,5 +65,16 @@ def _run_call(target: str, directory: Path) -> None:
     module = importlib.import_module(f"{__package__}.{module_name}")
     function = getattr(module, function_name)
 
+    if CALLS[target].is_confined:
+        programs = [Path(request.program)] if isinstance(request, ImageRequest) else []
+        confine(readable=[*_code_directories(), *programs], writable=[directory, Path(os.devnull)])
+
     result = function(request, sys.stdin.buffer)
     (directory / "result").write_bytes(msgspec.msgpack.encode(result))
+
+
+def _code_directories() -> list[Path]:
+    """Return the places of programs, modules and libraries. A data directory can be in their parents."""
+    python = [sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib")]
+    python.append(f"{sys.base_prefix}/lib")
+    return list(map(Path, [*python, *node.__path__, *consensus.__path__, *_SYSTEM_PATHS]))

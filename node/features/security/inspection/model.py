@@ -15,7 +15,6 @@ from node.features.security.inspection.sandbox import IsolatedCall
 
 Severity = Literal["unknown", "low", "medium", "high", "critical"]
 SEVERITIES: tuple[Severity, ...] = ("unknown", "low", "medium", "high", "critical")
-CATALOG_REVISION = 1  # Raise it when the same content gives other packages. All images are then scanned again.
 MAX_PART_BYTES = 1_000_000  # Of a feed. One part fits in a request of the management API.
 # Raise these when the same input gives another result. Files are then converted again, or packages matched again.
 FEED_REVISION = 1
@@ -32,38 +31,20 @@ class _Value(msgspec.Struct, frozen=True, omit_defaults=True):
 # Packages
 
 
-class Cataloger(_Value, frozen=True):
-    """The programs that list packages: a CATALOG_REVISION, and syft's version or ""."""
+class Layer(_Value, frozen=True):
+    """A tar archive, which may be compressed."""
 
-    revision: int = 0
-    syft: str = ""
-
-    def __str__(self) -> str:
-        reader = f"built-in reader {self.revision}"
-        return f"{reader} with syft {self.syft}" if self.syft else reader
-
-    def can_act_as(self, other: Cataloger) -> bool:
-        """Return whether a member that has this cataloger can give the results of `other`."""
-        return self.revision == other.revision and other.syft in ("", self.syft)
-
-
-class LayerRequest(_Value, frozen=True):
-    """The options for the layer in the stream, which is a tar archive that may be compressed.
-
-    `cataloger` is only copied into the result.
-    """
-
+    digest: str
     size_bytes: int
-    max_unpacked_bytes: int
-    use_syft: bool
-    cataloger: Cataloger = Cataloger()
 
 
 class ImageRequest(_Value, frozen=True):
-    """A manifest's digest, and the results of CATALOG_LAYER for its layers, lowest first."""
+    """A manifest's digest, and the layers that the stream has, lowest first. `program` is the path of syft."""
 
     digest: str
-    layers: tuple[bytes, ...]
+    layers: tuple[Layer, ...]
+    program: str
+    max_unpacked_bytes: int
 
 
 class PackageList(_Value, frozen=True):
@@ -73,8 +54,9 @@ class PackageList(_Value, frozen=True):
         packages: The distinct package URLs, sorted. An OS package has the qualifier `distro`, such as `debian-11`, and
             `upstream`, such as `glibc` or `glibc@2.31-13`, if its source package has another name or version.
         not_covered: A sentence about each part of the content whose packages could not be listed.
-        engine: The name and version of the cataloger.
-        sbom: The CycloneDX document. It depends only on the request, and is empty for READ_SBOM.
+        engine: The program that listed them, with its version.
+        sbom: The CycloneDX document. It is the same for each scan with one version of syft, and is empty
+            for READ_SBOM.
     """
 
     packages: tuple[str, ...]
@@ -84,7 +66,6 @@ class PackageList(_Value, frozen=True):
     sbom: bytes = b""
 
 
-CATALOG_LAYER = IsolatedCall("packages.layer:catalog_layer", LayerRequest, bytes)
 CATALOG_IMAGE = IsolatedCall("packages.image:catalog_image", ImageRequest, PackageList)
 READ_SBOM = IsolatedCall("packages.sbom:read_sbom", str, PackageList)  # The request is the stream's media type.
 
@@ -171,10 +152,10 @@ class MatchRequest(_Value, frozen=True):
     packages: tuple[str, ...]
 
 
-CONVERT_FEED = IsolatedCall("advisories.feed:convert_feed", ConvertRequest, FeedSummary)
+CONVERT_FEED = IsolatedCall("advisories.feed:convert_feed", ConvertRequest, FeedSummary, is_confined=False)
 # The result names the feeds whose records have all been superseded by those of other feeds.
-BUILD_INDEX = IsolatedCall("advisories.index:build_index", IndexRequest, list[str])
-MATCH_PACKAGES = IsolatedCall("advisories.match:match_packages", MatchRequest, list[PackageMatches])
+BUILD_INDEX = IsolatedCall("advisories.index:build_index", IndexRequest, list[str], is_confined=False)
+MATCH_PACKAGES = IsolatedCall("advisories.match:match_packages", MatchRequest, list[PackageMatches], is_confined=False)
 
 # Signatures
 
@@ -315,7 +296,6 @@ CHECK_DOCUMENTS = IsolatedCall("signatures.documents:check_documents", Attachmen
 VERIFY = IsolatedCall("signatures.verify:verify_attachment", VerifyRequest, Verification)
 
 _ALL: tuple[IsolatedCall[Any, Any], ...] = (
-    CATALOG_LAYER,
     CATALOG_IMAGE,
     READ_SBOM,
     CONVERT_FEED,

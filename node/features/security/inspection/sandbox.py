@@ -1,7 +1,7 @@
 """Calls that run in a process of their own, with limits on time, memory and file size.
 
-A crash or an exceeded limit ends only that process. This is not a security boundary, because the process has the node's
-user. It runs no code from the content that it reads.
+A crash or an exceeded limit ends only that process. The calls that parse the content of clients are also confined (see
+`confinement`), so that a flaw in a parser exposes neither keys nor other images.
 """
 
 from __future__ import annotations
@@ -22,6 +22,8 @@ from typing import Generic, TypeVar
 import msgspec
 
 POLL_SECONDS = 0.02
+MAX_RESULT_BYTES = 256 * 1024**2
+MAX_REASON_CHARACTERS = 400
 
 Q = TypeVar("Q")
 R = TypeVar("R")
@@ -46,12 +48,14 @@ class ProcessLimits:
 class IsolatedCall(Generic[Q, R]):
     """The function `module:name` in this package, which takes a request `Q` and a binary stream and returns `R`.
 
-    The function may raise InspectionFailed. Its working directory is empty, and is deleted afterwards.
+    The function may raise InspectionFailed. Its working directory is empty, and is deleted afterwards. Unless
+    `is_confined` is false, it can open no socket, and outside its own directory only programs and libraries.
     """
 
     target: str
     request_type: type[Q]
     result_type: type[R]
+    is_confined: bool = True
 
     async def run(
         self, request: Q, scratch: Path, limits: ProcessLimits, stream: AsyncIterable[bytes] | None = None
@@ -75,9 +79,9 @@ class IsolatedCall(Generic[Q, R]):
             await asyncio.to_thread(shutil.rmtree, directory, ignore_errors=True)
 
 
-def program_path() -> str:
-    """Return the PATH of the calls. It starts beside this Python, where the image and the bundle install syft."""
-    return os.pathsep.join([str(Path(sys.executable).parent), os.environ.get("PATH", os.defpath)])
+def find_syft() -> str | None:
+    """Return the path of syft, or None. The image, the bundle and `make up` install it beside this Python."""
+    return shutil.which("syft", path=str(Path(sys.executable).parent)) or shutil.which("syft")
 
 
 def _prepare(scratch: Path, request: bytes) -> Path:
@@ -93,7 +97,6 @@ def _environment(work_directory: Path) -> dict[str, str]:
     inherited = {name: os.environ[name] for name in ("LANG", "PYTHONDONTWRITEBYTECODE") if name in os.environ}
     return {
         **inherited,
-        "PATH": program_path(),
         "HOME": str(work_directory),
         "TMPDIR": str(work_directory),
         "PYTHONPATH": os.pathsep.join(filter(None, sys.path)),
@@ -138,5 +141,13 @@ def _read_result(directory: Path, status: int, result_type: type[R]) -> R:
     if status:
         raise OSError(f"the inspecting process was killed or ran out of disk space (status {status})")
     if (directory / "error").exists():
-        raise InspectionFailed((directory / "error").read_text())
+        raise InspectionFailed(_read_reason(directory / "error"))
+    if (directory / "result").stat().st_size > MAX_RESULT_BYTES:
+        raise InspectionFailed(f"the result is larger than {MAX_RESULT_BYTES // 1024**2} MiB")
     return msgspec.msgpack.decode((directory / "result").read_bytes(), type=result_type)
+
+
+def _read_reason(file: Path) -> str:
+    with file.open(errors="replace") as text:
+        reason = text.read(MAX_REASON_CHARACTERS)
+    return "".join(character if character.isprintable() else "?" for character in reason)

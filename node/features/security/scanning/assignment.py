@@ -7,12 +7,11 @@ from hashlib import sha256
 from typing import NamedTuple
 
 from consensus.proposer import Proposer
-from consensus.state.commands.scans import AssignJobs, Job, JobKind, JobPriority
+from consensus.state.commands.scans import AssignJobs, Job, JobPriority
 from consensus.state.read.cluster import get_membership
 from consensus.state.read.view import ReadTxn
 from node.cluster.stores import member_stores
 from node.features.security.scanning import queries
-from node.features.security.scanning.catalogers import may_scan
 from replication.placement.rules import denied_regions
 
 BATCH_SIZE = 200  # Jobs per command.
@@ -31,9 +30,9 @@ class _Candidate(NamedTuple):
 
 
 def choose_member(txn: ReadTxn, job: Job, unreachable: Container[str] = ()) -> str:
-    """Return the allowed member that stores the most of a manifest's blobs. A scan needs the cluster's cataloger.
+    """Return the allowed member that stores the most of a manifest's blobs.
 
-    Ties are broken by repository, because its images share layers that should be scanned only once.
+    Ties are broken by repository, because its images share layers that should be fetched only once.
     """
     membership = get_membership(txn)
     denied = denied_regions(txn.policy().policy, job.repository.value)
@@ -42,8 +41,7 @@ def choose_member(txn: ReadTxn, job: Job, unreachable: Container[str] = ()) -> s
 
     candidates = []
     for member in membership.members if membership else ():
-        lacks_cataloger = job.kind is JobKind.SCAN and not may_scan(txn, member.name)
-        if member.region in denied or lacks_cataloger or member.name in unreachable:
+        if member.region in denied or member.name in unreachable:
             continue
         tie_breaker = sha256(f"{member.name} {job.repository}".encode()).digest()
         candidates.append(_Candidate(not member.leaving, bytes_by_member.get(member.id, 0), tie_breaker, member.name))

@@ -20,7 +20,7 @@ from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from consensus.version import MAX_CLUSTER_VERSION
 from node.cluster.settings import current_settings
-from node.features.security.inspection.advisories.lookup import THIRD_PARTY, ecosystem_of, is_third_party
+from node.features.security.inspection.advisories.lookup import THIRD_PARTY, ecosystem_of
 from node.features.security.inspection.model import MATCH_REVISION
 from node.schemas.base import Schema
 from node.units import format_duration
@@ -40,8 +40,8 @@ class CoverageGap(Schema, frozen=True):
     Attributes:
         reason: "no_feed" or "stale_feed" if advisories are missing or too old. "not_scanned", "scan_failed" or
             "not_matched" if work is incomplete. "unknown_content" for files, packages and versions that cannot be
-            judged. "third_party" for programs without a package manager and OS packages of other vendors, which no feed
-            describes. "unknown_id" if the feeds do not have the id that a search asks for.
+            judged. "third_party" for programs without a package manager and RPM packages of other vendors, which no
+            feed describes. "unknown_id" if the feeds do not have the id that a search asks for.
         detail: A sentence for people.
         ecosystem: The ecosystem whose advisories are missing or too old, such as PyPI or Debian:12, or "".
     """
@@ -51,7 +51,6 @@ class CoverageGap(Schema, frozen=True):
     ecosystem: str = ""
 
 
-THIRD_PARTY_GAP = CoverageGap("third_party", THIRD_PARTY)
 NOT_MATCHED = CoverageGap("not_matched", "packages have not been matched against the newest advisories yet")
 
 
@@ -169,14 +168,6 @@ def package_gap(package_url: str, not_covered: str) -> CoverageGap:
     if not_covered.startswith(THIRD_PARTY):
         return CoverageGap("third_party", not_covered)
     return CoverageGap("unknown_content", not_covered)
-
-
-def package_gaps(package_url: str, not_covered: str) -> Iterator[CoverageGap]:
-    """Yield `package_gap`, and the gap of third-party software if that one has another reason."""
-    gap = package_gap(package_url, not_covered)
-    yield gap
-    if gap.reason != "third_party" and is_third_party(package_url):
-        yield THIRD_PARTY_GAP
 
 
 def limit_gaps(gaps: Iterable[CoverageGap]) -> tuple[CoverageGap, ...]:

@@ -4,7 +4,7 @@ from node.features.declaration import CliCommand, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
-    from node.features.security.scanning import catalogers, metrics, pages, planner, worker
+    from node.features.security.scanning import members, metrics, pages, planner, worker
     from node.features.security.scanning.api import get_scan, request_scan
     from node.features.security.scanning.kinds import EXCEPTION, EXTERNAL_SCANNER, VEX_SOURCE
     from node.features.security.scanning.search.api import search_contents
@@ -13,13 +13,10 @@ def _server_parts() -> ServerParts:
 
     return ServerParts(
         kinds=(EXTERNAL_SCANNER, EXCEPTION, VEX_SOURCE),
-        internal_kinds=(
-            InternalKind(catalogers.CHOICE_KIND),
-            InternalKind(withdrawals.WITHDRAWALS_KIND, is_restored=True),
-        ),
+        internal_kinds=(InternalKind(withdrawals.WITHDRAWALS_KIND, is_restored=True),),
         controllers=(planner.CONTROLLER, worker.CONTROLLER),
-        operations=(get_scan, request_scan, search_contents, catalogers.get_catalogers),
-        peer_calls=(catalogers.member_cataloger,),
+        operations=(get_scan, request_scan, search_contents, members.get_scanners),
+        peer_calls=(members.member_scanner,),
         metrics=metrics.METRICS,
         pages=(pages.PAGES,),
     )

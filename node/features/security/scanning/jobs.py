@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections import defaultdict
 from collections.abc import AsyncGenerator
-from contextlib import aclosing, suppress
+from contextlib import aclosing
 from functools import partial
 from typing import NamedTuple, TypeVar
 
@@ -24,21 +23,22 @@ from consensus.state.commands.scans import (
     JobPriority,
     Notice,
     NoticeType,
-    RecordLayer,
 )
+from consensus.state.read.cluster import get_membership
 from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.access import ReadGrant
 from node.errors import BlobUnknown, RegionDenied, RuleViolated
 from node.features.security.inspection import model
-from node.features.security.inspection.model import SEVERITIES, Cataloger, PackageList, Verification
+from node.features.security.inspection.model import SEVERITIES, PackageList, Verification
 from node.features.security.inspection.packages.package import within_limits
-from node.features.security.inspection.sandbox import InspectionFailed, ProcessLimits
-from node.features.security.scanning import catalogers, queries
+from node.features.security.inspection.sandbox import InspectionFailed, ProcessLimits, find_syft
+from node.features.security.scanning import queries
 from node.features.security.scanning.adapter import scan_externally
 from node.features.security.scanning.assignment import assign, choose_member
 from node.features.security.scanning.kinds import EXTERNAL_SCANNER
-from node.features.security.scanning.metrics import FINISHED_JOBS, SCANNED_LAYERS
+from node.features.security.scanning.members import find_unfit_members, members_with_syft
+from node.features.security.scanning.metrics import FINISHED_JOBS
 from node.features.security.scanning.results import (
     ALWAYS_RETRY,
     CheckedContent,
@@ -47,7 +47,6 @@ from node.features.security.scanning.results import (
     ExternalReport,
     ScanResult,
     SignatureResult,
-    addition_times,
     stored_result,
     successful_scan,
 )
@@ -66,6 +65,7 @@ from replication.placement.rules import denied_regions
 from replication.stores import StoreError
 
 CYCLONEDX_TYPE = "application/vnd.cyclonedx+json"
+NO_SYFT = "syft is not installed on a member that may read this repository. An administrator can run `meridian doctor`"
 MAX_LAYERS = 256
 MAX_SBOMS = 16  # In one attachment.
 MAX_SIGNATURES_BYTES = 32 * 1024 * 1024  # In one attachment.
@@ -76,8 +76,8 @@ VERIFY_LIMITS = ProcessLimits(seconds=60, memory_bytes=1024**3)
 R = TypeVar("R")
 
 
-class _CatalogerChanged(Exception):
-    """The cluster's cataloger or this member's has changed during a scan."""
+class _SyftMissing(Exception):
+    """No member that may read the repository has syft."""
 
 
 class _ManifestDeleted(Exception):
@@ -106,12 +106,9 @@ class JobRun:
         self._this_member = context.cluster.this_member
         self._scratch = context.config.data / SCRATCH_DIRECTORY
         self._fetch = partial(context.fetch_blobs, Purpose.SCAN, job.repository)
-        self._cataloger = Cataloger()
 
     async def run(self, *, is_last_attempt: bool) -> None:
-        """Finish the job, or hand it over if a residency rule now denies this region.
-
-        A scan stays queued if this member lacks the cluster's cataloger, or if either changes in the meantime.
+        """Finish the job, or hand it over if a residency rule now denies this region, or only others have syft.
 
         Raises:
             StoreError, OSError, BlobUnknown: a blob is unavailable or this machine failed, before the last attempt.
@@ -123,24 +120,34 @@ class JobRun:
 
         inputs = await self._context.read_local(self._load)
         self._settings = inputs.settings
-        if inputs.successor is not None:
+        successor = inputs.successor
+        if successor is None and self._lacks_syft(inputs.manifest):
+            successor = await self._member_with_syft()
+        if successor is not None:
             own_name = self._context.config.node.name
-            await assign(
-                self._context.proposer, [(self._job, inputs.successor)], JobPriority.BACKLOG, replaces=own_name
-            )
+            await assign(self._context.proposer, [(self._job, successor)], JobPriority.BACKLOG, replaces=own_name)
             return
 
-        if self._job.kind is JobKind.SCAN:
-            cataloger = await catalogers.usable_cataloger(self._context)
-            if cataloger is None:
-                return
-            self._cataloger = cataloger
-
         try:
-            with suppress(_CatalogerChanged):
-                await self._work(inputs.manifest, is_last_attempt=is_last_attempt)
+            await self._work(inputs.manifest, is_last_attempt=is_last_attempt)
         except _ManifestDeleted:
             await self._finish(None)
+
+    def _lacks_syft(self, manifest: ManifestInfo | None) -> bool:
+        is_image_scan = self._job.kind is JobKind.SCAN and manifest is not None and manifest.kind == "image"
+        return is_image_scan and find_syft() is None
+
+    async def _member_with_syft(self) -> str | None:
+        """Return another member that has syft and may read the repository, or None."""
+        cluster = self._context.cluster
+        candidates = await members_with_syft(cluster) - await find_unfit_members(cluster)
+
+        def choose(txn: ReadTxn) -> str:
+            membership = get_membership(txn)
+            members = {member.name for member in membership.members} if membership else set()
+            return choose_member(txn, self._job, unreachable=members - candidates)
+
+        return await self._context.read_local(choose) or None
 
     async def _work(self, manifest: ManifestInfo | None, *, is_last_attempt: bool) -> None:
         work = {JobKind.SCAN: self._scan, JobKind.SIGNATURE: self._verify, JobKind.EXTERNAL: self._ask_scanner}
@@ -148,6 +155,8 @@ class JobRun:
             async with while_space_lasts(self._context.config):
                 outcome = await work[self._job.kind](manifest) if manifest else None
             await self._finish(outcome)
+        except _SyftMissing:
+            await self._fail(NO_SYFT, is_temporary=True)
         except (InspectionFailed, InvalidName) as error:
             await self._fail(str(error), is_temporary=False)
         except InvalidCommand:
@@ -177,18 +186,12 @@ class JobRun:
             raise _ManifestDeleted
         return successful_scan(self._job, txn)
 
-    async def _check_cataloger(self) -> None:
-        if await catalogers.usable_cataloger(self._context) != self._cataloger:
-            raise _CatalogerChanged
-
     async def _finish(self, outcome: _Outcome | None) -> None:
         job = self._job
         if outcome is None:
             await self._context.propose(FinishJob(job, None))
             return
 
-        if job.kind is JobKind.SCAN:
-            await self._check_cataloger()
         if isinstance(outcome.result, SignatureResult):
             # This precedes the result, so that a withdrawal is permanent by the time that a report shows it.
             await record_withdrawals(self._context, outcome.result.verification.claims)
@@ -223,13 +226,12 @@ class JobRun:
 
     async def _failed_scan(self, reason: str, *, is_temporary: bool) -> _Outcome:
         """A successful scan stays, because a failure would block a running image in every repository that has it."""
-        version = ALWAYS_RETRY if is_temporary else self._settings.policy_version
         earlier = await self._context.read_local(self._last_successful_scan)
         if earlier is None:
-            result = ScanResult(error=reason, policy_version=version, cataloger=self._cataloger)
-            return _Outcome(result, "scan.failed", reason)
+            version = ALWAYS_RETRY if is_temporary else self._settings.policy_version
+            return _Outcome(ScanResult(error=reason, policy_version=version), "scan.failed", reason)
 
-        result = replace(earlier.result, rescan_error=reason, rescan_cataloger=self._cataloger, policy_version=version)
+        result = replace(earlier.result, rescan_error=reason)
         return _Outcome(result, "scan.failed", reason, tuple(row.url for row in earlier.packages))
 
     async def _scan(self, manifest: ManifestInfo) -> _Outcome | None:
@@ -240,27 +242,13 @@ class JobRun:
         if manifest.kind != "image":
             return None
 
-        previous, stored_layers = await self._context.read_local(partial(self._earlier_scan, manifest))
-        reusable_layers = await asyncio.to_thread(self._of_this_cataloger, stored_layers)
-        inventory = await self._catalog(manifest, reusable_layers, limits)
-
+        inventory = await self._catalog(manifest, limits)
         sbom = await self._store_sbom(manifest, inventory) if policy.store_sbom else ""
-        if previous and not sbom:  # Other repositories share the result and keep their SBOM.
-            sbom = previous.sbom
-
         earlier = await self._context.read_local(self._last_successful_scan)
-        added_ms = {}
-        if earlier:
-            added_ms = await asyncio.to_thread(addition_times, earlier, inventory, clock.cluster_ms())
+        if earlier and not sbom:  # Other repositories share the result and keep their SBOM.
+            sbom = earlier.result.sbom
 
-        result = ScanResult(
-            not_covered=inventory.not_covered,
-            os=inventory.os,
-            engine=inventory.engine,
-            sbom=sbom,
-            cataloger=self._cataloger,
-            added_ms=added_ms,
-        )
+        result = ScanResult(not_covered=inventory.not_covered, os=inventory.os, engine=inventory.engine, sbom=sbom)
         return _Outcome(result, "scan.cataloged", f"{len(inventory.packages)} packages", inventory.packages)
 
     async def _read_sboms(self, manifest: ManifestInfo, limits: ProcessLimits) -> _Outcome:
@@ -277,63 +265,24 @@ class JobRun:
         if len(layers) > MAX_SBOMS:
             notes.append(f"Only its first {MAX_SBOMS} documents are read.")
         urls, not_covered = within_limits(packages, notes)
-        return _Outcome(ScanResult(not_covered=not_covered, cataloger=self._cataloger), packages=urls)
+        return _Outcome(ScanResult(not_covered=not_covered), packages=urls)
 
-    def _earlier_scan(self, image: ManifestInfo, txn: ReadTxn) -> tuple[ScanResult | None, dict[Digest, bytes]]:
-        """Return the image's last result and those of its layers. A request to repeat a scan reuses no layer."""
-        stored = stored_result(ManifestReader(txn, self._job.repository), image, JobKind.SCAN, ScanResult)
-        previous = stored.result if stored else None
-        is_repeated = previous and not previous.error and previous.cataloger == self._cataloger
-        if is_repeated and queries.queued_priority(txn, self._job) is JobPriority.REQUEST:
-            return previous, {}
-
-        layers = [Digest.parse(layer.digest) for layer in image.layers[:MAX_LAYERS] if not layer.is_foreign]
-        return previous, queries.layer_results(txn, layers)
-
-    def _of_this_cataloger(self, results: dict[Digest, bytes]) -> dict[Digest, bytes]:
-        return {
-            layer: body for layer, body in results.items() if catalogers.cataloger_of_layer(body) == self._cataloger
-        }
-
-    async def _catalog(self, image: ManifestInfo, results: dict[Digest, bytes], limits: ProcessLimits) -> PackageList:
-        """List an image's packages, reading only the layers that `results` lacks."""
+    async def _catalog(self, image: ManifestInfo, limits: ProcessLimits) -> PackageList:
+        program = find_syft()
+        if program is None:
+            raise _SyftMissing
         if len(image.layers) > MAX_LAYERS:
             raise InspectionFailed(f"the image has {len(image.layers)} layers, and the limit is {MAX_LAYERS}")
 
-        layers = [(Digest.parse(layer.digest), layer.size) for layer in image.layers if not layer.is_foreign]
-        unscanned = {digest: size_bytes for digest, size_bytes in layers if digest not in results}
-
-        for digest in results:  # The stored result of a layer reveals as much as reading it again.
-            requester = self._context.requester(Purpose.SCAN)
-            await self._context.checks.authorize_read(requester, self._job.repository, blob=digest)
-
-        grants = await self._fetch(list(unscanned))
-        try:
-            async with asyncio.timeout(limits.seconds):
-                for grant in grants:
-                    results[grant.digest] = await self._catalog_layer(grant, unscanned[grant.digest], limits)
-                request = model.ImageRequest(str(image.digest), tuple(results[digest] for digest, _ in layers))
-                inventory = await model.CATALOG_IMAGE.run(request, self._scratch, limits)
-        except TimeoutError:
-            raise InspectionFailed(f"the time limit of {limits.seconds:g} s was exceeded") from None
+        layers = tuple(model.Layer(layer.digest, layer.size) for layer in image.layers if not layer.is_foreign)
+        grants = await self._fetch([Digest.parse(layer.digest) for layer in layers])
+        request = model.ImageRequest(str(image.digest), layers, program, self._settings.policy.max_unpacked_bytes)
+        async with aclosing(self._concatenate(grants)) as stream:
+            inventory = await model.CATALOG_IMAGE.run(request, self._scratch, limits, stream)
 
         foreign = [layer for layer in image.layers if layer.is_foreign]
         notes = [f"layer {layer.digest[:19]} is a foreign layer, which is not read" for layer in foreign]
         return replace(inventory, not_covered=(*inventory.not_covered, *notes[:5]))
-
-    async def _catalog_layer(self, grant: ReadGrant, size_bytes: int, limits: ProcessLimits) -> bytes:
-        use_syft = bool(self._cataloger.syft)
-        request = model.LayerRequest(size_bytes, self._settings.policy.max_unpacked_bytes, use_syft, self._cataloger)
-        SCANNED_LAYERS.inc()
-        try:
-            async with aclosing(self._this_member.stream_blob(grant)) as stream:
-                body = await model.CATALOG_LAYER.run(request, self._scratch, limits, stream)
-        except InspectionFailed as error:
-            raise InspectionFailed(f"layer {str(grant.digest)[:19]}: {error}") from error
-
-        await self._check_cataloger()
-        await self._context.propose(RecordLayer(grant.digest, body))
-        return body
 
     async def _store_sbom(self, image: ManifestInfo, inventory: PackageList) -> str:
         """Attach the SBOM in place of earlier ones. Return its manifest's digest, or "" if a quota is full."""

@@ -10,7 +10,6 @@ FINISHED_JOBS = Counter(
     kind=tuple(JobKind),
     outcome=("ok", "failed"),
 )
-SCANNED_LAYERS = Counter("meridian_scanned_layers_total", "Layers that this member read for a scan.")
 QUEUED_JOBS = Gauge(
     "meridian_scan_jobs_queued", "Scans and signature checks that have not finished. Only the leader reports it."
 )
@@ -19,4 +18,4 @@ OLDEST_JOB = Gauge(
     "The age of the oldest unfinished job for a push or a request. Only the leader reports it.",
 )
 
-METRICS = (FINISHED_JOBS, SCANNED_LAYERS, QUEUED_JOBS, OLDEST_JOB)
+METRICS = (FINISHED_JOBS, QUEUED_JOBS, OLDEST_JOB)

@@ -22,13 +22,12 @@ from consensus.state.commands.scans import FEED_KIND, Job, JobKind, JobPriority
 from consensus.state.read import events
 from consensus.state.read.cluster import get_membership
 from consensus.state.read.resources import changed_projects, mod_index_for
-from consensus.state.read.scans import has_jobs, has_results, matched_feeds
+from consensus.state.read.scans import has_jobs, has_results
 from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from consensus.system.tasks import run_all
-from node.cluster.client import ClusterClient, UnreachableMember
 from node.errors import TooLarge
-from node.features.security.scanning import catalogers, kinds, queries
+from node.features.security.scanning import kinds, queries
 from node.features.security.scanning.assignment import (
     BATCH_SIZE,
     NO_MEMBER,
@@ -37,7 +36,7 @@ from node.features.security.scanning.assignment import (
     choose_member,
     plan_jobs,
 )
-from node.features.security.scanning.coverage import are_matched
+from node.features.security.scanning.members import find_unfit_members, members_with_syft
 from node.features.security.scanning.metrics import OLDEST_JOB, QUEUED_JOBS
 from node.features.security.scanning.report import has_sbom
 from node.features.security.scanning.results import (
@@ -47,18 +46,15 @@ from node.features.security.scanning.results import (
     SignatureResult,
     check_content,
     stored_result,
-    successful_scan,
     verification_job,
 )
 from node.features.security.scanning.settings import SETTINGS_KINDS, ScanSettings
 from node.features.security.scanning.signatures import ADMISSION_KIND, SIGNER_KINDS, SignerSet
 from node.features.security.scanning.suppression.recording import link_entries
 from node.features.security.scanning.suppression.withdrawals import has_withdrawals, lacks_links, missing_writes
-from node.health.effects import NEEDED_FOR_JOBS, faults
 from node.management.controllers import Controller, ControllerContext
-from node.management.member_health import HealthRequest, member_health
 from node.metadata.background_reads import throttle
-from node.metadata.watch import CLUSTER_VERSION, MEMBERSHIP, writes_while
+from node.metadata.watch import CLUSTER_VERSION, writes_while
 from node.registry.images.graph import ManifestReader
 from node.registry.images.manifests import ManifestInfo
 from replication.placement.queries import ProjectPosition, project_manifests
@@ -67,7 +63,7 @@ SWEEP_SECONDS = 3600.0
 CHECK_SECONDS = 2.0  # The interval between checks of the members that have jobs.
 MAX_BACKLOG = 1000  # The examination of all manifests pauses while it has queued more jobs than this.
 
-_SWEEP_KINDS = (SCAN_SETTINGS, kinds.EXTERNAL_SCANNER.name, FEED_KIND, catalogers.CHOICE_KIND, *SIGNER_KINDS)
+_SWEEP_KINDS = (SCAN_SETTINGS, kinds.EXTERNAL_SCANNER.name, FEED_KIND, *SIGNER_KINDS)
 JOB_QUEUE = writes_while(has_jobs)
 
 _Manifest = tuple[RepositoryName, Digest]
@@ -83,7 +79,7 @@ class _Planner:
     def __init__(self, context: ControllerContext) -> None:
         self._context = context
         self._unreachable: frozenset[str] = frozenset()
-        self._has_postponed_rescans = False
+        self._can_scan = True  # Whether any member had syft at the start of the last examination.
 
     async def follow_events(self, cursor: int) -> None:
         cursor = await self._skip_events_while_unused(cursor)
@@ -105,15 +101,19 @@ class _Planner:
     async def sweep_repeatedly(self) -> None:
         swept_version = -1
         due_at = 0.0
-        async for _ in self._context.watch(*SETTINGS_KINDS, *_SWEEP_KINDS, CLUSTER_VERSION, matched_feeds):
+        changes = self._context.watch(*SETTINGS_KINDS, *_SWEEP_KINDS, CLUSTER_VERSION)
+        while True:
             version = await self._context.read_local(_sweep_version)
-            is_active = await self._context.read_local(lambda txn: ScanSettings(txn).is_active)
-            can_resume_rescans = self._has_postponed_rescans and await self._context.read_local(are_matched)
-            if is_active and (version != swept_version or clock.monotonic() > due_at or can_resume_rescans):
-                self._has_postponed_rescans = False
-                swept_version = version
-                due_at = clock.monotonic() + SWEEP_SECONDS
-                await self._sweep()
+            if await self._context.read_local(lambda txn: ScanSettings(txn).is_active):
+                could_scan = self._can_scan
+                self._can_scan = bool(await members_with_syft(self._context.cluster))
+                has_got_syft = self._can_scan and not could_scan
+                if version != swept_version or clock.monotonic() > due_at or has_got_syft:
+                    swept_version = version
+                    due_at = clock.monotonic() + SWEEP_SECONDS
+                    await self._sweep()
+
+            await changes.wait(math.inf if self._can_scan else CHECK_SECONDS)
 
     async def sweep_projects(self, seen_index: int) -> None:
         """Examine the manifests of each project whose policies change after a log index. The projects take turns."""
@@ -148,15 +148,6 @@ class _Planner:
                 await asyncio.sleep(CHECK_SECONDS)
             else:
                 await self._context.until(has_jobs, JOB_QUEUE)
-
-    async def choose_cataloger(self) -> None:
-        """Keep the cluster's cataloger recorded. A cluster that does not scan makes no calls and no writes for it."""
-        changes = self._context.watch(*_SWEEP_KINDS, MEMBERSHIP, has_jobs)
-        while True:
-            if await self._context.read_local(_needs_cataloger):
-                await catalogers.update_choice(self._context, self._unreachable)
-            is_busy = await self._context.read_local(has_jobs)
-            await changes.wait(CHECK_SECONDS if is_busy else math.inf)
 
     async def _sweep(self) -> None:
         cursor = queries.ManifestCursor()
@@ -206,8 +197,9 @@ class _Planner:
                 elif manifest.kind != "index":
                     jobs += _needed_jobs(reader, manifest, settings, is_push=priority is JobPriority.PUSH)
 
-        if jobs and priority is JobPriority.BACKLOG and not are_matched(txn):
-            jobs = self._without_rescans(txn, jobs)
+        if priority is JobPriority.BACKLOG and not self._can_scan:  # They would all fail again.
+            jobs = [job for job in jobs if job.kind is not JobKind.SCAN]
+
         assignments = plan_jobs(txn, jobs, priority, self._unreachable)
 
         digests = {digest for _, digest in manifests}
@@ -216,23 +208,13 @@ class _Planner:
             to_link = [digest for digest in to_link if lacks_links(txn, digest)]
         return _Work(assignments, obsolete, to_link)
 
-    def _without_rescans(self, txn: ReadTxn, jobs: list[Job]) -> list[Job]:
-        """After an upgrade, the leader has no index at first, and policies would refuse the rescanned images."""
-        kept = [job for job in jobs if job.kind is not JobKind.SCAN or successful_scan(job, txn) is None]
-        self._has_postponed_rescans |= len(kept) < len(jobs)
-        return kept
-
     def _plan_moves(self, member: str, txn: ReadTxn) -> Assignments:
-        """Return other members for the jobs of a member that is unreachable or removed, or lacks the cataloger."""
-        if member not in self._available_members(txn):
-            moved_kinds = list(JobKind)
-        elif not catalogers.may_scan(txn, member):
-            moved_kinds = [JobKind.SCAN]
-        else:
+        """Return other members for the jobs of a member that is unreachable or removed."""
+        if member in self._available_members(txn):
             return []
 
         moves = []
-        for job in chain.from_iterable(queries.jobs_of(txn, member, kind, 5 * BATCH_SIZE) for kind in moved_kinds):
+        for job in chain.from_iterable(queries.jobs_of(txn, member, kind, 5 * BATCH_SIZE) for kind in JobKind):
             successor = choose_member(txn, job, self._unreachable)
             if successor != member:
                 moves.append((job, successor))
@@ -245,16 +227,6 @@ class _Planner:
         return {member.name for member in membership.members} - self._unreachable
 
 
-async def find_unfit_members(cluster: ClusterClient) -> frozenset[str]:
-    """Return the other members that do not respond, or whose checks show that they cannot run jobs."""
-    replies = await cluster.call_others(member_health, HealthRequest())
-    return frozenset(
-        reply.member
-        for reply in replies
-        if isinstance(reply, UnreachableMember) or faults(reply.checks, NEEDED_FOR_JOBS)
-    )
-
-
 def _report_queues(queues: list[queries.JobQueue]) -> None:
     QUEUED_JOBS.set(sum(queue.length for queue in queues))
     ages_ms = [clock.age_ms(queue.oldest_urgent_ms) for queue in queues if queue.oldest_urgent_ms]
@@ -263,10 +235,6 @@ def _report_queues(queues: list[queries.JobQueue]) -> None:
 
 def _is_in_use(txn: ReadTxn) -> bool:
     return ScanSettings(txn).is_active or has_results(txn)
-
-
-def _needs_cataloger(txn: ReadTxn) -> bool:
-    return _is_in_use(txn) or has_jobs(txn)
 
 
 def _needed_verifications(reader: ManifestReader, attachment: ManifestInfo, settings: ScanSettings) -> list[Job]:
@@ -300,16 +268,10 @@ def _has_unrecorded_withdrawals(reader: ManifestReader, attachment: ManifestInfo
 
 def _needs_scan(reader: ManifestReader, manifest: ManifestInfo, settings: ScanSettings, *, is_push: bool) -> bool:
     can_have_packages = manifest.kind == "image" or manifest.sbom_layers
-    if not can_have_packages:
+    if not can_have_packages or not settings.scans_on_push(reader.repository.value):
         return False
-    if not is_push and catalogers.reason_to_wait(reader.txn, reader.repository):
-        return False  # Jobs that cannot run would fill the backlog, and so stop the examination of other manifests.
 
     scan = stored_result(reader, manifest, JobKind.SCAN, ScanResult)
-    if scan and catalogers.is_rescan_due(reader.txn, scan.result, settings):
-        return True
-    if not settings.scans_on_push(reader.repository.value):
-        return False
     if scan is None:
         return True
     if scan.result.error:
@@ -358,7 +320,6 @@ async def plan_scans(context: ControllerContext) -> None:
             planner.sweep_repeatedly(),
             planner.sweep_projects(index),
             planner.replace_members(),
-            planner.choose_cataloger(),
         ]
     )
 

@@ -143,19 +143,12 @@ def job_result(txn: ReadTxn, content: int, kind: JobKind, scanner: str) -> Resul
     return ResultRow(*rows[0]) if rows else None
 
 
-def layer_results(txn: ReadTxn, layers: list[Digest]) -> dict[Digest, bytes]:
-    """Return the results of CATALOG_LAYER for those of the layers that have one."""
-    query = "SELECT body FROM blobs CROSS JOIN layer_results ON blob = id WHERE digest = ?"
-    results = {}
-    for layer in layers:
-        if rows := txn.query(query, layer.packed):
-            results[layer] = rows[0][0]
-    return results
-
-
 def packages_of(txn: ReadTxn, content: int) -> list[PackageRow]:
     """Return the packages of the image or SBOM with this content id."""
-    query = "SELECT id, url, matches FROM image_packages CROSS JOIN packages ON id = package WHERE content = ?"
+    query = (
+        "SELECT id, url, matches FROM image_package_sets CROSS JOIN set_packages USING (package_set)"
+        " CROSS JOIN packages ON id = package WHERE content = ?"
+    )
     return [PackageRow(*row) for row in txn.query(query, content)]
 
 

@@ -14,21 +14,20 @@ from consensus.model.names import Digest
 from consensus.state.commands.scans import Job, JobKind, JobPriority
 from consensus.state.read.scans import matched_feeds
 from node.errors import TooLarge
-from node.features.security.inspection.advisories.lookup import is_third_party
 from node.features.security.inspection.model import SEVERITIES, Advisory, PackageMatches, Severity
 from node.features.security.inspection.packages.package import standard_url
-from node.features.security.scanning import catalogers, queries
+from node.features.security.scanning import queries
 from node.features.security.scanning.coverage import (
     NOT_COVERED_REASONS,
     NOT_MATCHED,
-    THIRD_PARTY_GAP,
     CoverageGap,
     GapReason,
     feed_gaps,
     limit_gaps,
-    package_gaps,
+    package_gap,
 )
 from node.features.security.scanning.results import (
+    ALWAYS_RETRY,
     ContentStatus,
     ExternalReport,
     ScanResult,
@@ -112,7 +111,7 @@ class ScanReport(Schema, frozen=True):
         warnings: A sentence about each external scanner whose last scan failed, and each problem of an attached SBOM.
         sboms: The digests of the manifests of the generated SBOMs.
         needs_request: Whether a request would queue a scan, or move one ahead in the queue.
-        catalogers: What listed the packages. There is more than one while images are scanned with a new one.
+        catalogers: The versions of syft that listed the packages.
     """
 
     repository: str
@@ -164,7 +163,6 @@ class ReportBuilder:
         packages_by_image: The same URLs for each image of an index.
         awaits_statements: Whether attestations that may suppress findings have yet to be verified.
         expires_ms: The time at which the first of the exceptions that it uses ends, or None.
-        gaps_since_ms: For each reason, the time since which the report has had such a gap, or 0 if since the push.
     """
 
     def __init__(
@@ -184,12 +182,11 @@ class ReportBuilder:
         self._scanned_urls: dict[tuple[Digest, str], set[str]] = {}  # By image, and by the URL without qualifiers.
         self.expires_ms: int | None = None
         self.awaits_statements = False
-        self.gaps_since_ms: dict[GapReason, int] = {}
 
         self._findings: dict[_FindingKey, ScanFinding] = {}
         self._gaps: dict[CoverageGap, set[str]] = {}  # Each with the packages or manifests to which it applies.
         self._scans: list[StoredResult[ScanResult]] = []
-        self._outdated: set[Job] = set()
+        self._to_retry: set[Job] = set()
         self._errors: list[str] = []
         self._warnings: list[str] = []
         self._is_pending = False
@@ -222,10 +219,10 @@ class ReportBuilder:
             repository=self._reader.repository.value,
             digest=str(self._digest),
             status=self._status(),
-            reason=self._errors[0] if self._errors else self._reason_to_wait(),
+            reason=self._errors[0] if self._errors else "",
             in_progress=any(map(self._is_queued, self.jobs)) or self._is_matching,
             needs_request=bool(self.jobs_to_request()),
-            catalogers=tuple(sorted({str(scan.result.cataloger) for scan in self._scans})),
+            catalogers=tuple(sorted({scan.result.engine for scan in self._scans if scan.result.engine})),
             scanned=timestamp(max(scan.time_ms for scan in self._scans)) if self._scans else None,
             advisories=matched_feeds(self._reader.txn).digest,
             os=", ".join(sorted(systems)),
@@ -245,7 +242,7 @@ class ReportBuilder:
         jobs = []
         for job in self.jobs:
             priority = queries.queued_priority(self._reader.txn, job)
-            is_needed = job in self.missing or job in self._outdated or priority is JobPriority.BACKLOG
+            is_needed = job in self.missing or job in self._to_retry or priority is JobPriority.BACKLOG
             if is_needed and priority is not JobPriority.REQUEST:
                 jobs.append(job)
         return jobs
@@ -255,10 +252,6 @@ class ReportBuilder:
         if job in self.missing:
             return queries.is_queued_in_any_repository(self._reader.txn, job)
         return queries.queued_priority(self._reader.txn, job) is not None
-
-    def _reason_to_wait(self) -> str:
-        needs_scan = any(job.kind is JobKind.SCAN for job in (*self.missing, *self._outdated))
-        return catalogers.reason_to_wait(self._reader.txn, self._reader.repository) if needs_scan else ""
 
     def gaps(self) -> tuple[CoverageGap, ...]:
         """Return what the report does not cover."""
@@ -271,15 +264,8 @@ class ReportBuilder:
     def _add_gap(self, reason: GapReason, detail: str, *digests: Digest | str) -> None:
         self._record_gap(CoverageGap(reason, detail), [str(digest)[:19] for digest in digests])
 
-    def _record_gap(self, gap: CoverageGap, names: list[str], added_ms: int = 0) -> None:
+    def _record_gap(self, gap: CoverageGap, names: list[str]) -> None:
         self._gaps.setdefault(gap, set()).update(names)
-        self.gaps_since_ms[gap.reason] = min(added_ms, self.gaps_since_ms.get(gap.reason, added_ms))
-
-    def _added_ms(self, scan: ScanResult, text: str, image: ManifestInfo) -> int:
-        """Return when a rescan added a package or a sentence, if that was after the push. A promotion is a new push."""
-        added_ms = scan.time_added_ms(text)
-        is_promotion = self._scope != self._reader.repository.value
-        return added_ms if added_ms > image.pushed_ms and not is_promotion else 0
 
     def _status(self) -> ScanStatus:
         if self._errors:
@@ -344,13 +330,11 @@ class ReportBuilder:
         self._scans.append(scan)
         if scan.result.rescan_error:
             self._add_gap("scan_failed", f"the result is old, because a rescan failed: {scan.result.rescan_error}")
-        elif catalogers.is_outdated(self._reader.txn, scan.result.cataloger):
-            self._add_gap("not_scanned", "there is no scan with the current cataloger yet", image.digest)
         if scan.result.error:
             self._errors.append(scan.result.error)
         for reason in scan.result.not_covered:
-            self._record_gap(CoverageGap("unknown_content", reason), [], self._added_ms(scan.result, reason, image))
-        yield from self._package_findings(image, scan.result, image)
+            self._record_gap(CoverageGap("unknown_content", reason), [])
+        yield from self._package_findings(image, image)
 
     def _external_findings(self, image: ManifestInfo, scanner: str) -> Iterator[ScanFinding]:
         stored = self._result(image, JobKind.EXTERNAL, ExternalReport, scanner)
@@ -387,9 +371,9 @@ class ReportBuilder:
         if scan.result.error:
             self._warnings.append(f"the attached SBOM {sbom.digest} cannot be read: {scan.result.error}")
         self._warnings += [f"attached SBOM {sbom.digest}: {reason}" for reason in scan.result.not_covered]
-        yield from self._package_findings(sbom, scan.result, image)
+        yield from self._package_findings(sbom, image)
 
-    def _package_findings(self, source: ManifestInfo, scan: ScanResult, image: ManifestInfo) -> Iterator[ScanFinding]:
+    def _package_findings(self, source: ManifestInfo, image: ManifestInfo) -> Iterator[ScanFinding]:
         """Yield the findings of the packages in `source`, which is the image itself or an SBOM that is attached."""
         is_own_scan = source is image
         scanner = BUILT_IN if is_own_scan else ATTACHED_SBOM
@@ -406,13 +390,10 @@ class ReportBuilder:
             if is_own_scan:
                 self.scanned_packages.add(row.url)
 
-            added_ms = self._added_ms(scan, row.url, image)
             if row.matches is None:
                 self._is_matching = True
                 self._gaps[NOT_MATCHED] = set()
-                if is_own_scan and is_third_party(row.url):
-                    self._record_gap(THIRD_PARTY_GAP, [parse_package(row.url).name], added_ms)
-                if is_own_scan and not added_ms:  # An image keeps running while a rescan's additions are matched.
+                if is_own_scan:
                     self._is_pending = True
                 continue
 
@@ -423,17 +404,13 @@ class ReportBuilder:
             parsed = parse_package(row.url)
             package = _Package(parsed.name, parsed.version, standard_url(row.url))
             if matches.not_covered and is_own_scan:
-                for gap in package_gaps(row.url, matches.not_covered):
-                    self._record_gap(gap, [package.name], added_ms)
+                self._record_gap(package_gap(row.url, matches.not_covered), [package.name])
             for advisory in matches.advisories:
-                yield self._finding(package, advisory, image, scanner, added_ms)
+                yield self._finding(package, advisory, image, scanner)
 
-    def _finding(
-        self, package: _Package, advisory: Advisory, image: ManifestInfo, scanner: str, added_ms: int = 0
-    ) -> ScanFinding:
+    def _finding(self, package: _Package, advisory: Advisory, image: ManifestInfo, scanner: str) -> ScanFinding:
         def found(matched_ms: int) -> Time | None:
-            known_ms = max(matched_ms, added_ms)
-            return timestamp(known_ms) if known_ms > image.pushed_ms else None
+            return timestamp(matched_ms) if matched_ms > image.pushed_ms else None
 
         self._count()
         ratings = [EarlierRating(severity, found(time_ms)) for severity, time_ms in advisory.lower_ratings_ms]
@@ -464,10 +441,8 @@ class ReportBuilder:
         stored = stored_result(self._reader, manifest, kind, result_type, scanner)
         if stored is None:
             self.missing[job] = None
-        elif isinstance(stored.result, ScanResult) and catalogers.is_rescan_due(
-            self._reader.txn, stored.result, self._settings
-        ):
-            self._outdated.add(job)
+        elif isinstance(stored.result, ScanResult) and stored.result.policy_version == ALWAYS_RETRY:
+            self._to_retry.add(job)
         return stored
 
     def _count(self) -> None:

@@ -3,22 +3,19 @@
 from __future__ import annotations
 
 from enum import StrEnum, auto
-from hashlib import blake2b
-from itertools import islice
 from typing import Generic, NamedTuple, TypeVar
 
 import msgspec
 
 from consensus.state.commands.scans import Job, JobKind
 from consensus.state.read.view import ReadTxn
-from node.features.security.inspection.model import Cataloger, PackageList, PackageMatches, Severity, Verification
+from node.features.security.inspection.model import Severity, Verification
 from node.features.security.scanning import queries
 from node.features.security.scanning.queries import PackageRow
 from node.registry.images.graph import ManifestReader
 from node.registry.images.manifests import ManifestInfo
 
 ALWAYS_RETRY = -1  # The scan settings never have this version.
-MAX_ADDITIONS = 4000  # These fit in a command beside the package URLs. Further ones get no grace period.
 
 T = TypeVar("T")
 
@@ -32,12 +29,10 @@ class ScanResult(_Stored, frozen=True):
 
     Attributes:
         error: The reason why the scan failed, or "".
-        policy_version: The version of the scan settings with which the scan or the rescan failed, or ALWAYS_RETRY.
+        policy_version: The version of the scan settings with which the scan failed, or ALWAYS_RETRY.
+        engine: The version of syft, as in "syft 1.44.0". It is empty for an attached SBOM.
         sbom: The digest of the SBOM's manifest, or "" if none was stored.
-        cataloger: What made the result. `engine` names only the programs that this image needed.
-        rescan_error: Why a later scan, with `rescan_cataloger`, failed. The rest is from the last successful one.
-        added_ms: When a rescan added a package URL or a sentence of `not_covered`, by its `_addition_key`. It also
-            has those that a rescan dropped, with 0 for the ones of the first scan.
+        rescan_error: Why a later scan failed. The other fields are from the last successful one.
     """
 
     error: str = ""
@@ -46,19 +41,7 @@ class ScanResult(_Stored, frozen=True):
     os: str = ""
     engine: str = ""
     sbom: str = ""
-    cataloger: Cataloger = Cataloger()
     rescan_error: str = ""
-    rescan_cataloger: Cataloger = Cataloger()
-    added_ms: dict[bytes, int] = {}
-
-    def time_added_ms(self, text: str) -> int:
-        """Return the Unix time at which a rescan added a package URL or a sentence, or 0 if the first scan had it."""
-        return self.added_ms.get(_addition_key(text), 0) if self.added_ms else 0
-
-
-def _addition_key(text: str) -> bytes:
-    """Return a short hash, because a command has no room for every package URL twice."""
-    return blake2b(text.encode(), digest_size=8).digest()
 
 
 class ExternalFinding(_Stored, frozen=True):
@@ -176,39 +159,3 @@ def successful_scan(job: Job, txn: ReadTxn) -> EarlierScan | None:
     if stored is None or stored.result.error:
         return None
     return EarlierScan(stored.result, queries.packages_of(txn, manifest.content))
-
-
-def addition_times(earlier: EarlierScan, inventory: PackageList, now_ms: int) -> dict[bytes, int]:
-    """Return `ScanResult.added_ms` for a rescan.
-
-    A package is not new if an earlier scan had it with findings or a gap, even under other qualifiers or before a
-    cataloger that did not see it. Its grace period would otherwise admit an image that was refused.
-    """
-    current = dict.fromkeys((*inventory.not_covered, *inventory.packages))
-    dropped = [row.url for row in earlier.packages if row.url not in current and _may_block(row)]
-    dropped += [sentence for sentence in earlier.result.not_covered if sentence not in current]
-
-    times_ms = dict(earlier.result.added_ms)
-    for text in dropped:
-        key = _addition_key(_without_qualifiers(text))
-        added_ms = earlier.result.time_added_ms(text)
-        times_ms[key] = min(added_ms, times_ms.get(key, added_ms))
-
-    known = {*(row.url for row in earlier.packages), *earlier.result.not_covered}
-    for text in current:
-        key = _addition_key(text)
-        own_ms = earlier.result.added_ms.get(key, 0 if text in known else now_ms)
-        if own_ms or key in times_ms:
-            times_ms[key] = min(own_ms, times_ms.get(_addition_key(_without_qualifiers(text)), own_ms))
-    return dict(islice(times_ms.items(), MAX_ADDITIONS))
-
-
-def _may_block(row: PackageRow) -> bool:
-    if row.matches is None:
-        return True
-    matches = msgspec.msgpack.decode(row.matches, type=PackageMatches)
-    return bool(matches.advisories or matches.not_covered)
-
-
-def _without_qualifiers(url: str) -> str:
-    return url.partition("?")[0]

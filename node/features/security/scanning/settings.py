@@ -58,9 +58,13 @@ class ScanSettings:
         return self._has_scans or self._has_any_policy or bool(self.trust.fingerprint)
 
     @property
+    def has_built_in_scans(self) -> bool:
+        """Whether the built-in scanner scans the images of any repository without being asked."""
+        return self._has_feeds if self.policy.repositories is None else bool(self.policy.repositories)
+
+    @property
     def _has_scans(self) -> bool:
-        scans = self._has_feeds if self.policy.repositories is None else self.policy.repositories
-        return bool(scans or self._scanners.all)
+        return self.has_built_in_scans or bool(self._scanners.all)
 
     def checks_content(self, repository: str, *, is_own_sbom: bool) -> bool:
         """Return whether a policy or a report may need the content of the repository's attachments to be checked."""

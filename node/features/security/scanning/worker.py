@@ -20,14 +20,13 @@ from consensus.model.projects import project_of
 from consensus.state.commands.scans import FinishJob, Job, JobKind, JobPriority
 from consensus.state.read.cluster import get_membership
 from consensus.state.read.rules import quotas
-from consensus.state.read.scans import has_jobs
 from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from consensus.system.tasks import task_group
 from consensus.system.turns import Turns
 from node.cluster.settings import ScannerSettings
 from node.errors import RegistryError
-from node.features.security.scanning import catalogers, queries
+from node.features.security.scanning import queries
 from node.features.security.scanning.assignment import NO_MEMBER
 from node.features.security.scanning.jobs import JobRun
 from node.features.security.scanning.planner import JOB_QUEUE
@@ -155,24 +154,15 @@ class _Worker:
     async def run(self) -> None:
         async with task_group() as group:
             while True:
-                may_scan = await self._context.read_local(has_jobs) and await self._may_scan()
                 taken = Counter(map(_project_of_job, {*self._failed, *self._running}))
                 queued = await self._context.read_local(partial(self._queued, taken))
                 self._failed = {job: self._failed[job] for job in queued if job in self._failed}
-                if not may_scan:
-                    queued = {job: priority for job, priority in queued.items() if job.kind is not JobKind.SCAN}
 
                 now = clock.monotonic()
                 self._start_due_jobs(group, queued, now)
 
                 retry_delays = [failure.retry_at - now for failure in self._failed.values() if failure.retry_at > now]
                 await self._changes.wait(min(retry_delays, default=math.inf))
-
-    async def _may_scan(self) -> bool:
-        """Return whether this member has the cluster's cataloger. If not, the leader moves its scans to another one."""
-        if await self._context.read_local(_awaits_cataloger):
-            return False
-        return await catalogers.usable_cataloger(self._context) is not None
 
     def _start_due_jobs(self, group: asyncio.TaskGroup, queued: dict[Job, JobPriority], now: float) -> None:
         for kind, scheduler in self._schedulers.items():
@@ -218,10 +208,6 @@ class _Worker:
         finally:
             self._running.remove(job)
             self._changes.wake()
-
-
-def _awaits_cataloger(txn: ReadTxn) -> bool:
-    return catalogers.recorded_choice(txn) is None
 
 
 def _project_of_job(job: Job) -> str:

@@ -10,7 +10,7 @@ from consensus.state.commands.base import Command
 from consensus.state.commands.blobs import BlobDescriptor, DeleteBlob, MountBlob, RecordBlobs
 from consensus.state.commands.images import PromoteImages, Promotion, RestoreImages
 from consensus.state.commands.manifests import DeleteManifest, ExpireManifests, MoveTags, StageContent, TagMove
-from consensus.state.commands.scans import AssignJobs, FinishJob, Job, JobKind, JobPriority, RecordLayer
+from consensus.state.commands.scans import AssignJobs, FinishJob, Job, JobKind, JobPriority
 from consensus.state.read.rules import quotas
 from tests.support.consensus.images import ImageNode, digest, manifest, resource, steps
 from tests.support.consensus.state_node import STORES, V1
@@ -62,8 +62,7 @@ def test_scan_results_count_once_and_until_their_image_is_gone(images: ImageNode
     job = Job(JobKind.SCAN, APP, digest("a"))
     for _ in range(2):
         images.run(AssignJobs(((job, ""),), JobPriority.PUSH), FinishJob(job, bytes(1000), ("pkg:pypi/a@1",)))
-        images.run(RecordLayer(digest("layer"), bytes(2000)))
-    assert quotas.usage(images.connection, "team").metadata_bytes == before + 3064
+    assert quotas.usage(images.connection, "team").metadata_bytes == before + 1064
 
     images.run(DeleteManifest(APP, digest("a")), ExpireManifests(10**6, 0), DeleteBlob(APP, digest("layer")))
     assert quotas.usage(images.connection, "team") == quotas.Usage(metadata_bytes=640, deleted_bytes=100)

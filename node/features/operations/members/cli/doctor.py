@@ -30,7 +30,7 @@ from node.features.placement.copies.api import get_blob_safety
 from node.features.placement.gc.unknown import UnknownContentQuery, get_unknown_blobs
 from node.features.placement.settings.api import get_cluster_settings
 from node.features.security.advisories.api import get_advisory_status
-from node.features.security.scanning.catalogers import get_catalogers
+from node.features.security.scanning.members import get_scanners
 from node.pki import credentials
 from node.pki.tls import TlsConfigError, load_tls_context
 from node.runtime.alarm import read_alarm
@@ -155,7 +155,7 @@ def _check_data(client: ApiClient) -> Iterator[Finding]:
         yield Finding("hint", "backup", "no backups are scheduled", "Apply a BackupSchedule: see `meridian backup`.")
     yield from diagnosis.check_unknown_blobs(client.call(get_unknown_blobs, UnknownContentQuery()))
     yield from diagnosis.check_cluster_settings(client.call(get_cluster_settings, ApiRequest()))
-    yield from diagnosis.check_catalogers(client.call(get_catalogers, ApiRequest()))
+    yield from diagnosis.check_scanners(client.call(get_scanners, ApiRequest()))
     yield from diagnosis.check_advisories(client.call(get_advisory_status, ApiRequest()))
 
 

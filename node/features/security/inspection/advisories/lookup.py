@@ -41,7 +41,6 @@ class Lookup(NamedTuple):
         module: The module and stream of an RPM package, if they are known.
         has_placeholder_version: Whether the version names no release.
         absent_cves: The CVEs of the source package whose code is not in this package.
-        gap: The reason why the advisories may not describe the package, or "".
     """
 
     label: str
@@ -51,7 +50,6 @@ class Lookup(NamedTuple):
     module: str = ""
     has_placeholder_version: bool = False
     absent_cves: tuple[str, ...] = ()
-    gap: str = ""
 
 
 def identify(purl: Any) -> Lookup:
@@ -77,14 +75,7 @@ def identify(purl: Any) -> Lookup:
         raise LookupError(f"{THIRD_PARTY} that other vendors have packaged for {distribution.label}")
     names = _os_package_names(purl, distribution.ecosystem)
     absent_cves = _ABSENT_CVES.get((purl.type, purl.name), ())
-    if purl.qualifiers.get("vendor") == "unknown":
-        distribution = distribution._replace(gap=f"{THIRD_PARTY} that does not seem to come from {distribution.label}")
     return distribution._replace(names=names, module=purl.qualifiers.get("rpmmod", ""), absent_cves=absent_cves)
-
-
-def is_third_party(purl: str) -> bool:
-    """Return whether a scan has found a package to be third-party software, whatever other gaps it has."""
-    return purl.startswith("pkg:generic/") or re.search("[?&]vendor=", purl) is not None
 
 
 def identify_owner(purl: Any) -> Lookup | None:

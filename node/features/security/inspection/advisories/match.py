@@ -82,7 +82,7 @@ def _match(db: sqlite3.Connection, lookup: Lookup, owner: Lookup | None) -> Pack
 
     advisories = [_merge(db, group, scheme) for group in groups]
     advisories.sort(key=lambda advisory: advisory.id)
-    reason = next(filter(None, [*reasons, *doubts, lookup.gap]), "")
+    reason = next(filter(None, [*reasons, *doubts]), "")
     return PackageMatches(tuple(advisories), not_covered=reason[:200])
 
 

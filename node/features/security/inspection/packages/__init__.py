@@ -1,1 +1,1 @@
-"""The catalogers, which list the packages in layers, and the reading and writing of SBOMs."""
+"""The packages of an image, which syft lists, and those of an attached SBOM."""

@@ -1,103 +1,218 @@
-"""The inventory of an image, which applies the catalogs of its layers as a container runtime applies the layers."""
+"""The packages of an image, from syft's report, with the facts that prevent false findings."""
 
-from typing import IO, Any, NamedTuple
+from __future__ import annotations
+
+import re
+from typing import IO
 
 import msgspec
-from cyclonedx.model import Property
-from cyclonedx.model.component import Component, ComponentType
-from cyclonedx.model.component_evidence import ComponentEvidence, Occurrence
-from cyclonedx.model.license import DisjunctiveLicense
-from cyclonedx.schema.schema import SchemaVersion1Dot6
+from msgspec.structs import replace
 
-from consensus.version import RELEASE
 from node.features.security.inspection.model import NO_PACKAGES, ImageRequest, PackageList
-from node.features.security.inspection.packages.ownership import with_origins
-from node.features.security.inspection.packages.package import CatalogedPackage, standard_url, within_limits
-from node.features.security.inspection.packages.stack import LayerStack
-from node.features.security.inspection.packages.syft import without_installed_lock_files
+from node.features.security.inspection.packages import syft
+from node.features.security.inspection.packages.package import (
+    OS_TYPES,
+    CatalogedPackage,
+    module_stream,
+    parse_url,
+    printable,
+    within_limits,
+)
 
-MAX_OCCURRENCES = 5  # The paths that the SBOM lists for one package.
+# A database in another place belongs to a nested root file system, whose distribution is unknown.
+_SYSTEM_DATABASE = re.compile(
+    r"/var/lib/(dpkg|pacman|rpmmanifest)/.+|(/usr)?/lib/apk/db/.+|/(var/lib|usr/share|usr/lib/sysimage)/rpm/.+"
+)
+_RPM_DISTRIBUTOR = re.compile(r"AlmaLinux|Amazon|CentOS|CloudLinux|Oracle America|Red Hat|Rocky|(open)?SUSE|VMware")
+_DEB_DISTRIBUTOR = re.compile(r"^Debian |[@.](debian\.org|debian\.net|ubuntu\.com|canonical\.com)\b")
+# An update, a rebuild or a repacked source. Ubuntu needs none, because it replaces the maintainer of all its packages.
+_DEBIAN_BUILD = re.compile(r"[+~]deb\d+u\d|-[\d.]+\+b\d+$|[+~.](dfsg|ds)[\d.]*-[\d.]+$")
 
 
-class _Installed(NamedTuple):
+class _Part(msgspec.Struct, rename="camel", omit_defaults=True):
+    """The base class of the parts of syft's report. They have only the fields that are used here."""
+
+
+class _Location(_Part):
     path: str
-    package: CatalogedPackage
+    layer: str = msgspec.field(name="layerID", default="")
 
 
-def catalog_image(request: ImageRequest, _stream: IO[bytes]) -> PackageList:
+class _Metadata(_Part):
+    maintainer: object = None
+    vendor: object = None
+    modularity_label: object = None
+    main_module: object = None
+    private: object = None
+
+
+class _Artifact(_Part):
+    """A package. The first of its `locations` is the file that declares it."""
+
+    id: str
+    name: str
+    type: str
+    purl: str
+    locations: list[_Location]
+    metadata_type: str = ""
+    metadata: _Metadata | None = None
+
+
+class _Relationship(_Part):
+    parent: str
+    child: str
+    type: str
+
+
+class _Layer(_Part):
+    digest: str
+
+
+class _Image(_Part):
+    layers: list[_Layer] | None = None
+
+
+class _Source(_Part):
+    metadata: _Image
+
+
+class _Distribution(_Part):
+    id: str = ""
+    version: str = msgspec.field(name="versionID", default="")
+
+
+class _Descriptor(_Part):
+    version: str
+
+
+class SyftReport(_Part):
+    """The output `syft-json` (https://github.com/anchore/syft/tree/main/schema/json)."""
+
+    artifacts: list[_Artifact]
+    artifact_relationships: list[_Relationship]
+    source: _Source
+    distro: _Distribution
+    descriptor: _Descriptor
+
+
+def catalog_image(request: ImageRequest, stream: IO[bytes]) -> PackageList:
     """Implement CATALOG_IMAGE."""
-    image = LayerStack(request.layers)
-    sentences = image.doubts()
-    files = without_installed_lock_files(image.files())
-    # The files are sorted, so the os-release in /etc comes before the one in /usr/lib.
-    system = next((package for file in files for package in file.packages if package.type == "os"), None)
-    distro = f"{system.name}-{system.version}".rstrip("-") if system else ""
+    output = syft.run_syft(request, stream)
+    report = msgspec.json.decode(output.report, type=SyftReport)
+    distro = printable(f"{report.distro.id}-{report.distro.version}".strip("-"))
 
-    installed = []
-    for file in with_origins(files, image.file_lists, distro):
-        installed += [_Installed(file.path, package) for package in file.packages if package.type != "os"]
-        sentences += [result for result in file.results if isinstance(result, str)]
-    if system and not any(package.is_in_os_database for _, package in installed):
+    packages: dict[str, CatalogedPackage] = {}
+    sentences = []
+    for artifact in report.artifacts:
+        package = _package(artifact, distro)
+        path = artifact.locations[0].path
+        if package is None:
+            if artifact.type not in {"binary", "model"}:  # These have a URL only if syft knows what they are.
+                sentences.append(f"The {artifact.type} package {printable(artifact.name)} has no package URL.")
+        elif _is_in_os_database(artifact) and not _SYSTEM_DATABASE.fullmatch(path):
+            sentences.append(f"The package database {printable(path)} is not that of the operating system.")
+        else:
+            packages[artifact.id] = package
+
+    if distro and not any(package.type in OS_TYPES for package in packages.values()):
         sentences.append(f"The operating system is {distro}, but no readable database lists its packages.")
-
-    by_url = _group_by_url(installed)
-    if not by_url and not sentences:
+    if not packages and not sentences:
         sentences.append(NO_PACKAGES)
-    urls, not_covered = within_limits(by_url, sentences)
 
-    by_standard_url: dict[str, list[_Installed]] = {}
-    for url in urls:
-        by_standard_url.setdefault(standard_url(url), []).extend(by_url[url])
-    components = [_package_component(url, places) for url, places in by_standard_url.items()]
-    if system:
-        components.append(_component("os", system.name, system.version, type=ComponentType.OPERATING_SYSTEM))
-    engine = f"meridian {RELEASE}, syft {image.syft}" if image.syft else f"meridian {RELEASE}"
-    return PackageList(urls, not_covered, os=distro, engine=engine, sbom=_encode_sbom(request.digest, components))
+    packages |= _owned_packages(report, packages)
+    urls, not_covered = within_limits({package.url() for package in packages.values()}, sentences)
+    engine = f"syft {printable(report.descriptor.version)}"
+    return PackageList(urls, not_covered, os=distro, engine=engine, sbom=_reproducible(output.sbom))
 
 
-def _group_by_url(installed: list[_Installed]) -> dict[str, list[_Installed]]:
-    by_url: dict[str, list[_Installed]] = {}
-    for place in installed:
-        by_url.setdefault(place.package.url(), []).append(place)
-    return by_url
+def _is_in_os_database(artifact: _Artifact) -> bool:
+    """A program can also name the OS package that it came from."""
+    return artifact.type in OS_TYPES and not artifact.metadata_type.startswith("elf-binary-package-note")
 
 
-def _encode_sbom(digest: str, components: list[dict[str, Any]]) -> bytes:
-    # The library's Bom class is not used, because it adds a timestamp and a random id and takes quadratic time.
-    sbom = {
-        "bomFormat": "CycloneDX",
-        "specVersion": "1.6",
-        "version": 1,
-        "metadata": {
-            "component": _component("image", digest, "", type=ComponentType.CONTAINER),
-            "tools": {"components": [_component("tool", "meridian", RELEASE, type=ComponentType.APPLICATION)]},
-        },
-        "components": components,
-    }
-    return msgspec.json.encode(sbom, order="sorted")
+def _package(artifact: _Artifact, distro: str) -> CatalogedPackage | None:
+    package = parse_url(artifact.purl, distro)
+    if package is None:
+        return None
+
+    metadata = artifact.metadata or _Metadata()
+    if package.type == "rpm":
+        is_foreign = _is_other_vendor(str(metadata.vendor or ""), distro)
+        module = module_stream(str(metadata.modularity_label or ""))
+        return replace(package, rpmmod=module, is_of_other_vendor=is_foreign and _is_in_os_database(artifact))
+
+    is_private = package.type == "npm" and metadata.private is True and _is_inside_npm_package(artifact)
+    return replace(package, is_main=metadata.main_module == artifact.name, is_private=is_private)
 
 
-def _package_component(url: str, places: list[_Installed]) -> dict[str, Any]:
-    package = places[0].package
-    group = ""
-    name = package.name
-    if package.type in {"maven", "npm"}:
-        group, _, name = name.rpartition("/")
-
-    source = zip(("SrcName", "SrcVersion"), package.upstream.split("@"), strict=False)  # Trivy ignores `upstream`.
-    occurrences = [Occurrence(location=f"/{place.path}") for place in places[:MAX_OCCURRENCES]]
-    component = _component(
-        url,
-        name,
-        package.version,
-        group=group or None,
-        licenses=[DisjunctiveLicense(name=package.license)] if package.license else [],
-        properties=[Property(name=f"aquasecurity:trivy:{key}", value=value) for key, value in source if value],
-        evidence=ComponentEvidence(occurrences=occurrences),
-    )
-    return component | {"purl": url}
+def _is_other_vendor(vendor: str, distro: str) -> bool:
+    """Return whether an RPM package names a vendor that is no distributor. Fedora Project is one only on Fedora."""
+    name = distro.partition("-")[0]
+    if name in {"azurelinux", "mariner"}:
+        name = "microsoft"
+    return bool(vendor) and not _RPM_DISTRIBUTOR.match(vendor) and name not in vendor.lower()
 
 
-def _component(reference: str, name: str, version: str, **fields: Any) -> dict[str, Any]:
-    component: Any = Component(bom_ref=reference, name=name, version=version or None, **fields)
-    return msgspec.json.decode(component.as_json(view_=SchemaVersion1Dot6), type=dict)
+def _is_inside_npm_package(artifact: _Artifact) -> bool:
+    """Return whether a package.json is in a subdirectory of an installed package, as that of a test fixture is."""
+    _, installed, below = artifact.locations[0].path.rpartition("/node_modules/")
+    name_parts = 2 if below.startswith("@") else 1
+    return bool(installed) and below.count("/") > name_parts
+
+
+def _owned_packages(report: SyftReport, packages: dict[str, CatalogedPackage]) -> dict[str, CatalogedPackage]:
+    """Return the language packages that the distribution has installed, with `owner` set, by their artifact's id.
+
+    A distribution fixes vulnerabilities without changing the version in a language package's metadata, so only its own
+    advisories can judge such a package. Trivy's system file filter and Grype's exclusion by file ownership do the same.
+    """
+    artifacts = {artifact.id: artifact for artifact in report.artifacts if artifact.id in packages}
+    layer_numbers = {layer.digest: number for number, layer in enumerate(report.source.metadata.layers or ())}
+
+    owned = {}
+    for relationship in report.artifact_relationships:
+        parent = artifacts.get(relationship.parent)
+        child = artifacts.get(relationship.child)
+        if relationship.type != "ownership-by-file-overlap" or not parent or not child or child.type in OS_TYPES:
+            continue
+
+        owner = packages[parent.id]
+        is_replaced = layer_numbers[child.locations[0].layer] > layer_numbers[_file_list(parent).layer]
+        if is_replaced or not _is_of_distribution(parent, owner):
+            continue
+
+        source = owner.upstream.partition("@")[0]
+        owned[child.id] = replace(
+            packages[child.id],
+            owner=f"{owner.type}/{owner.name}",
+            distro=owner.distro,
+            upstream="" if source == owner.name else source,
+            rpmmod=owner.rpmmod,
+        )
+    return owned
+
+
+def _file_list(artifact: _Artifact) -> _Location:
+    """Return the file that lists the files of an OS package. dpkg writes it only when it installs that package."""
+    checksums = (location for location in artifact.locations if location.path.endswith(".md5sums"))
+    return next(checksums, artifact.locations[0])
+
+
+def _is_of_distribution(artifact: _Artifact, package: CatalogedPackage) -> bool:
+    """A Debian package needs a sign of its origin, because the files of a private one would not be matched at all."""
+    if not _is_in_os_database(artifact) or package.is_of_other_vendor:
+        return False
+    if package.type != "deb":
+        return True
+
+    maintainer = str(artifact.metadata.maintainer or "") if artifact.metadata else ""
+    return bool(_DEB_DISTRIBUTOR.search(maintainer) or _DEBIAN_BUILD.search(package.version))
+
+
+def _reproducible(sbom: bytes) -> bytes:
+    """Remove the random id and the time from a CycloneDX document, so that repositories can share its blob."""
+    document = msgspec.json.decode(sbom, type=dict[str, msgspec.Raw])
+    metadata = msgspec.json.decode(document["metadata"], type=dict[str, msgspec.Raw])
+    document.pop("serialNumber", None)
+    metadata.pop("timestamp", None)
+    return msgspec.json.encode({**document, "metadata": metadata})

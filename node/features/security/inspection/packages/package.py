@@ -2,9 +2,7 @@
 
 import re
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator
-from itertools import islice
-from typing import NamedTuple
+from collections.abc import Collection
 from urllib.parse import quote, unquote
 
 import msgspec
@@ -16,7 +14,6 @@ MAX_URL_LENGTH = 504
 MAX_TOTAL_URL_BYTES = 850_000
 MAX_URLS_PER_SOURCE = 250  # Each one is stored with all advisories of its source package, which can be thousands.
 MAX_SENTENCES = 20
-MAX_FILES_PER_PACKAGE = 200_000
 OS_TYPES = frozenset({"deb", "apk", "rpm", "alpm"})
 _URL = re.compile(
     r"pkg:/*(?P<type>[A-Za-z][A-Za-z0-9.+-]*)/(?P<name>[^?#]+?)(?:@(?P<version>[^@/?#]*))?"
@@ -24,14 +21,12 @@ _URL = re.compile(
 )
 
 
-class CatalogedPackage(msgspec.Struct, frozen=True, array_like=True):
-    """A package, or with the type "os" an operating system. Only an OS package's `name` lacks its namespace.
+class CatalogedPackage(msgspec.Struct, frozen=True):
+    """A package. Only an OS package's `name` lacks its namespace.
 
     Attributes:
         rpmmod: The module of an RPM package, as NAME:STREAM.
-        packager: The vendor of an RPM package, or the maintainer of a Debian or Alpine package.
-        is_program: Whether syft recognized a program, and did not read a package manager's metadata.
-        vendor: "other" for an OS package that does not come from the distribution, or "unknown" if it may not.
+        is_of_other_vendor: Whether it is an RPM package that does not come from the distribution.
         owner: The package of the distribution that installed a language package, as TYPE/NAME. `distro`,
             `upstream` and `rpmmod` are then those of that package.
         is_main: Whether it is the main module of a Go program.
@@ -41,23 +36,15 @@ class CatalogedPackage(msgspec.Struct, frozen=True, array_like=True):
     type: str
     name: str
     version: str
-    license: str = ""
     arch: str = ""
     upstream: str = ""
     epoch: str = ""
     distro: str = ""
     rpmmod: str = ""
-    packager: str = ""
-    is_program: bool = False
-    vendor: str = ""
+    is_of_other_vendor: bool = False
     owner: str = ""
     is_main: bool = False
     is_private: bool = False
-
-    @property
-    def is_in_os_database(self) -> bool:
-        """Whether the system's package manager lists it. A program can also name the OS package that it came from."""
-        return self.type in OS_TYPES and not self.is_program
 
     def url(self) -> str:
         """Return the package URL (https://github.com/package-url/purl-spec)."""
@@ -79,63 +66,10 @@ class CatalogedPackage(msgspec.Struct, frozen=True, array_like=True):
             "private": "true" if self.is_private else "",
             "rpmmod": self.rpmmod,
             "upstream": upstream,
-            "vendor": self.vendor,
+            "vendor": "other" if self.is_of_other_vendor else "",
         }
         query = "&".join(f"{key}={quote(value, safe='')}" for key, value in qualifiers.items() if value)
         return f"{url}?{query}" if query else url
-
-
-Results = list[CatalogedPackage | str]  # A string is a `not_covered` sentence.
-
-
-class PackageFile(NamedTuple):
-    """A file that a container can see. Its content is the entry `entry_path` of the layer `layer`, from 0 upward."""
-
-    path: str
-    layer: int
-    results: Results
-    entry_path: str = ""
-    checksums: bytes = b""
-
-    @property
-    def packages(self) -> list[CatalogedPackage]:
-        """The results that are not sentences."""
-        return [result for result in self.results if not isinstance(result, str)]
-
-
-class InstalledFile(NamedTuple):
-    """A path relative to the root, and its checksum (see checksums.py), which is "" for a link or if it is unknown."""
-
-    path: str
-    checksum: str = ""
-
-    def __str__(self) -> str:
-        return f"{self.path}\0{self.checksum}" if self.checksum else self.path
-
-
-class FileList(msgspec.Struct, frozen=True, array_like=True):
-    """The files of an OS package. `lines` has one InstalledFile per line, which needs far less memory than a list.
-
-    `version` is "" for dpkg, which writes a package's list only when it installs that package.
-    """
-
-    type: str
-    name: str
-    version: str
-    lines: str
-    has_checksums: bool = False
-
-    @classmethod
-    def of(cls, package_type: str, name: str, version: str, files: Iterable[InstalledFile]) -> "FileList":
-        """Return the list of these files. Those beyond the limit have no owner."""
-        lines = "\n".join(map(str, islice(files, MAX_FILES_PER_PACKAGE)))
-        return cls(package_type, name, version, lines, has_checksums="\0" in lines)
-
-    def files(self) -> Iterator[InstalledFile]:
-        """Yield the files."""
-        for line in filter(None, self.lines.split("\n")):
-            path, _, checksum = line.partition("\0")
-            yield InstalledFile(path, checksum)
 
 
 def standard_url(url: str) -> str:
@@ -166,7 +100,7 @@ def rpm_source(file_name: str, version: str) -> str:
 
 
 def parse_url(url: str, distro: str = "", upstream: str = "") -> CatalogedPackage | None:
-    """Parse another tool's package URL, or return None. `distro` and `upstream` stand in for missing qualifiers.
+    """Parse a package URL, or return None. `distro` and `upstream` stand in for missing qualifiers.
 
     `owner`, `private` and `vendor` are ignored, because they can suppress findings.
     """
@@ -218,12 +152,11 @@ def within_limits(urls: Collection[str], sentences: Collection[str]) -> tuple[tu
     notes = []
     if len(kept) < len(urls):
         notes.append(f"Packages with URLs of more than {MAX_URL_LENGTH} characters are omitted.")
-    # Sentences about single files come last.
-    notes += sorted(set(sentences), key=lambda sentence: ("/" in sentence, sentence))
+    notes += sorted(set(sentences))
 
     if len(notes) > MAX_SENTENCES:
         shown = notes[: MAX_SENTENCES - 1]
-        notes = [*shown, f"{len(notes) - len(shown):,} more files could not be cataloged."]
+        notes = [*shown, f"{len(notes) - len(shown):,} more parts are not covered."]
     return tuple(kept), tuple(notes)
 
 

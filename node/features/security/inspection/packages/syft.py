@@ -1,255 +1,142 @@
-"""The packages that syft (https://github.com/anchore/syft) finds in the files of one layer.
+"""Runs syft (https://github.com/anchore/syft) on the layers of an image."""
 
-syft gets a directory with copies of the layer's regular files, and runs the catalogers that it uses for images. The
-directory never has a link, so neither syft nor an entry of the layer can reach a file of the host.
-"""
+from __future__ import annotations
 
 import errno
+import hashlib
 import os
-import re
-import shutil
+import resource
 import signal
 import subprocess
-import zipfile
-from collections.abc import Callable, Iterator
+import tempfile
 from contextlib import suppress
 from pathlib import Path
-from typing import IO, Any
+from typing import IO, NamedTuple
 
 import msgspec
-from msgspec.structs import replace
 
-from node.features.security.inspection.packages import checksums, formats
-from node.features.security.inspection.packages.filesystem import EntryType, PathEntry, normalize
-from node.features.security.inspection.packages.package import (
-    CatalogedPackage,
-    FileList,
-    InstalledFile,
-    PackageFile,
-    Results,
-    module_stream,
-    parse_url,
-    printable,
-    rpm_source,
-)
+from consensus.model.manifest import OCI_MANIFEST
+from node.features.security.inspection.model import ImageRequest
 from node.features.security.inspection.sandbox import InspectionFailed
+from node.units import format_size
 
-MAX_DEPTH = 200  # Of the directories above a file.
-MAX_DIRECTORIES = 500_000  # They take disk space, and one short entry can imply many.
-MAX_HARD_LINK_BYTES = 128 * 1024**2  # Of the copies that stand in for hard links.
 POLL_SECONDS = 0.1
+CHUNK_BYTES = 1024**2
+MIN_UNPACKED_BYTES = 512 * 1024**2  # An image may unpack to this size plus MAX_EXPANSION times its own.
+MAX_EXPANSION = 100
 
-# With a file of its own, syft searches neither the layer nor the host for one. No image cataloger runs a program, and
-# only `enrich` and the check for updates would use the network.
+# syft recognizes the compression of a layer by its content, as container runtimes do.
+_LAYER_TYPE = "application/vnd.oci.image.layer.v1.tar+gzip"
+_CONFIG_TYPE = "application/vnd.oci.image.config.v1+json"
+
+# With a file of its own, syft does not search for a configuration. Most of the settings turn off work on single files.
 _CONFIGURATION = {
     "check-for-app-update": False,
-    "enrich": [],
     "default-catalogers": ["image"],
-    # The built-in reader lists the same packages, and does not need os-release to be in the same layer.
-    "select-catalogers": ["-dpkg-db-cataloger", "-apk-db-cataloger", "-file"],
+    "select-catalogers": ["-file", "-pe-binary-package-cataloger"],
     "parallelism": 2,
+    "file": {"metadata": {"selection": "none"}},
     "relationships": {"package-file-ownership": False},
+    "unknowns": {"executables-without-packages": False, "unexpanded-archives": False},
     "cache": {"ttl": "0"},
+    "source": {"image": {"max-layer-size": "1PB"}},  # `_wait` enforces the limit.
 }
-_DATABASE_TYPES = {"rpm-db-entry": "rpm", "alpm-db-entry": "alpm"}
-# Databases in other places belong to nested root file systems, whose distribution is unknown.
-_DATABASE = re.compile(r"(var/lib|usr/share|usr/lib/sysimage)/rpm/[^/]+|var/lib/(rpmmanifest|pacman/local)/.*", re.S)
-_SEPARATE_DIRECTORY = re.compile(r"^\.wh\.\d+/")  # Of a file whose path an earlier entry has taken.
-_COMPOSER_PACKAGES = "vendor/composer/installed.json"
-_UNKNOWN_GROUP = "org.unknown"
 
 
-class _Location(msgspec.Struct):
-    path: str
-    annotations: dict[str, str] = {}
+class SyftOutput(NamedTuple):
+    """syft's own JSON report, and its CycloneDX document."""
+
+    report: bytes
+    sbom: bytes
 
 
-class _License(msgspec.Struct):
-    value: str = ""
+def run_syft(request: ImageRequest, layers: IO[bytes]) -> SyftOutput:
+    """Run syft in a temporary directory.
 
-
-class _Artifact(msgspec.Struct, rename="camel"):
-    name: str
-    version: str
-    type: str
-    purl: str
-    found_by: str
-    locations: list[_Location]
-    licenses: list[_License] = []
-    metadata_type: str = ""
-    metadata: msgspec.Raw = msgspec.Raw(b"{}")  # It can be large, and is needed only for some types.
-
-    def paths(self) -> list[str]:
-        """Return the paths of the files that declare the package."""
-        primary = [place for place in self.locations if place.annotations.get("evidence") == "primary"]
-        return [place.path.lstrip("/") for place in primary or self.locations[:1]]
-
-
-class _Descriptor(msgspec.Struct):
-    version: str
-
-
-class _Report(msgspec.Struct):
-    artifacts: list[_Artifact]
-    descriptor: _Descriptor
-
-
-class Syft:
-    """One use of syft, which keeps its files below `directory`. Raises InspectionFailed if syft is not installed.
-
-    `spend` counts the bytes that syft unpacks from archives, and raises InspectionFailed beyond the layer's limit.
+    Raises:
+        InspectionFailed: syft cannot read the image, or it exceeds a limit.
+        OSError: syft was killed, or the disk is full.
     """
+    with tempfile.TemporaryDirectory() as name:
+        directory = Path(name)
+        _write_layout(directory / "image", request, layers)
+        (directory / "configuration.json").write_bytes(msgspec.json.encode(_CONFIGURATION))
+        (directory / "unpacked").mkdir()
 
-    def __init__(self, directory: Path, spend: Callable[[int], None]) -> None:
-        program = shutil.which("syft")
-        if program is None:
-            raise InspectionFailed("syft is enabled, but it is not on the PATH of the member")
+        _scan(directory, request)
+        return SyftOutput((directory / "report.json").read_bytes(), (directory / "sbom.json").read_bytes())
 
-        self.version = ""
-        self.checksums: dict[int, bytes] = {}  # Of the files in which syft found packages, by position.
-        self._program = program
-        self._directory = directory
-        self._root = directory / "root"
-        self._root.mkdir()
-        self._temporary = directory / "temporary"
-        self._temporary.mkdir()
-        self._spend = spend
-        self._positions: dict[str, int] = {}  # Of the entry that has the content, by the path below `_root`.
-        self._sizes: dict[str, int] = {}
-        self._hard_link_bytes = 0
-        self._directory_count = 0
 
-    def add(self, position: int, entry: PathEntry, content: IO[bytes] | None) -> Path | None:
-        """Take the entry at a position of the layer. Return the copy of `content`, or None if its path is invalid."""
-        if entry.type == EntryType.DIRECTORY:  # A Nix package is a directory.
-            self._positions.setdefault(entry.path, position)
-        elif entry.type == EntryType.HARD_LINK:
-            self._add_hard_link(entry.path, normalize(entry.target))
-        return self._copy(position, entry.path, content) if content else None
+def _write_layout(layout: Path, request: ImageRequest, layers: IO[bytes]) -> None:
+    """Write an OCI layout with the layers. Its manifest and config are new, so the image's own cannot mislead syft."""
+    blobs = layout / "blobs/sha256"
+    blobs.mkdir(parents=True)
 
-    def _add_hard_link(self, path: str, target: str) -> None:
-        """Copy a file again, because syft recognizes files by their names. In BusyBox, `busybox` is a link to `[`."""
-        size_bytes = self._sizes.get(target)
-        if size_bytes and self._hard_link_bytes + size_bytes <= MAX_HARD_LINK_BYTES:
-            self._hard_link_bytes += size_bytes
-            with (self._root / target).open("rb") as content:
-                self._copy(self._positions[target], path, content)
+    descriptors = []
+    for layer in request.layers:
+        name = layer.digest.partition(":")[2][:64]  # syft accepts only SHA-256, and does not verify it.
+        with (blobs / name).open("wb") as file:
+            for offset in range(0, layer.size_bytes, CHUNK_BYTES):
+                file.write(layers.read(min(CHUNK_BYTES, layer.size_bytes - offset)))
+        descriptors.append({"mediaType": _LAYER_TYPE, "digest": f"sha256:{name}", "size": layer.size_bytes})
 
-    def _copy(self, position: int, path: str, content: IO[bytes]) -> Path | None:
-        if path.count("/") > MAX_DEPTH or "\0" in path:
-            return None
+    def write_document(media_type: str, document: object) -> dict[str, object]:
+        content = msgspec.json.encode(document)
+        checksum = hashlib.sha256(content).hexdigest()
+        (blobs / checksum).write_bytes(content)
+        return {"mediaType": media_type, "digest": f"sha256:{checksum}", "size": len(content)}
 
-        for place in (path, f".wh.{position}/{path}"):
-            copy = self._root / place
-            try:
-                self._make_directory(copy.parent)
-                copy.touch(exist_ok=False)
-            except OSError as error:
-                if error.errno not in (errno.EEXIST, errno.ENOTDIR, errno.ENAMETOOLONG):
-                    raise
-                continue
+    layer_ids = [descriptor["digest"] for descriptor in descriptors]
+    config = write_document(_CONFIG_TYPE, {"rootfs": {"type": "layers", "diff_ids": layer_ids}})
+    manifest = write_document(OCI_MANIFEST, {"schemaVersion": 2, "config": config, "layers": descriptors})
+    (layout / "index.json").write_bytes(msgspec.json.encode({"schemaVersion": 2, "manifests": [manifest]}))
 
-            with copy.open("wb") as target:
-                shutil.copyfileobj(content, target)
-                self._sizes[place] = target.tell()
-            self._positions[place] = position
-            return copy
-        return None
 
-    def _make_directory(self, directory: Path) -> None:
-        if directory.is_dir():
-            return
+def _scan(directory: Path, request: ImageRequest) -> None:
+    command = [
+        request.program,
+        "scan",
+        "oci-dir:image",
+        "--config=configuration.json",
+        "--source-name=image",
+        f"--source-version={request.digest}",
+        "--output=syft-json=report.json",
+        "--output=cyclonedx-json@1.6=sbom.json",
+    ]
+    environment = {"HOME": str(directory), "TMPDIR": str(directory / "unpacked"), **_go_settings()}
+    image_bytes = sum(layer.size_bytes for layer in request.layers)
+    limit_bytes = min(request.max_unpacked_bytes, MIN_UNPACKED_BYTES + MAX_EXPANSION * image_bytes)
 
-        self._make_directory(directory.parent)
-        directory.mkdir()
-        self._directory_count += 1
-        if self._directory_count > MAX_DIRECTORIES:
-            raise InspectionFailed(f"the layer has more than {MAX_DIRECTORIES:,} directories to give to syft")
+    with subprocess.Popen(command, cwd=directory, env=environment, stderr=subprocess.PIPE) as process:  # noqa: S603
+        try:
+            errors = _wait(process, directory / "unpacked", limit_bytes)
+        finally:
+            process.kill()
 
-    def catalog(self, results_of: Callable[[int, str], Results]) -> list[FileList]:
-        """Run syft, put its packages in place of the built-in reader's results, and return the file lists that it read.
+    if process.returncode == -signal.SIGKILL:  # The machine lacks memory, which is no fault of the image.
+        raise OSError(errno.EINTR, "syft was killed")
+    if process.returncode and os.strerror(errno.ENOSPC).lower() in errors:
+        raise OSError(errno.ENOSPC, "syft found the disk full")
+    if process.returncode:
+        raise InspectionFailed(f"syft failed: {errors}")
 
-        `results_of` returns the list to change, for the position of an entry and a path of its content.
-        """
-        if not self._sizes:  # syft needs a second of CPU time even for an empty directory.
-            return []
 
-        report = self._run(self._root)
-        self.version = printable(report.descriptor.version)
+def _go_settings() -> dict[str, str]:
+    """Return the variables that make Go collect garbage rarely, until syft has used half of its memory."""
+    limit_bytes, _ = resource.getrlimit(resource.RLIMIT_DATA)
+    soft_limit = "off" if limit_bytes == resource.RLIM_INFINITY else str(limit_bytes // 2)
+    return {"GOMAXPROCS": "2", "GOGC": "400", "GOMEMLIMIT": soft_limit}
 
-        by_place: dict[str, list[_Artifact]] = {}
-        for artifact in report.artifacts:
-            for place in artifact.paths():
-                by_place.setdefault(place, []).append(artifact)
 
-        without_pom = {artifact.name for artifact in report.artifacts if _is_jar(artifact) and not _has_pom(artifact)}
-        known_names = self._names_with_known_groups(without_pom) if without_pom else set()
+def _wait(process: subprocess.Popen[bytes], unpacked: Path, limit_bytes: int) -> str:
+    """Return syft's errors as one line. syft unpacks layers and archives without a limit, so their size is watched."""
+    while True:
+        with suppress(subprocess.TimeoutExpired):
+            _, errors = process.communicate(timeout=POLL_SECONDS)
+            return " ".join(errors.decode(errors="replace").split())
 
-        file_lists = []
-        for place, artifacts in sorted(by_place.items()):
-            if place not in self._positions:  # It is a directory that has no entry.
-                continue
-            path = _SEPARATE_DIRECTORY.sub("", place)
-            results = results_of(self._positions[place], path)
-            if place in self._sizes:  # A Nix package is a directory.
-                self.checksums[self._positions[place]] = checksums.of_file(self._root / place)
-
-            if artifacts[0].metadata_type in _DATABASE_TYPES:
-                file_lists += _put_database(results, path, artifacts)
-            elif _is_jar(artifacts[0]):
-                _put_jar(results, artifacts, known_names)
-            elif found := [result for artifact in artifacts for result in _results(artifact)]:
-                results[:] = found
-        return file_lists
-
-    def _names_with_known_groups(self, names: set[str]) -> set[str]:
-        """Return the names that are in syft's table of Maven groups.
-
-        For other jars, syft guesses the group from the manifest or repeats the name, and its report does not say so.
-        It is therefore shown an empty jar of each name, whose manifest has a group that only the table overrides.
-        """
-        directory = self._directory / "jars"
-        directory.mkdir()
-        for name in names:
-            if re.fullmatch(r"[\w.+-]{1,200}", name, re.A):
-                with zipfile.ZipFile(directory / f"{name}-1.0.jar", "w") as jar:
-                    jar.writestr("META-INF/MANIFEST.MF", f"Manifest-Version: 1.0\nGroup-Id: {_UNKNOWN_GROUP}\n")
-
-        artifacts = self._run(directory).artifacts
-        return {jar.name for jar in artifacts if not jar.purl.startswith(f"pkg:maven/{_UNKNOWN_GROUP}/")}
-
-    def _run(self, source: Path) -> _Report:
-        configuration = self._directory / "configuration.json"
-        configuration.write_bytes(msgspec.json.encode(_CONFIGURATION))
-
-        command = [self._program, "scan", f"dir:{source.name}", f"--config={configuration.name}", "--output=syft-json"]
-        environment = {"HOME": str(self._directory), "TMPDIR": str(self._temporary), "GOMAXPROCS": "2"}
-        with subprocess.Popen(  # noqa: S603
-            command, cwd=self._directory, env=environment, stdout=subprocess.PIPE, stderr=subprocess.PIPE
-        ) as process:
-            try:
-                output, errors = self._wait(process)
-            finally:
-                process.kill()
-
-        if process.returncode == -signal.SIGKILL:  # The machine lacks memory, which is no fault of the layer.
-            raise OSError(errno.EINTR, "syft was killed")
-        if process.returncode or not output:
-            reason = printable(errors.decode(errors="replace").strip())
-            raise InspectionFailed(f"syft failed with status {process.returncode}: {reason}")
-        return msgspec.json.decode(output, type=_Report)
-
-    def _wait(self, process: subprocess.Popen[bytes]) -> tuple[bytes, bytes]:
-        """Return syft's output and errors. It unpacks nested archives without a limit, so its disk usage is watched."""
-        peak_bytes = 0
-        while True:
-            with suppress(subprocess.TimeoutExpired):
-                return process.communicate(timeout=POLL_SECONDS)
-
-            used_bytes = _size_of_files(self._temporary)
-            if used_bytes > peak_bytes:
-                self._spend(used_bytes - peak_bytes)
-                peak_bytes = used_bytes
+        if _size_of_files(unpacked) > limit_bytes:
+            raise InspectionFailed(f"the unpacked image exceeds the limit of {format_size(limit_bytes)}")
 
 
 def _size_of_files(directory: Path) -> int:
@@ -259,103 +146,3 @@ def _size_of_files(directory: Path) -> int:
             with suppress(FileNotFoundError):  # syft has deleted it in the meantime.
                 size_bytes += Path(parent, name).stat().st_size
     return size_bytes
-
-
-def without_installed_lock_files(files: list[PackageFile]) -> list[PackageFile]:
-    """Leave out each composer.lock beside installed packages. In an image, syft reads only the latter."""
-    installed = (file.path for file in files if file.packages and file.path.endswith(_COMPOSER_PACKAGES))
-    lock_files = {path.removesuffix(_COMPOSER_PACKAGES) + "composer.lock" for path in installed}
-    return [file for file in files if file.path not in lock_files]
-
-
-def _put_database(results: Results, path: str, artifacts: list[_Artifact]) -> list[FileList]:
-    """Put the packages of an OS database in `results`, unless the built-in reader has read it."""
-    was_read = any(not isinstance(result, str) for result in results)
-    if was_read or not _DATABASE.fullmatch(path):
-        return []
-
-    entries = [_os_package(artifact) for artifact in artifacts if artifact.name != "gpg-pubkey"]
-    results[:] = [package for package, _ in entries]
-    return [file_list for _, file_list in entries]
-
-
-def _put_jar(results: Results, artifacts: list[_Artifact], known_names: set[str]) -> None:
-    """Add Java packages to `results`. The sentence about an unidentified jar stays unless syft knows its group."""
-    explained = set()
-    for jar in artifacts:
-        results += _results(jar)
-
-        nested_path = _SEPARATE_DIRECTORY.sub("", _metadata(jar).get("virtualPath", "").lstrip("/"))
-        unidentified = formats.unidentified_jar(nested_path)
-        if jar.name in known_names or _has_pom(jar):
-            group = jar.purl.removeprefix("pkg:maven/").partition("/")[0]
-            explained |= {unidentified, formats.shaded_library(nested_path, group)}
-        elif not all(re.fullmatch(formats.JAR_NAME, part) for part in nested_path.split(":")):
-            results.append(unidentified)  # The built-in reader has not read this kind of archive.
-
-    distinct = {result if isinstance(result, str) else result.url(): result for result in results}
-    results[:] = [result for key, result in distinct.items() if key not in explained]
-
-
-def _results(artifact: _Artifact) -> Iterator[CatalogedPackage | str]:
-    package = parse_url(artifact.purl)
-    if package:
-        is_program = artifact.type == "binary" or artifact.metadata_type.startswith("elf-binary-package-note")
-        is_main = artifact.type == "go-module" and _metadata(artifact).get("mainModule") == artifact.name
-        package = replace(package, is_program=is_program, is_main=is_main, is_private=_is_private_part(artifact))
-        yield replace(package, license=_license(artifact))
-    elif artifact.type not in {"binary", "model"}:  # Many Python images have Windows launchers, which have no URL.
-        yield f"The {artifact.type} package {printable(artifact.name)} has no package URL."
-
-
-def _is_private_part(artifact: _Artifact) -> bool:
-    """Return whether it is a package.json that npm would not publish, in a subdirectory of an installed package."""
-    if artifact.type != "npm" or _metadata(artifact).get("private") is not True:
-        return False
-    _, installed, below = f"/{artifact.paths()[0]}".rpartition("/node_modules/")
-    name_parts = 2 if below.startswith("@") else 1
-    return bool(installed) and below.count("/") > name_parts
-
-
-def _os_package(artifact: _Artifact) -> tuple[CatalogedPackage, FileList]:
-    """Convert a database entry. Its URL is not used, because it depends on an os-release in the same layer."""
-    fields = _metadata(artifact)
-    kind = _DATABASE_TYPES[artifact.metadata_type]
-    epoch = fields.get("epoch")
-    package = CatalogedPackage(
-        type=kind,
-        name=artifact.name,
-        version=artifact.version.removeprefix(f"{epoch}:"),
-        license=_license(artifact),
-        arch=fields.get("architecture", ""),
-        upstream=fields.get("basepackage") or rpm_source(fields.get("sourceRpm", ""), artifact.version),
-        epoch="" if epoch is None else str(epoch),
-        rpmmod=module_stream(fields.get("modularityLabel") or ""),
-        packager=fields.get("vendor", ""),
-    )
-    files = (_listed_file(file) for file in fields.get("files") or () if "path" in file)
-    return package, FileList.of(kind, package.name, package.version, files)
-
-
-def _listed_file(file: dict[str, Any]) -> InstalledFile:
-    path = file["path"].lstrip("/")
-    match file.get("digest"):
-        case {"value": str(digest)} | [{"value": str(digest)}, *_]:  # RPM has one digest, and Pacman has several.
-            return InstalledFile(path, checksums.from_digest(digest))
-    return InstalledFile(path)
-
-
-def _is_jar(artifact: _Artifact) -> bool:
-    return artifact.found_by == "java-archive-cataloger"
-
-
-def _has_pom(jar: _Artifact) -> bool:
-    return not {"pomProperties", "pomProject"}.isdisjoint(_metadata(jar))
-
-
-def _license(artifact: _Artifact) -> str:
-    return artifact.licenses[0].value[:100] if len(artifact.licenses) == 1 else ""
-
-
-def _metadata(artifact: _Artifact) -> dict[str, Any]:
-    return msgspec.json.decode(artifact.metadata, type=dict)

@@ -12,8 +12,7 @@ from consensus.errors import ManifestDamaged
 from consensus.model.names import Digest, RepositoryName
 from consensus.state.read.view import ReadTxn
 from node.features.security.inspection.advisories.lookup import ecosystem_of
-from node.features.security.inspection.model import NO_PACKAGES, Cataloger
-from node.features.security.scanning.catalogers import is_outdated
+from node.features.security.inspection.model import NO_PACKAGES
 from node.features.security.scanning.coverage import NOT_MATCHED, CoverageGap, feed_gaps, package_gap
 from node.features.security.scanning.report import decode_matches
 from node.features.security.scanning.results import ExternalReport, ScanResult
@@ -24,7 +23,7 @@ from node.schemas.base import Schema
 from node.units import format_count
 
 MAX_PARSED_MANIFESTS = 10_000  # Further manifests without a scan count as images.
-MAX_COUNTED_ROWS = 500_000  # Pairs of an image and a package that is not covered.
+MAX_COUNTED_ROWS = 500_000  # Images with a package that is not covered.
 
 _State = Literal["scanned", "not_scanned", "failed"]
 _decode_scan = msgspec.msgpack.Decoder(ScanResult).decode
@@ -71,7 +70,6 @@ class SearchCoverage:
         self._images: dict[_State, set[int]] = {"scanned": set(), "not_scanned": set(), "failed": set()}
         self._not_covered: set[int] = set()
         self._without_packages: set[int] = set()
-        self._catalogers: set[Cataloger] = set()
         self._parsed_manifests = 0
         self._is_exact = True
         self._gaps: list[CoverageGap] = []
@@ -105,8 +103,6 @@ class SearchCoverage:
             yield CoverageGap("not_scanned", "no image that you may pull has been scanned")
         elif counts.not_scanned:
             yield CoverageGap("not_scanned", f"there is no scan of {format_count(counts.not_scanned, 'image')} yet")
-        if any(is_outdated(self._txn, cataloger) for cataloger in self._catalogers):
-            yield CoverageGap("not_scanned", "some images have no scan with the current cataloger yet")
         if counts.failed:
             yield CoverageGap("scan_failed", f"the scan of {format_count(counts.failed, 'image')} failed")
         yield from self._gaps
@@ -117,7 +113,6 @@ class SearchCoverage:
             scan = _decode_scan(manifest.result) if manifest.result else ScanResult()
             if scan.engine and not scan.error:
                 self._images["scanned"].add(manifest.content)
-                self._catalogers.add(scan.cataloger)
             elif self._may_be_image(manifest):
                 self._images["failed" if scan.error else "not_scanned"].add(manifest.content)
             else:
@@ -181,8 +176,8 @@ class SearchCoverage:
         if uncovered_ids:
             found = queries.contents_with_any(self._txn, uncovered_ids, self._repositories, MAX_COUNTED_ROWS)
             images = set().union(*self._images.values())
-            self._not_covered |= images.intersection(found.contents)
-            self._is_exact &= found.rows < MAX_COUNTED_ROWS
+            self._not_covered |= images.intersection(found)
+            self._is_exact &= len(found) < MAX_COUNTED_ROWS
 
 
 def _group_gap(group: queries.PackageGroup) -> CoverageGap:

@@ -14,7 +14,9 @@ from node.features.security.scanning.queries import PackageRow
 
 _VALUES = "SELECT value FROM json_each(?)"
 _CONTENTS_OF = f"SELECT content FROM manifests WHERE repository IN ({_VALUES})"  # noqa: S608
-_PACKAGES_OF = f"SELECT package FROM image_packages WHERE content IN ({_CONTENTS_OF})"  # noqa: S608
+_SETS_OF = f"SELECT package_set FROM image_package_sets WHERE content IN ({_CONTENTS_OF})"  # noqa: S608
+_PACKAGES_OF = f"SELECT package FROM set_packages WHERE package_set IN ({_SETS_OF})"  # noqa: S608
+_IMAGES_BY_PACKAGE = "set_packages CROSS JOIN image_package_sets USING (package_set)"
 
 # This leaves out indexes, attachments whose content has been checked, and the SBOMs that scans attach.
 _POSSIBLE_IMAGES = """
@@ -34,7 +36,10 @@ _PACKAGE_GROUPS = """
         WHEN instr(matches, CAST('no advisories ' AS BLOB)) THEN 'no feed' ELSE 'unknown' END AS state,
       min(url), matches, json_group_array(id)
     FROM packages WHERE {condition} GROUP BY 1, 2, 3"""
-_IS_IN_USE = "EXISTS (SELECT 1 FROM image_packages CROSS JOIN manifests USING (content) WHERE package = packages.id)"
+_IS_IN_USE = (
+    f"EXISTS (SELECT 1 FROM {_IMAGES_BY_PACKAGE} CROSS JOIN manifests USING (content)"  # noqa: S608
+    " WHERE package = packages.id)"
+)
 
 
 class ExternalResultRow(NamedTuple):
@@ -68,13 +73,6 @@ class PackageGroup(NamedTuple):
     uncovered_ids: tuple[int, ...] = ()
 
 
-class FoundContents(NamedTuple):
-    """Content ids, and the number of rows in which they were found."""
-
-    contents: list[int]
-    rows: int
-
-
 def search_packages(
     txn: ReadTxn, url_part: str, id_part: str, severity: str, repositories: list[int] | None
 ) -> list[PackageRow]:
@@ -105,7 +103,8 @@ def search_external_results(txn: ReadTxn, text: str, repositories: list[int] | N
 
 def contents_with_package(txn: ReadTxn, package_id: int) -> list[int]:
     """Return the content ids of the images and SBOMs that have a package."""
-    return [content for (content,) in txn.query("SELECT content FROM image_packages WHERE package = ?", package_id)]
+    query = f"SELECT content FROM {_IMAGES_BY_PACKAGE} WHERE package = ?"  # noqa: S608
+    return [content for (content,) in txn.query(query, package_id)]
 
 
 def places_of(txn: ReadTxn, content: int) -> list[ManifestPlace]:
@@ -169,15 +168,12 @@ def package_groups(txn: ReadTxn, repositories: list[int] | None) -> list[Package
     return groups
 
 
-def contents_with_any(txn: ReadTxn, packages: list[int], repositories: list[int] | None, limit: int) -> FoundContents:
-    """Return the manifests that have any of the packages, from up to `limit` pairs of a manifest and a package."""
-    condition = f"package IN ({_VALUES})"
+def contents_with_any(txn: ReadTxn, packages: list[int], repositories: list[int] | None, limit: int) -> list[int]:
+    """Return up to `limit` manifests that have any of the packages."""
+    sets = f"SELECT package_set FROM set_packages WHERE package IN ({_VALUES})"  # noqa: S608
+    query = f"SELECT content FROM image_package_sets WHERE package_set IN ({sets})"  # noqa: S608
     values = [json.dumps(packages)]
-    if repositories is not None:  # The plus makes SQLite start from the repositories, and read no other images.
-        condition = f"+{condition} AND content IN ({_CONTENTS_OF})"
+    if repositories is not None:
+        query += f" AND content IN ({_CONTENTS_OF})"
         values.append(json.dumps(repositories))
-
-    pairs = f"SELECT content FROM image_packages WHERE {condition} LIMIT ?"  # noqa: S608
-    query = f"SELECT json_group_array(DISTINCT content), count(*) FROM ({pairs})"  # noqa: S608
-    ((contents, rows),) = txn.query(query, *values, limit)
-    return FoundContents(json.loads(contents), rows)
+    return [content for (content,) in txn.query(f"{query} LIMIT ?", *values, limit)]

@@ -37,7 +37,7 @@ async def test_only_null_resets_a_setting(tmp_path: Path) -> None:
     async with managed_node(tmp_path) as node:
         await node.apply(document(**spec))
         for response in (
-            await node.try_apply(document(scan={"use_syft": False})),
+            await node.try_apply(document(scan={"store_sbom": False})),
             await node.try_apply(document(gc_grace="7d", history={"max_events": 5000}), dry_run=True),
             await node.client.put(PATH, json={"spec": {"history": {}}}),
             await node.client.delete(PATH),
@@ -58,7 +58,7 @@ async def test_only_null_resets_a_setting(tmp_path: Path) -> None:
 
 async def test_one_of_two_concurrent_snippets_is_refused(tmp_path: Path) -> None:
     async with managed_node(tmp_path) as node:
-        snippets = (document(upgrade={"hold": True}), document(scan={"use_syft": False}))
+        snippets = (document(upgrade={"hold": True}), document(scan={"store_sbom": False}))
         responses = await asyncio.gather(*map(node.try_apply, snippets))
         assert sorted(response.status_code for response in responses) == [200, 400]
 

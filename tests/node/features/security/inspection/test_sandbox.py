@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import AsyncIterator, Coroutine
+from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
 
-from node.features.security.inspection.model import CATALOG_LAYER, READ_SBOM, LayerRequest
+from node.features.security.inspection.model import CATALOG_IMAGE, READ_SBOM, PackageList
 from node.features.security.inspection.sandbox import InspectionFailed, ProcessLimits
-from tests.support.security.layers import layer
+from tests.support.security.catalog import image_request
 
 
 async def chunks(*parts: bytes | Exception) -> AsyncIterator[bytes]:
@@ -21,12 +21,11 @@ async def chunks(*parts: bytes | Exception) -> AsyncIterator[bytes]:
         yield part
 
 
-def run_script(script: str, directory: Path, monkeypatch: pytest.MonkeyPatch) -> Coroutine[None, None, bytes]:
-    (directory / "syft").write_text(f"#!/bin/sh\n{script}\n")
-    (directory / "syft").chmod(0o755)
-    monkeypatch.setenv("PATH", str(directory))
-    request = LayerRequest(100, 10**6, use_syft=True)
-    return CATALOG_LAYER.run(request, directory / "scratch", ProcessLimits(), chunks(layer({"Cargo.lock": "a"})))
+async def run_script(script: str, directory: Path) -> PackageList:
+    program = directory / "syft"
+    program.write_text(f"#!/bin/sh\n{script}\n")
+    program.chmod(0o755)
+    return await CATALOG_IMAGE.run(image_request([], str(program)), directory / "scratch", ProcessLimits())
 
 
 def is_running(pid: str) -> bool:
@@ -49,9 +48,10 @@ async def test_memory_limit(tmp_path: Path) -> None:
 
 
 async def test_file_size_limit(tmp_path: Path) -> None:
-    request, content = LayerRequest(100, 10**6, use_syft=False), layer({"a.jar": bytes(100_000)})
+    content = bytes(100_000)
+    request = image_request([content], "syft")
     with pytest.raises(InspectionFailed, match="File too large"):
-        await CATALOG_LAYER.run(request, tmp_path, ProcessLimits(file_bytes=50_000), chunks(content))
+        await CATALOG_IMAGE.run(request, tmp_path, ProcessLimits(file_bytes=50_000), chunks(content))
 
 
 async def test_errors_of_the_stream_propagate(tmp_path: Path) -> None:
@@ -61,26 +61,26 @@ async def test_errors_of_the_stream_propagate(tmp_path: Path) -> None:
 
 
 async def test_a_call_need_not_read_its_whole_stream(tmp_path: Path) -> None:
-    with pytest.raises(InspectionFailed, match="not a valid tar archive"):
-        await CATALOG_LAYER.run(LayerRequest(1, 10**6, use_syft=False), tmp_path, ProcessLimits(), chunks(b"x" * 10**7))
+    with pytest.raises(InspectionFailed, match="syft failed"):
+        await CATALOG_IMAGE.run(image_request([], "/bin/false"), tmp_path, ProcessLimits(), chunks(bytes(10**7)))
 
 
-async def test_a_crash_is_a_failure(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_crash_is_a_failure(tmp_path: Path) -> None:
     with pytest.raises(InspectionFailed, match="crashed with status -11"):
-        await run_script("kill -SEGV $PPID", tmp_path, monkeypatch)
+        await run_script("kill -SEGV $PPID", tmp_path)
 
 
-async def test_a_killed_process_is_not_blamed_on_the_content(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_killed_process_is_not_blamed_on_the_content(tmp_path: Path) -> None:
     with pytest.raises(OSError, match="was killed"):
-        await run_script("kill -9 $PPID", tmp_path, monkeypatch)
+        await run_script("kill -9 $PPID", tmp_path)
 
 
-async def test_cancellation_kills_the_process_and_its_children(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    file = tmp_path / "pids"
-    task = asyncio.create_task(run_script(f"echo $PPID $$ > {file}; exec /bin/sleep 60", tmp_path, monkeypatch))
+async def test_cancellation_kills_the_process_and_its_children(tmp_path: Path) -> None:
+    task = asyncio.create_task(run_script("echo $PPID $$ > new; /bin/mv new pids; exec /bin/sleep 60", tmp_path))
     async with asyncio.timeout(30):
-        while not (file.exists() and (pids := file.read_text().split())):  # noqa: ASYNC110
+        while not (files := list(tmp_path.rglob("pids"))):  # noqa: ASYNC110, ASYNC240
             await asyncio.sleep(0.01)
+        pids = files[0].read_text().split()
         assert all(map(is_running, pids))
         task.cancel()
         await asyncio.wait([task])

@@ -7,14 +7,12 @@ from typing import Any
 import msgspec
 import pytest
 
-from consensus.state.commands.resources import ResourceWrite, WriteResources
 from consensus.system import clock
 from node.features.operations.members.diagnosis import check_advisories
 from node.features.security.advisories import feeds, sources
 from node.features.security.advisories.api import AdvisoryStatus
 from node.features.security.advisories.metrics import STALE_ECOSYSTEMS
-from node.features.security.inspection.model import CATALOG_REVISION, Cataloger, Evidence
-from node.features.security.scanning.catalogers import CHOICE_KIND, CatalogerChoice
+from node.features.security.inspection.model import Evidence
 from node.features.security.scanning.search import api, coverage, ids
 from node.telemetry.logs import timestamp
 from tests.support.access import advance_wall_clock
@@ -83,7 +81,7 @@ async def test_an_empty_search_is_clean_only_without_gaps(terminal: Terminal, no
     assert "findings:   none" in await terminal.run("image scan team/app:v1 --require-coverage")
 
 
-async def test_third_party_software_is_refused_only_on_request(terminal: Terminal, node: ScanningNode) -> None:
+async def test_third_party_software_is_reported_but_not_refused(terminal: Terminal, node: ScanningNode) -> None:
     nginx = "pkg:deb/debian/nginx@1.27.0-1?distro=debian-12&vendor=other"
     await import_records(node.api, record("CVE-2024-1"), record("CVE-2024-2", "Debian:12"))
     await push_scanned(node, "team/app", DJANGO, "pkg:generic/python@3.12.1", nginx)
@@ -97,28 +95,6 @@ async def test_third_party_software_is_refused_only_on_request(terminal: Termina
     await terminal.run("image scan team/app:v1 --require-coverage", code=1)
     assert "third-party software" in await terminal.run("image scan team/app:v1 --sarif -")
     assert "--fail-on ignores the content" in await terminal.run("image scan team/app:v1 --json --fail-on critical")
-
-    policy["vulnerabilities"] = {"third_party": "deny", "not_covered": "allow"}
-    await node.api.apply(document("AdmissionPolicy", "default", policy))
-    assert "third-party software" in await terminal.run("image check team/app:v1", code=1)
-    assert (await node.api.node.client.get("/v2/team/app/manifests/v1")).status_code == 403
-
-
-@pytest.mark.e2e
-@pytest.mark.parametrize(
-    "qualifiers",
-    ["distro=debian-12&vendor=unknown", "distro=debian-11&vendor=unknown", "distro=debian&vendor=other"],
-    ids=["unknown vendor", "no feed", "unsupported release"],
-)
-async def test_no_other_gap_hides_third_party_software(node: ScanningNode, qualifiers: str) -> None:
-    await import_records(node.api, record("CVE-2024-2", "Debian:12"))
-    await push_scanned(node, "team/app", f"pkg:deb/debian/nginx@1.27.0-1?{qualifiers}")
-
-    rule = {"third_party": "deny", "not_covered": "allow"}
-    await node.api.apply(document("AdmissionPolicy", "default", {"repositories": ["team/**"], "vulnerabilities": rule}))
-    assert "third-party software" in await node.refusal("team/app", "v1")
-    await match_all(node.api)
-    assert "third-party software" in await node.refusal("team/app", "v1")
 
 
 async def test_packages_are_found_without_findings(
@@ -190,16 +166,6 @@ async def test_a_missing_external_scan_is_a_gap(node: ScanningNode) -> None:
     assert reasons(await node.api.get("/scans/team/app", reference="v1")) == {"not_scanned"}
     assert (await node.api.get("/scans/team/app", reference="v1"))["external_scanners"] == ["trivy"]
     assert reasons(await node.api.get("/search/contents", severity="high")) == {"not_scanned"}
-
-
-async def test_a_scan_by_an_older_cataloger_is_a_gap(node: ScanningNode) -> None:
-    await import_records(node.api, record("CVE-2024-1"))
-    await push_scanned(node, "team/app", DJANGO)
-    await match_all(node.api)
-    choice = msgspec.json.encode(CatalogerChoice(Cataloger(CATALOG_REVISION + 1), {}))
-    await node.api.services.proposer.propose(WriteResources((ResourceWrite(CHOICE_KIND, "default", choice),)))
-    assert reasons(await node.api.get("/scans/team/app", reference="v1")) == {"not_scanned"}
-    assert reasons(await node.api.get("/search/contents", package="flask")) == {"not_scanned"}
 
 
 async def test_stale_advisories_are_visible_but_refuse_no_image(terminal: Terminal, node: ScanningNode) -> None:

@@ -1,7 +1,9 @@
 """Scans on an in-process node: the queue, stored layers, SBOMs, reports and searches."""
 
 import json
+import sqlite3
 from collections.abc import AsyncIterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
@@ -10,13 +12,14 @@ import pytest
 
 from chaos.harness.images import build_index, digest_of
 from consensus.model.names import Digest
-from node.features.security.inspection import model
+from consensus.state.read.rules import quotas
 from node.features.security.inspection.model import Evidence
-from node.features.security.inspection.sandbox import InspectionFailed, IsolatedCall
-from node.features.security.scanning import jobs, worker
+from node.features.security.inspection.sandbox import InspectionFailed
+from node.features.security.scanning import jobs, planner, worker
 from node.features.security.scanning.results import ExternalFinding, ExternalReport
 from tests.support.management import document, problems
 from tests.support.security.advisories import osv_record
+from tests.support.security.catalog import set_syft_path
 from tests.support.security.images import (
     INDEX,
     Pushable,
@@ -27,7 +30,7 @@ from tests.support.security.images import (
     tag_attachment,
     with_foreign_layer,
 )
-from tests.support.security.layers import debian_system, layer, python_package
+from tests.support.security.layers import Files, debian_system, layer, python_package
 from tests.support.security.node import ScanningNode, scanning_node
 from tests.support.security.signing import SigningKey, in_toto_statement
 from tests.support.waiting import until
@@ -50,18 +53,6 @@ SCANNER = {"repositories": ["**"], "url": "http://scanner.example.com", "registr
 async def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[ScanningNode]:
     async with scanning_node(tmp_path, monkeypatch) as node:
         yield node
-
-
-@pytest.fixture
-def layers_read(node: ScanningNode, monkeypatch: pytest.MonkeyPatch) -> list[object]:
-    calls, run = list[object](), IsolatedCall.run
-
-    async def count(call: IsolatedCall[Any, Any], *arguments: Any) -> Any:
-        calls.extend([call] * (call is model.CATALOG_LAYER))
-        return await run(call, *arguments)
-
-    monkeypatch.setattr(IsolatedCall, "run", count)
-    return calls
 
 
 def ids(report: dict[str, Any]) -> list[str]:
@@ -100,19 +91,65 @@ async def test_without_advisories_nothing_is_clean_and_older_images_are_scanned_
     assert ids(await node.report("team/app", "v2")) == ["PYSEC-4"]
 
 
-async def test_each_layer_is_read_once_unless_a_rescan_is_requested(
-    node: ScanningNode, layers_read: list[object]
-) -> None:
-    await node.advise(RECORDS[0])
-    for repository, image in (("a", IMAGE), ("b", IMAGE), ("b", python_image(flask="1.0", other="1"))):
-        await node.push(repository, image, "v1")
-        await until(lambda: referrers(node, repository, image.digest))  # noqa: B023
-        await node.report(repository, "v1")
+async def test_each_repository_gets_one_sbom(node: ScanningNode) -> None:
     await node.advise(*RECORDS)
-    assert (len(ids(await node.report("a", "v1"))), len(layers_read)) == (3, 3)
-    await node.scan("a", "v1", rescan=True)
-    assert len(layers_read) == 5
-    assert len(await referrers(node, "a", IMAGE.digest)) == 1
+    for repository in ("a", "b"):
+        await node.push(repository, IMAGE, "v1")
+        await until(partial(referrers, node, repository, IMAGE.digest))
+
+    report = await node.scan("a", "v1", rescan=True)
+    assert await referrers(node, "a", IMAGE.digest) == await referrers(node, "b", IMAGE.digest) == report["sboms"]
+
+
+async def test_images_count_as_unscanned_until_syft_arrives(
+    node: ScanningNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(planner, "CHECK_SECONDS", 0.01)
+    set_syft_path(monkeypatch, None)
+    await node.advise(RECORDS[0])
+    await node.api.apply(document("AdmissionPolicy", "all", {"repositories": ["**"], "vulnerabilities": {}}))
+    await node.push("team/app", IMAGE, "v1")
+    await node.report("team/app", "v1")
+    assert "syft is not installed" in await node.refusal("team/app", "v1")
+
+    set_syft_path(monkeypatch, "recorded")
+    await until(partial(referrers, node, "team/app", IMAGE.digest))
+    assert (await node.report("team/app", "v1"))["status"] == "completed"
+
+
+async def test_failed_rescan_keeps_the_result(node: ScanningNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    await node.advise(*RECORDS)
+    await node.push("team/app", IMAGE, "v1")
+    first = await node.report("team/app", "v1")
+
+    set_syft_path(monkeypatch, None)
+    second = await node.scan("team/app", "v1", rescan=True)
+    assert (second["status"], second["findings"]) == ("completed", first["findings"])
+    assert [gap["reason"] for gap in second["gaps"]] == ["scan_failed"]
+
+
+async def test_rebuild_with_unchanged_packages_adds_at_most_6_kb(node: ScanningNode) -> None:
+    dependencies: Files = {}
+    for number in range(243):
+        dependencies |= python_package(f"dependency-{number}", "1.0")
+
+    async def build(number: int) -> tuple[int, int]:
+        """Push and scan a build. Return the bytes that the state uses, and those that the project is charged."""
+        image = image_of(layer(dependencies), config=json.dumps({"os": "linux", "build": number}).encode())
+        await node.push("team/app", image, f"build-{number}")
+        assert (await node.report("team/app", image.digest))["packages"] == 243
+        return await node.api.services.read(lambda txn: txn.inspect(state_and_charge))
+
+    def state_and_charge(connection: sqlite3.Connection) -> tuple[int, int]:
+        (state_bytes,) = connection.execute("SELECT sum(pgsize - unused) FROM dbstat").fetchone()
+        return state_bytes, quotas.usage(connection, "team").metadata_bytes
+
+    await node.advise(RECORDS[0])
+    state_bytes, charged_bytes = await build(1)
+    new_state_bytes, new_charged_bytes = await build(2)
+    print(new_state_bytes - state_bytes, new_charged_bytes - charged_bytes)
+    assert new_state_bytes - state_bytes <= 6000
+    assert new_charged_bytes - charged_bytes <= 6000
 
 
 async def test_attached_sbom_can_only_add_findings(node: ScanningNode) -> None:

@@ -3,7 +3,7 @@
 from unittest.mock import AsyncMock, Mock
 
 from node.cluster.client import UnreachableMember
-from node.features.security.scanning.planner import find_unfit_members
+from node.features.security.scanning.members import find_unfit_members
 from node.management.member_health import MemberHealth
 from node.schemas.status import CheckResult
 

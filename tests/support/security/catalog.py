@@ -30,6 +30,7 @@ from node.features.security.scanning import jobs, members
 
 DIGEST = "sha256:" + "a" * 64
 MAX_UNPACKED_BYTES = 20 * 1024**3
+IS_RECORDING = os.environ.get("MERIDIAN_RECORD_SYFT") == "1"
 RECORDINGS = Path(__file__).with_name("syft_reports.jsonl")
 
 
@@ -98,7 +99,10 @@ def _replay(request: ImageRequest, stream: IO[bytes]) -> SyftOutput:
 
 def _uncompressed(layer: bytes) -> bytes:
     """The output of gzip differs between versions of zlib."""
-    return gzip.decompress(layer) if layer.startswith(b"\x1f\x8b") else layer
+    try:
+        return gzip.decompress(layer)
+    except (gzip.BadGzipFile, EOFError):
+        return layer
 
 
 @cache
@@ -108,7 +112,7 @@ def _recordings() -> dict[str, _Recording]:
 
 
 def _record(key: str, request: ImageRequest, layers: list[bytes]) -> _Recording:
-    if os.environ.get("MERIDIAN_RECORD_SYFT") != "1":
+    if not IS_RECORDING:
         pytest.fail("syft's report of this image has not been recorded: see tests/support/security/catalog.py")
 
     try:

@@ -164,7 +164,7 @@ def _show(report: ScanReport, levels: tuple[Severity, ...]) -> None:
         "status": f"{report.status}, a scan is in progress" if report.in_progress else report.status,
         "os": report.os or "-",
         "packages": report.packages,
-        "cataloger": "; ".join(report.catalogers) or "-",
+        "scanner": "; ".join(report.catalogers) or "-",
         "findings": counts or ("none" if is_covered else "unknown, because the image has not been fully checked"),
         "advisories": report.advisories or "none. An administrator can run `meridian advisories setup`.",
     }

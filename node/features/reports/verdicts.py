@@ -25,7 +25,6 @@ from node.features.security.inspection.model import Severity
 from node.features.security.scanning.report import ReportBuilder, ScanReport
 from node.features.security.scanning.settings import SETTINGS_KINDS, ScanSettings
 from node.features.security.scanning.signatures import read_claims
-from node.features.security.scanning.suppression.withdrawals import WITHDRAWALS_KIND
 from node.management.operation import operation
 from node.management.reads import read_in_background
 from node.management.services import Services
@@ -100,7 +99,7 @@ def read_verdicts(
     if not existing:
         return {}
 
-    settings_index = mod_index_for(txn, (*SETTINGS_KINDS, WITHDRAWALS_KIND), project_of(repository.value))
+    settings_index = mod_index_for(txn, SETTINGS_KINDS, project_of(repository.value))
     version = (txn.generation, last_changes(txn, repository), settings_index, txn.kind_mod_index(FEED_KIND))
     criteria = Criteria(admission_policies(txn).of(repository.value), ScanSettings(txn), clock.cluster_ms())
     deadline = clock.monotonic() + PAGE_SECONDS

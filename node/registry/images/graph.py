@@ -21,7 +21,7 @@ from consensus.model.names import Digest, RepositoryName
 from consensus.state.read.view import ReadTxn
 from node.errors import TooLarge
 from node.registry.images import queries
-from node.registry.images.manifests import ManifestInfo, entry_digests, inspect_manifest
+from node.registry.images.manifests import ManifestInfo, inspect_manifest
 
 MAX_RELATIVES = 2000  # The manifests that one decision may read.
 MAX_RELATIVES_BYTES = 32 * 1024 * 1024
@@ -29,15 +29,6 @@ MAX_STEPS = 200_000  # The references that one decision may follow.
 BYTES_PER_STEP = 256  # Reading this much of a job's result counts as one step.
 
 _BUILDKIT_SUBJECT = "vnd.docker.reference.digest"  # An annotation of an attestation's entry in its index.
-
-
-def entries_of(txn: ReadTxn, digest: Digest) -> set[Digest]:
-    """Return the direct entries of an index in any repository, including a deleted one that can be restored.
-
-    This ignores who may read the index, so use it only for refusals.
-    """
-    body = queries.index_body(txn, digest)
-    return entry_digests(body) if body else set()
 
 
 class ManifestReader:

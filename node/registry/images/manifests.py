@@ -138,16 +138,6 @@ def inspect_manifest(digest: Digest, row: ManifestRow) -> ManifestInfo:
     return artifact._replace(resembles_image=_has_image_fields(row.body))
 
 
-def entry_digests(body: bytes) -> set[Digest]:
-    """Return the entries of an index, without those whose digest this registry cannot store."""
-    digests = set[Digest]()
-    with suppress(InvalidManifest):
-        for entry in _decode(body).manifests or ():
-            with suppress(InvalidName):
-                digests.add(Digest.parse(entry.digest))
-    return digests
-
-
 def _decode(body: bytes) -> _Document:
     return decode_document(body, lambda text: msgspec.json.decode(text, type=_Document))
 

@@ -39,17 +39,6 @@ class AttachmentEdge(NamedTuple):
     digest: Digest
 
 
-def index_body(txn: ReadTxn, digest: Digest) -> bytes | None:
-    """Return a manifest that any repository has as an index or can restore as one, or None. Raises ManifestDamaged."""
-    query = (
-        "SELECT c.bytes FROM contents c WHERE digest = ?1"
-        " AND (EXISTS (SELECT 1 FROM manifests WHERE content = c.id AND media_type IN (?2, ?3))"
-        " OR EXISTS (SELECT 1 FROM deleted_manifests WHERE content = c.id AND media_type IN (?2, ?3)))"
-    )
-    rows = txn.query(query, digest.packed, OCI_INDEX, DOCKER_LIST)
-    return verified_manifest(digest, rows[0][0]) if rows else None
-
-
 def manifest(txn: ReadTxn, repository: int | None, digest: Digest) -> ManifestRow | None:
     """Return a manifest, or None if the repository does not have it. Raises ManifestDamaged."""
     query = (

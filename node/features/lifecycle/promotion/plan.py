@@ -29,8 +29,7 @@ from node.errors import Conflict, ManagementError, TooLarge
 from node.features.lifecycle.promotion import queries
 from node.features.security.admission.kinds import AdmissionPolicy, admission_policies
 from node.features.security.admission.verdict import needs_scan
-from node.features.security.scanning.settings import PROJECT_SETTINGS_KINDS, SETTINGS_KINDS, ScanSettings
-from node.features.security.scanning.suppression.withdrawals import WITHDRAWALS_KIND
+from node.features.security.scanning.settings import PROJECT_SETTINGS_KINDS, SETTINGS_KINDS
 from node.registry.images.graph import ManifestReader
 from node.registry.rules import Addition
 from node.schemas.base import Schema
@@ -129,17 +128,7 @@ def _settings_of(txn: ReadTxn, images: Sequence[Promotion]) -> dict[str, int]:
     projects = {project_of(repository.value) for image in images for repository in (image.source, image.target)}
     sections = [Section(kind, NO_PROJECT) for kind in SETTINGS_KINDS]
     sections += [Section(kind, project) for kind in PROJECT_SETTINGS_KINDS for project in sorted(projects)]
-    if any(_uses_attested_vex(txn, image) for image in images):
-        sections.append(Section(WITHDRAWALS_KIND, NO_PROJECT))
     return {section.label: section_mod_index(txn, section) for section in sections}
-
-
-def _uses_attested_vex(txn: ReadTxn, image: Promotion) -> bool:
-    if not any(policy.mode == "enforce" and needs_scan(policy) for policy in _policies_of(txn, image)):
-        return False
-    vex = ScanSettings(txn).vex
-    sources = [*vex.of(image.source.value).values(), *vex.of(image.target.value).values()]
-    return any(source.signers for source in sources)
 
 
 def _addition(

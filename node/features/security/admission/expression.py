@@ -13,7 +13,7 @@ from node.features.security.scanning.suppression.products import PackageName
 VARIABLES = ("image", "scan", "signatures")
 SIGNATURE_FIELDS = ("type", "format", "identity", "predicate_type", "source", "revision", "builder")
 
-_IMAGE_FIELDS = ("repository", "digest", "type", "media_type", "annotations", "pushed_by", "age_seconds")
+_IMAGE_FIELDS = ("repository", "digest", "type", "media_type", "annotations")
 _SCAN_FIELDS = ("os", "packages", "findings", "not_covered")
 _FIELDS = {*_IMAGE_FIELDS, *_SCAN_FIELDS, *SIGNATURE_FIELDS, *PackageName._fields, *ScanFinding.__struct_fields__}
 _STRING = re.compile(r""""(?:[^"\\]|\\.)*"|'(?:[^'\\]|\\.)*'""")

@@ -32,7 +32,6 @@ from node.features.security.admission.metrics import VIOLATIONS
 from node.features.security.admission.verdict import Criteria, PolicyViolation, Verdict, decide, needs_scan
 from node.features.security.scanning.assignment import assign, plan_jobs
 from node.features.security.scanning.settings import SETTINGS_KINDS, ScanSettings
-from node.features.security.scanning.suppression.withdrawals import WITHDRAWALS_KIND
 from node.management.hooks import GatewayHooks, HookContext
 from node.metadata.consistency import LinearizableReader
 from node.metadata.lease_reads import is_stale_request
@@ -206,7 +205,7 @@ def _version(txn: ReadTxn, key: _Key, policies: Mapping[str, AdmissionPolicy]) -
     changes = queries.last_changes(txn, key.repository)
     version = max(changes.repository_index, mod_index_for(txn, SETTINGS_KINDS, key.project))
     if any(map(needs_scan, policies.values())):
-        version = max(version, changes.matches_index, txn.kind_mod_index(WITHDRAWALS_KIND))
+        version = max(version, changes.matches_index)
 
     txn.observe(version)
     return version

@@ -1,4 +1,4 @@
-"""The queries of expressions, of previews and of the cache of verdicts."""
+"""The queries of previews and of the cache of verdicts."""
 
 from __future__ import annotations
 
@@ -20,23 +20,6 @@ class TagTarget(NamedTuple):
 
     name: str
     digest: Digest
-
-
-class Push(NamedTuple):
-    """The Unix time at which a manifest was pushed, and the principal that pushed it."""
-
-    time_ms: int
-    actor: str
-
-
-def original_push(txn: ReadTxn, repository: RepositoryName, digest: Digest) -> Push:
-    """Return the push of an existing manifest. A restore is not a push."""
-    query = (
-        "SELECT coalesce(m.first_ms, m.time_ms), m.actor FROM contents c"
-        " CROSS JOIN manifests m ON m.content = c.id AND m.repository = ? WHERE c.digest = ?"
-    )
-    ((time_ms, actor),) = txn.query(query, txn.repository_id(repository), digest.packed)
-    return Push(time_ms, actor)
 
 
 def last_changes(txn: ReadTxn, repository: RepositoryName) -> LastChanges:

@@ -19,7 +19,6 @@ from consensus.system import clock
 from node.errors import TooLarge
 from node.features.security.admission.expression import SIGNATURE_FIELDS, ExpressionFailed, evaluate, uses_variable
 from node.features.security.admission.kinds import AdmissionPolicy, ProvenanceRule, VulnerabilityRule
-from node.features.security.admission.queries import original_push
 from node.features.security.inspection.model import Claim
 from node.features.security.scanning.kinds import Signers
 from node.features.security.scanning.report import ATTACHED_SBOM, ReportBuilder, ScanFinding, ScanReport
@@ -33,7 +32,6 @@ from node.schemas.base import Schema
 from node.telemetry.logs import timestamp
 
 NEVER_MS = 1 << 62
-AGE_STEP_MS = 60_000  # How long the verdict of an expression that uses an image's age stays valid.
 MAX_NAMED = 3  # Findings in one reason.
 UNCHECKED_ATTACHMENT = "its layers are still being checked"
 
@@ -384,7 +382,7 @@ class _Facts:
             reason = f"its entry {absent[0][:19]} is not a manifest in this repository"
             return f"the policy's expression cannot be evaluated: {reason}"
 
-        variables: dict[str, object] = {"image": self._image_variable(manifest, policy)}
+        variables: dict[str, object] = {"image": self._image_variable(manifest)}
         if uses_variable(policy.expression, "signatures"):
             variables["signatures"] = self._signatures_variable(policy)
         if not uses_variable(policy.expression, "scan"):
@@ -406,22 +404,14 @@ class _Facts:
         variables["scan"] = self._scan_variable(self._builder.scanned_packages, findings)
         return _why_false(policy.expression, variables)
 
-    def _image_variable(self, manifest: ManifestInfo, policy: AdmissionPolicy) -> dict[str, object]:
-        now_ms = self._criteria.now_ms
-        if "age_seconds" in policy.expression:
-            self._expire_at(now_ms + AGE_STEP_MS)
-
-        image: dict[str, object] = {
+    def _image_variable(self, manifest: ManifestInfo) -> dict[str, object]:
+        return {
             "repository": self._criteria.target or self._reader.repository.value,
             "digest": str(self._digest),
             "type": manifest.kind,
             "media_type": manifest.media_type,
             "annotations": manifest.annotations,
         }
-        push = original_push(self._reader.txn, self._reader.repository, self._digest)
-        image["pushed_by"] = push.actor
-        image["age_seconds"] = max(0, now_ms - push.time_ms) // 1000
-        return image
 
     def _signatures_variable(self, policy: AdmissionPolicy) -> list[dict[str, str]]:
         claims: list[Claim] = []

@@ -8,15 +8,11 @@ def _server_parts() -> ServerParts:
     from node.features.security.scanning.api import get_scan, request_scan
     from node.features.security.scanning.kinds import EXCEPTION, EXTERNAL_SCANNER, VEX_SOURCE
     from node.features.security.scanning.search.api import search_contents
-    from node.features.security.scanning.suppression import withdrawals
     from node.resources.kinds import InternalKind
 
     return ServerParts(
         kinds=(EXTERNAL_SCANNER, EXCEPTION, VEX_SOURCE),
-        internal_kinds=(
-            InternalKind(catalogers.CHOICE_KIND),
-            InternalKind(withdrawals.WITHDRAWALS_KIND, is_restored=True),
-        ),
+        internal_kinds=(InternalKind(catalogers.CHOICE_KIND),),
         controllers=(planner.CONTROLLER, worker.CONTROLLER),
         operations=(get_scan, request_scan, search_contents, catalogers.get_catalogers),
         peer_calls=(catalogers.member_cataloger,),

@@ -53,7 +53,6 @@ from node.features.security.scanning.results import (
 )
 from node.features.security.scanning.settings import ScanSettings
 from node.features.security.scanning.signatures import SignerSet
-from node.features.security.scanning.suppression.recording import record_withdrawals
 from node.management.controllers import ControllerContext
 from node.registry.artifacts import descriptor
 from node.registry.checks import ContentDestination
@@ -189,9 +188,6 @@ class JobRun:
 
         if job.kind is JobKind.SCAN:
             await self._check_cataloger()
-        if isinstance(outcome.result, SignatureResult):
-            # This precedes the result, so that a withdrawal is permanent by the time that a report shows it.
-            await record_withdrawals(self._context, outcome.result.verification.claims)
 
         detail = "".join(character if character.isprintable() else "?" for character in outcome.detail[:1000])
         resource = f"{EXTERNAL_SCANNER.name}/{job.scanner}" if job.kind is JobKind.EXTERNAL else ""

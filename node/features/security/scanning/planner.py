@@ -13,7 +13,6 @@ from functools import partial
 from itertools import chain
 from typing import NamedTuple
 
-from consensus.errors import LogFull
 from consensus.model.names import Digest, RepositoryName
 from consensus.model.projects import NO_PROJECT, project_of
 from consensus.model.rules import SCAN_SETTINGS
@@ -52,8 +51,6 @@ from node.features.security.scanning.results import (
 )
 from node.features.security.scanning.settings import SETTINGS_KINDS, ScanSettings
 from node.features.security.scanning.signatures import ADMISSION_KIND, SIGNER_KINDS, SignerSet
-from node.features.security.scanning.suppression.recording import link_entries
-from node.features.security.scanning.suppression.withdrawals import has_withdrawals, lacks_links, missing_writes
 from node.health.effects import NEEDED_FOR_JOBS, faults
 from node.management.controllers import Controller, ControllerContext
 from node.management.member_health import HealthRequest, member_health
@@ -76,7 +73,6 @@ _Manifest = tuple[RepositoryName, Digest]
 class _Work(NamedTuple):
     jobs: Assignments
     obsolete_sboms: list[_Manifest]
-    to_link: list[Digest]  # These may be indexes that arrived after their VEX withdrawals.
 
 
 class _Planner:
@@ -176,14 +172,12 @@ class _Planner:
 
     async def _carry_out(self, work: _Work, priority: JobPriority) -> None:
         await assign(self._context.proposer, work.jobs, priority)
-        with suppress(LogFull):  # The next examination of all manifests links them.
-            await link_entries(self._context, work.to_link)
         for repository, digest in work.obsolete_sboms:
             await self._context.proposer.propose(DeleteManifest(repository, digest))
 
     def _plan_events(self, changes: list[events.Event], txn: ReadTxn) -> _Work:
         if not _is_in_use(txn):
-            return _Work([], [], [])
+            return _Work([], [])
         manifests = dict.fromkeys((RepositoryName(event.repository), Digest.parse(event.digest)) for event in changes)
         return self._plan(list(manifests), JobPriority.PUSH, txn)
 
@@ -208,13 +202,7 @@ class _Planner:
 
         if jobs and priority is JobPriority.BACKLOG and not are_matched(txn):
             jobs = self._without_rescans(txn, jobs)
-        assignments = plan_jobs(txn, jobs, priority, self._unreachable)
-
-        digests = {digest for _, digest in manifests}
-        to_link = [digest for digest in digests if has_withdrawals(txn, digest)]
-        if priority is JobPriority.PUSH:  # A sweep also checks the deeper levels, in case a walk was interrupted.
-            to_link = [digest for digest in to_link if lacks_links(txn, digest)]
-        return _Work(assignments, obsolete, to_link)
+        return _Work(plan_jobs(txn, jobs, priority, self._unreachable), obsolete)
 
     def _without_rescans(self, txn: ReadTxn, jobs: list[Job]) -> list[Job]:
         """After an upgrade, the leader has no index at first, and policies would refuse the rescanned images."""
@@ -275,8 +263,7 @@ def _needed_verifications(reader: ManifestReader, attachment: ManifestInfo, sett
     lacks_content_check = checks_content and check_content(reader, attachment).status is ContentStatus.UNCHECKED
 
     jobs = []
-    lacks_result = lacks_content_check or _lacks_verification(reader, attachment, settings.trust)
-    if lacks_result or _has_unrecorded_withdrawals(reader, attachment, settings):
+    if lacks_content_check or _lacks_verification(reader, attachment, settings.trust):
         jobs.append(verification_job(reader, attachment))
     if _lacks_verification(reader, attachment, settings.signers.of(project_of(repository))):
         jobs.append(verification_job(reader, attachment, project_of(repository)))
@@ -288,14 +275,6 @@ def _lacks_verification(reader: ManifestReader, attachment: ManifestInfo, trust:
         return False
     stored = stored_result(reader, attachment, JobKind.SIGNATURE, SignatureResult, trust.project)
     return stored is None or stored.result.signers != trust.fingerprint
-
-
-def _has_unrecorded_withdrawals(reader: ManifestReader, attachment: ManifestInfo, settings: ScanSettings) -> bool:
-    """An attestation may have been verified before its VexSource existed."""
-    if not settings.vex.all:
-        return False
-    stored = stored_result(reader, attachment, JobKind.SIGNATURE, SignatureResult)
-    return stored is not None and any(missing_writes(reader.txn, stored.result.verification.claims))
 
 
 def _needs_scan(reader: ManifestReader, manifest: ManifestInfo, settings: ScanSettings, *, is_push: bool) -> bool:

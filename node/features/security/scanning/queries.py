@@ -60,13 +60,6 @@ def has_resources(txn: ReadTxn, kind: str) -> bool:
     return bool(txn.unobserved_rows("SELECT 1 FROM resources WHERE kind = ? LIMIT 1", kind))
 
 
-def resource_names(txn: ReadTxn, kind: str, prefix: str) -> list[str]:
-    """Return the names of the resources of a kind that start with a prefix."""
-    txn.kind_mod_index(kind)
-    query = "SELECT name FROM resources WHERE kind = ?1 AND name >= ?2 AND name < ?2 || '~'"
-    return [name for (name,) in txn.unobserved_rows(query, kind, prefix)]
-
-
 def manifests_before(txn: ReadTxn, cursor: ManifestCursor, limit: int) -> list[SweptManifest]:
     """Return up to `limit` manifests of any repository, newest first."""
     query = (

@@ -1,1 +1,1 @@
-"""Exceptions and VEX statements, which keep findings from counting, and the record of their withdrawals."""
+"""Exceptions and VEX statements, which keep findings from counting."""

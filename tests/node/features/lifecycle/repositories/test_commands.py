@@ -11,7 +11,6 @@ import pytest
 from consensus.state.apply import history as restores
 from consensus.state.apply.repositories import deletion as batches
 from consensus.state.commands.events import TrimEvents
-from consensus.system import clock
 from node.features.lifecycle.repositories import deletion, rename
 from tests.support.console.client import Browser, console_node
 from tests.support.identity.team import Team, push
@@ -220,23 +219,6 @@ async def test_tags_are_deleted_and_restored_together(team: Team) -> None:
     assert await tags_of(team, "pay/app") == await tags_of(team, "pay/web") == []
     await undo(team, output)
     assert await tags_of(team, "pay/app") == await tags_of(team, "pay/web") == ["v1"]
-
-
-@pytest.mark.e2e
-@pytest.mark.parametrize("expression", ["image.pushed_by.contains('carol')", "image.age_seconds < 30"])
-async def test_deleting_and_restoring_does_not_admit_an_image(
-    team: Team, expression: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    admin = team.node.admin
-    await Repo(admin, "pay/old").image("v1")
-    await admin.apply(document("AdmissionPolicy", "origin", {"repositories": ["pay/**"], "expression": expression}))
-    wall_ms = clock.wall_ms
-    monkeypatch.setattr(clock, "wall_ms", lambda: wall_ms() + 60_000)
-
-    for _ in range(2):
-        await team.run("carol", "repo delete pay/old --yes")
-        await team.run("carol", "repo restore pay/old")
-    assert "expression is false" in await team.run("carol", "image check pay/old:v1", code=1)
 
 
 async def test_index_is_listed_deleted_and_restored_as_one_image(team: Team) -> None:

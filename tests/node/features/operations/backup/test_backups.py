@@ -45,8 +45,6 @@ from node.features.operations.backup.restore import RestoredBackup, choose_backu
 from node.features.operations.backup.source import BackupSource, open_source
 from node.features.operations.backup.streams import BackupError, DamagedContent
 from node.features.operations.backup.verify import DamagedFile, verify_backups
-from node.features.security.scanning.suppression.withdrawals import recorded_statements
-from node.registry.images.graph import ManifestReader
 from node.resources.keys import KeyFiles, id_of
 from node.runtime.identity import STORE_REFUSAL_FILE, IdentityError, NodeIdentity
 from node.storage.base import StoreRecord
@@ -58,7 +56,6 @@ from tests.support.consensus.invariants import recount_quotas
 from tests.support.consensus.manifests import APP, apply_manifest
 from tests.support.consensus.state_node import StateNode
 from tests.support.content import typed_digest
-from tests.support.security.withdrawals import SIGNERS, SOURCE_SPEC, WITHDRAWAL, record_withdrawal
 from tests.support.waiting import until
 
 STORE = StoreId("a" * 32)
@@ -158,19 +155,6 @@ async def test_restore_has_the_data_but_not_the_old_cluster(registry: Registry) 
         assert [txn.blob_locations(each) for each in blobs] == [[identity.store_id]] * 2
     with pytest.raises(BackupError, match="already holds a node's data"):
         await registry.restore()
-
-
-async def test_restore_keeps_the_record_of_a_vex_withdrawal(registry: Registry) -> None:
-    image = typed_digest(b"a deleted image")
-    registry.put_resource("VexSource", **SOURCE_SPEC)
-    with registry.node.views.snapshot() as txn:
-        command = record_withdrawal(txn, str(image))
-    registry.node.apply(command)
-
-    await registry.create()
-    await registry.restore()
-    with closing(StateReader(registry.root / "new/state")) as reader, reader.snapshot() as txn:
-        assert recorded_statements(ManifestReader(txn, APP), image, "a", SIGNERS) == [WITHDRAWAL]
 
 
 async def test_restore_has_the_projects_and_names_their_lost_secrets(registry: Registry) -> None:

@@ -229,7 +229,7 @@ async def test_blocked_digest_covers_its_children_and_the_indexes_that_contain_i
 @pytest.mark.parametrize(
     ("expression", "reason"),
     [
-        ("image.repository == 'prod/app' && image.age_seconds < 600 && size(signatures) == 0", ""),
+        ("image.repository == 'prod/app' && size(signatures) == 0", ""),
         (f"scan.findings.exists(f, f.id == '{CVE}' && f.score > 7 && f.epss == 0.0 && 'PYSEC-1' in f.aliases)", ""),
         ("!scan.packages.exists(p, p.name == 'flask')", "expression is false"),
         ("image.annotations['team'] != 'evil'", "cannot be evaluated"),

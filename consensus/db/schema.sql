@@ -583,6 +583,18 @@ CREATE TABLE job_results (
   PRIMARY KEY (content, kind, scanner)
 ) STRICT;
 
+-- The verified claims in the result of a signature job, by the manifest that they are about. `claim` is a hash, which
+-- is the same in every attachment that repeats the claim.
+CREATE TABLE signed_claims (
+  subject BLOB NOT NULL,
+  scanner TEXT NOT NULL,
+  claim BLOB NOT NULL,
+  content INTEGER NOT NULL,
+  PRIMARY KEY (subject, scanner, claim, content)
+) STRICT, WITHOUT ROWID;
+
+CREATE INDEX signed_claims_by_content ON signed_claims (content, scanner);
+
 CREATE TABLE layer_results (
   blob INTEGER PRIMARY KEY,
   body BLOB NOT NULL,
@@ -618,6 +630,7 @@ CREATE TABLE matching (
 INSERT INTO matching VALUES (1, 0, 0, '');
 
 CREATE TRIGGER content_removed AFTER DELETE ON contents BEGIN
+  DELETE FROM signed_claims WHERE content = old.id;
   DELETE FROM job_results WHERE content = old.id;
   DELETE FROM image_packages WHERE content = old.id;
 END;

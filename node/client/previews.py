@@ -47,15 +47,19 @@ def show_impact(impact: Impact | None) -> None:
         click.echo("no existing image would be blocked, removed or exposed")
 
 
-def confirm_impact(client: ApiClient, operation: Operation[Q, Any], request: Q, *, skip: bool) -> None:
-    """On a terminal, preview a request and ask if it may block or remove images. A script sends no preview.
+def confirm_impact(
+    client: ApiClient, operation: Operation[Q, Any], request: Q, *, skip: bool, always_show: bool = False
+) -> None:
+    """On a terminal, preview a request and ask if it may block or remove images, unless `skip` is set.
 
-    The request must have the field `dry_run`, and the response must have `impact`.
+    With `always_show`, the preview is printed on standard error even if nobody is asked. The request must have the
+    field `dry_run`, and the response must have `impact`.
 
     Raises:
         ClickException: the user declined, or the request is invalid.
     """
-    if skip or not is_interactive():
+    asks = not skip and is_interactive()
+    if not (asks or always_show):
         return
 
     try:
@@ -68,8 +72,8 @@ def confirm_impact(client: ApiClient, operation: Operation[Q, Any], request: Q, 
             return
         with contextlib.redirect_stdout(sys.stderr):
             show_impact(preview.impact)
-        for warning in getattr(preview, "warnings", ()):
+        for warning in getattr(preview, "warnings", ()) if asks else ():  # The change itself returns them too.
             warn(warning)
 
-    if not click.confirm("Make this change?", err=True):
+    if asks and not click.confirm("Make this change?", err=True):
         raise click.ClickException("nothing was changed")

@@ -49,7 +49,10 @@ from node.metadata.consistency import Consistency
 from node.metadata.outcomes import error_for_result, propose
 from node.registry.checks import ContentChecks
 from node.registry.conditions import UNCONDITIONAL, Condition
+from node.registry.images.manifests import inspect_manifest
+from node.registry.images.queries import ManifestRow
 from node.registry.intents.lookup import AskedMember, IntentLookup, holders_of
+from node.registry.overwrites import changes_media_type, drops_signatures, is_signature_tag
 from node.registry.policy import durability_policy
 from node.registry.purposes import CONTINUATION, Exemption
 from node.registry.rules import Addition
@@ -74,7 +77,8 @@ class ManifestPush:
     `media_type` is empty if the request has no Content-Type. `digest` is the digest that the client specified, or None
     for a push by tag. `condition` applies to the tags, and a condition that is not static allows only one tag. `client`
     is the key for per-client limits. `raise_on_disconnect` waits until the client disconnects and then raises.
-    `sparse` allows an index with missing child manifests, whatever the configuration.
+    `sparse` allows an index with missing child manifests, whatever the configuration. `require_delete`
+    is called if the push takes something away from an existing image, and raises if the client may not do that.
     """
 
     content: bytes
@@ -85,6 +89,7 @@ class ManifestPush:
     client: str = ""
     raise_on_disconnect: Callable[[], Coroutine[Any, Any, NoReturn]] | None = None
     sparse: bool = False
+    require_delete: Callable[[], None] | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -185,6 +190,9 @@ class ManifestPusher:
         else:
             digest, parsed = await asyncio.to_thread(_hash_and_parse, push)
 
+        if push.require_delete and await self._is_destructive(repository, push, digest, parsed.facts):
+            push.require_delete()
+
         is_plain = _is_small(parsed) and not (parsed.ambiguous or parsed.optional)
         pending = await self._intents.own_pending(repository, parsed.facts.blobs) if is_plain else {}
         lookup = await self._look_up_all(repository, push, parsed, pending)
@@ -194,6 +202,22 @@ class ManifestPusher:
         if pending or lookup.policy is None:  # The log lacked a blob, or the copies of a new rule need recorded blobs.
             lookup = await self._look_up_all(repository, push, parsed, {})
         return await self._commit(repository, push, digest, parsed, lookup)
+
+    async def _is_destructive(
+        self, repository: RepositoryName, push: ManifestPush, digest: Digest, facts: ManifestFacts
+    ) -> bool:
+        """Return whether a push changes the type of a manifest, or drops signatures from one of cosign's tags."""
+        if self._views.read_local(lambda txn: changes_media_type(txn, repository, digest, facts.media_type)):
+            return True
+        tags = list(filter(is_signature_tag, push.tags))
+        if not tags:
+            return False
+
+        row = ManifestRow(content=0, media_type=facts.media_type, subject=facts.subject, pushed_ms=0, body=push.content)
+        manifest = await asyncio.to_thread(inspect_manifest, digest, row)
+        return await self._checks.read_local(
+            lambda txn: any(drops_signatures(txn, repository, tag, manifest) for tag in tags)
+        )
 
     async def _look_up_all(
         self, repository: RepositoryName, push: ManifestPush, parsed: ParsedManifest, pending: Mapping[Digest, int]

@@ -82,5 +82,4 @@ async def test_a_wrong_registry_password_fails_the_scan(setup: Setup) -> None:
 def test_meridian_scan_shows_the_findings_of_trivy(setup: Setup, test_data: Path) -> None:
     setup.node.apply({"kind": "ExternalScanner", "name": "trivy", "spec": setup.spec})
     findings = json.loads(succeeds(setup.node.directory, "image", "scan", "team/app:1", "--wait", "--json"))["findings"]
-    by_trivy = (each for each in findings if "trivy" in each["scanners"])
-    assert_expected(((each["package"], each["version"], each["id"]) for each in by_trivy), test_data)
+    assert_expected(((each["package"], each["version"], each["id"]) for each in findings), test_data)

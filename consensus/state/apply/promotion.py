@@ -20,7 +20,7 @@ from consensus.state.commands.base import CommandResult, ResultReason
 from consensus.state.commands.images import PromoteImages, Promotion
 from consensus.state.read import reachability
 from consensus.state.read.events import EventType
-from consensus.state.read.rows import repository_id_of, select_in
+from consensus.state.read.rows import repository_id_of
 
 MAX_PROMOTED_ROWS = 20_000  # Manifests and their references in one promotion. More would delay all other writes.
 MAX_HASHED_PACKAGES = 50_000
@@ -39,7 +39,6 @@ _SCAN_TIMES = (
     "SELECT kind, scanner, time_ms FROM job_results WHERE content = ? AND kind IN ('scan', 'external')"
     " ORDER BY kind, scanner"
 )
-_CONTENTS = "SELECT id FROM contents WHERE digest IN"
 _PACKAGES = "SELECT package FROM image_packages WHERE content = ? ORDER BY package LIMIT ?"
 _MATCHES = "SELECT matches FROM packages WHERE id = ?"
 _MATCHED_INDEX = "SELECT mod_index FROM matching WHERE one = 1"
@@ -99,13 +98,9 @@ def digest_of_plans(plans: list[PromotionPlan]) -> Digest:
     return _digest_of(copied)
 
 
-def digest_of_scans(
-    connection: sqlite3.Connection, plans: list[PromotionPlan], uncopied_sboms: tuple[Digest, ...]
-) -> Digest:
-    """Return a digest that changes when an image or its SBOM gets a scan result, or a package an advisory."""
-    copied = {manifest.content for plan in plans for manifest in plan.manifests}
-    attached = [digest.packed for digest in uncopied_sboms]
-    contents = sorted(copied | {content for (content,) in select_in(connection, _CONTENTS, (), attached)})
+def digest_of_scans(connection: sqlite3.Connection, plans: list[PromotionPlan]) -> Digest:
+    """Return a digest that changes when a copied manifest gets a scan result, or one of its packages an advisory."""
+    contents = sorted({manifest.content for plan in plans for manifest in plan.manifests})
     results = [connection.execute(_SCAN_TIMES, (content,)).fetchall() for content in contents]
     return _digest_of([results, _version_of_matches(connection, contents)])
 
@@ -161,7 +156,7 @@ def promote_images(ctx: ApplyContext, command: PromoteImages) -> CommandResult:
         return ctx.rejected(error.reason, [error.digest], mod_index=ctx.index)
     if command.plan_digest and command.plan_digest != digest_of_plans(plans):
         return resources.conflict(ctx)
-    if command.scans_digest and command.scans_digest != digest_of_scans(ctx.connection, plans, command.uncopied_sboms):
+    if command.scans_digest and command.scans_digest != digest_of_scans(ctx.connection, plans):
         return resources.conflict(ctx)
 
     cursor = events.last_event(ctx).cursor

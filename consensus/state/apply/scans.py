@@ -63,6 +63,8 @@ def finish_job(ctx: ApplyContext, command: FinishJob) -> CommandResult:
         charged_bytes = len(command.body)
         if job.kind is JobKind.SCAN:
             charged_bytes += _set_packages(ctx, stored.id, set(command.packages))
+        if job.kind is JobKind.SIGNATURE:
+            charged_bytes += _set_claims(ctx, stored.id, command)
 
         row = (stored.id, job.kind.value, job.scanner, command.body, ctx.proposed_ms)
         ctx.write(_RECORD_RESULT, *row, find_repository(ctx, job.repository), charged_bytes)
@@ -105,6 +107,15 @@ def _set_packages(ctx: ApplyContext, content: int, urls: set[str]) -> int:
     rows = [(content, url) for url in added]
     ctx.write_many("INSERT INTO image_packages SELECT ?, id FROM packages WHERE url = ?", rows)
     return sum(max(REFERENCE_BYTES, len(url)) for url in urls)
+
+
+def _set_claims(ctx: ApplyContext, content: int, command: FinishJob) -> int:
+    """Replace the verified claims of an attachment, and return the bytes of metadata to charge for them."""
+    scanner = command.job.scanner
+    ctx.write("DELETE FROM signed_claims WHERE content = ? AND scanner = ?", content, scanner)
+    rows = [(subject.packed, scanner, claim, content) for subject, claim in command.claims]
+    ctx.write_many("INSERT OR IGNORE INTO signed_claims VALUES (?, ?, ?, ?)", rows)
+    return REFERENCE_BYTES * len(rows)
 
 
 def _record(ctx: ApplyContext, notices: Iterable[Notice]) -> None:

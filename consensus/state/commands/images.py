@@ -126,7 +126,7 @@ class PromoteImages(Command, frozen=True):
     `policy_version` is the version of the replication policy against which the proposer checked the copies.
     `withheld` has the attachments to leave out, each after the position of its image in `images`. If `plan_digest` is
     set, the command conflicts unless it copies exactly the manifests that the proposer checked (see `digest_of_plans`).
-    `scans_digest` does the same for their scan results and those of `uncopied_sboms` (see `digest_of_scans`).
+    `scans_digest` does the same for their scan results (see `digest_of_scans`).
     `unchanged` is the same as in `WriteResources`.
     """
 
@@ -140,7 +140,6 @@ class PromoteImages(Command, frozen=True):
     plan_digest: Digest | None = None
     unchanged: dict[Label, Index] = {}  # noqa: RUF012
     scans_digest: Digest | None = None
-    uncopied_sboms: tuple[Digest, ...] = ()
 
     def charged_repositories(self) -> set[RepositoryName]:
         """Return the targets."""

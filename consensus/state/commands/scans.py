@@ -22,6 +22,7 @@ from consensus.state.commands.base import (
 FEED_KIND = "AdvisoryFeed"  # An internal kind. Each resource points to one set of advisories.
 MAX_PACKAGES = 10_000  # Per image.
 MAX_BODY_BYTES = 900_000
+MAX_CLAIMS = 2000  # Per attachment. A claim counts once for each of its subjects.
 
 PackageUrl = Annotated[str, Meta(pattern=r"^pkg:[!-~]{1,500}\Z")]
 NoticeType = Literal[
@@ -94,7 +95,7 @@ class FinishJob(Command, frozen=True):
     """A command that removes a job from the queue, and stores `body` as its result unless that is None.
 
     A result belongs to the manifest's content, so all repositories share it. The `packages` of a scan replace those of
-    an earlier one.
+    an earlier one. The `claims` of a verification do the same. Each is the digest of a subject and a hash of the claim.
     """
 
     cost = COSTLY
@@ -105,6 +106,7 @@ class FinishJob(Command, frozen=True):
     body: bytes | None
     packages: Annotated[tuple[PackageUrl, ...], Meta(max_length=MAX_PACKAGES)] = ()
     notices: tuple[Notice, ...] = ()
+    claims: Annotated[tuple[tuple[Digest, bytes], ...], Meta(max_length=MAX_CLAIMS)] = ()
 
 
 class RecordLayer(Command, frozen=True):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import lru_cache, partial
 from typing import NoReturn
 
@@ -144,6 +144,7 @@ async def put_manifest(context: Context, request: Request, repository: Repositor
             condition=condition,
             client=sender,
             raise_on_disconnect=partial(_raise_on_disconnect, request),
+            require_delete=_delete_check(request, repository),
         )
         pushed = await context.registry.push_manifest(repository, push)
     finally:
@@ -159,6 +160,16 @@ async def put_manifest(context: Context, request: Request, repository: Repositor
     if pushed.subject:
         headers.append((b"oci-subject", str(pushed.subject).encode()))
     return Response(201, [*headers, *_tag_headers(query_tags)])
+
+
+def _delete_check(request: Request, repository: RepositoryName) -> Callable[[], None] | None:
+    """Return `ManifestPush.require_delete`, or None if the caller has that permission.
+
+    The scope of its token does not matter, because clients ask only for pull and push before a push.
+    """
+    if request.caller.allows_with_new_token(Action.DELETE, repository.value):
+        return None
+    return partial(request.caller.authorize, Action.DELETE, repository.value)
 
 
 def _source_time(context: Context, request: Request, repository: RepositoryName) -> SourceTime | None:

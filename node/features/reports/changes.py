@@ -10,7 +10,8 @@ import msgspec
 
 from consensus.errors import DECODE_ERRORS
 from node.features.security.inspection.model import Severity
-from node.features.security.scanning.report import BUILT_IN, ScanFinding, ScanReport
+from node.features.security.scanning.coverage import unlisted_packages_gap
+from node.features.security.scanning.report import ScanFinding, ScanReport
 from node.features.security.scanning.suppression.products import normalize_name, parse_package
 from node.registry.images.description import JsonValue
 from node.registry.images.manifests import ManifestInfo
@@ -188,6 +189,9 @@ def compare_packages(old: ImageScan, new: ImageScan) -> Differences[ValueChange]
     """Compare the versions of each package, which is named as `TYPE/NAME`."""
     if reasons := _why_not_scanned(old, new):
         return Differences("unknown", reasons)
+    scanner = old.report.external_scanner or new.report.external_scanner
+    if scanner:
+        return Differences("unknown", (unlisted_packages_gap(scanner).detail,))
 
     notes = []
     for side, scan in (("old", old), ("new", new)):
@@ -211,7 +215,7 @@ def compare_findings(old: ImageScan, new: ImageScan) -> Differences[FindingChang
     for key, finding in before.items():
         if key in after:
             continue
-        has_same_scanner = not {BUILT_IN, *new.report.external_scanners}.isdisjoint(finding.scanners)
+        has_same_scanner = old.report.external_scanner == new.report.external_scanner
         is_covered = not new.report.gaps or normalize_name(finding.package) in covered
         outcome: FindingOutcome = "fixed" if has_same_scanner and is_covered else "unconfirmed"
         changes.append(_finding_change("suppressed" if key in suppressed else outcome, finding))

@@ -4,7 +4,7 @@ from node.features.declaration import CliCommand, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
-    from node.features.reports import diff, image, packages, pulls, tags, verdicts
+    from node.features.reports import diff, image, packages, pulls, security_totals, tags, verdicts
     from node.features.reports.check import api, region
     from node.features.reports.pages import image_reports, images, operations, overview, repositories, security
 
@@ -13,6 +13,7 @@ def _server_parts() -> ServerParts:
             image.get_image_report,
             tags.list_tag_details,
             verdicts.list_verdicts,
+            security_totals.get_security_totals,
             pulls.count_pulls,
             packages.list_packages,
             diff.compare_images,
@@ -34,6 +35,11 @@ FEATURE = Feature(
             "image show",
             f"{__package__}.cli.show:show",
             "Show what an image is, where it is stored, and whether it is admitted.",
+        ),
+        CliCommand(
+            "image scan",
+            f"{__package__}.cli.scan:scan",
+            "Show the vulnerabilities and the verdict of an image, and request its scan if necessary.",
         ),
         CliCommand("image packages", f"{__package__}.cli.lists:list_packages", "List the packages of an image."),
         CliCommand(

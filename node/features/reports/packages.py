@@ -8,6 +8,7 @@ from typing import Annotated
 from urllib.parse import unquote
 
 from msgspec import Meta
+from msgspec.structs import replace
 
 from consensus.state.read.view import ReadTxn
 from consensus.system import clock
@@ -17,7 +18,7 @@ from node.features.reports.platforms import PlatformName, images_by_platform, re
 from node.features.reports.verdicts import ScanState, scan_state
 from node.features.security.inspection.model import Severity
 from node.features.security.scanning.api import ImageSelector
-from node.features.security.scanning.coverage import CoverageGap
+from node.features.security.scanning.coverage import CoverageGap, unlisted_packages_gap
 from node.features.security.scanning.report import ReportBuilder, ScanReport
 from node.features.security.scanning.settings import ScanSettings
 from node.features.security.scanning.suppression.products import normalize_name, parse_package
@@ -87,14 +88,16 @@ def _read_packages(query: ImagePackagesQuery, txn: ReadTxn) -> PackagePage:
     images = images_by_platform(reader, digest)
     selected = images[require_platform(images, query.platform)].digest if images and query.platform else digest
     builder = ReportBuilder(reader, selected, ScanSettings(txn), clock.cluster_ms())
+    builder.add_attached_sboms()
     report = builder.build()
+    listed = _without_qualifiers(set().union(*builder.packages_by_image.values()))
 
     text = _searchable(query.text)
-    urls = sorted(url for url in _without_qualifiers(builder.packages) if text in _searchable(unquote(url)))
+    urls = sorted(url for url in listed if text in _searchable(unquote(url)))
     start = int(query.after or 0)
     stop = start + query.limit
 
-    scanned = _without_qualifiers(builder.scanned_packages)
+    scanned = _without_qualifiers(builder.packages)
     by_platform = {name: _without_qualifiers(builder.packages_by_image[image.digest]) for name, image in images.items()}
     findings = _count_findings(report)
     items = []
@@ -111,6 +114,8 @@ def _read_packages(query: ImagePackagesQuery, txn: ReadTxn) -> PackagePage:
         )
         items.append(item)
 
+    if report.external_scanner:
+        report = replace(report, gaps=(*report.gaps, unlisted_packages_gap(report.external_scanner)))
     return PackagePage(
         digest=str(digest),
         platforms=tuple(images),
@@ -124,7 +129,7 @@ def _read_packages(query: ImagePackagesQuery, txn: ReadTxn) -> PackagePage:
 
 def _count_findings(report: ScanReport) -> defaultdict[tuple[str, str], Counter[Severity]]:
     counts = defaultdict[tuple[str, str], Counter[Severity]](Counter)
-    for finding in report.findings:
+    for finding in (*report.findings, *report.sbom_findings):
         counts[normalize_name(finding.package), finding.version][finding.severity] += 1
     return counts
 

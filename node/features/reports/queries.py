@@ -73,3 +73,21 @@ def push_region(txn: ReadTxn, repository: RepositoryName, digest: Digest) -> str
     query = "SELECT region FROM events WHERE cursor BETWEEN ? AND ? AND time_ms = ? AND digest = ? AND region <> ''"
     rows = txn.query(query, first, first + events.MAX_SCANNED, pushed_ms, digest.packed)
     return rows[0][0] if rows else None
+
+
+def top_level_images(txn: ReadTxn, repository: int, limit: int) -> list[tuple[str, Digest]]:
+    """Return up to `limit` images, newest first, each with one of its tags or "".
+
+    An untagged manifest is left out if it is an entry of an index, a referrer or an attachment.
+    """
+    query = """
+        SELECT (
+          SELECT min(name) FROM tags INDEXED BY tags_by_content
+          WHERE repository = ?1 AND content = m.content AND name NOT LIKE 'sha256-%'
+        ) AS tag, c.digest FROM manifests m CROSS JOIN contents c ON c.id = m.content
+        WHERE m.repository = ?1 AND (tag NOT NULL OR (
+          m.subject IS NULL
+          AND NOT EXISTS (SELECT 1 FROM manifest_children WHERE repository = ?1 AND child = c.digest)
+          AND NOT EXISTS (SELECT 1 FROM job_results WHERE content = m.content AND kind = 'signature')
+        )) ORDER BY m.content DESC LIMIT ?2"""
+    return [(tag or "", Digest.from_bytes(packed)) for tag, packed in txn.query(query, repository, limit)]

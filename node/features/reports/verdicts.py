@@ -137,6 +137,7 @@ def _summarize(reader: ManifestReader, digest: Digest, criteria: Criteria, verdi
     findings = {}
     with suppress(TooLarge):
         signature = _signature_state(reader, digest, criteria)
+    with suppress(TooLarge):
         report = ReportBuilder(reader, digest, criteria.settings, criteria.now_ms).build()
         scan = scan_state(report)
         findings = {severity: count for severity, count in report.counts.items() if count}
@@ -174,6 +175,6 @@ def _signature_state(reader: ManifestReader, digest: Digest, criteria: Criteria)
     if trusted_types:
         return "attested"
     for subject in reader.with_ancestors(digest):
-        if any(attachment.has_signatures for attachment in reader.attachments(subject)):
+        if any(attachment.has_signatures for attachment in reader.for_attachments.attachments(subject)):
             return "unverified"
     return "none"

@@ -9,13 +9,16 @@ The graph has three kinds of edge:
 - A `subject`, a cosign tag or a BuildKit annotation leads to an *attachment*. Any writer can add this edge, so it
   only shows where to look for evidence.
 
+A digest fixes everything below a manifest, but any writer can add parents and attachments. Those must never make a
+decision fail. Parents therefore count toward no limit, and attachments are read through `for_attachments`.
+
 Reading the graph can take many milliseconds, so it must not happen on an event loop.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from functools import cache
+from functools import cache, cached_property
 
 from consensus.model.names import Digest, RepositoryName
 from consensus.state.read.view import ReadTxn
@@ -49,10 +52,18 @@ class ManifestReader:
         self.with_descendants = cache(self._with_descendants)
         self.with_referenced = cache(self._with_referenced)
         self.with_relatives = cache(self._with_relatives)
-        self._parents = cache(self._read_parents)
         self._children = cache(self._read_children)
-        self._indexes = cache(self._read_indexes)
         self._attachments = cache(self._read_attachments)
+
+    @cached_property
+    def for_attachments(self) -> ManifestReader:
+        """A reader of the same repository with limits of its own, whose TooLarge a decision can ignore."""
+        return ManifestReader(self.txn, self.repository)
+
+    @property
+    def is_limited(self) -> bool:
+        """Whether `limit_to` was called."""
+        return self._scope is not None
 
     def limit_to(self, digest: Digest) -> None:
         """From now on, `with_ancestors` ignores the indexes that a promotion of this manifest would not copy."""
@@ -122,13 +133,8 @@ class ManifestReader:
 
     def _with_ancestors(self, digest: Digest) -> list[Digest]:
         """Return a manifest and the indexes that contain it."""
-
-        def parents(child: Digest) -> list[Digest]:
-            indexes = self._indexes(child)
-            self._count_steps(len(indexes))
-            return [index for index in indexes if self._scope is None or index in self._scope]
-
-        return self._walk([digest], parents)
+        indexes = queries.ancestors(self.txn, self._id, [digest], only_indexes=True)
+        return [digest, *(index for index in indexes if self._scope is None or index in self._scope)]
 
     def _with_referenced(self, digest: Digest) -> list[ManifestInfo]:
         """Return a manifest and then all manifests in the repository that it keeps from deletion."""
@@ -136,18 +142,13 @@ class ManifestReader:
 
     def _with_relatives(self, digest: Digest) -> list[Digest]:
         """Return a manifest, everything that it references, and the manifests that reference any of those."""
-        return self._walk((part.digest for part in self.with_referenced(digest)), self._parents)
+        parts = [part.digest for part in self.with_referenced(digest)]
+        return parts + queries.ancestors(self.txn, self._id, parts, only_indexes=False)
 
     def _read_children(self, digest: Digest) -> list[Digest]:
         if self.get(digest) is None:
             return []
         return queries.children(self.txn, self._id, digest)
-
-    def _read_parents(self, digest: Digest) -> list[Digest]:
-        return queries.parents(self.txn, self._id, digest, MAX_RELATIVES + 1)
-
-    def _read_indexes(self, entry: Digest) -> list[Digest]:
-        return queries.parent_indexes(self.txn, self._id, entry, MAX_RELATIVES + 1)
 
     def _read_attachments(self, digest: Digest) -> list[ManifestInfo]:
         edges = queries.attachments(self.txn, self._id, digest, MAX_RELATIVES + 1)

@@ -111,7 +111,7 @@ class ManifestInfo(NamedTuple):
 
     @property
     def sbom_layers(self) -> list[LayerDescriptor]:
-        """The SBOMs that a user has attached, plain or as attestations. They only add findings, so none is verified."""
+        """The SBOMs that a user has attached, plain or as attestations. No policy counts them, so none is verified."""
         if self.kind != "attachment" or self.is_own_sbom:
             return []
 

@@ -6,12 +6,14 @@ entry of an index, or any digest in the text of an opaque manifest. Only entries
 
 from __future__ import annotations
 
+import sqlite3
 from typing import NamedTuple
 
 from consensus.db.damage import verified_manifest
 from consensus.model.manifest import DOCKER_LIST, OCI_INDEX
 from consensus.model.names import Digest, Tag
 from consensus.state.read import reachability
+from consensus.state.read.rows import select_in
 from consensus.state.read.view import ReadTxn
 
 
@@ -83,6 +85,32 @@ def parent_indexes(txn: ReadTxn, repository: int | None, entry: Digest, limit: i
         " WHERE k.repository = ? AND k.child = ? AND m.media_type IN (?, ?) LIMIT ?"
     )
     return _digests(txn, query, repository, entry.packed, OCI_INDEX, DOCKER_LIST, limit)
+
+
+def ancestors(txn: ReadTxn, repository: int | None, digests: list[Digest], *, only_indexes: bool) -> list[Digest]:
+    """Return the parents of some manifests at any depth. With `only_indexes`, opaque manifests are not followed.
+
+    This reads no manifest's bytes. The project's limit on metadata bounds the number of edges.
+    """
+    query = (
+        "SELECT DISTINCT c.digest FROM manifest_children k INDEXED BY manifest_children_by_child"
+        " CROSS JOIN manifests m USING (content, repository) CROSS JOIN contents c ON c.id = k.content"
+        " WHERE k.repository = ? AND (NOT ? OR m.media_type IN (?, ?)) AND k.child IN"
+    )
+    values = (repository, only_indexes, OCI_INDEX, DOCKER_LIST)
+
+    def walk(connection: sqlite3.Connection) -> list[bytes]:
+        level = [digest.packed for digest in digests]
+        seen = set(level)
+        found = []
+        while level:
+            parents = {packed for (packed,) in select_in(connection, query, values, level)}
+            level = sorted(parents - seen)
+            seen.update(level)
+            found += level
+        return found
+
+    return [Digest.from_bytes(packed) for packed in txn.inspect(walk)]
 
 
 def child_edges(txn: ReadTxn, repository: int | None) -> list[ChildEdge]:

@@ -17,7 +17,6 @@ from tests.support.nodes import running_node
 from tests.support.security.advisories import osv_record
 from tests.support.security.images import Pushable, python_image
 from tests.support.security.remote import apply_resource, enforce, final_refusal, import_advisories, push, refusal
-from tests.support.waiting import eventually
 
 FORMATS = {
     "bundle": ("--signing-config=config.json", "--trusted-root=root.json"),
@@ -156,7 +155,7 @@ def test_provenance_admits_and_shows_source_and_builder(registry: SigningRegistr
 
 
 @pytest.mark.slow
-def test_attached_sbom_adds_findings(registry: SigningRegistry) -> None:
+def test_attached_sbom_is_reported_but_does_not_block(registry: SigningRegistry) -> None:
     node, component = registry.node, {"type": "library", "name": "lodash", "purl": "pkg:npm/lodash@4.17.15"}
     import_advisories(node, osv_record("CVE-2020-8203", "npm", "lodash", fixed="4.17.19", severity="critical"))
     enforce(node, "safe", vulnerabilities={"not_covered": "allow"})
@@ -167,7 +166,7 @@ def test_attached_sbom_adds_findings(registry: SigningRegistry) -> None:
     kind = "application/vnd.cyclonedx+json"
     attach = ("oras", "attach", "--plain-http", f"--artifact-type={kind}", registry.name("safe/app"))
     registry.run("signer", *attach, f"sbom.json:{kind}")
-    assert "CVE-2020-8203 in lodash 4.17.15" in eventually(lambda: registry.refusal("safe/app"))
     scanned = meridian("image", "scan", "safe/app:v1", "--wait", "--json", "--fail-on=high", cwd=node.directory)
-    findings = [(each["id"], each["scanners"]) for each in json.loads(scanned.stdout)["findings"]]
-    assert (scanned.returncode, findings) == (1, [("CVE-2020-8203", ["sbom"])])
+    findings = [finding["id"] for finding in json.loads(scanned.stdout)["sbom_findings"]]
+    assert (scanned.returncode, findings) == (0, ["CVE-2020-8203"])
+    assert registry.refusal("safe/app") == ""

@@ -320,6 +320,9 @@ def _write_scans(log: LogWriter) -> None:
     log.propose(RecordLayer(layer.digest, b"layer"))
     notice = Notice("scan.cataloged", "2 packages", CI, manifest.digest, "ExternalScanner/trivy")
     log.propose(FinishJob(scan, b"result", ("pkg:pypi/b@1", "pkg:pypi/a@1"), (notice,)))
+    verification = Job(JobKind.SIGNATURE, CI, manifest.digest)
+    log.propose(AssignJobs(((verification, "us-1"),), JobPriority.PUSH))
+    log.propose(FinishJob(verification, b"verified", claims=((layer.digest, b"claim"),)))
     log.propose(RecordMatches((("pkg:pypi/a@1", b"matches"),), 0, is_last=True, feeds_digest="sha256:feeds"))
     log.propose(RecordNotices((Notice("activity.unusual", "a reason"),)))
 
@@ -436,7 +439,7 @@ def _write_rules(log: LogWriter) -> None:
     outdated = PromoteImages((Promotion(APP, small, PROD, (LATEST,)),), version, plan_digest=large)
     log.propose(outdated, ResultStatus.CONFLICT)
     log.propose(replace(outdated, plan_digest=None, unchanged={"Quota": 0}), ResultStatus.CONFLICT)
-    log.propose(replace(outdated, plan_digest=None, scans_digest=large, uncopied_sboms=(large,)), ResultStatus.CONFLICT)
+    log.propose(replace(outdated, plan_digest=None, scans_digest=large), ResultStatus.CONFLICT)
     too_large = PromoteImages((Promotion(APP, large, PROD, (LATEST,)),), version, sparse=True)
     log.refuse(too_large, "bytes")
     log.repeat_last_entry()

@@ -81,7 +81,8 @@ def apply(
 
     --dry-run shows a diff, each spec with its defaults, and the images that the change would block, remove, copy or
     expose. It also lists every tag that an AdmissionPolicy in the input would block if it were enforced. On a
-    terminal, the command asks before a change that blocks or removes images. Scripts are not asked.
+    terminal, the command asks before a change that blocks or removes images. Scripts are not asked, but they get the
+    same list on standard error if the input has an AdmissionPolicy.
 
     \b
     Example document:
@@ -116,8 +117,10 @@ def _apply(client: ApiClient, request: ApplyRequest, documents: Sequence[SourceD
     if not documents:
         return ApplyResult(dry_run=request.dry_run, changes=(), warnings=(), notes=())
     client.timeout = SLOW_TIMEOUT_SECONDS
+    has_policy = any(resource.kind == "AdmissionPolicy" for resource in request.resources)
     try:
-        confirm_impact(client, api.apply_resources, request, skip=yes or request.dry_run)
+        if not request.dry_run:
+            confirm_impact(client, api.apply_resources, request, skip=yes, always_show=has_policy)
         return client.call(api.apply_resources, request)
     except ApiError as error:
         lines = []

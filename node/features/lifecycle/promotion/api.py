@@ -26,6 +26,7 @@ from node.http.errors import ClientLimitExceeded, Overloaded
 from node.management.operation import operation
 from node.management.services import Services
 from node.registry.checks import ContentDestination, record_read, require_access
+from node.registry.overwrites import is_signature_tag
 from node.registry.purposes import Purpose
 from node.registry.rules import Addition
 from node.schemas.api import ApiRequest
@@ -88,6 +89,10 @@ async def promote_images(services: Services, request: PromotionRequest) -> Promo
 
     for _ in range(MAX_ATTEMPTS):
         images = await services.read(partial(_resolve, pairs))
+        for image in images:
+            if any(map(is_signature_tag, image.tags)):  # The promotion could replace the signatures of another image.
+                require_access(requester, image.target.value, Action.DELETE)
+
         make_preview = partial(preview_promotion, images, sparse=services.config.registry.sparse_indexes)
         preview = await services.this_member.read_local(make_preview)
         withheld = await _blocked_attachments(services, preview)

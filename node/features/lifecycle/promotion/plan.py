@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
 
@@ -30,7 +29,6 @@ from node.features.lifecycle.promotion import queries
 from node.features.security.admission.kinds import AdmissionPolicy, admission_policies
 from node.features.security.admission.verdict import needs_scan
 from node.features.security.scanning.settings import PROJECT_SETTINGS_KINDS, SETTINGS_KINDS
-from node.registry.images.graph import ManifestReader
 from node.registry.rules import Addition
 from node.schemas.base import Schema
 
@@ -119,7 +117,8 @@ def preview_promotion(
     plan_digest = digest_of_plans(plans) if policies else None
     command = replace(command, plan_digest=plan_digest, unchanged=unchanged)
     if any(policy.mode == "enforce" and needs_scan(policy) for policy in policies):
-        command = _with_scans_digest(txn, command, plans)
+        scans_digest = txn.inspect(partial(digest_of_scans, plans=plans))
+        command = replace(command, scans_digest=scans_digest)
     return PromotionPreview(command, described, additions, current.policy, attachments)
 
 
@@ -149,23 +148,6 @@ def _addition(
     manifests = queries.manifest_sizes(txn, content_ids)
     blobs = queries.blob_sizes(txn, blob_ids)
     return Addition(target, new_tags, manifests, blobs, copies=copies)
-
-
-def _with_scans_digest(txn: ReadTxn, command: PromoteImages, plans: list[PromotionPlan]) -> PromoteImages:
-    """Make a command conflict with new scan results, also for SBOMs that stay behind, such as a parent index's."""
-    sboms: set[Digest] = set()
-    for image in command.images:
-        reader = ManifestReader(txn, image.source)
-        with suppress(TooLarge):  # The verdict exceeds the same limit, which is a violation.
-            for leaf in reader.leaves(image.digest):
-                sboms.update(sbom.digest for sbom in reader.attached_sboms(leaf.digest))
-
-    copied = {manifest.digest for plan in plans for manifest in plan.manifests}
-    uncopied = tuple(sorted(sboms - copied, key=str))
-    if len(uncopied) + len(command.withheld) > MAX_WITHHELD:
-        raise TooLarge(f"a promotion cannot leave out more than {MAX_WITHHELD} attachments. Promote fewer images.")
-    scans_digest = txn.inspect(partial(digest_of_scans, plans=plans, uncopied_sboms=uncopied))
-    return replace(command, scans_digest=scans_digest, uncopied_sboms=uncopied)
 
 
 def _policies_of(txn: ReadTxn, image: Promotion) -> list[AdmissionPolicy]:

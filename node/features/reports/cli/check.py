@@ -2,20 +2,25 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator
+from contextlib import suppress
 
 import click
 import msgspec
 
+from consensus.system import clock
 from node.auth.kinds import AUTHENTICATED
-from node.client.api import NOT_READY, SLOW_TIMEOUT_SECONDS, ApiClient
+from node.client.api import NOT_READY, SLOW_TIMEOUT_SECONDS, ApiClient, ApiUnavailable, RequestFailed
 from node.client.connection import pass_client
-from node.client.options import parse_principal
-from node.client.output import json_option, printable, row_of, show_fields, show_json, show_table
+from node.client.options import Duration, parse_principal
+from node.client.output import json_option, printable, row_of, show_fields, show_json, show_table, spinner
 from node.client.references import parse_image, region_of
 from node.features.reports.check.api import PullCheckQuery, check_pull
 from node.features.reports.check.results import PullCheck
-from node.features.security.admission.api import AdmissionStatus
+from node.features.reports.cli.scan import POLL_SECONDS, request_scan
+from node.features.security.admission.api import AdmissionStatus, get_admission
+from node.features.security.scanning.api import ImageSelector, get_scan
 from node.units import format_size
 
 _EXIT_CODES = {"allowed": 0, "refused": 1, "unknown": NOT_READY}
@@ -32,22 +37,34 @@ _EXIT_CODES = {"allowed": 0, "refused": 1, "unknown": NOT_READY}
 )
 @click.option("--platform", default="", metavar="OS/ARCH", help="Check only this platform of an index.")
 @click.option("--address", default="", metavar="IP", help="The client's address, for a robot with allowed_networks.")
+@click.option("--wait", is_flag=True, help="Request the scan that a policy needs, and wait for the final verdict.")
+@click.option("--timeout", type=Duration(), default="15m", help="The limit on --wait (15m).")
 @pass_client
 @json_option
-def check(
-    client: ApiClient, *, image: str, subject: str, region: str, platform: str, address: str, as_json: bool
+def check(  # noqa: PLR0913
+    client: ApiClient,
+    *,
+    image: str,
+    subject: str,
+    region: str,
+    platform: str,
+    address: str,
+    wait: bool,
+    timeout: float,
+    as_json: bool,
 ) -> None:
     """Explain whether an account can pull an image in a region, and what would slow the pull.
 
-    REF is REPOSITORY:TAG or REPOSITORY@DIGEST. The check fetches nothing and changes nothing. --as needs the permission
-    grant on the repository, or inspect, unless you manage that robot.
+    REF is REPOSITORY:TAG or REPOSITORY@DIGEST. The check fetches nothing. --as needs the permission grant on the
+    repository, or inspect, unless you manage that robot.
 
-    Use it as a gate in CI. It exits with code 1 if the pull would be refused, and with code 3 if that cannot be known,
-    for example because a scan is pending. Without --as, a blocked image fails even if you may pull unverified images.
+    With --wait, it is a gate for CI. It exits with code 1 if the pull would be refused, and with code 3 if that cannot
+    be known, for example because a scan is pending. Without --as, a blocked image fails even if you may pull unverified
+    images.
 
     \b
     Examples:
-      meridian image check team/app:1.0
+      meridian image check team/app:1.0 --wait
       meridian image check team/app:1.0 --as robot:team/ci --region ap
     """
     repository, reference = parse_image(client, image)
@@ -58,6 +75,10 @@ def check(
     query = PullCheckQuery(str(repository), str(reference), subject, region, platform, address)
     client.timeout = SLOW_TIMEOUT_SECONDS
     result = client.call(check_pull, query)
+    if wait and result.admission:
+        with spinner("Waiting for the verdict"):
+            result = _wait_for_verdict(client, query, result, clock.monotonic() + timeout)
+
     if as_json:
         fields = msgspec.to_builtins(result)
         admission_fields = fields.pop("admission") or {}
@@ -65,10 +86,32 @@ def check(
     else:
         _show(result)
 
+    if wait and result.admission and not result.admission.is_final:
+        click.echo(f"meridian: {image} has no final verdict after {timeout:g} s. Raise --timeout, or retry.", err=True)
+        click.get_current_context().exit(NOT_READY)
+
     is_blocked = result.admission is not None and not result.admission.admitted
     if result.allowed and is_blocked and not subject:
         raise click.ClickException("the image is blocked for everyone who lacks the permission pull-unverified")
     click.get_current_context().exit(_EXIT_CODES[result.result])
+
+
+def _wait_for_verdict(client: ApiClient, query: PullCheckQuery, first: PullCheck, deadline: float) -> PullCheck:
+    """Return a check that began after the verdict became final, or the one at the monotonic time `deadline`."""
+    assert first.admission
+    image = ImageSelector(first.admission.repository, first.digest)  # The tag may move in the meantime.
+    status = first.admission
+    is_requested = False
+    while not status.is_final and clock.monotonic() < deadline:
+        with suppress(ApiUnavailable, RequestFailed):
+            if not is_requested and any(gap.reason == "not_scanned" for gap in status.gaps):
+                request_scan(client, client.call(get_scan, image), rescan=False)
+                is_requested = True
+            status = client.call(get_admission, image)
+        if not status.is_final:
+            time.sleep(POLL_SECONDS)
+
+    return client.call(check_pull, msgspec.structs.replace(query, reference=first.digest))
 
 
 def _show(result: PullCheck) -> None:
@@ -98,7 +141,7 @@ def _admission_fields(status: AdmissionStatus) -> Iterator[tuple[str, str]]:
     if status.admitted:
         yield "admission", "admitted with warnings" if status.violations else "admitted"
     else:
-        yield "admission", "blocked"
+        yield "admission", "blocked" if status.is_final else "blocked until a scan or a verification has finished"
 
     for violation in status.violations:
         yield "violation", f"{violation.policy} ({violation.mode}): {violation.reason}"

@@ -1,17 +1,46 @@
-"""The security report of one image, with its scan and its admission verdict."""
+"""The Security page, and the report of one image with its scan and its admission verdict."""
 
 from starlette.responses import Response
 
 from node.console.client import Refusal
+from node.console.navigation import Tab
 from node.console.routing import PageGroup
 from node.console.view import View
 from node.features.identity.access.pages import has_permission
+from node.features.reports.security_totals import get_security_totals
+from node.features.reports.upgrades import group_by_upgrade
 from node.features.security.admission import api as admission
+from node.features.security.inspection.model import SEVERITIES
 from node.features.security.scanning import api as scanning
+from node.features.security.scanning.search import api as search
+from node.schemas.api import ApiRequest
 
 PAGE_SIZE = 200
 
-PAGES = PageGroup(__file__)
+PAGES = PageGroup(__file__, Tab("Vulnerabilities", "/security", position=10))
+
+
+@PAGES.get("/security")
+async def search_vulnerabilities(view: View) -> Response:
+    """List the images that match a search, or else show the totals and the images that are blocked or critical."""
+    vulnerability = view["vulnerability"].strip()
+    package = view["package"].strip()
+    severity = next((level for level in SEVERITIES if level == view["severity"]), None)
+    is_search = bool(vulnerability or package or severity)
+    query = search.ContentQuery(vulnerability, package, severity or ("" if is_search else "critical"), view["after"])
+
+    # A search reads every image, so the section's first page shows its form at once and gets the list as a live update.
+    is_deferred = not (is_search or view["after"] or view.is_live)
+    images = await view.api.call(search.search_contents, query) if view.can("pull") and not is_deferred else None
+    totals = await view.api.call(get_security_totals, ApiRequest()) if images and not is_search else None
+    return view.render(
+        "vulnerabilities",
+        images=images,
+        totals=totals,
+        is_search=is_search,
+        is_deferred=is_deferred,
+        severities=SEVERITIES,
+    )
 
 
 @PAGES.get("/security/images/{name:path}")
@@ -29,7 +58,10 @@ async def show_report(view: View) -> Response:
 
     may_push = await has_permission(view, "push", image.repository)
     rows = slice(start, start + PAGE_SIZE)
-    return view.render("scan", image=image, report=report, verdict=verdict, may_push=may_push, rows=rows)
+    upgrades = group_by_upgrade(report.findings)
+    return view.render(
+        "scan", image=image, report=report, verdict=verdict, may_push=may_push, rows=rows, upgrades=upgrades
+    )
 
 
 @PAGES.post("/scan")

@@ -68,6 +68,7 @@ class AdmissionStatus(Schema, frozen=True):
         rejected: The reasons why others were not accepted.
         gaps: What the scan does not cover, if a policy uses it. A gap refuses the image only through a violation.
         admitted_until: The time from which the image is refused, if only a grace period admits it.
+        is_final: False while a scan or a verification that has not finished may still change `admitted`.
     """
 
     repository: str
@@ -79,6 +80,7 @@ class AdmissionStatus(Schema, frozen=True):
     rejected: tuple[str, ...]
     gaps: tuple[CoverageGap, ...] = ()
     admitted_until: str | None = None
+    is_final: bool = True
 
 
 class AdmissionPreviewQuery(ProjectRequest, frozen=True):
@@ -135,9 +137,12 @@ async def get_admission(services: Services, query: ImageSelector) -> AdmissionSt
         verdict = decide(Criteria(policies, settings, now_ms), repository, digest, txn)
 
         gaps: tuple[CoverageGap, ...] = ()
+        awaits_scan = False
         if any(map(needs_scan, policies.values())):
             with suppress(TooLarge):  # The verdict reports that.
-                gaps = ReportBuilder(ManifestReader(txn, repository), digest, settings, now_ms).gaps()
+                report = ReportBuilder(ManifestReader(txn, repository), digest, settings, now_ms).build()
+                gaps = report.gaps
+                awaits_scan = report.status == "pending"
 
         trusted: list[Claim] = []
         rejected: list[str] = []
@@ -156,6 +161,7 @@ async def get_admission(services: Services, query: ImageSelector) -> AdmissionSt
             rejected=tuple(dict.fromkeys(rejected))[:MAX_LISTED],
             gaps=gaps,
             admitted_until=verdict.admitted_until,
+            is_final=not (verdict.is_pending if verdict.enforced else awaits_scan),
         )
 
     return await read_in_background(services, read)

@@ -107,7 +107,7 @@ def _inputs(criteria: Criteria, repository: str) -> tuple[object, ...]:
     """Return the resources on which the verdicts in a repository depend."""
     settings = criteria.settings
     exceptions = settings.exceptions_of(repository)
-    return criteria.policies, settings.policy, exceptions, settings.vex.of(repository), settings.scanners(repository)
+    return criteria.policies, settings.policy, exceptions, settings.vex.of(repository), settings.scanner_of(repository)
 
 
 def _enforces_scans(criteria: Criteria) -> bool:
@@ -167,9 +167,10 @@ def _compare_scanners(comparison: Comparison) -> None:
     before = ScanSettings(comparison.before)
     after = ScanSettings(comparison.after)
     for repository in comparison.repositories():
-        known_urls = {scanner.url for scanner in before.scanners(repository.name).values()}
-        names = [name for name, scanner in after.scanners(repository.name).items() if scanner.url not in known_urls]
-        comparison.add_repository(_EXPOSED, repository, [f"ExternalScanner {name} selects it" for name in names])
+        old = before.scanner_of(repository.name)
+        new = after.scanner_of(repository.name)
+        if new and (old is None or old.spec.url != new.spec.url):
+            comparison.add_repository(_EXPOSED, repository, [f"ExternalScanner {new.name} selects it"])
 
 
 CHECK = ImpactCheck("admission", (SETTINGS_KIND, *SETTINGS_KINDS, SOURCE.name), _compare)

@@ -42,7 +42,7 @@ class VulnerabilityRule(ResourceSpec, frozen=True):
         _Choice,
         Meta(description="What to do with a finding that has no severity."),
         Meta(title="Findings without a severity"),
-    ] = "deny"
+    ] = "allow"
     unscanned: Annotated[
         _Choice,
         Meta(description="What to do with an image until it has been scanned."),

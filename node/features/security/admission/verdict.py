@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from datetime import datetime
 from functools import cache, cached_property, partial
@@ -21,7 +21,7 @@ from node.features.security.admission.expression import SIGNATURE_FIELDS, Expres
 from node.features.security.admission.kinds import AdmissionPolicy, ProvenanceRule, VulnerabilityRule
 from node.features.security.inspection.model import Claim
 from node.features.security.scanning.kinds import Signers
-from node.features.security.scanning.report import ATTACHED_SBOM, ReportBuilder, ScanFinding, ScanReport
+from node.features.security.scanning.report import ReportBuilder, ScanFinding, ScanReport
 from node.features.security.scanning.results import ContentStatus, check_content, verification_job
 from node.features.security.scanning.settings import ScanSettings
 from node.features.security.scanning.signatures import ImageClaims, SignerSet, read_claims
@@ -394,14 +394,7 @@ class _Facts:
         if report.status != "completed":
             return f"its scan failed: {report.reason}"
 
-        variables["scan"] = self._scan_variable(self._builder.packages, report.findings)
-        reason = _why_false(policy.expression, variables)
-        if reason or self._builder.packages == self._builder.scanned_packages:
-            return reason
-
-        # Any writer can attach an SBOM, so the expression must also be true without it.
-        findings = [finding for finding in report.findings if finding.scanners != (ATTACHED_SBOM,)]
-        variables["scan"] = self._scan_variable(self._builder.scanned_packages, findings)
+        variables["scan"] = self._scan_variable()
         return _why_false(policy.expression, variables)
 
     def _image_variable(self, manifest: ManifestInfo) -> dict[str, object]:
@@ -419,14 +412,18 @@ class _Facts:
             claims += self._claims.by(signers)
         return [_claim_variable(claim) for claim in dict.fromkeys(claims)]
 
-    def _scan_variable(self, package_urls: set[str], findings: Iterable[ScanFinding]) -> dict[str, object]:
-        packages = {parse_package(url) for url in package_urls}
-        return {
-            "os": self._report.os,
-            "packages": [package._asdict() for package in sorted(packages)],
-            "findings": [_finding_variable(finding) for finding in findings],
-            "not_covered": list(self._report.not_covered),
+    def _scan_variable(self) -> dict[str, object]:
+        """An external scanner lists no packages. An expression that needs them must fail, and not see an empty list."""
+        report = self._report
+        scan: dict[str, object] = {
+            "findings": [_finding_variable(finding) for finding in report.findings],
+            "not_covered": list(report.not_covered),
         }
+        if not report.external_scanner:
+            packages = {parse_package(url) for url in self._builder.packages}
+            scan["packages"] = [package._asdict() for package in sorted(packages)]
+            scan["os"] = report.os
+        return scan
 
 
 def _claim_variable(claim: Claim) -> dict[str, str]:
@@ -439,7 +436,6 @@ def _finding_variable(finding: ScanFinding) -> dict[str, object]:
         "score": finding.score or 0.0,
         "epss": finding.epss or 0.0,
         "aliases": list(finding.aliases),
-        "scanners": list(finding.scanners),
         "earlier_ratings": list(map(msgspec.structs.asdict, finding.earlier_ratings)),
     }
 

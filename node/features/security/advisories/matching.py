@@ -26,6 +26,7 @@ from node.features.security.advisories.queries import StoredPackage
 from node.features.security.inspection import model
 from node.features.security.inspection.model import Advisory, PackageMatches, Severity, rating_times
 from node.features.security.inspection.sandbox import InspectionFailed, ProcessLimits
+from node.features.security.scanning.report import MAX_NAMED_ADVISORIES, worst_first
 from node.management.controllers import Controller, ControllerContext
 from node.metadata.watch import Subscription, writes_while
 from node.registry.purposes import Purpose
@@ -173,7 +174,7 @@ class _Matcher:
                 last_url = url
                 new = [advisory for advisory in matches.advisories if advisory.found_ms > self._announced_ms]
                 if new:
-                    added[url] = notices.worst_first(new)[: notices.MAX_IDS + 1]  # One more shows that there are more.
+                    added[url] = worst_first(new)[: MAX_NAMED_ADVISORIES + 1]  # One more shows that there are more.
                     newest_ms = max(newest_ms, *(advisory.found_ms for advisory in new))
             await self._match_new(self._digest)  # New images must not wait for the whole pass.
 
@@ -269,7 +270,7 @@ def _cluster_version(txn: ReadTxn) -> int:
 def _within_size_limit(matches: PackageMatches) -> PackageMatches:
     """Drop the least severe quarter of the advisories until the rest fits in a command."""
     while len(msgspec.msgpack.encode(matches)) > MAX_BODY_BYTES:
-        kept = notices.worst_first(matches.advisories)[: len(matches.advisories) * 3 // 4]
+        kept = worst_first(matches.advisories)[: len(matches.advisories) * 3 // 4]
         kept.sort(key=lambda advisory: advisory.id)
         matches = PackageMatches(tuple(kept), not_covered="it has too many advisories")
     return matches

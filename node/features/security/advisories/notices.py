@@ -1,7 +1,7 @@
 """The events that report findings: those of a new scan, and those that an update of the advisories has added."""
 
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from functools import partial
 
 from consensus.model.names import Digest, RepositoryName
@@ -9,30 +9,25 @@ from consensus.state.commands.scans import Notice, RecordNotices
 from consensus.state.read.scans import has_results
 from consensus.state.read.view import ReadTxn
 from node.features.security.advisories import queries
-from node.features.security.inspection.model import SEVERITIES, Advisory
+from node.features.security.inspection.model import Advisory
 from node.features.security.scanning.coverage import CoverageGap, feed_gaps, package_gap
-from node.features.security.scanning.report import overruled_packages
+from node.features.security.scanning.report import describe_advisories, overruled_packages
+from node.features.security.scanning.settings import ScanSettings
 from node.management.controllers import Controller, ControllerContext
 from node.metadata.watch import ANY_WRITE, writes_while
 from node.registry.images.graph import ManifestReader
 
 MAX_IMAGES = 10_000  # Per update.
-MAX_IDS = 3  # Per event.
-
-
-def worst_first(advisories: Iterable[Advisory]) -> list[Advisory]:
-    """Sort advisories by severity, and then by evidence of exploitation."""
-
-    def rank(advisory: Advisory) -> tuple[object, ...]:
-        return -SEVERITIES.index(advisory.severity), not advisory.known_exploited, -(advisory.epss or 0), advisory.id
-
-    return sorted(advisories, key=rank)
 
 
 def found_notices(added: Mapping[str, list[Advisory]], txn: ReadTxn) -> list[Notice]:
     """Return an event for each image that has one of the packages, each of which is given with its new advisories."""
+    settings = ScanSettings(txn)
     notices = []
     for image in queries.images_with_packages(txn, list(added), MAX_IMAGES):
+        if settings.scanner_of(image.repository.value):  # The advisories do not decide its report.
+            continue
+
         urls = image.package_urls
         if image.has_sbom:
             overruled = overruled_packages(ManifestReader(txn, image.repository), image.digest, urls)
@@ -44,10 +39,7 @@ def found_notices(added: Mapping[str, list[Advisory]], txn: ReadTxn) -> list[Not
         for url in urls:
             by_id |= {advisory.id: advisory for advisory in added[url]}
 
-        worst = worst_first(by_id.values())[:MAX_IDS]
-        detail = ", ".join(f"{advisory.id} ({advisory.severity})" for advisory in worst)
-        if len(by_id) > MAX_IDS:
-            detail += " and more"
+        detail = describe_advisories(by_id.values())
         notices.append(Notice("vulnerability.found", detail, image.repository, image.digest))
     return notices
 

@@ -39,7 +39,7 @@ class ImageSelector(ApiRequest, frozen=True):
 
 
 class ScanRequest(ImageSelector, frozen=True):
-    """A request for a scan. With `rescan`, the layers are read again and external scanners are asked again."""
+    """A request for a scan. With `rescan`, the image is scanned even if it has a result."""
 
     rescan: bool = False
 
@@ -67,4 +67,6 @@ async def request_scan(services: Services, request: ScanRequest) -> ScanReport:
 
 def _builder(query: ImageSelector, txn: ReadTxn) -> ReportBuilder:
     repository, digest = query.resolve(txn)
-    return ReportBuilder(ManifestReader(txn, repository), digest, ScanSettings(txn), clock.cluster_ms())
+    builder = ReportBuilder(ManifestReader(txn, repository), digest, ScanSettings(txn), clock.cluster_ms())
+    builder.add_attached_sboms()
+    return builder

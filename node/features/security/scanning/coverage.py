@@ -162,6 +162,11 @@ def feed_gaps(txn: ReadTxn, package_urls: Iterable[str]) -> Iterator[CoverageGap
         yield NOT_MATCHED
 
 
+def unlisted_packages_gap(scanner: str) -> CoverageGap:
+    """Return the gap in any list of the packages of an image that an external scanner scans."""
+    return CoverageGap("unknown_content", f"ExternalScanner {scanner} reports only findings, and lists no packages")
+
+
 def package_gap(package_url: str, not_covered: str) -> CoverageGap:
     """Return the gap for a package whose `PackageMatches` have this `not_covered`."""
     if not_covered.startswith(("no advisories ", "the feeds have only old advisories ")):

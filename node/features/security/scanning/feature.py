@@ -4,7 +4,7 @@ from node.features.declaration import CliCommand, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
-    from node.features.security.scanning import catalogers, metrics, pages, planner, worker
+    from node.features.security.scanning import catalogers, metrics, planner, worker
     from node.features.security.scanning.api import get_scan, request_scan
     from node.features.security.scanning.kinds import EXCEPTION, EXTERNAL_SCANNER, VEX_SOURCE
     from node.features.security.scanning.search.api import search_contents
@@ -17,17 +17,11 @@ def _server_parts() -> ServerParts:
         operations=(get_scan, request_scan, search_contents, catalogers.get_catalogers),
         peer_calls=(catalogers.member_cataloger,),
         metrics=metrics.METRICS,
-        pages=(pages.PAGES,),
     )
 
 
 FEATURE = Feature(
     commands=(
-        CliCommand(
-            "image scan",
-            f"{__package__}.cli:scan",
-            "Show the vulnerabilities of an image, and request its scan if necessary.",
-        ),
         CliCommand(
             "image search",
             f"{__package__}.search.cli:search",

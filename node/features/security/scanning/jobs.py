@@ -39,6 +39,7 @@ from node.features.security.scanning.adapter import scan_externally
 from node.features.security.scanning.assignment import assign, choose_member
 from node.features.security.scanning.kinds import EXTERNAL_SCANNER
 from node.features.security.scanning.metrics import FINISHED_JOBS, SCANNED_LAYERS
+from node.features.security.scanning.report import describe_advisories
 from node.features.security.scanning.results import (
     ALWAYS_RETRY,
     CheckedContent,
@@ -52,7 +53,7 @@ from node.features.security.scanning.results import (
     successful_scan,
 )
 from node.features.security.scanning.settings import ScanSettings
-from node.features.security.scanning.signatures import SignerSet
+from node.features.security.scanning.signatures import SignerSet, claims_by_subject
 from node.management.controllers import ControllerContext
 from node.registry.artifacts import descriptor
 from node.registry.checks import ContentDestination
@@ -94,6 +95,7 @@ class _Outcome(NamedTuple):
     event: NoticeType | None = None
     detail: str = ""
     packages: tuple[str, ...] = ()
+    new_findings: str = ""  # Describes those that the last report of an external scanner lacked.
 
 
 class JobRun:
@@ -191,10 +193,17 @@ class JobRun:
 
         detail = "".join(character if character.isprintable() else "?" for character in outcome.detail[:1000])
         resource = f"{EXTERNAL_SCANNER.name}/{job.scanner}" if job.kind is JobKind.EXTERNAL else ""
-        notices = (Notice(outcome.event, detail, job.repository, job.digest, resource),) if outcome.event else ()
+        notices: tuple[Notice, ...] = (
+            (Notice(outcome.event, detail, job.repository, job.digest, resource),) if outcome.event else ()
+        )
         if job.kind is JobKind.SIGNATURE and job.scanner not in (NO_PROJECT, project_of(job.repository.value)):
             notices = ()  # The target of a promotion must not create events in the source's project.
-        await self._context.propose(FinishJob(job, msgspec.msgpack.encode(outcome.result), outcome.packages, notices))
+        if outcome.new_findings:
+            notices += (Notice("vulnerability.found", outcome.new_findings, job.repository, job.digest, resource),)
+
+        body = msgspec.msgpack.encode(outcome.result)
+        claims = claims_by_subject(outcome.result) if isinstance(outcome.result, SignatureResult) else ()
+        await self._context.propose(FinishJob(job, body, outcome.packages, notices, claims))
 
         is_failure = outcome.event in ("scan.failed", "signature.rejected")
         FINISHED_JOBS.labels(job.kind.value, "failed" if is_failure else "ok").inc()
@@ -462,11 +471,20 @@ class JobRun:
             report = replace(report, findings=without_summaries)
 
         worst = max((finding.severity for finding in report.findings), key=SEVERITIES.index, default="none")
-        return _Outcome(report, "scan.completed", f"{len(report.findings)} findings; the highest severity is {worst}")
+        detail = f"{len(report.findings)} findings; the highest severity is {worst}"
+        return _Outcome(report, "scan.completed", detail, new_findings=_new_findings(report, previous or report))
 
     def _last_successful_report(self, txn: ReadTxn) -> ExternalReport | None:
         report = self._earlier_result(txn, ExternalReport)
         return report if report and not report.error else None
+
+
+def _new_findings(report: ExternalReport, previous: ExternalReport) -> str:
+    """Describe the findings that are new or have another severity, or return "" if there are none."""
+    known = {(finding.id, finding.severity) for finding in previous.findings}
+    current = {(finding.id, finding.severity) for finding in report.findings}
+    added = [model.Advisory(name, severity=severity) for name, severity in current - known]
+    return describe_advisories(added)
 
 
 def _with_found_times(report: ExternalReport, previous: ExternalReport, now_ms: int) -> ExternalReport:

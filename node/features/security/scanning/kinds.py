@@ -37,7 +37,10 @@ _Url = Annotated[str, Meta(max_length=2048, pattern=f"^https?://[!-~]+{END}", ex
 
 
 class ExternalScanner(ScopedSpec, frozen=True):
-    """A scanner that implements Harbor's scanner adapter API. Its findings are added to the built-in scanner's."""
+    """A scanner that implements Harbor's scanner adapter API. It replaces the built-in scanner in its repositories.
+
+    If several select a repository, the first by name that residency rules allow is used.
+    """
 
     url: Annotated[_Url, Meta(description="The adapter's URL, without /api/v1.")]
     registry_url: Annotated[_Url, Meta(description="The URL at which the scanner reaches this registry.")]
@@ -50,8 +53,8 @@ class ExternalScanner(ScopedSpec, frozen=True):
         str,
         Meta(
             max_length=63,
-            description="The region in which the scanner runs. Without it, the scanner skips all repositories that "
-            "have a residency rule.",
+            description="The region in which the scanner runs. Without it, repositories that have a residency rule "
+            "keep the built-in scanner.",
         ),
         choices_from("regions"),
     ] = ""

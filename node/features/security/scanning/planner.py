@@ -14,6 +14,7 @@ from itertools import chain
 from typing import NamedTuple
 
 from consensus.model.names import Digest, RepositoryName
+from consensus.model.policy import RESIDENCY_KIND
 from consensus.model.projects import NO_PROJECT, project_of
 from consensus.model.rules import SCAN_SETTINGS
 from consensus.state.commands.manifests import DeleteManifest
@@ -64,7 +65,14 @@ SWEEP_SECONDS = 3600.0
 CHECK_SECONDS = 2.0  # The interval between checks of the members that have jobs.
 MAX_BACKLOG = 1000  # The examination of all manifests pauses while it has queued more jobs than this.
 
-_SWEEP_KINDS = (SCAN_SETTINGS, kinds.EXTERNAL_SCANNER.name, FEED_KIND, catalogers.CHOICE_KIND, *SIGNER_KINDS)
+_SWEEP_KINDS = (
+    SCAN_SETTINGS,
+    kinds.EXTERNAL_SCANNER.name,
+    RESIDENCY_KIND,
+    FEED_KIND,
+    catalogers.CHOICE_KIND,
+    *SIGNER_KINDS,
+)
 JOB_QUEUE = writes_while(has_jobs)
 
 _Manifest = tuple[RepositoryName, Digest]
@@ -317,12 +325,12 @@ def _projects_to_sweep(after: int, txn: ReadTxn) -> tuple[set[str], int]:
 
 def _needed_jobs(reader: ManifestReader, manifest: ManifestInfo, settings: ScanSettings, *, is_push: bool) -> list[Job]:
     jobs = _needed_verifications(reader, manifest, settings) if manifest.kind == "attachment" else []
-    if _needs_scan(reader, manifest, settings, is_push=is_push):
+    scanner = settings.scanner_of(reader.repository.value) if manifest.kind == "image" else None
+    if scanner:
+        if _needs_external_scan(reader, manifest, scanner.name, scanner.spec.rescan_seconds):
+            jobs.append(Job(JobKind.EXTERNAL, reader.repository, manifest.digest, scanner.name))
+    elif _needs_scan(reader, manifest, settings, is_push=is_push):
         jobs.append(Job(JobKind.SCAN, reader.repository, manifest.digest))
-    if manifest.kind == "image":
-        for name, scanner in settings.scanners(reader.repository.value).items():
-            if _needs_external_scan(reader, manifest, name, scanner.rescan_seconds):
-                jobs.append(Job(JobKind.EXTERNAL, reader.repository, manifest.digest, name))
     return jobs
 
 

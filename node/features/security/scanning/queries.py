@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
 from consensus.model.names import Digest, RepositoryName
 from consensus.state.apply.scans import job_key
 from consensus.state.commands.scans import Job, JobKind, JobPriority
+from consensus.state.read.rows import select_in
 from consensus.state.read.view import ReadTxn
 
 # The project of a row of `jobs`. This must be the expression of the index `jobs_by_project`.
@@ -16,12 +17,30 @@ _QUEUE = "FROM jobs WHERE member = ? AND kind = ? AND priority = ?"
 _NEXT_PROJECT = f"SELECT {_PROJECT} {_QUEUE} AND {_PROJECT} > ? ORDER BY 1 LIMIT 1"
 _OLDEST_JOBS = f"SELECT kind, repository, digest, scanner {_QUEUE} AND {_PROJECT} = ? ORDER BY time_ms LIMIT ?"
 
+# The grouping selects the first attachment with each claim, so copies of a signature add no rows to the result.
+_SIGNED_RESULTS = """
+    SELECT DISTINCT is_attached, body FROM (
+      SELECT min(c.content) AS content, m.subject IS c.subject OR EXISTS (
+        SELECT 1 FROM tags INDEXED BY tags_by_content
+        WHERE repository = ?1 AND content = c.content AND name > ?4 || '.' AND name < ?4 || '/'
+      ) AS is_attached
+      FROM signed_claims c CROSS JOIN manifests m ON m.content = c.content AND m.repository = ?1
+      WHERE c.subject = ?3 AND c.scanner = ?2 GROUP BY c.claim, is_attached
+    ) CROSS JOIN job_results USING (content) WHERE kind = 'signature' AND scanner = ?2"""
+
 
 class ResultRow(NamedTuple):
     """The result of a job in msgpack, and the Unix time at which it was stored."""
 
     body: bytes
     time_ms: int
+
+
+class SignedResult(NamedTuple):
+    """A `SignatureResult` in msgpack, and whether a tag or a `subject` field attaches its manifest to the subject."""
+
+    is_attached: bool
+    body: bytes
 
 
 class PackageRow(NamedTuple):
@@ -134,6 +153,20 @@ def job_result(txn: ReadTxn, content: int, kind: JobKind, scanner: str) -> Resul
     query = "SELECT body, time_ms FROM job_results WHERE content = ? AND kind = ? AND scanner = ?"
     rows = txn.query(query, content, kind.value, scanner)
     return ResultRow(*rows[0]) if rows else None
+
+
+def signed_subjects(txn: ReadTxn, digests: Iterable[Digest]) -> list[Digest]:
+    """Return those of the manifests about which any verified claim exists."""
+    query = "SELECT DISTINCT subject FROM signed_claims WHERE subject IN"
+    packed = [digest.packed for digest in digests]
+    rows = txn.inspect(lambda connection: list(select_in(connection, query, (), packed)))
+    return [Digest.from_bytes(subject) for (subject,) in rows]
+
+
+def signed_results(txn: ReadTxn, repository: RepositoryName, subject: Digest, project: str) -> list[SignedResult]:
+    """Return results that together have all claims of a project's signers about a manifest in a repository."""
+    rows = txn.query(_SIGNED_RESULTS, txn.repository_id(repository), project, subject.packed, f"sha256-{subject.hex}")
+    return [SignedResult(bool(is_attached), body) for is_attached, body in rows]
 
 
 def layer_results(txn: ReadTxn, layers: list[Digest]) -> dict[Digest, bytes]:

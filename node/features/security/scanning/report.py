@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 from typing import Literal, NamedTuple, TypeVar
 
@@ -46,10 +46,9 @@ from node.schemas.api import Time
 from node.schemas.base import Schema
 from node.telemetry.logs import timestamp
 
-BUILT_IN = "meridian"
-ATTACHED_SBOM = "sbom"
 MAX_REPORT_ROWS = 300_000  # Packages and findings, over all platforms.
 MAX_NOT_COVERED = 50
+MAX_NAMED_ADVISORIES = 3  # In one event.
 MAX_NAMED_PACKAGES = 3  # In one sentence of `not_covered`.
 
 R = TypeVar("R")
@@ -74,7 +73,6 @@ class ScanFinding(Schema, frozen=True):
         score: The CVSS base score, from 0 to 10.
         epss: The probability of exploitation within 30 days, if EPSS scores have been imported.
         known_exploited: Whether it is in CISA's catalog of known exploited vulnerabilities.
-        scanners: "meridian" for the built-in scanner, "sbom" for an attached SBOM, or the names of external scanners.
         found: When it became known for this image, if that was after the image's push.
         suppressed_by: The exception or VEX statement because of which it does not count, or "".
     """
@@ -90,7 +88,6 @@ class ScanFinding(Schema, frozen=True):
     known_exploited: bool
     summary: str
     package_url: str
-    scanners: tuple[str, ...]
     found: Time | None
     suppressed_by: str = ""
     earlier_ratings: tuple[EarlierRating, ...] = ()
@@ -100,7 +97,7 @@ class ScanReport(Schema, frozen=True):
     """The vulnerabilities of an image, or of all platforms of an index.
 
     Attributes:
-        status: "pending" until every scanner has a result, and "failed" if one could not scan it. See `reason`.
+        status: "pending" until the scanner has a result, and "failed" if it could not scan the image. See `reason`.
         in_progress: Whether a scan is queued or running, so that the report may still change.
         advisories: The digest of the advisories against which the packages were matched, or "".
         counts: The number of findings by severity.
@@ -108,8 +105,9 @@ class ScanReport(Schema, frozen=True):
         suppressed: The findings that an exception or a VEX statement covers.
         gaps: Everything that the report does not cover. The image is clean only if this and `findings` are both empty.
         not_covered: The gaps with the reasons "no_feed" and "unknown_content". Admission policies can refuse these.
-        external_scanners: The names of the ExternalScanners that select the image.
-        warnings: A sentence about each external scanner whose last scan failed, and each problem of an attached SBOM.
+        external_scanner: The name of the ExternalScanner that made the report, or "" for the built-in scanner.
+        sbom_findings: Further findings in the SBOMs that writers have attached. No policy or total counts them.
+        warnings: A sentence if the last external scan failed, and one about each problem of an attached SBOM.
         sboms: The digests of the manifests of the generated SBOMs.
         needs_request: Whether a request would queue a scan, or move one ahead in the queue.
         catalogers: What listed the packages. There is more than one while images are scanned with a new one.
@@ -133,12 +131,13 @@ class ScanReport(Schema, frozen=True):
     needs_request: bool = False
     catalogers: tuple[str, ...] = ()
     gaps: tuple[CoverageGap, ...] = ()
-    external_scanners: tuple[str, ...] = ()
+    external_scanner: str = ""
+    sbom_findings: tuple[ScanFinding, ...] = ()
 
     @property
     def can_have_findings(self) -> bool:
-        """Whether any advisories or external scanners have been consulted."""
-        return bool(self.advisories or self.external_scanners or self.findings)
+        """Whether any advisories or an external scanner have been consulted."""
+        return bool(self.advisories or self.external_scanner or self.findings)
 
 
 class _Package(NamedTuple):
@@ -156,12 +155,12 @@ class _FindingKey(NamedTuple):
 class ReportBuilder:
     """The report on one manifest. The constructor raises TooLarge if the image is too complex.
 
-    With `target`, it uses the exceptions and scanners of that repository, into which the manifest is being promoted.
+    With `target`, it uses the exceptions and the scanner of that repository, into which the manifest is being promoted.
 
     Attributes:
         missing: The jobs whose results the report lacks. `jobs` has all on which it depends.
-        packages: The package URLs. `scanned_packages` omits those that only an attached SBOM lists.
-        packages_by_image: The same URLs for each image of an index.
+        packages: The package URLs that the built-in scanner has found.
+        packages_by_image: The same URLs for each image of an index, and those that `add_attached_sboms` has added.
         awaits_statements: Whether attestations that may suppress findings have yet to be verified.
         expires_ms: The time at which the first of the exceptions that it uses ends, or None.
         gaps_since_ms: For each reason, the time since which the report has had such a gap, or 0 if since the push.
@@ -176,19 +175,23 @@ class ReportBuilder:
         self._now_ms = now_ms
         self._scope = target or reader.repository.value
 
+        scanner = settings.scanner_of(self._scope)
+        may_read = scanner is not None and settings.may_read(scanner.spec, reader.repository.value)
+        self._external_scanner = scanner.name if scanner and may_read else ""
+
         self.jobs: dict[Job, None] = {}
         self.missing: dict[Job, None] = {}
         self.packages: set[str] = set()
         self.packages_by_image = defaultdict[Digest, set[str]](set)
-        self.scanned_packages: set[str] = set()
-        self._scanned_urls: dict[tuple[Digest, str], set[str]] = {}  # By image, and by the URL without qualifiers.
         self.expires_ms: int | None = None
         self.awaits_statements = False
         self.gaps_since_ms: dict[GapReason, int] = {}
 
         self._findings: dict[_FindingKey, ScanFinding] = {}
+        self._sbom_findings: dict[_FindingKey, ScanFinding] = {}
         self._gaps: dict[CoverageGap, set[str]] = {}  # Each with the packages or manifests to which it applies.
         self._scans: list[StoredResult[ScanResult]] = []
+        self._external_times_ms: list[int] = []
         self._outdated: set[Job] = set()
         self._errors: list[str] = []
         self._warnings: list[str] = []
@@ -217,6 +220,7 @@ class ReportBuilder:
         gaps = self.gaps()
         not_covered = sorted({gap.detail for gap in gaps if gap.reason in NOT_COVERED_REASONS})
         systems = {scan.result.os for scan in self._scans if scan.result.os}
+        times_ms = self._external_times_ms or [scan.time_ms for scan in self._scans]
 
         return ScanReport(
             repository=self._reader.repository.value,
@@ -226,8 +230,8 @@ class ReportBuilder:
             in_progress=any(map(self._is_queued, self.jobs)) or self._is_matching,
             needs_request=bool(self.jobs_to_request()),
             catalogers=tuple(sorted({str(scan.result.cataloger) for scan in self._scans})),
-            scanned=timestamp(max(scan.time_ms for scan in self._scans)) if self._scans else None,
-            advisories=matched_feeds(self._reader.txn).digest,
+            scanned=timestamp(max(times_ms)) if times_ms else None,
+            advisories="" if self._external_scanner else matched_feeds(self._reader.txn).digest,
             os=", ".join(sorted(systems)),
             packages=len(self.packages),
             counts={severity: counts[severity] for severity in reversed(SEVERITIES)},
@@ -235,10 +239,21 @@ class ReportBuilder:
             suppressed=tuple(finding for finding in ranked if finding.suppressed_by),
             not_covered=tuple(not_covered[:MAX_NOT_COVERED]),
             gaps=gaps,
-            external_scanners=tuple(sorted({job.scanner for job in self.jobs if job.kind is JobKind.EXTERNAL})),
+            external_scanner=self._external_scanner,
+            sbom_findings=tuple(sorted(self._sbom_findings.values(), key=rank)),
             warnings=tuple(dict.fromkeys(self._warnings))[:MAX_NOT_COVERED],
             sboms=tuple(scan.result.sbom for scan in self._scans if has_sbom(self._reader, scan.result)),
         )
+
+    def add_attached_sboms(self) -> None:
+        """Add what attached SBOMs list. Any writer can attach one, so a verdict must not call this."""
+        reader = self._reader.for_attachments
+        try:
+            for image in self._reader.leaves(self._digest):
+                for sbom in reader.attached_sboms(image.digest):
+                    self._add_sbom(reader, sbom, image)
+        except TooLarge:
+            self._warnings.append("the image has too many attachments to read all of its SBOMs")
 
     def jobs_to_request(self) -> list[Job]:
         """Return the jobs that a request would queue or move ahead, including those that wait in the backlog."""
@@ -302,15 +317,13 @@ class ReportBuilder:
     def _add_leaf(self, leaf: ManifestInfo) -> None:
         suppressions = Suppressions(self._reader, leaf.digest, self._settings, self._now_ms, self._scope)
 
-        findings: list[ScanFinding] = []
         if leaf.kind == "image":
-            findings += self._built_in_findings(leaf)
-            for name, scanner in self._settings.scanners(self._scope).items():
-                if self._settings.may_read(scanner, self._reader.repository.value):
-                    findings += self._external_findings(leaf, name)
-        self._add_findings(findings, suppressions)
-        for sbom in self._reader.attached_sboms(leaf.digest):  # Its aliases must not merge the findings of scanners.
-            self._add_findings(list(self._sbom_findings(sbom, leaf)), suppressions)
+            findings = self._external_findings(leaf) if self._external_scanner else self._built_in_findings(leaf)
+            for finding in findings:
+                ids = (finding.id, *finding.aliases)
+                reason = suppressions.reason(ids, finding.package, finding.package_url, finding.version)
+                key = _key_of(finding)
+                self._findings[key] = _merge(self._findings.get(key), replace(finding, suppressed_by=reason))
 
         for job in suppressions.pending:
             self.jobs[job] = None
@@ -318,21 +331,6 @@ class ReportBuilder:
             self.awaits_statements = True
         if ends_ms := suppressions.expires_ms:
             self.expires_ms = min(ends_ms, self.expires_ms or ends_ms)
-
-    def _add_findings(self, findings: list[ScanFinding], suppressions: Suppressions) -> None:
-        """Merge the findings of one image into the report. An external scanner may report one under an alias."""
-        keys = [_FindingKey(normalize_name(finding.package), finding.version, finding.id) for finding in findings]
-        primary_keys = {}
-        for key, finding in zip(keys, findings, strict=True):
-            for alias in finding.aliases:
-                primary_keys[_FindingKey(key.package, key.version, alias)] = key
-
-        for key, finding in zip(keys, findings, strict=True):
-            is_external = not finding.package_url
-            primary_key = primary_keys.get(key, key) if is_external else key
-            if _is_rated_by_writer(self._findings.get(primary_key), finding):
-                primary_key = key._replace(id=f"{key.id} {ATTACHED_SBOM}")
-            self._findings[primary_key] = _merge(self._findings.get(primary_key), finding, suppressions)
 
     def _built_in_findings(self, image: ManifestInfo) -> Iterator[ScanFinding]:
         scan = self._result(image, JobKind.SCAN, ScanResult)
@@ -350,15 +348,17 @@ class ReportBuilder:
             self._errors.append(scan.result.error)
         for reason in scan.result.not_covered:
             self._record_gap(CoverageGap("unknown_content", reason), [], self._added_ms(scan.result, reason, image))
-        yield from self._package_findings(image, scan.result, image)
+        yield from self._package_findings(image, scan.result)
 
-    def _external_findings(self, image: ManifestInfo, scanner: str) -> Iterator[ScanFinding]:
+    def _external_findings(self, image: ManifestInfo) -> Iterator[ScanFinding]:
+        scanner = self._external_scanner
         stored = self._result(image, JobKind.EXTERNAL, ExternalReport, scanner)
         if stored is None:
             self._is_pending = True
             self._add_gap("not_scanned", f"there is no scan by ExternalScanner {scanner} yet", image.digest)
             return
 
+        self._external_times_ms.append(stored.time_ms)
         report = stored.result
         if report.error:
             self._errors.append(f"ExternalScanner {scanner}: {report.error}")
@@ -376,43 +376,47 @@ class ReportBuilder:
                 found_ms=finding.found_ms,
                 lower_ratings_ms=finding.lower_ratings_ms,
             )
-            yield self._finding(_Package(finding.package, finding.version), advisory, image, scanner)
+            yield self._finding(_Package(finding.package, finding.version), advisory, image)
 
-    def _sbom_findings(self, sbom: ManifestInfo, image: ManifestInfo) -> Iterator[ScanFinding]:
-        """An attached SBOM can only add findings, so its problems are warnings and the report does not wait for it."""
-        scan = self._result(sbom, JobKind.SCAN, ScanResult)
+    def _add_sbom(self, reader: ManifestReader, sbom: ManifestInfo, image: ManifestInfo) -> None:
+        job = Job(JobKind.SCAN, reader.repository, sbom.digest)
+        self.jobs[job] = None
+        scan = stored_result(reader, sbom, JobKind.SCAN, ScanResult)
         if scan is None:
+            self.missing[job] = None
             return
 
         if scan.result.error:
             self._warnings.append(f"the attached SBOM {sbom.digest} cannot be read: {scan.result.error}")
         self._warnings += [f"attached SBOM {sbom.digest}: {reason}" for reason in scan.result.not_covered]
-        yield from self._package_findings(sbom, scan.result, image)
 
-    def _package_findings(self, source: ManifestInfo, scan: ScanResult, image: ManifestInfo) -> Iterator[ScanFinding]:
-        """Yield the findings of the packages in `source`, which is the image itself or an SBOM that is attached."""
-        is_own_scan = source is image
-        scanner = BUILT_IN if is_own_scan else ATTACHED_SBOM
-        for row in queries.packages_of(self._reader.txn, source.content):
+        rows = queries.packages_of(reader.txn, sbom.content)
+        overruled = overruled_packages(reader, image.digest, [row.url for row in rows])
+        for row in rows:
             self._count()
-            key = (image.digest, row.url.partition("?")[0])
-            if is_own_scan:
-                self._scanned_urls.setdefault(key, set()).add(row.url)
-            elif key in self._scanned_urls and row.url not in self._scanned_urls[key]:
-                continue  # See `overruled_packages`.
+            if row.url in overruled:
+                continue
 
+            self.packages_by_image[image.digest].add(row.url)
+            self._is_matching |= row.matches is None
+            for advisory in decode_matches(row.matches).advisories if row.matches else ():
+                finding = self._finding(_package_of(row.url), advisory, image)
+                if _key_of(finding) not in self._findings:
+                    self._sbom_findings[_key_of(finding)] = finding
+
+    def _package_findings(self, image: ManifestInfo, scan: ScanResult) -> Iterator[ScanFinding]:
+        for row in queries.packages_of(self._reader.txn, image.content):
+            self._count()
             self.packages.add(row.url)
             self.packages_by_image[image.digest].add(row.url)
-            if is_own_scan:
-                self.scanned_packages.add(row.url)
 
             added_ms = self._added_ms(scan, row.url, image)
             if row.matches is None:
                 self._is_matching = True
                 self._gaps[NOT_MATCHED] = set()
-                if is_own_scan and is_third_party(row.url):
+                if is_third_party(row.url):
                     self._record_gap(THIRD_PARTY_GAP, [parse_package(row.url).name], added_ms)
-                if is_own_scan and not added_ms:  # An image keeps running while a rescan's additions are matched.
+                if not added_ms:  # An image keeps running while a rescan's additions are matched.
                     self._is_pending = True
                 continue
 
@@ -420,17 +424,14 @@ class ReportBuilder:
             if not matches.advisories and not matches.not_covered:
                 continue
 
-            parsed = parse_package(row.url)
-            package = _Package(parsed.name, parsed.version, standard_url(row.url))
-            if matches.not_covered and is_own_scan:
+            package = _package_of(row.url)
+            if matches.not_covered:
                 for gap in package_gaps(row.url, matches.not_covered):
                     self._record_gap(gap, [package.name], added_ms)
             for advisory in matches.advisories:
-                yield self._finding(package, advisory, image, scanner, added_ms)
+                yield self._finding(package, advisory, image, added_ms)
 
-    def _finding(
-        self, package: _Package, advisory: Advisory, image: ManifestInfo, scanner: str, added_ms: int = 0
-    ) -> ScanFinding:
+    def _finding(self, package: _Package, advisory: Advisory, image: ManifestInfo, added_ms: int = 0) -> ScanFinding:
         def found(matched_ms: int) -> Time | None:
             known_ms = max(matched_ms, added_ms)
             return timestamp(known_ms) if known_ms > image.pushed_ms else None
@@ -449,7 +450,6 @@ class ReportBuilder:
             epss=advisory.epss,
             known_exploited=advisory.known_exploited,
             summary=advisory.summary,
-            scanners=(scanner,),
             found=found(advisory.found_ms),
             earlier_ratings=tuple(ratings),
         )
@@ -509,28 +509,42 @@ def rank(finding: ScanFinding) -> tuple[object, ...]:
     )
 
 
-def _is_rated_by_writer(old: ScanFinding | None, new: ScanFinding) -> bool:
-    """Return whether an attached SBOM rates an unrated finding. Both are listed, as a policy can refuse either."""
-    is_unrated = old is not None and old.severity == "unknown"
-    return is_unrated and new.severity != "unknown" and new.scanners == (ATTACHED_SBOM,)
+def worst_first(advisories: Iterable[Advisory]) -> list[Advisory]:
+    """Sort advisories by severity, and then by evidence of exploitation."""
+
+    def urgency(advisory: Advisory) -> tuple[object, ...]:
+        return -SEVERITIES.index(advisory.severity), not advisory.known_exploited, -(advisory.epss or 0), advisory.id
+
+    return sorted(advisories, key=urgency)
 
 
-def _merge(old: ScanFinding | None, new: ScanFinding, suppressions: Suppressions) -> ScanFinding:
-    """Combine two reports of one finding, so that it counts if it does on any platform or for any scanner."""
-    if old and not new.package_url:  # An external scanner gives neither of these, and VEX statements need them.
-        new = replace(new, package_url=old.package_url, aliases=(old.id, *old.aliases))
+def describe_advisories(advisories: Iterable[Advisory]) -> str:
+    """Return the detail of the event `vulnerability.found`, which names the most urgent ones."""
+    ranked = worst_first(advisories)
+    named = ", ".join(f"{advisory.id} ({advisory.severity})" for advisory in ranked[:MAX_NAMED_ADVISORIES])
+    return f"{named} and more" if len(ranked) > MAX_NAMED_ADVISORIES else named
 
-    reason = suppressions.reason((new.id, *new.aliases), new.package, new.package_url)
+
+def _package_of(url: str) -> _Package:
+    parsed = parse_package(url)
+    return _Package(parsed.name, parsed.version, standard_url(url))
+
+
+def _key_of(finding: ScanFinding) -> _FindingKey:
+    return _FindingKey(normalize_name(finding.package), finding.version, finding.id)
+
+
+def _merge(old: ScanFinding | None, new: ScanFinding) -> ScanFinding:
+    """Combine two reports of one finding, so that it counts if it does on any platform."""
     if old is None:
-        return replace(new, suppressed_by=reason) if reason else new
+        return new
     return replace(
         old,
         severity=max(old.severity, new.severity, key=SEVERITIES.index),
         fixed_in=old.fixed_in or new.fixed_in,
-        scanners=tuple(dict.fromkeys((*old.scanners, *new.scanners))),
         found=min(old.found, new.found) if old.found and new.found else None,
         earlier_ratings=tuple(dict.fromkeys((*old.earlier_ratings, *new.earlier_ratings))),
-        suppressed_by=reason if old.suppressed_by else "",
+        suppressed_by=new.suppressed_by if old.suppressed_by else "",
     )
 
 

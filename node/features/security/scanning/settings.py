@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from copy import copy
 from functools import cache
+from typing import NamedTuple
 
 import msgspec
 
@@ -32,6 +33,13 @@ _VEX_SOURCES = RuleIndex(kinds.VEX_SOURCE.name, VexSource)
 _VEX_STATEMENTS = ResourceIndex(
     kinds.VEX_SOURCE.name, lambda stored: cache(msgspec.json.decode(stored.spec, type=VexSource).statements)
 )
+
+
+class NamedScanner(NamedTuple):
+    """An ExternalScanner resource."""
+
+    name: str
+    spec: ExternalScanner
 
 
 class ScanSettings:
@@ -89,10 +97,15 @@ class ScanSettings:
             return self._has_feeds
         return bool(selected) and globs.matches(selected, repository)
 
-    def scanners(self, repository: str) -> dict[str, ExternalScanner]:
-        """Return the external scanners that select the repository and may read it."""
-        selected = self._scanners.of(repository)
-        return {name: scanner for name, scanner in selected.items() if self.may_read(scanner, repository)}
+    def scanner_of(self, repository: str) -> NamedScanner | None:
+        """Return the first external scanner by name that selects the repository and may read it.
+
+        None means that the repository has the built-in scanner.
+        """
+        for name, scanner in self._scanners.of(repository).items():
+            if self.may_read(scanner, repository):
+                return NamedScanner(name, scanner)
+        return None
 
     def may_read(self, scanner: ExternalScanner, repository: str) -> bool:
         """Return whether the repository's residency rules allow the scanner's region."""

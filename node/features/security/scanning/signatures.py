@@ -7,6 +7,7 @@ promoted. The signers of a project have a job and a result of their own, which o
 
 from __future__ import annotations
 
+from contextlib import suppress
 from functools import lru_cache
 from hashlib import sha256
 from itertools import chain
@@ -14,11 +15,14 @@ from typing import NamedTuple
 
 import msgspec
 
-from consensus.model.names import Digest
+from consensus.errors import InvalidName
+from consensus.model.names import Digest, Tag
 from consensus.model.resource_index import ResourceIndex, StoredResource
-from consensus.state.commands.scans import Job, JobKind
+from consensus.state.commands.scans import MAX_CLAIMS, Job, JobKind
 from consensus.state.read.view import ReadTxn
+from node.errors import TooLarge
 from node.features.security.inspection.model import Claim, TrustedSigners
+from node.features.security.scanning import queries
 from node.features.security.scanning.kinds import VEX_SOURCE, Signers
 from node.features.security.scanning.results import SignatureResult, stored_result, verification_job
 from node.registry.images.graph import ManifestReader
@@ -78,37 +82,82 @@ def signer_ids(signers: Signers) -> frozenset[str]:
     return frozenset(map(_id_of, (*signers.public_keys, *signers.keyless, *signers.notation)))
 
 
+def claims_by_subject(result: SignatureResult) -> tuple[tuple[Digest, bytes], ...]:
+    """Return `FinishJob.claims` for the result of a verification."""
+    rows = []
+    for claim in result.verification.claims:
+        claim_hash = sha256(msgspec.json.encode(claim)).digest()[:16]
+        for subject in claim.subjects:
+            with suppress(InvalidName):
+                rows.append((Digest.parse(subject), claim_hash))
+    return tuple(rows[:MAX_CLAIMS])
+
+
 def read_claims(reader: ManifestReader, digest: Digest, trust: SignerSet, now_ms: int) -> ImageClaims:
-    """Return the claims that some signers make about a manifest and about the indexes that contain it."""
+    """Return the claims that some signers make about a manifest and about the indexes that contain it.
+
+    Claims are looked up by their signed subject, so other attachments cannot hide them. If there are too many
+    attachments to read, only `rejected`, `pending` and `starts_ms` are incomplete.
+    """
     found = ImageClaims(claims=[], rejected=[], pending=[], starts_ms=[])
-    for subject in reader.with_ancestors(digest):
-        for attachment in reader.attachments(subject):
-            if not attachment.has_signatures:
-                continue
+    subjects = reader.with_ancestors(digest)
+    for subject in queries.signed_subjects(reader.txn, subjects):
+        for claim in _verified_claims(reader, subject, trust):
+            if reason := _why_rejected(reader, claim, subject, now_ms):
+                found.rejected.append(reason)
+            else:
+                found.claims.append(claim)
 
-            stored = stored_result(reader, attachment, JobKind.SIGNATURE, SignatureResult, trust.project)
-            is_current = stored and stored.result.is_current(trust.fingerprint, now_ms)
-            if trust.fingerprint and not is_current:
-                found.pending.append(verification_job(reader, attachment, trust.project))
-            if stored is None:
-                continue
-
-            verification = stored.result.verification
-            if verification.until_ms > now_ms:
-                found.starts_ms.append(verification.until_ms)
-            for claim in verification.claims:
-                if reason := _why_rejected(reader, claim, subject, now_ms):
-                    found.rejected.append(reason)
-                else:
-                    found.claims.append(claim)
-            found.rejected.extend(verification.rejected)
+    with suppress(TooLarge):
+        for subject in subjects:
+            _add_other_attachments(found, reader.for_attachments, subject, trust, now_ms)
     return found
 
 
+def _verified_claims(reader: ManifestReader, subject: Digest, trust: SignerSet) -> list[Claim]:
+    claims = []
+    for row in queries.signed_results(reader.txn, reader.repository, subject, trust.project):
+        result = msgspec.msgpack.decode(row.body, type=SignatureResult)
+        for claim in result.verification.claims:
+            if str(subject) not in claim.subjects:
+                continue
+            if row.is_attached or _outlasts_replacement(reader, subject, claim):
+                claims.append(claim)
+    return list(dict.fromkeys(claims))
+
+
+def _outlasts_replacement(reader: ManifestReader, subject: Digest, claim: Claim) -> bool:
+    """A former target of cosign's tag counts until that tag is deleted. A promotion does not copy it."""
+    suffix = "sig" if claim.type == "signature" else "att"
+    tag = Tag(f"sha256-{subject.hex[:64]}.{suffix}")
+    return not reader.is_limited and reader.txn.resolve(reader.repository, tag) is not None
+
+
+def _add_other_attachments(
+    found: ImageClaims, reader: ManifestReader, subject: Digest, trust: SignerSet, now_ms: int
+) -> None:
+    """Add the signatures that are attached to a manifest but await their verification or were rejected."""
+    for attachment in reader.attachments(subject):
+        if not attachment.has_signatures:
+            continue
+
+        stored = stored_result(reader, attachment, JobKind.SIGNATURE, SignatureResult, trust.project)
+        is_current = stored and stored.result.is_current(trust.fingerprint, now_ms)
+        if trust.fingerprint and not is_current:
+            found.pending.append(verification_job(reader, attachment, trust.project))
+        if stored is None:
+            continue
+
+        verification = stored.result.verification
+        if verification.until_ms > now_ms:
+            found.starts_ms.append(verification.until_ms)
+        if any(str(subject) not in claim.subjects for claim in verification.claims):
+            found.rejected.append("a signature was made for another image")
+        found.rejected.extend(verification.rejected)
+
+
 def _why_rejected(reader: ManifestReader, claim: Claim, subject: Digest, now_ms: int) -> str:
-    """Return why a claim with a valid signature does not count for the manifest to which it is attached, or ""."""
-    if str(subject) not in claim.subjects:
-        return "a signature was made for another image"
+    """Return why a claim with a valid signature does not count for its subject, or ""."""
     if claim.is_message_signature and not _is_standard_manifest(reader, subject):
         return "a signature was made for a message that is not an OCI or Docker manifest"
     if 0 < claim.expires_ms <= now_ms:

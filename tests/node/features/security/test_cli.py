@@ -11,6 +11,7 @@ import pytest
 from node.client.api import ApiClient, ApiUnavailable, RequestFailed
 from node.schemas.api import ErrorDetail
 from tests.support.management import document
+from tests.support.security.advisories import osv_record
 from tests.support.security.images import image_of, python_image
 from tests.support.security.node import ScanningNode, speed_up
 from tests.support.security.shop import BUILDER, REVISION, SOURCE, TEAM, set_up_shop
@@ -24,7 +25,8 @@ pytestmark = pytest.mark.usefixtures("cheap_passwords")
 async def node(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> ScanningNode:
     """The terminal's node, without controllers. The user is an administrator."""
     speed_up(monkeypatch)
-    monkeypatch.setattr("node.features.security.scanning.cli.POLL_SECONDS", 0.01)
+    monkeypatch.setattr("node.features.reports.cli.scan.POLL_SECONDS", 0.01)
+    monkeypatch.setattr("node.features.reports.cli.check.POLL_SECONDS", 0.01)
     await terminal.log_in(await terminal.node.user("root", "admin"))
     return ScanningNode(terminal.node.admin)
 
@@ -34,13 +36,15 @@ async def test_findings_are_ranked_filtered_and_found(terminal: Terminal, node: 
         await set_up_shop(node)
     text = await terminal.run("image scan team/app:bad")
     assert "findings:   1 critical, 1 low" in text
+    assert "verdict:    blocked: AdmissionPolicy safe" in text
+    assert "Upgrade jinja from 1.0 to 1.2 (2 findings):" in text
     assert text.index("CVE-2024-2") < text.index("CVE-2024-1") < text.index("Suppressed:") < text.index("CVE-2024-3")
     text = await terminal.run("image scan team/app:bad --severity high --fail-on critical", code=1)
     assert ("CVE-2024-2" in text, "CVE-2024-1" in text) == (True, False)
     assert "findings:   none" in await terminal.run("image scan team/app:good --fail-on unknown")
     (run,) = json.loads(await terminal.run("image scan team/app:bad --sarif -"))["runs"]
     assert [result["ruleId"] for result in run["results"]] == ["CVE-2024-1", "CVE-2024-2"]
-    assert await terminal.json("image scan team/app:bad") == await node.report("team/app", "bad")
+    assert (await terminal.json("image scan team/app:bad")).items() > (await node.report("team/app", "bad")).items()
 
     assert [each["tags"] for each in (await terminal.json("image search cve-2024-2"))["items"]] == [["bad"]]
     row, counts = (await terminal.run("image search --package click@8.0")).splitlines()[1:]
@@ -48,6 +52,33 @@ async def test_findings_are_ranked_filtered_and_found(terminal: Terminal, node: 
     assert row.split()[:2] == ["team/app", "good"]
     assert "no loaded feed knows" in await terminal.run("image search CVE-1999-1", code=3)
     assert "give an ID" in await terminal.run("image search", code=2)
+
+
+async def test_every_summary_agrees_with_the_pull(terminal: Terminal, node: ScanningNode) -> None:
+    rule = {"deny_severity": "high", "unscanned": "allow"}
+    policy = document("AdmissionPolicy", "safe", {"vulnerabilities": rule, **TEAM})
+    await node.api.change_settings(scan={"repositories": []})  # Only a request starts a scan.
+    await node.api.apply(policy)
+    await node.push("team/app", python_image(jinja="1.0"), "high")
+    await node.push("team/app", python_image(click="8.0"), "unrated")
+    await terminal.run("image check team/app:high --wait --timeout 0.05", code=3)
+
+    async with node.controllers():
+        await node.advise(
+            osv_record("CVE-2024-1", "PyPI", "jinja", severity="high"), osv_record("CVE-2024-2", "PyPI", "click")
+        )
+        await terminal.run("image check team/app:high --wait --timeout 30", code=1)
+        await terminal.run("image check team/app:unrated --wait --timeout 30")
+    assert await node.refusal("team/app", "high")
+    assert not await node.refusal("team/app", "unrated")
+    assert "is blocked by" in await terminal.run("image scan team/app:high --fail-on critical", code=1)
+
+    totals = await node.api.get("/security-totals")
+    assert (totals["images"], [image["tag"] for image in totals["blocked_images"]]) == (2, ["high"])
+    assert totals["findings"] == {"critical": 0, "high": 1, "medium": 0, "low": 0, "unknown": 1}
+
+    policy["spec"]["vulnerabilities"]["unknown_severity"] = "deny"
+    assert "admission would block 1 of 2 tags" in await terminal.run("apply -f -", json.dumps(policy))
 
 
 async def test_wait_requests_a_scan_and_outlasts_errors(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections import defaultdict
 from collections.abc import Iterator
-from functools import partial
+from functools import cache, partial
 from itertools import chain, islice
 from typing import Annotated, Literal, NamedTuple
 
@@ -28,6 +28,7 @@ from node.features.security.scanning.search.coverage import ImageCounts, SearchC
 from node.features.security.scanning.search.ids import check_id
 from node.features.security.scanning.search.packages import PackageFilter
 from node.features.security.scanning.search.queries import ManifestPlace
+from node.features.security.scanning.settings import ScanSettings
 from node.features.security.scanning.suppression.products import parse_package, source_package
 from node.management.operation import operation
 from node.management.reads import read_in_background
@@ -100,10 +101,11 @@ class ContentResults(Schema, frozen=True):
 
 
 class _Package(NamedTuple):
-    """The matches of a package, or with the URL "" those of an external scanner."""
+    """The matches of a package, or with the URL "" those of the external scanner named `scanner`."""
 
     url: str
     matches: list[ContentMatch]
+    scanner: str = ""
 
 
 @operation("GET", "/search/contents", Action.PULL, Conflict, delegated=Action.PULL)
@@ -131,11 +133,13 @@ def _search(caller: Caller, query: ContentQuery, txn: ReadTxn) -> ContentResults
     for content, package in matcher.find(txn, searched):
         by_content[content].append(package)
 
+    scanner_of = cache(ScanSettings(txn).scanner_of)
     by_image: dict[ManifestPlace, list[ContentMatch]] = defaultdict(list)
     for content, packages in by_content.items():
         for place in queries.places_of(txn, content):
             if caller.allows(Action.PULL, place.repository):
-                image, matches = _matches_of_image(txn, place, packages)
+                scanner = scanner_of(place.repository) if matcher.needs_finding else None
+                image, matches = _matches_of_image(txn, place, packages, scanner.name if scanner else "")
                 if matches:
                     by_image[image] += matches
 
@@ -152,12 +156,17 @@ def _search(caller: Caller, query: ContentQuery, txn: ReadTxn) -> ContentResults
 
 
 def _matches_of_image(
-    txn: ReadTxn, place: ManifestPlace, packages: list[_Package]
+    txn: ReadTxn, place: ManifestPlace, packages: list[_Package], scanner: str
 ) -> tuple[ManifestPlace, list[ContentMatch]]:
-    """Return the image that a manifest is or describes, and the first matches that its report would not leave out."""
+    """Return the image that a manifest is or describes, and the first matches that its report would not leave out.
+
+    Repositories share results, so only those of `scanner` count, which is "" for the built-in one.
+    """
     repository = RepositoryName(place.repository)
     digest = Digest.from_bytes(place.packed_digest)
     image = _described_image(txn, repository, digest)
+    expected_scanner = scanner if image == digest else ""  # The built-in scanner reads all SBOMs.
+    packages = [package for package in packages if package.scanner == expected_scanner]
     urls = [package.url for package in packages]
     overruled = overruled_packages(ManifestReader(txn, repository), image, urls) if image != digest else set()
 
@@ -233,7 +242,7 @@ class _Matcher:
             for result in queries.search_external_results(txn, longest_number or self._severity, repositories):
                 report = msgspec.msgpack.decode(result.body, type=ExternalReport)
                 if matches := self._external_matches(report):
-                    yield result.content, _Package("", matches)
+                    yield result.content, _Package("", matches, result.scanner)
 
     def _check_glob(self, count: int, limit: int) -> None:
         if self._package.is_glob and count > limit:

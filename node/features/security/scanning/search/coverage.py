@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import cache
 from typing import Literal
 
 import msgspec
@@ -14,7 +15,13 @@ from consensus.state.read.view import ReadTxn
 from node.features.security.inspection.advisories.lookup import ecosystem_of
 from node.features.security.inspection.model import NO_PACKAGES, Cataloger
 from node.features.security.scanning.catalogers import is_outdated
-from node.features.security.scanning.coverage import NOT_MATCHED, CoverageGap, feed_gaps, package_gap
+from node.features.security.scanning.coverage import (
+    NOT_MATCHED,
+    CoverageGap,
+    feed_gaps,
+    package_gap,
+    unlisted_packages_gap,
+)
 from node.features.security.scanning.report import decode_matches
 from node.features.security.scanning.results import ExternalReport, ScanResult
 from node.features.security.scanning.search import queries
@@ -35,7 +42,7 @@ class ImageCounts(Schema, frozen=True):
 
     Attributes:
         total: All of them. The other numbers count those with a gap.
-        not_scanned: Those that lack the result of a scanner.
+        not_scanned: Those that lack the result of their scanner.
         not_covered: Those without packages or with some that could not be listed, or in a search for findings, with
             packages that could not be matched.
         is_exact: False if there was too much to count. `total` and `not_scanned` may then include other artifacts, and
@@ -60,13 +67,13 @@ class ImageCounts(Schema, frozen=True):
 class SearchCoverage:
     """The gaps of a search in the repositories with the given ids, or in all.
 
-    Feeds and external scanners matter only if the search `needs_findings`. The sets hold content ids.
+    Feeds matter only if the search `needs_findings`. The sets hold content ids.
     """
 
     def __init__(self, txn: ReadTxn, repositories: list[int] | None, *, needs_findings: bool) -> None:
         self._txn = txn
         self._repositories = repositories
-        self._settings = ScanSettings(txn)
+        self._scanner_of = cache(ScanSettings(txn).scanner_of)
 
         self._images: dict[_State, set[int]] = {"scanned": set(), "not_scanned": set(), "failed": set()}
         self._not_covered: set[int] = set()
@@ -76,7 +83,14 @@ class SearchCoverage:
         self._is_exact = True
         self._gaps: list[CoverageGap] = []
 
-        images = list(self._read_images())
+        external = []
+        for manifest in queries.possible_images(txn, repositories):
+            scanner = self._scanner_of(manifest.repository)
+            if scanner is None:
+                self._check_built_in_scan(manifest)
+            elif self._may_be_image(manifest):
+                external.append((manifest.content, scanner.name))
+
         if self._without_packages:
             detail = f"no packages were found in {format_count(len(self._without_packages), 'image')}"
             self._gaps.append(CoverageGap("unknown_content", detail))
@@ -85,8 +99,9 @@ class SearchCoverage:
             detail = f"some packages of {amount} could not be listed; the scan report of an image has the reason"
             self._gaps.append(CoverageGap("unknown_content", detail))
         if needs_findings:
-            self._check_external_scans(images)
             self._check_packages()
+        if external:
+            self._check_external_scans(external, needs_findings=needs_findings)
 
     def counts(self) -> ImageCounts:
         """Return the numbers of images."""
@@ -111,25 +126,22 @@ class SearchCoverage:
             yield CoverageGap("scan_failed", f"the scan of {format_count(counts.failed, 'image')} failed")
         yield from self._gaps
 
-    def _read_images(self) -> Iterator[queries.ScannedManifest]:
-        """Record the state of each image's built-in scan, and yield the images."""
-        for manifest in queries.possible_images(self._txn, self._repositories):
-            scan = _decode_scan(manifest.result) if manifest.result else ScanResult()
-            if scan.engine and not scan.error:
-                self._images["scanned"].add(manifest.content)
-                self._catalogers.add(scan.cataloger)
-            elif self._may_be_image(manifest):
-                self._images["failed" if scan.error else "not_scanned"].add(manifest.content)
-            else:
-                continue
+    def _check_built_in_scan(self, manifest: queries.ScannedManifest) -> None:
+        scan = _decode_scan(manifest.result) if manifest.result else ScanResult()
+        if scan.engine and not scan.error:
+            self._images["scanned"].add(manifest.content)
+            self._catalogers.add(scan.cataloger)
+        elif self._may_be_image(manifest):
+            self._images["failed" if scan.error else "not_scanned"].add(manifest.content)
+        else:
+            return
 
-            if scan.rescan_error:
-                self._images["failed"].add(manifest.content)
-            if scan.not_covered:
-                self._not_covered.add(manifest.content)
-            if scan.not_covered == (NO_PACKAGES,):
-                self._without_packages.add(manifest.content)
-            yield manifest
+        if scan.rescan_error:
+            self._images["failed"].add(manifest.content)
+        if scan.not_covered:
+            self._not_covered.add(manifest.content)
+        if scan.not_covered == (NO_PACKAGES,):
+            self._without_packages.add(manifest.content)
 
     def _may_be_image(self, manifest: queries.ScannedManifest) -> bool:
         if self._parsed_manifests == MAX_PARSED_MANIFESTS:
@@ -144,27 +156,22 @@ class SearchCoverage:
             return True
         return parsed is not None and (parsed.kind == "image" or parsed.resembles_image)
 
-    def _check_external_scans(self, images: list[queries.ScannedManifest]) -> None:
-        repositories = {image.repository for image in images}
-        scanners = {repository: self._settings.scanners(repository) for repository in repositories}
-        if not any(scanners.values()):
-            return
-
+    def _check_external_scans(self, images: list[tuple[int, str]], *, needs_findings: bool) -> None:
+        """Record the state of each image, which is given by its content id and the name of its scanner."""
         results = queries.external_failures(self._txn, self._repositories)
-        outdated = set()
-        for image in images:
-            for scanner in scanners[image.repository]:
-                if (image.content, scanner) not in results:
-                    self._images["not_scanned"].add(image.content)
-                elif body := results[image.content, scanner]:
-                    report = msgspec.msgpack.decode(body, type=ExternalReport)
-                    if report.error:
-                        self._images["failed"].add(image.content)
-                    if report.rescan_error:
-                        outdated.add(scanner)
+        for content, scanner in images:
+            if (content, scanner) not in results:
+                self._images["not_scanned"].add(content)
+                continue
 
-        for scanner in sorted(outdated):
-            self._gaps.append(CoverageGap("stale_feed", f"some findings of ExternalScanner {scanner} are old"))
+            body = results[content, scanner]
+            report = msgspec.msgpack.decode(body, type=ExternalReport) if body else ExternalReport()
+            self._images["failed" if report.error else "scanned"].add(content)
+            if not needs_findings:
+                self._not_covered.add(content)
+                self._gaps.append(unlisted_packages_gap(scanner))
+            elif report.rescan_error:
+                self._gaps.append(CoverageGap("stale_feed", f"some findings of ExternalScanner {scanner} are old"))
 
     def _check_packages(self) -> None:
         uncovered_ids: list[int] = []

@@ -20,7 +20,7 @@ _OS_TYPES = {ecosystem.purl_type for ecosystem in ECOSYSTEMS.values() if ecosyst
 _NAME = re.compile(rf"@?(?:[\w.:/+*?~ -]|{TEXT_CLASS})+")  # A leading @ belongs to an npm scope.
 _COMPARISON = re.compile(r"\s*(<=|>=|==|!=|<|>|=|)\s*(\w[\w.:+~^!-]*)\s*")
 _REPACKED = re.compile(r"[+~.](dfsg|ds|repack)[\d.]*$")  # Debian's suffix for a release from which it removed files.
-# The results of `_order` that each operator accepts.
+# The results of `compare_versions` that each operator accepts.
 _ACCEPTED_ORDERS = {"<": {-1}, "<=": {-1, 0}, "==": {0}, "!=": {-1, 1}, ">=": {0, 1}, ">": {1}}
 _EXAMPLES = "Write it like log4j-core, log4j*, django@3.2, django<3.2.20 or log4j-core>=2.0,<2.15."
 
@@ -122,7 +122,7 @@ def _satisfies(package_type: str, version: str, comparison: _Comparison) -> bool
     if package_type in _OS_TYPES:
         version = _as_precise_as(version, comparison.version)
 
-    order = _order(package_type, version, comparison.version)
+    order = compare_versions(package_type, version, comparison.version)
     if order is not None:
         return order in _ACCEPTED_ORDERS[comparison.operator]
 
@@ -143,7 +143,7 @@ def _as_precise_as(version: str, bound: str) -> str:
     return version
 
 
-def _order(package_type: str, version: str, bound: str) -> int | None:
+def compare_versions(package_type: str, version: str, bound: str) -> int | None:
     """Return -1, 0 or 1 if the version is below, at or above the bound, or None if they cannot be compared."""
     if version == bound:
         return 0

@@ -38,9 +38,10 @@ _IS_IN_USE = "EXISTS (SELECT 1 FROM image_packages CROSS JOIN manifests USING (c
 
 
 class ExternalResultRow(NamedTuple):
-    """The content id of a manifest, and an `ExternalReport` on it in msgpack."""
+    """The content id of a manifest, the name of a scanner, and its `ExternalReport` in msgpack."""
 
     content: int
+    scanner: str
     body: bytes
 
 
@@ -95,7 +96,7 @@ def search_packages(
 
 def search_external_results(txn: ReadTxn, text: str, repositories: list[int] | None) -> list[ExternalResultRow]:
     """Return the reports of external scanners whose encoded form contains the text. It scans like `search_packages`."""
-    query = "SELECT content, body FROM job_results WHERE kind = 'external' AND instr(body, ?)"
+    query = "SELECT content, scanner, body FROM job_results WHERE kind = 'external' AND instr(body, ?)"
     values: list[object] = [text.encode()]
     if repositories is not None:
         query += f" AND content IN ({_CONTENTS_OF})"

@@ -1,6 +1,5 @@
 """An image that an advisory blocks while its blobs are being copied is neither promoted nor mirrored."""
 
-import json
 from collections.abc import AsyncIterator
 from dataclasses import replace
 from functools import partial
@@ -20,13 +19,12 @@ from node.features.external.mirrors.kinds import Mirror
 from node.features.external.mirrors.plan import MirroredTag
 from node.features.external.mirrors.transfer import MirrorTarget
 from node.features.lifecycle.promotion.plan import preview_promotion
-from node.features.security.inspection.model import Evidence
 from tests.support.distribution.memory import registry_writer
 from tests.support.gateway.controllers import controller_context
 from tests.support.gateway.node import serving
 from tests.support.management import document, managed_node
 from tests.support.security.advisories import osv_record
-from tests.support.security.images import Pushable, index_of, python_image, tag_attachment
+from tests.support.security.images import python_image
 from tests.support.security.node import ScanningNode, scanning_node
 
 IMAGE = python_image(flask="1.0")
@@ -100,26 +98,6 @@ async def test_promotion_conflicts_with_a_new_result_but_not_with_other_images(
 
     result = await propose(preview.command)
     assert result.status is (ResultStatus.CONFLICT if is_rescanned else ResultStatus.DONE)
-
-
-@pytest.mark.parametrize("subject", [IMAGE, index_of(IMAGE)], ids=["image", "parent index"])
-async def test_promotion_conflicts_with_an_advisory_for_an_sbom_that_it_leaves_out(
-    node: ScanningNode, subject: Pushable
-) -> None:
-    await node.push("app", subject, "subject")
-    for repository, package in (("app", "django"), ("prod", "harmless")):
-        component = {"type": "library", "name": package, "version": "1.0", "purl": f"pkg:pypi/{package}@1.0"}
-        sbom = {"bomFormat": "CycloneDX", "specVersion": "1.5", "components": [component]}
-        layer = Evidence("application/vnd.cyclonedx+json", {}, json.dumps(sbom).encode())
-        await node.push(repository, tag_attachment(subject, layer, suffix="sbom"))
-    await node.scan("app", "v1")
-    await node.report("app", "v1")
-    image = Promotion(RepositoryName("app"), Digest.parse(IMAGE.digest), RepositoryName("prod"), ())
-    preview = await node.api.services.read(partial(preview_promotion, (image,), sparse=False))
-
-    await node.advise(osv_record("PYSEC-2", "PyPI", "django", severity="critical"))
-    result = await node.api.services.proposer.propose(structs.replace(preview.command, unchanged={}))
-    assert result.status is ResultStatus.CONFLICT
 
 
 async def test_mirror_checks_after_its_uploads(node: ScanningNode, tmp_path_factory: pytest.TempPathFactory) -> None:

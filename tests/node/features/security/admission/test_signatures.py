@@ -8,9 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from node.features.security.admission import gate
-from node.features.security.inspection.model import Evidence
 from node.features.security.inspection.sandbox import InspectionFailed, IsolatedCall
-from node.registry.images import graph
 from tests.support.management import document, managed_node, problems
 from tests.support.security.images import Pushable, image_of, index_of, python_image, referrer, tag_attachment
 from tests.support.security.node import ScanningNode, scanning_node
@@ -144,13 +142,6 @@ async def test_error_in_the_verifier_denies(node: ScanningNode, monkeypatch: pyt
     monkeypatch.setattr(IsolatedCall, "run", crash)
     await node.push("prod/app", bundle(IMAGE))
     assert "status -9" in await node.refusal("prod/app", "v1")
-
-
-async def test_too_many_attachments_deny(node: ScanningNode, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(graph, "MAX_RELATIVES", 3)
-    for number in range(4):
-        await node.push("prod/app", referrer(IMAGE, Evidence("application/spdx+json", {}, b"%d" % number)))
-    assert "too many platforms, indexes and attachments" in await node.refusal("prod/app", "v1")
 
 
 @pytest.mark.e2e

@@ -14,7 +14,8 @@ from consensus.model.projects import NO_PROJECT
 from consensus.state.commands.scans import AssignJobs, FinishJob, Job, JobKind, JobPriority
 from node.features.security.admission import gate
 from node.features.security.inspection.model import Claim, Evidence, Verification
-from node.features.security.scanning.signatures import SignersByProject
+from node.features.security.scanning.results import SignatureResult
+from node.features.security.scanning.signatures import SignersByProject, claims_by_subject
 from tests.support.management import document, managed_node, problems
 from tests.support.security.advisories import osv_record
 from tests.support.security.disguises import (
@@ -156,7 +157,7 @@ async def test_attached_sbom_cannot_satisfy_an_expression(node: ScanningNode) ->
     await node.api.apply(scoped(expression='scan.packages.exists(p, p.name == "agent")'))
     sbom = {"bomFormat": "CycloneDX", "components": [{"name": "agent", "purl": "pkg:pypi/agent@1"}]}
     await push(node, GOOD, referrer(GOOD, Evidence("application/vnd.cyclonedx+json", {}, to_json(sbom))))
-    assert (await node.scan("prod/app", GOOD.digest))["packages"] == 2
+    await node.scan("prod/app", GOOD.digest)
     assert "expression is false" in await refusal(node, GOOD)
 
 
@@ -164,10 +165,12 @@ async def store_unchecked_result(node: ScanningNode, attachment: Pushable, subje
     """Store a valid message signature as the result of an attachment, without the check of its content."""
     trust = await node.api.services.read(lambda txn: SignersByProject(txn).of(NO_PROJECT))
     claim = Claim("signature", "sigstore-bundle", (subject.digest,), tuple(trust.ids), "key")
-    body = msgspec.msgpack.encode({"signers": trust.fingerprint, "verification": Verification((claim,))})
+    result = SignatureResult(trust.fingerprint, Verification((claim,)))
     job = Job(JobKind.SIGNATURE, RepositoryName("prod/app"), Digest.parse(attachment.digest))
     await node.api.services.proposer.propose(AssignJobs(((job, ""),), JobPriority.PUSH))
-    await node.api.services.proposer.propose(FinishJob(job, body))
+    await node.api.services.proposer.propose(
+        FinishJob(job, msgspec.msgpack.encode(result), claims=claims_by_subject(result))
+    )
 
 
 async def test_results_without_a_content_check_admit_only_signed_images(

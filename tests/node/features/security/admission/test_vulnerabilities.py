@@ -7,15 +7,12 @@ from collections.abc import AsyncIterator
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
-from unittest.mock import AsyncMock
 
 import pytest
 
 from chaos.harness.images import build_index
 from node.features.security.admission import gate, verdict
 from node.features.security.inspection.model import Evidence
-from node.features.security.scanning import jobs
-from node.features.security.scanning.results import ExternalFinding, ExternalReport
 from node.registry.images import graph
 from tests.support.access import advance_wall_clock
 from tests.support.management import document, managed_node, problems
@@ -75,11 +72,12 @@ async def test_vulnerable_image_is_refused_alone_and_within_an_index(node: Scann
 
 @pytest.mark.parametrize(
     ("record", "rule"),
-    [({"fixed": "4"}, {"unknown_severity": "allow"}), ({"severity": "critical"}, {"only_fixable": True})],
+    [({"fixed": "4"}, {}), ({"severity": "critical"}, {"only_fixable": True})],
 )
 async def test_new_advisory_blocks_an_admitted_image_unless_the_rule_ignores_it(
     node: ScanningNode, record: dict[str, Any], rule: dict[str, Any]
 ) -> None:
+    await node.api.apply(limit(unknown_severity="deny"))
     await node.push("prod/app", CLEAN, "good")
     assert not await node.refusal("prod/app", "good")
     await node.advise(osv_record("PYSEC-2", "PyPI", "flask", **record))
@@ -334,7 +332,8 @@ async def test_work_for_a_verdict_is_limited(node: ScanningNode, monkeypatch: py
     for _ in range(30):  # These few manifests have hundreds of references to each other.
         chain.append(index_of(*chain)._replace(children=()))
         await node.push("prod/app", chain[-1])
-    assert "too many platforms, indexes and attachments" in await node.refusal("prod/app", "v1")
+    assert "too many platforms, indexes and attachments" in await node.refusal("prod/app", chain[-1].digest)
+    assert not await node.refusal("prod/app", "v1")
 
 
 async def test_slow_verdicts_do_not_delay_other_repositories(
@@ -381,29 +380,3 @@ async def test_fast_clock_does_not_extend_a_grace_period(node: ScanningNode) -> 
         await node.advise(osv_record("PYSEC-2", "PyPI", "flask", severity="critical"))
         assert not await node.refusal("prod/app", "old")
     assert "PYSEC-2" in await node.refusal("prod/app", "old")
-
-
-@pytest.mark.parametrize("has_alias", [False, True])
-async def test_attached_sbom_cannot_give_an_unrated_finding_a_low_severity(
-    node: ScanningNode, monkeypatch: pytest.MonkeyPatch, has_alias: bool
-) -> None:
-    findings = [ExternalFinding("CVE-2030-0002", "jinja2", "1.0")]
-    if has_alias:
-        findings.append(ExternalFinding("GHSA-2", "jinja2", "1.0", severity="low"))
-    report = ExternalReport("scanner 1", tuple(findings))
-    monkeypatch.setattr(jobs, "scan_externally", AsyncMock(return_value=report))
-    spec = {"repositories": ["**"], "url": "https://scanner.example", "registry_url": "https://registry.example"}
-    await node.api.apply(document("ExternalScanner", "trivy", spec))
-    await node.advise(osv_record("CVE-2030-0002", "PyPI", "jinja2", fixed="2.0", severity="medium", aliases=["GHSA-2"]))
-    await node.push("prod/app", CLEAN, "v1")
-    await node.scan("prod/app", "v1")
-    assert "unknown severity" in await node.refusal("prod/app", "v1")
-
-    sbom = {"bomFormat": "CycloneDX", "components": [{"name": "jinja2", "purl": "pkg:pypi/jinja2@1.0"}]}
-    evidence = Evidence("application/vnd.cyclonedx+json", {}, json.dumps(sbom).encode())
-    await node.push("prod/app", referrer(CLEAN, evidence))
-    await node.scan("prod/app", "v1")
-    assert await node.refusal("prod/app", "v1"), "the SBOM has admitted the image"
-
-    await node.api.apply(limit(deny_severity="medium", unknown_severity="allow"))
-    assert "(medium" in await node.refusal("prod/app", "v1"), "the unrated finding hides the rated one"

@@ -188,7 +188,7 @@ async def test_a_missing_external_scan_is_a_gap(node: ScanningNode) -> None:
     await match_all(node.api)
     await node.api.apply(document("ExternalScanner", "trivy", SCANNER))
     assert reasons(await node.api.get("/scans/team/app", reference="v1")) == {"not_scanned"}
-    assert (await node.api.get("/scans/team/app", reference="v1"))["external_scanners"] == ["trivy"]
+    assert (await node.api.get("/scans/team/app", reference="v1"))["external_scanner"] == "trivy"
     assert reasons(await node.api.get("/search/contents", severity="high")) == {"not_scanned"}
 
 

@@ -26,7 +26,6 @@ FINDING = ScanFinding(
     known_exploited=False,
     summary="",
     package_url="pkg:pypi/jinja@1.0",
-    scanners=("meridian",),
     found=None,
 )
 CLEAN = ScanReport(

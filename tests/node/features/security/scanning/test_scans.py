@@ -64,8 +64,8 @@ def layers_read(node: ScanningNode, monkeypatch: pytest.MonkeyPatch) -> list[obj
     return calls
 
 
-def ids(report: dict[str, Any]) -> list[str]:
-    return [each["id"] for each in report["findings"]]
+def ids(report: dict[str, Any], field: str = "findings") -> list[str]:
+    return [each["id"] for each in report[field]]
 
 
 async def referrers(node: ScanningNode, repository: str, digest: str) -> list[str]:
@@ -115,7 +115,7 @@ async def test_each_layer_is_read_once_unless_a_rescan_is_requested(
     assert len(await referrers(node, "a", IMAGE.digest)) == 1
 
 
-async def test_attached_sbom_can_only_add_findings(node: ScanningNode) -> None:
+async def test_findings_of_an_attached_sbom_are_listed_apart(node: ScanningNode) -> None:
     await node.advise(*RECORDS)
     await node.push("team/app", IMAGE, "v1")
     components = [{"purl": "pkg:pypi/hidden@1"}, {"purl": "pkg:pypi/flask@9"}, {"purl": "pkg:cran/unknown@1"}]
@@ -123,10 +123,7 @@ async def test_attached_sbom_can_only_add_findings(node: ScanningNode) -> None:
         await node.push("team/app", referrer(IMAGE, Evidence("application/vnd.cyclonedx+json", {}, content)))
     report = await node.scan("team/app", "v1")
     assert (report["status"], report["not_covered"], len(report["warnings"])) == ("completed", [], 1)
-    assert [(each["id"], each["scanners"]) for each in report["findings"][2:]] == [
-        ("CVE-2030-0001", ["meridian"]),
-        ("PYSEC-4", ["sbom"]),
-    ]
+    assert (ids(report), ids(report, "sbom_findings")) == (["PYSEC-3", "PYSEC-2", "CVE-2030-0001"], ["PYSEC-4"])
     (found,) = (await node.api.get("/search/contents", vulnerability="PYSEC-4"))["items"]
     assert (found["digest"], found["tags"]) == (IMAGE.digest, ["v1"])
 
@@ -138,7 +135,7 @@ async def test_sbom_with_other_qualifiers_does_not_match_a_package_again(node: S
     components = [{"purl": "pkg:deb/debian/libpq5@16.1-1.pgdg120?arch=amd64&distro=debian-12.4"}]
     await node.push("team/app", referrer(image, sbom_of({"bomFormat": "CycloneDX", "components": components})))
     report = await node.scan("team/app", "v1")
-    assert (ids(report), report["packages"]) == ([], 1)
+    assert (ids(report), ids(report, "sbom_findings")) == ([], [])
     assert await node.api.items("/search/contents", vulnerability="DSA-1") == []
 
 
@@ -154,7 +151,7 @@ async def test_package_that_debian_owns_is_left_to_its_advisories(node: Scanning
     await node.advise(osv_record("CVE-2023-43804", "PyPI", "urllib3"), osv_record("DSA-1", "Debian:12", "other"))
     sbom = sbom_of({"bomFormat": "CycloneDX", "components": [{"purl": finding["package_url"]}]})
     await node.push("team/app", referrer(image, sbom))
-    assert ids(await node.scan("team/app", "v1")) == []
+    assert ids(await node.scan("team/app", "v1"), "sbom_findings") == []
 
 
 async def test_search(node: ScanningNode, subtests: pytest.Subtests) -> None:
@@ -207,7 +204,7 @@ async def test_sbom_is_read_in_every_form_and_on_request(node: ScanningNode, for
     assert before["needs_request"]
     assert before["status"] == ("pending" if form == "buildkit" else "completed")  # An entry could be an image.
     report = await node.scan("team/app", "v1")
-    assert ("PYSEC-4" in ids(report), len(report["warnings"])) == (True, form == "second layer")
+    assert ("PYSEC-4" in ids(report, "sbom_findings"), len(report["warnings"])) == (True, form == "second layer")
     assert [each["tags"] for each in await node.api.items("/search/contents", package="hidden")] == [["v1"]]
 
 
@@ -218,7 +215,7 @@ async def test_foreign_layers_are_never_read(node: ScanningNode) -> None:
         await node.push("secret/app", each)
     for each in (IMAGE, with_foreign_layer(secret), foreign):
         await node.push("evil/app", each)
-    assert "PYSEC-4" not in ids(await node.scan("evil/app", IMAGE.digest))
+    assert "PYSEC-4" not in ids(await node.scan("evil/app", IMAGE.digest), "sbom_findings")
     for repository in ("secret/app", "evil/app"):  # They share the result, so it must not depend on their blobs.
         report = await node.scan(repository, foreign.digest, rescan=True)
         assert (report["packages"], "is a foreign layer" in report["not_covered"][0]) == (1, True)
@@ -293,7 +290,7 @@ async def test_scan_waits_for_free_space_instead_of_failing(
     assert (await node.report("team/app", "v1"))["status"] == "completed"
 
 
-async def test_external_scanner_adds_findings_and_keeps_them_through_an_outage(
+async def test_external_scanner_keeps_its_findings_through_an_outage(
     node: ScanningNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     findings: list[ExternalFinding] = []
@@ -313,10 +310,7 @@ async def test_external_scanner_adds_findings_and_keeps_them_through_an_outage(
     await node.scan("team/app", "v1", rescan=True)
     findings.clear()
     report = await node.scan("team/app", "v1", rescan=True)
-    assert [(each["id"], each["severity"], each["scanners"]) for each in report["findings"]] == [
-        ("CVE-2030-0001", "critical", ["meridian", "other"]),
-        ("X-1", "low", ["other"]),
-    ]
+    assert ids(report) == ["PYSEC-1", "X-1"]
     assert (report["status"], "the adapter is down" in report["warnings"][0]) == ("completed", True)
     assert len(await node.api.items("/search/contents", vulnerability="x-1")) == 1
 

@@ -3,9 +3,11 @@
 import contextlib
 import json
 import time
+from collections.abc import Iterable
 from typing import TextIO
 
 import click
+import msgspec
 
 from consensus.system import clock
 from node.client.api import NOT_READY, ApiClient, ApiError, ApiUnavailable, RequestFailed
@@ -13,10 +15,13 @@ from node.client.connection import pass_client
 from node.client.options import Duration
 from node.client.output import json_option, printable, row_of, show_json, show_table, spinner, warn
 from node.client.references import parse_image
+from node.features.reports.upgrades import group_by_upgrade
+from node.features.reports.verdicts import ImageVerdict, list_verdicts
 from node.features.security.inspection.model import SEVERITIES, Severity
 from node.features.security.scanning import api
-from node.features.security.scanning.report import ScanReport
+from node.features.security.scanning.report import ScanFinding, ScanReport
 from node.features.security.scanning.sarif import to_sarif
+from node.schemas.api import DigestsQuery
 from node.units import format_count
 
 POLL_SECONDS = 0.25
@@ -52,11 +57,12 @@ def scan(  # noqa: PLR0913
     require_coverage: bool,
     as_json: bool,
 ) -> None:
-    """Show the vulnerabilities of an image, and request its scan if necessary.
+    """Show the vulnerabilities and the verdict of an image, and request its scan if necessary.
 
     REF is REPOSITORY:TAG or REPOSITORY@DIGEST. Requesting a scan needs the permission push. Exits with code 1 if the
     scan failed, --fail-on is reached or --require-coverage is not met, and with code 3 if the scan has not finished
-    or --fail-on has no advisories to use. The severity unknown ranks lowest.
+    or --fail-on has no advisories to use. The severity unknown ranks lowest. Either option also fails if an admission
+    policy refuses the image.
 
     \b
     Examples:
@@ -67,6 +73,7 @@ def scan(  # noqa: PLR0913
     deadline = clock.monotonic() + (timeout if wait else 0)
     with spinner("Waiting for the scan") if wait else contextlib.nullcontext():
         report, is_finished = _poll(client, selector, deadline, rescan=rescan, needs_matching=require_coverage)
+        verdict = _read_verdict(client, report, deadline)
 
     if sarif:
         log = to_sarif(report, has_timed_out=wait and not is_finished)
@@ -74,9 +81,9 @@ def scan(  # noqa: PLR0913
 
     prints_sarif = sarif is not None and sarif.name == "<stdout>"
     if as_json and not prints_sarif:
-        show_json(report)
+        show_json(msgspec.to_builtins(report) | {"verdict": verdict.verdict, "verdict_reason": verdict.reason})
     elif not prints_sarif:
-        _show(report, _levels_from(severity))
+        _show(report, verdict, _levels_from(severity))
 
     if report.status == "pending" or ((wait or require_coverage) and not is_finished):
         advice = f"within {timeout:g} s. Raise --timeout" if wait else "yet. Add --wait"
@@ -90,6 +97,27 @@ def scan(  # noqa: PLR0913
         raise click.ClickException(f"the scan does not cover all of {image}: {printable(report.gaps[0].detail)}")
     if fail_on:
         _check_threshold(report, image, fail_on)
+    if fail_on or require_coverage:
+        _check_verdict(verdict, image)
+
+
+def _read_verdict(client: ApiClient, report: ScanReport, deadline: float) -> ImageVerdict:
+    """Return the first verdict that is not pending, or the one at the monotonic time `deadline`."""
+    while True:
+        verdicts = client.call(list_verdicts, DigestsQuery(report.repository, report.digest)).items
+        if not verdicts:
+            raise click.ClickException(f"{report.repository}@{report.digest} has just been deleted")
+        if verdicts[0].verdict != "pending" or clock.monotonic() >= deadline:
+            return verdicts[0]
+        time.sleep(POLL_SECONDS)
+
+
+def _check_verdict(verdict: ImageVerdict, image: str) -> None:
+    if verdict.verdict == "blocked":
+        raise click.ClickException(f"{image} is blocked by {printable(verdict.reason)}")
+    if verdict.verdict == "pending":
+        click.echo(f"meridian: {image} is blocked for now by {printable(verdict.reason)}. Try again later.", err=True)
+        click.get_current_context().exit(NOT_READY)
 
 
 def _levels_from(lowest: Severity) -> tuple[Severity, ...]:
@@ -126,7 +154,7 @@ def _poll(
             report = client.call(api.get_scan, image)
             image = api.ImageSelector(report.repository, report.digest)
             if not is_requested and (rescan or report.needs_request):
-                report = _request(client, report, rescan=rescan)
+                report = request_scan(client, report, rescan=rescan)
                 is_requested = True
             awaits_matching = needs_matching and any(gap.reason == "not_matched" for gap in report.gaps)
             if report.status != "pending" and not report.in_progress and not awaits_matching:
@@ -140,7 +168,8 @@ def _poll(
         time.sleep(POLL_SECONDS)
 
 
-def _request(client: ApiClient, report: ScanReport, *, rescan: bool) -> ScanReport:
+def request_scan(client: ApiClient, report: ScanReport, *, rescan: bool) -> ScanReport:
+    """Request a scan, and return the new report. Without the permission push, only a `rescan` is an error."""
     try:
         return client.call(api.request_scan, api.ScanRequest(report.repository, report.digest, rescan))
     except ApiError as error:
@@ -154,7 +183,7 @@ def _request(client: ApiClient, report: ScanReport, *, rescan: bool) -> ScanRepo
         return report
 
 
-def _show(report: ScanReport, levels: tuple[Severity, ...]) -> None:
+def _show(report: ScanReport, verdict: ImageVerdict, levels: tuple[Severity, ...]) -> None:
     counts = ", ".join(f"{count} {level}" for level, count in report.counts.items() if count)
     counts = counts.replace("unknown", "of unknown severity")
     gaps = [gap.detail for gap in report.gaps]
@@ -162,26 +191,37 @@ def _show(report: ScanReport, levels: tuple[Severity, ...]) -> None:
     header = {
         "image": f"{report.repository}@{report.digest}",
         "status": f"{report.status}, a scan is in progress" if report.in_progress else report.status,
-        "os": report.os or "-",
-        "packages": report.packages,
-        "cataloger": "; ".join(report.catalogers) or "-",
+        "verdict": f"{verdict.verdict}: {verdict.reason}" if verdict.reason else verdict.verdict.replace("_", " "),
         "findings": counts or ("none" if is_covered else "unknown, because the image has not been fully checked"),
-        "advisories": report.advisories or "none. An administrator can run `meridian advisories setup`.",
     }
+    if report.external_scanner:
+        header["scanner"] = f"ExternalScanner {report.external_scanner}"
+    else:
+        header["os"] = report.os or "-"
+        header["packages"] = str(report.packages)
+        header["cataloger"] = "; ".join(report.catalogers) or "-"
+        header["advisories"] = report.advisories or "none. An administrator can run `meridian advisories setup`."
     click.echo("\n".join(printable(f"{name + ':':<12}{value}") for name, value in header.items()))
-    for title, findings, columns in (
-        ("Findings", report.findings, ("fixed in", "score", "epss", "exploited")),
-        ("Suppressed", report.suppressed, ("suppressed by",)),
-    ):
-        listed = [finding for finding in findings if finding.severity in levels]
-        if listed:
-            # Without the catalog, "no" would mislead.
-            rows = [row_of(finding) | {"exploited": finding.known_exploited or None} for finding in listed]
-            click.echo(f"\n{title}:")
-            show_table(("id", "severity", "package", "version", *columns), rows)
+
+    for upgrade in group_by_upgrade(report.findings):
+        title = f"{upgrade.title} ({format_count(len(upgrade.findings), 'finding')})"
+        _show_findings(title, upgrade.findings, levels, ("fixed in", "score", "epss", "exploited"))
+    _show_findings("Suppressed", report.suppressed, levels, ("package", "version", "suppressed by"))
+    _show_findings("In attached SBOMs, which no policy counts", report.sbom_findings, levels, ("package", "version"))
     if gaps:
         click.echo("\nNot covered:")
         for detail in gaps:
             click.echo(f"  {printable(detail)}")
     for warning in report.warnings:
         warn(printable(warning))
+
+
+def _show_findings(
+    title: str, findings: Iterable[ScanFinding], levels: tuple[Severity, ...], columns: tuple[str, ...]
+) -> None:
+    listed = [finding for finding in findings if finding.severity in levels]
+    if listed:
+        # Without the catalog, "no" would mislead.
+        rows = [row_of(finding) | {"exploited": finding.known_exploited or None} for finding in listed]
+        click.echo(f"\n{printable(title)}:")
+        show_table(("id", "severity", *columns), rows)

@@ -289,6 +289,7 @@ def check_scan_operations(call: ValidatingClient, manifest: bytes) -> None:
     assert call("GET /admissions/{repository}?reference=v1", 200, repository="team/app")["admitted"]
     call("GET /tag-details/{repository}", 200, repository="team/app")
     call("GET /verdicts/{repository}?digests=" + digest_of(manifest), 200, repository="team/app")
+    call("GET /security-totals", 200)
     call("GET /pull-counts/{repository}?digests=" + digest_of(manifest), 200, repository="team/app")
     call("GET /packages/{repository}?reference=v1", 200, repository="team/app")
     call("GET /comparisons/{repository}?reference=v1&old_reference=v1", 200, repository="team/app")

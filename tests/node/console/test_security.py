@@ -33,7 +33,11 @@ async def test_findings_verdicts_and_policies_are_shown(
     async with (node := ScanningNode(secured.admin)).controllers():
         await set_up_shop(node)
     pages = {
-        "/ui/security": ("critical CVE-2024-2 in jinja 1.0 (fixed in 1.2)",),
+        "/ui/security": (
+            "Blocked images 1 of 2 Critical findings 1 High findings 0",
+            "team/app:bad AdmissionPolicy safe",
+            "critical CVE-2024-2 in jinja 1.0 (fixed in 1.2)",
+        ),
         "/ui/security?package=click": ("good click 8.0",),
         "/ui/security?severity=low": ("low CVE-2024-1",),
         "/ui/security?vulnerability=CVE-1999-1": ("It is unknown whether", "loaded feed knows the id"),
@@ -45,7 +49,7 @@ async def test_findings_verdicts_and_policies_are_shown(
         ),
         "/ui/security/admission?preview=1": ("covers 2 tags, of which 1 would be blocked", "team/app:bad"),
         f"{REPORT}:bad?summary=1": ("1 critical 1 low", "Blocked", SOURCE, REVISION),
-        f"{REPORT}:bad": ("<xss>", "Suppressed findings", "CVE-2024-3"),
+        f"{REPORT}:bad": ("Upgrade jinja from 1.0 to 1.2 (2 findings)", "<xss>", "Suppressed findings", "CVE-2024-3"),
         f"{REPORT}:good": ("Findings None Admission Admitted",),
     }
     for path, phrases in pages.items():

@@ -176,7 +176,7 @@ async def test_admission_names_the_defaults_that_block_images(tmp_path: Path, mo
 
         assert await preview(node.api, admission, exception) == [("block", 1)]
         await node.api.apply(admission, exception)
-        assert [tag for tag in images if await node.refusal("team/app", tag)] == ["unrated", "uncovered"]
+        assert [tag for tag in images if await node.refusal("team/app", tag)] == ["uncovered"]
         assert await preview_deletion(node.api, "/resources/VulnerabilityException/rule") == [("block", 1)]
 
 

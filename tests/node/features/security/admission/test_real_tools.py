@@ -33,7 +33,7 @@ async def test_every_manifest_is_served(tmp_path: Path, monkeypatch: pytest.Monk
         "expression": 'image.type in ["image", "index"]',
     }
     async with scanning_node(tmp_path, monkeypatch) as node:
-        await node.advise(osv_record("CVE-2030-0001", "PyPI", "flask", fixed="2.0"))
+        await node.advise(osv_record("CVE-2030-0001", "PyPI", "flask", fixed="2.0", severity="critical"))
         await node.api.apply(document("AdmissionPolicy", "strict", policy))
         for blob in repository["blobs"]:
             await node.api.node.push_blob(name, b64decode(blob))

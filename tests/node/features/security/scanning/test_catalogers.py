@@ -147,7 +147,7 @@ async def scanner(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncItera
     """A node that has scanned one image with the built-in reader."""
     async with scanning_node(tmp_path, monkeypatch) as node:
         scanner = Scanner(node, monkeypatch)
-        await node.advise(osv_record("PYSEC-1", "PyPI", "flask"))
+        await node.advise(osv_record("PYSEC-1", "PyPI", "flask", severity="low"))
         await node.push("team/app", IMAGE, "v1")
         await scanner.until_scanned_with(BUILT_IN)
         yield scanner

@@ -61,7 +61,8 @@ async def test_request_overtakes_the_backlog(tmp_path: Path, monkeypatch: pytest
             assert not (await node.api.post("/scans/team/app", reference="v1"))["needs_request"]
         else:
             await node.api.apply(document("AdmissionPolicy", "safe", {"repositories": ["**"], "vulnerabilities": {}}))
-            await node.pull("team/app", "v1")
+            await node.pull("team/app", "v1")  # The verdict needs the scan of the image, but not that of its SBOM.
+            await queue(node, JobPriority.REQUEST, RepositoryName("team/app"), Digest.parse(SBOM.digest))
         assert (await node.report("team/app", "v1"))["status"] == "completed"
 
 

@@ -46,7 +46,7 @@ WITHOUT_CONTENT = """
     pulls purge_digest put_resource quotas readiness recent_activity remove_feed remove_member
     remove_pin replace_member replication retention rotate_ca rotate_signing_key run_retention save_profiles
     scan-planner scan-summaries search_contents search_repositories search_tags set_password signing-key
-    list_tag_details list_verdicts count_pulls recent_pulls list_packages check_pull check_member
+    list_tag_details list_verdicts get_security_totals count_pulls recent_pulls list_packages check_pull check_member
     certificate-renewal hash-comparison key-uses key_uses
     delete_repository delete_tags list_deletions get_repository_description set_repository_description
     create_project delete_project get_project list_projects remove_project_member set_project_member update_project
@@ -91,7 +91,7 @@ CONTENT_USES: dict[str, tuple[int, str]] = {
     "features/lifecycle/retention/api.py": (1, "Purpose.ROLLBACK"),
     "features/security/scanning/jobs.py": (6, "Purpose.SCAN and OWN_ARTIFACT"),
     "features/security/scanning/search/ids.py": (1, "Purpose.SCAN"),
-    "registry/images/queries.py": (2, "reads manifests for verdicts and reports"),
+    "registry/images/queries.py": (1, "reads manifests for verdicts and reports"),
     "features/external/upstreams/cache.py": (3, "continues a pull"),
     "features/external/upstreams/transfer.py": (4, "Purpose.CACHE_IMAGE, CACHE_BLOB and MOUNT"),
     "features/lifecycle/webhooks/payload.py": (1, "Purpose.WEBHOOK"),

@@ -583,6 +583,18 @@ CREATE TABLE job_results (
   PRIMARY KEY (content, kind, scanner)
 ) STRICT;
 
+-- The verified claims in the result of a signature job, by the manifest that they are about. `claim` is a hash, which
+-- is the same in every attachment that repeats the claim.
+CREATE TABLE signed_claims (
+  subject BLOB NOT NULL,
+  scanner TEXT NOT NULL,
+  claim BLOB NOT NULL,
+  content INTEGER NOT NULL,
+  PRIMARY KEY (subject, scanner, claim, content)
+) STRICT, WITHOUT ROWID;
+
+CREATE INDEX signed_claims_by_content ON signed_claims (content, scanner);
+
 -- All images share one row per package version. `matches` is null until it has been matched against advisories.
 CREATE TABLE packages (
   id INTEGER PRIMARY KEY,
@@ -626,6 +638,7 @@ CREATE TABLE matching (
 INSERT INTO matching VALUES (1, 0, 0, '');
 
 CREATE TRIGGER content_removed AFTER DELETE ON contents BEGIN
+  DELETE FROM signed_claims WHERE content = old.id;
   DELETE FROM job_results WHERE content = old.id;
   DELETE FROM image_package_sets WHERE content = old.id;
 END;

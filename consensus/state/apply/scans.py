@@ -60,11 +60,14 @@ def finish_job(ctx: ApplyContext, command: FinishJob) -> CommandResult:
     was_queued = ctx.write(_FINISH, *job_key(job))
     if was_queued and stored and command.body is not None:
         repository = find_repository(ctx, job.repository)
+        charged_bytes = len(command.body)
         if job.kind is JobKind.SCAN:
             _set_packages(ctx, stored.id, sorted(set(command.packages)), repository)
+        if job.kind is JobKind.SIGNATURE:
+            charged_bytes += _set_claims(ctx, stored.id, command)
 
         row = (stored.id, job.kind.value, job.scanner, command.body, ctx.proposed_ms)
-        ctx.write(_RECORD_RESULT, *row, repository, len(command.body))
+        ctx.write(_RECORD_RESULT, *row, repository, charged_bytes)
         ctx.write(_TOUCH, ctx.index, stored.id)
         _record(ctx, command.notices)
     return ctx.done(ctx.index)
@@ -111,6 +114,15 @@ def _get_or_create_set(ctx: ApplyContext, urls: list[str], repository: int | Non
     rows = [(package_set, url) for url in urls]
     ctx.write_many("INSERT INTO set_packages SELECT ?, id FROM packages WHERE url = ?", rows)
     return package_set
+
+
+def _set_claims(ctx: ApplyContext, content: int, command: FinishJob) -> int:
+    """Replace the verified claims of an attachment, and return the bytes of metadata to charge for them."""
+    scanner = command.job.scanner
+    ctx.write("DELETE FROM signed_claims WHERE content = ? AND scanner = ?", content, scanner)
+    rows = [(subject.packed, scanner, claim, content) for subject, claim in command.claims]
+    ctx.write_many("INSERT OR IGNORE INTO signed_claims VALUES (?, ?, ?, ?)", rows)
+    return REFERENCE_BYTES * len(rows)
 
 
 def _record(ctx: ApplyContext, notices: Iterable[Notice]) -> None:

@@ -111,7 +111,7 @@ class ManifestInfo(NamedTuple):
 
     @property
     def sbom_layers(self) -> list[LayerDescriptor]:
-        """The SBOMs that a user has attached, plain or as attestations. They only add findings, so none is verified."""
+        """The SBOMs that a user has attached, plain or as attestations. No policy counts them, so none is verified."""
         if self.kind != "attachment" or self.is_own_sbom:
             return []
 
@@ -136,16 +136,6 @@ def inspect_manifest(digest: Digest, row: ManifestRow) -> ManifestInfo:
         with suppress(InvalidManifest, InvalidName):
             return _classify(artifact, row.body)
     return artifact._replace(resembles_image=_has_image_fields(row.body))
-
-
-def entry_digests(body: bytes) -> set[Digest]:
-    """Return the entries of an index, without those whose digest this registry cannot store."""
-    digests = set[Digest]()
-    with suppress(InvalidManifest):
-        for entry in _decode(body).manifests or ():
-            with suppress(InvalidName):
-                digests.add(Digest.parse(entry.digest))
-    return digests
 
 
 def _decode(body: bytes) -> _Document:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
 
@@ -29,9 +28,7 @@ from node.errors import Conflict, ManagementError, TooLarge
 from node.features.lifecycle.promotion import queries
 from node.features.security.admission.kinds import AdmissionPolicy, admission_policies
 from node.features.security.admission.verdict import needs_scan
-from node.features.security.scanning.settings import PROJECT_SETTINGS_KINDS, SETTINGS_KINDS, ScanSettings
-from node.features.security.scanning.suppression.withdrawals import WITHDRAWALS_KIND
-from node.registry.images.graph import ManifestReader
+from node.features.security.scanning.settings import PROJECT_SETTINGS_KINDS, SETTINGS_KINDS
 from node.registry.rules import Addition
 from node.schemas.base import Schema
 
@@ -120,7 +117,8 @@ def preview_promotion(
     plan_digest = digest_of_plans(plans) if policies else None
     command = replace(command, plan_digest=plan_digest, unchanged=unchanged)
     if any(policy.mode == "enforce" and needs_scan(policy) for policy in policies):
-        command = _with_scans_digest(txn, command, plans)
+        scans_digest = txn.inspect(partial(digest_of_scans, plans=plans))
+        command = replace(command, scans_digest=scans_digest)
     return PromotionPreview(command, described, additions, current.policy, attachments)
 
 
@@ -129,17 +127,7 @@ def _settings_of(txn: ReadTxn, images: Sequence[Promotion]) -> dict[str, int]:
     projects = {project_of(repository.value) for image in images for repository in (image.source, image.target)}
     sections = [Section(kind, NO_PROJECT) for kind in SETTINGS_KINDS]
     sections += [Section(kind, project) for kind in PROJECT_SETTINGS_KINDS for project in sorted(projects)]
-    if any(_uses_attested_vex(txn, image) for image in images):
-        sections.append(Section(WITHDRAWALS_KIND, NO_PROJECT))
     return {section.label: section_mod_index(txn, section) for section in sections}
-
-
-def _uses_attested_vex(txn: ReadTxn, image: Promotion) -> bool:
-    if not any(policy.mode == "enforce" and needs_scan(policy) for policy in _policies_of(txn, image)):
-        return False
-    vex = ScanSettings(txn).vex
-    sources = [*vex.of(image.source.value).values(), *vex.of(image.target.value).values()]
-    return any(source.signers for source in sources)
 
 
 def _addition(
@@ -160,23 +148,6 @@ def _addition(
     manifests = queries.manifest_sizes(txn, content_ids)
     blobs = queries.blob_sizes(txn, blob_ids)
     return Addition(target, new_tags, manifests, blobs, copies=copies)
-
-
-def _with_scans_digest(txn: ReadTxn, command: PromoteImages, plans: list[PromotionPlan]) -> PromoteImages:
-    """Make a command conflict with new scan results, also for SBOMs that stay behind, such as a parent index's."""
-    sboms: set[Digest] = set()
-    for image in command.images:
-        reader = ManifestReader(txn, image.source)
-        with suppress(TooLarge):  # The verdict exceeds the same limit, which is a violation.
-            for leaf in reader.leaves(image.digest):
-                sboms.update(sbom.digest for sbom in reader.attached_sboms(leaf.digest))
-
-    copied = {manifest.digest for plan in plans for manifest in plan.manifests}
-    uncopied = tuple(sorted(sboms - copied, key=str))
-    if len(uncopied) + len(command.withheld) > MAX_WITHHELD:
-        raise TooLarge(f"a promotion cannot leave out more than {MAX_WITHHELD} attachments. Promote fewer images.")
-    scans_digest = txn.inspect(partial(digest_of_scans, plans=plans, uncopied_sboms=uncopied))
-    return replace(command, scans_digest=scans_digest, uncopied_sboms=uncopied)
 
 
 def _policies_of(txn: ReadTxn, image: Promotion) -> list[AdmissionPolicy]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from datetime import datetime
 from functools import cache, cached_property, partial
@@ -19,10 +19,9 @@ from consensus.system import clock
 from node.errors import TooLarge
 from node.features.security.admission.expression import SIGNATURE_FIELDS, ExpressionFailed, evaluate, uses_variable
 from node.features.security.admission.kinds import AdmissionPolicy, ProvenanceRule, VulnerabilityRule
-from node.features.security.admission.queries import original_push
 from node.features.security.inspection.model import Claim
 from node.features.security.scanning.kinds import Signers
-from node.features.security.scanning.report import ATTACHED_SBOM, ReportBuilder, ScanFinding, ScanReport
+from node.features.security.scanning.report import ReportBuilder, ScanFinding, ScanReport
 from node.features.security.scanning.results import ContentStatus, check_content, verification_job
 from node.features.security.scanning.settings import ScanSettings
 from node.features.security.scanning.signatures import ImageClaims, SignerSet, read_claims
@@ -33,7 +32,6 @@ from node.schemas.base import Schema
 from node.telemetry.logs import timestamp
 
 NEVER_MS = 1 << 62
-AGE_STEP_MS = 60_000  # How long the verdict of an expression that uses an image's age stays valid.
 MAX_NAMED = 3  # Findings in one reason.
 UNCHECKED_ATTACHMENT = "its layers are still being checked"
 
@@ -381,7 +379,7 @@ class _Facts:
             reason = f"its entry {absent[0][:19]} is not a manifest in this repository"
             return f"the policy's expression cannot be evaluated: {reason}"
 
-        variables: dict[str, object] = {"image": self._image_variable(manifest, policy)}
+        variables: dict[str, object] = {"image": self._image_variable(manifest)}
         if uses_variable(policy.expression, "signatures"):
             variables["signatures"] = self._signatures_variable(policy)
         if not uses_variable(policy.expression, "scan"):
@@ -393,32 +391,17 @@ class _Facts:
         if report.status != "completed":
             return f"its scan failed: {report.reason}"
 
-        variables["scan"] = self._scan_variable(self._builder.packages, report.findings)
-        reason = _why_false(policy.expression, variables)
-        if reason or self._builder.packages == self._builder.scanned_packages:
-            return reason
-
-        # Any writer can attach an SBOM, so the expression must also be true without it.
-        findings = [finding for finding in report.findings if finding.scanners != (ATTACHED_SBOM,)]
-        variables["scan"] = self._scan_variable(self._builder.scanned_packages, findings)
+        variables["scan"] = self._scan_variable()
         return _why_false(policy.expression, variables)
 
-    def _image_variable(self, manifest: ManifestInfo, policy: AdmissionPolicy) -> dict[str, object]:
-        now_ms = self._criteria.now_ms
-        if "age_seconds" in policy.expression:
-            self._expire_at(now_ms + AGE_STEP_MS)
-
-        image: dict[str, object] = {
+    def _image_variable(self, manifest: ManifestInfo) -> dict[str, object]:
+        return {
             "repository": self._criteria.target or self._reader.repository.value,
             "digest": str(self._digest),
             "type": manifest.kind,
             "media_type": manifest.media_type,
             "annotations": manifest.annotations,
         }
-        push = original_push(self._reader.txn, self._reader.repository, self._digest)
-        image["pushed_by"] = push.actor
-        image["age_seconds"] = max(0, now_ms - push.time_ms) // 1000
-        return image
 
     def _signatures_variable(self, policy: AdmissionPolicy) -> list[dict[str, str]]:
         claims: list[Claim] = []
@@ -426,14 +409,18 @@ class _Facts:
             claims += self._claims.by(signers)
         return [_claim_variable(claim) for claim in dict.fromkeys(claims)]
 
-    def _scan_variable(self, package_urls: set[str], findings: Iterable[ScanFinding]) -> dict[str, object]:
-        packages = {parse_package(url) for url in package_urls}
-        return {
-            "os": self._report.os,
-            "packages": [package._asdict() for package in sorted(packages)],
-            "findings": [_finding_variable(finding) for finding in findings],
-            "not_covered": list(self._report.not_covered),
+    def _scan_variable(self) -> dict[str, object]:
+        """An external scanner lists no packages. An expression that needs them must fail, and not see an empty list."""
+        report = self._report
+        scan: dict[str, object] = {
+            "findings": [_finding_variable(finding) for finding in report.findings],
+            "not_covered": list(report.not_covered),
         }
+        if not report.external_scanner:
+            packages = {parse_package(url) for url in self._builder.packages}
+            scan["packages"] = [package._asdict() for package in sorted(packages)]
+            scan["os"] = report.os
+        return scan
 
 
 def _claim_variable(claim: Claim) -> dict[str, str]:
@@ -446,7 +433,6 @@ def _finding_variable(finding: ScanFinding) -> dict[str, object]:
         "score": finding.score or 0.0,
         "epss": finding.epss or 0.0,
         "aliases": list(finding.aliases),
-        "scanners": list(finding.scanners),
         "earlier_ratings": list(map(msgspec.structs.asdict, finding.earlier_ratings)),
     }
 

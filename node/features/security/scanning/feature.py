@@ -4,31 +4,22 @@ from node.features.declaration import CliCommand, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
-    from node.features.security.scanning import members, metrics, pages, planner, worker
+    from node.features.security.scanning import members, metrics, planner, worker
     from node.features.security.scanning.api import get_scan, request_scan
     from node.features.security.scanning.kinds import EXCEPTION, EXTERNAL_SCANNER, VEX_SOURCE
     from node.features.security.scanning.search.api import search_contents
-    from node.features.security.scanning.suppression import withdrawals
-    from node.resources.kinds import InternalKind
 
     return ServerParts(
         kinds=(EXTERNAL_SCANNER, EXCEPTION, VEX_SOURCE),
-        internal_kinds=(InternalKind(withdrawals.WITHDRAWALS_KIND, is_restored=True),),
         controllers=(planner.CONTROLLER, worker.CONTROLLER),
         operations=(get_scan, request_scan, search_contents, members.get_scanners),
         peer_calls=(members.member_scanner,),
         metrics=metrics.METRICS,
-        pages=(pages.PAGES,),
     )
 
 
 FEATURE = Feature(
     commands=(
-        CliCommand(
-            "image scan",
-            f"{__package__}.cli:scan",
-            "Show the vulnerabilities of an image, and request its scan if necessary.",
-        ),
         CliCommand(
             "image search",
             f"{__package__}.search.cli:search",

@@ -13,8 +13,8 @@ from functools import partial
 from itertools import chain
 from typing import NamedTuple
 
-from consensus.errors import LogFull
 from consensus.model.names import Digest, RepositoryName
+from consensus.model.policy import RESIDENCY_KIND
 from consensus.model.projects import NO_PROJECT, project_of
 from consensus.model.rules import SCAN_SETTINGS
 from consensus.state.commands.manifests import DeleteManifest
@@ -50,8 +50,6 @@ from node.features.security.scanning.results import (
 )
 from node.features.security.scanning.settings import SETTINGS_KINDS, ScanSettings
 from node.features.security.scanning.signatures import ADMISSION_KIND, SIGNER_KINDS, SignerSet
-from node.features.security.scanning.suppression.recording import link_entries
-from node.features.security.scanning.suppression.withdrawals import has_withdrawals, lacks_links, missing_writes
 from node.management.controllers import Controller, ControllerContext
 from node.metadata.background_reads import throttle
 from node.metadata.watch import CLUSTER_VERSION, writes_while
@@ -63,7 +61,7 @@ SWEEP_SECONDS = 3600.0
 CHECK_SECONDS = 2.0  # The interval between checks of the members that have jobs.
 MAX_BACKLOG = 1000  # The examination of all manifests pauses while it has queued more jobs than this.
 
-_SWEEP_KINDS = (SCAN_SETTINGS, kinds.EXTERNAL_SCANNER.name, FEED_KIND, *SIGNER_KINDS)
+_SWEEP_KINDS = (SCAN_SETTINGS, kinds.EXTERNAL_SCANNER.name, RESIDENCY_KIND, FEED_KIND, *SIGNER_KINDS)
 JOB_QUEUE = writes_while(has_jobs)
 
 _Manifest = tuple[RepositoryName, Digest]
@@ -72,7 +70,6 @@ _Manifest = tuple[RepositoryName, Digest]
 class _Work(NamedTuple):
     jobs: Assignments
     obsolete_sboms: list[_Manifest]
-    to_link: list[Digest]  # These may be indexes that arrived after their VEX withdrawals.
 
 
 class _Planner:
@@ -167,14 +164,12 @@ class _Planner:
 
     async def _carry_out(self, work: _Work, priority: JobPriority) -> None:
         await assign(self._context.proposer, work.jobs, priority)
-        with suppress(LogFull):  # The next examination of all manifests links them.
-            await link_entries(self._context, work.to_link)
         for repository, digest in work.obsolete_sboms:
             await self._context.proposer.propose(DeleteManifest(repository, digest))
 
     def _plan_events(self, changes: list[events.Event], txn: ReadTxn) -> _Work:
         if not _is_in_use(txn):
-            return _Work([], [], [])
+            return _Work([], [])
         manifests = dict.fromkeys((RepositoryName(event.repository), Digest.parse(event.digest)) for event in changes)
         return self._plan(list(manifests), JobPriority.PUSH, txn)
 
@@ -200,13 +195,7 @@ class _Planner:
         if priority is JobPriority.BACKLOG and not self._can_scan:  # They would all fail again.
             jobs = [job for job in jobs if job.kind is not JobKind.SCAN]
 
-        assignments = plan_jobs(txn, jobs, priority, self._unreachable)
-
-        digests = {digest for _, digest in manifests}
-        to_link = [digest for digest in digests if has_withdrawals(txn, digest)]
-        if priority is JobPriority.PUSH:  # A sweep also checks the deeper levels, in case a walk was interrupted.
-            to_link = [digest for digest in to_link if lacks_links(txn, digest)]
-        return _Work(assignments, obsolete, to_link)
+        return _Work(plan_jobs(txn, jobs, priority, self._unreachable), obsolete)
 
     def _plan_moves(self, member: str, txn: ReadTxn) -> Assignments:
         """Return other members for the jobs of a member that is unreachable or removed."""
@@ -243,8 +232,7 @@ def _needed_verifications(reader: ManifestReader, attachment: ManifestInfo, sett
     lacks_content_check = checks_content and check_content(reader, attachment).status is ContentStatus.UNCHECKED
 
     jobs = []
-    lacks_result = lacks_content_check or _lacks_verification(reader, attachment, settings.trust)
-    if lacks_result or _has_unrecorded_withdrawals(reader, attachment, settings):
+    if lacks_content_check or _lacks_verification(reader, attachment, settings.trust):
         jobs.append(verification_job(reader, attachment))
     if _lacks_verification(reader, attachment, settings.signers.of(project_of(repository))):
         jobs.append(verification_job(reader, attachment, project_of(repository)))
@@ -256,14 +244,6 @@ def _lacks_verification(reader: ManifestReader, attachment: ManifestInfo, trust:
         return False
     stored = stored_result(reader, attachment, JobKind.SIGNATURE, SignatureResult, trust.project)
     return stored is None or stored.result.signers != trust.fingerprint
-
-
-def _has_unrecorded_withdrawals(reader: ManifestReader, attachment: ManifestInfo, settings: ScanSettings) -> bool:
-    """An attestation may have been verified before its VexSource existed."""
-    if not settings.vex.all:
-        return False
-    stored = stored_result(reader, attachment, JobKind.SIGNATURE, SignatureResult)
-    return stored is not None and any(missing_writes(reader.txn, stored.result.verification.claims))
 
 
 def _needs_scan(reader: ManifestReader, manifest: ManifestInfo, settings: ScanSettings, *, is_push: bool) -> bool:
@@ -300,12 +280,12 @@ def _projects_to_sweep(after: int, txn: ReadTxn) -> tuple[set[str], int]:
 
 def _needed_jobs(reader: ManifestReader, manifest: ManifestInfo, settings: ScanSettings, *, is_push: bool) -> list[Job]:
     jobs = _needed_verifications(reader, manifest, settings) if manifest.kind == "attachment" else []
-    if _needs_scan(reader, manifest, settings, is_push=is_push):
+    scanner = settings.scanner_of(reader.repository.value) if manifest.kind == "image" else None
+    if scanner:
+        if _needs_external_scan(reader, manifest, scanner.name, scanner.spec.rescan_seconds):
+            jobs.append(Job(JobKind.EXTERNAL, reader.repository, manifest.digest, scanner.name))
+    elif _needs_scan(reader, manifest, settings, is_push=is_push):
         jobs.append(Job(JobKind.SCAN, reader.repository, manifest.digest))
-    if manifest.kind == "image":
-        for name, scanner in settings.scanners(reader.repository.value).items():
-            if _needs_external_scan(reader, manifest, name, scanner.rescan_seconds):
-                jobs.append(Job(JobKind.EXTERNAL, reader.repository, manifest.digest, name))
     return jobs
 
 

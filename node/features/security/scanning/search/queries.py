@@ -43,9 +43,10 @@ _IS_IN_USE = (
 
 
 class ExternalResultRow(NamedTuple):
-    """The content id of a manifest, and an `ExternalReport` on it in msgpack."""
+    """The content id of a manifest, the name of a scanner, and its `ExternalReport` in msgpack."""
 
     content: int
+    scanner: str
     body: bytes
 
 
@@ -93,7 +94,7 @@ def search_packages(
 
 def search_external_results(txn: ReadTxn, text: str, repositories: list[int] | None) -> list[ExternalResultRow]:
     """Return the reports of external scanners whose encoded form contains the text. It scans like `search_packages`."""
-    query = "SELECT content, body FROM job_results WHERE kind = 'external' AND instr(body, ?)"
+    query = "SELECT content, scanner, body FROM job_results WHERE kind = 'external' AND instr(body, ?)"
     values: list[object] = [text.encode()]
     if repositories is not None:
         query += f" AND content IN ({_CONTENTS_OF})"

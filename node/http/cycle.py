@@ -19,6 +19,7 @@ from node.http.writer import SocketWriter, read_file
 READ_AHEAD_BYTES = 512 * 1024
 MAX_UNREAD_BYTES = 256 * 1024  # Up to this much of an unused request body is read to keep the connection alive.
 MAX_PROBES = 4  # Probes of a half-closed client. Go's HTTP client accepts at most five 1xx responses.
+MAX_REASON_CHARACTERS = 300  # In a status line.
 
 _DISCONNECT: Message = {"type": "http.disconnect"}
 _WITHOUT_BODY = (204, 304)
@@ -262,7 +263,7 @@ class RequestCycle:
             raise ClientDisconnected("the client disconnected")
         kind = message["type"]
         if kind == "http.response.start" and not (self._head or self.response_started):
-            self._head = self._make_head(message["status"], message.get("headers", ()))
+            self._head = self._make_head(message["status"], message.get("headers", ()), message.get("reason", ""))
             return
         if kind == SEND_FILE:
             await self._send_file(message["file"], message["offset"], message["count"], message["more_body"])
@@ -316,7 +317,7 @@ class RequestCycle:
             await asyncio.sleep(0)
         await self.send({"type": "http.response.body", "more_body": more})
 
-    def _make_head(self, status: int, headers: Sequence[tuple[bytes, bytes]]) -> bytes:
+    def _make_head(self, status: int, headers: Sequence[tuple[bytes, bytes]], reason: str) -> bytes:
         lines = [*map(b": ".join, headers)]
         by_name = dict(headers)
         is_bodyless = status in _WITHOUT_BODY or self.scope["method"] == "HEAD"
@@ -333,7 +334,7 @@ class RequestCycle:
             self.keep_alive = False
             lines.append(b"connection: close")
         lines.append(self._connection.server.date_line)
-        head = b"\r\n".join((_STATUS_LINES.get(status) or b"HTTP/1.1 %d " % status, *lines, b"\r\n"))
+        head = b"\r\n".join((_status_line(status, reason), *lines, b"\r\n"))
         if head.count(b"\n") != len(lines) + 2 or head.count(b"\r") != len(lines) + 2 or b"\0" in head:
             raise RuntimeError("a response header contains a control character")
         return head
@@ -391,3 +392,15 @@ class RequestCycle:
             connection.on_application_error(self, INTERNAL_ERROR)
         finally:
             connection.server.cycles.discard(self)
+
+
+def _status_line(status: int, reason: str) -> bytes:
+    """Return the status line, with the start of a reason in printable ASCII (RFC 9112, section 4)."""
+    line = _STATUS_LINES.get(status) or b"HTTP/1.1 %d " % status
+    if not reason:
+        return line
+
+    if len(reason) > MAX_REASON_CHARACTERS:
+        reason = reason[: MAX_REASON_CHARACTERS - 3] + "..."
+    printable = "".join(character if " " <= character <= "~" else "?" for character in reason)
+    return b"%b (%b)" % (line, printable.encode())

@@ -24,6 +24,7 @@ class Response:
 
     `headers` must not include Content-Length. If `length` is set, the stream must produce exactly that many bytes; for
     HEAD, it is the length that the body would have. `close` is always called at the end, even if sending fails.
+    `reason` is any text, which the server shortens and adds to the status line.
     """
 
     status: int
@@ -32,6 +33,7 @@ class Response:
     length: int | None = None
     stream: Stream | None = None
     close: Callable[[], None] | None = None
+    reason: str = ""
 
 
 def as_private(headers: Sequence[Header]) -> list[Header]:
@@ -63,7 +65,10 @@ async def send_response(request: Request, response: Response) -> None:
         if length is not None and response.status not in _WITHOUT_LENGTH:
             headers.append((b"content-length", b"%d" % length))
         request.status = response.status
-        await request.send({"type": "http.response.start", "status": response.status, "headers": headers})
+        start = {"type": "http.response.start", "status": response.status, "headers": headers}
+        if response.reason:
+            start["reason"] = response.reason  # This is an extension of ASGI.
+        await request.send(start)
         if response.stream and request.method != "HEAD":
             await response.stream(request)
         else:

@@ -266,7 +266,10 @@ def error_response(request: Request, error: Exception) -> Response:
     body: dict[str, Any] = {"errors": entries}
     if request.route == "token":  # OAuth clients read these fields (RFC 6749, section 5.2).
         body |= {"error": _OAUTH_CODES.get(rule.status, "invalid_request"), "error_description": message}
-    return Response(rule.status, _headers(request, error, rule), msgspec.json.encode(body))
+
+    # A response to HEAD has no body, and containerd shows only its status line.
+    reason = message if request.method == "HEAD" and rule.status == 403 else ""
+    return Response(rule.status, _headers(request, error, rule), msgspec.json.encode(body), reason=reason)
 
 
 def challenge_response(message: str) -> Response:

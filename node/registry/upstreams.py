@@ -29,9 +29,12 @@ class UpstreamAccess:
         """Return whether a repository caches an upstream. Outside the event loop's thread, pass a transaction."""
         return False
 
-    def for_host(self, repository: RepositoryName, host: str) -> RepositoryName:
-        """Return the repository that caches `host/repository`, or else `repository`."""
-        return repository
+    def for_host(self, repository: RepositoryName, host: str, reference: Reference | None) -> RepositoryName | None:
+        """Return the repository that caches `host/repository`.
+
+        Return None if there is none, or if the reference is a tag that was pushed and does not follow the upstream.
+        """
+        return None
 
     def official_image(self, repository: RepositoryName) -> RepositoryName:
         """Return `hub/library/alpine` for an unused name `hub/alpine` that caches Docker Hub. Keep any other."""
@@ -42,7 +45,10 @@ class UpstreamAccess:
         return False
 
     def by_default(self, txn: ReadTxn, repository: RepositoryName) -> RepositoryName:
-        """Map a name that has never existed here to its official image or the default upstream. Keep any other."""
+        """Map a name that has never existed here to its official image or the default upstream. Keep any other.
+
+        A name is also kept if the upstream may not answer for its project, or if the mapping would avoid a policy.
+        """
         return repository
 
     def fresh_until(self, txn: ReadTxn, repository: RepositoryName, reference: Reference) -> int | None:

@@ -24,7 +24,7 @@ from node.api.oci.manifests import manifest_headers
 from node.api.oci.pagination import PageRequest, parse_page
 from node.api.oci.ranges import parse_ranges
 from node.api.oci.tags import try_get_tags
-from node.api.oci.upstreams import skips_existing_images
+from node.api.oci.upstreams import is_own_host, skips_existing_images
 from node.http.batch import Batch
 from node.http.errors import MalformedRequest, RangeUnsatisfiable, RouteUnknown, TooManyParameters
 from node.http.head import RequestHead
@@ -179,7 +179,10 @@ class PullFastPath:
             self._version_check(exchange, caller)
         else:
             if target.host:
-                repository = self._registry.upstreams.for_host(repository, target.host)
+                cached = self._registry.upstreams.for_host(repository, target.host, target.reference)
+                if cached is None and not is_own_host(self._context, exchange.headers, target.host):
+                    return
+                repository = cached or repository
             record.repository = repository.value
             if not caller.allows(Action.PULL, repository.value):
                 self._denied_pull(exchange, caller, repository)

@@ -15,11 +15,11 @@ from consensus.model.names import Digest, Reference, RepositoryName, Tag, parse_
 from consensus.proposer import current_actor
 from consensus.state.commands.base import SourceTime
 from consensus.state.read.view import ManifestView
-from node.access import Action
+from node.access import Action, Unauthenticated
 from node.api.oci.access import reauthenticate, requester_of
 from node.api.oci.context import Context
 from node.api.oci.preconditions import entity_tag, is_fresh, parse_condition, require_match
-from node.api.oci.upstreams import is_helm, may_be_pushing, precedes_push, skips_existing_images, upstreams_for
+from node.api.oci.upstreams import may_be_pushing, precedes_push, skips_existing_images, upstreams_for
 from node.errors import ContentTooLarge, ImageRefused, ManifestUnknown, UpstreamUnavailable
 from node.http.errors import BodyTimeout, ClientClosedRequest, MalformedRequest, MalformedTag, TooManyParameters
 from node.http.request import Request
@@ -75,10 +75,11 @@ async def get_manifest(context: Context, request: Request, repository: Repositor
     checks = context.registry.checks
     try:
         grant = await checks.authorize_read(requester, repository, manifest=view.digest, tag=tag, dry_run=True)
-    except ImageRefused:
+    except ImageRefused as refusal:
+        if not request.caller.has_credentials:  # A client of a public repository logs in only after a challenge.
+            raise Unauthenticated(str(refusal)) from None
         # Helm checks whether a chart exists before it asks for a token with which it can push.
-        allows = request.caller.allows_with_new_token if is_helm(request) else request.caller.allows
-        if precedes_push(request, reference) and allows(Action.PUSH, repository.value):
+        if precedes_push(request, reference) and request.caller.allows_with_new_token(Action.PUSH, repository.value):
             raise ManifestUnknown(repository, reference) from None
         raise
     if request.method == "HEAD" and skips_existing_images(request.headers):
@@ -100,7 +101,7 @@ async def _is_read_back_by_helm(
 ) -> bool:
     """Return whether a request by digest is a step of `helm push`. A pull accepts several types, and cannot push."""
     is_tagging = request.header(b"accept") == view.media_type and request.caller.allows(Action.PUSH, repository.value)
-    if not (request.method == "GET" and is_helm(request) and is_tagging):
+    if not (request.method == "GET" and is_tagging):
         return False
     return await context.registry.checks.read_local(
         partial(is_pushing_chart, request.caller.name, repository, view.digest)

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import suppress
 from urllib.parse import unquote
 
-from consensus.model.names import Digest, Reference, RepositoryName
+from consensus.errors import InvalidName
+from consensus.model.names import Digest, Reference, RepositoryName, Tag
 from node.access import Action
 from node.api.oci.access import keeps_first_token
 from node.api.oci.context import Context
 from node.api.oci.mirrors import has_mirror_header
+from node.errors import RepositoryUnknown
 from node.http.request import Request
 from node.registry.upstreams import NO_UPSTREAMS, UpstreamAccess
 
@@ -27,10 +30,16 @@ async def locate_repository(context: Context, request: Request, repository: Repo
     """Return the repository that a pull denotes. A client that uses this registry as a mirror sends no prefix.
 
     The check with which a push starts must not be answered by the default upstream, or the client would skip uploads.
+
+    Raises:
+        RepositoryUnknown: the request is for another registry, and no upstream answers it.
     """
     upstreams = upstreams_for(context, request)
     if host := request.parameter("ns"):  # containerd names the registry for which it expects a mirror.
-        return upstreams.for_host(repository, host)
+        cached = upstreams.for_host(repository, host, _requested_tag(request))
+        if cached is None and not is_own_host(context, request.headers, host):
+            raise RepositoryUnknown(repository)
+        return cached or repository
     if upstreams is NO_UPSTREAMS:
         return repository
     if _is_existence_check(request):  # containerd also starts a pull by digest with such a request for the manifest.
@@ -38,6 +47,19 @@ async def locate_repository(context: Context, request: Request, repository: Repo
         is_push = skips_existing_images(request.headers) or precedes_push(request) or _is_oras(request)
         return upstreams.official_image(repository) if is_manifest and not is_push else repository
     return await context.registry.default_repository(repository)
+
+
+def is_own_host(context: Context, headers: Mapping[bytes, bytes], host: str) -> bool:
+    """Return whether a host is the one to which the request was sent, or that of `http.external_url`."""
+    external_host = (context.external_url or "").rstrip("/").partition("://")[2]
+    return host in (headers.get(b"host", b"").decode("latin-1"), external_host)
+
+
+def _requested_tag(request: Request) -> Tag | None:
+    if request.route == "manifest":
+        with suppress(InvalidName):
+            return Tag.parse(unquote(request.path.decode("latin-1")).rpartition("/")[2])
+    return None
 
 
 def may_be_pushing(request: Request) -> bool:
@@ -56,15 +78,20 @@ def precedes_push(request: Request, reference: Reference | None = None) -> bool:
     """Return whether this looks like the existence check of a client that would abort its push on a 403.
 
     containerd and the tools that are built on it accept only the type that they push, and `*/*`. ORAS and Helm ask by
-    digest.
+    digest, and accept only a list of types. A pull by containerd accepts several types and `*/*`.
     """
-    is_containerd = request.headers.get(b"accept", b"").split(b", ")[1:] == [b"*/*"]
-    return request.method == "HEAD" and (is_containerd or (_is_oras(request) and isinstance(reference, Digest)))
+    if request.method != "HEAD":
+        return False
+
+    accepted = request.headers.get(b"accept", b"*/*").split(b", ")
+    if accepted[-1] == b"*/*":
+        return len(accepted) == 2
+    return isinstance(reference, Digest)
 
 
 def _is_oras(request: Request) -> bool:
     """Return whether the client is ORAS, or Helm, which is built on its library."""
-    return is_helm(request) or request.headers.get(b"user-agent", b"").startswith(b"oras/")
+    return request.headers.get(b"user-agent", b"").startswith((b"oras/", b"Helm/"))
 
 
 def may_use_mirrors(request: Request) -> bool:
@@ -73,11 +100,6 @@ def may_use_mirrors(request: Request) -> bool:
     They can start a push with a token that only allows pulls, and that push would fail with an anonymous one.
     """
     return not (_is_oras(request) or keeps_first_token(request.headers))
-
-
-def is_helm(request: Request) -> bool:
-    """Return whether the client claims to be Helm."""
-    return request.headers.get(b"user-agent", b"").startswith(b"Helm/")
 
 
 def skips_existing_images(headers: Mapping[bytes, bytes]) -> bool:

@@ -262,7 +262,8 @@ def test_host_and_default_select_only_configured_upstreams(
         assert get_manifest(client, origin.name, "v1").status_code == 404  # The name now belongs to this registry.
         push(client, origin.name, own, "v1")
         for _ in range(4):  # The later requests take the fast path.
-            assert client.get(path, params={"ns": "registry.example.com"}).content == own.manifest
+            assert client.get(path, params={"ns": "registry.example.com"}).status_code == 404
+            assert client.get(path, params={"ns": node.address}).content == own.manifest
             assert client.get(path, params={"ns": origin.proxy.address}).content == image.manifest
     finally:
         origin.apply(node)

@@ -143,7 +143,7 @@ async def test_odd_names_reach_no_other_repository(secured: SecuredNode, server:
         for name in names:
             response = await server.send(f"/api/v1/repositories/{name}/tags", sender)
             assert response.status_code in ((200,) if name == "team%2Fapp" else (400, 404)), name
-        for target in ("/v2/%61/manifests/v1", f"{MANIFEST}?ns=team/app", f"{MANIFEST}?/v2/team/app/manifests/v1"):
+        for target in ("/v2/%61/manifests/v1", f"{MANIFEST}?/v2/team/app/manifests/v1"):
             assert (await server.send_on_both_paths(target, sender)).status_code == 401, target
     assert (await server.send("/v2/team/app%0A/manifests/v1", robot)).status_code == 400
     assert (await server.send("/v2/team/app/manifests/" + "t" * 129, robot, "PUT")).status_code == 400

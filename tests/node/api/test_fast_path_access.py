@@ -129,8 +129,9 @@ def password_form(username: str, password: str, **fields: str) -> bytes:
 
 async def test_challenges(paths: Paths) -> None:
     blob = f"/v2/a/blobs/sha256:{'0' * 64}"
-    for sender in (None, ("", ""), {"host": "not a host"}):
-        for target in ("/v2/", "/v2", MANIFEST, f"{MANIFEST}?ns=docker.io", "/v2/absent/manifests/v1", blob, TAGS):
+    for sender in (None, ("", ""), {"host": "not-a-host!"}):
+        host = headers_of(sender).get("host", "registry")
+        for target in ("/v2/", "/v2", MANIFEST, f"{MANIFEST}?ns={host}", "/v2/absent/manifests/v1", blob, TAGS):
             assert await paths.compare(target, sender) == (401, True), target
         assert await paths.compare(MANIFEST, sender, "HEAD") == (401, True)
 

@@ -95,19 +95,9 @@ class UpstreamCache(UpstreamAccess):
         route = self._route(repository) if txn is None else route_of(txn, repository)
         return route is not None
 
-    def for_host(self, repository: RepositoryName, host: str) -> RepositoryName:
+    def for_host(self, repository: RepositoryName, host: str, reference: Reference | None) -> RepositoryName | None:
         """See `UpstreamAccess.for_host`."""
-        for route in self._state.read_local(upstream_routes):
-            if host not in route.spec.host_names and host not in route.spec.hosts:
-                continue
-
-            # With containerd's `override_path`, the name has the prefix already. `docker/dockerfile` does not.
-            remote_name = route.remote_name(repository)
-            if remote_name and "/" in remote_name.value:
-                return repository
-            if cached_name := route.cached_name(repository):
-                return cached_name
-        return repository
+        return self._state.read_local(partial(_for_host, repository, host, reference))
 
     def official_image(self, repository: RepositoryName) -> RepositoryName:
         """See `UpstreamAccess.official_image`."""
@@ -131,7 +121,11 @@ class UpstreamCache(UpstreamAccess):
         default = next((route for route in upstream_routes(txn) if route.spec.default), None)
         if default is None or route_of(txn, repository) or txn.has_repository(repository):
             return repository
-        return default.cached_name(repository) or repository
+
+        cached = default.cached_name(repository)
+        if cached and default.may_answer_for(txn, repository) and _keeps_policies(txn, repository, cached):
+            return cached
+        return repository
 
     def fresh_until(self, txn: ReadTxn, repository: RepositoryName, reference: Reference) -> int | None:
         """See `UpstreamAccess.fresh_until`."""
@@ -399,10 +393,35 @@ class UpstreamCache(UpstreamAccess):
         return UnverifiedReader(early.size_bytes, stop, stored, open_upload, open_stored)
 
 
+def _for_host(
+    repository: RepositoryName, host: str, reference: Reference | None, txn: ReadTxn
+) -> RepositoryName | None:
+    for route in upstream_routes(txn):
+        if host not in route.spec.host_names and host not in route.spec.hosts:
+            continue
+
+        # With containerd's `override_path`, the name has the prefix already. `docker/dockerfile` does not.
+        remote_name = route.remote_name(repository)
+        has_prefix = remote_name is not None and "/" in remote_name.value
+        cached = repository if has_prefix else route.cached_name(repository)
+        if cached and route.may_answer_for(txn, cached):
+            was_pushed = isinstance(reference, Tag) and not route.follows(txn, cached, reference)
+            return None if was_pushed else cached
+    return None
+
+
+def _keeps_policies(txn: ReadTxn, requested: RepositoryName, cached: RepositoryName) -> bool:
+    """Return whether each enforcing policy of the requested name also selects the repository that would answer."""
+    policies = admission_policies(txn)
+    kept = policies.of(cached.value)
+    return all(name in kept or policy.mode != "enforce" for name, policy in policies.of(requested.value).items())
+
+
 def _official_image(repository: RepositoryName, txn: ReadTxn) -> RepositoryName | None:
     for route in upstream_routes(txn):
         if official := route.official_image(repository):
-            return None if txn.has_repository(repository) else official
+            is_unused = not txn.has_repository(repository)
+            return official if is_unused and _keeps_policies(txn, repository, official) else None
         if route.remote_name(repository):  # This upstream takes precedence over the remaining ones.
             return None
     return None

@@ -14,7 +14,9 @@ from consensus.model import globs
 from consensus.model.globs import END, RepositoryGlob
 from consensus.model.members import Member
 from consensus.model.names import RepositoryName, Tag
+from consensus.model.projects import PROJECT_KIND, project_of
 from consensus.state.read.cluster import get_membership
+from consensus.state.read.resources import get_resource
 from consensus.state.read.rows import ResourceRows
 from consensus.state.read.view import ReadTxn
 from node.features.external.client.spec import SECRET_SCOPE, UPSTREAM_ACTOR, Host, NamePrefix, RemoteRegistry
@@ -86,6 +88,17 @@ class UpstreamRoute(NamedTuple):
             return cached if self.remote_name(cached) else None
         return None
 
+    def may_answer_for(self, txn: ReadTxn, name: RepositoryName) -> bool:
+        """Return False for a name in a project that neither the prefix nor a matching glob of `repositories` names."""
+        project = project_of(name.value)
+        if project == project_of(self.spec.prefix):
+            return True
+
+        own_globs = tuple(glob for glob in self.spec.repositories if globs.first_segment(glob) == project)
+        if own_globs and globs.matches(own_globs, name.value):
+            return True
+        return get_resource(txn, PROJECT_KIND, project) is None
+
     def official_image(self, repository: RepositoryName) -> RepositoryName | None:
         """Return `<prefix>/library/alpine` for `<prefix>/alpine` if the upstream is Docker Hub, and otherwise None."""
         prefix, _, name = repository.value.rpartition("/")
@@ -128,7 +141,10 @@ def upstream_routes(txn: ReadTxn) -> list[UpstreamRoute]:
 
 def route_of(txn: ReadTxn, repository: RepositoryName) -> UpstreamRoute | None:
     """Return the upstream that a repository caches, if any."""
-    return next((route for route in upstream_routes(txn) if route.remote_name(repository)), None)
+    for route in upstream_routes(txn):
+        if route.remote_name(repository) and route.may_answer_for(txn, repository):
+            return route
+    return None
 
 
 def _compile(rows: ResourceRows) -> list[UpstreamRoute]:
@@ -155,7 +171,7 @@ async def _review(review: Review) -> None:
         receives_all_names = (spec.default or not spec.prefix) and not spec.repositories
         if name in changed and receives_all_names:
             review.warnings.append(
-                f"Upstream/{name} receives the name of every unknown repository that a client pulls, and can serve an "
+                f"Upstream/{name} receives the name of every unknown repository outside the projects, and can serve an "
                 "image for it. Set repositories to limit that"
             )
         if name in changed and spec.url.startswith("http:") and spec.username:

@@ -48,7 +48,7 @@ class FastPathServer:
 
     async def compare_with_app(self, path: str, *headers: tuple[str, str], method: str = "GET") -> int:
         """Assert that the server and the bare application respond and record identically, and return the status."""
-        sent = [("x-request-id", "one"), *headers]
+        sent = [("x-request-id", "one"), ("host", "registry"), *headers]
         expected = await self.node.client.request(method, path, headers=sent)
         actual = await self.client.request(method, path, headers=sent)
         assert actual.headers.pop("date")
@@ -93,7 +93,7 @@ async def served(node: InProcessNode) -> AsyncIterator[FastPathServer]:
 
 async def test_manifest_pulls_bypass_application(served: FastPathServer) -> None:
     digest = (await served.client.head(TAG)).headers["docker-content-digest"]
-    for path in (TAG, f"{TAG}?ns=docker.io", f"/v2/a/manifests/{digest}"):
+    for path in (TAG, f"{TAG}?ns=registry", f"/v2/a/manifests/{digest}"):
         for method in ("GET", "HEAD"):
             sent = ("accept", IMAGE_MANIFEST), ("accept", IMAGE_INDEX), ("traceparent", TRACE)
             assert await served.compare_with_app(path, *sent, method=method) == 200

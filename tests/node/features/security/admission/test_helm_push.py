@@ -15,7 +15,7 @@ from tests.support.security.node import speed_up
 from tests.support.security.signing import SigningKey
 
 SIGNED = {"repositories": ["prod/**"], "require_signature": {"public_keys": [SigningKey().public_pem]}}
-READ_BACK = {"user-agent": "Helm/4.2.0", "accept": IMAGE_MANIFEST}
+READ_BACK = {"accept": IMAGE_MANIFEST}
 IMAGE = python_image(flask="1.0")
 
 
@@ -74,21 +74,9 @@ async def test_an_unfinished_push_allows_no_pull(node: SecuredNode, monkeypatch:
             (IMAGE.digest, pushing | READ_BACK),
             (CHART.digest, pulling | READ_BACK),
             (CHART.digest, pushing | READ_BACK | {"accept": f"{IMAGE_MANIFEST}, {INDEX}"}),
-            (CHART.digest, pushing | READ_BACK | {"user-agent": "containerd/2.0"}),
+            (CHART.digest, pushing | READ_BACK | {"accept": f"{IMAGE_MANIFEST}, */*"}),
         ):
             assert (await server.send(f"/v2/prod/app/manifests/{reference}", headers)).status_code == 403, headers
 
     advance_wall_clock(monkeypatch, READ_BACK_SECONDS + 1)
     assert await read_back(node, writer) == 403
-
-
-async def test_existence_check_of_a_repeated_push_gets_404(node: SecuredNode) -> None:
-    writer = await node.robot("writer", "writer")
-    await put(node, writer, CHART, "v1")
-    for sender, reference, status in (
-        (writer, CHART.digest, 404),
-        (writer, "v1", 403),
-        (await node.robot("reader", "reader"), CHART.digest, 403),
-    ):
-        headers = await node.bearer(sender, "repository:prod/app:pull") | {"user-agent": "Helm/4.2.0"}
-        assert (await node.client.head(f"/v2/prod/app/manifests/{reference}", headers=headers)).status_code == status

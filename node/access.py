@@ -118,9 +118,9 @@ class Caller:
 
         return is_allowed
 
-    def is_exempt_from_admission(self, repository: str, *, is_signing: bool) -> bool:
-        """Return whether the caller may pull blocked images. `is_signing` means that its client is a signing tool."""
-        return is_signing and self.allows(Action.MANAGE)
+    def is_exempt_from_admission(self, repository: str) -> bool:
+        """Return whether the caller may pull blocked images. Only a role grants that, so it needs authentication."""
+        return False
 
     def may_act_as_mirror(self, repository: str) -> bool:
         """Return whether the caller may make changes that the mirrors of this registry do not pass on."""

@@ -135,10 +135,9 @@ class Principal(Caller):
         """Return the globs of the role bindings and public projects that grant the action."""
         return self.grants.permissions.granted_globs(action)
 
-    def is_exempt_from_admission(self, repository: str, *, is_signing: bool) -> bool:
-        """No built-in role has this permission. Administrators, who could grant it to themselves, can still sign."""
-        is_administrator = not self.limits and self.grants.permissions.allows(Action.MANAGE, ALL_REPOSITORIES)
-        return (is_signing and is_administrator) or self.allows(Action.PULL_UNVERIFIED, repository)
+    def is_exempt_from_admission(self, repository: str) -> bool:
+        """No built-in role has this permission, not even that of administrators."""
+        return self.allows(Action.PULL_UNVERIFIED, repository)
 
     def may_act_as_mirror(self, repository: str) -> bool:
         """This ignores the token's scope, because a mirror requests only pull and push for a push."""

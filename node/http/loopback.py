@@ -12,7 +12,7 @@ from starlette.requests import Request
 
 from node.config.addresses import parse_ip
 from node.errors import NotLoopback
-from node.http.request import FORWARDED, Scope
+from node.http.request import FORWARDED
 
 _HOST = re.compile(r"(?:\[(?P<ipv6>[0-9a-f:.]+)\]|(?P<name>[a-z0-9.-]+))(?::[0-9]{1,5})?")
 _PROXY_HEADERS = ("forwarded", "x-forwarded-for", "x-forwarded-host", "x-real-ip")
@@ -38,15 +38,6 @@ def require_local(request: Request) -> None:
         raise NotLoopback(f"the Host header must be localhost or a loopback address. {_HINT}")
     if any(origin.lower() != f"{request.scope['scheme']}://{hosts[0]}" for origin in request.headers.getlist("origin")):
         raise NotLoopback("the management API does not serve cross-origin requests")
-
-
-def is_local(scope: Scope) -> bool:
-    """Return whether `require_local` accepts the request of an ASGI scope."""
-    try:
-        require_local(Request(scope))
-    except NotLoopback:
-        return False
-    return True
 
 
 def _is_loopback(text: str) -> bool:

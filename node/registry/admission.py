@@ -6,6 +6,7 @@ from typing import Protocol
 
 from consensus.model.names import Digest, RepositoryName
 from consensus.state.read.view import ReadTxn
+from node.access import UNAUTHENTICATED, Caller
 
 
 class AdmissionCheck(Protocol):
@@ -18,11 +19,18 @@ class AdmissionCheck(Protocol):
         """
 
     async def check(
-        self, repository: RepositoryName, digest: Digest, name: str, *, target: str = "", is_exempt: bool = False
+        self,
+        repository: RepositoryName,
+        digest: Digest,
+        name: str,
+        *,
+        target: str = "",
+        caller: Caller = UNAUTHENTICATED,
     ) -> str:
         """Check a manifest, which messages call `name`, and return a warning or "". This may wait for a few seconds.
 
-        The policies are those of the repository `target`, if that is given. With `is_exempt`, they only warn.
+        The policies are those of the repository `target`, if that is given. They only warn a `caller` with the
+        permission pull-unverified, and admit a build cache for one who may push.
 
         Raises:
             ImageRefused: an enforcing policy is not met.

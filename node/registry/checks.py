@@ -127,8 +127,7 @@ class ContentChecks:
             needs_verdict = await self._decide(check_state)
             if manifest and needs_verdict:
                 name = f"{repository}:{tag}" if tag else f"{repository}@{manifest}"
-                is_exempt = requester.caller.is_exempt_from_admission(repository.value, is_signing=requester.is_signing)
-                warning = await self._verdicts.check(repository, manifest, name, is_exempt=is_exempt)
+                warning = await self._verdicts.check(repository, manifest, name, caller=requester.caller)
 
         if not dry_run:
             record_read(requester, repository, manifest=manifest, blob=blob, tag=tag, destination=destination)

@@ -82,7 +82,6 @@ class Requester:
     Attributes:
         audit: The destination of its audit records.
         address: The IP address of a client.
-        is_signing: Whether the client is a signing tool (see `Caller.is_exempt_from_admission`).
         exemptions: The exemptions of one step, in addition to those of the purpose.
     """
 
@@ -90,7 +89,6 @@ class Requester:
     caller: Caller
     audit: Auditor
     address: str = ""
-    is_signing: bool = False
     exemptions: tuple[Exemption, ...] = ()
 
     def needs(self, check: ContentCheck) -> bool:

@@ -47,7 +47,7 @@ def test_request_has_no_permissions_until_it_is_authenticated() -> None:
         assert not caller.allows(action, APP)
         assert not caller.allows_some(action)
         assert not caller.repository_filter(action)(APP)
-    assert not caller.is_exempt_from_admission(APP, is_signing=True)
+    assert not caller.is_exempt_from_admission(APP)
 
 
 def test_denial_is_unauthenticated_for_anonymous_and_forbidden_for_users() -> None:

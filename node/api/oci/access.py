@@ -10,12 +10,10 @@ from node.access import (
     Authenticator,
     InsufficientScope,
     InvalidCredentials,
-    NoAuthentication,
     RateLimited,
     Unauthenticated,
 )
 from node.api.oci.context import Context
-from node.http.loopback import is_local
 from node.http.request import Request
 from node.http.response import Header, Response
 from node.registry.checks import is_recorded
@@ -32,7 +30,6 @@ _CHALLENGE_ERRORS: dict[type | None, str] = {
     InsufficientScope: "insufficient_scope",
 }
 _UPLOAD_ENDS = {("uploads", "POST"), ("upload", "PUT")}
-_SIGNING_TOOLS = (b"cosign/", b"notation/")
 
 
 async def authorize(authenticator: Authenticator, request: Request, action: Action) -> None:
@@ -58,10 +55,7 @@ async def reauthenticate(authenticator: Authenticator, request: Request) -> None
 
 def requester_of(context: Context, request: Request, purpose: Purpose) -> Requester:
     """Return the sender of a request, for `node.registry.checks`."""
-    is_signing = request.headers.get(b"user-agent", b"").startswith(_SIGNING_TOOLS)
-    if is_signing and isinstance(context.access.authenticator, NoAuthentication):
-        is_signing = is_local(request.scope)  # Only a local client could also delete the policy.
-    return Requester(purpose, request.caller, context.access.audit, request.address, is_signing)
+    return Requester(purpose, request.caller, context.access.audit, request.address)
 
 
 def challenge(

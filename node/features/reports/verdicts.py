@@ -39,7 +39,7 @@ MAX_CACHED = 5000
 CACHE_MS = 30_000  # Advisories become stale, and signatures expire, without any change to the state.
 
 VerdictState = Literal["no_policy", "admitted", "warned", "pending", "blocked"]
-ScanState = Literal["complete", "incomplete", "not_scanned", "failed"]
+ScanState = Literal["complete", "incomplete", "not_scanned", "failed", "not_applicable"]
 SignatureState = Literal["verified", "attested", "pending", "unverified", "none", "unknown"]
 
 
@@ -50,7 +50,8 @@ class ImageVerdict(Schema, frozen=True):
         verdict: "pending" if the image is refused until a scan or a verification has finished, and "warned" if it
             breaks only policies in warn mode. `reason` names the policies.
         admitted_until: The time from which the image is refused, if only a grace period admits it.
-        scan: Unless this is "complete", the image may have findings that `findings` does not count.
+        scan: "not_applicable" for a chart, a model or a build cache. Otherwise, unless this is "complete", the image
+            may have findings that `findings` does not count.
         findings: The number of findings by severity, without zeros and without suppressed findings.
         signature: "verified" if a signer that a policy trusts has signed the image, and "attested" if such a signer
             made only an attestation. "unverified" if one is merely attached. "unknown" if there are too many to read.
@@ -126,6 +127,8 @@ def scan_state(report: ScanReport) -> ScanState:
     """Return how much of an image its report covers."""
     if report.status == "failed":
         return "failed"
+    if report.status == "not_applicable":
+        return "not_applicable"
     if report.scanned is None:
         return "not_scanned"
     is_complete = report.status == "completed" and report.can_have_findings and not report.gaps

@@ -11,7 +11,7 @@ import msgspec
 
 from consensus.errors import InvalidManifest, InvalidName
 from consensus.model.manifest import DOCKER_LIST, DOCKER_MANIFEST, OCI_INDEX, OCI_MANIFEST, is_foreign, is_opaque
-from consensus.model.manifest_json import decode_document
+from consensus.model.manifest_json import decode_document, unique_fields
 from consensus.model.names import Digest
 from node.registry.images.queries import ManifestRow
 
@@ -41,6 +41,15 @@ _LAZY_PULL_ANNOTATIONS = ("containerd.io/snapshot", "io.containers.", "io.github
 _IMAGE_FIELD = re.compile(r'"(fslayers|layers|manifests)"\s*+:\s*+\[')
 _JSON_ESCAPE = re.compile(r"\\u([0-9a-fA-F]{4})")
 _IMAGE_LAYERS = ("application/vnd.oci.image.layer.", "application/vnd.docker.image.rootfs.")
+_BUILD_CACHE_CONFIG = "application/vnd.buildkit.cacheconfig.v0"
+# Ollama's models are not listed, because their config has the media type of an image.
+_CHART_AND_MODEL_CONFIGS = (
+    "application/vnd.cncf.helm.config.v1+json",
+    "application/vnd.cncf.model.config.v1+json",
+    "application/vnd.docker.ai.model.config.v0.1+json",
+    "application/vnd.docker.ai.model.config.v0.2+json",
+    "application/vnd.kitops.modelkit.config.v1+json",
+)
 
 
 class LayerDescriptor(msgspec.Struct, rename="camel", frozen=True):
@@ -93,6 +102,12 @@ class ManifestInfo(NamedTuple):
     entries: Sequence[LayerDescriptor] = ()  # Those of an index.
     config: LayerDescriptor | None = None
     resembles_image: bool = False  # It is opaque, but a client that guesses its type could find an image in it.
+    is_known_artifact: bool = False  # It is labeled as a chart, a model or a build cache, and has a `config` to check.
+
+    @property
+    def is_build_cache(self) -> bool:
+        """Whether it is labeled as BuildKit's cache, in the form of a manifest or of an index."""
+        return self.is_known_artifact and self.config is not None and self.config.media_type == _BUILD_CACHE_CONFIG
 
     @property
     def is_standard(self) -> bool:
@@ -148,6 +163,15 @@ def entry_digests(body: bytes) -> set[Digest]:
     return digests
 
 
+def may_be_image_config(content: bytes) -> bool:
+    """Return False only for a JSON object that has no `rootfs` in any letter case. No runtime can start that."""
+    try:
+        fields = decode_document(content, lambda text: unique_fields(text, {"rootfs": "rootfs"}))
+    except InvalidManifest:
+        return True
+    return "rootfs" in fields
+
+
 def _decode(body: bytes) -> _Document:
     return decode_document(body, lambda text: msgspec.json.decode(text, type=_Document))
 
@@ -158,6 +182,9 @@ def _classify(manifest: ManifestInfo, body: bytes) -> ManifestInfo:
     annotations = {name: value or "" for name, value in (document.annotations or {}).items()}
     manifest = manifest._replace(layers=layers, annotations=annotations, config=document.config)
     if document.manifests is not None:
+        cache_config = _build_cache_config(document.manifests)
+        if cache_config and not layers:
+            return manifest._replace(config=cache_config, is_known_artifact=True)
         return manifest._replace(kind="artifact" if layers else "index", entries=document.manifests)
     if document.config is None:
         return manifest
@@ -168,8 +195,29 @@ def _classify(manifest: ManifestInfo, body: bytes) -> ManifestInfo:
 
     # Podman ignores the type of the config in a Docker manifest.
     has_image_config = manifest.media_type == DOCKER_MANIFEST or (document.config.media_type or "") in _IMAGE_CONFIGS
-    has_image_layer = any((layer.media_type or "").startswith(_IMAGE_LAYERS) for layer in layers)
-    return manifest._replace(kind="image") if has_image_config or has_image_layer else manifest
+    if has_image_config:
+        return manifest._replace(kind="image")
+
+    is_build_cache = document.config.media_type == _BUILD_CACHE_CONFIG
+    if is_build_cache and not document.config.is_foreign:
+        return manifest._replace(is_known_artifact=True)
+    if any(map(_is_image_layer, layers)):
+        return manifest._replace(kind="image")
+
+    is_chart_or_model = document.config.media_type in _CHART_AND_MODEL_CONFIGS
+    return manifest._replace(is_known_artifact=is_chart_or_model and not document.config.is_foreign)
+
+
+def _build_cache_config(entries: list[LayerDescriptor]) -> LayerDescriptor | None:
+    """Return the config in an index that lists only layers and one config of BuildKit's cache, and otherwise None."""
+    others = [entry for entry in entries if not _is_image_layer(entry)]
+    if len(others) != 1 or any(entry.is_foreign for entry in entries):
+        return None
+    return others[0] if others[0].media_type == _BUILD_CACHE_CONFIG else None
+
+
+def _is_image_layer(layer: LayerDescriptor) -> bool:
+    return (layer.media_type or "").startswith(_IMAGE_LAYERS)
 
 
 def _is_sbom(layer: LayerDescriptor, manifest_predicates: str) -> bool:

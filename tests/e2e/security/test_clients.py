@@ -141,6 +141,5 @@ def test_containerd_pushes_and_cannot_pull(
         ctr("images", "push", *options, target, "local/app:image")
 
     check_pushes(node, "prod/ctr", tmp_path, push)
-    # containerd resolves a name with HEAD, whose response has no body for the reason.
-    with pytest.raises(AssertionError, match="403 Forbidden"):
+    with pytest.raises(AssertionError, match=REASON):
         ctr("images", "pull", *options, f"{node.address}/prod/ctr:v1")

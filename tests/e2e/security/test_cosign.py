@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 import httpx
 import pytest
 
-from chaos.harness.access import RBAC, create_robot, create_user
+from chaos.harness.access import RBAC, create_robot
 from chaos.harness.node import NodeProcess
 from tests.clients.workspace import Workspace
 from tests.support.cli import meridian
@@ -59,8 +59,8 @@ class SigningRegistry(NamedTuple):
         self.workspace.store_credentials(self.accounts[role])
         return self.workspace.run(*command)
 
-    def sign(self, repository: str, form: str, *, role: str = "signer", key: str = "trusted") -> None:
-        self.run(role, "cosign", "sign", "--yes", f"--key={key}.key", *FORMATS[form], self.name(repository))
+    def sign(self, repository: str, form: str, *, key: str = "trusted") -> None:
+        self.run("signer", "cosign", "sign", "--yes", f"--key={key}.key", *FORMATS[form], self.name(repository))
 
     def attest(self, repository: str, form: str, kind: str) -> None:
         (self.workspace.directory / "predicate.json").write_text(json.dumps(PROVENANCE[kind]))
@@ -88,7 +88,6 @@ def registry(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SigningRegist
         workspace.run("cosign", "trusted-root", "create", "--out=root.json")
         apply_resource(node, "Role", "signer", actions=["pull", "push", "pull-unverified"])
         accounts = {role: create_robot(node, role, role) for role in ("signer", "reader")}
-        accounts["admin"] = create_user(node, "alice", "admin")
         signer.auth, reader.auth = httpx.BasicAuth(*accounts["signer"]), httpx.BasicAuth(*accounts["reader"])
         running = SigningRegistry(node, workspace, accounts, signer, reader)
         enforce(node, "prod", require_signature=running.trusted())
@@ -97,11 +96,10 @@ def registry(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SigningRegist
 
 
 @pytest.mark.parametrize("form", FORMATS)
-@pytest.mark.parametrize("role", ["signer", pytest.param("admin", marks=pytest.mark.slow)])
-def test_blocked_image_is_signed_and_admitted(registry: SigningRegistry, form: str, role: str) -> None:
-    image = registry.push(repository := f"prod/{role}-{form}")
+def test_blocked_image_is_signed_and_admitted(registry: SigningRegistry, form: str) -> None:
+    image = registry.push(repository := f"prod/signed-{form}")
     assert "it is not signed" in registry.refusal(repository)
-    registry.sign(repository, form, role=role)
+    registry.sign(repository, form)
     assert refusal(registry.reader, repository, "v1") == ""  # The first pull waits for the verification.
     option = "--trusted-root=root.json" if form == "bundle" else "--new-bundle-format=false"
     verify = ("cosign", "verify", "--key=trusted.pub", "--insecure-ignore-tlog", option, registry.name(repository))

@@ -34,7 +34,7 @@ class _RoleHolder(Caller):
     def allows(self, action: Action, repositories: str = ALL_REPOSITORIES) -> bool:
         return self._permissions.allows(action, repositories)
 
-    def is_exempt_from_admission(self, repository: str, *, is_signing: bool) -> bool:
+    def is_exempt_from_admission(self, repository: str) -> bool:
         return self.allows(Action.PULL_UNVERIFIED, repository)
 
 
@@ -84,7 +84,7 @@ def _check_account(state: AccessState, account: Account, repository: str, addres
 
     def rank(checked: CheckedSubject) -> tuple[bool, bool, bool]:
         outcomes = {step.result for step in checked.steps}
-        is_exempt = checked.caller.is_exempt_from_admission(repository, is_signing=False)
+        is_exempt = checked.caller.is_exempt_from_admission(repository)
         return "refused" in outcomes, "unknown" in outcomes, not is_exempt
 
     best = min(results, key=rank)

@@ -8,11 +8,11 @@ from functools import partial
 from consensus.model.names import Digest, Reference, RepositoryName
 from consensus.state.read.view import ReadTxn
 from consensus.system import clock
-from node.access import UNRESTRICTED, Action, Caller
+from node.access import ALL_REPOSITORIES, UNAUTHENTICATED, UNRESTRICTED, Action, Caller
 from node.errors import ImageRefused, ManifestUnknown, NotFound, RegionDenied, TooLarge
 from node.features.reports.check.results import PullStep
 from node.features.reports.platforms import images_by_platform, require_platform
-from node.features.security.admission.gate import enforce
+from node.features.security.admission.gate import enforce, verdict_for
 from node.features.security.admission.kinds import admission_policies
 from node.features.security.admission.verdict import Criteria, Verdict, decide
 from node.features.security.scanning.settings import ScanSettings
@@ -125,7 +125,7 @@ async def check_admission(
     services: Services, caller: Caller, repository: RepositoryName, manifests: list[Digest]
 ) -> PullStep:
     """Apply the admission policies to each manifest of a pull. A caller who may not pull gets the general verdict."""
-    puller = caller if caller.allows(Action.PULL, repository.value) else UNRESTRICTED
+    puller = caller if caller.allows(Action.PULL, repository.value) else _Reader()
     requester = Requester(Purpose.PULL, puller, no_audit).exempt(Exemption.MOVES_NO_BLOB_DATA)
     admission = _ReadOnlyAdmission(services)
     checks = replace(services.registry.checks, admission=admission)
@@ -154,6 +154,13 @@ async def check_admission(
     return PullStep("admission", "passed", "no AdmissionPolicy selects the repository")
 
 
+class _Reader(Caller):
+    """A caller who may pull, and do nothing else."""
+
+    def allows(self, action: Action, repositories: str = ALL_REPOSITORIES) -> bool:
+        return action is Action.PULL
+
+
 class _ReadOnlyAdmission:
     """An `AdmissionCheck` that requests no scans, counts no violations, and keeps its verdicts."""
 
@@ -167,12 +174,19 @@ class _ReadOnlyAdmission:
         return 0 if self.policies else None
 
     async def check(
-        self, repository: RepositoryName, digest: Digest, name: str, *, target: str = "", is_exempt: bool = False
+        self,
+        repository: RepositoryName,
+        digest: Digest,
+        name: str,
+        *,
+        target: str = "",
+        caller: Caller = UNAUTHENTICATED,
     ) -> str:
         verdict = await read_in_background(self._services, partial(_decide, repository, digest))
+        verdict = verdict_for(caller, repository, verdict)
         subject = name if self.verdicts else "the image"  # The later manifests are the platforms of an index.
         self.verdicts.append(verdict)
-        return enforce(verdict, subject, is_exempt=is_exempt)
+        return enforce(verdict, subject, is_exempt=caller.is_exempt_from_admission(repository.value))
 
 
 def _decide(repository: RepositoryName, digest: Digest, txn: ReadTxn) -> Verdict:

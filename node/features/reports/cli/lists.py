@@ -64,7 +64,7 @@ def format_findings(counts: Mapping[Severity, int], scan: ScanState) -> str:
     """Summarize the findings of an image. The result is "none" only if the scan is complete."""
     findings = _format_counts(counts)
     if not findings:
-        return {"complete": "none", "incomplete": "unknown", "failed": "scan failed"}.get(scan, "not scanned")
+        return {"complete": "none", "incomplete": "unknown", "failed": "scan failed"}.get(scan, scan.replace("_", " "))
     return findings if scan == "complete" else f"{findings} (incomplete)"
 
 
@@ -118,6 +118,8 @@ def _show_packages(result: packages.PackagePage) -> None:
     columns = ["name", "version", "type", "findings"]
     if rows:
         show_table([*columns, "platforms"] if result.platforms else columns, rows)
+    elif result.scan == "not_applicable":
+        click.echo("Not applicable: charts, models and build caches are not scanned.")
     elif result.scan in ("not_scanned", "failed"):
         click.echo("The packages are unknown, because the image has no successful scan. See `meridian image scan`.")
     else:

@@ -24,6 +24,7 @@ from consensus.state.read.resources import mod_index_for
 from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from consensus.system.coalesce import result_of
+from node.access import UNAUTHENTICATED, Action, Caller
 from node.cluster.this_member import ThisMember
 from node.errors import ImageRefused
 from node.features.security.admission import queries
@@ -45,6 +46,10 @@ THREADS = 3
 MAX_REQUESTED_JOBS = 32  # Per verdict. The next verdict requests more once these have results.
 MAX_CACHED = 20_000
 MAX_REASON_CHARACTERS = 1500
+PULL_ADVICE = (
+    "See `meridian image check`. A step that must read it, for example to sign it or to assemble its index, needs the "
+    "permission pull-unverified."
+)
 
 
 class _Key(NamedTuple):
@@ -90,16 +95,23 @@ class AdmissionGate:
         return verdict.expires_ms if verdict and not verdict.violations else 0
 
     async def check(
-        self, repository: RepositoryName, digest: Digest, name: str, *, target: str = "", is_exempt: bool = False
+        self,
+        repository: RepositoryName,
+        digest: Digest,
+        name: str,
+        *,
+        target: str = "",
+        caller: Caller = UNAUTHENTICATED,
     ) -> str:
         """See `AdmissionCheck.check`."""
         key = _Key(repository, digest, target)
         deadline = clock.monotonic() + WAIT_SECONDS
-        verdict = await self.verdict(*key)
+        verdict = verdict_for(caller, repository, await self.verdict(*key))
+        is_exempt = caller.is_exempt_from_admission(repository.value)
         has_room = self._waiting[key.project] < MAX_WAITING - self._waiting.total()  # Others get as much room.
         may_wait = has_room and not is_exempt and not is_stale_request()
         if may_wait and verdict.is_pending:
-            verdict = await self._wait_for_jobs(key, deadline)
+            verdict = await self._wait_for_jobs(key, caller, deadline)
 
         if verdict.enforced:
             VIOLATIONS.labels("bypassed" if is_exempt else "denied").inc()
@@ -133,13 +145,13 @@ class AdmissionGate:
         await self._read(read)  # The thread may have seen later changes. This waits until every region has them.
         return verdict
 
-    async def _wait_for_jobs(self, key: _Key, deadline: float) -> Verdict:
+    async def _wait_for_jobs(self, key: _Key, caller: Caller, deadline: float) -> Verdict:
         """Return the first verdict that is not pending, or the one at `deadline`."""
         changes = self._watch.subscribe(ANY_WRITE)
         self._waiting[key.project] += 1
         try:
             while True:
-                verdict = await self.verdict(*key)
+                verdict = verdict_for(caller, key.repository, await self.verdict(*key))
                 remaining_seconds = deadline - clock.monotonic()
                 if not verdict.is_pending or remaining_seconds <= 0 or is_stale_request():
                     return verdict
@@ -187,6 +199,13 @@ class AdmissionGate:
             task.exception()  # Every request that waited for the task may have been cancelled.
 
 
+def verdict_for(caller: Caller, repository: RepositoryName, verdict: Verdict) -> Verdict:
+    """Return the verdict that applies to a caller. BuildKit reads its cache with a token that allows only pulls."""
+    if verdict.build_cache and caller.allows_with_new_token(Action.PUSH, repository.value):
+        return verdict.for_writer()
+    return verdict
+
+
 def enforce(verdict: Verdict, name: str, *, is_promotion: bool = False, is_exempt: bool = False) -> str:
     """Return the warning for an image that messages call `name`, or "". Raises ImageRefused if it is blocked."""
     if not verdict.violations:
@@ -197,7 +216,7 @@ def enforce(verdict: Verdict, name: str, *, is_promotion: bool = False, is_exemp
     reason = f"{name} is blocked by {describe_violations(verdict.enforced).removesuffix('.')}"
     if verdict.is_pending:
         raise ImageRefused(reason, "Retry shortly.", is_pending=True)
-    advice = "Nothing was promoted." if is_promotion else "See `meridian image check`."
+    advice = "Nothing was promoted." if is_promotion else PULL_ADVICE
     raise ImageRefused(reason, advice, is_pending=False)
 
 

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from consensus.model.names import Digest, RepositoryName
 from consensus.state.read.view import ReadTxn
 from consensus.system import clock
+from node.access import UNAUTHENTICATED, Caller
 from node.errors import ImageRefused
 from node.features.security.admission.kinds import admission_policies
 from node.features.security.admission.verdict import Criteria, Verdict, decide
@@ -25,16 +26,22 @@ class StoredVerdicts:
         return 0 if admission_policies(txn).of(repository.value) else None
 
     async def check(
-        self, repository: RepositoryName, digest: Digest, name: str, *, target: str = "", is_exempt: bool = False
+        self,
+        repository: RepositoryName,
+        digest: Digest,
+        name: str,
+        *,
+        target: str = "",
+        caller: Caller = UNAUTHENTICATED,
     ) -> str:
-        """See `AdmissionCheck.check`."""
+        """See `AdmissionCheck.check`. A controller copies for others, so the caller's permissions admit nothing."""
 
         def compute(txn: ReadTxn) -> Verdict:
             policies = admission_policies(txn).of(target or repository.value)
             return decide(Criteria(policies, ScanSettings(txn), clock.cluster_ms(), target), repository, digest, txn)
 
         violations = (await self.read_local(compute)).enforced
-        if violations and not is_exempt:
+        if violations:
             reason = f"AdmissionPolicy {violations[0].policy} blocks it: {violations[0].reason}"
             raise ImageRefused(reason, is_pending=any(violation.pending for violation in violations))
         return ""

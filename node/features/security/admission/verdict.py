@@ -23,7 +23,7 @@ from node.features.security.admission.queries import original_push
 from node.features.security.inspection.model import Claim
 from node.features.security.scanning.kinds import Signers
 from node.features.security.scanning.report import ATTACHED_SBOM, ReportBuilder, ScanFinding, ScanReport
-from node.features.security.scanning.results import ContentStatus, check_content, verification_job
+from node.features.security.scanning.results import ContentStatus, check_content, checked_blobs, verification_job
 from node.features.security.scanning.settings import ScanSettings
 from node.features.security.scanning.signatures import ImageClaims, SignerSet, read_claims
 from node.features.security.scanning.suppression.products import parse_package
@@ -54,12 +54,27 @@ class Verdict(NamedTuple):
     """The violations of an image, the jobs whose results are missing, and the time at which the verdict expires.
 
     `grace_ends_ms` is the Unix time at which the first running grace period of an enforcing policy ends.
+    `build_cache` is the status of the config if the manifest is labeled as a build cache, and otherwise None.
     """
 
     violations: tuple[PolicyViolation, ...] = ()
     missing: tuple[Job, ...] = ()
     expires_ms: int = NEVER_MS
     grace_ends_ms: int = NEVER_MS
+    build_cache: ContentStatus | None = None
+
+    def for_writer(self) -> Verdict:
+        """Return the verdict for a caller who may push to the repository, and may therefore use its build caches."""
+        if self.build_cache not in (ContentStatus.AS_DECLARED, ContentStatus.UNCHECKED):
+            return self
+
+        violations = []
+        for violation in self.violations:
+            if violation.rule in ("blocked_digests", "error"):
+                violations.append(violation)
+            elif self.build_cache is ContentStatus.UNCHECKED:
+                violations.append(msgspec.structs.replace(violation, pending=True))
+        return self._replace(violations=tuple(violations))
 
     @property
     def enforced(self) -> list[PolicyViolation]:
@@ -107,7 +122,8 @@ def decide(criteria: Criteria, repository: RepositoryName, digest: Digest, txn: 
     dependencies = decision.dependencies
     enforced = [policy.vulnerabilities for policy in criteria.policies.values() if policy.mode == "enforce"]
     grace_ends_ms = min((dependencies.grace_ends_ms.get(rule, NEVER_MS) for rule in enforced if rule), default=NEVER_MS)
-    return Verdict(tuple(violations), tuple(dependencies.missing), dependencies.expires_ms, grace_ends_ms)
+    missing = tuple(dependencies.missing)
+    return Verdict(tuple(violations), missing, dependencies.expires_ms, grace_ends_ms, decision.build_cache)
 
 
 def needs_scan(policy: AdmissionPolicy) -> bool:
@@ -145,6 +161,7 @@ class _Decision:
         self._digest = digest
         self._criteria = criteria
         self.dependencies = _Dependencies()
+        self.build_cache: ContentStatus | None = None
         self._cached_facts = cache(self._new_facts)
         self._builder_of = cache(self._new_builder)
         self._scope = _Scope(NO_PROJECT, has_project_exceptions=False)  # That of the policy that is being checked.
@@ -167,6 +184,11 @@ class _Decision:
                 yield _BrokenRule("blocked_digests", f"the digest {min(blocked)} is blocked")
 
         manifest, *entries = parts
+        if manifest.is_build_cache and not entries:
+            self.build_cache = checked_blobs(reader, manifest).status
+            if self.build_cache is ContentStatus.UNCHECKED:
+                self.dependencies.missing[verification_job(reader, manifest)] = None
+
         if reader.is_referrers_list(self._digest):
             broken = self._check_unless_documents(manifest, entries, policy)
         else:
@@ -393,7 +415,7 @@ class _Facts:
         report = self._report
         if report.status == "pending":
             return "it has not been scanned yet"
-        if report.status != "completed":
+        if report.status == "failed":
             return f"its scan failed: {report.reason}"
 
         variables["scan"] = self._scan_variable(self._builder.packages, report.findings)

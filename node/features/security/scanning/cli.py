@@ -88,7 +88,7 @@ def scan(  # noqa: PLR0913
         raise click.ClickException(f"the scan of {image} failed: {printable(report.reason)}")
     if require_coverage and report.gaps:
         raise click.ClickException(f"the scan does not cover all of {image}: {printable(report.gaps[0].detail)}")
-    if fail_on:
+    if fail_on and report.status != "not_applicable":
         _check_threshold(report, image, fail_on)
 
 
@@ -155,6 +155,10 @@ def _request(client: ApiClient, report: ScanReport, *, rescan: bool) -> ScanRepo
 
 
 def _show(report: ScanReport, levels: tuple[Severity, ...]) -> None:
+    if report.status == "not_applicable":
+        click.echo(f"{report.repository}@{report.digest}: not applicable, because no container runtime can start it")
+        return
+
     counts = ", ".join(f"{count} {level}" for level, count in report.counts.items() if count)
     counts = counts.replace("unknown", "of unknown severity")
     gaps = [gap.detail for gap in report.gaps]

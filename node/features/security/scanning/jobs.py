@@ -58,7 +58,7 @@ from node.management.controllers import ControllerContext
 from node.registry.artifacts import descriptor
 from node.registry.checks import ContentDestination
 from node.registry.images.graph import ManifestReader
-from node.registry.images.manifests import OWN_SBOM_ANNOTATION, SIGNATURE_TYPE, ManifestInfo
+from node.registry.images.manifests import OWN_SBOM_ANNOTATION, SIGNATURE_TYPE, ManifestInfo, may_be_image_config
 from node.registry.purposes import Purpose
 from node.runtime.disk_space import while_space_lasts
 from node.runtime.launch import SCRATCH_DIRECTORY
@@ -70,6 +70,7 @@ MAX_LAYERS = 256
 MAX_SBOMS = 16  # In one attachment.
 MAX_SIGNATURES_BYTES = 32 * 1024 * 1024  # In one attachment.
 MAX_DOCUMENTS_BYTES = 128 * 1024 * 1024  # In one attachment.
+MAX_CONFIG_BYTES = 4 * 1024 * 1024  # Of a chart, a model or a build cache.
 VERIFY_LIMITS = ProcessLimits(seconds=60, memory_bytes=1024**3)
 
 
@@ -373,6 +374,9 @@ class JobRun:
 
     async def _verify(self, manifest: ManifestInfo) -> _Outcome | None:
         """Check an attachment's content and verify its signatures, as far as its earlier result lacks either."""
+        if manifest.is_known_artifact:
+            content = await self._check_config(manifest)
+            return _Outcome(SignatureResult(signers="", verification=Verification(), content=content))
         if manifest.kind != "attachment":  # It was pushed again with another type, but repositories share the result.
             return None
 
@@ -417,6 +421,19 @@ class JobRun:
                 return await model.CHECK_DOCUMENTS.run(request, self._scratch, VERIFY_LIMITS, stream)
         except InspectionFailed as error:
             return f"its layers cannot be read: {error}"
+
+    async def _check_config(self, artifact: ManifestInfo) -> CheckedContent:
+        """Check that no runtime can start a chart, a model or a build cache."""
+        assert artifact.config
+        if artifact.config.size > MAX_CONFIG_BYTES:
+            reason = f"its config is larger than {MAX_CONFIG_BYTES // 1024**2} MiB"
+            return CheckedContent(ContentStatus.NOT_AS_DECLARED, reason)
+
+        (grant,) = await self._fetch([Digest.parse(artifact.config.digest)])
+        config = await self._this_member.read_blob(grant, MAX_CONFIG_BYTES)
+        if await asyncio.to_thread(may_be_image_config, config):
+            return CheckedContent(ContentStatus.NOT_AS_DECLARED, "its config has a rootfs, or is not a JSON object")
+        return CheckedContent(ContentStatus.AS_DECLARED)
 
     async def _concatenate(self, grants: list[ReadGrant]) -> AsyncGenerator[bytes]:
         for grant in grants:

@@ -45,7 +45,7 @@ from node.features.security.scanning.results import (
     ExternalReport,
     ScanResult,
     SignatureResult,
-    check_content,
+    checked_blobs,
     stored_result,
     successful_scan,
     verification_job,
@@ -272,7 +272,7 @@ def _needs_cataloger(txn: ReadTxn) -> bool:
 def _needed_verifications(reader: ManifestReader, attachment: ManifestInfo, settings: ScanSettings) -> list[Job]:
     repository = reader.repository.value
     checks_content = settings.checks_content(repository, is_own_sbom=attachment.is_own_sbom)
-    lacks_content_check = checks_content and check_content(reader, attachment).status is ContentStatus.UNCHECKED
+    lacks_content_check = checks_content and checked_blobs(reader, attachment).status is ContentStatus.UNCHECKED
 
     jobs = []
     lacks_result = lacks_content_check or _lacks_verification(reader, attachment, settings.trust)
@@ -337,7 +337,8 @@ def _projects_to_sweep(after: int, txn: ReadTxn) -> tuple[set[str], int]:
 
 
 def _needed_jobs(reader: ManifestReader, manifest: ManifestInfo, settings: ScanSettings, *, is_push: bool) -> list[Job]:
-    jobs = _needed_verifications(reader, manifest, settings) if manifest.kind == "attachment" else []
+    has_blobs_to_check = manifest.kind == "attachment" or manifest.is_known_artifact
+    jobs = _needed_verifications(reader, manifest, settings) if has_blobs_to_check else []
     if _needs_scan(reader, manifest, settings, is_push=is_push):
         jobs.append(Job(JobKind.SCAN, reader.repository, manifest.digest))
     if manifest.kind == "image":

@@ -34,6 +34,7 @@ from node.features.security.scanning.results import (
     ScanResult,
     StoredResult,
     check_content,
+    checked_blobs,
     stored_result,
     verification_job,
 )
@@ -53,7 +54,7 @@ MAX_NOT_COVERED = 50
 MAX_NAMED_PACKAGES = 3  # In one sentence of `not_covered`.
 
 R = TypeVar("R")
-ScanStatus = Literal["completed", "pending", "failed"]
+ScanStatus = Literal["completed", "pending", "failed", "not_applicable"]
 
 decode_matches = msgspec.msgpack.Decoder(PackageMatches).decode
 
@@ -101,6 +102,7 @@ class ScanReport(Schema, frozen=True):
 
     Attributes:
         status: "pending" until every scanner has a result, and "failed" if one could not scan it. See `reason`.
+            "not_applicable" for charts, models and build caches, which no runtime can start.
         in_progress: Whether a scan is queued or running, so that the report may still change.
         advisories: The digest of the advisories against which the packages were matched, or "".
         counts: The number of findings by severity.
@@ -197,8 +199,12 @@ class ReportBuilder:
         self._rows = 0
 
         leaves = reader.leaves(digest)
+        self._has_only_known_artifacts = all(leaf.is_known_artifact for leaf in leaves)
         for leaf in leaves:
-            self._add_leaf(leaf)
+            if leaf.is_known_artifact:
+                self._add_known_artifact(leaf)
+            else:
+                self._add_leaf(leaf)
         for part in reader.with_descendants(digest):
             self._check_content(part)
 
@@ -206,7 +212,7 @@ class ReportBuilder:
         if absent:
             self._add_gap("unknown_content", "the index lists content that is not a manifest here", *absent)
         is_empty = not leaves and not absent
-        if is_empty or any(leaf.kind == "artifact" for leaf in leaves):
+        if is_empty or any(leaf.kind == "artifact" and not leaf.is_known_artifact for leaf in leaves):
             self._add_gap("unknown_content", "the artifact is not a container image")
 
     def build(self) -> ScanReport:
@@ -284,7 +290,21 @@ class ReportBuilder:
     def _status(self) -> ScanStatus:
         if self._errors:
             return "failed"
-        return "pending" if self._is_pending else "completed"
+        if self._is_pending:
+            return "pending"
+        return "not_applicable" if self._has_only_known_artifacts and not self._gaps else "completed"
+
+    def _add_known_artifact(self, artifact: ManifestInfo) -> None:
+        """A chart, a model or a build cache needs no scan once its config is known not to be that of an image."""
+        check = checked_blobs(self._reader, artifact)
+        if check.status is ContentStatus.UNCHECKED:
+            job = verification_job(self._reader, artifact)
+            self.jobs[job] = None
+            self.missing[job] = None
+            self._is_pending = True
+            self._add_gap("not_scanned", "the artifact's config has not been checked yet", artifact.digest)
+        elif check.status is ContentStatus.NOT_AS_DECLARED:
+            self._add_gap("unknown_content", f"the artifact may be an image, because {check.reason}", artifact.digest)
 
     def _check_content(self, part: ManifestInfo) -> None:
         """A manifest is left out of the scan because of its media types, so the scan fails if those are false."""

@@ -92,7 +92,7 @@ class ContentStatus(StrEnum):
 
     AS_DECLARED = auto()
     NOT_AS_DECLARED = auto()
-    UNCHECKED = auto()  # It is an attachment whose `verification_job` has not checked its blobs yet.
+    UNCHECKED = auto()  # Its `verification_job` has not checked its blobs yet.
 
 
 class CheckedContent(NamedTuple):
@@ -108,7 +108,8 @@ UNCHECKED_CONTENT = CheckedContent(ContentStatus.UNCHECKED, "its layers have not
 class SignatureResult(_Stored, frozen=True):
     """The result of verifying an attachment against the trusted signers whose fingerprint is `signers`.
 
-    `content` tells whether the attachment has only documents.
+    `content` tells whether the attachment has only documents. A chart, a model or a build cache has such a result too,
+    in which `content` tells whether its config differs from that of an image.
     """
 
     signers: str
@@ -145,7 +146,11 @@ def check_content(reader: ManifestReader, manifest: ManifestInfo) -> CheckedCont
         return CheckedContent(ContentStatus.NOT_AS_DECLARED, reason)
     if manifest.kind != "attachment":
         return CheckedContent(ContentStatus.AS_DECLARED)
+    return checked_blobs(reader, manifest)
 
+
+def checked_blobs(reader: ManifestReader, manifest: ManifestInfo) -> CheckedContent:
+    """Return what the `verification_job` of an attachment, a chart, a model or a build cache found in its blobs."""
     stored = stored_result(reader, manifest, JobKind.SIGNATURE, SignatureResult)
     return stored.result.content if stored else UNCHECKED_CONTENT
 

@@ -99,9 +99,9 @@ def _notifications(report: ScanReport, *, has_timed_out: bool) -> Iterator[_Obje
     """Yield everything that the results leave out. An error means that they say nothing reliable about the image."""
     if report.status == "failed":
         yield _notification("error", f"The scan failed: {report.reason}")
-    elif report.status != "completed" or has_timed_out:
+    elif report.status == "pending" or has_timed_out:
         yield _notification("error", "The scan has not finished.")
-    elif not report.can_have_findings:
+    elif report.status == "completed" and not report.can_have_findings:
         yield _notification("error", "The cluster has no advisories. Run `meridian advisories setup`.")
     elif report.in_progress:
         yield _notification("warning", "Another scan is in progress, so the findings may change.")

@@ -9,6 +9,7 @@ import pytest
 
 from chaos.harness.access import binding
 from node.features.security.scanning.suppression.products import parse_package
+from node.http.cycle import MAX_REASON_CHARACTERS
 from node.telemetry.audit import AuditType
 from tests.support.access import SecuredNode, advance_wall_clock, headers_of, secured_node
 from tests.support.management import document
@@ -71,17 +72,10 @@ async def test_fast_path_follows_every_change_to_a_verdict(node: SecuredNode, mo
 
 
 @pytest.mark.parametrize(
-    ("role", "repositories", "agent", "status"),
-    [
-        ("signer", "prod/**", "trivy/1", 200),
-        ("signer", "dev/**", "cosign/3", 403),
-        ("admin", "**", "docker/27", 403),
-        ("admin", "**", "cosign/3", 200),
-        ("maintainer", "**", "cosign/3", 403),
-    ],
+    ("role", "repositories", "status"), [("signer", "prod/**", 200), ("signer", "dev/**", 403), ("admin", "**", 403)]
 )
-async def test_blocked_image_is_served_only_to_signers_and_scanners(
-    node: SecuredNode, role: str, repositories: str, agent: str, status: int
+async def test_blocked_image_is_served_only_with_pull_unverified(
+    node: SecuredNode, role: str, repositories: str, status: int
 ) -> None:
     await node.admin.apply(
         document("AdmissionPolicy", "signed", SIGNED),
@@ -90,23 +84,35 @@ async def test_blocked_image_is_served_only_to_signers_and_scanners(
     )
     credentials = await node.robot("client", role, repositories)
     for headers in (headers_of(credentials), await node.bearer(credentials, "repository:prod/app:pull")):
-        response = await node.client.get(PATH, headers=headers | {"user-agent": agent})
+        response = await node.client.get(PATH, headers=headers | {"user-agent": "cosign/3"})
         assert response.status_code == status
         assert ("warning" in response.headers) == (status == 200)
+        assert ("needs the permission pull-unverified" in response.text) == (status == 403)
+
+
+async def test_refused_head_has_the_reason_in_its_status_line(node: SecuredNode) -> None:
+    await node.admin.apply(document("AdmissionPolicy", "signed", SIGNED | {"message": "é" * 200}))
+    async with node.real_server() as server:
+        response = await server.send(PATH, await node.robot("reader", "reader"), "HEAD")
+    line = response.extensions["reason_phrase"]
+    assert line.startswith(b"Forbidden (prod/app:v1 is blocked by AdmissionPolicy signed: it is not signed (???")
+    assert len(line) == len("Forbidden ()") + MAX_REASON_CHARACTERS
 
 
 async def test_only_the_existence_check_of_a_push_gets_404(node: SecuredNode) -> None:
-    await node.admin.apply(document("AdmissionPolicy", "signed", SIGNED))
+    await node.admin.apply(document("AdmissionPolicy", "signed", SIGNED), binding("public", "anonymous", "reader"))
     writer, by_digest = await node.robot("writer", "writer", "**"), PATH.replace("v1", IMAGE.digest)
     pushing, pulling = [await node.bearer(writer, f"repository:prod/app:{each}") for each in ("pull,push", "pull")]
-    containerd, oras = {"accept": f"{IMAGE.media_type}, */*"}, {"user-agent": "oras/1.3.0"}
+    containerd, oras = {"accept": f"{IMAGE.media_type}, */*"}, {"accept": f"{IMAGE.media_type}, {INDEX}"}
     for method, path, headers, status in (
         ("HEAD", PATH, pushing | containerd, 404),
         ("HEAD", by_digest, pushing | oras, 404),
         ("HEAD", PATH, pushing | oras, 403),
         ("HEAD", by_digest, pushing, 403),
         ("HEAD", PATH, pushing | {"accept": f"{INDEX}, {IMAGE.media_type}, */*"}, 403),
-        ("HEAD", PATH, pulling | containerd, 403),
+        ("HEAD", by_digest, pulling | oras, 404),
+        ("HEAD", by_digest, headers_of(await node.robot("reader", "reader")) | oras, 403),
+        ("HEAD", PATH, containerd, 401),
         ("GET", PATH, pushing | containerd, 403),
     ):
         assert (await node.client.request(method, path, headers=headers)).status_code == status, (method, path, headers)

@@ -4,7 +4,6 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
-import httpx
 import pytest
 
 from node.features.lifecycle.promotion import api as promotion_api
@@ -32,21 +31,6 @@ def policy(repository: str, rule: dict[str, Any]) -> dict[str, Any]:
 async def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[ScanningNode]:
     async with scanning_node(tmp_path, monkeypatch) as node:
         yield node
-
-
-async def test_only_local_signing_tools_are_exempt_without_authentication(node: ScanningNode) -> None:
-    await node.api.apply(policy("app", SIGNED))
-    await node.push("app", GOOD, "v1")
-    for address, headers, status in (
-        ("127.0.0.1", {}, 200),
-        ("192.0.2.1", {}, 403),
-        ("127.0.0.1", {"x-forwarded-for": "192.0.2.1"}, 403),
-        ("127.0.0.1", {"host": "registry.example"}, 403),
-    ):
-        transport = httpx.ASGITransport(node.api.node.app, client=(address, 50_000))
-        async with httpx.AsyncClient(transport=transport, headers={"user-agent": "cosign/3"}) as client:
-            response = await client.get("http://localhost/v2/app/manifests/v1", headers=headers)
-        assert response.status_code == status, (address, headers)
 
 
 async def test_expression_refuses_an_index_whose_platform_is_only_a_blob(node: ScanningNode) -> None:

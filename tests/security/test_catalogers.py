@@ -34,7 +34,8 @@ def test_other_tools_read_our_sbom(security_tools: Path, index: Path, tmp_path: 
     options = ("--scanners=license", "--list-all-pkgs", "--format=json", "--offline-scan", "--skip-version-check")
     report = run_json(tmp_path, security_tools / "trivy", "sbom", *options, "--disable-telemetry", file)
     packages = {each["Name"]: each for result in report["Results"] for each in result.get("Packages", ())}
-    assert (len(packages), packages["libc6"]["SrcName"]) == (len(inventory.packages), "glibc")
+    assert len(packages) == len(inventory.packages)
+    assert "upstream=glibc" in packages["libc6"]["Identifier"]["PURL"]
     assert report["Metadata"]["OS"] == {"Family": "debian", "Name": "11"}
 
 

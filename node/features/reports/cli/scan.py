@@ -95,7 +95,7 @@ def scan(  # noqa: PLR0913
         raise click.ClickException(f"the scan of {image} failed: {printable(report.reason)}")
     if require_coverage and report.gaps:
         raise click.ClickException(f"the scan does not cover all of {image}: {printable(report.gaps[0].detail)}")
-    if fail_on:
+    if fail_on and report.status != "not_applicable":
         _check_threshold(report, image, fail_on)
     if fail_on or require_coverage:
         _check_verdict(verdict, image)
@@ -184,6 +184,12 @@ def request_scan(client: ApiClient, report: ScanReport, *, rescan: bool) -> Scan
 
 
 def _show(report: ScanReport, verdict: ImageVerdict, levels: tuple[Severity, ...]) -> None:
+    if report.status == "not_applicable":
+        click.echo(f"{report.repository}@{report.digest}: not applicable, because no container runtime can start it")
+        if verdict.reason:
+            click.echo(printable(f"verdict: {verdict.verdict}: {verdict.reason}"))
+        return
+
     counts = ", ".join(f"{count} {level}" for level, count in report.counts.items() if count)
     counts = counts.replace("unknown", "of unknown severity")
     gaps = [gap.detail for gap in report.gaps]

@@ -179,7 +179,7 @@ def test_image_is_built_with_a_cache_assembled_and_signed(
     assert "pull-unverified" in pipeline.ci.error_of(*assemble)
     pipeline.release.run(*assemble)
     for error in runtimes.run("prod/app:v1"):
-        assert f"{BLOCKED} signed: it is not signed" in error
+        assert "AdmissionPolicy signed: it is not signed" in error  # The message may name the pending scan first.
 
     pipeline.sign("prod/app:v1")
     assert pipeline.refusal("prod/app:v1") == ""

@@ -19,11 +19,13 @@ def drops_signatures(txn: ReadTxn, repository: RepositoryName, tag: Tag, new: Ma
     """Return whether pointing a tag at a manifest would do more than append to the signatures under that tag."""
     current = txn.resolve(repository, tag) if is_signature_tag(tag) else None
     old = ManifestReader(txn, repository).get(current.digest) if current else None
-    if old is None or not old.has_signatures:
-        return False
+    return old is not None and old.has_signatures and not only_appends(old, new)
 
-    keeps_layers = all(layer in new.layers for layer in old.layers)
-    return not (keeps_layers and new.kind == old.kind and new.subject == old.subject)
+
+def only_appends(old: ManifestInfo, new: ManifestInfo) -> bool:
+    """Return whether `new` starts with the layers of `old`, and is otherwise the same kind of manifest."""
+    keeps_layers = new.layers[: len(old.layers)] == old.layers
+    return keeps_layers and new.kind == old.kind and new.subject == old.subject
 
 
 def changes_media_type(txn: ReadTxn, repository: RepositoryName, digest: Digest, media_type: str) -> bool:

@@ -350,7 +350,8 @@ class _Facts:
     def _check_vulnerabilities(self, rule: VulnerabilityRule) -> Iterator[str]:
         report = self._report
         if report.status == "failed":
-            yield f"its scan failed: {report.reason}"
+            if rule.unscanned == "deny" or not self._builder.lacks_scanner:
+                yield f"its scan failed: {report.reason}"
         elif report.status == "pending" and rule.unscanned == "deny":
             yield "it has not been scanned yet"
 

@@ -7,6 +7,7 @@ from collections import defaultdict
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from functools import partial
+from itertools import accumulate
 from typing import NamedTuple, TypeVar
 
 import msgspec
@@ -43,6 +44,7 @@ from node.features.security.scanning.metrics import FINISHED_JOBS
 from node.features.security.scanning.report import describe_advisories
 from node.features.security.scanning.results import (
     ALWAYS_RETRY,
+    NO_SYFT,
     CheckedContent,
     ContentStatus,
     EarlierScan,
@@ -66,7 +68,6 @@ from replication.placement.rules import denied_regions
 from replication.stores import StoreError
 
 CYCLONEDX_TYPE = "application/vnd.cyclonedx+json"
-NO_SYFT = "syft is not installed on a member that may read this repository. An administrator can run `meridian doctor`"
 MAX_LAYERS = 256
 MAX_SBOMS = 16  # In one attachment.
 MAX_SIGNATURES_BYTES = 32 * 1024 * 1024  # In one attachment.
@@ -396,12 +397,14 @@ class JobRun:
                     yield chunk
 
     async def _verify_signatures(self, manifest: ManifestInfo) -> Verification:
-        layers = [layer for layer in manifest.layers if layer.has_type(SIGNATURE_TYPE)]
-        digests = [Digest.parse(layer.digest) for layer in layers]
-        if sum(layer.size for layer in layers) > MAX_SIGNATURES_BYTES:
-            raise InspectionFailed(f"the signatures are larger than {MAX_SIGNATURES_BYTES // 1024**2} MiB")
+        """Verify the first signatures that fit the limit, so that appending one cannot invalidate the others."""
+        signatures = [layer for layer in manifest.layers if layer.has_type(SIGNATURE_TYPE)]
+        totals = accumulate(layer.size for layer in signatures)
+        layers = [layer for layer, total in zip(signatures, totals, strict=True) if total <= MAX_SIGNATURES_BYTES]
+        if not layers:
+            raise InspectionFailed(f"the signature is larger than {MAX_SIGNATURES_BYTES // 1024**2} MiB")
 
-        grants = await self._fetch(digests)
+        grants = await self._fetch([Digest.parse(layer.digest) for layer in layers])
         evidence = []
         for layer, grant in zip(layers, grants, strict=True):
             annotations = {name: layer.annotation(name) for name in layer.annotations or ()}

@@ -19,14 +19,15 @@ _OLDEST_JOBS = f"SELECT kind, repository, digest, scanner {_QUEUE} AND {_PROJECT
 
 # The grouping selects the first attachment with each claim, so copies of a signature add no rows to the result.
 _SIGNED_RESULTS = """
-    SELECT DISTINCT is_attached, body FROM (
+    SELECT DISTINCT digest, is_attached, body FROM (
       SELECT min(c.content) AS content, m.subject IS c.subject OR EXISTS (
         SELECT 1 FROM tags INDEXED BY tags_by_content
         WHERE repository = ?1 AND content = c.content AND name > ?4 || '.' AND name < ?4 || '/'
       ) AS is_attached
       FROM signed_claims c CROSS JOIN manifests m ON m.content = c.content AND m.repository = ?1
       WHERE c.subject = ?3 AND c.scanner = ?2 GROUP BY c.claim, is_attached
-    ) CROSS JOIN job_results USING (content) WHERE kind = 'signature' AND scanner = ?2"""
+    ) CROSS JOIN job_results USING (content) CROSS JOIN contents ON id = content
+    WHERE kind = 'signature' AND scanner = ?2"""
 
 
 class ResultRow(NamedTuple):
@@ -39,6 +40,7 @@ class ResultRow(NamedTuple):
 class SignedResult(NamedTuple):
     """A `SignatureResult` in msgpack, and whether a tag or a `subject` field attaches its manifest to the subject."""
 
+    digest: Digest
     is_attached: bool
     body: bytes
 
@@ -166,7 +168,7 @@ def signed_subjects(txn: ReadTxn, digests: Iterable[Digest]) -> list[Digest]:
 def signed_results(txn: ReadTxn, repository: RepositoryName, subject: Digest, project: str) -> list[SignedResult]:
     """Return results that together have all claims of a project's signers about a manifest in a repository."""
     rows = txn.query(_SIGNED_RESULTS, txn.repository_id(repository), project, subject.packed, f"sha256-{subject.hex}")
-    return [SignedResult(bool(is_attached), body) for is_attached, body in rows]
+    return [SignedResult(Digest.from_bytes(digest), bool(is_attached), body) for digest, is_attached, body in rows]
 
 
 def packages_of(txn: ReadTxn, content: int) -> list[PackageRow]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
+from hashlib import sha256
 from typing import Literal, NamedTuple, TypeVar
 
 import msgspec
@@ -28,6 +29,7 @@ from node.features.security.scanning.coverage import (
 )
 from node.features.security.scanning.results import (
     ALWAYS_RETRY,
+    NO_SYFT,
     ContentStatus,
     ExternalReport,
     ScanResult,
@@ -40,16 +42,20 @@ from node.features.security.scanning.results import (
 from node.features.security.scanning.settings import ScanSettings
 from node.features.security.scanning.suppression.products import normalize_name, parse_package
 from node.features.security.scanning.suppression.vulnerability_exceptions import Suppressions
+from node.registry.artifacts import EMPTY_CONTENT
 from node.registry.images.graph import ManifestReader
 from node.registry.images.manifests import ManifestInfo
 from node.schemas.api import Time
 from node.schemas.base import Schema
 from node.telemetry.logs import timestamp
 
+RETRY_MS = 60_000  # After this long, a pull repeats a scan that failed for a temporary reason.
 MAX_REPORT_ROWS = 300_000  # Packages and findings, over all platforms.
 MAX_NOT_COVERED = 50
 MAX_NAMED_ADVISORIES = 3  # In one event.
 MAX_NAMED_PACKAGES = 3  # In one sentence of `not_covered`.
+
+_EMPTY_CONFIG = f"sha256:{sha256(EMPTY_CONTENT).hexdigest()}"
 
 R = TypeVar("R")
 ScanStatus = Literal["completed", "pending", "failed", "not_applicable"]
@@ -159,11 +165,11 @@ class ReportBuilder:
     With `target`, it uses the exceptions and the scanner of that repository, into which the manifest is being promoted.
 
     Attributes:
-        missing: The jobs whose results the report lacks. `jobs` has all on which it depends.
+        missing: The jobs that have no result, or that are due for another attempt. `jobs` has all on which it depends.
         packages: The package URLs that the built-in scanner has found.
         packages_by_image: The same URLs for each image of an index, and those that `add_attached_sboms` has added.
         awaits_statements: Whether attestations that may suppress findings have yet to be verified.
-        expires_ms: The time at which the first of the exceptions that it uses ends, or None.
+        expires_ms: The time at which the first of the exceptions that it uses ends or a failed job is due, or None.
     """
 
     def __init__(
@@ -258,6 +264,11 @@ class ReportBuilder:
         except TooLarge:
             self._warnings.append("the image has too many attachments to read all of its SBOMs")
 
+    @property
+    def lacks_scanner(self) -> bool:
+        """Whether the scan failed only because no member has syft. The image then counts as unscanned."""
+        return set(self._errors) == {NO_SYFT}
+
     def jobs_to_request(self) -> list[Job]:
         """Return the jobs that a request would queue or move ahead, including those that wait in the backlog."""
         jobs = []
@@ -304,6 +315,8 @@ class ReportBuilder:
             self.missing[job] = None
             self._is_pending = True
             self._add_gap("not_scanned", "the artifact's config has not been checked yet", artifact.digest)
+        elif check.status is ContentStatus.NOT_AS_DECLARED and artifact.is_build_cache:  # Its label prevented a scan.
+            self._errors.append(f"manifest {str(artifact.digest)[:19]} is not a build cache, because {check.reason}")
         elif check.status is ContentStatus.NOT_AS_DECLARED:
             self._add_gap("unknown_content", f"the artifact may be an image, because {check.reason}", artifact.digest)
 
@@ -335,8 +348,8 @@ class ReportBuilder:
             self.jobs[job] = None
             self.missing[job] = None
             self.awaits_statements = True
-        if ends_ms := suppressions.expires_ms:
-            self.expires_ms = min(ends_ms, self.expires_ms or ends_ms)
+        if suppressions.expires_ms:
+            self._expire_at(suppressions.expires_ms)
 
     def _built_in_findings(self, image: ManifestInfo) -> Iterator[ScanFinding]:
         scan = self._result(image, JobKind.SCAN, ScanResult)
@@ -348,7 +361,12 @@ class ReportBuilder:
         self._scans.append(scan)
         if scan.result.rescan_error:
             self._add_gap("scan_failed", f"the result is old, because a rescan failed: {scan.result.rescan_error}")
-        if scan.result.error:
+
+        # `oras push` labels any file as a tar layer. No runtime can start a manifest whose config is empty.
+        has_empty_config = image.config is not None and image.config.digest == _EMPTY_CONFIG
+        if scan.result.error and has_empty_config and not _is_temporary_failure(scan.result):
+            self._add_gap("unknown_content", "the artifact is not a container image")
+        elif scan.result.error:
             self._errors.append(scan.result.error)
         for reason in scan.result.not_covered:
             self._record_gap(CoverageGap("unknown_content", reason), [])
@@ -462,14 +480,28 @@ class ReportBuilder:
         stored = stored_result(self._reader, manifest, kind, result_type, scanner)
         if stored is None:
             self.missing[job] = None
-        elif isinstance(stored.result, ScanResult) and stored.result.policy_version == ALWAYS_RETRY:
+        elif _is_temporary_failure(stored.result):
             self._to_retry.add(job)
+            retry_ms = stored.time_ms + RETRY_MS
+            if self._now_ms >= retry_ms:
+                self.missing[job] = None
+            else:
+                self._expire_at(retry_ms)
         return stored
+
+    def _expire_at(self, time_ms: int) -> None:
+        self.expires_ms = min(time_ms, self.expires_ms or time_ms)
 
     def _count(self) -> None:
         self._rows += 1
         if self._rows > MAX_REPORT_ROWS:
             raise TooLarge(f"the image has more than {MAX_REPORT_ROWS} packages and findings. Split its index.")
+
+
+def _is_temporary_failure(result: object) -> bool:
+    if isinstance(result, ExternalReport):
+        return bool(result.error)
+    return isinstance(result, ScanResult) and result.policy_version == ALWAYS_RETRY
 
 
 def overruled_packages(reader: ManifestReader, digest: Digest, urls: Collection[str]) -> set[str]:

@@ -16,6 +16,7 @@ from node.registry.images.graph import ManifestReader
 from node.registry.images.manifests import ManifestInfo
 
 ALWAYS_RETRY = -1  # The scan settings never have this version.
+NO_SYFT = "syft is not installed on a member that may read this repository. An administrator can run `meridian doctor`"
 
 T = TypeVar("T")
 

@@ -26,6 +26,7 @@ from node.features.security.scanning import queries
 from node.features.security.scanning.kinds import VEX_SOURCE, Signers
 from node.features.security.scanning.results import SignatureResult, stored_result, verification_job
 from node.registry.images.graph import ManifestReader
+from node.registry.overwrites import only_appends
 
 ADMISSION_KIND = "AdmissionPolicy"
 SIGNER_KINDS = (ADMISSION_KIND, VEX_SOURCE.name)
@@ -121,16 +122,22 @@ def _verified_claims(reader: ManifestReader, subject: Digest, trust: SignerSet) 
         for claim in result.verification.claims:
             if str(subject) not in claim.subjects:
                 continue
-            if row.is_attached or _outlasts_replacement(reader, subject, claim):
+            if row.is_attached or _is_still_under_tag(reader, row.digest, subject, claim):
                 claims.append(claim)
     return list(dict.fromkeys(claims))
 
 
-def _outlasts_replacement(reader: ManifestReader, subject: Digest, claim: Claim) -> bool:
-    """A former target of cosign's tag counts until that tag is deleted. A promotion does not copy it."""
+def _is_still_under_tag(reader: ManifestReader, attachment: Digest, subject: Digest, claim: Claim) -> bool:
+    """Return whether the target of cosign's tag only appends to an attachment. It may not have been verified yet."""
     suffix = "sig" if claim.type == "signature" else "att"
-    tag = Tag(f"sha256-{subject.hex[:64]}.{suffix}")
-    return not reader.is_limited and reader.txn.resolve(reader.repository, tag) is not None
+    target = reader.txn.resolve(reader.repository, Tag(f"sha256-{subject.hex[:64]}.{suffix}"))
+    if target is None or reader.is_limited:  # A promotion does not copy the former target.
+        return False
+
+    own_reader = ManifestReader(reader.txn, reader.repository)  # A writer's manifests must not use up the limits.
+    former = own_reader.get(attachment)
+    current = own_reader.get(target.digest)
+    return former is not None and current is not None and only_appends(former, current)
 
 
 def _add_other_attachments(

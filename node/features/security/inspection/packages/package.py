@@ -156,7 +156,7 @@ def within_limits(urls: Collection[str], sentences: Collection[str]) -> tuple[tu
 
     if len(notes) > MAX_SENTENCES:
         shown = notes[: MAX_SENTENCES - 1]
-        notes = [*shown, f"{len(notes) - len(shown):,} more parts are not covered."]
+        notes = [*shown, f"There are {len(notes) - len(shown):,} more such parts."]
     return tuple(kept), tuple(notes)
 
 

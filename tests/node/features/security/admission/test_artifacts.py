@@ -11,6 +11,7 @@ from tests.support.access import SecuredNode, secured_node
 from tests.support.management import document
 from tests.support.security.advisories import osv_record
 from tests.support.security.artifacts import CACHE_CONFIG, known_artifacts
+from tests.support.security.disguises import labeled
 from tests.support.security.images import INDEX, Pushable, index_of, python_image
 from tests.support.security.node import ScanningNode, scanning_node, speed_up
 from tests.support.security.signing import SigningKey
@@ -51,6 +52,19 @@ async def test_vulnerability_rules_do_not_apply(tmp_path: Path, monkeypatch: pyt
             assert "has a rootfs" in await node.refusal("app", await node.push("app", WITH_ROOTFS[name]))
         mixed = await node.push("app", index_of(ARTIFACTS["chart"], VULNERABLE))
         assert "PYSEC-1" in await node.refusal("app", mixed)
+
+
+async def test_allowing_what_is_not_covered_admits_files_but_no_image_with_the_label_of_a_cache(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    files = labeled(b"{}", [b"<html>"], "application/vnd.oci.image.layer.v1.tar", "application/vnd.oci.empty.v1+json")
+    policy = {"repositories": ["loose"], "vulnerabilities": {"not_covered": "allow"}}
+    async with scanning_node(tmp_path, monkeypatch) as node:
+        await node.advise(osv_record("PYSEC-1", "PyPI", "flask", severity="critical"))
+        await node.api.apply(document("AdmissionPolicy", "loose", policy))
+        assert await node.refusal("loose", await node.push("loose", files)) == ""
+        assert (await node.report("loose", files.digest))["not_covered"] == ["the artifact is not a container image"]
+        assert "is not a build cache" in await node.refusal("loose", await node.push("loose", WITH_ROOTFS["cache"]))
 
 
 @pytest.fixture

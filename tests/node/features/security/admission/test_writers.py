@@ -5,12 +5,13 @@ from pathlib import Path
 import pytest
 
 from node.features.security.inspection.model import Evidence
+from node.features.security.scanning import jobs
 from node.registry.images import graph
 from tests.support.access import headers_of, secured_node
 from tests.support.management import document
 from tests.support.security.advisories import osv_record
 from tests.support.security.images import Pushable, index_of, python_image, referrer, tag_attachment
-from tests.support.security.node import ScanningNode, speed_up
+from tests.support.security.node import ScanningNode, scanning_node, speed_up
 from tests.support.security.signing import SigningKey, to_json
 
 KEY = SigningKey()
@@ -34,7 +35,7 @@ async def test_unsigned_content_does_not_change_a_verdict(tmp_path: Path, monkey
     sbom = to_json({"bomFormat": "CycloneDX", "components": [{"purl": "pkg:pypi/django@1"}]})
     additions = {
         "malformed SBOM": [referrer(IMAGE, Evidence(SBOM_TYPE, {}, b"{"))],
-        "replaced signature": [tag_attachment(IMAGE, UNTRUSTED)],
+        "appended signatures": [tag_attachment(IMAGE, TRUSTED, *[UNTRUSTED] * count) for count in (1, 2)],
         "empty list of referrers": [index_of()._replace(tag=IMAGE.digest.replace(":", "-"))],
         "copies of the signature": [referrer(IMAGE, TRUSTED, annotations={"copy": name}) for name in "abcd"],
         "parents": [index_of(IMAGE, annotations={"copy": name})._replace(children=()) for name in "abcd"],
@@ -59,6 +60,21 @@ async def test_unsigned_content_does_not_change_a_verdict(tmp_path: Path, monkey
         assert not (await node.api.get("/admissions/prod/app", reference=IMAGE.digest))["admitted"]
 
 
+async def test_only_the_signatures_under_the_tag_count(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(jobs, "MAX_SIGNATURES_BYTES", 10_000)
+    policy = {"repositories": ["prod/**"], "require_signature": POLICY["require_signature"]}
+    oversized = Evidence(TRUSTED.media_type, TRUSTED.annotations, b"x" * 10_000)
+    async with scanning_node(tmp_path, monkeypatch) as node:
+        await node.api.apply(document("AdmissionPolicy", "release", policy))
+        for manifest in (IMAGE, tag_attachment(IMAGE, TRUSTED, oversized)):
+            await node.push("prod/app", manifest)
+        assert not await node.refusal("prod/app", IMAGE.digest)
+
+        await node.pull("prod/app", SIGNATURE.tag, "DELETE")
+        await node.push("prod/app", tag_attachment(IMAGE, UNTRUSTED))
+        assert "no valid signature" in await node.refusal("prod/app", IMAGE.digest)
+
+
 async def test_writer_can_only_append_to_a_signature_tag(tmp_path: Path) -> None:
     async with secured_node(tmp_path) as secured:
         node = ScanningNode(secured.admin)
@@ -75,6 +91,7 @@ async def test_writer_can_only_append_to_a_signature_tag(tmp_path: Path) -> None
 
         assert await put(tag_attachment(IMAGE, UNTRUSTED)) == 403
         assert await put(tag_attachment(IMAGE, TRUSTED, Evidence("text/plain", {}, TRUSTED.content))) == 403
+        assert await put(tag_attachment(IMAGE, UNTRUSTED, TRUSTED)) == 403
         assert await put(untyped._replace(media_type="application/x-other")) == 403
         assert await put(tag_attachment(IMAGE, TRUSTED, UNTRUSTED)) == 201
 

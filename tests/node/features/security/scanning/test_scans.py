@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator
 from functools import partial
 from pathlib import Path
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -112,10 +112,37 @@ async def test_images_count_as_unscanned_until_syft_arrives(
     await node.push("team/app", IMAGE, "v1")
     await node.report("team/app", "v1")
     assert "syft is not installed" in await node.refusal("team/app", "v1")
+    lenient = {"repositories": ["**"], "vulnerabilities": {"unscanned": "allow"}}
+    await node.api.apply(document("AdmissionPolicy", "all", lenient))
+    assert await node.refusal("team/app", "v1") == ""
 
     set_syft_path(monkeypatch, "recorded")
     await until(partial(referrers, node, "team/app", IMAGE.digest))
     assert (await node.report("team/app", "v1"))["status"] == "completed"
+
+
+@pytest.mark.parametrize("is_external", [False, True])
+async def test_pull_repeats_a_scan_that_failed_for_a_temporary_reason(
+    node: ScanningNode, monkeypatch: pytest.MonkeyPatch, is_external: bool
+) -> None:
+    monkeypatch.setattr("node.features.security.scanning.report.RETRY_MS", 200)
+    set_syft_path(monkeypatch, None)
+    monkeypatch.setattr(jobs, "scan_externally", AsyncMock(side_effect=InspectionFailed("the adapter is down")))
+    await node.api.change_settings(scan={"repositories": []})
+    await node.advise(osv_record("OTHER-1", "PyPI", "other"))
+    if is_external:
+        await node.api.apply(document("ExternalScanner", "other", SCANNER))
+    policy = {"repositories": ["**"], "vulnerabilities": {"not_covered": "allow"}}
+    await node.api.apply(document("AdmissionPolicy", "all", policy))
+    await node.push("team/app", IMAGE, "v1")
+    assert "its scan failed" in await node.refusal("team/app", "v1")
+
+    async def is_admitted() -> bool:
+        return not await node.refusal("team/app", "v1")
+
+    set_syft_path(monkeypatch, "recorded")
+    monkeypatch.setattr(jobs, "scan_externally", AsyncMock(return_value=ExternalReport("Scanner 1.0")))
+    await until(is_admitted)
 
 
 async def test_failed_rescan_keeps_the_result(node: ScanningNode, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,4 +1,4 @@
-"""What a user has applied comes back from `get` and `export`, and can be applied again."""
+"""A resource that a user has applied comes back from `get` and `export`, and can be applied again."""
 
 from __future__ import annotations
 

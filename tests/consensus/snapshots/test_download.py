@@ -94,7 +94,9 @@ def test_chunks_corrupted_by_power_loss_are_downloaded_again(
 def test_download_with_corrupt_metadata_is_discarded(directory: Path, sample: Sample) -> None:
     with closing(PartialSnapshot.open(directory)) as partial:
         fill(partial, sample, 2)
-    (directory / f"{sample[1].name}.meta").write_bytes(sample[1].encode()[:-1] + b"x")
+    corrupt = bytearray(sample[1].encode())
+    corrupt[-1] ^= 0xFF  # The checksum differs between runs, so any fixed byte would sometimes be the right one.
+    (directory / f"{sample[1].name}.meta").write_bytes(corrupt)
     with closing(PartialSnapshot.open(directory)) as reopened:
         assert reopened.name == ""
     assert list(directory.iterdir()) == []

@@ -80,7 +80,7 @@ _OPERATION_GROUPS = {
     "get_image_report list_tag_details list_verdicts count_pulls list_packages compare_images": PULLERS,
     "check_pull": LOGGED_IN,
     "request_scan": PUSHERS,
-    "search_contents": holders("reader writer maintainer admin", ALL, OWN, OTHER),
+    "search_contents get_security_totals": holders("reader writer maintainer admin", ALL, OWN, OTHER),
     "preview_admission": MAINTAINERS | INSPECTORS,
     "preview_admission_draft": MAINTAINERS,
     "list_quotas": holders("reader writer maintainer admin", ALL, OWN, OTHER) | INSPECTORS,

@@ -89,7 +89,7 @@ CONTENT_USES: dict[str, tuple[int, str]] = {
     "features/lifecycle/repositories/rename.py": (1, "Purpose.RENAME"),
     "features/lifecycle/repositories/tags.py": (1, "only deletes tags"),
     "features/lifecycle/retention/api.py": (1, "Purpose.ROLLBACK"),
-    "features/security/scanning/jobs.py": (7, "Purpose.SCAN and OWN_ARTIFACT"),
+    "features/security/scanning/jobs.py": (6, "Purpose.SCAN and OWN_ARTIFACT"),
     "features/security/scanning/search/ids.py": (1, "Purpose.SCAN"),
     "registry/images/queries.py": (1, "reads manifests for verdicts and reports"),
     "features/external/upstreams/cache.py": (3, "continues a pull"),

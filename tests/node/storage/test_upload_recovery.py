@@ -127,7 +127,8 @@ async def test_damaged_part_digests_are_recomputed(files: FileStores, incarnatio
     saved = state.read_bytes()
     assert saved[1024 + 8 * 16 :] == bytes(8)  # The part digests are followed by an empty list of requests.
     saved = saved[:-8]
-    state.write_bytes({"none": saved, "changed": saved[:-1] + b"!", "truncated": saved[:-16]}[damage])
+    changed = saved[:-1] + bytes([saved[-1] ^ 0xFF])
+    state.write_bytes({"none": saved, "changed": changed, "truncated": saved[:-16]}[damage])
     upload = await files.uploads(incarnation=incarnation).resume(upload_id)
     await upload.write(CONTENT[upload.offset :])
     assert await upload.commit(typed_digest(CONTENT)) == fact_of(CONTENT)

@@ -113,7 +113,7 @@ def _recordings() -> dict[str, _Recording]:
 
 def _record(key: str, request: ImageRequest, layers: list[bytes]) -> _Recording:
     if not IS_RECORDING:
-        pytest.fail("syft's report of this image has not been recorded: see tests/support/security/catalog.py")
+        raise AssertionError("syft's report of this image has not been recorded: see tests/support/security/catalog.py")
 
     try:
         output = run_syft(replace(request, program=real_syft()), io.BytesIO(b"".join(layers)))

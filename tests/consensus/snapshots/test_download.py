@@ -95,7 +95,7 @@ def test_download_with_corrupt_metadata_is_discarded(directory: Path, sample: Sa
     with closing(PartialSnapshot.open(directory)) as partial:
         fill(partial, sample, 2)
     corrupt = bytearray(sample[1].encode())
-    corrupt[-1] ^= 0xFF  # The checksum differs between runs, so any fixed byte would sometimes be the right one.
+    corrupt[-1] ^= 0xFF  # A fixed value could happen to be the last byte of the checksum.
     (directory / f"{sample[1].name}.meta").write_bytes(corrupt)
     with closing(PartialSnapshot.open(directory)) as reopened:
         assert reopened.name == ""

@@ -62,7 +62,7 @@ def test_image_serves_a_push_without_privileges_and_keeps_it_in_its_volume(
 
 
 def test_push_of_a_spring_boot_application_finds_spring4shell(podman: Podman, tmp_path: Path) -> None:
-    """Only syft can identify Spring's jars. The advisory is written by hand, with one range of the real one."""
+    """The advisory is written by hand, with one range of the real one."""
     advisory = osv_record(
         "GHSA-36p3-wjmg-h94x",
         "Maven",

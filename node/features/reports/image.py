@@ -32,7 +32,7 @@ MAX_INDEXES = 20
 
 
 class ImageReport(PolicyExplanation, frozen=True, kw_only=True):
-    """What an image is, where it is stored and whether it can be pulled. Its blobs include those of its attachments.
+    """An image with its locations and its verdict. Its blobs include those of its attachments.
 
     Attributes:
         image: The manifest with up to 20 of its tags. `updated` and `updated_by` describe its first push.

@@ -50,6 +50,12 @@ class InvalidCredentials(Unauthenticated):
     """A password, key or token is wrong, has expired or has been revoked."""
 
 
+class LoginTooOld(Unauthenticated):
+    """The token is valid, but the request needs a more recent login. A key can renew its token to get one."""
+
+    code = "LOGIN_TOO_OLD"
+
+
 class Forbidden(AccessDenied):
     """The authenticated principal may not perform the action."""
 
@@ -135,6 +141,9 @@ class Caller:
         """Authorize a request of the OCI API that names no repository: the version check or the catalog."""
         self.authorize(action)
 
+    def require_recent_login(self) -> None:
+        """Raise LoginTooOld if the caller may not create a credential, which would outlast a stolen token."""
+
     def may_manage(self, kind: str, name: str, spec: Mapping[str, Any]) -> bool:
         """Return whether the caller may create, change and delete a resource with a qualified name and a valid spec."""
         return not self.why_not_manage(kind, name, spec)
@@ -207,11 +216,18 @@ class Authenticator(Protocol):
     """The source of each request's `Caller`. `header` is the Authorization header, and `address` the client's IP."""
 
     async def authenticate(
-        self, header: bytes | None, address: str, *, is_blob_pull: bool = False, is_repeat: bool = False
+        self,
+        header: bytes | None,
+        address: str,
+        *,
+        is_blob_pull: bool = False,
+        is_repeat: bool = False,
+        continues_upload: bool = False,
     ) -> Caller:
         """Return the caller, with the permissions that are in force in the cluster now.
 
         `is_repeat` means that the request was authenticated before, and is not counted against rate limits again.
+        `continues_upload` means that the header has opened the request's upload, so its token may have expired.
 
         Raises:
             InvalidCredentials, RateLimited: the request must be refused.
@@ -238,7 +254,13 @@ class NoAuthentication:
         self._caller = caller
 
     async def authenticate(
-        self, header: bytes | None, address: str, *, is_blob_pull: bool = False, is_repeat: bool = False
+        self,
+        header: bytes | None,
+        address: str,
+        *,
+        is_blob_pull: bool = False,
+        is_repeat: bool = False,
+        continues_upload: bool = False,
     ) -> Caller:
         """Return the caller."""
         return self._caller

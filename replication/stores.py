@@ -237,7 +237,8 @@ class UploadStore(Protocol):
         """Start a new, empty upload.
 
         `algorithm` is the expected digest algorithm; a correct hint avoids a second hashing pass. `owner` is eight
-        hexadecimal digits that identify the client, and becomes the prefix of the upload ID.
+        hexadecimal digits that identify the client, and becomes the prefix of the upload ID. A hyphen and four more
+        digits may follow, which `owner_of` ignores.
 
         Raises:
             StoreFull: the store has no space.

@@ -499,7 +499,7 @@ CREATE INDEX blob_purge_events ON events (type) WHERE type = 'blob.purged';
 -- A query must repeat this expression to use the index (see consensus.state.read.events.EVENT_PROJECT).
 CREATE INDEX events_by_project ON events (CASE
   WHEN repository <> '' THEN substr(repository, 1, instr(repository, '/') - 1)
-  WHEN type NOT IN ('resource.applied', 'resource.deleted') THEN ''
+  WHEN instr(type, 'resource.') <> 1 THEN ''
   WHEN instr(resource, 'Project/') = 1 THEN substr(resource, instr(resource, '/') + 1)
   ELSE substr(
     substr(resource, instr(resource, '/') + 1), 1, instr(substr(resource, instr(resource, '/') + 1), '/') - 1

@@ -6,11 +6,12 @@ A project is the first segment of a repository's name. A resource of a project i
 
 from __future__ import annotations
 
+import re
 from typing import Annotated
 
 from msgspec import Meta
 
-from consensus.model.globs import END
+from consensus.model.globs import END, has_wildcard, matches
 
 PROJECT_KIND = "Project"
 NO_PROJECT = ""  # The project of a cluster-wide resource.
@@ -33,6 +34,12 @@ def repositories_of(project: str) -> str:
 def is_within(glob: str, project: str) -> bool:
     """Return whether every repository that matches a glob is in the project."""
     return glob.startswith(f"{project}/")
+
+
+def can_match_project(glob: str, project: str) -> bool:
+    """Return whether a repository glob can match a name whose first segment is the project."""
+    first_segment = re.sub(r"\*\*.*", "*", project_of(glob))
+    return matches((first_segment,), project) if has_wildcard(first_segment) else first_segment == project
 
 
 def qualified_name(project: str, name: str) -> str:

@@ -12,7 +12,7 @@ def token_bytes(count: int) -> bytes:
 def new_uuid(prefix: str = "") -> str:
     """Return a random UUID (version 4) in canonical form.
 
-    `prefix` replaces up to eight leading hexadecimal digits.
+    `prefix` replaces the leading characters. It can have the first two groups of hexadecimal digits.
     """
     return prefix + str(uuid.UUID(bytes=os.urandom(16), version=4))[len(prefix) :]
 

@@ -30,6 +30,7 @@ from node.metadata.lease_reads import read_options, reuse_read_index
 
 MAX_CACHED_HEADERS = 8192
 BASIC_CACHE_MS = 60_000  # After this long, Basic credentials are checked again, with their provider if they have one.
+UPLOAD_SECONDS = 24 * 3600  # How long after its expiry a token can continue an upload that it opened.
 
 _EMPTY_BASIC = b"Basic Og=="  # Some clients send an empty name and password when they have no credentials.
 
@@ -85,7 +86,13 @@ class RbacAuthenticator:
         return self._consistency.try_fast_read(self._local_state)
 
     async def authenticate(
-        self, header: bytes | None, address: str, *, is_blob_pull: bool = False, is_repeat: bool = False
+        self,
+        header: bytes | None,
+        address: str,
+        *,
+        is_blob_pull: bool = False,
+        is_repeat: bool = False,
+        continues_upload: bool = False,
     ) -> Caller:
         """Return the caller. If the state cannot be confirmed, only the blobs of public repositories are served."""
         try:
@@ -99,7 +106,8 @@ class RbacAuthenticator:
             return _Unconfirmed(unconfirmed_state, error)
 
         try:
-            principal = self._identify(state, header, address) or await self._log_in(state, header or b"", address)
+            principal = self._identify(state, header, address, continues_upload=continues_upload)
+            principal = principal or await self._log_in(state, header or b"", address)
             principal.check_address(address)
         except InvalidCredentials:
             self.count(self.anonymous(state), address)
@@ -171,7 +179,9 @@ class RbacAuthenticator:
             self._local = version, CachedLookup(state, txn.applied, txn.generation, txn.mod_index)
         return self._local[1]
 
-    def _identify(self, state: AccessState, header: bytes | None, address: str) -> Principal | None:
+    def _identify(
+        self, state: AccessState, header: bytes | None, address: str, *, continues_upload: bool = False
+    ) -> Principal | None:
         """Return the caller, or None if the header has Basic credentials that must be checked."""
         if not header or header == _EMPTY_BASIC:
             return self.anonymous(state)
@@ -192,10 +202,12 @@ class RbacAuthenticator:
                 "a key is not a Bearer token. Send it as the password of Basic authentication, with the user name "
                 "that was shown with it, as in `curl --user NAME:KEY`."
             )
-        principal = Principal(state, *tokens.decode(state, token.strip(), tokens.ACCESS))
+
+        extra_seconds = UPLOAD_SECONDS if continues_upload else 0
+        principal = Principal(state, *tokens.decode(state, token.strip(), tokens.ACCESS, extra_seconds))
         if principal.expires_ms <= clock.cluster_ms():
             raise InvalidCredentials(f"the credentials of {principal.name} have expired")
-        return self._remember(key, principal)
+        return principal if continues_upload else self._remember(key, principal)
 
     async def _log_in(self, state: AccessState, header: bytes, address: str) -> Principal:
         username, secret = parse_basic(header)

@@ -48,8 +48,9 @@ class Credential(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         hash: The Argon2id hash of a password, or the SHA-256 of a key.
         expires_ms: The end of its validity, or 0 if there is none.
         actions, repositories, allowed_networks: The limits of a key or a CI identity. Empty means no limit.
-        creators: The principal that created it without being an administrator, after the creators of that principal's
-            own credential.
+        creators: The principal that created it, after the creators of that principal's key if it is a program.
+        creator_id: The `Account.id` of the first creator if that is a user. A later user of that name has another.
+        first_id: The id of the user's first password or login, if this credential has replaced that one.
         ended_sessions: The ids of the sessions that have logged out, with the times at which they would have expired.
     """
 
@@ -63,11 +64,17 @@ class Credential(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     repositories: tuple[str, ...] = ()
     allowed_networks: tuple[str, ...] = ()
     creators: tuple[str, ...] = ()
+    creator_id: str = ""
+    first_id: str = ""
     ended_sessions: dict[str, int] = {}
 
     def has_expired(self, now_ms: int) -> bool:
         """Return whether the credential has expired."""
         return 0 < self.expires_ms <= now_ms
+
+    def replacing(self, old: Credential) -> Credential:
+        """Return this password or login as the successor of `old`. Its new id ends the sessions of `old`."""
+        return msgspec.structs.replace(self, id=new_id(), first_id=old.first_id or old.id, ended_sessions={})
 
 
 def new_id() -> str:
@@ -87,10 +94,10 @@ def hash_key(secret: str) -> str:
     return hashlib.sha256(secret.encode()).hexdigest()
 
 
-async def new_password(password: str) -> Credential:
-    """Return the credential for a new password."""
+async def new_password(password: str, creator: str) -> Credential:
+    """Return the credential for a password that the principal `creator` sets."""
     hashed = await threads.run(_pool(), partial(_hasher().hash, password))
-    return Credential(id=new_id(), type="password", hash=hashed, created_ms=clock.cluster_ms())
+    return Credential(id=new_id(), type="password", hash=hashed, created_ms=clock.cluster_ms(), creators=(creator,))
 
 
 async def verify_password(credential: Credential | None, password: str) -> bool:
@@ -98,7 +105,7 @@ async def verify_password(credential: Credential | None, password: str) -> bool:
     from argon2.exceptions import VerificationError
 
     if credential is None:
-        await new_password(password)
+        await new_password(password, creator="")
         return False
     with suppress(VerificationError):
         return await threads.run(_pool(), partial(_hasher().verify, credential.hash, password))

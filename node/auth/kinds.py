@@ -12,7 +12,7 @@ import msgspec
 from msgspec import Meta
 
 from consensus.model.globs import END, RepositoryGlob, ends_in_single_star
-from consensus.model.projects import PROJECT_KIND, repositories_of, split_name
+from consensus.model.projects import PROJECT_KIND, is_within, repositories_of, split_name
 from consensus.model.spec import ResourceName, ResourceSpec, choices_from
 from consensus.state.read.rows import ResourceRows
 from node.access import ALL_REPOSITORIES, ANONYMOUS, Action
@@ -74,7 +74,7 @@ class Project(ResourceSpec, frozen=True):
 
 
 class User(ResourceSpec, frozen=True):
-    """A local user. Set the password with `meridian user update`. Deleting the user revokes its tokens."""
+    """A local user. Set the password with `meridian user update`. Deleting or disabling it revokes its tokens."""
 
     description: Description = ""
     disabled: Disabled = False
@@ -258,6 +258,13 @@ def _warnings(binding: RoleBinding, actions: frozenset[Action]) -> list[str]:
         warnings.append("lets anyone change images without logging in")
     if actions & CLUSTER_ACTIONS and ALL_REPOSITORIES not in binding.repositories:
         warnings.append('does not grant inspect, manage or drill, because its repositories do not include "**"')
+
+    for subject in binding.subjects:
+        project, _ = split_name(subject.partition(":")[2])
+        is_project_program = bool(project) and subject.startswith(("robot:", "workload:"))
+        reaches_others = not all(is_within(glob, project) for glob in binding.repositories)
+        if is_project_program and reaches_others and not actions <= READ_ACTIONS:
+            warnings.append(f"also gives access to the maintainers of {project}, because they can log in as {subject}")
     return warnings
 
 

@@ -219,10 +219,10 @@ class Logins:
         login = principal.login
         if principal.account and not login.session:
             session_end_ms = self._session_end(principal, now_ms)
-            login = Login(login.principal, login.credential, new_id(), session_end_ms, login.provider_token)
+            login = login._replace(session=new_id(), expires_ms=session_end_ms, started_ms=now_ms)
 
         expires_seconds = min(login.expires_ms // 1000, now_ms // 1000 + self._config.token_seconds)
-        access_login = Login(login.principal, login.credential, login.session, 1000 * expires_seconds)
+        access_login = login._replace(expires_ms=1000 * expires_seconds, provider_token="")
         access = tokens.encode(key.id, key.pem, tokens.ACCESS, access_login, granted)
 
         refresh = ""

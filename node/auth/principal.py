@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 
 from consensus.model.projects import is_within, project_of, project_of_resource, repositories_of
 from consensus.model.shares import ADMINISTRATORS_SHARE, address_share, project_share
+from consensus.system import clock
 from node.access import (
     ALL_REPOSITORIES,
     ANONYMOUS,
@@ -18,6 +19,7 @@ from node.access import (
     Forbidden,
     InsufficientScope,
     InvalidCredentials,
+    LoginTooOld,
 )
 from node.auth.credentials import Credential
 from node.auth.kinds import BUILT_IN_ROLES, REPOSITORY_ACTIONS, ROBOT, ROLE_BINDING
@@ -27,6 +29,13 @@ from node.auth.state import AccessState, Account
 from node.config.addresses import parse_ip
 
 NEVER_MS = 1 << 62
+RECENT_LOGIN_MINUTES = 5
+LOGIN_TOO_OLD = (
+    f"creating a key, a token, a password or a CI identity needs a login in the last {RECENT_LOGIN_MINUTES} minutes. "
+    "Run `meridian login`, or log out of the console and in again, and retry."
+)
+# What a program's credential can still do when the person who created it has been removed.
+REMAINING_ACTIONS = frozenset({Action.LIST, Action.PULL, Action.PULL_UNVERIFIED, Action.PUSH})
 ACCOUNT_TYPES = {ROBOT.name: "robot", WORKLOAD_IDENTITY.name: "workload"}  # The start of a program's name, by kind.
 
 # The actions of a token by repository. The key "**" stands for the catalog.
@@ -40,6 +49,7 @@ class Login(NamedTuple):
         session: The id that the tokens of one login share. It is "" for Basic authentication.
         expires_ms: The Unix time at which the proof expires.
         provider_token: The encrypted refresh token of an OIDC provider, or "".
+        started_ms: The Unix time of the login that started the session. A renewal does not change it.
     """
 
     principal: str = ANONYMOUS
@@ -47,6 +57,7 @@ class Login(NamedTuple):
     session: str = ""
     expires_ms: int = NEVER_MS
     provider_token: str = ""
+    started_ms: int = 0
 
 
 class Principal(Caller):
@@ -78,11 +89,26 @@ class Principal(Caller):
                 raise InvalidCredentials("the credentials have been revoked. Log in again.")
             if login.session in credential.ended_sessions:
                 raise InvalidCredentials("the session has ended. Log in again.")
-            self.expires_ms = min(filter(None, (login.expires_ms, account.expires_ms, credential.expires_ms)))
-            self.limits = _limits(account, credential)
+            self.expires_ms = min(login.expires_ms, state.expiry_ms(account, credential) or NEVER_MS)
+            self.limits = _limits(state, account, credential)
             networks = (tuple(account.spec.get("allowed_networks", ())), credential.allowed_networks)
             self.network_limits = list(filter(None, networks))
         self.grants = state.grants(account)
+
+    @property
+    def creators(self) -> tuple[str, ...]:
+        """The principals from which a program's credential descends, the first one first. A user has none."""
+        return self.credential.creators if self.credential and self.account and not self.account.is_user else ()
+
+    @property
+    def has_recent_login(self) -> bool:
+        """Whether the caller has just logged in. A request with a password or a key instead of a token is a login."""
+        return not self.login.session or clock.age_ms(self.login.started_ms) <= RECENT_LOGIN_MINUTES * 60_000
+
+    def require_recent_login(self) -> None:
+        """Raise LoginTooOld unless `has_recent_login` is true."""
+        if not self.has_recent_login:
+            raise LoginTooOld(LOGIN_TOO_OLD)
 
     def check_address(self, address: str) -> None:
         """Raise InvalidCredentials unless the account and the credential may be used from an IP address."""
@@ -162,7 +188,7 @@ class Principal(Caller):
 
         if self.account and (kind, name) == (self.account.kind, self.account.resource):
             return "an account cannot manage itself"
-        if self.credential and kind in ACCOUNT_TYPES and f"{ACCOUNT_TYPES[kind]}:{name}" in self.credential.creators:
+        if kind in ACCOUNT_TYPES and f"{ACCOUNT_TYPES[kind]}:{name}" in self.creators:
             return "an account cannot manage the account that created its credentials"
 
         project = project_of_resource(kind, name)
@@ -218,16 +244,16 @@ class Principal(Caller):
         return "" if reason and self.state.is_public(action, repositories) else reason
 
     def _why_denied_to_creators(self, action: Action, repositories: str) -> str:
-        """Check an action outside the account's project. Within it, the creators' rights were checked at creation."""
-        if not (self.account and self.credential and self.credential.creators):
+        """Check an action outside the account's project, if a maintainer created the credential."""
+        if not (self.account and self.credential and self.credential.actions):
             return ""
         project = self.account.project
         if not project or is_within(repositories, project):
             return ""
 
-        if action is Action.PULL_UNVERIFIED:
+        if action in (Action.PULL_UNVERIFIED, Action.GRANT):
             return "credentials that a maintainer created have that permission only in their own project"
-        for creator in self.credential.creators:
+        for creator in self.creators:
             if self.state.denial_of(creator, action, repositories):
                 return f"a deny rule applies to {creator}, who created these credentials"
         return ""
@@ -241,8 +267,11 @@ class Principal(Caller):
         return action in self.scope.get(scope_name, ())
 
 
-def _limits(account: Account, credential: Credential) -> list[Rule]:
+def _limits(state: AccessState, account: Account, credential: Credential) -> list[Rule]:
     limits = [account.confinement] if account.confinement else []
+    if state.has_lost_creator(account, credential):
+        source = f"credentials from {credential.creators[0]}, who has been removed. A maintainer must rotate them"
+        limits.append(Rule(source, REMAINING_ACTIONS, (ALL_REPOSITORIES,)))
     if credential.actions or credential.repositories:
         actions = frozenset(map(Action, credential.actions or Action))
         source = f"the token {credential.name}" if credential.name else f"the key {credential.id}"

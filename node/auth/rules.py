@@ -15,11 +15,20 @@ from typing import NamedTuple
 import msgspec
 
 from consensus.model import globs
-from consensus.model.projects import repositories_of
+from consensus.model.projects import NO_PROJECT, can_match_project, repositories_of, split_name
 from consensus.model.resource_index import ResourceIndex, StoredResource
 from consensus.state.read.rows import ResourceRows
 from node.access import ALL_REPOSITORIES, ANONYMOUS, Action
-from node.auth.kinds import BUILT_IN_ROLES, CLUSTER_ACTIONS, PROJECT, ROLE_BINDING, Project, Role, RoleBinding
+from node.auth.kinds import (
+    BUILT_IN_ROLES,
+    CLUSTER_ACTIONS,
+    PROJECT,
+    REPOSITORY_ACTIONS,
+    ROLE_BINDING,
+    Project,
+    Role,
+    RoleBinding,
+)
 
 ANONYMOUS_ACTIONS = frozenset({Action.LIST, Action.PULL, Action.PUSH, Action.DELETE})
 WRITING_ACTIONS = frozenset({Action.PUSH, Action.DELETE, Action.GRANT})
@@ -77,7 +86,7 @@ class Decision(NamedTuple):
     reason: str
 
 
-class _Binding(NamedTuple):
+class Binding(NamedTuple):
     """A role binding, with its subjects and globs as sets."""
 
     name: str
@@ -87,12 +96,12 @@ class _Binding(NamedTuple):
     repositories: frozenset[str]
 
 
-def _decode_binding(stored: StoredResource) -> _Binding:
+def _decode_binding(stored: StoredResource) -> Binding:
     spec = msgspec.json.decode(stored.spec, type=RoleBinding)
-    return _Binding(stored.name, spec.role, spec.effect, frozenset(spec.subjects), frozenset(spec.repositories))
+    return Binding(stored.name, spec.role, spec.effect, frozenset(spec.subjects), frozenset(spec.repositories))
 
 
-def _binding_keys(binding: _Binding) -> Iterator[tuple[str, str, str]]:
+def _binding_keys(binding: Binding) -> Iterator[tuple[str, str, str]]:
     for glob in binding.repositories:
         yield binding.effect, "segment", globs.first_segment(glob)
     for subject in binding.subjects:
@@ -110,8 +119,8 @@ PROJECTS = ResourceIndex(
 class _Segment:
     """The bindings with one effect whose globs have the same first segment. Their globs are matched together."""
 
-    def __init__(self, bindings: Mapping[str, _Binding]) -> None:
-        self._by_subject = defaultdict[str, list[_Binding]](list)
+    def __init__(self, bindings: Mapping[str, Binding]) -> None:
+        self._by_subject = defaultdict[str, list[Binding]](list)
         patterns = set[str]()
         for binding in bindings.values():
             patterns |= binding.repositories
@@ -127,7 +136,7 @@ class _Segment:
             for binding in self._by_subject[subject]:
                 yield subject, binding.role
 
-    def covering(self, subjects: frozenset[str], target: str) -> Iterator[tuple[str, _Binding]]:
+    def covering(self, subjects: frozenset[str], target: str) -> Iterator[tuple[str, Binding]]:
         """Yield each of the subjects with its bindings that certainly apply to every repository in `target`."""
         named = sorted(self._by_subject.keys() & subjects)
         if not named:
@@ -151,7 +160,7 @@ class Policy:
     def __init__(
         self,
         roles: Mapping[str, frozenset[Action]],
-        bindings: ResourceIndex[_Binding] = BINDINGS,
+        bindings: ResourceIndex[Binding] = BINDINGS,
         projects: ResourceIndex[Project] = PROJECTS,
     ) -> None:
         self.roles = roles
@@ -216,6 +225,33 @@ class Policy:
         """Return whether a binding names the project without a wildcard, and gives a subject any role in it."""
         group = self._bindings.group(("allow", "segment", project))
         return bool(group) and any(group.compiled(_Segment).roles_of(subjects))
+
+    def cluster_wide_bindings(self, project: str) -> list[Binding]:
+        """Return the bindings without a project that apply to some repository of a project, with only those globs."""
+        candidates = dict[str, Binding]()
+        for effect in ("allow", "deny"):
+            for segment in (globs.ANY_SEGMENT, project):
+                candidates.update(self._bindings.group((effect, "segment", segment)))
+
+        found = []
+        for name, binding in sorted(candidates.items()):
+            relevant = frozenset(glob for glob in binding.repositories if _can_match_in(glob, project))
+            if relevant and split_name(name)[0] == NO_PROJECT:
+                found.append(binding._replace(repositories=relevant))
+        return found
+
+    def actions_in(self, subject: str, project: str) -> set[Action]:
+        """Return the actions that are granted to a subject somewhere in a project, and not denied in all of it."""
+        subjects = frozenset({subject})
+        everything = repositories_of(project)
+        actions = set()
+        for action in REPOSITORY_ACTIONS:
+            is_public = project in self._public_projects and _is_public_action(subjects, action)
+            granted = (glob for granted_globs in self._granted(subjects, action) for glob in granted_globs)
+            is_granted = is_public or any(_can_match_in(glob, project) for glob in granted)
+            if is_granted and not self._find_covering("deny", subjects, action, everything):
+                actions.add(action)
+        return actions
 
     def _granted(self, subjects: frozenset[str], action: Action) -> Iterator[set[str]]:
         for subject in subjects:
@@ -301,16 +337,21 @@ def decode_roles(rows: ResourceRows) -> dict[str, frozenset[Action]]:
     return {name: frozenset(map(Action, role.actions)) for name, role in roles.items()} | BUILT_IN_ROLES
 
 
-def _globs_by_role(bindings: Mapping[str, _Binding]) -> dict[str, set[str]]:
+def _globs_by_role(bindings: Mapping[str, Binding]) -> dict[str, set[str]]:
     by_role = defaultdict[str, set[str]](set)
     for binding in bindings.values():
         by_role[binding.role] |= binding.repositories
     return by_role
 
 
+def _can_match_in(glob: str, project: str) -> bool:
+    """Return whether a glob can match a repository of a project. A name without a slash is in none."""
+    return ("/" in glob or "**" in glob) and can_match_project(glob, project)
+
+
 def _is_public_action(subjects: frozenset[str], action: Action) -> bool:
     return ANONYMOUS in subjects and action in BUILT_IN_ROLES["reader"]
 
 
-def _describe(binding: _Binding, subject: str) -> str:
+def _describe(binding: Binding, subject: str) -> str:
     return f"RoleBinding {binding.name} (role {binding.role} for {subject})"

@@ -10,11 +10,12 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from consensus.model.projects import NO_PROJECT, project_of, split_name
+from consensus.model.projects import NO_PROJECT, project_of, repositories_of, split_name
 from consensus.model.resource_index import ResourceIndex, StoredResource
 from consensus.model.shares import project_share
 from consensus.state.commands.base import MAX_TIME_MS
 from consensus.state.read.resources import list_resources
+from consensus.state.read.rows import ResourceRows
 from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.access import ALL_REPOSITORIES, ANONYMOUS, Action
@@ -26,6 +27,7 @@ from node.auth.kinds import (
     PROJECT,
     RATE_LIMIT,
     READ_ACTIONS,
+    REPOSITORY_ACTIONS,
     ROBOT,
     ROLE,
     ROLE_BINDING,
@@ -42,6 +44,7 @@ from node.auth.providers.kinds import (
 )
 from node.auth.providers.redirects import has_several_issuers
 from node.auth.rules import BINDINGS, PROJECTS, Decision, Permissions, Policy, Rule, decode_roles
+from node.cluster.settings import SETTINGS_KIND, AccessSettings, current_settings
 from node.resources.kinds import HIDDEN_FIELD, ResourceKind
 
 # An internal kind for the users of identity providers. The name of a resource is `<provider>/<username>`.
@@ -58,7 +61,7 @@ _DOCUMENTS = (
     LDAP_PROVIDER,
     WORKLOAD_IDENTITY,
 )
-KINDS = (*(kind.name for kind in _DOCUMENTS), EXTERNAL_USER, signing_keys.KIND)
+KINDS = (*(kind.name for kind in _DOCUMENTS), EXTERNAL_USER, signing_keys.KIND, SETTINGS_KIND)
 _ACCOUNT_KINDS = (USER.name, ROBOT.name, EXTERNAL_USER)
 _GRANT_KINDS = (PROJECT.name, GROUP.name, ROLE.name, ROLE_BINDING.name, RATE_LIMIT.name)
 _LOGIN_KINDS = tuple(kind for kind in KINDS if kind not in (*_ACCOUNT_KINDS, WORKLOAD_IDENTITY.name, *_GRANT_KINDS))
@@ -88,6 +91,17 @@ class Account:
     def resource(self) -> str:
         """The name of the resource that defines the account."""
         return self.name.partition(":")[2]
+
+    @property
+    def is_user(self) -> bool:
+        """Whether the account belongs to a person, and not to a program."""
+        return self.kind in (USER.name, EXTERNAL_USER)
+
+    @property
+    def id(self) -> str:
+        """The id of a user who can log in, or "". It changes if the user is disabled, or deleted and created again."""
+        login = self.credential("password") or self.credential("external")
+        return (login.first_id or login.id) if login else ""
 
     @property
     def project(self) -> str:
@@ -158,6 +172,7 @@ class AccessState:
     providers: Mapping[str, StoredResource]
     workloads: Mapping[str, Workload]
     keys: Mapping[str, signing_keys.SigningKey]
+    settings: AccessSettings = field(default_factory=AccessSettings)
     login_version: tuple[int, int] = (0, 0)
     _grants: dict[str, Grants] = field(default_factory=dict)
 
@@ -214,6 +229,32 @@ class AccessState:
         if principal.startswith("user:") and "/" in principal:
             subjects |= self.policy.denied_groups
         return self.policy.permissions(subjects).denial(action, repositories)
+
+    def expiry_ms(self, account: Account, credential: Credential) -> int:
+        """Return the Unix time from which a credential is refused, or 0 if it does not expire."""
+        deadlines_ms = [account.expires_ms, credential.expires_ms]
+        if credential.type == "key" and self.settings.max_key_lifetime_seconds:
+            deadlines_ms.append(credential.created_ms + 1000 * self.settings.max_key_lifetime_seconds)
+        return min(filter(None, deadlines_ms), default=0)
+
+    def has_lost_creator(self, account: Account, credential: Credential) -> bool:
+        """Return whether a program's credential comes from a person who could no longer create it.
+
+        That depends only on the current accounts and bindings, so it covers every way in which a person is removed.
+        """
+        if not credential.creator_id:
+            return False
+        creator = self.accounts.get(credential.creators[0])
+        if creator is None or creator.id != credential.creator_id or creator.spec.get("disabled"):
+            return True
+
+        permissions = self.grants(creator).permissions
+        if permissions.allows(Action.MANAGE, ALL_REPOSITORIES):
+            return False
+        if not credential.actions:  # Only an administrator creates a credential without limits.
+            return True
+        maintained = repositories_of(account.project)
+        return not all(permissions.allows(action, maintained) for action in REPOSITORY_ACTIONS)
 
     def is_public(self, action: Action, repositories: str) -> bool:
         """Return whether the action is a read that needs no login. The limits of accounts and keys do not cover it."""
@@ -291,11 +332,12 @@ class StateCache:
             policy=self._cached(txn, (ROLE.name, ROLE_BINDING.name, PROJECT.name), build_policy),
             accounts=_AccountMap("name", accounts, providers, workloads),
             owners=_AccountMap("credential", accounts, providers, {}),  # CI identities have no keys.
-            memberships=self._cached(txn, (GROUP.name,), partial(_memberships, txn)),
+            memberships=txn.compiled((GROUP.name,), _memberships),
             limits=self._cached(txn, (RATE_LIMIT.name,), partial(_specs, txn, RATE_LIMIT)),
             providers=providers,
             workloads=workloads,
             keys=self._cached(txn, (signing_keys.KIND,), partial(signing_keys.read_keys, txn)),
+            settings=current_settings(txn).access,
             login_version=(txn.generation, txn.kind_mod_index(*_LOGIN_KINDS)),
         )
 
@@ -308,6 +350,16 @@ class StateCache:
         return result
 
 
+def programs_in(txn: ReadTxn, state: AccessState, project: str | None) -> list[Account]:
+    """Return the robots and CI identities of a project, or all of them for None. `state` is that of `txn`."""
+    robots = txn.indexed(_ROBOTS)
+    identities = txn.indexed(_IDENTITIES)
+    robot_accounts = robots.all if project is None else robots.in_project(project)
+    identity_names = identities.all if project is None else identities.in_project(project)
+    workloads = filter(None, map(state.workloads.get, identity_names))
+    return [*robot_accounts.values(), *(workload.account for workload in workloads)]
+
+
 def _stored(txn: ReadTxn, kind: str) -> dict[str, StoredResource]:
     return {stored.name: stored for stored in list_resources(txn, kind)}
 
@@ -318,10 +370,10 @@ def _specs(txn: ReadTxn, kind: ResourceKind[Any]) -> dict[str, Any]:
     }
 
 
-def _memberships(txn: ReadTxn) -> dict[str, list[str]]:
+def _memberships(rows: ResourceRows) -> dict[str, list[str]]:
     groups = defaultdict(list)
-    for name, group in _specs(txn, GROUP).items():
-        for member in group.members:
+    for _, name, spec in rows:
+        for member in msgspec.json.decode(spec, type=GROUP.spec_type).members:
             groups[member].append(f"group:{name}")
     return groups
 
@@ -360,7 +412,7 @@ def _workload_account(stored: StoredResource, spec: dict[str, Any], registration
     credential_id = f"{stored.name}@{stored.version}"
     if registration is not stored:
         credential_id += f"@{registration.version}"
-    limits = credentials_of(spec) or [Credential(id="", type="external")]  # Those of the maintainer who wrote it.
+    limits = credentials_of(spec) or [Credential(id="", type="external")]  # Those of the principal that wrote it.
     credential = msgspec.structs.replace(limits[0], id=credential_id)
     session = {"session_seconds": spec.get("session_seconds", DEFAULT_SESSION_SECONDS)}
     return Account(f"workload:{stored.name}", stored.kind, session, {credential.id: credential})
@@ -389,4 +441,5 @@ def robot_expiry_ms(robot: Robot) -> int:
 
 
 _ACCOUNTS = [ResourceIndex(kind, _account, _account_keys) for kind in _ACCOUNT_KINDS]
+_ROBOTS = _ACCOUNTS[_ACCOUNT_KINDS.index(ROBOT.name)]
 _IDENTITIES = ResourceIndex(WORKLOAD_IDENTITY.name, lambda stored: stored)

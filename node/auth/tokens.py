@@ -64,6 +64,7 @@ class _Claims(msgspec.Struct, frozen=True, omit_defaults=True):
     cid: str = ""
     sid: str = ""
     ext: str = ""
+    auth_time: int = 0
 
 
 def parse_scopes(values: Iterable[str]) -> list[AccessEntry]:
@@ -108,15 +109,17 @@ def encode(key_id: str, private_pem: str, audience: str, login: Login, access: t
         cid=login.credential,
         sid=login.session,
         ext=login.provider_token,
+        auth_time=login.started_ms // 1000,
     )
     header = {"alg": _ALGORITHM, "kid": key_id}
     return jwt.encode(header, msgspec.to_builtins(claims), _key(private_pem), algorithms=[_ALGORITHM])
 
 
-def decode(state: AccessState, token: bytes, audience: str) -> tuple[Login, TokenScope | None]:
+def decode(state: AccessState, token: bytes, audience: str, extra_seconds: int = 0) -> tuple[Login, TokenScope | None]:
     """Verify a token, and return its login and its scope. The login may have been revoked since.
 
-    The key is chosen only by its id. Nothing in the token is fetched or used as a key.
+    The key is chosen only by its id. Nothing in the token is fetched or used as a key. `extra_seconds` is added to
+    the token's lifetime.
 
     Raises:
         InvalidCredentials: the token is not valid.
@@ -132,9 +135,12 @@ def decode(state: AccessState, token: bytes, audience: str) -> tuple[Login, Toke
 
     if (claims.iss, claims.aud) != (ISSUER, audience):
         raise InvalidCredentials("the token was issued for another purpose")
-    if not claims.nbf - MAX_CLOCK_SKEW_SECONDS <= clock.cluster_ms() / 1000 < claims.exp:
+    expires_seconds = claims.exp + extra_seconds
+    if not claims.nbf - MAX_CLOCK_SKEW_SECONDS <= clock.cluster_ms() / 1000 < expires_seconds:
         raise InvalidCredentials("the token has expired or is not valid yet. Log in again.")
-    return Login(claims.sub, claims.cid, claims.sid, 1000 * claims.exp, claims.ext), scope_of(claims.access)
+
+    login = Login(claims.sub, claims.cid, claims.sid, 1000 * expires_seconds, claims.ext, 1000 * claims.auth_time)
+    return login, scope_of(claims.access)
 
 
 def scope_of(access: tuple[AccessEntry, ...]) -> TokenScope | None:

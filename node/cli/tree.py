@@ -129,7 +129,9 @@ class CommandGroup(click.Group):
             del rest[0]
 
         is_image_without_verb = any(":" in word or "/" in word for word in rest) and not rest[0].isalpha()
-        if self._path == "image pin" and is_image_without_verb:
+        has_only_options = not rest or (rest[0].startswith("-") and rest[0] not in ctx.help_option_names)
+        creates_by_default = {"image pin": is_image_without_verb, "cluster token": has_only_options}
+        if creates_by_default.get(self._path):
             rest.insert(0, "create")
         if not rest or rest[0] in ctx.help_option_names:
             return super().parse_args(ctx, rest)

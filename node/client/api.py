@@ -19,7 +19,7 @@ from consensus.errors import DECODE_ERRORS
 from consensus.system import clock
 from consensus.system.tls import verifying_context
 from node import network
-from node.access import Action
+from node.access import Action, LoginTooOld
 from node.client.logins import SavedLogin, edit_logins, require_encryption, server_url
 from node.client.output import warn
 from node.config.schema import Config
@@ -374,7 +374,7 @@ class ApiClient:
         problems = self._problems_in(response)
         message = problems[0].message.partition(". Log in")[0].rstrip(".")
         advice = self._advice_for(response, message, is_login=is_login)
-        if advice:
+        if advice and problems[0].code != LoginTooOld.code:
             problems = (ErrorDetail(code=problems[0].code, message=f"{message}. {advice}."),)
         raise _ERROR_TYPES.get(response.status_code, ApiError)(*problems)
 

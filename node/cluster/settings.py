@@ -71,6 +71,16 @@ class AnomalySettings(ResourceSpec, frozen=True):
     ] = ()
 
 
+class AccessSettings(ResourceSpec, frozen=True):
+    """The rules for credentials."""
+
+    max_key_lifetime_seconds: Annotated[
+        Annotated[int, Meta(ge=1, le=10 * 366 * 86_400)] | None,
+        Meta(description="The age at which every robot key and personal access token expires, also an existing one."),
+        Meta(title="Longest lifetime of a key"),
+    ] = None
+
+
 class ClusterSettings(ResourceSpec, frozen=True, kw_only=True):
     """The settings of the whole cluster, such as the default copies and quota, scans, and the rollback window.
 
@@ -102,6 +112,7 @@ class ClusterSettings(ResourceSpec, frozen=True, kw_only=True):
     require_project: Annotated[
         bool, Meta(description="Whether a Project resource must exist before anything is added to its repositories.")
     ] = False
+    access: Annotated[AccessSettings, Meta(description="The rules for credentials.")] = AccessSettings()
     history: Annotated[HistorySettings, Meta(description="How long deleted images and events are kept.")] = (
         HistorySettings()
     )

@@ -9,6 +9,7 @@ import msgspec
 from starlette.types import ASGIApp, Message, Scope
 
 from consensus.model.names import RepositoryName
+from node.access import LoginTooOld
 from node.management.operation import Operation, Q, R
 from node.schemas.api import ErrorDetail, ErrorResponse
 
@@ -104,5 +105,7 @@ class ConsoleClient:
         if age := dict(start["headers"]).get(b"meridian-stale"):
             self.stale_seconds = max(int(age), self.stale_seconds or 0)
         if start["status"] >= 400:
-            raise Refusal(start["status"], *msgspec.json.decode(content, type=ErrorResponse).errors)
+            errors = msgspec.json.decode(content, type=ErrorResponse).errors
+            is_logged_in = errors[0].code == LoginTooOld.code  # With 401, the reason would be lost in a redirect.
+            raise Refusal(403 if is_logged_in else start["status"], *errors)
         return content

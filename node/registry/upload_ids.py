@@ -4,6 +4,9 @@ The MAC (HMAC-SHA-256, truncated to 128 bits) covers the UUID, the node and the 
 guessed, used with another repository or pointed at another node. The ID includes the node because only that node has
 the upload's data.
 
+The UUID starts with a hash of the client, against whose limit the upload counts, and a hash of the Authorization header
+that opened the upload.
+
 In a URL, the ID is followed by `-<offset>` once the upload has data (see `node.registry.upload_retries`). The offset is
 not a query parameter, because some clients append `?digest=` to the URL without parsing it.
 """
@@ -38,6 +41,17 @@ def owner_node(signed_id: str) -> str:
     """Return the node ID in a signed upload ID, or "" if it is malformed. Only that node can verify the ID."""
     parts = signed_id.split(".")
     return parts[1] if len(parts) == 3 and len(signed_id) <= _MAX_CHARACTERS and signed_id.isascii() else ""
+
+
+def opener_of(header: bytes | None) -> str:
+    """Return the four hexadecimal digits for an Authorization header, which are the second group of the UUID."""
+    return hashlib.sha256(header or b"").hexdigest()[:4]
+
+
+def was_opened_with(signed_id: str, header: bytes | None) -> bool:
+    """Return whether an upload ID names an Authorization header as its opener. The upload's node verifies the ID."""
+    _, _, after_owner = signed_id.partition("-")
+    return after_owner.startswith(opener_of(header))
 
 
 class UploadIds:

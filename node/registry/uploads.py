@@ -31,7 +31,7 @@ from node.registry.checks import ContentChecks
 from node.registry.intents.writer import IntentWriter
 from node.registry.purposes import CONTINUATION, Requester
 from node.registry.rules import Addition, ArrivingBlob
-from node.registry.upload_ids import UploadIds, split_offset
+from node.registry.upload_ids import UploadIds, opener_of, split_offset
 from node.registry.upload_retries import (
     BodyWriter,
     Chunks,
@@ -122,9 +122,16 @@ class UploadService:
         self._lock_waiters = 0
 
     async def begin(
-        self, repository: RepositoryName, algorithm: str, client: str = "", digest: Digest | None = None
+        self,
+        repository: RepositoryName,
+        algorithm: str,
+        client: str = "",
+        digest: Digest | None = None,
+        authorization: bytes | None = None,
     ) -> UploadProgress:
-        """Start an empty upload that counts against the client's limit. `digest` is the blob that it may be for.
+        """Start an empty upload that counts against the client's limit.
+
+        `digest` is the blob that it may be for, and `authorization` the header of the request.
 
         Raises:
             RuleViolated: a quota is full, and does not count that blob yet.
@@ -133,7 +140,7 @@ class UploadService:
             StateUnconfirmed: this node is partitioned, so the upload could not be completed.
         """
         await self._authorize(repository, ArrivingBlob(digest, 1, is_start=True))
-        upload = await self._begin(repository, algorithm, client)
+        upload = await self._begin(repository, algorithm, client, authorization)
         await upload.suspend()
         return self._progress(repository, upload)
 
@@ -279,7 +286,9 @@ class UploadService:
         async with self._locked(repository, signed_id) as upload:
             await upload.abort()
 
-    async def _begin(self, repository: RepositoryName, algorithm: str, client: str) -> Upload:
+    async def _begin(
+        self, repository: RepositoryName, algorithm: str, client: str, authorization: bytes | None = None
+    ) -> Upload:
         """Create an upload session, then check residency.
 
         The order matters. A full disk must be reported immediately, and with a full disk the state may never catch up.
@@ -292,7 +301,7 @@ class UploadService:
         if count[owner] >= self._limits.uploads_per_client:
             raise TooManyUploads(self._limits.uploads_per_client, "a single client")
 
-        upload = await self._sessions.begin(algorithm, owner)
+        upload = await self._sessions.begin(algorithm, f"{owner}-{opener_of(authorization)}")
         try:
             await self._checks.authorize_add(CONTINUATION, Addition(repository), linearizable=True)
             self._check_accepting()

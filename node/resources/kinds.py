@@ -6,12 +6,13 @@ from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
 from functools import cached_property
-from typing import TYPE_CHECKING, Annotated, Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any, Generic, Protocol, TypeVar
 
 import msgspec
 from msgspec import Meta
 
 from consensus.model.merges import CREDENTIALS_FIELD
+from consensus.model.resource_index import StoredResource
 from consensus.model.spec import ResourceSpec
 from consensus.state.commands.resources import ResourceWrite
 from consensus.state.read.resources import get_resource
@@ -102,6 +103,24 @@ class Review:
             )
 
 
+@dataclass(frozen=True, slots=True)
+class AccountWrite:
+    """The put of an account. `before` and `after` are stored specs with the same HIDDEN_FIELD. `before` can be None."""
+
+    caller: Caller
+    name: str
+    before: dict[str, Any] | None
+    after: dict[str, Any]
+    dry_run: bool
+
+
+class ProblemSearch(Protocol):
+    """A function that describes the current problems of a project, or of all projects for None."""
+
+    def __call__(self, txn: ReadTxn, project: str | None) -> list[str]:
+        """Return one sentence for each problem."""
+
+
 @dataclass(frozen=True)
 class ResourceKind(Generic[S]):
     """A kind of resource.
@@ -131,8 +150,8 @@ class ResourceKind(Generic[S]):
             the deletion. They are not authorized or reported. Kinds that share a function are passed to it together.
         authorize: A function that sees all changes of a request by a caller without the permission manage, if the
             request writes this kind. It raises Forbidden to reject them.
-        hidden_value: A function of such a caller and a qualified name. It returns the value of HIDDEN_FIELD for a
-            resource whose spec that caller changes.
+        set_credentials: A function that returns the spec to store for a put, with the new value of HIDDEN_FIELD.
+        find_problems: A search that runs before and after a change. The new problems become the change's warnings.
         field_hints: The advice for each unknown field that users are likely to write, such as one of a similar kind.
         state: The operation that reports the states of the resources, if they have any.
         title: The name for people, in the singular. By default it is `name` in separate words.
@@ -155,7 +174,8 @@ class ResourceKind(Generic[S]):
     is_reviewed_per_project: bool = False
     on_delete: Callable[[ReadTxn, list[Key]], list[ResourceWrite]] | None = None
     authorize: Callable[[Caller, list[ResourceChange]], None] | None = None
-    hidden_value: Callable[[Caller, str], object] | None = None
+    set_credentials: Callable[[AccountWrite], dict[str, Any]] | None = None
+    find_problems: ProblemSearch | None = None
     field_hints: Mapping[str, str] = field(default_factory=dict, hash=False)
     state: StateSource | None = None
     title: str = ""
@@ -193,6 +213,17 @@ class ResourceKind(Generic[S]):
         """Return the spec of a resource, without its secrets, or None if the resource does not exist."""
         stored = get_resource(txn, self.name, name)
         return msgspec.convert(self.without_secrets(stored.spec), self.spec_type) if stored else None
+
+    def with_credentials(
+        self, caller: Caller, name: str, stored: StoredResource | None, spec: bytes, *, dry_run: bool
+    ) -> bytes:
+        """Return the spec to store for a put, after `set_credentials` has updated its hidden field."""
+        if self.set_credentials is None:
+            return spec
+        before = msgspec.json.decode(stored.spec) if stored else None
+        after = msgspec.json.decode(spec)
+        updated = self.set_credentials(AccountWrite(caller, name, before, after, dry_run))
+        return spec if updated == after else msgspec.json.encode(updated)
 
     def secret_purpose(self, name: str, field_name: str) -> str:
         """Return the purpose to which the encryption of a resource's secret field is bound."""

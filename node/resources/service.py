@@ -175,12 +175,23 @@ class ResourceService:
             reviews = await self._review(plan, wanted, caller, dry_run=dry_run)
             if dry_run:
                 return await self._preview(plan, wanted, reviews, caller)
+            old_problems = await self._find_problems(plan)
             if not plan.writes or await self._commit(plan, wanted):
+                plan.warnings += sorted(await self._find_problems(plan) - old_problems)
                 return _result(plan, wanted, reviews, dry_run=dry_run)
 
             if clock.monotonic() > deadline:
                 raise Conflict("other clients keep changing these resources; nothing was changed, so retry later")
             await asyncio.sleep(entropy.fraction() * MAX_BACKOFF_SECONDS)
+
+    async def _find_problems(self, plan: Plan) -> set[str]:
+        """Return the current problems that the written kinds know of, in the projects that the plan can affect."""
+        searches = {(self.kinds[key.kind].find_problems, key.project or None) for key in plan.writes}
+        problems = set[str]()
+        for find, project in searches:
+            if find:
+                problems.update(await self._read(partial(find, project=project)))
+        return problems
 
     async def _preview(
         self, plan: Plan, wanted: dict[Key, Wanted], reviews: list[Review], caller: Caller
@@ -225,6 +236,8 @@ class ResourceService:
             if stored is None and entry.document.expected_repositories is not None:
                 await self._read(partial(origins.check_repositories, entry))
             spec, changed_secrets = await self._seal(entry, stored, dry_run=dry_run)
+            if spec is not None:
+                spec = self.kinds[key.kind].with_credentials(caller, key.name, stored, spec, dry_run=dry_run)
             stored_owner = stored.owner if stored else ""
             self._add(plan, key, spec, entry.document.owner or stored_owner, changed_secrets)
             if spec is None and entry.document.version is None and caller.allows(Action.MANAGE):
@@ -389,13 +402,6 @@ class ResourceService:
         for authorize in dict.fromkeys(self.kinds[key.kind].authorize for key in plan.writes):
             if authorize:
                 authorize(caller, plan.changes)
-
-        for key, write in plan.writes.items():
-            hidden_value = self.kinds[key.kind].hidden_value
-            stored = plan.current.get(key)
-            if hidden_value and write.spec is not None and (stored is None or stored.spec != write.spec):
-                spec = msgspec.json.decode(write.spec) | {HIDDEN_FIELD: hidden_value(caller, key.name)}
-                plan.writes[key] = msgspec.structs.replace(write, spec=msgspec.json.encode(spec))
 
     def _add(self, plan: Plan, key: Key, spec: bytes | None, owner: str, changed: tuple[str, ...] = ()) -> None:
         project, name = split_name(key.name)

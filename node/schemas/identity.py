@@ -13,6 +13,7 @@ class CallerIdentity(Schema, frozen=True):
         groups: Its groups, as subjects of role bindings.
         authentication: Whether the caller logged in. It is false on the node's socket and with auth.mode "none".
         actions: The actions that the caller is granted, on the cluster or on at least one repository.
+        recent_login: Whether the login is recent enough to create keys, tokens and passwords.
     """
 
     principal: str
@@ -20,3 +21,4 @@ class CallerIdentity(Schema, frozen=True):
     groups: tuple[str, ...]
     authentication: bool
     actions: tuple[str, ...] = ()
+    recent_login: bool = True

@@ -284,7 +284,7 @@ class FilesystemUploads:
         directory = self._directory / entropy.new_uuid(owner)
         hint = algorithm if algorithm in ALGORITHMS else "sha256"
         job = partial(LockedUpload.begin, self.store, self._incarnation, directory, hint)
-        self._count[owner] += 1  # Count it immediately, because other requests may be about to start uploads.
+        self._count[owner_of(owner)] += 1  # Count it at once, because other requests may be about to start uploads.
         self._recently_created.add(directory.name)
         self._creating.add(directory.name)
         try:

@@ -34,6 +34,7 @@ NoticeType = Literal[
     "signature.verified",
     "signature.rejected",
     "activity.unusual",
+    "resource.expiring",
 ]
 
 

@@ -34,7 +34,7 @@ _RESOURCE_NAME = "substr(resource, instr(resource, '/') + 1)"
 # The project of an event's repository or resource, or "". This must be the expression of the index `events_by_project`.
 EVENT_PROJECT = (
     "CASE WHEN repository <> '' THEN substr(repository, 1, instr(repository, '/') - 1)"
-    " WHEN type NOT IN ('resource.applied', 'resource.deleted') THEN ''"
+    " WHEN instr(type, 'resource.') <> 1 THEN ''"
     f" WHEN instr(resource, 'Project/') = 1 THEN {_RESOURCE_NAME}"
     f" ELSE substr({_RESOURCE_NAME}, 1, instr({_RESOURCE_NAME}, '/') - 1) END"
 )
@@ -76,6 +76,7 @@ class EventType(StrEnum):
     BLOB_DELETED = "blob.deleted"
     RESOURCE_APPLIED = "resource.applied"
     RESOURCE_DELETED = "resource.deleted"
+    RESOURCE_EXPIRING = "resource.expiring"
     CLUSTER_UPGRADED = "cluster.upgraded"
     CLUSTER_MIGRATED = "cluster.migrated"
     MEMBER_ADDED = "member.added"

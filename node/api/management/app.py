@@ -33,6 +33,7 @@ from node.access import (
     AccessDenied,
     Action,
     Caller,
+    LoginTooOld,
     NoAuthentication,
     RateLimited,
     SystemCaller,
@@ -337,7 +338,7 @@ def _error_response(error: Exception) -> Response:
             code = InvalidRequest.code
         case Unauthenticated():
             status = 401
-            code = "UNAUTHORIZED"
+            code = error.code if isinstance(error, LoginTooOld) else "UNAUTHORIZED"
         case RateLimited() | LogBusy():
             status = 429
             code = TooManyRequests.code

@@ -18,6 +18,7 @@ from node.http.request import Request
 from node.http.response import Header, Response
 from node.registry.checks import is_recorded
 from node.registry.purposes import Purpose, Requester
+from node.registry.upload_ids import was_opened_with
 from node.telemetry.audit import Auditor, AuditType
 from node.telemetry.records import RequestRecord
 
@@ -32,14 +33,18 @@ _CHALLENGE_ERRORS: dict[type | None, str] = {
 _UPLOAD_ENDS = {("uploads", "POST"), ("upload", "PUT")}
 
 
-async def authorize(authenticator: Authenticator, request: Request, action: Action) -> None:
+async def authorize(authenticator: Authenticator, request: Request, action: Action, reference: str) -> None:
     """Set the request's caller, and check that it may perform the action on the request's repository.
+
+    `reference` is the last argument in the request's path.
 
     Raises:
         AccessDenied, RateLimited, RegistryError: the request must be refused.
     """
+    header = request.headers.get(b"authorization")
+    continues_upload = request.route == "upload" and was_opened_with(reference, header)
     request.caller = caller = await authenticator.authenticate(
-        request.headers.get(b"authorization"), request.address, is_blob_pull=request.route == "blob"
+        header, request.address, is_blob_pull=request.route == "blob", continues_upload=continues_upload
     )
     if request.repository:
         caller.authorize(action, request.repository)

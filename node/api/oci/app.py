@@ -179,7 +179,7 @@ async def _respond(context: Context, match: Matcher, request: Request) -> Respon
     reference = matched.arguments[-1] if matched.arguments else ""
     failure = None
     try:
-        response = await _dispatch(context, matched, request)
+        response = await _dispatch(context, matched, request, reference)
         access.audit_upload(context.access.audit, request, response)
     except ClientClosedRequest:
         raise
@@ -211,7 +211,7 @@ def _redirect_to_canonical_path(match: Matcher, request: Request) -> Response | 
     return Response(307, ((b"location", location),))
 
 
-async def _dispatch(context: Context, match: RouteMatch, request: Request) -> Response:
+async def _dispatch(context: Context, match: RouteMatch, request: Request, reference: str) -> Response:
     request.route = match.route.name
     request.repository = match.repository.value if match.repository else ""
     request.allowed = match.route.endpoints
@@ -233,7 +233,7 @@ async def _dispatch(context: Context, match: RouteMatch, request: Request) -> Re
             repository = await locate_repository(context, request, match.repository)
             request.repository = repository.value
             arguments = (repository, *arguments[1:])
-        await access.authorize(context.access.authenticator, request, endpoint.action)
+        await access.authorize(context.access.authenticator, request, endpoint.action, reference)
 
     if request.method not in ("GET", "HEAD"):
         is_mirror = await authorize_mirror(context, request)

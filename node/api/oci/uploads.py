@@ -54,7 +54,8 @@ async def post_upload(context: Context, request: Request, repository: Repository
 
     with suppress(InvalidName):  # Like any mount that is impossible, a malformed one starts an upload.
         digest = digest or Digest.parse(_first(request, "mount"))
-    progress = await context.registry.uploads.begin(repository, _algorithm(request), request.sender, digest)
+    header = request.headers.get(b"authorization")
+    progress = await context.registry.uploads.begin(repository, _algorithm(request), request.sender, digest, header)
     return _accepted(progress)
 
 

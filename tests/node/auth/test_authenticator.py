@@ -70,7 +70,7 @@ async def use_secrets(node: SecuredNode) -> tuple[list[str], list[httpx.Response
 
 
 async def test_passwords_are_hashed_with_argon2id() -> None:
-    assert (await new_password("a password")).hash.startswith("$argon2id$v=19$m=19456,t=2,p=1$")
+    assert (await new_password("a password", "user:admin")).hash.startswith("$argon2id$v=19$m=19456,t=2,p=1$")
 
 
 @pytest.mark.usefixtures("cheap_passwords")

@@ -8,12 +8,11 @@ from typing import Annotated, Literal, TypeVar
 
 from msgspec import Meta
 
-from consensus.model.projects import OptionalProject
+from consensus.model.projects import OptionalProject, can_match_project
 from consensus.state.read.view import ReadTxn
 from node.access import Action, Caller
 from node.features.content.catalog import queries
 from node.features.content.catalog.api import RepositorySummary, TagSummary, repository_summary, tag_summary
-from node.features.content.resources.visibility import can_match_project
 from node.management.operation import operation
 from node.management.reads import read_in_background
 from node.management.services import Services

@@ -6,14 +6,20 @@ cluster-wide rules that apply to their projects.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Collection
 from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
 from consensus.model import globs
-from consensus.model.projects import NO_PROJECT, PROJECT_KIND, project_of, project_of_resource, repositories_of
+from consensus.model.projects import (
+    NO_PROJECT,
+    PROJECT_KIND,
+    can_match_project,
+    project_of,
+    project_of_resource,
+    repositories_of,
+)
 from consensus.model.resource_index import StoredResource
 from consensus.model.rules import QUOTA_KIND, SETTINGS_KIND
 from consensus.state.read.resources import Section, list_resources, list_section
@@ -36,12 +42,6 @@ RULE_KINDS = (
 )
 _VIEWED_KINDS = (*RULE_KINDS, SETTINGS_KIND)
 _ACCOUNT_FIELDS = ("ignore_pulls_by",)  # These can name the robots of other projects.
-
-
-def can_match_project(glob: str, project: str) -> bool:
-    """Return whether a repository glob can match a name whose first segment is the project."""
-    first_segment = re.sub(r"\*\*.*", "*", project_of(glob))
-    return globs.matches((first_segment,), project)
 
 
 def maintained_projects(txn: ReadTxn, caller: Caller) -> list[str]:

@@ -13,25 +13,20 @@ from msgspec import Meta
 from consensus.model.merges import ResourceMerge
 from consensus.model.projects import repositories_of
 from consensus.model.resource_index import StoredResource
-from consensus.model.spec import ResourceName
 from consensus.state.commands.resources import ResourceWrite, WriteResources
 from consensus.state.read.resources import list_resources
 from consensus.state.read.view import ReadTxn
-from node.access import ALL_REPOSITORIES, Action, Forbidden
-from node.auth.credentials import Credential, Spec, credentials_of, new_password, update_resource, with_credentials
+from node.access import ALL_REPOSITORIES, Action
+from node.auth.credentials import Credential, Spec, credentials_of, update_resource, with_credentials
 from node.auth.principal import Principal
 from node.auth.providers.kinds import LDAP_PROVIDER, OIDC_PROVIDER
 from node.auth.providers.redirects import has_several_issuers, own_redirect_uri
 from node.auth.state import EXTERNAL_USER, Account
-from node.config.schema import MAX_PASSWORD_CHARACTERS, MIN_PASSWORD_CHARACTERS
 from node.errors import Conflict, NotFound
-from node.features.identity.access.grants import remove_grants
 from node.management.controllers import Controller, ControllerContext
 from node.management.operation import operation
 from node.management.services import Services
-from node.resources.deletions import AccompanyingWrites
 from node.resources.kinds import Review
-from node.resources.plan import Key
 from node.resources.revocations import merge_into
 from node.schemas.api import ApiRequest, Limit, NameCursor, Page, page_of
 from node.schemas.base import Schema
@@ -49,29 +44,13 @@ class UsersQuery(ApiRequest, frozen=True):
     limit: Limit = 100
 
 
-class UserDeletion(ApiRequest, frozen=True):
-    """A request to delete a user."""
-
-    user: UserName
-
-
-class PasswordChange(ApiRequest, frozen=True):
-    """A request to set a local user's password."""
-
-    name: ResourceName
-    password: Annotated[
-        str,
-        Meta(min_length=MIN_PASSWORD_CHARACTERS, max_length=MAX_PASSWORD_CHARACTERS),
-        Meta(extra_json_schema={"writeOnly": True}),
-    ]
-
-
 class UserSummary(Schema, frozen=True):
     """A user.
 
     Attributes:
         provider: The name of the identity provider, or "" for a local user.
         groups: The user's groups, as subjects of role bindings.
+        password_set_by: The principal that set the password, or "" if the user has none.
         tokens: The number of personal access tokens.
     """
 
@@ -80,6 +59,7 @@ class UserSummary(Schema, frozen=True):
     groups: tuple[str, ...]
     disabled: bool
     has_password: bool
+    password_set_by: str
     tokens: int
 
 
@@ -102,6 +82,7 @@ async def list_users(services: Services, query: UsersQuery) -> Page[UserSummary]
             groups=state.grants(account).groups,
             disabled=bool(account.spec.get("disabled")),
             has_password=account.credential("password") is not None,
+            password_set_by=password_creator(account),
             tokens=sum(credential.type == "key" for credential in account.credentials.values()),
         )
         for account in accounts
@@ -109,56 +90,10 @@ async def list_users(services: Services, query: UsersQuery) -> Page[UserSummary]
     return page_of(users, query.limit, lambda user: user.name)
 
 
-@operation("DELETE", "/users", Action.MANAGE, NotFound, Conflict)
-async def delete_user(services: Services, deletion: UserDeletion) -> AccountChanged:
-    """Delete a user, which revokes all of the user's tokens, and takes the user out of role bindings and groups.
-
-    The user of an identity provider can log in again if the provider allows it. A deny rule prevents all access.
-    """
-    account = await find_account(services, f"user:{deletion.user}")
-    if account.kind == EXTERNAL_USER:
-        write = ResourceWrite(account.kind, account.resource, None)
-        await services.proposer.propose(WriteResources((write,), changes_access=True))
-    else:
-        await services.resources.delete(account.kind, account.resource, None, dry_run=False, caller=services.caller)
-
-    remaining = AccompanyingWrites(services.read, {Key(account.kind, account.resource): remove_grants})
-    if not await remaining.finish(services.proposer):
-        raise Conflict(
-            f"{account.name} was deleted, but some role bindings or groups still name it, because they keep changing "
-            "or the user has logged in again; remove the name from them"
-        )
-    return AccountChanged(principal=account.name)
-
-
-@operation("PUT", "/users/{name}/password", Action.CONNECT, NotFound, Conflict)
-async def set_password(services: Services, change: PasswordChange) -> AccountChanged:
-    """Set a local user's password, which ends the user's sessions. Personal access tokens stay valid.
-
-    Users change their own password by sending the current one with Basic authentication. Anything else needs the
-    permission manage.
-    """
-    caller = services.caller
-    principal = f"user:{change.name}"
-    knows_current_password = caller.name == principal and _has_sent_password(caller)
-    if not caller.allows(Action.MANAGE) and not knows_current_password:
-        raise Forbidden("access denied: setting a password needs the current password, or the permission manage")
-
-    account = await find_account(services, principal)
-    password = await new_password(change.password)
-
-    def replace_password(credentials: list[Credential]) -> list[Credential]:
-        others = [credential for credential in credentials if credential.type != "password"]
-        return [password, *others]
-
-    await change_credentials(services, account, replace_password, replaced_types=("password",))
-    return AccountChanged(principal=principal)
-
-
-def _has_sent_password(caller: object) -> bool:
-    if not isinstance(caller, Principal) or not caller.credential:
-        return False
-    return caller.credential.type == "password" and not caller.login.session
+def password_creator(account: Account) -> str:
+    """Return the principal that set an account's password, or "" if it has none."""
+    password = account.credential("password")
+    return password.creators[0] if password else ""
 
 
 def binding_of(account: ResourceDocument, role: str, globs: Sequence[str]) -> ResourceDocument:

@@ -14,12 +14,13 @@ import msgspec
 
 from consensus.model.projects import PROJECT_KIND, qualified_name, repositories_of, split_name
 from consensus.system import clock
-from node.access import Action, Caller, Forbidden
-from node.auth.credentials import Credential
+from node.access import ANONYMOUS, Action, Caller, Forbidden
+from node.auth.credentials import Credential, Spec, credentials_of, with_credentials
 from node.auth.kinds import REPOSITORY_ACTIONS, ROBOT, ROLE_BINDING
 from node.auth.principal import Principal
 from node.auth.providers.kinds import WORKLOAD_IDENTITY
 from node.auth.state import Account, robot_expiry_ms
+from node.resources.kinds import AccountWrite
 from node.schemas.resources import ResourceChange
 from node.telemetry.logs import timestamp
 
@@ -28,37 +29,73 @@ MAX_CREATORS = 16
 _Spec = Mapping[str, Any]
 
 
-def key_limits(caller: Caller, robot: Account) -> dict[str, Any]:
-    """Return the fields of `Credential` that limit a robot's new key to what its creator has.
+def key_fields(caller: Caller, robot: Account) -> dict[str, Any]:
+    """Return the fields of `Credential` that name the creators of a robot's new key, and limit it to what they have.
 
     Raises:
         Forbidden: the caller's own key is the last of too long a chain of keys.
     """
     if not isinstance(caller, Principal) or caller.allows(Action.MANAGE):
-        return {}
+        return _creator_fields(caller)
 
-    limits = _inherited_limits(caller, robot.project)
+    fields = _creator_fields(caller) | _inherited_limits(caller, robot.project)
     assert caller.account
     if caller.account.kind == WORKLOAD_IDENTITY.name:
-        return limits | {"expires_ms": clock.cluster_ms() + 1000 * caller.account.spec["session_seconds"]}
-    return limits | {"expires_ms": _deadline_ms(caller)}
+        return fields | {"expires_ms": clock.cluster_ms() + 1000 * caller.account.spec["session_seconds"]}
+    return fields | {"expires_ms": _deadline_ms(caller)}
 
 
-def workload_limits(caller: Caller, name: str) -> object:
-    """Return the hidden field that limits a project's CI identity to what its author has, as `key_limits` does."""
-    assert isinstance(caller, Principal)
-    project, _ = split_name(name)
-    limits = _inherited_limits(caller, project)
-    return msgspec.to_builtins([Credential(id="", type="external", **limits)])
+def workload_credentials(write: AccountWrite) -> Spec:
+    """Return the spec of a CI identity with its author and that author's limits, as `key_fields` does for a key.
+
+    A person who applies an unchanged identity becomes its author if the former author has been removed. An
+    administrator keeps the limits of an identity that a maintainer wrote.
+
+    Raises:
+        LoginTooOld: the identity changes, and the caller has not logged in recently.
+    """
+    caller = write.caller
+    if write.after == write.before and not _takes_over(write):
+        return write.after
+    if not write.dry_run:
+        caller.require_recent_login()
+
+    credential = next(iter(credentials_of(write.after)), Credential(id="", type="external"))
+    fields = _creator_fields(caller)
+    if isinstance(caller, Principal) and not caller.allows(Action.MANAGE):
+        project, _ = split_name(write.name)
+        fields |= _inherited_limits(caller, project)
+    return with_credentials(write.after, [msgspec.structs.replace(credential, **fields)])
+
+
+def _takes_over(write: AccountWrite) -> bool:
+    """Return whether a person with lasting access applies a CI identity whose author has been removed."""
+    caller = write.caller
+    if not (isinstance(caller, Principal) and caller.account and caller.account.is_user):
+        return False
+    workload = caller.state.workloads.get(write.name)
+    if workload is None or not caller.may_manage(WORKLOAD_IDENTITY.name, write.name, write.after):
+        return False
+
+    (credential,) = workload.account.credentials.values()
+    has_lasting_access = caller.allows(Action.MANAGE) or not _deadline_ms(caller)
+    return has_lasting_access and caller.state.has_lost_creator(workload.account, credential)
+
+
+def _creator_fields(caller: Caller) -> dict[str, Any]:
+    """Return the fields of `Credential` that lead back to the person from whom a program's credential descends."""
+    if not (isinstance(caller, Principal) and caller.account and caller.credential):
+        return {"creators": (caller.name,), "creator_id": ""}
+
+    creators = (*(name for name in caller.creators if name != caller.name), caller.name)
+    if len(creators) > MAX_CREATORS:
+        raise Forbidden(f"access denied: this key descends from {MAX_CREATORS} accounts; let a person replace it")
+    creator_id = caller.account.id if caller.account.is_user else caller.credential.creator_id
+    return {"creators": creators, "creator_id": creator_id}
 
 
 def _inherited_limits(caller: Principal, project: str) -> dict[str, Any]:
     """Return the limits of a credential for an account in a project that the caller maintains."""
-    assert caller.credential
-    creators = (*(name for name in caller.credential.creators if name != caller.name), caller.name)
-    if len(creators) > MAX_CREATORS:
-        raise Forbidden(f"access denied: this key descends from {MAX_CREATORS} accounts; let a person replace it")
-
     maintained = repositories_of(project)
     actions = set(REPOSITORY_ACTIONS)
     if caller.allows(Action.PULL_UNVERIFIED, maintained):
@@ -67,7 +104,6 @@ def _inherited_limits(caller: Principal, project: str) -> dict[str, Any]:
     candidates = {glob for limit in caller.limits for glob in (*limit.repositories, maintained)}
     within_limits = [glob for glob in candidates if all(limit.covers(Action.GRANT, glob) for limit in caller.limits)]
     return {
-        "creators": creators,
         "actions": tuple(sorted(action.value for action in actions)),
         "repositories": () if "**" in within_limits else tuple(sorted(within_limits)),
         "allowed_networks": _common_networks(caller.network_limits),
@@ -123,10 +159,11 @@ def _gaining_subjects(caller: Principal, before: _Spec | None, after: _Spec) -> 
 def _why_not_bind(caller: Principal, before: _Spec | None, after: _Spec, robots: Mapping[str, _Spec | None]) -> str:
     actions = caller.state.policy.roles[after["role"]]
     gaining = _gaining_subjects(caller, before, after)
+    if ANONYMOUS in gaining and actions & {Action.PUSH, Action.DELETE}:
+        return "only an administrator can let anonymous clients push or delete"
 
     # Such a binding would keep a program's access alive after the binding that it came from has been removed.
-    assert caller.credential
-    programs = {name for name in (caller.name, *caller.credential.creators) if not name.startswith("user:")}
+    programs = {name for name in (caller.name, *caller.creators) if name.startswith(("robot:", "workload:"))}
     if programs and Action.GRANT in actions:
         programs |= caller.grants.subjects
     if own := gaining & programs:

@@ -13,22 +13,25 @@ if TYPE_CHECKING:
 def _kinds() -> tuple["ResourceKind[Any]", ...]:
     from node.auth import kinds
     from node.auth.providers.kinds import LDAP_PROVIDER, OIDC_PROVIDER, WORKLOAD_IDENTITY
-    from node.features.identity.access import accounts, delegation, grants
+    from node.features.identity.access import accounts, delegation, grants, key_status, offboarding
 
     providers = (OIDC_PROVIDER, LDAP_PROVIDER)
     provider_names = tuple(kind.name for kind in providers)
-    reviewed_providers = [replace(kind, review=accounts.review_providers, related=provider_names) for kind in providers]
     granting = partial(replace, authorize=delegation.authorize_changes)
+    removing_people = partial(replace, find_problems=key_status.limit_warnings)
+    reviewed_providers = [
+        removing_people(kind, review=accounts.review_providers, related=provider_names) for kind in providers
+    ]
 
     return (
         granting(kinds.PROJECT, on_delete=grants.remove_grants),
-        replace(kinds.USER, on_delete=grants.remove_grants),
+        removing_people(kinds.USER, on_delete=grants.remove_grants, set_credentials=offboarding.user_credentials),
         granting(kinds.ROBOT, on_delete=grants.remove_grants),
-        kinds.GROUP,
-        kinds.ROLE,
-        granting(kinds.ROLE_BINDING),
+        removing_people(kinds.GROUP),
+        removing_people(kinds.ROLE),
+        removing_people(granting(kinds.ROLE_BINDING)),
         kinds.RATE_LIMIT,
-        granting(WORKLOAD_IDENTITY, on_delete=grants.remove_grants, hidden_value=delegation.workload_limits),
+        granting(WORKLOAD_IDENTITY, on_delete=grants.remove_grants, set_credentials=delegation.workload_credentials),
         *reviewed_providers,
     )
 
@@ -40,9 +43,11 @@ def _server_parts() -> ServerParts:
         accounts,
         first_admin,
         impact,
+        key_status,
         keys,
         last_use,
         login_pages,
+        offboarding,
         pages,
         sessions,
         signing,
@@ -52,7 +57,13 @@ def _server_parts() -> ServerParts:
     return ServerParts(
         kinds=_kinds(),
         impact_checks=(impact.CHECK,),
-        controllers=(signing.CONTROLLER, accounts.CONTROLLER, first_admin.CONTROLLER, last_use.CONTROLLER),
+        controllers=(
+            signing.CONTROLLER,
+            accounts.CONTROLLER,
+            first_admin.CONTROLLER,
+            last_use.CONTROLLER,
+            key_status.CONTROLLER,
+        ),
         operations=(
             sessions.get_identity,
             sessions.check_permission,
@@ -61,8 +72,10 @@ def _server_parts() -> ServerParts:
             sessions.start_authorization,
             sessions.start_device_login,
             accounts.list_users,
-            accounts.set_password,
-            accounts.delete_user,
+            offboarding.update_user,
+            offboarding.set_password,
+            offboarding.delete_user,
+            key_status.list_key_warnings,
             keys.create_robot_key,
             keys.list_robot_keys,
             keys.delete_robot_key,
@@ -76,6 +89,7 @@ def _server_parts() -> ServerParts:
         internal_kinds=(
             InternalKind(EXTERNAL_USER, is_restored=True),
             InternalKind(last_use.KEY_USE, is_restored=True),
+            InternalKind(key_status.EXPIRY_WARNING),
             InternalKind(signing_keys.KIND),
         ),
     )

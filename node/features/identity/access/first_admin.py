@@ -29,7 +29,7 @@ async def create_first_admin(context: ControllerContext) -> None:
         return
 
     password = await asyncio.to_thread(read_initial_password, context.config)
-    credential = await new_password(password)
+    credential = await new_password(password, creator=f"system:{context.name}")
     user = with_credentials(msgspec.to_builtins(User()), [credential])
     binding = RoleBinding(subjects=(f"user:{NAME}",), role="admin", repositories=("**",))
     writes = (

@@ -10,6 +10,7 @@ from consensus.model.projects import PROJECT_KIND, split_name
 from consensus.model.resource_index import StoredResource
 from consensus.state.commands.resources import ResourceWrite
 from consensus.state.read.view import ReadTxn
+from node.auth.credentials import credentials_of
 from node.auth.kinds import GROUP, ROLE_BINDING, USER
 from node.auth.principal import ACCOUNT_TYPES
 from node.auth.state import EXTERNAL_USER
@@ -23,8 +24,8 @@ def remove_grants(txn: ReadTxn, deleted: list[Key]) -> list[ResourceWrite]:
     """Return the writes that take deleted accounts out of all role bindings and groups.
 
     A deleted project stands for every account that it could have. A binding without other subjects is deleted. Deny
-    rules stay as they are, and so do the groups that only deny rules name. A user who created credentials that still
-    exist stays in every group that a deny rule names, because the rule applies to those credentials.
+    rules stay as they are, and so do the groups that only deny rules name. A maintainer who created credentials that
+    still exist stays in every group that a deny rule names, because the rule applies to those credentials.
     """
     accounts = {f"{_SUBJECT_TYPES[key.kind]}:{key.name}" for key in deleted if key.kind != PROJECT_KIND}
     projects = {key.name for key in deleted if key.kind == PROJECT_KIND}
@@ -66,7 +67,10 @@ def _removable(txn: ReadTxn, stored: StoredResource, subjects: set[str]) -> set[
 
 def _is_user_who_created_credentials(txn: ReadTxn, subject: str) -> bool:
     quoted = f'"{_as_stored(subject)}"'
-    return subject.startswith("user:") and any(resources_containing(txn, kind, quoted) for kind in ACCOUNT_TYPES)
+    programs = [stored for kind in ACCOUNT_TYPES for stored in resources_containing(txn, kind, quoted)]
+    credentials = [credential for stored in programs for credential in credentials_of(msgspec.json.decode(stored.spec))]
+    is_creator = any(credential.actions and subject in credential.creators for credential in credentials)
+    return subject.startswith("user:") and is_creator
 
 
 def _as_stored(text: str) -> str:

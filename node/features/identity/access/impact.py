@@ -10,11 +10,13 @@ from consensus.model import globs
 from consensus.model.projects import PROJECT_KIND, project_of, split_name
 from consensus.state.read.resources import get_resource
 from consensus.state.read.view import ReadTxn
+from consensus.system import clock
 from node.access import ANONYMOUS, Action
 from node.auth.kinds import AUTHENTICATED, GROUP, ROBOT, ROLE, ROLE_BINDING, USER
 from node.auth.providers.kinds import LDAP_PROVIDER, OIDC_PROVIDER, WORKLOAD_IDENTITY
 from node.auth.rules import BINDINGS
-from node.auth.state import AccessState, StateCache
+from node.auth.state import AccessState, Account, StateCache
+from node.cluster.settings import SETTINGS_KIND
 from node.management.projects import allows_in_project
 from node.resources.comparison import Comparison, Effect, ImpactCheck
 
@@ -42,6 +44,7 @@ class _Access:
             self._permissions = state.policy.permissions({subject, AUTHENTICATED, *state.memberships.get(subject, ())})
 
         self.networks = set(self._account.spec.get("allowed_networks", ()) if self._account else ())
+        self.valid_keys = _valid_keys(state, self._account) if self._account else set()
         granted = {glob for action in _ACTIONS for glob in self._permissions.granted_globs(action)}
         self.first_segments = set(map(globs.first_segment, granted))
 
@@ -53,11 +56,20 @@ class _Access:
         return {action for action in _ACTIONS if self._state.decide(self._account, action, repository).allowed}
 
 
+def _valid_keys(state: AccessState, account: Account) -> set[str]:
+    """Return the ids of an account's keys that have not expired."""
+    now_ms = clock.cluster_ms()
+    keys = [credential for credential in account.credentials.values() if credential.type == "key"]
+    return {key.id for key in keys if not 0 < state.expiry_ms(account, key) <= now_ms}
+
+
 def _compare(comparison: Comparison) -> None:
     caller = comparison.caller
     before = StateCache().load(comparison.before)
     after = StateCache().load(comparison.after)
     accounts = {*_changed_accounts(comparison, before), *_changed_accounts(comparison, after)}
+    if before.settings != after.settings:
+        accounts.update(name for name, account in before.accounts.items() if account.credential("key"))
     subjects = {*_named_subjects(comparison, comparison.before), *_named_subjects(comparison, comparison.after)}
 
     for kind in (*_PROVIDER_KINDS, WORKLOAD_IDENTITY.name):
@@ -103,6 +115,8 @@ def _differences(
         yield _GRANTED, f"{subject} is accepted outside its former allowed_networks"
     if Action.PULL in old & new and not _covers(after.networks, before.networks):
         yield _BLOCKED, f"{subject} is refused outside its new allowed_networks"
+    if Action.PULL in (old & new) - public and before.valid_keys - after.valid_keys:
+        yield _BLOCKED, f"{subject} has a key that is older than max_key_lifetime"
 
 
 def _covers(outer: set[str], inner: set[str]) -> bool:
@@ -163,5 +177,7 @@ def _named_subjects(comparison: Comparison, txn: ReadTxn) -> Iterator[str]:
 
 
 CHECK = ImpactCheck(
-    "access", (PROJECT_KIND, GROUP.name, ROLE.name, ROLE_BINDING.name, *_ACCOUNT_TYPES, *_PROVIDER_KINDS), _compare
+    "access",
+    (PROJECT_KIND, GROUP.name, ROLE.name, ROLE_BINDING.name, *_ACCOUNT_TYPES, *_PROVIDER_KINDS, SETTINGS_KIND),
+    _compare,
 )

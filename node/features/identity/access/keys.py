@@ -11,7 +11,6 @@ from consensus.model.globs import RepositoryGlob
 from consensus.model.history import DAY_SECONDS
 from consensus.model.projects import qualified_name
 from consensus.model.spec import ResourceName
-from consensus.state.commands.base import MAX_TIME_MS
 from consensus.system import clock
 from node.access import Action, Forbidden
 from node.auth.credentials import Credential, new_key
@@ -20,7 +19,8 @@ from node.auth.principal import Principal
 from node.auth.state import Account
 from node.errors import Conflict, InvalidRequest, NotFound, Problem
 from node.features.identity.access.accounts import AccountChanged, UserName, change_credentials, find_account
-from node.features.identity.access.delegation import key_limits
+from node.features.identity.access.delegation import key_fields
+from node.features.identity.access.key_status import Key, expiry_of, status_of
 from node.features.identity.access.last_use import find_last_uses
 from node.management.operation import operation
 from node.management.services import Services
@@ -84,7 +84,8 @@ class KeySummary(Schema, frozen=True):
     """A robot key or a personal access token. Only the latter has a name.
 
     Attributes:
-        created_by: The principal that created a robot's key, if it was not an administrator.
+        created_by: The principal that created it.
+        warning: The reason why the key is limited, or that it is in use and expires soon, or "".
         last_used: The time of the last request with the key or with a token issued for it, to about a minute. It is
             null if none is known.
         unknown_regions: The regions that did not respond. Their uses of about the last day may be missing.
@@ -97,6 +98,7 @@ class KeySummary(Schema, frozen=True):
     actions: tuple[str, ...]
     repositories: tuple[str, ...]
     created_by: str = ""
+    warning: str = ""
     last_used: Time | None = None
     unknown_regions: tuple[str, ...] = ()
 
@@ -114,11 +116,13 @@ class NewKey(Schema, frozen=True):
 async def create_robot_key(services: Services, request: RobotKeyRequest) -> NewKey:
     """Create a key for a robot, and let its other keys expire after an overlap.
 
-    Unless the caller has the permission manage, the key is limited to the caller's own actions, address ranges and
-    lifetime. A maintainer therefore gains nothing if an administrator gives the robot a wider role.
+    The caller must have logged in within the last five minutes. Unless it has the permission manage, the key is limited
+    to the caller's own address ranges and lifetime, and to the actions of a maintainer. It has the action grant only in
+    the robot's own project, but it can pull, push and delete wherever a role binding allows the robot to.
     """
     account = await _find_robot(services, request.qualified_name)
-    key, secret = new_key(**key_limits(services.caller, account))
+    services.caller.require_recent_login()
+    key, secret = new_key(**key_fields(services.caller, account))
     deadline_ms = key.created_ms + 1000 * request.overlap_seconds
 
     def rotate(credentials: list[Credential]) -> list[Credential]:
@@ -128,7 +132,7 @@ async def create_robot_key(services: Services, request: RobotKeyRequest) -> NewK
         return _with_key(kept, key)
 
     await change_credentials(services, account, rotate, replaced_types=None if request.overlap_seconds else ("key",))
-    return _new_key(account, key, secret)
+    return await _new_key(services, Key(account, key), secret)
 
 
 @operation("GET", "/robots/{name}/keys", Action.MANAGE, NotFound, delegated=Action.GRANT)
@@ -145,17 +149,22 @@ async def delete_robot_key(services: Services, deletion: RobotKeyDeletion) -> Ac
 
 @operation("POST", "/tokens", Action.CONNECT, Conflict)
 async def create_personal_token(services: Services, request: PersonalTokenRequest) -> NewKey:
-    """Create a personal access token for the caller, who must have logged in with a password or single sign-on."""
+    """Create a personal access token. It needs a login with a password or single sign-on in the last five minutes."""
     account = _own_account(services)
+    services.caller.require_recent_login()
     if reason := why_too_long(request.repositories):
         raise InvalidRequest(Problem(reason, "repositories"))
 
     expires_ms = clock.cluster_ms() + 1000 * request.ttl_seconds
     key, secret = new_key(
-        name=request.name, expires_ms=expires_ms, actions=request.actions, repositories=request.repositories
+        name=request.name,
+        expires_ms=expires_ms,
+        actions=request.actions,
+        repositories=request.repositories,
+        creators=(account.name,),
     )
     await change_credentials(services, account, lambda old: _with_key(old, key))
-    return _new_key(account, key, secret)
+    return await _new_key(services, Key(account, key), secret)
 
 
 @operation("GET", "/tokens", Action.CONNECT, NotFound, Conflict)
@@ -237,29 +246,26 @@ async def _delete_key(services: Services, account: Account, id_or_name: str) -> 
 
 async def _list_keys(services: Services, account: Account) -> Page[KeySummary]:
     keys = [credential for credential in account.credentials.values() if credential.type == "key"]
-    times_ms, unknown_regions = await find_last_uses(services, tuple(key.id for key in keys))
+    state = await services.read(services.access.load)
+    uses = await find_last_uses(services.read, services.cluster, tuple(key.id for key in keys))
     items = tuple(
         KeySummary(
             id=key.id,
             name=key.name,
             created=timestamp(key.created_ms),
-            expires=_expiry(account, key),
+            expires=expiry_of(state, Key(account, key)),
             actions=key.actions,
             repositories=key.repositories,
-            created_by=key.creators[-1] if key.creators else "",
-            last_used=timestamp(times_ms[key.id]) if key.id in times_ms else None,
-            unknown_regions=unknown_regions,
+            created_by=key.creators[-1],
+            warning=status_of(state, Key(account, key), uses).warning,
+            last_used=timestamp(uses.times_ms[key.id]) if key.id in uses.times_ms else None,
+            unknown_regions=uses.unknown_regions,
         )
         for key in keys
     )
     return Page(items=items, next=None)
 
 
-def _new_key(account: Account, key: Credential, secret: str) -> NewKey:
-    return NewKey(username=account.login_name, secret=secret, id=key.id, expires=_expiry(account, key))
-
-
-def _expiry(account: Account, key: Credential) -> str | None:
-    """Return the time at which the key or its account expires, or None if neither does."""
-    expiries_ms = [time_ms for time_ms in (account.expires_ms, key.expires_ms) if time_ms]
-    return timestamp(min(*expiries_ms, MAX_TIME_MS)) if expiries_ms else None
+async def _new_key(services: Services, key: Key, secret: str) -> NewKey:
+    state = await services.read(services.access.load)
+    return NewKey(username=key.account.login_name, secret=secret, id=key.credential.id, expires=expiry_of(state, key))

@@ -26,9 +26,9 @@ from node.auth.key_uses import KeyUses
 from node.auth.kinds import ROBOT, USER
 from node.auth.state import EXTERNAL_USER
 from node.cluster.calls import MemberContext, peer_call
-from node.cluster.client import UnreachableMember
+from node.cluster.client import ClusterClient, UnreachableMember
 from node.management.controllers import Controller, ControllerContext
-from node.management.services import Services
+from node.metadata.background_reads import LocalReader
 from node.schemas.base import Schema
 
 KEY_USE = "KeyUse"  # An internal kind. The name of a resource is the id of a key.
@@ -70,15 +70,15 @@ async def key_uses(context: MemberContext, query: KeyUseQuery) -> MemberKeyUses:
     return MemberKeyUses(member.member, member.region, times_ms)
 
 
-async def find_last_uses(services: Services, key_ids: tuple[str, ...]) -> LastUses:
+async def find_last_uses(read: LocalReader, cluster: ClusterClient, key_ids: tuple[str, ...]) -> LastUses:
     """Combine the times in the log with those of all members that respond."""
     if not key_ids:
         return LastUses({}, ())
 
-    logged = await services.read(lambda txn: [get_resource(txn, KEY_USE, key_id) for key_id in key_ids])
+    logged = await read(lambda txn: [get_resource(txn, KEY_USE, key_id) for key_id in key_ids])
     times_ms = _logged_times(filter(None, logged))
     unknown_regions = set()
-    for reply in await services.cluster.call_all(key_uses, KeyUseQuery(key_ids)):
+    for reply in await cluster.call_all(key_uses, KeyUseQuery(key_ids)):
         if isinstance(reply, UnreachableMember):
             unknown_regions.add(reply.region or reply.member)
             continue

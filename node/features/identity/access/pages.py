@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+from collections.abc import Iterable
 from typing import Any
 from urllib.parse import quote
 
@@ -14,6 +15,7 @@ from consensus.model.projects import split_name
 from consensus.system import clock
 from node.access import ANONYMOUS
 from node.auth.kinds import BUILT_IN_ROLES
+from node.auth.principal import LOGIN_TOO_OLD
 from node.config.schema import MAX_PASSWORD_CHARACTERS, MIN_PASSWORD_CHARACTERS
 from node.console.client import Refusal
 from node.console.navigation import Tab
@@ -21,10 +23,10 @@ from node.console.routing import PageGroup
 from node.console.view import View
 from node.features.content.resources import api as resources
 from node.features.content.resources.pages import find_choices
-from node.features.identity.access import accounts, keys
+from node.features.identity.access import accounts, key_status, keys, offboarding
 from node.features.identity.access.sessions import PermissionQuery, check_permission
 from node.schemas.api import Page
-from node.schemas.resources import MANUAL_OWNER, ApplyRequest, ResourceDocument
+from node.schemas.resources import MANUAL_OWNER, ApplyRequest, ProjectRequest, ResourceDocument
 from node.telemetry.logs import timestamp
 
 MAX_DAYS = 3650
@@ -75,7 +77,7 @@ async def change_password(view: View) -> Response:
     view.api.authorization = f"Basic {credentials}"
 
     try:
-        await view.api.call(accounts.set_password, accounts.PasswordChange(name, view["password"]))
+        await view.api.call(offboarding.set_password, offboarding.PasswordChange(name, view["password"]))
     except Refusal as refusal:
         if refusal.status == 401:
             raise Refusal(403, "the current password is wrong") from None
@@ -91,7 +93,10 @@ async def show_robots(view: View) -> Response:
     choices = {} if view.can("manage") else await find_choices(view)
     projects = choices.get("projects", ())
     roles = list(choices["roles"]) if projects else await _roles(view)
-    return view.render("robots", robots=await _list(view, "Robot"), roles=roles, own_projects=projects)
+    robots = await _list(view, "Robot")
+    flagged = (await view.api.call(key_status.list_key_warnings, ProjectRequest())).items if view.can("inspect") else ()
+    warnings = [key.warning for key in flagged if not key.principal.startswith("user:")]
+    return view.render("robots", robots=robots, roles=roles, own_projects=projects, warnings=warnings)
 
 
 @PAGES.post("/access/robots")
@@ -171,12 +176,12 @@ async def save_user(view: View) -> Response:
     if not MIN_PASSWORD_CHARACTERS <= len(password) <= MAX_PASSWORD_CHARACTERS:
         raise Refusal(400, f"a password must have {MIN_PASSWORD_CHARACTERS} to {MAX_PASSWORD_CHARACTERS} characters")
     if not is_new and not view.form.get("confirmed"):
-        raise Refusal(400, f"confirm that the sessions of {name} may end")
+        raise Refusal(400, f"confirm that the sessions and tokens of {name} may end")
 
     warnings = await _create_account(view, ResourceDocument("User", name, {})) if is_new else ()
-    await view.api.call(accounts.set_password, accounts.PasswordChange(name, password))
+    change = await view.api.call(offboarding.set_password, offboarding.PasswordChange(name, password))
     message = f"Created the user {name}." if is_new else f"Set the password of {name}, and ended that user's sessions."
-    return view.redirect("/access/users", " ".join((message, *warnings)))
+    return view.redirect("/access/users", with_warnings(message, (*warnings, *change.warnings)))
 
 
 @PAGES.post("/access/users/delete")
@@ -186,6 +191,7 @@ async def delete_user(view: View) -> Response:
     back = "/access/users"
     effects = ["Every region refuses the user's sessions and tokens at once."]
     effects.append("The user is taken out of all projects, role bindings and groups, except for deny rules.")
+    effects.append("The robot keys that the user created can only list, pull and push until they are rotated.")
     if "/" in name:
         effects.append("The user can log in again if the identity provider allows it.")
     if view.identity and view.identity.username == name:
@@ -193,14 +199,19 @@ async def delete_user(view: View) -> Response:
     if question := view.confirm(f"Delete the user {name}?", "Delete", back, effects):
         return question
 
-    await view.api.call(accounts.delete_user, accounts.UserDeletion(name))
-    return view.redirect(back, f"Deleted the user {name}.")
+    change = await view.api.call(offboarding.delete_user, offboarding.UserDeletion(name))
+    return view.redirect(back, with_warnings(f"Deleted the user {name}.", change.warnings))
 
 
 @PAGES.get("/access/bindings")
 async def show_bindings(view: View) -> Response:
     """List the role bindings that the user may see. They are edited under Settings."""
     return view.render("bindings", bindings=await _list(view, "RoleBinding"))
+
+
+def with_warnings(message: str, warnings: Iterable[str]) -> str:
+    """Return the message about a change, followed by its warnings as sentences."""
+    return " ".join((message, *(f"Warning: {warning}." for warning in warnings)))
 
 
 async def _list(view: View, kind: str) -> Page[ResourceDocument]:
@@ -222,6 +233,9 @@ def _robots_path(project: str) -> str:
 
 async def _create_account(view: View, account: ResourceDocument) -> tuple[str, ...]:
     """Create a user or robot together with its role binding, and return the warnings."""
+    if view.identity and not view.identity.recent_login:  # The account would be left without a credential.
+        raise Refusal(403, LOGIN_TOO_OLD)
+
     documents = [account]
     if view["role"]:
         documents.append(accounts.binding_of(account, view["role"], _globs(view)))

@@ -11,7 +11,7 @@ from consensus.model.globs import END, RepositoryGlob
 from consensus.model.spec import ResourceName
 from consensus.system import clock
 from node.access import ALL_REPOSITORIES, ANONYMOUS, Action, Caller
-from node.auth.credentials import Credential, new_id
+from node.auth.credentials import Credential
 from node.auth.kinds import AUTHENTICATED, CLUSTER_ACTIONS, REPOSITORY_ACTIONS, ActionName
 from node.auth.principal import ACCOUNT_TYPES, Principal
 from node.auth.providers.identity import DeviceAuthorization
@@ -99,7 +99,9 @@ async def get_identity(services: Services, _: ApiRequest) -> CallerIdentity:
     if isinstance(caller, Principal) and caller.account:
         username = caller.account.login_name
         groups = caller.grants.groups
-        return CallerIdentity(caller.name, username, groups, authentication=True, actions=actions)
+        return CallerIdentity(
+            caller.name, username, groups, authentication=True, actions=actions, recent_login=caller.has_recent_login
+        )
     return CallerIdentity(caller.name, "", (), authentication=False, actions=actions)
 
 
@@ -179,7 +181,7 @@ async def log_out(services: Services, request: LogoutRequest) -> AccountChanged:
 
         ended = {session: until_ms for session, until_ms in credential.ended_sessions.items() if until_ms > now_ms}
         if request.everywhere or len(ended) >= MAX_ENDED_SESSIONS:
-            return replace(credential, id=new_id(), ended_sessions={})  # All existing tokens name the old id.
+            return credential.replacing(credential)
         if login.session:
             ended[login.session] = now_ms + 1000 * MAX_SESSION_SECONDS
         return replace(credential, ended_sessions=ended)

@@ -38,8 +38,10 @@ from node.auth.state import AccessState
 from node.errors import Conflict, InvalidRequest, NotFound, Problem
 from node.features.content.resources.api import DryRun
 from node.features.content.resources.choices import grantable_roles
+from node.features.identity.access.key_status import Key, KeyStatus, find_key_warnings
+from node.features.identity.access.offboarding import RevokeKeys, created_keys, key_advice
 from node.features.identity.projects import members
-from node.features.identity.projects.members import BindingChanges, ProjectMember
+from node.features.identity.projects.members import BindingChanges, ProjectMember, Visibility
 from node.management.operation import operation
 from node.management.reads import read_in_background
 from node.management.services import Services
@@ -96,10 +98,11 @@ class ProjectDeletion(ProjectQuery, frozen=True):
 
 
 class ProjectMemberRemoval(ProjectQuery, frozen=True):
-    """A request to remove a member."""
+    """A request to remove a member. With `revoke_keys`, the member may have been removed already."""
 
     subject: Subject
     dry_run: DryRun = False
+    revoke_keys: RevokeKeys = False
 
 
 class ProjectMemberRole(ProjectQuery, frozen=True):
@@ -114,12 +117,18 @@ class ProjectSummary(Schema, frozen=True):
     """A project.
 
     Attributes:
+        public: The project's own setting. A role binding can open a project that does not have it.
+        visibility: It is public if anonymous clients have access to any of its repositories, and internal if all
+            accounts have, whether through that setting or a role binding.
+        open_access: A description of that access, or "" if the project is private.
         role: The highest of reader, writer and maintainer whose actions the caller has on the whole project, or "".
     """
 
     name: str
     description: str
     public: bool
+    visibility: Visibility
+    open_access: str
     role: str
 
 
@@ -127,12 +136,21 @@ class ProjectDetails(ProjectSummary, frozen=True):
     """A project with its members.
 
     Attributes:
-        members: Null unless the caller has the permission grant on the project, or inspect.
+        members: The subjects of its own role bindings, and then of the cluster-wide ones that apply to it. It is null
+            unless the caller has the permission grant on the project, or inspect.
         roles: The roles that the caller can give to members. It is empty if the caller cannot change the project.
+        keys: The project's robot keys and CI identities that are limited or expire soon, if `members` is not null.
     """
 
     members: tuple[ProjectMember, ...] | None
     roles: tuple[str, ...]
+    keys: tuple[KeyStatus, ...] = ()
+
+
+class MemberRemoved(ApplyResult, frozen=True):
+    """The result of a removal. `keys` has the project's robot keys and CI identities that the member created."""
+
+    keys: tuple[KeyStatus, ...] = ()
 
 
 @operation("GET", "/projects", Action.CONNECT)
@@ -143,7 +161,8 @@ async def list_projects(services: Services, query: ProjectsQuery) -> Page[Projec
         return list(islice(_visible_projects(txn, services.caller, query), query.limit + 1))
 
     found = await read_in_background(services, read)
-    summaries = [_summary(services.caller, stored) async for stored in services.paced(found)]
+    state = await services.read(services.access.load)
+    summaries = [_summary(services, state, stored) async for stored in services.paced(found)]
     return page_of(summaries, query.limit, lambda project: project.name)
 
 
@@ -156,15 +175,17 @@ async def get_project(services: Services, query: ProjectQuery) -> ProjectDetails
         raise _not_found(name)
 
     stored = await services.read(partial(_find, name))
-    summary = msgspec.structs.asdict(_summary(caller, stored))
+    state = await services.read(services.access.load)
+    summary = msgspec.structs.asdict(_summary(services, state, stored))
     is_maintainer = caller.allows(Action.GRANT, repositories_of(name))
     if not is_maintainer and not caller.allows(Action.INSPECT):
         return ProjectDetails(**summary, members=None, roles=())
 
     state, bindings = await services.read(partial(_read_bindings, services, name))
     roles = grantable_roles(state, caller, name) if is_maintainer or caller.allows(Action.MANAGE) else []
-    found = members.list_members(state, caller, name, bindings)
-    return ProjectDetails(**summary, members=tuple(found), roles=tuple(roles))
+    found = members.list_members(state, caller, name, bindings) + members.inherited_members(state, name)
+    keys = await find_key_warnings(services, name)
+    return ProjectDetails(**summary, members=tuple(found), roles=tuple(roles), keys=keys)
 
 
 @operation("POST", "/projects", Action.MANAGE, Conflict)
@@ -187,6 +208,8 @@ async def create_project(services: Services, creation: ProjectCreation) -> Apply
 
     state = await services.read(services.access.load)
     warnings = _subject_warnings(state, services.caller, name, maintainers)
+    if not creation.public:
+        warnings += _open_access_warnings(state, name)
     if repository := await services.read(partial(_first_repository, name)):
         audience = "everyone" if creation.public else "its members"
         verb = "would be" if creation.dry_run else "are now"
@@ -207,10 +230,8 @@ async def update_project(services: Services, update: ProjectUpdate) -> ApplyResu
     result = await _apply(services, [replace(current, spec=spec)], dry_run=update.dry_run)
 
     warnings = _pipeline_warnings(result)
-    state = await services.read(services.access.load)
-    is_made_private = update.public is False and not update.dry_run
-    if is_made_private and state.decide(None, Action.PULL, repositories_of(update.project)).allowed:
-        warnings.append("anyone can still pull its images, because a role binding grants that to anonymous")
+    if update.public is False and not update.dry_run:
+        warnings += _open_access_warnings(await services.read(services.access.load), update.project)
     return _with_warnings(result, warnings)
 
 
@@ -258,8 +279,8 @@ async def set_project_member(services: Services, request: ProjectMemberRole) -> 
 
 
 @operation("DELETE", "/projects/{project}/members", Action.MANAGE, NotFound, Conflict, delegated=Action.GRANT)
-async def remove_project_member(services: Services, removal: ProjectMemberRemoval) -> ApplyResult:
-    """Remove every role that the role bindings of a project give to a subject.
+async def remove_project_member(services: Services, removal: ProjectMemberRemoval) -> MemberRemoved:
+    """Remove every role that the role bindings of a project give to a subject, and list the keys that it created.
 
     Only an administrator can remove the last user or group that maintains the project.
     """
@@ -267,16 +288,34 @@ async def remove_project_member(services: Services, removal: ProjectMemberRemova
     subject = removal.subject
     _authorize_maintainer(services.caller, project)
     state, bindings = await services.read(partial(_read_bindings, services, project))
-    if not members.grants_of(subject, bindings):
+    find_keys = partial(created_keys, services, project, partial(_comes_from, subject))
+    is_member = bool(members.grants_of(subject, bindings))
+    if not is_member and not (removal.revoke_keys and await find_keys(revoke=False)):
         raise NotFound(f"{subject} is not a member of the project {project}; see `meridian project show {project}`")
     _keep_one_maintainer(state, services.caller, project, subject, bindings)
 
     result = await _change_bindings(services, members.plan_removal(subject, bindings), dry_run=removal.dry_run)
+    keys = await find_keys(revoke=False)
     if removal.dry_run:
-        return result
+        return MemberRemoved(**msgspec.structs.asdict(result), keys=keys)
 
-    state = await services.read(services.access.load)
-    return _with_warnings(result, _remaining_access(state, project, subject))
+    about_listed_keys = {key.warning for key in keys}
+    warnings = [warning for warning in result.warnings if warning not in about_listed_keys]
+    if removal.revoke_keys:
+        keys = await find_keys(revoke=True)
+    warnings += key_advice(subject, keys)
+    warnings += _remaining_access(await services.read(services.access.load), project, subject)
+    return MemberRemoved(result.dry_run, result.changes, tuple(warnings), result.notes, keys=keys)
+
+
+def _comes_from(subject: str, state: AccessState, key: Key) -> bool:
+    """Return whether a subject created a key. For a group, only the keys of people who have lost their role count."""
+    if subject in key.credential.creators:
+        return True
+    if not state.has_lost_creator(*key):
+        return False
+    creator = state.accounts.get(key.credential.creators[0])
+    return creator is not None and subject in state.grants(creator).subjects
 
 
 def _granted_globs(caller: Caller) -> defaultdict[str, set[str]]:
@@ -327,14 +366,17 @@ def _visible_projects(txn: ReadTxn, caller: Caller, query: ProjectsQuery) -> Ite
             yield stored
 
 
-def _summary(caller: Caller, stored: StoredResource) -> ProjectSummary:
+def _summary(services: Services, state: AccessState, stored: StoredResource) -> ProjectSummary:
     spec = msgspec.json.decode(stored.spec, type=PROJECT.spec_type)
     everything = repositories_of(stored.name)
     role = ""
     for candidate in ("reader", "writer", MAINTAINER):
-        if all(caller.allows(action, everything) for action in BUILT_IN_ROLES[candidate]):
+        if all(services.caller.allows(action, everything) for action in BUILT_IN_ROLES[candidate]):
             role = candidate
-    return ProjectSummary(name=stored.name, description=spec.description, public=spec.public, role=role)
+
+    has_logins = services.config.auth.mode != "none"
+    visibility, open_access = members.audience_of(state, stored.name) if has_logins else members.EVERYONE
+    return ProjectSummary(stored.name, spec.description, spec.public, visibility, open_access, role)
 
 
 def _not_found(project: str) -> NotFound:
@@ -426,6 +468,17 @@ def _pipeline_warnings(result: ApplyResult) -> list[str]:
         f"{document.kind} {document.qualified_name} comes from a file, so the next `meridian apply` can undo this"
         for document in changed
         if document.owner != MANUAL_OWNER
+    ]
+
+
+def _open_access_warnings(state: AccessState, project: str) -> list[str]:
+    """Return a warning if role bindings open a project that is meant to be private."""
+    visibility, _ = members.audience_of(state, project)
+    if visibility == "private":
+        return []
+    audience = "anonymous clients" if visibility == "public" else "all accounts"
+    return [
+        f"the project is not private, because a role binding admits {audience}; see `meridian project show {project}`"
     ]
 
 

@@ -17,7 +17,7 @@ from node.client.previews import confirm_impact, dry_run_option, show_impact
 from node.features.content.resources import api as resources
 from node.features.content.resources.documents import describe_values
 from node.features.content.resources.options import complete_projects
-from node.features.identity.access.cli.accounts import complete_roles
+from node.features.identity.access.cli.accounts import complete_roles, revoke_keys_option, show_created_keys
 from node.features.identity.projects import api
 from node.features.identity.projects.members import ProjectMember, parse_subject
 from node.schemas.resources import ApplyResult, ResourceDocument
@@ -91,7 +91,7 @@ def list_projects(client: ApiClient, as_json: bool) -> None:
     if as_json:
         show_json(projects)
     else:
-        rows = [row_of(found, visibility=_visibility(found)) | {"your role": found.role} for found in projects]
+        rows = [row_of(found) | {"your role": found.role} for found in projects]
         show_table(("name", "visibility", "your role", "description"), rows)
 
 
@@ -102,7 +102,8 @@ def list_projects(client: ApiClient, as_json: bool) -> None:
 def show_project(client: ApiClient, name: str, as_json: bool) -> None:
     """Show a project with its members, its resources and the cluster-wide rules that apply to it.
 
-    Only maintainers see the members, the resources and the rules.
+    The members include those of cluster-wide role bindings. Only maintainers see the members, the resources and the
+    rules. The visibility is public if anyone has access without logging in, and internal if every account has.
     """
     details = client.call(api.get_project, api.ProjectQuery(name))
     documents: list[ResourceDocument] = []
@@ -115,13 +116,16 @@ def show_project(client: ApiClient, name: str, as_json: bool) -> None:
         show_json(msgspec.to_builtins(details) | {"resources": own, "cluster_rules": cluster_rules})
         return
 
-    click.echo(f"project:     {name}\nvisibility:  {_visibility(details)}\nyour role:   {details.role or '-'}")
+    visibility = f"{details.visibility}. {details.open_access}" if details.open_access else details.visibility
+    click.echo(f"project:     {name}\nvisibility:  {visibility}\nyour role:   {details.role or '-'}")
     if details.description:
         click.echo(f"description: {printable(details.description)}")
     if details.members:
         _show_members(details.members)
     _show_resources("Resources", own)
     _show_resources("Cluster-wide rules that apply (read-only)", cluster_rules)
+    for key in details.keys:
+        warn(key.warning)
 
 
 @project.command("update")
@@ -223,28 +227,30 @@ def add_member(
 @project.command("remove-member")
 @_name_argument
 @click.argument("subject")
+@revoke_keys_option
 @dry_run_option
 @yes_option
 @pass_client
 @json_option
-def remove_member(client: ApiClient, name: str, subject: str, *, dry_run: bool, yes: bool, as_json: bool) -> None:
+def remove_member(
+    client: ApiClient, name: str, subject: str, *, revoke_keys: bool, dry_run: bool, yes: bool, as_json: bool
+) -> None:
     """Remove a member from a project.
 
     Once the command returns, every region enforces the change. Only an administrator can remove the last maintainer.
+
+    The command lists the project's robot keys and CI identities that the member created. They can only list, pull and
+    push until they are rotated. To revoke them, give --revoke-keys, which also works after the member has been removed.
 
     \b
     Example:
       meridian project remove-member payments bob
     """
     client.timeout = SLOW_TIMEOUT_SECONDS
-    removal = api.ProjectMemberRemoval(name, parse_subject(subject), dry_run)
+    removal = api.ProjectMemberRemoval(name, parse_subject(subject), dry_run, revoke_keys)
     confirm_impact(client, api.remove_project_member, removal, skip=yes or dry_run)
     result = client.call(api.remove_project_member, removal)
     _show_result(result, f"{removal.subject} removed from the project {name}", as_json=as_json)
-
-
-def _visibility(summary: api.ProjectSummary) -> str:
-    return "public" if summary.public else "private"
 
 
 def _show_result(result: ApplyResult, message: str, *, as_json: bool) -> None:
@@ -254,6 +260,8 @@ def _show_result(result: ApplyResult, message: str, *, as_json: bool) -> None:
         for line in message.splitlines():
             click.echo(f"{line} (dry run)" if result.dry_run else line)
         show_impact(result.impact)
+        if isinstance(result, api.MemberRemoved):
+            show_created_keys(result.keys)
     for warning in result.warnings:
         warn(warning)
 
@@ -262,9 +270,10 @@ def _show_members(members: Sequence[ProjectMember]) -> None:
     rows = []
     for member in members:
         role = f"denied: {member.role}" if member.effect == "deny" else member.role
-        rows.append(row_of(member, role=role, repositories=", ".join(member.repositories)))
+        source = f"cluster-wide RoleBinding {member.binding}" if member.cluster_wide else "the project"
+        rows.append(row_of(member, role=role, repositories=", ".join(member.repositories), source=source))
 
-    columns = ["subject", "role", "repositories"]
+    columns = ["subject", "role", "repositories", "source"]
     if any(member.warning for member in members):
         columns.append("warning")
     click.echo("\nMembers")

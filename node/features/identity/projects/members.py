@@ -6,6 +6,7 @@ import hashlib
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from typing import Literal, NamedTuple
 
 from msgspec.structs import replace
 
@@ -19,12 +20,26 @@ from node.schemas.resources import MANUAL_OWNER, ResourceDocument
 MAX_NAME_LENGTH = 63
 _HASH_LENGTH = 8
 
+Visibility = Literal["private", "internal", "public"]
+
+
+class Audience(NamedTuple):
+    """The visibility of a project, and the sentences that say what others than its members can do."""
+
+    visibility: Visibility
+    open_access: str
+
+
+EVERYONE = Audience("public", "Authentication is off, so anyone can do everything in it.")
+
 
 class ProjectMember(Schema, frozen=True):
-    """One subject of one role binding of a project.
+    """One subject of one role binding that applies to a project.
 
     Attributes:
-        binding: The name of the role binding within the project.
+        repositories: The binding's globs that can match in the project.
+        binding: The name of the role binding, without its project.
+        cluster_wide: Whether the binding belongs to no project, so that only an administrator can change it.
         warning: The reason why the subject may be mistyped, or "".
     """
 
@@ -34,6 +49,7 @@ class ProjectMember(Schema, frozen=True):
     effect: str
     binding: str
     warning: str
+    cluster_wide: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,6 +92,39 @@ def list_members(
         for subject in binding.spec["subjects"]
     ]
     return sorted(members, key=lambda member: (member.subject, member.binding))
+
+
+def inherited_members(state: AccessState, project: str) -> list[ProjectMember]:
+    """Return the members that cluster-wide bindings add to a project, sorted by subject."""
+    members = [
+        ProjectMember(
+            subject=subject,
+            role=binding.role,
+            repositories=tuple(sorted(binding.repositories)),
+            effect=binding.effect,
+            binding=binding.name,
+            warning="",
+            cluster_wide=True,
+        )
+        for binding in state.policy.cluster_wide_bindings(project)
+        for subject in binding.subjects
+    ]
+    return sorted(members, key=lambda member: (member.subject, member.binding))
+
+
+def audience_of(state: AccessState, project: str) -> Audience:
+    """Return the widest audience of a project's images, whether the project or a role binding admits it."""
+    anonymous = state.policy.actions_in(ANONYMOUS, project)
+    authenticated = state.policy.actions_in(AUTHENTICATED, project) - anonymous
+
+    sentences = []
+    if anonymous:
+        sentences.append(f"Anyone can {', '.join(sorted(anonymous))} in it without logging in.")
+    if authenticated:
+        sentences.append(f"Every account can {', '.join(sorted(authenticated))} in it.")
+    if anonymous:
+        return Audience("public", " ".join(sentences))
+    return Audience("internal" if authenticated else "private", " ".join(sentences))
 
 
 def subject_warning(state: AccessState, caller: Caller, project: str, subject: str) -> str:

@@ -18,11 +18,11 @@ from node.console.view import View
 from node.features.content.resources import api as resources
 from node.features.content.resources.pages import find_choices
 from node.features.identity.access import keys
-from node.features.identity.access.pages import create_robot
+from node.features.identity.access.pages import create_robot, with_warnings
 from node.features.identity.projects import api
 from node.features.identity.projects.members import parse_subject
 from node.schemas.api import MAX_PAGE_SIZE, ApiRequest, Page
-from node.schemas.resources import ApplyResult, ResourceDocument
+from node.schemas.resources import ResourceDocument
 
 PROJECTS_PER_PAGE = 24
 ROBOTS_PER_PAGE = 25  # The page makes one request for the keys of each robot.
@@ -61,7 +61,7 @@ async def create_project(view: View) -> Response:
     maintainers = (parse_subject(maintainer),) if maintainer else ()
     creation = api.ProjectCreation(name, view["description"].strip(), bool(view["public"]), maintainers)
     result = await view.api.call(api.create_project, creation)
-    return view.redirect(f"/projects/{name}", _message(f"Created the project {name}.", result))
+    return view.redirect(f"/projects/{name}", with_warnings(f"Created the project {name}.", result.warnings))
 
 
 @PAGES.get(f"{_PROJECT}/members")
@@ -78,17 +78,19 @@ async def change_member(view: View) -> Response:
     path = f"/projects/{project}/members"
     subject = parse_subject(view["subject"].strip())
     if not view["remove"]:
-        result = await view.api.call(api.set_project_member, api.ProjectMemberRole(project, subject, view["role"]))
-        return view.redirect(path, _message(f"{subject} has the role {view['role']}.", result))
+        added = await view.api.call(api.set_project_member, api.ProjectMemberRole(project, subject, view["role"]))
+        return view.redirect(path, with_warnings(f"{subject} has the role {view['role']}.", added.warnings))
 
     removal = api.ProjectMemberRemoval(project, subject, dry_run=not view.form.get("confirmed"))
     result = await view.api.call(api.remove_project_member, removal)
     effects = ["It loses all of its roles in the project, in every region at once."]
+    if result.keys:
+        effects.append("The robot keys that it created can only list, pull and push until they are rotated.")
     if question := view.confirm(f"Remove {subject} from {project}?", "Remove", path, effects, result.impact):
         return question
 
     is_self = view.identity and view.identity.principal == subject
-    return view.redirect("/projects" if is_self else path, _message(f"Removed {subject}.", result))
+    return view.redirect("/projects" if is_self else path, with_warnings(f"Removed {subject}.", result.warnings))
 
 
 @PAGES.get(f"{_PROJECT}/robots")
@@ -153,7 +155,7 @@ async def save_settings(view: View) -> Response:
     result = await view.api.call(
         api.update_project, api.ProjectUpdate(project.name, view["description"].strip(), is_public)
     )
-    return view.redirect(path, _message(f"Saved the project {project.name}.", result))
+    return view.redirect(path, with_warnings(f"Saved the project {project.name}.", result.warnings))
 
 
 @PAGES.post(f"{_PROJECT}/delete")
@@ -196,7 +198,3 @@ async def _all_resources(view: View, project: str) -> list[ResourceDocument]:
         page = await view.api.call(resources.list_all_resources, query)
         documents += page.items
     return documents
-
-
-def _message(text: str, result: ApplyResult) -> str:
-    return " ".join((text, *(f"Warning: {warning}." for warning in result.warnings)))

@@ -10,7 +10,9 @@ def _server_parts() -> ServerParts:
     return ServerParts(
         controllers=(authority.CONTROLLER, renewal.CONTROLLER),
         operations=(
+            tokens.list_join_tokens,
             tokens.create_tokens,
+            tokens.delete_join_token,
             tokens.replace_member,
             authority.get_ca,
             authority.import_ca,
@@ -31,7 +33,9 @@ FEATURE = Feature(
             "Create a cluster with this node as its first member, and run the node.",
         ),
         CliCommand(
-            "cluster token", f"{__package__}.cli.setup:token", "Create tokens with which new nodes join the cluster."
+            "cluster token",
+            f"{__package__}.cli.setup:token",
+            "Manage the tokens with which new nodes join the cluster.",
         ),
         CliCommand("cluster join", f"{__package__}.cli.setup:join", "Join a cluster with a token, and run the node."),
         CliCommand(

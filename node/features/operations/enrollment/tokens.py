@@ -29,9 +29,11 @@ from consensus.state.read.cluster import get_membership
 from consensus.state.read.resources import list_resources
 from consensus.state.read.view import ReadTxn
 from consensus.system import clock, entropy
-from node.access import Action
+from node.access import Action, InvalidCredentials
+from node.auth.principal import Login, Principal
+from node.auth.state import AccessState, StateCache
 from node.config.addresses import member_addresses, member_entry
-from node.errors import Conflict, InvalidRequest, SecretUnavailable
+from node.errors import Conflict, InvalidRequest, NotFound, SecretUnavailable
 from node.features.operations.enrollment.authority import Authority, require_authority
 from node.features.operations.members.removal import declare_lost, latest_member, revoke_access
 from node.features.operations.members.status import get_cluster_status
@@ -39,7 +41,7 @@ from node.management.operation import operation
 from node.management.services import Services
 from node.pki.ca import RENEWED_VALIDITY_DAYS, CertificateAuthorityError, valid_from
 from node.pki.certificates import fingerprint
-from node.schemas.api import ApiRequest, Time
+from node.schemas.api import ApiRequest, Page, Time
 from node.schemas.base import Schema
 from node.telemetry.logs import timestamp
 
@@ -47,6 +49,7 @@ KIND = "JoinToken"  # An internal kind, which the API does not expose. The name 
 DEFAULT_TTL_SECONDS = 3600
 MAX_TOKENS = 4 * MAX_MEMBERS
 MAX_CONTACTS = 3
+ID_CHARACTERS = 12  # The part of the stored name that lists show.
 RESERVATION_MS = 10 * 60 * 1000  # How long a name is kept for a node that has received a certificate.
 
 _PREFIX = "meridian1_"
@@ -87,7 +90,9 @@ class Token(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
 class StoredToken(msgspec.Struct, frozen=True, omit_defaults=True):
     """A token in the state, which is valid only while the CA with the fingerprint `ca` signs.
 
-    A used token also has the name, the key's hash and the `not_before` of the certificate.
+    It is also valid only while the credential `creator_credential` of `created_by` has the permission manage. That
+    field is "" for a token that was created without a login. A used token also has the name, the key's hash and the
+    `not_before` of the certificate.
     """
 
     expires_ms: int
@@ -98,6 +103,8 @@ class StoredToken(msgspec.Struct, frozen=True, omit_defaults=True):
     not_before: int = 0
     reserved_until_ms: int = 0
     ca: str = ""
+    created_by: str = ""
+    creator_credential: str = ""
 
 
 def token_id(secret: bytes) -> str:
@@ -118,13 +125,26 @@ def _read_join_state(txn: ReadTxn) -> _JoinState:
     if membership is None:
         raise Conflict("the cluster has not recorded its members yet; try again")
 
+    access = StateCache().load(txn)
     tokens = {}
     for stored in list_resources(txn, KIND):
         token = msgspec.json.decode(stored.spec, type=StoredToken)
         if clock.is_future(stored.time_ms, clock.cluster_ms()):  # A fast clock must not extend a token's life.
             token = replace(token, expires_ms=0, reserved_until_ms=0)
+        if not _has_creator(access, token):
+            token = replace(token, expires_ms=0)
         tokens[stored.name] = token
     return _JoinState(tokens, txn.kind_mod_index(KIND), membership)
+
+
+def _has_creator(access: AccessState, token: StoredToken) -> bool:
+    """Return whether the credential that created a token could still do so."""
+    if not token.creator_credential:
+        return True
+    try:
+        return Principal(access, Login(token.created_by, token.creator_credential)).allows(Action.MANAGE)
+    except InvalidCredentials:
+        return False
 
 
 class TokenRequest(ApiRequest, frozen=True):
@@ -155,9 +175,53 @@ class Replacement(NewTokens, frozen=True):
     warnings: tuple[str, ...] = ()
 
 
+class TokenDeletion(ApiRequest, frozen=True):
+    """A request to revoke a join token."""
+
+    id: Annotated[str, Meta(max_length=64)]
+
+
+class TokenSummary(Schema, frozen=True):
+    """A join token that is still valid. `member` is the node that has used it, or that it replaces, or ""."""
+
+    id: str
+    role: JoinRole
+    member: str
+    created_by: str
+    expires: Time
+
+
+@operation("GET", "/cluster/tokens", Action.INSPECT, Conflict)
+async def list_join_tokens(services: Services, _: ApiRequest) -> Page[TokenSummary]:
+    """List the join tokens that are still valid, without their secrets."""
+    state = await services.read(_read_join_state)
+    valid = [_summary(name, token) for name, token in state.tokens.items() if token.expires_ms > clock.cluster_ms()]
+    return Page(items=tuple(valid), next=None)
+
+
+@operation("DELETE", "/cluster/tokens/{id}", Action.MANAGE, NotFound, Conflict)
+async def delete_join_token(services: Services, deletion: TokenDeletion) -> TokenSummary:
+    """Revoke a join token. A node that has already used it keeps its certificate."""
+    state = await services.read(_read_join_state)
+    for name, token in state.tokens.items():
+        summary = _summary(name, token)
+        if summary.id == deletion.id:
+            await services.proposer.propose(WriteResources((ResourceWrite(KIND, name, None),)))
+            return summary
+    raise NotFound(f"there is no join token with the id {deletion.id}; see `meridian cluster token list`")
+
+
+def _summary(name: str, token: StoredToken) -> TokenSummary:
+    return TokenSummary(name[:ID_CHARACTERS], token.role, token.name, token.created_by, timestamp(token.expires_ms))
+
+
 @operation("POST", "/cluster/tokens", Action.MANAGE, Conflict, SecretUnavailable)
 async def create_tokens(services: Services, request: TokenRequest) -> NewTokens:
-    """Create single-use tokens with which new nodes join the cluster."""
+    """Create single-use tokens with which new nodes join the cluster.
+
+    The caller must have logged in within the last five minutes. The tokens end if the caller's credentials do.
+    """
+    services.caller.require_recent_login()
     stored = StoredToken(clock.cluster_ms() + 1000 * request.ttl_seconds, request.role)
     authority = await _settled_authority(services)
     return await _create(services, authority, stored, request.count)
@@ -167,6 +231,7 @@ async def create_tokens(services: Services, request: TokenRequest) -> NewTokens:
 async def replace_member(services: Services, request: ReplaceRequest) -> Replacement:
     """Remove a member that is not responding, and create a token with which a node takes over its name and role."""
     name = request.member
+    services.caller.require_recent_login()
     authority = await _settled_authority(services)
     state = await services.read(_read_join_state)
 
@@ -215,7 +280,10 @@ async def _create(services: Services, authority: Authority, stored: StoredToken,
         raise Conflict(f"a cluster can have at most {MAX_TOKENS} join tokens: wait until some have expired")
 
     contacts = _contacts(state.membership, services.config.node.name)
-    stored = replace(stored, ca=fingerprint(authority.signer.certificate))
+    caller = services.caller
+    credential_id = caller.login.credential if isinstance(caller, Principal) else ""
+    ca = fingerprint(authority.signer.certificate)
+    stored = replace(stored, ca=ca, created_by=caller.name, creator_credential=credential_id)
     pin = bytes.fromhex(stored.ca)
     new = [Token(entropy.token_bytes(16), pin, contacts, stored.name, stored.region) for _ in range(count)]
 

@@ -14,6 +14,7 @@ from node.cluster.store_owner import FOREIGN
 from node.config.addresses import is_loopback
 from node.config.loader import bootstrap_list, unreachable_listeners
 from node.config.schema import Config
+from node.features.identity.access.key_status import KeyStatus
 from node.features.operations.members.links import NOT_LISTENING, PORT_NAMES, SILENT, PortProbe
 from node.features.operations.members.status import ClusterStatus, MemberRow
 from node.features.placement.copies.api import BlobSafety
@@ -323,6 +324,12 @@ def check_cluster_settings(report: SettingsReport) -> Iterator[Finding]:
     for key in report.differing_keys:
         problem = f"the members have different values of {key}, and controllers use the leader's"
         yield Finding("warning", "settings", problem, "Set the same value on every member, unless this is intended.")
+
+
+def check_keys(keys: Sequence[KeyStatus]) -> Iterator[Finding]:
+    """Report the keys whose creator has been removed, and the keys that are in use and expire soon."""
+    for key in keys:
+        yield Finding("warning", "keys", key.problem, f"{key.remedy[:1].upper()}{key.remedy[1:]}.")
 
 
 def check_scanners(scanners: Scanners) -> Iterator[Finding]:

@@ -25,8 +25,9 @@ from node.config.schema import MIN_PASSWORD_CHARACTERS
 from node.errors import Conflict
 from node.features.content.resources import api
 from node.features.content.resources.options import project_option, resolve_name
-from node.features.identity.access import accounts, keys, sessions
+from node.features.identity.access import accounts, keys, offboarding, sessions
 from node.features.identity.access.cli.login import password_stdin_option, read_password
+from node.features.identity.access.key_status import KeyStatus
 from node.schemas.api import ApiRequest
 from node.schemas.resources import MANUAL_OWNER, ApplyRequest, ResourceDocument
 from node.telemetry.logs import timestamp
@@ -47,6 +48,9 @@ _role_option = click.option(
 )
 _project_option = project_option("The project to which the robot belongs. NAME can also be written as PROJECT/NAME.")
 _user_option = click.option("--user", "username", metavar="NAME", default="", help="Act on another user's tokens.")
+revoke_keys_option = click.option(
+    "--revoke-keys", is_flag=True, help="Revoke the robot keys, and delete the CI identities, that the person created."
+)
 
 
 def _repository_option(text: str) -> Callable[[Any], Any]:
@@ -103,7 +107,27 @@ def _show_list(columns: Sequence[str], items: Sequence[Any], as_json: bool) -> N
     show_table(columns, rows)
 
 
-def _warn_of_missing_uses(items: Sequence[keys.KeySummary]) -> None:
+def show_created_keys(created: Sequence[KeyStatus]) -> None:
+    """Print the robot keys and CI identities that a person created, if there are any."""
+    if created:
+        click.echo("\nRobot keys and CI identities")
+        _show_list(["principal", "id", "creators", "state"], created, as_json=False)
+
+
+def _show_change(change: offboarding.UserChanged, message: str, as_json: bool) -> None:
+    if as_json:
+        show_json(change)
+    else:
+        click.echo(message)
+        show_created_keys(change.keys)
+    for warning in change.warnings:
+        warn(warning)
+
+
+def _warn_of_keys(items: Sequence[keys.KeySummary]) -> None:
+    for key in items:
+        if key.warning:
+            warn(key.warning)
     if items and items[0].unknown_regions:
         warn(f"recent uses may be missing, because {', '.join(items[0].unknown_regions)} did not respond")
 
@@ -154,7 +178,7 @@ def create_user(
         raise click.UsageError("--repository needs --role")
     password = _new_password(client, from_stdin=password_stdin)
     with _new_account(client, ResourceDocument(kind="User", name=name, spec={}), role, repositories):
-        client.call(accounts.set_password, accounts.PasswordChange(name=name, password=password))
+        client.call(offboarding.set_password, offboarding.PasswordChange(name=name, password=password))
     click.echo(f"user:{name} created" + (f" with the role {role}" if role else ""))
 
 
@@ -164,57 +188,96 @@ def create_user(
 def list_users(client: ApiClient, as_json: bool) -> None:
     """List the local users, and the users of identity providers who have logged in."""
     users = list(client.items(accounts.list_users, accounts.UsersQuery()))
-    _show_list(["name", "provider", "groups", "disabled", "has password", "tokens"], users, as_json)
+    _show_list(["name", "provider", "groups", "disabled", "password set by", "tokens"], users, as_json)
 
 
 @user.command("update")
 @click.argument("name", required=False)
+@click.option("--disable/--enable", "disabled", default=None, help="Refuse the user's logins, or allow them again.")
+@revoke_keys_option
 @password_stdin_option
 @pass_client
-def set_password(client: ApiClient, name: str | None, password_stdin: bool) -> None:
-    """Set a local user's password, which ends that user's sessions.
+@json_option
+def update_user(
+    client: ApiClient,
+    name: str | None,
+    *,
+    disabled: bool | None,
+    revoke_keys: bool,
+    password_stdin: bool,
+    as_json: bool,
+) -> None:
+    """Set a local user's password, or disable or enable a user.
 
-    NAME defaults to you. Unless you are an administrator, you can set only your own password, and you are asked for the
-    current one. With --password-stdin, the new password is on the first line, and the current one on the second.
+    NAME is a local user or PROVIDER/USER, and defaults to you. Disabling a user, or resetting another user's password,
+    ends that user's sessions and tokens, and lists the robot keys that the user created.
+
+    Changing your own password ends your sessions, and you keep your tokens. Unless you are an administrator, you are
+    asked for the current password. With --password-stdin, the new one is on the first line, and the current one on the
+    second.
 
     \b
     Examples:
       meridian user update
       meridian user update bob --password-stdin < file
+      meridian user update corp/bob --disable --revoke-keys
     """
     client.timeout = SLOW_TIMEOUT_SECONDS
     caller = client.call(sessions.get_identity, ApiRequest())
     name = name or caller.username
     if not name:
         raise click.UsageError("Missing argument 'NAME'.")
+    is_self = caller.principal == f"user:{name}"
 
-    password = _new_password(client, from_stdin=password_stdin)
-    is_own_password = caller.principal == f"user:{name}"
-    login = client.login if is_own_password and not client.password else None  # The change ends this session.
+    if disabled is None:
+        change = _set_password(client, name, is_self=is_self, revoke_keys=revoke_keys, from_stdin=password_stdin)
+        _show_change(change, f"the password of user:{name} is set", as_json)
+        return
+
+    if password_stdin:
+        raise click.UsageError("set the password in a separate command")
+    if revoke_keys and not disabled:
+        raise click.UsageError("--revoke-keys cannot be combined with --enable")
+    if disabled and is_self:
+        raise click.ClickException("you cannot disable yourself; use another administrator, or --config on a node")
+    change = client.call(offboarding.update_user, offboarding.UserUpdate(name, disabled, revoke_keys))
+    _show_change(change, f"user:{name} {'disabled' if disabled else 'enabled'}", as_json)
+
+
+def _set_password(
+    client: ApiClient, name: str, *, is_self: bool, revoke_keys: bool, from_stdin: bool
+) -> offboarding.UserChanged:
+    password = _new_password(client, from_stdin=from_stdin)
+    login = client.login if is_self and not client.password else None  # The change ends this session.
     if login:
         is_admin = client.call(sessions.check_permission, sessions.PermissionQuery(action="manage")).allowed
         if not is_admin:
-            client.password = Password(name, read_password("Current password", from_stdin=password_stdin))
+            client.password = Password(name, read_password("Current password", from_stdin=from_stdin))
 
-    client.call(accounts.set_password, accounts.PasswordChange(name=name, password=password))
+    change = client.call(offboarding.set_password, offboarding.PasswordChange(name, password, revoke_keys))
     if client.socket and name == ADMIN:
         find_local_cluster(environment()).save_admin_password(password)
 
-    click.echo(f"the password of user:{name} is set")
     if login:
         client.request_tokens("password", username=name, password=password)
         with edit_logins() as logins:
             logins.add(login)
+    return change
 
 
 @user.command("delete")
 @click.argument("name")
+@revoke_keys_option
 @pass_client
-def delete_user(client: ApiClient, name: str) -> None:
+@json_option
+def delete_user(client: ApiClient, name: str, revoke_keys: bool, as_json: bool) -> None:
     """Delete a user, with its tokens and grants.
 
-    NAME is a local user, or PROVIDER/USER. The user of an identity provider can log in again if the provider allows it.
-    The user is taken out of all projects, role bindings and groups, except for deny rules.
+    NAME is a local user, or PROVIDER/USER. The user is taken out of all projects, role bindings and groups, except for
+    deny rules. The user of an identity provider can log in again if the provider allows it, so disable it instead.
+
+    The command lists the robot keys and CI identities that the user created. They can only list, pull and push until
+    they are rotated. To revoke them, give --revoke-keys, which also works after the user has been deleted.
 
     \b
     Example:
@@ -223,8 +286,8 @@ def delete_user(client: ApiClient, name: str) -> None:
     client.timeout = SLOW_TIMEOUT_SECONDS
     if client.call(sessions.get_identity, ApiRequest()).principal == f"user:{name}":
         raise click.ClickException("you cannot delete yourself; use another administrator, or --config on a node")
-    client.call(accounts.delete_user, accounts.UserDeletion(user=name))
-    click.echo(f"user:{name} deleted")
+    change = client.call(offboarding.delete_user, offboarding.UserDeletion(name, revoke_keys))
+    _show_change(change, f"user:{name} deleted", as_json)
 
 
 @click.group("robot")
@@ -338,10 +401,7 @@ def rotate_robot(client: ApiClient, name: str, project: str, overlap: int, as_js
 @pass_client
 @json_option
 def show_robot(client: ApiClient, name: str, project: str, as_json: bool) -> None:
-    """Show the robot NAME and its keys, without their secrets.
-
-    CREATED BY is empty for a key that an administrator created.
-    """
+    """Show the robot NAME and its keys, without their secrets."""
     project, name = resolve_name(name, project)
     items = client.call(keys.list_robot_keys, keys.RobotQuery(name=name, project=project)).items
     document = client.call(api.get_resource, api.ResourceQuery(kind="Robot", name=name, project=project))
@@ -352,7 +412,7 @@ def show_robot(client: ApiClient, name: str, project: str, as_json: bool) -> Non
         _show_list(list(fields), [fields], as_json=False)
         click.echo("\nKeys")
         _show_list(["id", "created", "expires", "last used", "created by"], items, as_json=False)
-    _warn_of_missing_uses(items)
+    _warn_of_keys(items)
 
 
 def _robot_fields(document: ResourceDocument) -> dict[str, Any]:
@@ -424,7 +484,8 @@ def token() -> None:
 def create_token(client: ApiClient, /, name: str, ttl: int, as_json: bool, **limits: Any) -> None:
     """Create a token named NAME, and print its user name and secret.
 
-    The token can never do more than you can. You must be logged in with a password or single sign-on.
+    The token can never do more than you can. You must have logged in with a password or single sign-on in the last
+    five minutes. The cluster can limit the lifetime further.
 
     \b
     Example:
@@ -446,7 +507,7 @@ def list_tokens(client: ApiClient, username: str, as_json: bool) -> None:
     """List your tokens, without their secrets."""
     items = client.call(keys.list_personal_tokens, keys.PersonalTokensQuery(user=username)).items
     _show_list(["name", "created", "expires", "last used", "actions", "repositories"], items, as_json)
-    _warn_of_missing_uses(items)
+    _warn_of_keys(items)
 
 
 @token.command("revoke")

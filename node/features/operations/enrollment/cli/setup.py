@@ -18,11 +18,12 @@ from node.client.api import SLOW_TIMEOUT_SECONDS, ApiClient
 from node.client.connection import pass_client
 from node.client.node import run_node, stopped_node
 from node.client.options import Duration, config_option, find_config
-from node.client.output import json_option, show_json, warn
+from node.client.output import format_age, json_option, row_of, show_json, show_table, warn
 from node.config.addresses import is_loopback, member_addresses, member_entry, split_address
 from node.config.editing import update_file
 from node.config.loader import ConfigWithOrigins, environment, load_with_origins
 from node.config.schema import Config
+from node.schemas.api import ApiRequest
 
 if TYPE_CHECKING:
     from node.features.operations.enrollment.tokens import Token
@@ -109,7 +110,15 @@ def create(path: Path | None, region: str | None, address: str, name: str | None
     _start(path, no_start)
 
 
-@click.command("token")
+@click.group("token")
+def token() -> None:
+    """Manage the tokens with which new nodes join the cluster.
+
+    Without a subcommand, `meridian cluster token` creates tokens.
+    """
+
+
+@token.command("create")
 @click.option("--count", type=click.IntRange(1, 64), default=1, help="The number of tokens. Each node needs its own.")
 @click.option(
     "--role",
@@ -121,10 +130,11 @@ def create(path: Path | None, region: str | None, address: str, name: str | None
 @_ttl_option
 @pass_client
 @json_option
-def token(client: ApiClient, count: int, role: Any, ttl: int, as_json: bool) -> None:
+def create_token(client: ApiClient, count: int, role: Any, ttl: int, as_json: bool) -> None:
     """Create tokens with which new nodes join the cluster.
 
-    Prints one token per line. A token works once, and gives full access to the cluster's data, so keep it secret.
+    Prints one token per line. A token works once, and gives full access to the cluster's data, so keep it secret. It
+    is revoked if you are deleted or disabled, or if your password changes.
 
     \b
     Example:
@@ -138,6 +148,36 @@ def token(client: ApiClient, count: int, role: Any, ttl: int, as_json: bool) -> 
         show_json(result)
     else:
         click.echo("\n".join(result.tokens))
+
+
+@token.command("list")
+@pass_client
+@json_option
+def list_tokens(client: ApiClient, as_json: bool) -> None:
+    """List the join tokens that are still valid, without their secrets."""
+    from node.features.operations.enrollment.tokens import list_join_tokens
+
+    tokens = client.call(list_join_tokens, ApiRequest()).items
+    if as_json:
+        show_json(tokens)
+    else:
+        rows = [row_of(summary, expires=format_age(summary.expires)) for summary in tokens]
+        show_table(["id", "role", "member", "created by", "expires"], rows)
+
+
+@token.command("revoke")
+@click.argument("token_id", metavar="ID")
+@pass_client
+def revoke_token(client: ApiClient, token_id: str) -> None:
+    """Revoke a join token.
+
+    `meridian cluster token list` shows each ID. A node that has already used the token stays in the cluster.
+    """
+    from node.features.operations.enrollment.tokens import TokenDeletion, delete_join_token
+
+    client.timeout = SLOW_TIMEOUT_SECONDS
+    client.call(delete_join_token, TokenDeletion(token_id))
+    click.echo(f"join token {token_id} revoked")
 
 
 @click.command("replace")

@@ -20,6 +20,7 @@ from node.client.output import json_option, show_json
 from node.cluster.membership import MemberView
 from node.config.schema import Config
 from node.features.content.resources.api import ResourcesQuery, list_resources
+from node.features.identity.access.key_status import list_key_warnings
 from node.features.operations.members import diagnosis
 from node.features.operations.members.cli.node import get_status_from_admin_address
 from node.features.operations.members.diagnosis import DiskFacts, Finding
@@ -37,6 +38,7 @@ from node.runtime.alarm import read_alarm
 from node.runtime.disk_space import fit_to_volume
 from node.runtime.identity import STORE_REFUSAL_FILE, IdentityError, check_data_format
 from node.schemas.api import ApiRequest
+from node.schemas.resources import ProjectRequest
 
 SYNC_SAMPLES = 5
 _SEVERITIES = ("error", "warning", "hint")
@@ -155,6 +157,7 @@ def _check_data(client: ApiClient) -> Iterator[Finding]:
         yield Finding("hint", "backup", "no backups are scheduled", "Apply a BackupSchedule: see `meridian backup`.")
     yield from diagnosis.check_unknown_blobs(client.call(get_unknown_blobs, UnknownContentQuery()))
     yield from diagnosis.check_cluster_settings(client.call(get_cluster_settings, ApiRequest()))
+    yield from diagnosis.check_keys(client.call(list_key_warnings, ProjectRequest()).items)
     yield from diagnosis.check_scanners(client.call(get_scanners, ApiRequest()))
     yield from diagnosis.check_advisories(client.call(get_advisory_status, ApiRequest()))
 

@@ -9,9 +9,10 @@ import pytest
 
 from chaos.harness.access import binding
 from consensus.model import globs
+from consensus.model.projects import can_match_project
 from consensus.state.commands.resources import ResourceWrite, WriteResources
 from consensus.state.read.view import ReadTxn
-from node.features.content.resources.visibility import RULE_KINDS, can_match_project
+from node.features.content.resources.visibility import RULE_KINDS
 from tests.support.identity.team import Team
 from tests.support.identity.team import team as team
 from tests.support.management import document

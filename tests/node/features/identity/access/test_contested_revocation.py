@@ -52,7 +52,8 @@ async def new_token(node: SecuredNode, user: Credentials, name: str) -> Credenti
 @pytest.mark.parametrize(
     ("method", "path", "body", "expected"),
     [
-        ("PUT", "/users/alice/password", {"password": PASSWORD}, [False, True, True]),
+        ("PUT", "/users/alice/password", {"password": PASSWORD}, [False] * 3),
+        ("PUT", "/users", {"user": "alice", "disabled": True}, [False] * 3),
         ("DELETE", "/tokens/first?user=alice", None, [True, False, True]),
         ("PUT", "/resources/User/alice", {"spec": DISABLED}, [False] * 3),
         ("POST", "/apply", PRUNING, [False] * 3),

@@ -233,3 +233,21 @@ async def test_a_robot_that_expires_after_the_year_9999_gets_an_ordinary_refusal
     key = await new_key(secured, lead, "team/late")
     response = await secured.call(key, "POST", "/apply", resources=[robot("lasting")], project="team")
     assert response.status_code == 403
+
+
+async def test_a_robot_with_a_wide_role_cannot_make_its_maintainer_a_member_elsewhere(
+    secured: SecuredNode, lead: Credentials
+) -> None:
+    await secured.admin.apply(document("Project", "other"), in_project("team", robot("ci")))
+    result = await secured.admin.apply(binding("wide", "robot:team/ci", "admin"))
+    assert "also gives access to the maintainers of team" in str(result["warnings"])
+
+    key = await new_key(secured, lead, "team/ci")
+    joined = await secured.call(key, "PUT", "/projects/other/members", subject="user:team-lead", role="maintainer")
+    assert joined.status_code == 403
+
+
+async def test_only_an_administrator_lets_anonymous_clients_write(secured: SecuredNode, lead: Credentials) -> None:
+    await secured.admin.apply(document("Role", "deleter", {"actions": ["delete"]}))
+    for role, status in (("writer", 403), ("deleter", 403), ("reader", 200), ("writer", 403)):
+        assert await apply(secured, lead, member("open", "anonymous", role)) == status, role

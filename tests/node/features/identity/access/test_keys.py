@@ -78,9 +78,13 @@ async def test_credentials_survive_apply_but_not_deletion(secured: SecuredNode) 
         assert "unknown field" in str(
             problems(await secured.admin.try_apply(document(kind, "x", {"_credentials": []})))
         )
-        for spec, status in (({"description": "new"}, 200), ({"disabled": True}, 401), ({}, 200)):
+        for spec, status in (({"description": "new"}, 200), ({"disabled": True}, 401)):
             await secured.admin.apply(document(kind, "x", spec))
             assert set(await pulls(secured, credentials, *senders)) == {status}, (kind, spec)
+        await secured.admin.apply(document(kind, "x"))
+        assert await pulls(secured, credentials) == [200]
+        assert set(await pulls(secured, *senders)) == {401 if kind == "User" else 200}
+        senders.append((await secured.log_in(credentials))[0])
         (await secured.admin.client.delete(f"/resources/{kind}/x")).raise_for_status()
         assert set(await pulls(secured, credentials, *senders)) == {401}
         assert await pulls(secured, await create("x", "reader")) == [200]

@@ -19,7 +19,7 @@ from tests.support.terminal import terminal as terminal
 
 async def roles(team: Team) -> list[tuple[str, str]]:
     members = (await team.json("root", "project show pay"))["members"]
-    return [(member["subject"], member["role"]) for member in members]
+    return [(member["subject"], member["role"]) for member in members if not member["cluster_wide"]]
 
 
 def member(name: str, *subjects: str, **spec: Any) -> Any:
@@ -178,7 +178,7 @@ async def test_visibility_and_description_change_separately(team: Team) -> None:
     assert "warning" not in await team.run("carol", "project update pay --private")
     assert await team.node.pull("pay/app", None) == 401
     await team.node.admin.apply(binding("open", "anonymous", "reader"))
-    assert "anyone can still pull" in await team.run("carol", "project update pay --private")
+    assert "not private" in await team.run("carol", "project update pay --private")
 
 
 async def test_deletion_needs_force_while_there_are_images_and_keeps_them(team: Team) -> None:

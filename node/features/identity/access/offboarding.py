@@ -1,0 +1,286 @@
+"""The operations that end a person's access: deleting or disabling a user, and resetting a password.
+
+The person's own credentials end at once. The robot keys and CI identities that the person created belong to a team, so
+they are listed, and revoked only on request. `AccessState.has_lost_creator` limits them in the meantime.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Annotated
+
+from msgspec import Meta
+from msgspec.structs import replace
+
+from consensus.model.merges import ResourceMerge
+from consensus.model.resource_index import StoredResource
+from consensus.model.spec import ResourceName
+from consensus.state.commands.resources import ResourceWrite, WriteResources
+from consensus.state.read.resources import get_resource
+from consensus.state.read.view import ReadTxn
+from node.access import Action, Forbidden
+from node.auth.credentials import Credential, Spec, credentials_of, new_password, update_resource, with_credentials
+from node.auth.kinds import USER
+from node.auth.principal import Principal
+from node.auth.state import EXTERNAL_USER, AccessState, Account, programs_in
+from node.config.schema import MAX_PASSWORD_CHARACTERS, MIN_PASSWORD_CHARACTERS
+from node.errors import Conflict, NotFound
+from node.features.identity.access.accounts import (
+    AccountChanged,
+    UserName,
+    change_credentials,
+    find_account,
+    password_creator,
+)
+from node.features.identity.access.grants import remove_grants
+from node.features.identity.access.key_status import Key, KeyStatus, keys_of, status_of
+from node.management.operation import operation
+from node.management.services import Services
+from node.resources import plan
+from node.resources.deletions import AccompanyingWrites
+from node.resources.kinds import AccountWrite
+from node.resources.revocations import merge_into
+from node.schemas.api import ApiRequest
+from node.schemas.resources import MANUAL_OWNER
+
+REVOCATION_ROUNDS = 5
+MAX_NAMES = 5  # In one warning.
+
+RevokeKeys = Annotated[
+    bool, Meta(description="Whether to revoke the robot keys, and delete the CI identities, that the person created.")
+]
+KeyFilter = Callable[[AccessState, Key], bool]
+
+
+class UserDeletion(ApiRequest, frozen=True):
+    """A request to delete a user. With `revoke_keys`, the user may have been deleted already."""
+
+    user: UserName
+    revoke_keys: RevokeKeys = False
+
+
+class UserUpdate(ApiRequest, frozen=True):
+    """A request to disable or enable a user."""
+
+    user: UserName
+    disabled: bool
+    revoke_keys: RevokeKeys = False
+
+
+class PasswordChange(ApiRequest, frozen=True):
+    """A request to set a local user's password."""
+
+    name: ResourceName
+    password: Annotated[
+        str,
+        Meta(min_length=MIN_PASSWORD_CHARACTERS, max_length=MAX_PASSWORD_CHARACTERS),
+        Meta(extra_json_schema={"writeOnly": True}),
+    ]
+    revoke_keys: RevokeKeys = False
+
+
+class UserChanged(AccountChanged, frozen=True):
+    """A changed user. `keys` has the robot keys and CI identities that the user created, also through other keys."""
+
+    keys: tuple[KeyStatus, ...] = ()
+    warnings: tuple[str, ...] = ()
+
+
+@operation("DELETE", "/users", Action.MANAGE, NotFound, Conflict)
+async def delete_user(services: Services, deletion: UserDeletion) -> UserChanged:
+    """Delete a user, which revokes all of the user's tokens, and takes the user out of role bindings and groups.
+
+    The user of an identity provider can log in again if the provider allows it. Disabling the user prevents that.
+    """
+    principal = f"user:{deletion.user}"
+    try:
+        account = await find_account(services, principal)
+    except NotFound:
+        result = await _result(services, principal, revoke_keys=deletion.revoke_keys)
+        if deletion.revoke_keys and result.keys:
+            return result
+        raise
+
+    if account.kind == EXTERNAL_USER:
+        write = ResourceWrite(account.kind, account.resource, None)
+        await services.proposer.propose(WriteResources((write,), changes_access=True))
+    else:
+        await services.resources.delete(account.kind, account.resource, None, dry_run=False, caller=services.caller)
+    result = await _result(services, principal, revoke_keys=deletion.revoke_keys)
+
+    remaining = AccompanyingWrites(services.read, {plan.Key(account.kind, account.resource): remove_grants})
+    if not await remaining.finish(services.proposer):
+        raise Conflict(
+            f"{account.name} was deleted, but some role bindings or groups still name it, because they keep changing "
+            "or the user has logged in again; remove the name from them"
+        )
+    return result
+
+
+@operation("PUT", "/users", Action.MANAGE, NotFound, Conflict)
+async def update_user(services: Services, update: UserUpdate) -> UserChanged:
+    """Disable or enable a local user, or the user of an identity provider.
+
+    Disabling ends the user's sessions and tokens permanently. The user keeps its password and its roles.
+    """
+    account = await find_account(services, f"user:{update.user}")
+
+    def change(spec: Spec | None) -> Spec:
+        if spec is None:
+            raise NotFound(f"user {update.user} not found")
+        changed = {name: value for name, value in spec.items() if name != "disabled"}
+        if update.disabled:
+            changed["disabled"] = True
+        return _with_ended_credentials(spec, changed)
+
+    def merge(stored: StoredResource, _: Spec) -> ResourceMerge:
+        return merge_into(stored, 0, fields=("disabled",))
+
+    write = partial(update_resource, services.read, services.proposer, account.kind, account.resource, change)
+    if not update.disabled:
+        await write()
+        return UserChanged(principal=account.name)
+
+    await write(merge=merge)
+    result = await _result(services, account.name, revoke_keys=update.revoke_keys)
+    stored = await services.read(lambda txn: get_resource(txn, USER.name, account.resource))
+    if stored and stored.owner != MANUAL_OWNER:
+        warning = f"if User {account.resource} comes from a file, the next `meridian apply` enables it again"
+        return replace(result, warnings=(*result.warnings, warning))
+    return result
+
+
+@operation("PUT", "/users/{name}/password", Action.CONNECT, NotFound, Conflict)
+async def set_password(services: Services, change: PasswordChange) -> UserChanged:
+    """Set a local user's password, which ends the user's sessions.
+
+    Users change their own password by sending the current one with Basic authentication, and keep their personal
+    access tokens. Anything else needs the permission manage. Resetting another user's password revokes those tokens.
+    """
+    caller = services.caller
+    principal = f"user:{change.name}"
+    is_reset = caller.name != principal
+    if not caller.allows(Action.MANAGE) and (is_reset or change.revoke_keys or not _has_sent_password(caller)):
+        raise Forbidden("access denied: setting a password needs the current password, or the permission manage")
+    caller.require_recent_login()
+
+    account = await find_account(services, principal)
+    password = await new_password(change.password, caller.name)
+    replaced_types = ("password", "key") if is_reset else ("password",)
+
+    def replace_password(credentials: list[Credential]) -> list[Credential]:
+        old = next((credential for credential in credentials if credential.type == "password"), None)
+        kept = [credential for credential in credentials if credential.type not in replaced_types]
+        return [password.replacing(old) if old else password, *kept]
+
+    await change_credentials(services, account, replace_password, replaced_types=replaced_types)
+    if is_reset or change.revoke_keys:
+        return await _result(services, principal, revoke_keys=change.revoke_keys)
+    return UserChanged(principal=principal)
+
+
+def _has_sent_password(caller: object) -> bool:
+    if not isinstance(caller, Principal) or not caller.credential:
+        return False
+    return caller.credential.type == "password" and not caller.login.session
+
+
+def user_credentials(write: AccountWrite) -> Spec:
+    """Return the spec of a user that is applied. Disabling it has the same effect as with `update_user`."""
+    return _with_ended_credentials(write.before or {}, write.after)
+
+
+def _with_ended_credentials(before: Spec, after: Spec) -> Spec:
+    """Return a user's new spec, without the tokens and sessions if the user is disabled or enabled.
+
+    Enabling ends them too, because a user who keeps changing them can make the write that disables miss some.
+    """
+    credentials = credentials_of(after)
+    if not credentials or bool(before.get("disabled")) == bool(after.get("disabled")):
+        return after
+    logins = [credential for credential in credentials if credential.type != "key"]
+    renewed = [replace(login.replacing(login), first_id="") for login in logins]  # This changes `Account.id`.
+    return with_credentials(after, renewed)
+
+
+async def _result(services: Services, principal: str, *, revoke_keys: bool) -> UserChanged:
+    """List or revoke the keys that a user created, and warn about everything that the user may still know."""
+    keys = await created_keys(services, None, lambda _, key: principal in key.credential.creators, revoke=revoke_keys)
+    warnings = key_advice(principal, keys)
+
+    state = await services.read(services.access.load)
+    others = [account async for account in services.paced(state.accounts.values()) if account.name != principal]
+    known = [account.name for account in others if password_creator(account) == principal]
+    if known:
+        warnings.append(f"{principal} set the current password of {_some(known)}, which should be changed")
+    return UserChanged(principal=principal, keys=keys, warnings=tuple(warnings))
+
+
+async def created_keys(
+    services: Services, project: str | None, is_selected: KeyFilter, *, revoke: bool
+) -> tuple[KeyStatus, ...]:
+    """Return the selected robot keys and CI identities of a project, or of all for None, and optionally revoke them.
+
+    Raises:
+        Forbidden: the caller may not revoke one of them. None is revoked then.
+        Conflict: the keys keep creating other keys.
+    """
+
+    def read(txn: ReadTxn) -> tuple[AccessState, list[Account]]:
+        state = services.access.load(txn)
+        return state, programs_in(txn, state, project)
+
+    revoked: list[KeyStatus] = []
+    for _ in range(REVOCATION_ROUNDS):
+        state, programs = await services.read(read)
+        keys = [key async for key in services.paced(keys_of(programs)) if is_selected(state, key)]
+        statuses = [status_of(state, key) for key in keys]
+        if not revoke or not keys:
+            return (*revoked, *statuses)
+
+        for key in keys:
+            if reason := services.caller.why_not_manage(key.account.kind, key.account.resource, key.account.spec):
+                raise Forbidden(f"access denied: {services.caller.name} may not revoke {key.title}: {reason}")
+        for key in keys:
+            await _revoke(services, key)
+        revoked += [replace(status, state="revoked", problem="", remedy="") for status in statuses]
+    raise Conflict("some keys were revoked, but they keep creating others; disable their robots, and retry")
+
+
+async def _revoke(services: Services, key: Key) -> None:
+    account = key.account
+    if key.credential.type != "key":
+        with suppress(NotFound):
+            await services.resources.delete(account.kind, account.resource, None, dry_run=False, caller=services.caller)
+        return
+
+    def without_key(credentials: list[Credential]) -> list[Credential]:
+        return [credential for credential in credentials if credential.id != key.credential.id]
+
+    await change_credentials(services, account, without_key, replaced_types=())
+
+
+def key_advice(creator: str, keys: Sequence[KeyStatus]) -> list[str]:
+    """Return the warnings about the keys of a creator that still work."""
+    remaining = [key.principal for key in keys if key.state != "revoked"]
+    limited = [key.principal for key in keys if key.state == "limited"]
+    warnings = []
+    if remaining:
+        warnings.append(
+            f"{creator} may still be able to log in as {_some(remaining)}; rotate those keys, or revoke them with "
+            "--revoke-keys"
+        )
+    if limited:
+        warnings.append(
+            f"the keys of {_some(limited)} can only list, pull and push until they are rotated with `meridian robot "
+            "rotate`, and a CI identity until it is applied again"
+        )
+    return warnings
+
+
+def _some(names: Sequence[str]) -> str:
+    distinct = sorted(set(names))
+    listed = ", ".join(distinct[:MAX_NAMES])
+    return f"{listed} and {len(distinct) - MAX_NAMES} more" if len(distinct) > MAX_NAMES else listed

@@ -1,0 +1,205 @@
+"""What remains of a person's access after each way of removing it. `tests/e2e/cluster` tries every credential."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Awaitable, Callable
+
+import pytest
+
+from chaos.harness.access import binding
+from node.auth.providers.identity import ExternalIdentity
+from tests.support.access import Credentials, SecuredNode, Sender, advance_wall_clock
+from tests.support.console.client import Browser
+from tests.support.identity.issuer import CLIENT_ID, running_issuer
+from tests.support.identity.projects import in_project, new_key
+from tests.support.identity.team import Team
+from tests.support.identity.team import team as team
+from tests.support.management import Json, document
+from tests.support.terminal import terminal as terminal
+
+pytestmark = pytest.mark.e2e
+
+ISSUER = "https://ci.example"
+IDENTITY = document("WorkloadIdentity", "job", {"issuer": ISSUER, "audience": CLIENT_ID, "claims": {"sub": ["id-1"]}})
+
+
+async def apply(node: SecuredNode, sender: Sender, *documents: Json) -> int:
+    return (await node.call(sender, "POST", "/apply", resources=documents, project="pay")).status_code
+
+
+async def abilities(node: SecuredNode, sender: Sender) -> list[str]:
+    """Return which of the actions push, delete and grant the sender has in the project."""
+    allowed = []
+    for action in ("push", "delete", "grant"):
+        response = await node.call(sender, "GET", "/auth/permission", action=action, repositories="pay/app")
+        if response.is_success and response.json()["allowed"]:
+            allowed.append(action)
+    return allowed
+
+
+@pytest.fixture
+async def gitops(team: Team) -> Credentials:
+    """The key of a robot that maintains the project. bob, who maintains it through a group, has created the key."""
+    staff = document("Group", "staff", {"members": ["user:bob"]})
+    await team.node.admin.apply(staff, in_project("pay", binding("staff", "group:staff", "maintainer", "pay/**")))
+    key = await team.json("bob", "robot create gitops --project pay --role maintainer")
+    return key["username"], key["secret"]
+
+
+REMOVALS: dict[str, Callable[[Team], Awaitable[str]]] = {
+    "delete": lambda team: team.run("root", "user delete bob"),
+    "delete the resource": lambda team: team.run("root", "delete User bob --yes"),
+    "disable": lambda team: team.run("root", "user update bob --disable"),
+    "remove the group": lambda team: team.run("carol", "project remove-member pay group:staff --yes"),
+    "demote the group": lambda team: team.run("carol", "project add-member pay group:staff --role writer --yes"),
+    "leave the group": lambda team: apply_as_root(team, document("Group", "staff", {"members": []})),
+    "disable in a file": lambda team: apply_as_root(team, document("User", "bob", {"disabled": True})),
+    "deny": lambda team: apply_as_root(team, binding("gone", "user:bob", "maintainer", effect="deny")),
+}
+
+
+async def apply_as_root(team: Team, resource: Json) -> str:
+    return await team.run("root", "apply --yes -f -", json.dumps(resource))
+
+
+@pytest.mark.parametrize("removal", REMOVALS)
+async def test_every_removal_limits_the_keys_until_they_are_rotated(
+    team: Team, gitops: Credentials, removal: str
+) -> None:
+    output = await REMOVALS[removal](team)
+    assert "robot:pay/gitops can only list, pull and push" in output
+    assert await abilities(team.node, gitops) == ["push"]
+    assert await apply(team.node, gitops, binding("back", "user:bob", "maintainer", "pay/**")) == 403
+
+    rotated = await new_key(team.node, team.users["carol"], "pay/gitops")
+    assert [await abilities(team.node, key) for key in (gitops, rotated)] == [["push"], ["push", "delete", "grant"]]
+
+
+async def test_the_project_and_its_page_name_limited_keys(team: Team, gitops: Credentials) -> None:
+    browser = await Browser(team.node).log_in(team.users["carol"])
+    assert "can only list" not in (await browser.get("/ui/projects/pay")).text
+
+    await team.run("root", "user delete bob")
+    assert "robot:pay/gitops can only list" in (await browser.get("/ui/projects/pay")).text
+    assert "robot:pay/gitops can only list" in await team.run("carol", "project show pay")
+    assert "robot:pay/gitops can only list" in await team.run("root", "doctor")
+    for project in ("", "other"):
+        assert (await team.node.call(team.users["carol"], "GET", "/key-warnings", project=project)).status_code == 403
+
+
+async def test_the_flag_works_after_a_removal_and_only_in_the_project(team: Team) -> None:
+    await team.node.admin.post("/projects", name="web", maintainers=["user:bob"])
+    await team.run("carol", "project add-member pay bob --role maintainer --yes")
+    creators = {"pay/ci": "bob", "pay/kept": "carol", "web/ci": "bob"}
+    keys = [await team.json(user, f"robot create {robot} --role writer") for robot, user in creators.items()]
+
+    assert "--revoke-keys" in await team.run("carol", "project remove-member pay bob --yes")
+    assert "revoked" in await team.run("carol", "project remove-member pay bob --yes --revoke-keys")
+    responses = [await team.node.call((key["username"], key["secret"]), "GET", "/auth/identity") for key in keys]
+    assert [response.status_code for response in responses] == [401, 200, 200]
+
+
+@pytest.mark.parametrize("comeback", ["create", "enable"])
+async def test_a_name_that_comes_back_revives_nothing(team: Team, gitops: Credentials, comeback: str) -> None:
+    node = team.node
+    session, refresh_token = await node.log_in(team.users["bob"])
+    token = await team.json("bob", "token create laptop")
+    if comeback == "create":
+        await team.run("root", "user delete bob")
+    else:
+        await node.admin.apply(document("User", "bob", {"disabled": True}))
+    bob = await node.user("bob", "maintainer", "pay/**") if comeback == "create" else team.users["bob"]
+    await team.run("root", "user update bob --enable")
+
+    assert await abilities(node, bob) == ["push", "delete", "grant"]
+    assert await abilities(node, gitops) == ["push"]
+    for sender in (session, ("bob", refresh_token), ("bob", token["secret"])):
+        assert await abilities(node, sender) == []
+
+
+async def test_a_person_who_stays_keeps_the_keys_intact(team: Team, gitops: Credentials) -> None:
+    node = team.node
+    token = await team.json("bob", "token create laptop")
+    session, _ = await node.log_in(team.users["bob"])
+    (await node.call(session, "POST", "/auth/logout", everywhere=True)).raise_for_status()
+    changed = await node.call(team.users["bob"], "PUT", "/users/bob/password", password="a new long passphrase")
+    changed.raise_for_status()
+    for sender in (gitops, ("bob", token["secret"])):
+        assert await abilities(node, sender) == ["push", "delete", "grant"]
+
+
+async def test_the_user_of_a_provider_can_be_disabled(team: Team) -> None:
+    node = team.node
+    await node.admin.apply(document("OidcProvider", "corp", {"issuer": "https://login.example", "client_id": "id"}))
+    assert node.services.logins
+    for groups in ((), ("devs",)):  # The second login rewrites the record.
+        state = await node.services.read(node.services.access.load)
+        await node.services.logins.external.record(state, "corp", ExternalIdentity("dan", "dan", groups))
+        if not groups:
+            await team.run("root", "user update corp/dan --disable")
+    assert [user["name"] for user in await team.json("root", "user list") if user["disabled"]] == ["corp/dan"]
+
+
+async def test_the_passwords_that_a_person_set_are_named(team: Team) -> None:
+    team.users["eve"] = await team.node.user("eve", "admin")
+    await team.run("eve", "user create backup --password-stdin", "a long and unusual passphrase")
+    assert "user:eve set the current password of user:backup" in await team.run("root", "user delete eve")
+
+
+async def test_a_ci_identity_is_limited_until_a_person_applies_it(team: Team, gitops: Credentials) -> None:
+    node = team.node
+    with running_issuer() as issuer:
+        keys = json.dumps({"keys": [issuer.key.as_dict(private=False)]})
+        job = "workload+pay/job", issuer.token(iss=ISSUER)
+    await node.admin.apply(document("WorkloadIdentity", "platform", {"issuer": ISSUER, "jwks": keys}))
+    assert await apply(node, gitops, IDENTITY, binding("job", "workload:pay/job", "maintainer", "pay/**")) == 200
+    assert await apply(node, team.users["carol"], IDENTITY) == 200  # This does not make carol its author.
+
+    await team.run("root", "user delete bob")
+    assert await abilities(node, job) == ["push"]
+    assert await apply(node, team.users["carol"], IDENTITY) == 200
+    assert await abilities(node, job) == ["push", "delete", "grant"]
+
+
+async def test_an_old_session_creates_no_credential(team: Team, monkeypatch: pytest.MonkeyPatch) -> None:
+    node = team.node
+    await node.admin.apply(document("Robot", "ci"))
+    identity = {**IDENTITY, "spec": {**IDENTITY["spec"], "jwks_url": f"{ISSUER}/keys"}}
+    requests: list[tuple[str, str, Json]] = [
+        ("POST", "/tokens", {"name": "laptop"}),
+        ("POST", "/robots/ci/keys", {}),
+        ("PUT", "/users/bob/password", {"password": "a new long passphrase"}),
+        ("POST", "/apply", {"resources": [identity]}),
+        ("POST", "/cluster/tokens", {}),
+        ("POST", "/cluster/replacements", {"member": "eu"}),
+    ]
+    old_session, refresh_token = await node.log_in(team.users["root"])
+    advance_wall_clock(monkeypatch, 301)
+    renewed = (await node.refresh(refresh_token, "registry:api:*")).json()["token"]
+
+    senders: list[Sender] = [old_session, {"authorization": f"Bearer {renewed}"}, ("root", refresh_token)]
+    for sender in senders:
+        for method, path, fields in requests:
+            response = await node.call(sender, method, path, **fields)
+            assert response.json()["errors"][0]["code"] == "LOGIN_TOO_OLD", path
+
+    new_session, _ = await node.log_in(team.users["root"])
+    for method, path, fields in requests[:4]:  # The others need a cluster.
+        (await node.call(new_session, method, path, **fields)).raise_for_status()
+
+
+async def test_an_old_login_gets_advice_and_a_key_renews_itself(
+    team: Team, gitops: Credentials, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    browser = await Browser(team.node).log_in(team.users["carol"])
+    await team.terminal.log_in(team.users["carol"], "--name person")
+    await team.terminal.log_in(gitops, "--name program")
+    advance_wall_clock(monkeypatch, 301)
+
+    assert "meridian login" in await team.terminal.run("robot create pay/a --server person", code=1)
+    await team.terminal.run("robot create pay/b --server program")
+    for path, button in (("/ui/projects/pay/robots", "Create robot"), ("/ui/access", "Create token")):
+        refused = await browser.submit(path, button, name="c")
+        assert (refused.status_code, "last 5 minutes" in refused.text) == (403, True)
+    assert [robot["name"] for robot in await team.json("carol", "robot list")] == ["b", "gitops"]

@@ -196,6 +196,8 @@ def _browser_origin(config: Config, record: http.Request) -> str:
 
 async def _send(view: View, record: http.Request, response: Response) -> None:
     response.headers.update({**_HEADERS, "content-security-policy": _POLICY.format(view.nonce)})
+    if view.origin.startswith("https:"):
+        response.headers["strict-transport-security"] = "max-age=31536000"
     response.headers.setdefault("cache-control", "no-store")
     view.session.write(response)
 

@@ -73,6 +73,7 @@ async def test_cookie_attributes(data_dir: Path, origin: str, external_url: str,
         response = await browser.post("/ui/login", data=form, headers={"cookie": page.headers["set-cookie"]})
     cookies = [*page.headers.get_list("set-cookie"), *response.headers.get_list("set-cookie")]
     assert (response.status_code, len(cookies)) == (303, 4)  # The login also deletes the earlier CSRF token.
+    assert ("strict-transport-security" in page.headers) == is_secure
     for cookie in cookies:
         attributes = {each.lower() for each in cookie.split("; ")[1:]}
         assert attributes >= {"httponly", "samesite=lax", "path=/"}

@@ -1,8 +1,8 @@
 """The throttling of password guesses.
 
-Failures are counted for each pair of a client address and a user name, never for a user name alone, so an attacker
-cannot lock a user out from another address. An address that guesses at many names is limited as a whole, but a user
-who has recently logged in from it is exempt from that limit. Keys and tokens cannot be guessed, and are not throttled.
+An address is *known* for a user name if it has recently logged in with that name. It then has an allowance of failures
+for that name, which nobody elsewhere can use up. All other addresses share one small allowance for each name, and each
+of them is also limited over all names. Keys and tokens cannot be guessed, and are not throttled.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ import asyncio
 import hmac
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
+from typing import NamedTuple
 from weakref import WeakValueDictionary
 
 from consensus.system import clock
@@ -19,17 +20,26 @@ from node.auth.principal import Login
 from node.auth.throttle import Rate, Throttle
 from node.config.addresses import client_key
 
-USER_FAILURES = Rate(seconds=3.0, burst=10)
+# Directories often lock an account after ten failures. The first two bursts together stay below that, and so does the
+# second one on three nodes.
+KNOWN_FAILURES = Rate(seconds=30.0, burst=5)
+UNKNOWN_FAILURES = Rate(seconds=300.0, burst=3)
 ADDRESS_FAILURES = Rate(seconds=0.5, burst=50)
 RECENT_LOGIN = Rate(seconds=7 * 86400.0, burst=1)  # A used allowance marks a pair that has logged in.
 MAX_CHECKS = 64  # At the same time in one gateway. Pairs that have recently logged in have as many again.
 
-_TOO_MANY_FAILURES = "too many failed logins from this address"
+
+class _Allowance(NamedTuple):
+    """A limit on failures. `scope` completes the message "too many failed logins"."""
+
+    key: str
+    rate: Rate
+    scope: str
 
 
 @dataclass(eq=False)
 class _Queue:
-    """The logins of one pair, which run one at a time, and the last of them that succeeded."""
+    """The logins that share a user's allowance, which run one at a time, and the last of them that succeeded."""
 
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     attempt: bytes = b""
@@ -47,15 +57,8 @@ class PasswordThrottle:
 
     def may_use_cache(self, username: str, address: str) -> bool:
         """Return whether a cached login may replace `check`. For any other client, the cache would confirm guesses."""
-        pair = _pair(username, address)
-        return self._is_known(pair) and not self._throttle.delay(f"user {pair}", USER_FAILURES)
-
-    def _delay(self, username: str, address: str) -> int:
-        """Return the seconds until the address may try another password for the user, or 0 if it may do so now."""
-        pair = _pair(username, address)
-        if seconds := self._throttle.delay(f"user {pair}", USER_FAILURES):
-            return seconds
-        return 0 if self._is_known(pair) else self._throttle.delay(f"address {client_key(address)}", ADDRESS_FAILURES)
+        is_known = self._is_known(username, address)
+        return is_known and not self._throttle.delay(_known_allowance(username, address).key, KNOWN_FAILURES)
 
     async def check(self, username: str, password: str, address: str, verify: Callable[[], Awaitable[Login]]) -> Login:
         """Call `verify` unless the client is throttled. Identical logins that overlap in time share one result.
@@ -66,47 +69,68 @@ class PasswordThrottle:
         """
         started_at = clock.monotonic()
         attempt = f"{username}:{password}".encode()
-        queue = self._queues.setdefault(_pair(username, address), _Queue())
+        queue = self._queues.setdefault(self._allowances(username, address)[0].key, _Queue())
         async with queue.lock:
-            if seconds := self._delay(username, address):
-                raise RateLimited(_TOO_MANY_FAILURES, seconds)
-            if queue.login and queue.finished_at > started_at and hmac.compare_digest(queue.attempt, attempt):
-                return queue.login
+            allowances = self._allowances(username, address)  # The address may have become known in the meantime.
+            for allowance in allowances:
+                if seconds := self._throttle.delay(allowance.key, allowance.rate):
+                    raise RateLimited(f"too many failed logins {allowance.scope}", seconds)
 
-            login = await self._verify(_pair(username, address), f"address {client_key(address)}", verify)
-            queue.attempt = attempt
-            queue.login = login
-            queue.finished_at = clock.monotonic()
-            return login
+            if not (queue.login and queue.finished_at > started_at and hmac.compare_digest(queue.attempt, attempt)):
+                queue.login = await self._verify(allowances, verify, is_known=self._is_known(username, address))
+                queue.attempt = attempt
+                queue.finished_at = clock.monotonic()
+            self._throttle.charge(_known_key(username, address), RECENT_LOGIN)
+            return queue.login
 
-    async def _verify(self, pair: str, address_key: str, verify: Callable[[], Awaitable[Login]]) -> Login:
-        is_known = self._is_known(pair)
+    async def _verify(
+        self, allowances: list[_Allowance], verify: Callable[[], Awaitable[Login]], *, is_known: bool
+    ) -> Login:
         if self._checks >= MAX_CHECKS * (2 if is_known else 1):
             raise RateLimited("the registry is checking too many passwords", 1)
 
-        self._checks += 1
-        # The address is charged in advance, so that parallel guesses count. That excludes a known pair, because its
-        # address may have no allowance left to charge, and the refund would then pay for another guess.
+        # A new address is charged in advance, so that parallel guesses in all gateways count. A known one is not,
+        # because the parallel logins of one client would then look like failures.
         advance = int(not is_known)
         failures = 0
-        self._throttle.charge(address_key, ADDRESS_FAILURES, advance)
+        self._checks += 1
+        self._charge(allowances, advance)
 
         try:
-            login = await verify()
-        except InvalidCredentials:
+            return await verify()
+        except (InvalidCredentials, asyncio.CancelledError):  # A directory also counts a guess whose client has left.
             failures = 1
-            self._throttle.charge(f"user {pair}", USER_FAILURES)
             raise
         finally:
             self._checks -= 1
-            self._throttle.charge(address_key, ADDRESS_FAILURES, failures - advance)
-        self._throttle.charge(f"known {pair}", RECENT_LOGIN)
-        return login
+            self._charge(allowances, failures - advance)
 
-    def _is_known(self, pair: str) -> bool:
-        return self._throttle.delay(f"known {pair}", RECENT_LOGIN) > 0
+    def _charge(self, allowances: list[_Allowance], failures: int) -> None:
+        for allowance in allowances:
+            self._throttle.charge(allowance.key, allowance.rate, failures)
+
+    def _allowances(self, username: str, address: str) -> list[_Allowance]:
+        """Return the limits that apply to a login. The first is that of the user."""
+        if self._is_known(username, address):
+            return [_known_allowance(username, address)]
+        return [
+            _Allowance(f"user {_folded(username)}", UNKNOWN_FAILURES, "for this user from new addresses"),
+            _Allowance(f"address {client_key(address)}", ADDRESS_FAILURES, "from this address"),
+        ]
+
+    def _is_known(self, username: str, address: str) -> bool:
+        return self._throttle.delay(_known_key(username, address), RECENT_LOGIN) > 0
 
 
-def _pair(username: str, address: str) -> str:
-    """Return a key that is the same for all spellings of a name. LDAP ignores case, and the provider is optional."""
-    return f"{client_key(address)} {username.rpartition('/')[2].lower()}"
+def _known_key(username: str, address: str) -> str:
+    """The name is exact, because another spelling can be another person's account."""
+    return f"known {client_key(address)} {username}"
+
+
+def _known_allowance(username: str, address: str) -> _Allowance:
+    return _Allowance(f"pair {client_key(address)} {_folded(username)}", KNOWN_FAILURES, "from this address")
+
+
+def _folded(username: str) -> str:
+    """Return a text that is the same for all spellings of a name. LDAP ignores case, and the provider is optional."""
+    return username.rpartition("/")[2].lower()

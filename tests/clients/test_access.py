@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from chaos.harness.access import apply, binding, create_robot
+from chaos.harness.access import apply, binding, create_robot, create_user
 from tests.clients.bouncing import ProxyStats
 from tests.clients.containerd import Ctr
 from tests.clients.inspection import RegistryInspector
@@ -73,9 +73,10 @@ def test_anonymous_containerd_pulls_only_public_repositories(ctr: Ctr, workspace
 
 
 @pytest.mark.parametrize("program", ["skopeo", "oras", "helm"])
-def test_login_with_a_wrong_password_fails(workspace: Workspace, security: Security, program: str) -> None:
+def test_login_with_a_wrong_password_fails(workspace: Workspace, regions: IsolatedRegions, program: str) -> None:
+    username, _ = create_user(regions.nodes[0], f"forgetful-{program}", "reader")  # The failure counts against it.
     with pytest.raises(AssertionError, match=r"password is wrong|invalid username/password"):
-        workspace.run(*workspace.login_command(program, security.user[0]), stdin="wrong")
+        workspace.run(*workspace.login_command(program, username), stdin="wrong")
 
 
 def test_writer_mounts_from_a_public_repository_and_has_no_other_rights(

@@ -10,7 +10,7 @@ import pytest
 
 from chaos.harness.access import binding
 from node.auth.external import ExternalLogins
-from node.auth.passwords import ADDRESS_FAILURES, USER_FAILURES
+from node.auth.passwords import ADDRESS_FAILURES, UNKNOWN_FAILURES
 from node.telemetry.audit import AuditType
 from tests.support.access import Credentials, SecuredNode, set_throttle_clock
 from tests.support.management import document
@@ -82,7 +82,10 @@ async def test_a_mirror_request_cannot_confirm_a_guess(mirror: SecuredNode) -> N
         assert mirror.audited[-1].principal == "anonymous"
 
 
-async def test_a_wrong_password_fails_in_every_other_request(mirror: SecuredNode) -> None:
+async def test_a_wrong_password_fails_in_every_other_request(
+    mirror: SecuredNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("node.auth.passwords.UNKNOWN_FAILURES", ADDRESS_FAILURES)
     await mirror.user("alice", "writer")
     for scopes in (
         (),
@@ -142,7 +145,7 @@ async def test_a_token_of_docker_hub_is_never_tried_as_a_password(
         await mirror.pull("public", bearer(await request_token(mirror, ("bob", HUB_TOKEN), "repository:public:pull")))
         == 200
     )
-    for name in ["bob", *["alice"] * USER_FAILURES.burst]:
+    for name in ["bob", *["alice"] * UNKNOWN_FAILURES.burst]:
         refusal = await request_token(mirror, (name, HUB_TOKEN), "repository:private:pull")
         assert (refusal.status_code, "Docker Hub" in refusal.text) == (401, True)
     assert await mirror.pull("private", alice) == 200

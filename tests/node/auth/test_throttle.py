@@ -103,12 +103,27 @@ async def test_guesses_at_one_user_lock_out_nobody_else(secured: SecuredNode, mo
     alice, bob, robot = await secured.user("alice"), await secured.user("bob"), await secured.robot("ci")
     assert await in_parallel(secured, [alice] * 70) == {200: 70}
     assert await status(secured, alice, path="/v2/") == 200  # The header is now cached.
-    assert await in_parallel(secured, [("alice", f"guess {n}") for n in range(100)]) == {401: 10, 429: 90}
+    assert await in_parallel(secured, [("alice", f"guess {n}") for n in range(100)]) == {401: 5, 429: 95}
     assert await status(secured, alice) == await status(secured, alice, path="/v2/") == 429
-    assert await status(secured, ("ALICE", "guess")) == await status(secured, ("corp/alice", "guess")) == 429
     assert [await status(secured, *each) for each in ((alice, ELSEWHERE), (bob, HERE), (robot, HERE))] == [200] * 3
-    set_throttle_clock(monkeypatch, 3)
+    set_throttle_clock(monkeypatch, 30)
     assert await status(secured, alice) == 200
+
+
+async def test_new_addresses_share_one_allowance_for_all_spellings_of_a_name(
+    secured: SecuredNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    alice, namesake = await secured.user("alice"), await secured.user("Alice")
+    addresses = [f"203.0.113.{number}" for number in range(12)]
+    assert await status(secured, alice) == 200
+    assert await asyncio.gather(*(status(secured, namesake, address) for address in addresses)) == [200] * 12
+
+    names = ("alice", "ALICE", "corp/alice")
+    guesses = [status(secured, (name, "guess"), address) for address in addresses for name in names]
+    assert Counter(await asyncio.gather(*guesses)) == {401: 3, 429: 33}
+    assert [await status(secured, alice, address) for address in (HERE, ELSEWHERE)] == [200, 429]
+    set_throttle_clock(monkeypatch, 300)
+    assert await status(secured, alice, ELSEWHERE) == 200
 
 
 async def test_an_address_that_guesses_at_many_users_is_throttled(secured: SecuredNode) -> None:
@@ -125,7 +140,7 @@ async def test_a_cached_password_does_not_confirm_guesses_from_another_address(s
     assert await status(secured, alice, ELSEWHERE, "/v2/") == 200
     guesses = [*(("alice", f"guess {n}") for n in range(20)), alice]
     statuses = await asyncio.gather(*(status(secured, each, HERE, "/v2/") for each in guesses))
-    assert statuses == [401] * 10 + [429] * 11
+    assert statuses == [401] * 3 + [429] * 18
 
 
 async def test_an_unknown_user_takes_the_same_work(secured: SecuredNode, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -44,7 +44,7 @@ OPEN_GROUPS = ("local", "lab", "admin", "cluster token", "region dns", "image pi
 TEST_TOOLS = ("lab",)
 SERVER_LIBRARIES = {
     *("aioboto3", "aiohttp", "argon2", "botocore", "cel_expr_python", "grpc", "httptools", "jinja2", "joserfc"),
-    *("ldap3", "opentelemetry", "prometheus_client", "pysyncobj", "starlette", "uvloop", "chaos"),
+    *("ldap3", "opentelemetry", "prometheus_client", "pysyncobj", "starlette", "uvloop", "zxcvbn", "chaos"),
 }
 
 

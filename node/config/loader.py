@@ -23,6 +23,7 @@ import msgspec
 
 from node.config.addresses import is_loopback, split_address
 from node.config.outbound import hide_credentials, parse_proxy
+from node.config.passwords import why_guessable
 from node.config.schema import MAX_PASSWORD_CHARACTERS, MIN_PASSWORD_CHARACTERS, Config, ConfigSection
 from node.config.unit_fields import unit_of
 
@@ -287,7 +288,7 @@ def read_initial_password(config: Config) -> str:
     """Return the first line of `auth.initial_admin_password_file`, or "" if that key is not set.
 
     Raises:
-        ConfigError: the file is unreadable, or the password is too short or too long.
+        ConfigError: the file is unreadable, or the password is too short, too long or easy to guess.
     """
     path = config.auth.initial_admin_password_file
     if not path:
@@ -301,6 +302,8 @@ def read_initial_password(config: Config) -> str:
             f"[auth] initial_admin_password_file: expected a password of {MIN_PASSWORD_CHARACTERS} to "
             f"{MAX_PASSWORD_CHARACTERS} characters on the first line of {path}"
         )
+    if reason := why_guessable(password, "admin"):
+        raise ConfigError(f"[auth] initial_admin_password_file: {reason}")
     return password
 
 

@@ -179,7 +179,7 @@ def test_initial_password_is_the_first_line_of_its_file(file: Path) -> None:
     for start, end in (("", ""), ("", "\n"), ("", "\r\nsecond line"), ("\ufeff", "\r\n")):
         (file.parent / "password").write_bytes(f"{start} a long password {end}".encode())
         assert read_initial_password(config) == " a long password "
-    for content in (b"", b"eleven char\r\n", b"x" * 1025, b"\xff" * 20):
+    for content in (b"", b"eleven char\r\n", b"x" * 1025, b"\xff" * 20, b"password1234"):
         (file.parent / "password").write_bytes(content)
         with pytest.raises(ConfigError, match=r"\[auth\] initial_admin_password_file: "):
             read_initial_password(config)

@@ -83,7 +83,8 @@ async def test_any_accepted_expiry_can_be_listed(secured: SecuredNode, admin: Br
 async def test_a_user_is_created_reset_and_deleted(secured: SecuredNode, admin: Browser) -> None:
     await secured.admin.node.push_image("team/app", "v1")
     page = "/ui/access/users"
-    for password, status in (("short", 400), ("x" * 5000, 400), (PASSWORD, 303), ("a third long password", 409)):
+    refused = [(password, 400) for password in ("short", "x" * 5000, "password1234")]
+    for password, status in (*refused, (PASSWORD, 303), ("a third long password", 409)):
         response = await admin.submit(page, "Create user", name="bob", password=password, repositories="team/**")
         assert response.status_code == status, Document(response).text
     assert await secured.pull("team/app", ("bob", PASSWORD)) == 200

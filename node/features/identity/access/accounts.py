@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Annotated
 
@@ -23,8 +24,9 @@ from node.auth.principal import Principal
 from node.auth.providers.kinds import LDAP_PROVIDER, OIDC_PROVIDER
 from node.auth.providers.redirects import has_several_issuers, own_redirect_uri
 from node.auth.state import EXTERNAL_USER, Account
+from node.config.passwords import why_guessable
 from node.config.schema import MAX_PASSWORD_CHARACTERS, MIN_PASSWORD_CHARACTERS
-from node.errors import Conflict, NotFound
+from node.errors import Conflict, InvalidRequest, NotFound, Problem
 from node.features.identity.access.grants import remove_grants
 from node.management.controllers import Controller, ControllerContext
 from node.management.operation import operation
@@ -33,11 +35,14 @@ from node.resources.deletions import AccompanyingWrites
 from node.resources.kinds import Review
 from node.resources.plan import Key
 from node.resources.revocations import merge_into
+from node.runtime import threads
 from node.schemas.api import ApiRequest, Limit, NameCursor, Page, page_of
 from node.schemas.base import Schema
 from node.schemas.resources import ResourceDocument
 
 CLEANUP_BATCH_SIZE = 500
+
+_RATING_THREAD = ThreadPoolExecutor(1, thread_name_prefix="zxcvbn")
 
 UserName = Annotated[str, Meta(max_length=255, description="`NAME` for a local user, or else `PROVIDER/NAME`.")]
 
@@ -145,6 +150,8 @@ async def set_password(services: Services, change: PasswordChange) -> AccountCha
         raise Forbidden("access denied: setting a password needs the current password, or the permission manage")
 
     account = await find_account(services, principal)
+    if reason := await why_guessable_in_thread(change.password, change.name):
+        raise InvalidRequest(Problem(reason, "password"))
     password = await new_password(change.password)
 
     def replace_password(credentials: list[Credential]) -> list[Credential]:
@@ -153,6 +160,11 @@ async def set_password(services: Services, change: PasswordChange) -> AccountCha
 
     await change_credentials(services, account, replace_password, replaced_types=("password",))
     return AccountChanged(principal=principal)
+
+
+async def why_guessable_in_thread(password: str, username: str) -> str:
+    """Return the result of `why_guessable` without blocking the event loop."""
+    return await threads.run(_RATING_THREAD, partial(why_guessable, password, username))
 
 
 def _has_sent_password(caller: object) -> bool:
@@ -219,10 +231,17 @@ async def change_credentials(
 
 
 async def review_providers(review: Review) -> None:
-    """Require unique names, which are part of the names of users and groups, and warn about new redirect URIs."""
+    """Require unique names, which are part of the names of users and groups, and warn about likely mistakes."""
     for name, count in Counter(name for _, name, _ in review.after).items():
         if count > 1:
             raise ValueError(f"OidcProvider {name} and LdapProvider {name} cannot have the same name")
+
+    for kind, name, spec in sorted(set(review.after) - set(review.before)):
+        if kind == LDAP_PROVIDER.name and not msgspec.json.decode(spec).get("group_base_dn"):
+            review.warnings.append(
+                f"LdapProvider {name} has no group_base_dn, so its users get no role through a group, and the deny "
+                "rules of all of its groups apply to them"
+            )
 
     if not has_several_issuers(spec for _, _, spec in review.after):
         return

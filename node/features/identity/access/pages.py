@@ -172,6 +172,8 @@ async def save_user(view: View) -> Response:
         raise Refusal(400, f"a password must have {MIN_PASSWORD_CHARACTERS} to {MAX_PASSWORD_CHARACTERS} characters")
     if not is_new and not view.form.get("confirmed"):
         raise Refusal(400, f"confirm that the sessions of {name} may end")
+    if is_new and view.can("manage") and (reason := await accounts.why_guessable_in_thread(password, name)):
+        raise Refusal(400, reason)  # A later refusal would leave a user without a password.
 
     warnings = await _create_account(view, ResourceDocument("User", name, {})) if is_new else ()
     await view.api.call(accounts.set_password, accounts.PasswordChange(name, password))

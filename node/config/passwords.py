@@ -1,0 +1,18 @@
+"""The refusal of passwords that are easy to guess."""
+
+from __future__ import annotations
+
+MIN_SCORE = 3  # On the scale of zxcvbn, this means at least 10^8 guesses.
+RATED_CHARACTERS = 32  # The worst input of this length takes 0.7 s, and one of twice the length takes 3 s.
+
+
+def why_guessable(password: str, username: str) -> str:
+    """Return an error message if the start of a new password is common or follows a simple pattern, or else "".
+
+    Only one thread may call this at a time, because the library keeps its input in a global variable.
+    """
+    from zxcvbn import zxcvbn  # Its word lists take 18 MB.
+
+    if zxcvbn(password[:RATED_CHARACTERS], [username, "meridian"])["score"] >= MIN_SCORE:
+        return ""
+    return "the password is too easy to guess. Use several unrelated words, or random characters."

@@ -537,6 +537,10 @@ class ProviderUnavailable(ManagementError):
     code = "UNAVAILABLE"
 
 
+class ProviderBusy(ProviderUnavailable):
+    """An identity provider has too many requests. Clients can cause that, so it does not count as an outage."""
+
+
 class MemberUnreachable(ManagementError):
     """The member that the request names does not respond."""
 

@@ -1,5 +1,7 @@
 """Logins at identity providers, and the records of their users in the log.
 
+A user is identified by its issuer and its id there, and keeps the name with which it first logged in.
+
 A user's record has the groups that the provider last reported, so requests never depend on the provider. The groups are
 checked again whenever a client logs in with a refresh token or a personal access token. For the latter, the record of
 an OIDC user keeps a recent refresh token of the provider in encrypted form.
@@ -9,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+from collections.abc import Collection
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -24,20 +27,19 @@ from consensus.system import clock
 from node.access import InvalidCredentials
 from node.auth.credentials import Credential, Spec, credentials_of, new_id, update_resource, with_credentials
 from node.auth.principal import Login
-from node.auth.providers.identity import ExternalIdentity
+from node.auth.providers.identity import AccountRefused, ExternalIdentity
 from node.auth.providers.kinds import (
     KEY_FIELDS,
     LDAP_PROVIDER,
     OFFLINE_SCOPE,
     OIDC_PROVIDER,
     WORKLOAD_IDENTITY,
-    OidcProvider,
 )
 from node.auth.providers.ldap import LdapClient
 from node.auth.providers.oidc import OidcClient
-from node.auth.state import EXTERNAL_USER, AccessState, Account
+from node.auth.state import EXTERNAL_USER, AccessState, Account, accounts_with_identity
 from node.config.schema import Config
-from node.errors import InvalidRequest, Problem, ProviderUnavailable, RegistryError
+from node.errors import InvalidRequest, Problem, ProviderBusy, ProviderUnavailable, RegistryError
 from node.metadata.consistency import LinearizableReader
 from node.metadata.lease_reads import is_stale_request
 from node.resources.keys import Keyring
@@ -51,16 +53,13 @@ MAX_GROUPS = 1000
 
 _USERNAME = re.compile(r"[!-9;-~]{1,190}")  # Printable ASCII without spaces and colons.
 _KINDS = {kind.name: kind for kind in (OIDC_PROVIDER, LDAP_PROVIDER, WORKLOAD_IDENTITY)}
-_ACCESS_FIELDS = ("subject", "groups", "has_unknown_groups")  # A login fails unless a change to these is recorded.
+# A login fails unless a change to one of these fields is recorded.
+_ACCESS_FIELDS = ("username", "groups", "has_unknown_groups", "password_version")
 _TOKEN_PURPOSE = "the identity provider's refresh token"  # noqa: S105
 _KEY_SUSPENDED = (
     "the identity provider does not confirm the owner of this personal access token. The token works again once its "
     "owner has logged in with `meridian login` or in the console, and the provider has granted all scopes."
 )
-
-
-class NameTaken(InvalidCredentials):
-    """The provider has confirmed the login, but has given the user's name to another account before."""
 
 
 class WorkloadRefused(InvalidCredentials):
@@ -93,6 +92,9 @@ class ExternalLogins:
     def __init__(self, config: Config, read: LinearizableReader, proposer: Proposer, keyring: Keyring) -> None:
         self.oidc = OidcClient(config)
         self._ldap = LdapClient(config)
+        # Anyone can keep the clients above busy. That must not look like an outage, which would extend logins.
+        self._recheck_oidc = OidcClient(config)
+        self._recheck_ldap = LdapClient(config)
         self._token_ms = 1000 * config.auth.token_seconds
         self._read = read
         self._proposer = proposer
@@ -102,14 +104,23 @@ class ExternalLogins:
     async def close(self) -> None:
         """Close the connections to the providers."""
         self._ldap.close()
+        self._recheck_ldap.close()
         await self.oidc.close()
+        await self._recheck_oidc.close()
 
-    async def oidc_provider(self, state: AccessState, name: str) -> Any:
-        """Return the spec of an OIDC provider with its secrets, or raise InvalidRequest if there is none."""
+    async def oidc_provider(self, state: AccessState, name: str, *, is_device_flow: bool) -> Any:
+        """Return the spec of an OIDC provider with its secrets, or raise InvalidRequest if it cannot be used."""
         stored = state.providers.get(name)
         if stored is None or stored.kind != OIDC_PROVIDER.name:
             raise InvalidRequest(Problem("there is no OidcProvider with this name", "provider"))
-        return await self._spec(stored)
+
+        provider = await self._spec(stored)
+        if is_device_flow and not provider.device_flow:
+            raise InvalidRequest(
+                f"the device flow is off for the provider {name}. Log in without --device, or with a personal access "
+                f"token. An administrator can set device_flow in OidcProvider {name}."
+            )
+        return provider
 
     async def with_ldap(self, state: AccessState, provider: StoredResource, username: str, password: str) -> Login:
         """Check a password with an LDAP provider."""
@@ -138,31 +149,31 @@ class ExternalLogins:
         self, state: AccessState, provider: str, identity: ExternalIdentity, *, is_recheck: bool = False
     ) -> Login:
         """Bring the user's record up to date, and return the login. A new OIDC login replaces the stored token."""
-        name = f"{provider}/{identity.username}"
-        groups = sorted(set(identity.groups))
-        if not _USERNAME.fullmatch(identity.username) or len(groups) > MAX_GROUPS:
-            raise InvalidCredentials(
-                f"a user name must be ASCII without spaces or colons, and a user can have at most {MAX_GROUPS} groups"
-            )
+        _check_groups(state.providers[provider], identity.groups)
+        if not _USERNAME.fullmatch(identity.username):
+            raise AccountRefused("a user name must be ASCII without spaces or colons")
+        account = await self._find_account(state, provider, identity.subject)
+        name = account.resource if account else f"{provider}/{identity.username}"
 
-        account = state.accounts.get(f"user:{name}")
         now_ms = clock.cluster_ms()
-        token = await self._encrypt_token(state, provider, identity)
-        fields = {"subject": identity.subject, "groups": groups, "checked_ms": now_ms, "provider_token": token}
-        if identity.has_unknown_groups:
-            fields["has_unknown_groups"] = True
+        token = await self._keyring.encrypt(identity.refresh_token, _TOKEN_PURPOSE) if identity.refresh_token else ""
+        fields = {
+            "issuer": _issuer(state.providers[provider]),
+            "subject": identity.subject,
+            "username": identity.username,
+            "groups": sorted(set(identity.groups)),
+            "has_unknown_groups": identity.has_unknown_groups,
+            "password_version": identity.password_version,
+            "checked_ms": now_ms,
+            "provider_token": token,
+        }
         credential = account.credential("external") if account else None
 
         def change(spec: Spec | None) -> Spec:
             nonlocal credential
-            if spec and spec["subject"] != identity.subject:
-                raise NameTaken(
-                    f"the name {name} belonged to another account at the provider. An administrator can release it "
-                    f"with `meridian user delete {name}`."
-                )
-            credentials = credentials_of(spec) if spec else [Credential(id=new_id(), type="external")]
-            credential = next(candidate for candidate in credentials if candidate.type == "external")
-            return with_credentials(fields, credentials)
+            updated = _updated_record(name, spec or {}, fields)
+            credential = next(candidate for candidate in credentials_of(updated) if candidate.type == "external")
+            return updated
 
         update = partial(update_resource, self._read, self._proposer, EXTERNAL_USER, name, change)
         if not account or any(account.spec.get(key) != fields.get(key) for key in _ACCESS_FIELDS):
@@ -171,6 +182,8 @@ class ExternalLogins:
             with suppress(LogError, RegistryError):  # The login does not depend on this write.
                 await update()
         assert credential
+        if not account:  # A concurrent first login may have used another name.
+            await self._find_account(state, provider, identity.subject)
 
         login = Login(f"user:{name}", credential.id, provider_token=token)
         is_unchecked = state.providers[provider].kind == OIDC_PROVIDER.name and not token
@@ -184,9 +197,14 @@ class ExternalLogins:
 
         A user has one check at a time, and so cannot occupy the provider. Checks that overlap share one result.
         """
+        provider = state.providers[account.provider]
+        if account.spec["issuer"] != _issuer(provider):
+            raise InvalidCredentials(f"the identity provider has changed, and {account.name} belongs to the old one")
+
         is_key = account.credentials[login.credential].type == "key"
         token = account.spec.get("provider_token", "") if is_key else login.provider_token
-        if state.providers[account.provider].kind == OIDC_PROVIDER.name and not token:
+        if provider.kind == OIDC_PROVIDER.name and not token:
+            _check_groups(provider, account.spec["groups"])
             if is_key and not _accepts_unchecked_keys(state, account):
                 raise InvalidCredentials(_KEY_SUSPENDED)
             return login
@@ -199,47 +217,48 @@ class ExternalLogins:
                     checks.renewed_token = await self._confirm(state, account, token)
                 except InvalidCredentials as error:
                     await self._end_grace(account)
-                    raise InvalidCredentials(_KEY_SUSPENDED if is_key else str(error)) from error
+                    if is_key and not isinstance(error, AccountRefused):
+                        raise InvalidCredentials(_KEY_SUSPENDED) from error
+                    raise
                 checks.token = token
                 checks.finished_at = clock.monotonic()
             return login if is_key else login._replace(provider_token=checks.renewed_token)
+
+    async def _find_account(self, state: AccessState, provider: str, subject: str) -> Account | None:
+        """Return the account of a provider's user, or raise AccountRefused unless it is the user's only one."""
+        issuer = _issuer(state.providers[provider])
+        stored = await self._read(lambda txn: accounts_with_identity(txn, issuer, subject))
+        accounts = [account for account in stored if account.provider in state.providers]
+        if len(accounts) > 1 or any(account.provider != provider for account in accounts):
+            names = " and ".join(account.name for account in accounts)
+            raise AccountRefused(
+                f"you are already known as {names}, and a person can have only one account. An administrator can "
+                "remove an account with `meridian user delete`."
+            )
+        return accounts[0] if accounts else None
 
     async def _confirm(self, state: AccessState, account: Account, token: str) -> str:
         """Check a user with the provider, and return the encrypted refresh token for the next check, or ""."""
         provider = state.providers[account.provider]
         try:
             if provider.kind == LDAP_PROVIDER.name:
-                username = account.resource.partition("/")[2]
-                identity = await self._ldap.lookup(await self._spec(provider), username)
+                identity = await self._recheck_ldap.lookup(await self._spec(provider), account.spec["username"])
             else:
-                identity = await self._refresh(await self._spec(provider), token)
-        except ProviderUnavailable:
-            if clock.age_ms(account.spec["checked_ms"]) > OUTAGE_GRACE_MS:
+                refresh_token = await self._keyring.decrypt(token, _TOKEN_PURPOSE)
+                identity = await self._recheck_oidc.refresh(await self._spec(provider), refresh_token)
+        except ProviderUnavailable as error:
+            if isinstance(error, ProviderBusy) or clock.age_ms(account.spec["checked_ms"]) > OUTAGE_GRACE_MS:
                 raise
+            _check_groups(provider, account.spec["groups"])
             return token
 
-        has_same_subject = identity.subject == account.spec["subject"]
-        has_same_name = f"{provider.name}/{identity.username}" == account.resource
-        if not (has_same_subject and has_same_name):
+        if identity.subject != account.spec["subject"]:
             raise InvalidCredentials("the account has changed at the identity provider. Log in again.")
         current = await self.record(state, provider.name, identity, is_recheck=True)
         return current.provider_token or token
 
-    async def _encrypt_token(self, state: AccessState, provider: str, identity: ExternalIdentity) -> str:
-        if not identity.refresh_token:
-            return ""
-        issuer = msgspec.json.decode(state.providers[provider].spec)["issuer"]
-        return await self._keyring.encrypt(f"{issuer} {identity.refresh_token}", _TOKEN_PURPOSE)
-
-    async def _refresh(self, provider: OidcProvider, encrypted: str) -> ExternalIdentity:
-        decrypted = await self._keyring.decrypt(encrypted, _TOKEN_PURPOSE)
-        issuer, _, token = decrypted.partition(" ")
-        if issuer != provider.issuer:  # One issuer's token must not be sent to another.
-            raise InvalidCredentials("the identity provider has changed. Log in again.")
-        return await self.oidc.refresh(provider, token)
-
     async def _end_grace(self, account: Account) -> None:
-        """Keep a user whom the provider has refused from returning in an outage, which a flood of logins can cause."""
+        """Keep a user whom the provider has refused from returning in an outage."""
         if account.spec["checked_ms"] and not is_stale_request():
             update = partial(update_resource, self._read, self._proposer, EXTERNAL_USER, account.resource)
             with suppress(LogError, RegistryError):
@@ -252,6 +271,44 @@ class ExternalLogins:
         for name in spec.keys() & kind.secret_fields:
             spec[name] = await self._keyring.decrypt(spec[name], kind.secret_purpose(stored.name, name))
         return msgspec.convert(spec, kind.spec_type)
+
+
+def _issuer(provider: StoredResource) -> str:
+    """Return the namespace of the ids of a provider's users. A directory keeps its users if its URL changes."""
+    if provider.kind == LDAP_PROVIDER.name:
+        return f"ldap:{provider.name}"
+    return str(msgspec.json.decode(provider.spec)["issuer"])
+
+
+def _check_groups(provider: StoredResource, groups: Collection[str]) -> None:
+    """Raise AccountRefused if a user has too many groups, or none of those that the provider requires."""
+    if len(groups) > MAX_GROUPS:
+        raise AccountRefused(f"a user can have at most {MAX_GROUPS} groups")
+
+    required = msgspec.json.decode(provider.spec).get("required_groups", ())
+    if provider.kind == LDAP_PROVIDER.name:
+        required = [group.casefold() for group in required]
+        groups = [group.casefold() for group in groups]
+    if required and set(required).isdisjoint(groups):
+        raise AccountRefused(f"the account is in none of the required_groups of {provider.kind} {provider.name}")
+
+
+def _updated_record(name: str, stored: Spec, fields: Spec) -> Spec:
+    """Return a user's record with the fields of a login. A new password ends all sessions and personal access tokens.
+
+    Raises:
+        AccountRefused: the record is that of another person.
+    """
+    if stored and (stored["issuer"], stored["subject"]) != (fields["issuer"], fields["subject"]):
+        raise AccountRefused(
+            f"the name {name} belonged to another account or another issuer. An administrator can release it with "
+            f"`meridian user delete {name}`."
+        )
+
+    updated = stored | fields
+    if stored.get("password_version") != fields["password_version"]:
+        return with_credentials(updated, [Credential(id=new_id(), type="external")])
+    return updated
 
 
 def _expects_refresh_token(provider: StoredResource) -> bool:

@@ -16,10 +16,11 @@ from consensus.system import clock, entropy
 from node.access import ANONYMOUS, IDENTITY_TOKEN, InvalidCredentials, RateLimited
 from node.auth import signing_keys, tokens
 from node.auth.credentials import KEY_FORMAT, Credential, hash_key, new_id, verify_password
-from node.auth.external import ExternalLogins, NameTaken, WorkloadRefused
+from node.auth.external import ExternalLogins, WorkloadRefused
 from node.auth.key_uses import KeyUses
 from node.auth.passwords import PasswordThrottle
-from node.auth.principal import Login, Principal
+from node.auth.principal import LOCAL_PASSWORDS_REFUSED, Login, Principal, accepts_local_passwords
+from node.auth.providers.identity import AccountRefused
 from node.auth.providers.kinds import LDAP_PROVIDER, WORKLOAD_IDENTITY
 from node.auth.providers.redirects import require_known_sender
 from node.auth.state import AccessState, StateCache
@@ -107,7 +108,7 @@ class Logins:
                 return login, f"workload token of {subject}"
             if is_docker_hub_token(secret):  # It must neither count as a guess nor reach an LDAP directory.
                 raise InvalidCredentials("this is an access token of Docker Hub, which is not valid here")
-            verify = partial(self._check_password, state, username, secret)
+            verify = partial(self._check_password, state, username, secret, address)
             return await self.passwords.check(username, secret, address, verify), "password"
 
         names = (f"user:{username}", username.replace("+", ":", 1))
@@ -146,7 +147,7 @@ class Logins:
         """
 
         async def check() -> tuple[Login, str]:
-            provider = await self.external.oidc_provider(state, name)
+            provider = await self.external.oidc_provider(state, name, is_device_flow="device_code" in grant)
             if "code" in grant and state.has_several_issuers:
                 require_known_sender(name, grant["redirect_uri"], grant["iss"])
 
@@ -275,12 +276,15 @@ class Logins:
         account = _unexpired(Principal(state, login)).account
         return await self.external.recheck(state, account, login) if account and account.provider else login
 
-    async def _check_password(self, state: AccessState, username: str, password: str) -> Login:
+    async def _check_password(self, state: AccessState, username: str, password: str, address: str) -> Login:
         if not _USERNAME.fullmatch(username) or not 0 < len(password) <= MAX_PASSWORD_CHARACTERS:
             raise InvalidCredentials(_WRONG)
 
+        # The response must not show whether the user exists, or whether a refused local password is correct.
+        accepts_local = accepts_local_passwords(state, address)
+        message = _WRONG if accepts_local else f"{_WRONG}, or it is a local one: {LOCAL_PASSWORDS_REFUSED}"
         account = state.accounts.get(f"user:{username}")
-        credential = account.credential("password") if account else None
+        credential = account.credential("password") if account and accepts_local else None
         if await self._is_correct(username, credential, password):
             assert credential
             return Login(f"user:{username}", credential.id)
@@ -292,14 +296,14 @@ class Logins:
             if stored.kind == LDAP_PROVIDER.name and provider in ("", stored.name)
         ]
         if len(directories) != 1 or (account and not provider):
-            raise InvalidCredentials(_WRONG)
+            raise InvalidCredentials(message)
 
         try:
             return await self.external.with_ldap(state, directories[0], name, password)
-        except NameTaken:
+        except AccountRefused:
             raise
-        except InvalidCredentials as error:  # The message must not show whether the user exists.
-            raise InvalidCredentials(_WRONG) from error
+        except InvalidCredentials as error:
+            raise InvalidCredentials(message) from error
 
     async def _is_correct(self, username: str, credential: Credential | None, password: str) -> bool:
         """Verify a local password. Clients log in for every pull, so a correct one is hashed slowly only once."""

@@ -28,6 +28,10 @@ from node.config.addresses import parse_ip
 
 NEVER_MS = 1 << 62
 ACCOUNT_TYPES = {ROBOT.name: "robot", WORKLOAD_IDENTITY.name: "workload"}  # The start of a program's name, by kind.
+LOCAL_PASSWORDS_REFUSED = (
+    "the cluster's setting access.local_password_networks refuses local passwords and their sessions from this "
+    "address. Use single sign-on, or the node's socket."
+)
 
 # The actions of a token by repository. The key "**" stands for the catalog.
 TokenScope = Mapping[str, frozenset[Action]]
@@ -86,6 +90,8 @@ class Principal(Caller):
 
     def check_address(self, address: str) -> None:
         """Raise InvalidCredentials unless the account and the credential may be used from an IP address."""
+        if self.credential and self.credential.type == "password" and not accepts_local_passwords(self.state, address):
+            raise InvalidCredentials(LOCAL_PASSWORDS_REFUSED)
         for networks in self.network_limits:
             if not _is_in_networks(address, networks):
                 raise InvalidCredentials(
@@ -239,6 +245,12 @@ class Principal(Caller):
             action = Action.PULL
         scope_name = ALL_REPOSITORIES if action is Action.LIST else repositories
         return action in self.scope.get(scope_name, ())
+
+
+def accepts_local_passwords(state: AccessState, address: str) -> bool:
+    """Return whether a client at an IP address may use a local user's password, or a session that came from one."""
+    networks = state.settings.local_password_networks
+    return networks is None or _is_in_networks(address, networks)
 
 
 def _limits(account: Account, credential: Credential) -> list[Rule]:

@@ -97,6 +97,14 @@ def _binding_keys(binding: _Binding) -> Iterator[tuple[str, str, str]]:
         yield binding.effect, "segment", globs.first_segment(glob)
     for subject in binding.subjects:
         yield binding.effect, "subject", subject
+        if folded := fold_group(subject):
+            yield "any", "folded group", folded
+
+
+def fold_group(subject: str) -> str | None:
+    """Return one text for all spellings of a provider's group that differ in case, or None for any other subject."""
+    prefix, separator, name = subject.partition("/")
+    return f"{prefix}/{name.casefold()}" if separator and prefix.startswith("group:") else None
 
 
 BINDINGS = ResourceIndex(ROLE_BINDING.name, _decode_binding, _binding_keys)
@@ -165,6 +173,10 @@ class Policy:
         """The subjects of all groups that a deny rule names."""
         deny_rules = [binding for binding in self._bindings.all.values() if binding.effect == "deny"]
         return frozenset(subject for rule in deny_rules for subject in rule.subjects if subject.startswith("group:"))
+
+    def spellings(self, folded: str) -> set[str]:
+        """Return the subjects of role bindings for which `fold_group` returns `folded`."""
+        return self._bindings.group(("any", "folded group", folded)).compiled(_spellings).get(folded, set())
 
     def permissions(self, subjects: Iterable[str], possible_groups: Iterable[str] = ()) -> Permissions:
         """Return the permissions of an authenticated principal. Only deny rules apply to its `possible_groups`."""
@@ -299,6 +311,19 @@ def decode_roles(rows: ResourceRows) -> dict[str, frozenset[Action]]:
     """Return the actions of the built-in roles, and of the custom roles in `rows`."""
     roles = {name: msgspec.json.decode(spec, type=Role) for _, name, spec in rows}
     return {name: frozenset(map(Action, role.actions)) for name, role in roles.items()} | BUILT_IN_ROLES
+
+
+def group_spellings(subjects: Iterable[str]) -> dict[str, set[str]]:
+    """Return the providers' groups among the subjects, by the result of `fold_group`."""
+    spellings: dict[str, set[str]] = {}
+    for subject in subjects:
+        if folded := fold_group(subject):
+            spellings.setdefault(folded, set()).add(subject)
+    return spellings
+
+
+def _spellings(bindings: Mapping[str, _Binding]) -> dict[str, set[str]]:
+    return group_spellings(subject for binding in bindings.values() for subject in binding.subjects)
 
 
 def _globs_by_role(bindings: Mapping[str, _Binding]) -> dict[str, set[str]]:

@@ -6,6 +6,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import chain
 from typing import Any, TypeVar
 
 import msgspec
@@ -41,7 +42,18 @@ from node.auth.providers.kinds import (
     registered_issuers,
 )
 from node.auth.providers.redirects import has_several_issuers
-from node.auth.rules import BINDINGS, PROJECTS, Decision, Permissions, Policy, Rule, decode_roles
+from node.auth.rules import (
+    BINDINGS,
+    PROJECTS,
+    Decision,
+    Permissions,
+    Policy,
+    Rule,
+    decode_roles,
+    fold_group,
+    group_spellings,
+)
+from node.cluster.settings import SETTINGS_KIND, AccessSettings, current_settings
 from node.resources.kinds import HIDDEN_FIELD, ResourceKind
 
 # An internal kind for the users of identity providers. The name of a resource is `<provider>/<username>`.
@@ -58,7 +70,7 @@ _DOCUMENTS = (
     LDAP_PROVIDER,
     WORKLOAD_IDENTITY,
 )
-KINDS = (*(kind.name for kind in _DOCUMENTS), EXTERNAL_USER, signing_keys.KIND)
+KINDS = (*(kind.name for kind in _DOCUMENTS), EXTERNAL_USER, signing_keys.KIND, SETTINGS_KIND)
 _ACCOUNT_KINDS = (USER.name, ROBOT.name, EXTERNAL_USER)
 _GRANT_KINDS = (PROJECT.name, GROUP.name, ROLE.name, ROLE_BINDING.name, RATE_LIMIT.name)
 _LOGIN_KINDS = tuple(kind for kind in KINDS if kind not in (*_ACCOUNT_KINDS, WORKLOAD_IDENTITY.name, *_GRANT_KINDS))
@@ -129,16 +141,15 @@ class Workload:
 
 @dataclass(frozen=True, slots=True)
 class Grants:
-    """The subjects, the permissions and the rate limits (with their names) that apply to one principal."""
+    """The subjects, the permissions and the rate limits (with their names) that apply to one principal.
+
+    `groups` has the subjects that are groups, sorted, and each in only one spelling.
+    """
 
     subjects: frozenset[str]
+    groups: tuple[str, ...]
     permissions: Permissions
     limits: tuple[tuple[str, RateLimit], ...]
-
-    @property
-    def groups(self) -> tuple[str, ...]:
-        """The subjects that are groups, sorted."""
-        return tuple(sorted(subject for subject in self.subjects if subject.startswith("group:")))
 
 
 @dataclass(frozen=True, eq=False)
@@ -148,6 +159,7 @@ class AccessState:
     `providers` has the OIDC and LDAP providers, `workloads` the workload identities, and `owners` the account of each
     credential id. `memberships` maps a subject to the local groups that list it. `login_version` changes with
     everything on which a login depends besides its account, such as the providers and the signing keys.
+    `listed_spellings` has the providers' groups that local groups and rate limits name, by `fold_group`.
     """
 
     policy: Policy
@@ -159,6 +171,8 @@ class AccessState:
     workloads: Mapping[str, Workload]
     keys: Mapping[str, signing_keys.SigningKey]
     login_version: tuple[int, int] = (0, 0)
+    listed_spellings: Mapping[str, set[str]] = field(default_factory=dict)
+    settings: AccessSettings = field(default_factory=AccessSettings)
     _grants: dict[str, Grants] = field(default_factory=dict)
 
     @property
@@ -170,25 +184,37 @@ class AccessState:
         """Return the grants of an account, or of anonymous clients for None."""
         name = account.name if account else ANONYMOUS
         if name not in self._grants:
-            subjects = self._subjects(account) if account else {ANONYMOUS}
+            subjects = {ANONYMOUS}
+            groups = set[str]()
             permissions = self.policy.anonymous
             if account:
+                groups = {f"group:{account.provider}/{group}" for group in account.spec.get("groups", ())}
+                subjects = self.subjects_of(account.name, *groups)
+                groups |= {subject for subject in subjects if subject.startswith("group:") and "/" not in subject}
                 permissions = self.policy.permissions(subjects, self._possible_groups(account))
             limits = tuple(
                 (limit_name, limit)
                 for limit_name, limit in self.limits.items()
                 if subjects.intersection(limit.subjects)
             )
-            self._grants[name] = Grants(frozenset(subjects), permissions, limits)
+            self._grants[name] = Grants(frozenset(subjects), tuple(sorted(groups)), permissions, limits)
         return self._grants[name]
 
-    def _subjects(self, account: Account) -> set[str]:
-        """Return every subject by which a role binding can name the account."""
-        provider_groups = [f"group:{account.provider}/{group}" for group in account.spec.get("groups", ())]
-        subjects = {AUTHENTICATED, account.name, *provider_groups}
-        for member in (account.name, *provider_groups):
-            subjects.update(self.memberships.get(member, ()))
+    def subjects_of(self, *members: str) -> set[str]:
+        """Return every subject by which a rule can name an authenticated principal that is all of `members`."""
+        subjects = {AUTHENTICATED}
+        for member in members:
+            for spelling in self.spellings(member):
+                subjects.update((spelling, *self.memberships.get(spelling, ())))
         return subjects
+
+    def spellings(self, subject: str) -> set[str]:
+        """Return a subject and, for the group of an LDAP directory, its names in resources that differ only in case."""
+        folded = fold_group(subject)
+        provider = self.providers.get(subject.removeprefix("group:").partition("/")[0])
+        if not (folded and provider and provider.kind == LDAP_PROVIDER.name):
+            return {subject}
+        return {subject, *self.policy.spellings(folded), *self.listed_spellings.get(folded, ())}
 
     def _possible_groups(self, account: Account) -> set[str]:
         """Return the groups with a deny rule that a user may be in, if the reported groups may be incomplete."""
@@ -287,16 +313,21 @@ class StateCache:
         providers = self._cached(txn, (OIDC_PROVIDER.name, LDAP_PROVIDER.name), read_providers)
         workloads = self._cached(txn, (WORKLOAD_IDENTITY.name,), lambda: _Workloads(txn.indexed(_IDENTITIES)))
         accounts = [txn.indexed(index) for index in _ACCOUNTS]
+        memberships = self._cached(txn, (GROUP.name,), partial(_memberships, txn))
+        limits = self._cached(txn, (RATE_LIMIT.name,), partial(_specs, txn, RATE_LIMIT))
+        listed = chain(memberships, *(limit.subjects for limit in limits.values()))
         return AccessState(
             policy=self._cached(txn, (ROLE.name, ROLE_BINDING.name, PROJECT.name), build_policy),
             accounts=_AccountMap("name", accounts, providers, workloads),
             owners=_AccountMap("credential", accounts, providers, {}),  # CI identities have no keys.
-            memberships=self._cached(txn, (GROUP.name,), partial(_memberships, txn)),
-            limits=self._cached(txn, (RATE_LIMIT.name,), partial(_specs, txn, RATE_LIMIT)),
+            memberships=memberships,
+            limits=limits,
             providers=providers,
             workloads=workloads,
             keys=self._cached(txn, (signing_keys.KIND,), partial(signing_keys.read_keys, txn)),
             login_version=(txn.generation, txn.kind_mod_index(*_LOGIN_KINDS)),
+            listed_spellings=self._cached(txn, (GROUP.name, RATE_LIMIT.name), partial(group_spellings, listed)),
+            settings=current_settings(txn).access,
         )
 
     def _cached(self, txn: ReadTxn, kinds: tuple[str, ...], build: Callable[[], T]) -> T:
@@ -366,8 +397,17 @@ def _workload_account(stored: StoredResource, spec: dict[str, Any], registration
     return Account(f"workload:{stored.name}", stored.kind, session, {credential.id: credential})
 
 
+def accounts_with_identity(txn: ReadTxn, issuer: str, subject: str) -> list[Account]:
+    """Return the records of a user of an identity provider. They include those of providers that were deleted."""
+    index = txn.indexed(_ACCOUNTS[_ACCOUNT_KINDS.index(EXTERNAL_USER)])
+    return list(index.group(("identity", f"{issuer} {subject}")).values())
+
+
 def _account_keys(account: Account) -> list[tuple[str, str]]:
-    return [("name", account.name), *(("credential", credential_id) for credential_id in account.credentials)]
+    keys = [("name", account.name), *(("credential", credential_id) for credential_id in account.credentials)]
+    if "issuer" in account.spec:
+        keys.append(("identity", f"{account.spec['issuer']} {account.spec['subject']}"))
+    return keys
 
 
 def _account(stored: StoredResource) -> Account:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from ipaddress import ip_network
 from typing import Annotated
 
 import msgspec
@@ -71,6 +72,25 @@ class AnomalySettings(ResourceSpec, frozen=True):
     ] = ()
 
 
+class AccessSettings(ResourceSpec, frozen=True):
+    """The limits on credentials."""
+
+    local_password_networks: Annotated[
+        Annotated[tuple[Annotated[str, Meta(max_length=49)], ...], Meta(max_length=64)] | None,
+        Meta(
+            description="The address ranges, such as `10.1.0.0/16`, from which local users' passwords and their "
+            "sessions work. An empty list turns local passwords off. The default is all addresses."
+        ),
+    ] = None
+
+    def __post_init__(self) -> None:
+        for network in self.local_password_networks or ():
+            try:
+                ip_network(network)
+            except ValueError as error:
+                raise ValueError(f"local_password_networks must have ranges such as 10.1.0.0/16: {error}") from None
+
+
 class ClusterSettings(ResourceSpec, frozen=True, kw_only=True):
     """The settings of the whole cluster, such as the default copies and quota, scans, and the rollback window.
 
@@ -102,6 +122,7 @@ class ClusterSettings(ResourceSpec, frozen=True, kw_only=True):
     require_project: Annotated[
         bool, Meta(description="Whether a Project resource must exist before anything is added to its repositories.")
     ] = False
+    access: Annotated[AccessSettings, Meta(description="The limits on credentials.")] = AccessSettings()
     history: Annotated[HistorySettings, Meta(description="How long deleted images and events are kept.")] = (
         HistorySettings()
     )

@@ -215,7 +215,7 @@ def test_advisories(site: Site, node: NodeProcess) -> None:
 
 
 def test_oidc_provider(site: Site, node: NodeProcess) -> None:
-    apply_resource(node, "OidcProvider", "corp", issuer=site.issuer.url, client_id=CLIENT_ID)
+    apply_resource(node, "OidcProvider", "corp", issuer=site.issuer.url, client_id=CLIENT_ID, device_flow=True)
     with node.client() as client:
         response = client.post("/api/v1/auth/devices", json={"provider": "corp", "code_challenge": "c" * 43})
     assert response.json().get("user_code") == "ABCD", response.text

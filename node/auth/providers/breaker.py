@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from consensus.system import clock
-from node.errors import ProviderUnavailable
+from node.errors import ProviderBusy, ProviderUnavailable
 
 TIMEOUT_SECONDS = 10.0
 RETRY_SECONDS = 5.0
@@ -17,6 +17,11 @@ MAX_CALLS = 32
 def unavailable(provider: str, reason: str) -> ProviderUnavailable:
     """Return the error for a provider, which is named by its URL."""
     return ProviderUnavailable(f"identity provider {provider} is unavailable: {reason}")
+
+
+def busy(provider: str) -> ProviderBusy:
+    """Return the error for a provider that has too many requests."""
+    return ProviderBusy(f"too many logins are waiting for the identity provider {provider}. Retry in a few seconds.")
 
 
 class CircuitBreaker:
@@ -37,7 +42,7 @@ class CircuitBreaker:
         if timed_out_at is not None and (self._calls[provider] or clock.monotonic() < timed_out_at + RETRY_SECONDS):
             raise unavailable(provider, "a recent request timed out. Retry in a few seconds.")
         if self._calls[provider] >= MAX_CALLS:
-            raise unavailable(provider, "too many logins are waiting for it. Retry in a few seconds.")
+            raise busy(provider)
 
         self._calls[provider] += 1
         timed_out = False

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+from node.access import InvalidCredentials
 from node.schemas.base import Schema
 
 
@@ -15,7 +16,8 @@ class ExternalIdentity:
         subject: The provider's stable id of the user, which is never given to another user.
         groups: The names of the user's groups.
         refresh_token: An OIDC provider's token with which the login can be checked again, or "".
-        has_unknown_groups: Whether `groups` may be incomplete, because the user may have withheld a scope.
+        has_unknown_groups: Whether `groups` may be incomplete, for example because the user has withheld a scope.
+        password_version: A text that changes with the user's password in a directory.
     """
 
     subject: str
@@ -23,6 +25,11 @@ class ExternalIdentity:
     groups: tuple[str, ...]
     refresh_token: str = field(default="", repr=False)
     has_unknown_groups: bool = False
+    password_version: str = ""
+
+
+class AccountRefused(InvalidCredentials):
+    """The client has proved who it is, but its account may not log in. The client may therefore see the reason."""
 
 
 class DeviceAuthorization(Schema, frozen=True):

@@ -11,7 +11,7 @@ import msgspec
 
 from consensus.system import clock
 from node.auth.providers import breaker
-from node.auth.providers.breaker import CircuitBreaker, unavailable
+from node.auth.providers.breaker import CircuitBreaker, busy, unavailable
 from node.auth.providers.claims import Claims, ForeignToken, PublicKeys, import_keys
 from node.auth.providers.kinds import check_https
 from node.errors import ProviderUnavailable
@@ -45,7 +45,7 @@ class _Cached(Generic[T]):
         self._fetch = fetch
         self._lock = asyncio.Lock()
         self._value: T | None = None
-        self._error = ""
+        self._error: ProviderUnavailable | None = None
         self._fetched_at = self._tried_at = float("-inf")
 
     async def get(self, *, refetch: bool = False) -> T:
@@ -56,18 +56,19 @@ class _Cached(Generic[T]):
             async with self._lock:
                 if clock.monotonic() >= self._tried_at + breaker.RETRY_SECONDS:
                     await self._update()
-        if self._value is None or (refetch and self._error):
-            raise ProviderUnavailable(self._error)
+        if self._error and (self._value is None or refetch):
+            raise type(self._error)(str(self._error))
+        assert self._value is not None
         return self._value
 
     async def _update(self) -> None:
         try:
             self._value = await self._fetch()
-            self._error = ""
+            self._error = None
             self._fetched_at = clock.monotonic()
         except ProviderUnavailable as error:
-            self._error = str(error)
-            log.warning("issuer_fetch_failed", extra={"reason": self._error})
+            self._error = error
+            log.warning("issuer_fetch_failed", extra={"reason": str(error)})
         self._tried_at = clock.monotonic()
 
 
@@ -116,8 +117,14 @@ class Issuer:
         """Fetch the JSON object at the endpoint `name`."""
         status, document = await self.send(name, url, {"Authorization": f"Bearer {bearer}"} if bearer else {})
         if status != 200:
-            raise unavailable(self.url, f"its {name} responded with status {status}")
+            raise self.failure(name, status)
         return document
+
+    def failure(self, name: str, status: int, detail: str = "") -> ProviderUnavailable:
+        """Return the error for an unexpected status of the endpoint `name`."""
+        if status == 429:
+            return busy(self.url)
+        return unavailable(self.url, f"its {name} responded with status {status}{detail}")
 
     async def send(
         self, name: str, url: str | None, headers: dict[str, str], body: bytes | None = None

@@ -32,6 +32,12 @@ _Issuer = Annotated[_Url, Meta(description="The issuer's URL, exactly as in the 
 _CaCertificate = Annotated[
     str, Meta(max_length=16_384, description="PEM certificates to trust instead of the system's authorities.")
 ]
+_RequiredGroups = Annotated[
+    tuple[Annotated[str, Meta(min_length=1, max_length=190)], ...],
+    Meta(
+        max_length=64, description="A user must be in one of these groups, named without `PROVIDER/`. Empty admits all."
+    ),
+]
 
 # Anyone can get a token from these issuers, and controls all of its claims except those that name the owner.
 _OWNER_CLAIMS = {
@@ -61,6 +67,11 @@ class OidcProvider(ResourceSpec, frozen=True):
     groups_claim: Annotated[
         _Text, Meta(description="The claim that lists the user's groups. Write a nested claim as `/outer/inner`.")
     ] = "groups"
+    required_groups: _RequiredGroups = ()
+    device_flow: Annotated[
+        bool,
+        Meta(description="Whether to allow `meridian login --device`. A user can be tricked into approving its code."),
+    ] = False
     ca_certificate: _CaCertificate = ""
 
     def __post_init__(self) -> None:
@@ -78,14 +89,16 @@ class LdapProvider(ResourceSpec, frozen=True):
     username_attribute: Annotated[
         _Attribute, Meta(description="The attribute with the user's name. Active Directory uses `sAMAccountName`.")
     ] = "uid"
-    user_filter: Annotated[
-        _Filter, Meta(description="A filter that users must match. Use it to exclude disabled accounts.")
-    ] = "(objectClass=person)"
-    group_base_dn: Annotated[_Dn, Meta(description="Only the groups below this entry count.")] = ""
+    user_filter: Annotated[_Filter, Meta(description="A filter that users must match.")] = "(objectClass=person)"
+    group_base_dn: Annotated[_Dn, Meta(description="Only the groups below this entry count. Without it, none do.")] = ""
     group_member_attribute: Annotated[
         _Attribute,
         Meta(description="`memberOf` reads the user's entry. `member`, `uniqueMember` or `memberUid` searches groups."),
     ] = "memberOf"
+    required_groups: _RequiredGroups = ()
+    password_policy_dn: Annotated[
+        _Dn, Meta(description="OpenLDAP's default password policy, which says when passwords expire and lockouts end.")
+    ] = ""
     ca_certificate: _CaCertificate = ""
 
     def __post_init__(self) -> None:
@@ -94,8 +107,9 @@ class LdapProvider(ResourceSpec, frozen=True):
             raise ValueError("url must have the form ldaps://HOST[:PORT] or ldap://HOST[:PORT]")
         if "@" in url.netloc:
             raise ValueError("url must not contain credentials. Use bind_dn and bind_password.")
-        if self.group_member_attribute.lower() != "memberof" and not self.group_base_dn:
-            raise ValueError("group_base_dn is required to search for groups")
+        uses_groups = self.required_groups or self.group_member_attribute.lower() != "memberof"
+        if uses_groups and not self.group_base_dn:
+            raise ValueError("group_base_dn is required to use groups")
         _check_certificates(self.ca_certificate)
 
 

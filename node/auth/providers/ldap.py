@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import re
 import socket
 from concurrent.futures import ThreadPoolExecutor
@@ -18,14 +19,20 @@ from consensus.system import clock
 from node.access import InvalidCredentials
 from node.auth.providers import breaker
 from node.auth.providers.breaker import CircuitBreaker, unavailable
-from node.auth.providers.identity import ExternalIdentity
+from node.auth.providers.identity import AccountRefused, ExternalIdentity
 from node.auth.providers.kinds import LdapProvider
+from node.auth.providers.ldap_accounts import (
+    ACCOUNT_ATTRIBUTES,
+    POLICY_ATTRIBUTES,
+    Attributes,
+    password_version,
+    why_invalid,
+)
 from node.config.schema import Config
 from node.errors import ProviderUnavailable
 from node.network import pinned_context
 from node.outbound import Outbound
 
-_THREADS = 8
 _MAX_INPUT_LENGTH = 1024
 _MAX_RESPONSE_BYTES = 4 << 20
 _START_TLS = "1.3.6.1.4.1.1466.20037"
@@ -41,9 +48,11 @@ _REFUSALS = (
 )
 _REFUSED = "the user name or password is wrong"
 
+log = logging.getLogger(__name__)
+
 
 class LdapClient:
-    """The client of all directories. ldap3 blocks, so it runs in a small pool of threads.
+    """The client of all directories. ldap3 blocks, so each call runs in a thread.
 
     Its methods raise InvalidCredentials if the directory refuses a user, and ProviderUnavailable if the directory is
     down or misbehaves.
@@ -52,7 +61,7 @@ class LdapClient:
     def __init__(self, config: Config) -> None:
         self._outbound = Outbound(config)
         self._breaker = CircuitBreaker()
-        self._pool = ThreadPoolExecutor(_THREADS, thread_name_prefix="ldap")
+        self._pool = ThreadPoolExecutor(breaker.MAX_CALLS, thread_name_prefix="ldap")
 
     async def authenticate(self, provider: LdapProvider, username: str, password: str) -> ExternalIdentity:
         """Check a password, and return the user under the name that the directory has stored."""
@@ -62,7 +71,7 @@ class LdapClient:
         return await self._call(provider, username, password.encode(errors="replace"))
 
     async def lookup(self, provider: LdapProvider, username: str) -> ExternalIdentity:
-        """Return the current identity of a user who still matches the provider's filter."""
+        """Return the current identity of a user who still matches the provider's filter, and whose account is valid."""
         return await self._call(provider, username, None)
 
     def close(self) -> None:
@@ -141,7 +150,7 @@ class _Directory:
         """Find the user, and check the password unless it is None."""
         provider = self._provider
         condition = f"(&{provider.user_filter}({provider.username_attribute}={escape_bytes(username.encode())}))"
-        wanted = (provider.username_attribute, "memberOf", *_ID_ATTRIBUTES)
+        wanted = (provider.username_attribute, "memberOf", *_ID_ATTRIBUTES, *ACCOUNT_ATTRIBUTES)
         entries = self._search(provider.user_base_dn, condition, wanted)
 
         # An unknown user takes the same round trips as a wrong password.
@@ -151,25 +160,54 @@ class _Directory:
         names = sorted(name.decode() for name in attributes.get(provider.username_attribute) or ())
         groups = self._groups(entry, names[0] if names else username)
 
+        # An entry with several names logs in only under the first, for which the search has shown that it is unique.
+        # Guesses under the other names never reach the entry, because they would multiply the limit on guesses.
+        is_found = len(names) == 1 or (len(names) > 1 and names[0].casefold() == username.casefold())
         if password is not None:
-            self._connection.rebind(entry["dn"], password if names else b"unknown")
-            if not names or self._connection.result["description"] in _REFUSALS:
+            self._connection.rebind((entry if is_found else unknown)["dn"], password if is_found else b"unknown")
+            if not is_found or self._connection.result["description"] in _REFUSALS:
                 raise InvalidCredentials(_REFUSED)
             self._check("the bind as the user")
-
-        # An entry with several names logs in only under the first, for which the search has shown that it is unique.
-        if not names or (len(names) > 1 and names[0].casefold() != username.casefold()):
+        if not is_found:
             raise InvalidCredentials(_REFUSED)
+
+        policy = self._password_policy(attributes) if password is None else None
+        if reason := why_invalid(attributes, policy, clock.cluster_ms() // 1000):
+            raise AccountRefused(f"the directory shows that {reason}")
+        return ExternalIdentity(
+            subject=self._subject(attributes),
+            username=names[0],
+            groups=groups,
+            has_unknown_groups=not provider.group_base_dn,
+            password_version=password_version(attributes),
+        )
+
+    def _subject(self, attributes: Attributes) -> str:
         for name in _ID_ATTRIBUTES:
             if values := attributes.get(name):
-                subject = values[0].hex() if name == "objectGUID" else values[0].decode()
-                return ExternalIdentity(subject, names[0], groups)
-        raise unavailable(provider.url, f"the user's entry has none of the attributes {', '.join(_ID_ATTRIBUTES)}")
+                return values[0].hex() if name == "objectGUID" else values[0].decode()
+        reason = f"the user's entry has none of the attributes {', '.join(_ID_ATTRIBUTES)}"
+        raise unavailable(self._provider.url, reason)
+
+    def _password_policy(self, attributes: Attributes) -> Attributes:
+        """Return the attributes of the user's own policy or the default one, or none if it cannot be read."""
+        own_dns = attributes.get("pwdPolicySubentry")
+        dn = own_dns[0].decode() if own_dns else self._provider.password_policy_dn
+        if not dn:
+            return {}
+        if not self._connection.search(dn, "(objectClass=*)", ldap3.BASE, attributes=list(POLICY_ATTRIBUTES)):
+            log.warning("ldap_password_policy_unreadable", extra={"url": self._provider.url, "dn": dn})
+            return {}
+        policy: Attributes = self._connection.response[0]["raw_attributes"]
+        return policy
 
     def _groups(self, entry: dict[str, Any], username: str) -> tuple[str, ...]:
         """Return the value of the first component of each group's DN, which is usually its `cn`."""
         attribute = self._provider.group_member_attribute
         base_dn = self._provider.group_base_dn
+        if not base_dn:
+            return ()
+
         if attribute.lower() == "memberof":
             dns = [dn.decode() for dn in entry["raw_attributes"].get("memberOf") or ()]
         else:
@@ -177,8 +215,8 @@ class _Directory:
             condition = f"({attribute}={escape_bytes(member.encode())})"
             dns = [group["dn"] for group in self._search(base_dn, condition, (ldap3.NO_ATTRIBUTES,))]
 
-        base = _split_dn(base_dn.casefold())
-        below = (dn for dn in dns if not base or _split_dn(dn.casefold())[-len(base) :] == base)
+        base = _fold_dn(base_dn)
+        below = (dn for dn in dns if _fold_dn(dn)[-len(base) :] == base)
         return tuple(sorted({_split_dn(dn)[0][1] for dn in below}))
 
     def _search(self, base_dn: str, condition: str, attributes: tuple[str, ...]) -> list[dict[str, Any]]:
@@ -215,6 +253,10 @@ def _connect(outbound: Outbound, host: str, port: int) -> Any:
         else:
             return connection
     raise failure
+
+
+def _fold_dn(dn: str) -> list[tuple[str, str]]:
+    return [(name.lower(), value.casefold()) for name, value in _split_dn(dn)]
 
 
 def _split_dn(dn: str) -> list[tuple[str, str]]:

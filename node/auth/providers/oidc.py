@@ -26,6 +26,7 @@ _DEVICE_GRANT = "urn:ietf:params:oauth:grant-type:device_code"
 # Errors in the registry's own configuration or at the provider. They say nothing about the user.
 _PROVIDER_ERRORS = ("invalid_client", "unauthorized_client", "invalid_scope", "server_error", "temporarily_unavailable")
 _REFUSALS = ("invalid_grant", "invalid_request", "access_denied", "expired_token")
+_EMAIL_CLAIMS = ("email", "/email")
 _STANDARD_SCOPES = ("profile", "email", "address", "phone")  # OpenID Connect Core 1.0, section 5.4.
 _GOOGLE_SCOPE_PREFIX = "https://www.googleapis.com/auth/userinfo."  # Google reports `profile` and `email` with this.
 
@@ -177,7 +178,7 @@ class OidcClient:
         exceeds_login = error in ("invalid_scope", "invalid_request") and "refresh_token" in form and "scope" in form
         if error and (exceeds_login or error not in _PROVIDER_ERRORS) and status in (200, 400, 401, 403):
             raise InvalidCredentials(f"the identity provider refused the login{code}. Log in again.")
-        raise unavailable(issuer.url, f"its {endpoint} responded with status {status}{code}")
+        raise issuer.failure(endpoint, status, code)
 
     async def _verify_id_token(self, provider: OidcProvider, tokens: _Tokens) -> Claims:
         """Return the claims of the ID token (OpenID Connect Core 1.0, section 3.1.3.7)."""
@@ -204,7 +205,9 @@ class OidcClient:
         """Build the identity from the ID token's claims, if any, and take missing ones from the userinfo endpoint."""
         issuer = self._issuer(provider)
         url = (await issuer.discover()).userinfo_endpoint
-        needed_claims = (provider.username_claim, provider.groups_claim)
+        needed_claims = [provider.username_claim, provider.groups_claim]
+        if provider.username_claim in _EMAIL_CLAIMS:
+            needed_claims.append("email_verified")
         is_incomplete = any(find_claim(claims, name) is None for name in needed_claims)
         has_id_token = bool(claims)
         if not has_id_token or (url and is_incomplete):
@@ -212,6 +215,8 @@ class OidcClient:
             subject = userinfo.get("sub")
             if not (subject and isinstance(subject, str) and subject == claims.get("sub", subject)):
                 raise unavailable(issuer.url, "its userinfo_endpoint did not describe the user")
+            if "email" in claims and claims["email"] != userinfo.get("email"):
+                userinfo.pop("email_verified", None)  # It describes another address.
             claims = userinfo | claims
 
         username = _username(provider, claims)
@@ -252,7 +257,10 @@ def _username(provider: OidcProvider, claims: Claims) -> str:
     name = find_claim(claims, provider.username_claim)
     if not (name and isinstance(name, str)):
         raise InvalidCredentials(f"the identity provider did not send the claim {provider.username_claim}")
-    if provider.username_claim in ("email", "/email") and claims.get("email_verified", True) not in (True, "true"):
+
+    verified = claims.get("email_verified")
+    is_unverified_copy = name.lower() == str(claims.get("email")).lower() and verified in (False, "false")
+    if is_unverified_copy or (provider.username_claim in _EMAIL_CLAIMS and verified not in (True, "true")):
         raise InvalidCredentials("the identity provider has not verified the email address")
     return name
 

@@ -49,7 +49,7 @@ async def test_login_over_tls_and_start_tls(client: LdapClient, slapd: Slapd) ->
     [
         ({}, ("devs", "ops, europe")),
         ({"group_base_dn": "OU=Groups, DC=example, DC=com"}, ("devs", "ops, europe")),
-        ({"group_base_dn": ""}, ("admins", "devs", "ops, europe")),
+        ({"group_base_dn": ""}, ()),
         ({"group_member_attribute": "member"}, ("devs", "ops, europe")),
         ({"group_member_attribute": "memberUid"}, ("shell",)),
     ],

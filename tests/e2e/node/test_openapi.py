@@ -547,7 +547,9 @@ def test_every_access_control_operation_responds_as_documented(tmp_path: Path) -
         running_node(tmp_path, gateways=1, settings=settings) as node,
         node.client() as client,
     ):
-        node.apply(document("OidcProvider", "corp", {"issuer": issuer.url, "client_id": CLIENT_ID}))
+        node.apply(
+            document("OidcProvider", "corp", {"issuer": issuer.url, "client_id": CLIENT_ID, "device_flow": True})
+        )
         client.base_url = client.base_url.join(PREFIX)
         call, login = ValidatingClient(client), {"provider": "corp", "code_challenge": "c" * 43}
         call("GET /auth/identity", 401)

@@ -232,7 +232,8 @@ async def test_junk_never_causes_a_server_error(data_dir: Path, monkeypatch: pyt
             key_id = (await node.admin.post("/auth/signing-keys"))["id"]
             jwks = json.dumps({"keys": [new_key(key_id).as_dict(private=False)]})
             workload = {"issuer": issuer.url, "audience": "a", "claims": {"sub": ["job"]}, "jwks": jwks}
-            provider = document("OidcProvider", "corp", {"issuer": issuer.url, "client_id": "meridian"})
+            oidc_spec = {"issuer": issuer.url, "client_id": "meridian", "device_flow": True}
+            provider = document("OidcProvider", "corp", oidc_spec)
             await node.admin.apply(provider, document("WorkloadIdentity", "ci", workload))
             await node.user("alice")
             await send_junk(node, junk_values(key_id))

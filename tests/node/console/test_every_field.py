@@ -28,7 +28,7 @@ VALUES: Json = {  # For the fields that accept less than their schemas say. The 
     **dict.fromkeys(("url", "issuer", "jwks_url", "registry_url"), URL),
     **dict.fromkeys(("ca_certificate", "certificate"), CERTIFICATE),
     "LdapProvider.url": "ldaps://id.example",
-    "allowed_networks": ["10.1.0.0/16"],
+    **{name: ["10.1.0.0/16"] for name in ("allowed_networks", "local_password_networks")},
     "destination": "/backups",
     "digest": f"sha256:{'0' * 64}",
     "document": json.dumps({"@context": "https://openvex.dev/ns/v0.2.0", "statements": []}, indent=2),

@@ -43,7 +43,8 @@ class Keycloak:
     def spec(self) -> dict[str, Any]:
         """An OidcProvider for the server."""
         client = {"client_id": _CLIENT["clientId"], "client_secret": _CLIENT["secret"]}
-        return {"issuer": f"{self.url}/realms/master", "scopes": ["profile", "offline_access"], **client}
+        flows = {"scopes": ["profile", "offline_access"], "device_flow": True}
+        return {"issuer": f"{self.url}/realms/master", **flows, **client}
 
     def admin(self, method: str, path: str, body: object = None) -> str:
         """Call the admin API, and return the id of what it has created, if anything."""

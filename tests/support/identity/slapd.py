@@ -18,14 +18,23 @@ from tests.support.identity.programs import find_program, running_program
 BASE = "dc=example,dc=com"
 PEOPLE, GROUPS = f"ou=people,{BASE}", f"ou=groups,{BASE}"
 _ROOT = f"cn=root,{BASE}"
+POLICY = f"cn=default-policy,{BASE}"  # It locks an account after ten wrong passwords.
+LOCKOUT_SECONDS = 600
+_INTEGER = "EQUALITY integerMatch SYNTAX 1.3.6.1.4.1.1466.115.121.1.27"
+# The attribute types imitate those of Active Directory.
 _CONFIGURATION = f"""
 include /etc/ldap/schema/core.schema
 include /etc/ldap/schema/cosine.schema
 include /etc/ldap/schema/inetorgperson.schema
 include /etc/ldap/schema/nis.schema
+attributetype ( 1.2.840.113556.1.4.8 NAME 'userAccountControl' {_INTEGER} )
+attributetype ( 1.2.840.113556.1.4.96 NAME 'pwdLastSet' {_INTEGER} )
+attributetype ( 1.2.840.113556.1.4.159 NAME 'accountExpires' {_INTEGER} )
+attributetype ( 1.2.840.113556.1.4.1460 NAME 'msDS-User-Account-Control-Computed' {_INTEGER} )
 modulepath /usr/lib/ldap
 moduleload back_mdb
 moduleload memberof
+moduleload ppolicy
 TLSCertificateFile ldap.crt
 TLSCertificateKeyFile ldap.key
 allow bind_anon_dn
@@ -36,6 +45,8 @@ rootdn {_ROOT}
 rootpw root-password
 directory .
 overlay memberof
+overlay ppolicy
+ppolicy_default {POLICY}
 access to attrs=userPassword by anonymous auth
 access to * by dn.exact="cn=meridian,{BASE}" read
 """
@@ -53,13 +64,24 @@ class Slapd:
     start_tls_url: str
     admin: Any
 
-    def add(self, dn: str, object_class: str, **attributes: object) -> str:
+    def add(self, dn: str, object_class: str | list[str], **attributes: object) -> str:
         assert self.admin.add(dn, object_class, attributes), self.admin.result
         return dn
 
     def add_user(self, name: str, uid: object = None, **attributes: object) -> str:
         attributes |= {"uid": uid or name, "sn": "User", "userPassword": password_of(name).encode()}
-        return self.add(f"cn={name},{PEOPLE}", "inetOrgPerson", **attributes)
+        return self.add(f"cn={name},{PEOPLE}", ["inetOrgPerson", "extensibleObject"], **attributes)
+
+    def replace(self, dn: str, attribute: str, *values: str) -> None:
+        assert self.admin.modify(dn, {attribute: [(ldap3.MODIFY_REPLACE, list(values))]}), self.admin.result
+
+    def accepts(self, dn: str, password: str) -> bool:
+        """Bind as a user, and return whether that succeeds."""
+        connection = ldap3.Connection(ldap3.Server(self.start_tls_url, get_info=ldap3.NONE), dn, password.encode())
+        try:
+            return bool(connection.bind())
+        finally:
+            connection.unbind()
 
 
 @contextmanager
@@ -86,6 +108,8 @@ def running_slapd(directory: Path) -> Iterator[Slapd]:
 
 def _populate(slapd: Slapd) -> None:
     slapd.add(BASE, "domain")
+    lockout = {"pwdLockout": "TRUE", "pwdMaxFailure": "10", "pwdLockoutDuration": str(LOCKOUT_SECONDS)}
+    slapd.add(POLICY, ["device", "pwdPolicy"], pwdAttribute="userPassword", **lockout)
     slapd.add(PEOPLE, "organizationalUnit")
     slapd.add(GROUPS, "organizationalUnit")
     slapd.add(slapd.spec["bind_dn"], "person", sn="Service", userPassword=slapd.spec["bind_password"])

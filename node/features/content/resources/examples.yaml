@@ -25,7 +25,10 @@ Group:
   spec: {members: ["user:alice", "user:bob"]}
 LdapProvider:
   name: directory
-  spec: {url: "ldaps://ldap.example.com", user_base_dn: "ou=people,dc=example,dc=com"}
+  spec:
+    url: ldaps://ldap.example.com
+    user_base_dn: ou=people,dc=example,dc=com
+    group_base_dn: ou=groups,dc=example,dc=com
 Mirror:
   name: partner
   spec: {url: "https://partner.example.com", repositories: [prod/**], username: meridian, password: replace-me}

@@ -39,7 +39,7 @@ class _Access:
         if self._account or subject == ANONYMOUS:
             self._permissions = state.grants(self._account).permissions
         else:
-            self._permissions = state.policy.permissions({subject, AUTHENTICATED, *state.memberships.get(subject, ())})
+            self._permissions = state.policy.permissions(state.subjects_of(subject))
 
         self.networks = set(self._account.spec.get("allowed_networks", ()) if self._account else ())
         granted = {glob for action in _ACTIONS for glob in self._permissions.granted_globs(action)}

@@ -12,7 +12,7 @@ from consensus.model.spec import ResourceName
 from consensus.system import clock
 from node.access import ALL_REPOSITORIES, ANONYMOUS, Action, Caller
 from node.auth.credentials import Credential, new_id
-from node.auth.kinds import AUTHENTICATED, CLUSTER_ACTIONS, REPOSITORY_ACTIONS, ActionName
+from node.auth.kinds import CLUSTER_ACTIONS, REPOSITORY_ACTIONS, ActionName
 from node.auth.principal import ACCOUNT_TYPES, Principal
 from node.auth.providers.identity import DeviceAuthorization
 from node.auth.providers.kinds import OIDC_PROVIDER
@@ -144,8 +144,7 @@ async def _decide_for(services: Services, principal: str, action: Action, reposi
     state = await services.read(services.access.load)
     is_visible = authorize_question(services.caller, state, principal, action, repositories)
     if not is_visible:
-        subjects = {AUTHENTICATED, principal, *state.memberships.get(principal, ())}
-        allowed, reason = state.policy.permissions(subjects).decide(action, repositories)
+        allowed, reason = state.policy.permissions(state.subjects_of(principal)).decide(action, repositories)
         return Decision(allowed, f"{reason}, if the account exists and its own limits allow it" if allowed else reason)
 
     account = None if principal == ANONYMOUS else await find_account(services, principal)
@@ -205,7 +204,7 @@ async def list_providers(services: Services, _: ApiRequest) -> Page[ProviderSumm
 @operation("POST", "/auth/authorizations", Action.PUBLIC, Conflict)
 async def start_authorization(services: Services, request: AuthorizationRequest) -> AuthorizationUrl:
     """Start the OIDC code flow. Exchange the resulting code at /token, with the grant type `authorization_code`."""
-    client, provider = await _oidc(services, request.provider)
+    client, provider = await _oidc(services, request.provider, is_device_flow=False)
     state = await services.read(services.access.load)
     redirect_uri = request.redirect_uri
     if state.has_several_issuers and not await client.sends_iss(provider):
@@ -219,8 +218,8 @@ async def start_authorization(services: Services, request: AuthorizationRequest)
 
 @operation("POST", "/auth/devices", Action.PUBLIC, Conflict)
 async def start_device_login(services: Services, request: DeviceLoginRequest) -> DeviceAuthorization:
-    """Start the OIDC device flow (RFC 8628). Poll /token with the resulting device code."""
-    client, provider = await _oidc(services, request.provider)
+    """Start the OIDC device flow (RFC 8628), if the provider has `device_flow`. Poll /token with the device code."""
+    client, provider = await _oidc(services, request.provider, is_device_flow=True)
     return await client.start_device(provider, request.code_challenge)
 
 
@@ -228,11 +227,11 @@ def _has_session(caller: Principal) -> bool:
     return caller.credential is not None and caller.credential.type != "key" and caller.name.startswith("user:")
 
 
-async def _oidc(services: Services, name: str) -> tuple[OidcClient, Any]:
+async def _oidc(services: Services, name: str, *, is_device_flow: bool) -> tuple[OidcClient, Any]:
     if services.logins is None:
         raise Conflict('this node has no logins, because its auth.mode is "none"')
     services.logins.count_provider_request(services.address)
 
     state = await services.read(services.access.load)
-    provider = await services.logins.external.oidc_provider(state, name)
+    provider = await services.logins.external.oidc_provider(state, name, is_device_flow=is_device_flow)
     return services.logins.external.oidc, provider

@@ -62,7 +62,7 @@ async def check_subject(services: Services, subject: str, repository: str, addre
     if is_visible and subject != AUTHENTICATED and not subject.startswith("group:"):
         return _check_account(state, await find_account(services, subject), repository, address)
 
-    permissions = state.policy.permissions({AUTHENTICATED, subject, *state.memberships.get(subject, ())})
+    permissions = state.policy.permissions(state.subjects_of(subject))
     steps = [_access_step(permissions.decide(Action.PULL, repository))]
     if not is_visible:
         steps.insert(0, PullStep("account", "unknown", f"you may not see whether {subject} exists, or its own limits"))

@@ -101,6 +101,7 @@ async def test_refresh_reports_the_current_groups(
         ({"aud": "other", "azp": CLIENT_ID}, "another audience"),
         ({"email": None}, "did not send the claim email"),
         ({"email_verified": False}, "not verified"),
+        ({"email_verified": None}, "not verified"),
         ({"groups": [{"name": "devs"}]}, "not a list of names"),
         ({"groups": None, "_claim_names": {"groups": "src1"}}, "more groups"),
     ],
@@ -108,7 +109,7 @@ async def test_refresh_reports_the_current_groups(
 async def test_refused_id_tokens(
     client: OidcClient, issuer: FakeIssuer, provider: OidcProvider, claims: dict[str, Any], reason: str
 ) -> None:
-    issuer.claims |= {"email": "alice@example.com", **claims}
+    issuer.claims |= {"email": "alice@example.com", "email_verified": True, **claims}
     with pytest.raises(InvalidCredentials, match=reason):
         await client.refresh(replace(provider, username_claim="email"), "old")
 
@@ -195,6 +196,23 @@ async def test_concurrent_calls_are_limited(
     results = await asyncio.gather(*(client.refresh(provider, "old") for _ in range(3)), return_exceptions=True)
     assert results[:2] == [ALICE, ALICE]
     assert "too many logins" in str(results[2])
+
+
+async def test_only_the_address_that_is_the_name_counts_as_verified(
+    client: OidcClient, issuer: FakeIssuer, provider: OidcProvider
+) -> None:
+    by_email = replace(provider, username_claim="email")
+    issuer.claims["email"] = "alice@example.com"
+    issuer.responses["/userinfo"] = (200, {"sub": "id-1", "email": "alice@example.com", "email_verified": True})
+    assert (await client.refresh(by_email, "old")).username == "alice@example.com"
+
+    issuer.claims["email"] = "bob@example.com"
+    with pytest.raises(InvalidCredentials, match="not verified"):
+        await client.refresh(by_email, "old")
+
+    issuer.claims |= {"preferred_username": "bob@example.com", "email_verified": False}
+    with pytest.raises(InvalidCredentials, match="not verified"):
+        await client.refresh(provider, "old")
 
 
 async def test_a_claim_that_is_written_as_a_pointer_gets_the_same_checks(

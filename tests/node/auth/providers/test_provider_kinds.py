@@ -27,6 +27,7 @@ VALID: dict[type, dict[str, Any]] = {
         (LdapProvider, {"url": "ldapi:///run/slapd"}, "must have the form"),
         (LdapProvider, {"username_attribute": "uid=*)(cn"}, "username_attribute"),
         (LdapProvider, {"group_member_attribute": "member"}, "group_base_dn is required"),
+        (LdapProvider, {"required_groups": ["staff"]}, "group_base_dn is required"),
         (WorkloadIdentity, {"claims": {}}, "claims"),
         (WorkloadIdentity, {"claims": {"ref": ["refs/heads/main"]}}, "must name the owner"),
         (WorkloadIdentity, {"claims": {"repository": ["acme/app", "*/app"]}}, "must name the owner"),

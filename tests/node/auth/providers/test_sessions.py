@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
+from functools import partial
 from pathlib import Path
 
 import httpx
@@ -11,10 +12,15 @@ import pytest
 
 from chaos.harness.access import binding
 from node.api.oci.token import DEVICE_GRANT
+from node.auth.credentials import update_resource
+from node.auth.principal import Login
 from node.auth.providers.breaker import MAX_CALLS
+from node.auth.providers.identity import ExternalIdentity
+from node.auth.state import EXTERNAL_USER
 from tests.support.access import Credentials, SecuredNode, advance_wall_clock, secured_node
-from tests.support.identity.issuer import CLIENT_ID, FakeIssuer
+from tests.support.identity.issuer import CLIENT_ID, FakeIssuer, running_issuer
 from tests.support.management import document
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.e2e
 
@@ -22,13 +28,17 @@ pytestmark = pytest.mark.e2e
 @pytest.fixture
 async def node(tmp_path: Path, issuer: FakeIssuer) -> AsyncIterator[SecuredNode]:
     async with secured_node(tmp_path, outbound={"allowed_networks": ["127.0.0.1"]}) as node:
-        spec = {"issuer": issuer.url, "client_id": CLIENT_ID, "client_secret": "secret"}
-        await node.admin.apply(document("OidcProvider", "corp", spec))
+        await _configure(node, issuer)
         yield node
 
 
-async def _log_in(node: SecuredNode) -> httpx.Response:
-    form = {"grant_type": DEVICE_GRANT, "provider": "corp", "device_code": "device", "code_verifier": "verifier"}
+async def _configure(node: SecuredNode, fake: FakeIssuer, name: str = "corp", **changes: object) -> None:
+    spec = {"issuer": fake.url, "client_id": CLIENT_ID, "client_secret": "secret", "device_flow": True}
+    await node.admin.apply(document("OidcProvider", name, spec | changes))
+
+
+async def _log_in(node: SecuredNode, provider: str = "corp") -> httpx.Response:
+    form = {"grant_type": DEVICE_GRANT, "provider": provider, "device_code": "device", "code_verifier": "verifier"}
     return await node.client.post("/token", data=form)
 
 
@@ -49,15 +59,95 @@ async def test_a_name_cannot_be_taken_over_by_another_account(node: SecuredNode,
     assert (await node.client.post("/token", data=form)).status_code == 401
 
 
-async def test_a_refresh_token_is_not_sent_to_a_new_issuer(node: SecuredNode, issuer: FakeIssuer) -> None:
-    form = {"grant_type": "refresh_token", "refresh_token": (await _log_in(node)).json()["refresh_token"]}
-    await node.admin.apply(
-        document(
-            "OidcProvider", "corp", {"issuer": f"{issuer.url}/other", "client_id": CLIENT_ID, "client_secret": "secret"}
-        )
-    )
-    response = await node.client.post("/token", data=form)
-    assert (response.status_code, "provider has changed" in response.text) == (401, True)
+async def test_a_new_issuer_gets_neither_the_refresh_tokens_nor_the_accounts(
+    node: SecuredNode, issuer: FakeIssuer
+) -> None:
+    refresh_token = (await _log_in(node)).json()["refresh_token"]
+    with running_issuer() as other:
+        await _configure(node, other)
+        response = await node.refresh(refresh_token)
+        assert (response.status_code, "provider has changed" in response.text) == (401, True)
+        assert not other.requests
+        assert "belonged to another account or another issuer" in (await _log_in(node)).text
+
+
+async def test_a_changed_name_leads_to_the_same_account(node: SecuredNode, issuer: FakeIssuer) -> None:
+    sessions = [(await _log_in(node)).json()["refresh_token"]]
+    issuer.claims["preferred_username"] = "Alice"
+    sessions.append((await _log_in(node)).json()["refresh_token"])
+    for session in sessions:
+        assert (await node.call(("any", session), "GET", "/auth/identity")).json()["principal"] == "user:corp/alice"
+
+    await _configure(node, issuer, "second")
+    assert "already known as user:corp/alice" in (await _log_in(node, "second")).text
+
+
+async def test_concurrent_first_logins_do_not_give_one_person_two_accounts(node: SecuredNode) -> None:
+    assert node.services.logins
+    record = partial(node.services.logins.external.record, await node.services.read(node.services.access.load), "corp")
+    logins = [record(ExternalIdentity("id-1", name, ())) for name in ("alice", "bob")]
+    results = await asyncio.gather(*logins, return_exceptions=True)
+    assert len({result.principal for result in results if isinstance(result, Login)}) <= 1
+
+
+async def test_a_login_keeps_the_other_fields_of_the_record(node: SecuredNode, issuer: FakeIssuer) -> None:
+    await _log_in(node)
+    update = partial(update_resource, node.services.read, node.services.proposer, EXTERNAL_USER, "corp/alice")
+    await update(lambda spec: spec and {**spec, "disabled": True})
+    issuer.claims |= {"preferred_username": "another", "groups": ["ops"]}
+    assert (await _log_in(node)).status_code == 401
+
+
+async def test_groups_keep_their_case(node: SecuredNode) -> None:
+    await node.admin.apply(binding("devs", "group:corp/Devs", "reader"))
+    assert await node.pull("app", ("any", (await _log_in(node)).json()["refresh_token"])) == 401
+
+
+async def test_a_required_group_is_checked_at_each_login_and_renewal(node: SecuredNode, issuer: FakeIssuer) -> None:
+    await _configure(node, issuer, required_groups=["devs"])
+    token = await _create_token(node)
+    session = (await _log_in(node)).json()["refresh_token"]
+    issuer.claims["groups"] = ["Devs"]
+    for response in (await _log_in(node), await node.refresh(session), await node.refresh(token[1])):
+        assert (response.status_code, "required_groups" in response.text) == (401, True)
+
+
+async def test_the_device_flow_is_off_by_default(node: SecuredNode, issuer: FakeIssuer) -> None:
+    await node.admin.apply(document("OidcProvider", "plain", {"issuer": issuer.url, "client_id": CLIENT_ID}))
+    started = await node.call(None, "POST", "/auth/devices", provider="plain", code_challenge="a" * 43)
+    for response in (started, await _log_in(node, "plain")):
+        assert (response.status_code, "Log in without --device" in response.text) == (400, True)
+    assert not issuer.requests
+
+
+async def test_a_busy_provider_extends_no_session(
+    node: SecuredNode, issuer: FakeIssuer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    session = (await _log_in(node)).json()["refresh_token"]
+    (await node.refresh(session)).raise_for_status()
+    issuer.responses["/token"] = (429, b"")
+    assert (await node.refresh(session)).status_code == 503
+
+    del issuer.responses["/token"]
+    monkeypatch.setattr("node.auth.providers.breaker.MAX_CALLS", 0)
+    assert (await node.refresh(session)).status_code == 503
+
+
+async def test_waiting_logins_do_not_keep_a_renewal_from_the_provider(
+    node: SecuredNode, issuer: FakeIssuer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    session = (await _log_in(node)).json()["refresh_token"]
+    monkeypatch.setattr("node.auth.providers.breaker.MAX_CALLS", 1)
+    issuer.responses["/token"] = (400, {"error": "invalid_grant"})
+    issuer.responding.clear()
+    issuer.requests.clear()
+
+    poll = asyncio.create_task(_log_in(node))
+    await until(lambda: len(issuer.requests) == 1)
+    renewal = asyncio.create_task(node.refresh(session))
+    await until(lambda: len(issuer.requests) == 2 or renewal.done())
+    issuer.responding.set()
+    assert [(await request).status_code for request in (poll, renewal)] == [401, 401]
 
 
 async def _create_token(node: SecuredNode) -> Credentials:
@@ -147,15 +237,10 @@ async def test_parallel_logins_with_one_token_share_their_checks_and_write_nothi
     assert await node.admin.items("/events") == events
 
 
-async def _request_scopes(node: SecuredNode, issuer: FakeIssuer, *scopes: str) -> None:
-    spec = {"issuer": issuer.url, "client_id": CLIENT_ID, "scopes": scopes}
-    await node.admin.apply(document("OidcProvider", "corp", spec))
-
-
 async def test_a_user_who_drops_offline_access_from_the_login_does_not_escape_the_checks(
     node: SecuredNode, issuer: FakeIssuer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    await _request_scopes(node, issuer, "profile", "offline_access")
+    await _configure(node, issuer, scopes=["profile", "offline_access"])
     issuer.responses["/token"] = (200, {"access_token": "a", "id_token": issuer.token(**issuer.claims)})
     token = await _create_token(node)
     session = (await _log_in(node)).json()["refresh_token"]
@@ -171,7 +256,7 @@ async def test_a_user_who_drops_offline_access_from_the_login_does_not_escape_th
 async def test_a_user_who_drops_the_scope_of_the_groups_does_not_escape_their_deny_rules(
     node: SecuredNode, issuer: FakeIssuer
 ) -> None:
-    await _request_scopes(node, issuer, "profile", "groups", "offline_access")
+    await _configure(node, issuer, scopes=["profile", "groups", "offline_access"])
     await node.admin.apply(
         document("Group", "external", {"members": ["group:corp/contractors"]}),
         binding("staff", "authenticated", "reader", "direct", "nested", "open"),

@@ -57,7 +57,7 @@ def read_password(prompt: str, *, from_stdin: bool, confirm: bool = False) -> st
     help="The file with a workload's own OIDC token. It is read again whenever the login is renewed.",
 )
 @click.option("--provider", metavar="NAME", help="The OIDC or LDAP provider, if there are several.")
-@click.option("--device", is_flag=True, help="Approve single sign-on in a browser on any machine.")
+@click.option("--device", is_flag=True, help="Approve single sign-on on any machine, if the provider allows that.")
 @click.option("--no-browser", is_flag=True, help="Print the URL for single sign-on without opening it.")
 @click.option("--port", type=click.IntRange(0, 65535), default=0, help="The port of the redirect, by default any.")
 @click.option("--name", help="The name under which to save the login. Defaults to the server's host and port.")

@@ -54,7 +54,7 @@ def log_in_with_browser(client: ApiClient, provider: str, *, port: int, open_bro
         authorization = client.call(sessions.start_authorization, request)
         redirect_uri = authorization.redirect_uri
         url = authorization.url
-        click.echo(f"Open this URL in a browser on this machine, or use --device for another one:\n  {url}", err=True)
+        click.echo(f"Open this URL in a browser on this machine:\n  {url}", err=True)
         threading.Thread(target=listener.serve_forever, args=(0.05,), daemon=True).start()
         if open_browser and url.startswith(("https://", "http://")):
             threading.Thread(target=webbrowser.open, args=(url,), daemon=True).start()

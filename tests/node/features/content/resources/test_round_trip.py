@@ -66,6 +66,7 @@ async def test_every_kind_returns_the_fields_that_have_their_default(team: Team)
         }
         if written["kind"] == "ClusterSettings":  # The default is null, which resets the field.
             written["spec"]["scan"]["repositories"] = []
+            written["spec"]["access"]["local_password_networks"] = ["0.0.0.0/0", "::/0"]
     await team.node.admin.apply(*documents)
 
     exported = await team.run("root", "export")

@@ -97,7 +97,8 @@ async def test_the_users_of_a_deleted_provider_are_deleted(rbac: SecuredNode) ->
     async def log_in(provider_name: str, user: str) -> None:
         assert rbac.services.logins
         state = await rbac.services.read(rbac.services.access.load)
-        await rbac.services.logins.external.record(state, provider_name, ExternalIdentity(user, user, ()))
+        identity = ExternalIdentity(f"{user} of {provider_name}", user, ())
+        await rbac.services.logins.external.record(state, provider_name, identity)
 
     async def only_current_users_remain() -> bool:
         users = await rbac.services.read(lambda txn: list_resources(txn, EXTERNAL_USER))

@@ -30,11 +30,27 @@ async def test_a_new_password_needs_the_old_one_and_ends_all_sessions(secured: S
         assert (await secured.call(sender, "GET", "/auth/identity")).json()["principal"] == "user:alice"
 
 
-async def test_a_password_needs_twelve_characters(secured: SecuredNode) -> None:
+async def test_a_password_needs_twelve_characters_and_must_be_hard_to_guess(secured: SecuredNode) -> None:
     alice = await secured.user("alice")
-    for length, status in ((11, 400), (12, 200)):
-        response = await secured.call(alice, "PUT", "/users/alice/password", password="x" * length)
-        assert response.status_code == status
+    refused = ("k8#Vq2!xTz4", "password1234", "P@ssw0rd1234", "Meridian2027!", "x" * 1024)
+    for password in (*refused, "k8#Vq2!xTz4w"):
+        response = await secured.call(alice, "PUT", "/users/alice/password", password=password)
+        assert response.status_code == (400 if password in refused else 200), password
+
+
+async def test_local_passwords_can_be_limited_to_networks_or_turned_off(secured: SecuredNode) -> None:
+    alice, robot = await secured.user("alice"), await secured.robot("ci")
+    session, refresh_token = await secured.log_in(alice)
+    senders: list[Sender] = [alice, session, ("alice", refresh_token), robot]
+    for networks, status in ((["192.0.2.0/24"], 200), (["10.0.0.0/8"], 401), (None, 200), ([], 401)):
+        await secured.admin.apply(
+            document("ClusterSettings", "default", {"access": {"local_password_networks": networks}})
+        )
+        statuses = [(await secured.call(sender, "GET", "/auth/identity")).status_code for sender in senders]
+        assert statuses == [status, status, status, 200], networks
+
+    right, wrong = [await secured.client.get("/token", auth=sender) for sender in (alice, ("nobody", "a guess"))]
+    assert right.json() == wrong.json()
 
 
 async def test_logout_ends_one_session_or_all(secured: SecuredNode, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -32,7 +32,8 @@ def issuer() -> Iterator[FakeIssuer]:
 
 
 async def add_provider(terminal: Terminal, issuer: FakeIssuer, name: str = "corp") -> None:
-    await terminal.node.admin.apply(document("OidcProvider", name, {"issuer": issuer.url, "client_id": CLIENT_ID}))
+    spec = {"issuer": issuer.url, "client_id": CLIENT_ID, "device_flow": True}
+    await terminal.node.admin.apply(document("OidcProvider", name, spec))
 
 
 async def test_login_saves_tokens_privately_and_logout_revokes_them(terminal: Terminal) -> None:
@@ -206,6 +207,8 @@ async def test_device_login_polls_until_it_is_approved(
 
     monkeypatch.setattr("node.features.identity.access.cli.sso.time", SimpleNamespace(sleep=sleep))
     assert "needs an OIDC provider" in await terminal.run(f"login {terminal.url} --device", code=1)
+    await terminal.node.admin.apply(document("OidcProvider", "corp", {"issuer": issuer.url, "client_id": CLIENT_ID}))
+    assert "Log in without --device" in await terminal.run(f"login {terminal.url} --device", code=1)
     await add_provider(terminal, issuer)
     assert "the code ABCD" in await terminal.run(f"login {terminal.url} --device")
     assert (pauses, await terminal.principal()) == ([5, 5, 10], "user:corp/alice")

@@ -6,6 +6,8 @@ import base64
 import hashlib
 import json
 from collections.abc import Iterator
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
 from typing import Any, get_args, get_type_hints
 
 import httpx
@@ -21,8 +23,8 @@ from node.auth.credentials import Credential
 from node.features.loaded import KINDS, OPERATIONS
 from node.features.operations.enrollment import join
 from node.features.operations.enrollment.tokens import JoinRequest, Token
-from node.resources.kinds import schema_of
 from tests.support.access import Credentials, Sender, headers_of
+from tests.support.cli import meridian
 from tests.support.identity.issuer import CLIENT_ID, FakeIssuer, running_issuer
 from tests.support.management import document
 from tests.support.nodes import running_cluster
@@ -43,7 +45,7 @@ def test_no_kind_of_credential_is_left_out() -> None:
         for operation in OPERATIONS
         if operation.method != "GET"
         for struct in (operation.request_type, operation.response_type)
-        if secret_names & schema_of(struct).get("properties", {}).keys()
+        if secret_names & {field.name for field in msgspec.structs.fields(struct)}
     }
     # The tokens of `replace_member` are those of `create_tokens`. The CA's key belongs to the cluster.
     made_by_person = {"set_password", "create_personal_token", "create_robot_key", "create_tokens"}
@@ -59,7 +61,7 @@ def test_no_kind_of_credential_is_left_out() -> None:
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ProcessCluster]:
     settings = {region: {**RBAC, "outbound.allowed_networks": ["127.0.0.1"]} for region in REGIONS}
-    with running_cluster(tmp_path_factory.mktemp("offboarding"), *REGIONS, settings=settings) as running:
+    with running_cluster(tmp_path_factory.mktemp("offboarding"), *REGIONS, gateways=1, settings=settings) as running:
         yield running
 
 
@@ -193,3 +195,17 @@ def test_the_credentials_of_a_removed_person(cluster: ProcessCluster, removal: s
 
         assert {key["state"] for key in remove(revoke_keys=True)["keys"]} == {"revoked"}
         assert person.abilities(cluster, everything) == {name: {REFUSED} for name in everything}
+
+
+def test_doctor_names_the_limited_keys_and_those_in_use_that_expire(cluster: ProcessCluster, tmp_path: Path) -> None:
+    node = cluster["eu"]
+    expires = (datetime.now(UTC) + timedelta(days=3)).isoformat()
+    apply(node, document("Robot", "limited"), document("Robot", "expiring", {"expires": expires}))
+    post(node, create_user(node, "leaver", "admin"), "/robots/limited/keys")
+    call(node, "DELETE", "/users", user="leaver")
+    key = call(node, "POST", "/robots/expiring/keys")
+    send(cluster["ap"], (key["username"], key["secret"]), "GET", "/v2/").raise_for_status()
+
+    report = meridian("doctor", "--server", f"unix://{node.api_socket}", cwd=tmp_path).stdout
+    assert "robot:limited can only list, pull and push, because it comes from user:leaver" in report
+    assert "robot:expiring is in use, and expires at" in report

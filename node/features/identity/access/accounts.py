@@ -154,10 +154,17 @@ async def change_credentials(
 
 
 async def review_providers(review: Review) -> None:
-    """Require unique names, which are part of the names of users and groups, and warn about new redirect URIs."""
+    """Require unique names, which are part of the names of users and groups, and warn about likely mistakes."""
     for name, count in Counter(name for _, name, _ in review.after).items():
         if count > 1:
             raise ValueError(f"OidcProvider {name} and LdapProvider {name} cannot have the same name")
+
+    for kind, name, spec in sorted(set(review.after) - set(review.before)):
+        if kind == LDAP_PROVIDER.name and not msgspec.json.decode(spec).get("group_base_dn"):
+            review.warnings.append(
+                f"LdapProvider {name} has no group_base_dn, so its users get no role through a group, and the deny "
+                "rules of all of its groups apply to them"
+            )
 
     if not has_several_issuers(spec for _, _, spec in review.after):
         return

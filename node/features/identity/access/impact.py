@@ -41,7 +41,7 @@ class _Access:
         if self._account or subject == ANONYMOUS:
             self._permissions = state.grants(self._account).permissions
         else:
-            self._permissions = state.policy.permissions({subject, AUTHENTICATED, *state.memberships.get(subject, ())})
+            self._permissions = state.policy.permissions(state.subjects_of(subject))
 
         self.networks = set(self._account.spec.get("allowed_networks", ()) if self._account else ())
         self.valid_keys = _valid_keys(state, self._account) if self._account else set()

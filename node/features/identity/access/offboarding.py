@@ -7,6 +7,7 @@ they are listed, and revoked only on request. `AccessState.has_lost_creator` lim
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
 from typing import Annotated
@@ -25,8 +26,9 @@ from node.auth.credentials import Credential, Spec, credentials_of, new_password
 from node.auth.kinds import USER
 from node.auth.principal import Principal
 from node.auth.state import EXTERNAL_USER, AccessState, Account, programs_in
+from node.config.passwords import why_guessable
 from node.config.schema import MAX_PASSWORD_CHARACTERS, MIN_PASSWORD_CHARACTERS
-from node.errors import Conflict, NotFound
+from node.errors import Conflict, InvalidRequest, NotFound, Problem
 from node.features.identity.access.accounts import (
     AccountChanged,
     UserName,
@@ -42,11 +44,14 @@ from node.resources import plan
 from node.resources.deletions import AccompanyingWrites
 from node.resources.kinds import AccountWrite
 from node.resources.revocations import merge_into
+from node.runtime import threads
 from node.schemas.api import ApiRequest
 from node.schemas.resources import MANUAL_OWNER
 
 REVOCATION_ROUNDS = 5
 MAX_NAMES = 5  # In one warning.
+
+_RATING_THREAD = ThreadPoolExecutor(1, thread_name_prefix="zxcvbn")
 
 RevokeKeys = Annotated[
     bool, Meta(description="Whether to revoke the robot keys, and delete the CI identities, that the person created.")
@@ -167,6 +172,8 @@ async def set_password(services: Services, change: PasswordChange) -> UserChange
     caller.require_recent_login()
 
     account = await find_account(services, principal)
+    if reason := await why_guessable_in_thread(change.password, change.name):
+        raise InvalidRequest(Problem(reason, "password"))
     password = await new_password(change.password, caller.name)
     replaced_types = ("password", "key") if is_reset else ("password",)
 
@@ -179,6 +186,11 @@ async def set_password(services: Services, change: PasswordChange) -> UserChange
     if is_reset or change.revoke_keys:
         return await _result(services, principal, revoke_keys=change.revoke_keys)
     return UserChanged(principal=principal)
+
+
+async def why_guessable_in_thread(password: str, username: str) -> str:
+    """Return the result of `why_guessable` without blocking the event loop."""
+    return await threads.run(_RATING_THREAD, partial(why_guessable, password, username))
 
 
 def _has_sent_password(caller: object) -> bool:

@@ -193,9 +193,10 @@ async def create_project(services: Services, creation: ProjectCreation) -> Apply
     """Create a project together with the role bindings of its first maintainers. The name must be new."""
     name = creation.name
     maintainers = list(dict.fromkeys(creation.maintainers))
+    state = await services.read(services.access.load)
     bindings: list[ResourceDocument] = []
     for subject in maintainers:
-        bindings += members.plan_role(name, subject, MAINTAINER, bindings).writes
+        bindings += members.plan_role(state, name, subject, MAINTAINER, bindings).writes
 
     spec = msgspec.to_builtins(PROJECT.spec_type(description=creation.description, public=creation.public))
     project = ResourceDocument(PROJECT_KIND, name, spec, version=0, owner=MANUAL_OWNER)
@@ -273,7 +274,7 @@ async def set_project_member(services: Services, request: ProjectMemberRole) -> 
     if Action.GRANT not in state.policy.roles[request.role]:
         _keep_one_maintainer(state, services.caller, project, request.subject, bindings)
 
-    changes = members.plan_role(project, request.subject, request.role, bindings)
+    changes = members.plan_role(state, project, request.subject, request.role, bindings)
     result = await _change_bindings(services, changes, dry_run=request.dry_run)
     return _with_warnings(result, _subject_warnings(state, services.caller, project, [request.subject]))
 
@@ -289,12 +290,13 @@ async def remove_project_member(services: Services, removal: ProjectMemberRemova
     _authorize_maintainer(services.caller, project)
     state, bindings = await services.read(partial(_read_bindings, services, project))
     find_keys = partial(created_keys, services, project, partial(_comes_from, subject))
-    is_member = bool(members.grants_of(subject, bindings))
+    spellings = state.spellings(subject)
+    is_member = bool(members.grants_of(spellings, bindings))
     if not is_member and not (removal.revoke_keys and await find_keys(revoke=False)):
         raise NotFound(f"{subject} is not a member of the project {project}; see `meridian project show {project}`")
     _keep_one_maintainer(state, services.caller, project, subject, bindings)
 
-    result = await _change_bindings(services, members.plan_removal(subject, bindings), dry_run=removal.dry_run)
+    result = await _change_bindings(services, members.plan_removal(spellings, bindings), dry_run=removal.dry_run)
     keys = await find_keys(revoke=False)
     if removal.dry_run:
         return MemberRemoved(**msgspec.structs.asdict(result), keys=keys)
@@ -315,7 +317,7 @@ def _comes_from(subject: str, state: AccessState, key: Key) -> bool:
     if not state.has_lost_creator(*key):
         return False
     creator = state.accounts.get(key.credential.creators[0])
-    return creator is not None and subject in state.grants(creator).subjects
+    return creator is not None and not state.spellings(subject).isdisjoint(state.grants(creator).subjects)
 
 
 def _granted_globs(caller: Caller) -> defaultdict[str, set[str]]:
@@ -435,7 +437,7 @@ def _keep_one_maintainer(
         and Action.GRANT in state.policy.roles.get(member.role, ())
         and not member.warning
     }
-    if maintainers == {subject} and not caller.allows(Action.MANAGE):
+    if maintainers and maintainers <= state.spellings(subject) and not caller.allows(Action.MANAGE):
         raise Conflict(
             f"{subject} is the last maintainer of the project {project}; first add another user or group as a "
             "maintainer, or ask an administrator"

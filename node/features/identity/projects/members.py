@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import re
-from collections.abc import Sequence
+from collections.abc import Sequence, Set
 from dataclasses import dataclass, field
 from typing import Literal, NamedTuple
 
@@ -59,9 +59,9 @@ class BindingChanges:
     writes: list[ResourceDocument] = field(default_factory=list)
     deletions: list[ResourceDocument] = field(default_factory=list)
 
-    def remove(self, binding: ResourceDocument, subject: str) -> None:
-        """Take a subject out of a binding, and delete the binding if it has no other."""
-        others = [other for other in binding.spec["subjects"] if other != subject]
+    def remove(self, binding: ResourceDocument, spellings: Set[str]) -> None:
+        """Take all spellings of a subject out of a binding, and delete the binding if it has no other subject."""
+        others = [other for other in binding.spec["subjects"] if other not in spellings]
         if others:
             self.writes.append(replace(binding, spec=binding.spec | {"subjects": others}))
         else:
@@ -155,16 +155,19 @@ def subject_warning(state: AccessState, caller: Caller, project: str, subject: s
     return "there is no such local group, or it is empty; the group of an identity provider is group:PROVIDER/NAME"
 
 
-def grants_of(subject: str, bindings: Sequence[ResourceDocument]) -> list[ResourceDocument]:
-    """Return the bindings that give a subject a role. Deny rules are not among them."""
+def grants_of(spellings: Set[str], bindings: Sequence[ResourceDocument]) -> list[ResourceDocument]:
+    """Return the bindings that give a role to any spelling of a subject. Deny rules are not among them."""
     allowing = [binding for binding in bindings if binding.spec.get("effect") != "deny"]
-    return [binding for binding in allowing if subject in binding.spec["subjects"]]
+    return [binding for binding in allowing if not spellings.isdisjoint(binding.spec["subjects"])]
 
 
-def plan_role(project: str, subject: str, role: str, bindings: Sequence[ResourceDocument]) -> BindingChanges:
+def plan_role(
+    state: AccessState, project: str, subject: str, role: str, bindings: Sequence[ResourceDocument]
+) -> BindingChanges:
     """Plan to make `role` the subject's only role on the whole project. Grants on some of its repositories stay."""
     everything = repositories_of(project)
-    current = [binding for binding in grants_of(subject, bindings) if everything in binding.spec["repositories"]]
+    spellings = state.spellings(subject)
+    current = [binding for binding in grants_of(spellings, bindings) if everything in binding.spec["repositories"]]
     reusable = [binding for binding in current if binding.spec["role"] == role or len(binding.spec["subjects"]) == 1]
 
     changes = BindingChanges()
@@ -178,15 +181,15 @@ def plan_role(project: str, subject: str, role: str, bindings: Sequence[Resource
         changes.writes.append(ResourceDocument(ROLE_BINDING.name, name, spec, 0, MANUAL_OWNER, project=project))
 
     for binding in current:
-        changes.remove(binding, subject)
+        changes.remove(binding, spellings)
     return changes
 
 
-def plan_removal(subject: str, bindings: Sequence[ResourceDocument]) -> BindingChanges:
-    """Plan to remove every role that the bindings give to a subject."""
+def plan_removal(spellings: Set[str], bindings: Sequence[ResourceDocument]) -> BindingChanges:
+    """Plan to remove every role that the bindings give to any spelling of a subject."""
     changes = BindingChanges()
-    for binding in grants_of(subject, bindings):
-        changes.remove(binding, subject)
+    for binding in grants_of(spellings, bindings):
+        changes.remove(binding, spellings)
     return changes
 
 

@@ -34,6 +34,7 @@ CA = CertificateAuthority.create("").files
 # A valid value for each required field of any operation.
 FIELDS: dict[str, Any] = {
     "content": "YQ==",
+    "disabled": True,
     "feeds": [{"origin": "all.zip", "parts": [], "records": {}}],
     "repository": "team/app",
     "repositories": "team/app",

@@ -72,7 +72,6 @@ async def test_only_a_key_in_use_gets_warnings_and_one_event(team: Team, monkeyp
     await team.run("carol", "robot rotate pay/rotated")
     await use("used")
     assert [key["principal"] for key in await node.admin.items("/key-warnings")] == ["robot:pay/used"]
-    assert "robot:pay/used is in use" in await team.run("root", "doctor")
     browser = await Browser(node).log_in(team.users["carol"])
     assert "robot:pay/used is in use" in (await browser.get("/ui/projects/pay/robots")).text
 

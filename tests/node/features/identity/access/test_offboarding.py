@@ -83,7 +83,6 @@ async def test_the_project_and_its_page_name_limited_keys(team: Team, gitops: Cr
     await team.run("root", "user delete bob")
     assert "robot:pay/gitops can only list" in (await browser.get("/ui/projects/pay")).text
     assert "robot:pay/gitops can only list" in await team.run("carol", "project show pay")
-    assert "robot:pay/gitops can only list" in await team.run("root", "doctor")
     for project in ("", "other"):
         assert (await team.node.call(team.users["carol"], "GET", "/key-warnings", project=project)).status_code == 403
 

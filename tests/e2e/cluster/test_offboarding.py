@@ -18,6 +18,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from chaos.harness.access import RBAC, apply, binding, call, create_user
 from chaos.harness.cluster import ProcessCluster
 from chaos.harness.node import NodeProcess
+from node.access import IDENTITY_TOKEN
 from node.api.oci.token import _GRANT_FIELDS
 from node.auth.credentials import Credential
 from node.features.loaded import KINDS, OPERATIONS
@@ -47,9 +48,9 @@ def test_no_kind_of_credential_is_left_out() -> None:
         for struct in (operation.request_type, operation.response_type)
         if secret_names & {field.name for field in msgspec.structs.fields(struct)}
     }
-    # The tokens of `replace_member` are those of `create_tokens`. The CA's key belongs to the cluster.
+    # The tokens of `replace_member` are those of `create_tokens`. The keys of the others belong to the cluster.
     made_by_person = {"set_password", "create_personal_token", "create_robot_key", "create_tokens"}
-    assert with_secrets == made_by_person | {"replace_member", "import_ca"}
+    assert with_secrets == made_by_person | {"replace_member", "import_ca", "create_checkpoint"}
 
     assert {kind.name for kind in KINDS if kind.is_account} == {"User", "Robot", "WorkloadIdentity"}
     assert set(get_args(get_type_hints(Credential)["type"])) == {"password", "key", "external"}
@@ -62,6 +63,8 @@ def test_no_kind_of_credential_is_left_out() -> None:
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ProcessCluster]:
     settings = {region: {**RBAC, "outbound.allowed_networks": ["127.0.0.1"]} for region in REGIONS}
     with running_cluster(tmp_path_factory.mktemp("offboarding"), *REGIONS, gateways=1, settings=settings) as running:
+        certificate, key = (running.ca_files[name].decode() for name in ("ca.crt", "ca.key"))
+        call(running["eu"], "PUT", "/cluster/ca", certificate=certificate, key=key)  # Join tokens need the CA.
         yield running
 
 
@@ -83,7 +86,7 @@ def with_tokens(node: NodeProcess, name: str, credentials: Credentials) -> dict[
     return {
         name: credentials,
         f"access token of {name}": {"authorization": f"Bearer {issued['token']}"},
-        f"refresh token of {name}": (credentials[0], issued["refresh_token"]),
+        f"refresh token of {name}": (IDENTITY_TOKEN, issued["refresh_token"]),
     }
 
 

@@ -453,6 +453,9 @@ def check_membership_operations(call: ValidatingClient, pair: ProcessCluster) ->
         {"certificate": pair.ca_files["ca.crt"].decode(), "key": pair.ca_files["ca.key"].decode()},
     )
     assert len(call("POST /cluster/tokens", 200, {"count": 2})["tokens"]) == 2
+    first_token, _ = call("GET /cluster/tokens", 200)["items"]
+    for status in (200, 404):
+        call("DELETE /cluster/tokens/{id}", status, id=first_token["id"])
     call("POST /cluster/ca/rotation", 200, {})
     call("GET /cluster/ca", 200, until=lambda content: content["step"] == "done" and not content["waiting"])
     assert call(f"POST {MEMBER}", 200, {"role": "learner"}, member="eu")["voters"] == 1
@@ -527,6 +530,8 @@ def check_account_operations(call: ValidatingClient) -> None:
     call("PUT /users/{name}/password", 200, {"password": "a long password"}, name="bob")
     call("PUT /users/{name}/password", 400, {"password": "short"}, name="bob")
     assert [each["name"] for each in call("GET /users", 200)["items"]] == ["alice", "bob"]
+    call("PUT /users", 200, {"user": "bob", "disabled": True})
+    call("GET /key-warnings", 200)
     call("DELETE /users?user=bob", 200)
     key = call("POST /robots/{name}/keys", 200, {}, name="ci")
     assert len(call("GET /robots/{name}/keys", 200, name="ci")["items"]) == 1

@@ -245,7 +245,7 @@ def _with_pull_listeners(audit: Auditor, hooks: Sequence[GatewayHooks]) -> Audit
         if type_ is AuditType.MANIFEST_PULLED:
             for listener in listeners:
                 listener(repository, digest, principal)
-            if detail != "HEAD":
+            if not detail.startswith("HEAD"):
                 for download_listener in download_listeners:
                     download_listener(repository, digest)
 

@@ -130,7 +130,9 @@ class ContentChecks:
                 warning = await self._verdicts.check(repository, manifest, name, caller=requester.caller)
 
         if not dry_run:
-            record_read(requester, repository, manifest=manifest, blob=blob, tag=tag, destination=destination)
+            record_read(
+                requester, repository, manifest=manifest, blob=blob, tag=tag, destination=destination, warning=warning
+            )
         return ReadGrant(repository, blob, warning)
 
     async def authorize_add(
@@ -318,10 +320,19 @@ def record_read(
     blob: Digest | None = None,
     tag: str = "",
     destination: ContentDestination = HERE,
+    warning: str = "",
 ) -> None:
-    """Record a read that was authorized as a dry run, because it could still fail for another reason."""
+    """Record a read that was authorized as a dry run, because it could still fail for another reason.
+
+    `warning` is that of its `ReadGrant`.
+    """
     if not requester.needs(ContentCheck.AUDIT):
         return
+
+    details = [] if requester.purpose is Purpose.PULL else [_describe(requester, destination)]
+    if warning:
+        details.append(f"admission warning: {warning}")
+    detail = "; ".join(details)
     record = partial(
         requester.audit,
         principal=requester.caller.name,
@@ -331,13 +342,13 @@ def record_read(
     )
     match requester.purpose:
         case Purpose.PULL:
-            record(AuditType.BLOB_PULLED if blob else AuditType.MANIFEST_PULLED, tag=tag, detail="")
+            record(AuditType.BLOB_PULLED if blob else AuditType.MANIFEST_PULLED, tag=tag, detail=detail)
         case Purpose.RESOLVE | Purpose.PROMOTION:
-            record(AuditType.MANIFEST_PULLED, tag=tag, detail=_describe(requester, destination))
+            record(AuditType.MANIFEST_PULLED, tag=tag, detail=detail)
         case Purpose.MOUNT:
             record(AuditType.BLOB_MOUNTED, detail=f"into {destination.repository}")
         case _:
-            record(AuditType.CONTENT_READ, tag=tag, detail=_describe(requester, destination))
+            record(AuditType.CONTENT_READ, tag=tag, detail=detail)
 
 
 def is_recorded(error: Exception) -> bool:

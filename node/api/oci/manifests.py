@@ -85,7 +85,7 @@ async def get_manifest(context: Context, request: Request, repository: Repositor
     if request.method == "HEAD" and skips_existing_images(request.headers):
         await context.registry.require_pullable(repository, view.digest)
     require_match(request, view.digest)
-    record_read(requester, repository, manifest=view.digest, tag=tag)
+    record_read(requester, repository, manifest=view.digest, tag=tag, warning=grant.warning)
 
     headers = manifest_headers(view.digest, view.media_type, not tag and not is_read_back)
     headers += (_NO_STORE,) if is_read_back else _warning_headers(grant.warning)

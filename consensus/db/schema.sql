@@ -485,10 +485,11 @@ CREATE TABLE events (
   resource TEXT NOT NULL,
   detail TEXT NOT NULL,
   other_repository TEXT NOT NULL,
+  changes TEXT NOT NULL,  -- See consensus.model.changes.
   hash BLOB NOT NULL
 ) STRICT;
 
-INSERT INTO events VALUES (0, 0, 0, '', '', '', '', '', '', x'', x'', '', '', '', zeroblob(32));
+INSERT INTO events VALUES (0, 0, 0, '', '', '', '', '', '', x'', x'', '', '', '', '', zeroblob(32));
 
 CREATE INDEX events_by_tag ON events (repository, tag) WHERE tag <> '';
 

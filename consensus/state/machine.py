@@ -442,6 +442,7 @@ class StateMachine:
     def _apply_and_measure(self, ctx: ApplyContext, envelope: Envelope[Command]) -> CommandResult:
         command = envelope.command
         cursor = events.last_event(ctx).cursor
+        ctx.changes_bytes = 0
         started_at = clock.thread_cpu_seconds()
         result = _apply_envelope(ctx, envelope)
 
@@ -451,6 +452,7 @@ class StateMachine:
             ctx.rules()  # Otherwise the next push would be charged for compiling them.
         if isinstance(command, AssignJobs) and envelope.actor.share:
             event_count += len(command.jobs)  # The registry itself records their events later.
+        event_count += ctx.changes_bytes // history_usage.BYTES_PER_EVENT
         if event_count:
             events.add_events(ctx, event_count)
             self._events_since_read += event_count

@@ -12,6 +12,7 @@ from datetime import datetime
 import click
 import msgspec
 
+from consensus.model.changes import FieldChange
 from consensus.system import clock
 
 json_option = click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
@@ -69,6 +70,11 @@ def format_subject(*, resource: str, repository: str, tag: str, digest: str, det
         image += f"@{digest}"
     parts = (resource, image, f"({detail})" if detail else "")
     return " ".join(filter(None, parts))
+
+
+def format_changes(changes: Iterable[FieldChange]) -> str:
+    """Return the indented lines to append to the line of an event, one for each changed field."""
+    return "".join(f"\n    {printable(change.describe())}" for change in changes)
 
 
 def row_of(item: msgspec.Struct, **cells: object) -> dict[str, object]:

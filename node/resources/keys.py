@@ -130,7 +130,8 @@ class Keyring:
     """Encryption with the cluster's keys (AES-256-GCM).
 
     An encrypted value has the form `<key id>:<base64 of nonce and ciphertext>`. It is bound to a `purpose`, such as the
-    resource and field that hold it, and cannot be decrypted for another.
+    resource and field that hold it, and cannot be decrypted for another. `consensus.model.changes` relies on this form
+    to keep secrets out of the audit trail.
     """
 
     def __init__(self, files: KeyFiles, read_local: LocalReader, proposer: Proposer, cluster: ClusterClient) -> None:

@@ -18,6 +18,7 @@ from typing import Protocol
 
 import msgspec
 
+from consensus.model.changes import FieldChange
 from consensus.model.shares import account_group
 from consensus.system import clock, disk
 from consensus.system.locks import flock
@@ -98,8 +99,8 @@ class AuditRecord(Schema, frozen=True, omit_defaults=True, gc=False):
     Attributes:
         member: The member that served the request.
         id: The unique id of a request.
-        cursor: The position of a change among the events. `previous`, `resource`, `other_repository`, `index` and
-            `hash` are the event's.
+        cursor: The position of a change among the events. `previous`, `resource`, `other_repository`, `index`,
+            `hash` and `changes` are the event's.
     """
 
     time: Time
@@ -119,6 +120,7 @@ class AuditRecord(Schema, frozen=True, omit_defaults=True, gc=False):
     cursor: int = 0
     index: int = 0
     hash: str = ""
+    changes: tuple[FieldChange, ...] = ()
 
 
 def _category(type_: AuditType, *, is_anonymous: bool) -> str:

@@ -68,6 +68,7 @@ class ApplyContext:
         self.region = ""
         self.checks_state = False  # Whether the transaction must end after this entry, so that the state is hashed.
         self.last_event: LastEvent | None = None  # It is cached here once it has been read.
+        self.changes_bytes = 0  # The size of the old and new values in the events of the current command.
         self.enforces_tag_rules = False  # Whether `tags.write_tag` enforces the rules for the current command.
 
     def compiled(self, kinds: tuple[str, ...], build: Callable[[ResourceRows], T]) -> T:

@@ -5,10 +5,10 @@ from __future__ import annotations
 from consensus.model.names import Digest
 from consensus.state.apply.context import ApplyContext, LastEvent
 from consensus.state.commands.usage import DAY_MS
-from consensus.state.read.events import EVENT_COLUMNS, EventType, chain_hash
+from consensus.state.read.events import EventType, chain_hash
 
 _MAX_ADJUSTMENT_MS = 60_000  # See `event_time`. The state depends on this value, so it must never change.
-_INSERT = f"INSERT INTO events ({EVENT_COLUMNS}) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)"  # noqa: S608
+_INSERT = "INSERT INTO events VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)"
 _ADD_TO_COUNT = (
     "INSERT INTO event_counts VALUES (?1, ?2, ?3, ?4)"
     " ON CONFLICT DO UPDATE SET events = events + ?3, last_ms = max(last_ms, ?4)"
@@ -37,6 +37,7 @@ def record(  # noqa: PLR0913
     resource: str = "",
     detail: str = "",
     other_repository: str = "",
+    changes: str = "",
 ) -> None:
     """Append an event for a change that the current command has made."""
     last_cursor, _, last_hash = last_event(ctx)
@@ -44,9 +45,11 @@ def record(  # noqa: PLR0913
     time_ms = event_time(ctx)
     head = (cursor, ctx.index, time_ms, event_type.value, ctx.actor.name, ctx.actor.address, ctx.region)
     head_fields = (*head, str(repository), tag)
-    event_hash = chain_hash(last_hash, (*head_fields, digest or "", previous or "", resource, detail, other_repository))
+    tail_fields = (resource, detail, other_repository, changes)
+    event_hash = chain_hash(last_hash, (*head_fields, digest or "", previous or "", *tail_fields))
     packed = (digest.packed if digest else b"", previous.packed if previous else b"")
-    ctx.write(_INSERT, *head_fields, *packed, resource, detail, other_repository, event_hash)
+    ctx.write(_INSERT, *head_fields, *packed, *tail_fields, event_hash)
+    ctx.changes_bytes += len(changes)
     ctx.last_event = LastEvent(cursor, time_ms, event_hash)
 
 

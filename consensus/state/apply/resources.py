@@ -12,6 +12,7 @@ from collections.abc import Collection, Iterable
 import msgspec
 
 from consensus.errors import DECODE_ERRORS
+from consensus.model.changes import audited_fields, compare, encode_changes
 from consensus.model.merges import ResourceMerge
 from consensus.model.projects import NO_PROJECT, PROJECT_KIND, project_of_resource
 from consensus.model.resource_index import StoredResource
@@ -54,10 +55,11 @@ def write_resources(ctx: ApplyContext, command: WriteResources) -> CommandResult
         if effective is None:
             return conflict(ctx)
         if spec != effective.spec or owner != effective.owner:
-            changed.append((effective, spec))
+            changed.append((effective, spec, owner))
 
-    for write, old_spec in changed:
+    for write, old_spec, old_owner in changed:
         _write(ctx, write)
+        _record(ctx, write, old_spec, old_owner)
         if write.kind in _ON_WRITE:
             _ON_WRITE[write.kind](ctx, write.name, old_spec, write.spec)
         if write.kind == SETTINGS_KIND:
@@ -149,10 +151,8 @@ def _can_be_enforced(write: ResourceWrite) -> bool:
 def _write(ctx: ApplyContext, write: ResourceWrite) -> None:
     time_ms = events.event_time(ctx)
     if write.spec is None:
-        event_type = EventType.RESOURCE_DELETED
         ctx.write("DELETE FROM resources WHERE kind = ? AND name = ?", write.kind, write.name)
     else:
-        event_type = EventType.RESOURCE_APPLIED
         row = StoredResource(write.kind, write.name, write.spec, ctx.index, write.owner, time_ms, ctx.actor.name)
         ctx.write("INSERT OR REPLACE INTO resources VALUES (?, ?, ?, ?, ?, ?, ?)", *row)
     ctx.record_kind_change(write.kind, time_ms)
@@ -160,4 +160,11 @@ def _write(ctx: ApplyContext, write: ResourceWrite) -> None:
     project = project_of_resource(write.kind, write.name)
     deleted_index = ctx.index if write.spec is None else 0
     ctx.write(_WRITE_SECTION, write.kind, project, ctx.index, deleted_index)
-    events.record(ctx, event_type, resource=f"{write.kind}/{write.name}")
+
+
+def _record(ctx: ApplyContext, write: ResourceWrite, old_spec: bytes | None, old_owner: str) -> None:
+    event_type = EventType.RESOURCE_DELETED if write.spec is None else EventType.RESOURCE_APPLIED
+    old = audited_fields(write.kind, old_spec, old_owner)
+    new = audited_fields(write.kind, write.spec, write.owner)
+    for changes in compare(old, new):
+        events.record(ctx, event_type, resource=f"{write.kind}/{write.name}", changes=encode_changes(changes))

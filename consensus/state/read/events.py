@@ -18,15 +18,17 @@ import msgspec
 
 from consensus.errors import CursorExpired, CursorUnknown
 from consensus.model import globs
+from consensus.model.changes import FieldChange, decode_changes
 from consensus.model.names import Digest
 from consensus.state.read.repository_names import name_periods
 from consensus.state.read.view import ReadTxn
 from consensus.system.clock import MAX_CLOCK_SKEW_MS
 
 MAX_SCANNED = 5000  # Rows examined for one filtered page, which takes a few milliseconds.
+MAX_PAGE_BYTES = 512 * 1024  # A page ends early once its old and new values have this size.
 _NOTABLE_TYPES = ("tag.", "manifest.deleted", "vulnerability.", "activity.", "signature.rejected", "scan.failed")
 
-EVENT_COLUMNS = (
+_COLUMNS = (
     "cursor, entry, time_ms, type, actor, address, region, repository, tag, digest, previous, resource, detail,"
     " other_repository, hash"
 )
@@ -38,7 +40,7 @@ EVENT_PROJECT = (
     f" WHEN instr(resource, 'Project/') = 1 THEN {_RESOURCE_NAME}"
     f" ELSE substr({_RESOURCE_NAME}, 1, instr({_RESOURCE_NAME}, '/') - 1) END"
 )
-_SELECT = f"SELECT {EVENT_COLUMNS} FROM events"  # noqa: S608
+_SELECT = f"SELECT {_COLUMNS} FROM events"  # noqa: S608
 _CANDIDATES = (
     "SELECT cursor, repository, type, resource FROM events WHERE cursor > ? AND cursor <= ?"
     " AND instr(repository, ?) = 1 AND instr(type, ?) = 1"
@@ -89,6 +91,7 @@ class Event(NamedTuple):
     `entry` is the log index of the command. `digest` is what was pushed or deleted, or the new target of a tag.
     `previous` is the former target of a tag that was moved or deleted. `resource` is `<kind>/<name>`.
     `other_repository` is a repository that `detail` names, such as the source of a promotion.
+    The old and new values of a resource are read separately, with `changes_of`.
     """
 
     cursor: int
@@ -192,6 +195,20 @@ def read_events(
     else:
         found = txn.unobserved_rows(f"{_SELECT} WHERE cursor > ? AND cursor <= ?", after, upto)
     return EventBatch(sorted(map(_event, found)), upto, upto < latest)
+
+
+def changes_of(txn: ReadTxn, cursors: Sequence[int]) -> dict[int, tuple[FieldChange, ...]]:
+    """Return the old and new values of events by cursor. Those beyond MAX_PAGE_BYTES are left out."""
+    found = {}
+    size_bytes = 0
+    for cursor in cursors:
+        rows = txn.unobserved_rows("SELECT CAST(changes AS BLOB) FROM events WHERE cursor = ?", cursor)
+        encoded = rows[0][0] if rows else b""  # The event may just have been trimmed.
+        found[cursor] = decode_changes(encoded)
+        size_bytes += len(encoded)
+        if size_bytes >= MAX_PAGE_BYTES:
+            break
+    return found
 
 
 def upcoming_repositories(txn: ReadTxn, after: int | None) -> tuple[list[str], int]:

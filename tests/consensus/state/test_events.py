@@ -18,7 +18,7 @@ from consensus.state.commands.events import SaveCursor, TrimEvents
 from consensus.state.commands.manifests import ABSENT, DeleteManifest, DeleteTag, ExpireManifests, MoveTags, TagMove
 from consensus.state.commands.resources import ResourceWrite, WriteResources
 from consensus.state.read import catalog, events, resources
-from consensus.state.read.events import Event, EventBatch
+from consensus.state.read.events import EventBatch
 from consensus.version import INITIAL_CLUSTER_VERSION
 from tests.support.consensus.state_node import StateNode
 from tests.support.consensus.timeline import APP, DAY_MS, OTHER, START_MS, Timeline, image
@@ -51,9 +51,11 @@ def cursors(batch: EventBatch) -> tuple[list[int], int, bool]:
     return [each.cursor for each in batch.events], batch.cursor, batch.more
 
 
-def assert_chained(previous_hash: bytes, chain: list[Event]) -> None:
-    for event in chain:
-        assert event.hash == hashlib.sha256(previous_hash + "\n".join(map(str, event[:-1])).encode()).digest()
+def assert_chained(state: Timeline, previous_hash: bytes) -> None:
+    changes = dict(state.read(lambda txn: txn.query("SELECT cursor, changes FROM events")))
+    for event in state.events():
+        text = "\n".join(map(str, (*event[:-1], changes[event.cursor])))
+        assert event.hash == hashlib.sha256(previous_hash + text.encode()).digest()
         previous_hash = event.hash
 
 
@@ -89,7 +91,7 @@ def test_each_command_records_what_it_changed(state: Timeline) -> None:
     writes = (ResourceWrite("Toy", "b", b"{}"), ResourceWrite("Toy", "a", None))
     assert changes(state, WriteResources(writes)) == [("resource.applied", "Toy/b"), ("resource.deleted", "Toy/a")]
     assert [each.cursor for each in state.events()] == [*range(1, state.cursor() + 1)]
-    assert_chained(state.read(events.anchor).hash, state.events())
+    assert_chained(state, state.read(events.anchor).hash)
 
 
 def test_no_ops_failures_and_bookkeeping_create_no_events(state: Timeline) -> None:
@@ -247,7 +249,7 @@ def test_cursors_and_the_hash_chain_continue_after_all_events_are_trimmed(state:
     assert (state.events(), state.cursor()) == ([], 2)
     state.push(NEW)
     assert [each.cursor for each in state.events()] == [3, 4]
-    assert_chained(last.hash, state.events())
+    assert_chained(state, last.hash)
 
 
 def test_changed_history_policy_stops_a_stale_trim(state: Timeline) -> None:

@@ -13,6 +13,7 @@ from consensus.state.commands.codec import encode
 from consensus.state.commands.resources import ResourceWrite, WriteResources
 from consensus.state.read.events import read_events
 from consensus.state.read.resources import get_resource, list_resources
+from consensus.state.read.rules.history_usage import BYTES_PER_EVENT
 from tests.support.consensus.state_node import StateNode
 from tests.support.consensus.timeline import Timeline
 
@@ -128,3 +129,9 @@ def test_a_merge_needs_all_of_its_conditions(
     version = timeline.put_resource("User", current, "alice")
     write = ResourceWrite("User", "alice", b'{"disabled":true}', version - 1)
     assert timeline.attempt(WriteResources((write,), merges=(merge,))).status is status
+
+
+def test_values_count_towards_the_events_of_a_share(node: StateNode) -> None:
+    write(node, ResourceWrite("Toy", "a", b'{"text":"%b"}' % (b"x" * 10 * BYTES_PER_EVENT)))
+    assert len(events(node)) == 1
+    assert node.views.read_local(lambda txn: txn.query("SELECT sum(events) FROM event_counts")) == [(11,)]

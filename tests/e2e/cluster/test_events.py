@@ -201,7 +201,8 @@ def assert_chained(events: list[Event]) -> None:
     previous = bytes(32)
     for cursor, event in enumerate(events, 1):
         time_ms = round(1000 * datetime.fromisoformat(event["time"]).timestamp())
-        fields = (cursor, event["index"], time_ms, *(event[name] for name in TEXT_FIELDS))
+        changes = json.dumps(event["changes"], sort_keys=True, separators=(",", ":")) if event["changes"] else ""
+        fields = (cursor, event["index"], time_ms, *(event[name] for name in TEXT_FIELDS), changes)
         previous = hashlib.sha256(previous + "\n".join(map(str, fields)).encode()).digest()
         assert (event["cursor"], event["hash"]) == (str(cursor), previous.hex())
 

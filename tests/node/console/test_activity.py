@@ -35,3 +35,11 @@ def test_deletions_alerts_and_operators_are_never_hidden() -> None:
     assert not is_routine("tag.deleted", "system:retention")
     assert not is_routine("vulnerability.found", "system:scanning")
     assert not is_routine("resource.applied", "system:socket")
+
+
+async def test_changes_show_their_old_and_new_values(secured: SecuredNode, admin: Browser) -> None:
+    for description in ("old", "<new>"):
+        await secured.robot("ci", description=description)
+    for path in ("/ui/activity", "/ui/activity/audit"):
+        page = await admin.get(path, headers=LIVE)
+        assert "spec.description: &#34;old&#34; -&gt; &#34;&lt;new&gt;&#34;" in page.text

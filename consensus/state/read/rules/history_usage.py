@@ -3,6 +3,9 @@
 Those events are never trimmed, so the table is bounded by slowing down the shares that fill it. The limit is max-min
 fair: a share is slowed down if the table would be nearly full even if no other share had more events than it has. One
 share alone can therefore use most of the table, but it cannot take another share's equal part.
+
+The old and new values of resources count as further events, so this also bounds their size. Trimming counts only
+rows, so large values never displace the events of others.
 """
 
 from __future__ import annotations
@@ -21,6 +24,7 @@ from consensus.state.commands.usage import DAY_MS
 from consensus.system.clock import MAX_CLOCK_SKEW_MS
 
 NEARLY_FULL = 0.8  # Of `max_events`.
+BYTES_PER_EVENT = 256  # About the size of a row without values.
 MIN_SLOWED_EVENTS = 1000  # A share with fewer events is never slowed down.
 
 _COUNTS = "SELECT share, events FROM event_counts WHERE day >= ? AND last_ms BETWEEN ? AND ?"

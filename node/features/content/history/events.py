@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from functools import partial
-from itertools import islice
+from itertools import islice, takewhile
 from typing import Annotated
 
 import msgspec
@@ -15,9 +15,9 @@ from msgspec import Meta
 
 from consensus.errors import CursorExpired, CursorUnknown
 from consensus.model import globs
+from consensus.model.changes import FieldChange
 from consensus.model.globs import END
 from consensus.model.names import RepositoryName, Tag
-from consensus.model.projects import project_of_resource, repositories_of
 from consensus.model.shares import is_limited
 from consensus.proposer import current_actor
 from consensus.state.read import events
@@ -28,6 +28,7 @@ from node.access import ALL_REPOSITORIES, AccessDenied, Action, Caller, RateLimi
 from node.errors import Gone, InvalidRequest, NotFound, Problem, RegistryError
 from node.features.content.catalog.api import require_repository
 from node.features.content.history.changes import tag_changes
+from node.features.content.resources.visibility import maintains_resource, may_read_values
 from node.management.operation import operation
 from node.management.reads import read_in_background
 from node.management.services import Services
@@ -96,6 +97,7 @@ class EventRecord(Schema, frozen=True):
         detail: Additional text, such as "rollback".
         other_repository: A repository that `detail` names, such as the source of a promotion, if the caller may see it.
         hash: The SHA-256 that chains this event to the one before it.
+        changes: The old and new values of the resource, without secrets, if the caller may read it.
     """
 
     cursor: str
@@ -113,6 +115,7 @@ class EventRecord(Schema, frozen=True):
     detail: str
     other_repository: str
     hash: str
+    changes: tuple[FieldChange, ...]
 
 
 class EventPage(Schema, frozen=True):
@@ -168,10 +171,12 @@ async def list_recent_events(services: Services, query: RecentEventQuery) -> Pag
         actor=query.actor,
         hide_routine=query.hide_system,
         is_visible=lambda name: may_see(name) if name else services.caller.allows(Action.INSPECT),
-        is_own_resource=partial(_is_own_resource, services),
+        is_own_resource=partial(maintains_resource, services.resources, services.caller),
     )
     found, cursor = await read_in_background(services, read)
-    items = [_to_record(services.caller, event) async for event in services.paced(found)]
+    items = await _to_records(services, found)
+    if len(items) < len(found):
+        return Page(items=tuple(items), next=items[-1].cursor)
     return Page(items=tuple(items), next=None if cursor is None else str(cursor))
 
 
@@ -221,11 +226,14 @@ async def _read_page(services: Services, query: EventQuery) -> EventPage:
         wanted = {name async for name in services.paced(names) if _is_wanted(services.caller, query, name)}
         read = partial(read, is_visible=wanted.__contains__, until=until)
         if not query.repositories:
-            read = partial(read, is_own_resource=partial(_is_own_resource, services))
+            read = partial(read, is_own_resource=partial(maintains_resource, services.resources, services.caller))
 
     batch = await services.read(partial(_with_api_errors, read))
+    items = await _to_records(services, batch.events)
+    if len(items) < len(batch.events):
+        return EventPage(items=tuple(items), next=items[-1].cursor, cursor=items[-1].cursor)
+
     cursor = str(batch.cursor)
-    items = [_to_record(services.caller, event) async for event in services.paced(batch.events)]
     return EventPage(items=tuple(items), next=cursor if batch.more else None, cursor=cursor)
 
 
@@ -250,16 +258,6 @@ def _is_visible(caller: Caller, repository: str) -> bool:
     if not repository:
         return caller.allows(Action.INSPECT)
     return caller.allows(Action.PULL, repository) or caller.allows(Action.AUDIT, repository)
-
-
-def _is_own_resource(services: Services, resource: str) -> bool:
-    """Return whether `KIND/NAME` is a project that the caller maintains, or a resource of one."""
-    kind_name, _, name = resource.partition("/")
-    kind = services.resources.kinds.get(kind_name)
-    if kind is None:  # The name of an internal resource can have a slash too.
-        return False
-    project = project_of_resource(kind_name, name)
-    return bool(project) and services.caller.allows(Action.GRANT, repositories_of(project))
 
 
 async def _follow(services: Services, query: EventQuery, page: EventPage) -> AsyncIterator[bytes]:
@@ -305,7 +303,21 @@ def _encode_messages(page: EventPage) -> bytes:
     return b"".join(messages)
 
 
-def _to_record(caller: Caller, event: events.Event) -> EventRecord:
+async def _to_records(services: Services, found: list[events.Event]) -> list[EventRecord]:
+    """Return the records of the events, or only of the first ones if their values are large."""
+    readable = [
+        event.cursor
+        async for event in services.paced(found)
+        if event.type.startswith("resource.") and may_read_values(services.resources, services.caller, event.resource)
+    ]
+    changes = await services.read(partial(events.changes_of, cursors=readable)) if readable else {}
+    if len(changes) < len(readable):
+        first_omitted = readable[len(changes)]
+        found = list(takewhile(lambda event: event.cursor != first_omitted, found))
+    return [_to_record(services.caller, event, changes.get(event.cursor, ())) async for event in services.paced(found)]
+
+
+def _to_record(caller: Caller, event: events.Event, changes: tuple[FieldChange, ...] = ()) -> EventRecord:
     event = events.redact(event, partial(_is_visible, caller))
     may_audit = caller.allows(Action.AUDIT, event.repository or ALL_REPOSITORIES)
     return EventRecord(
@@ -324,4 +336,5 @@ def _to_record(caller: Caller, event: events.Event) -> EventRecord:
         detail=event.detail,
         other_repository=event.other_repository,
         hash=event.hash.hex() if may_audit else "",
+        changes=changes,
     )

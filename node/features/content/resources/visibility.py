@@ -53,6 +53,20 @@ def maintained_projects(txn: ReadTxn, caller: Caller) -> list[str]:
     return sorted(name for name in names - patterns if caller.allows(Action.GRANT, repositories_of(name)))
 
 
+def maintains_resource(service: ResourceService, caller: Caller, resource: str) -> bool:
+    """Return whether `KIND/NAME` is a project that the caller maintains, or a resource of one."""
+    kind, _, name = resource.partition("/")
+    if kind not in service.kinds:  # The name of an internal resource can have a slash too.
+        return False
+    project = project_of_resource(kind, name)
+    return bool(project) and caller.allows(Action.GRANT, repositories_of(project))
+
+
+def may_read_values(service: ResourceService, caller: Caller, resource: str) -> bool:
+    """Return whether the caller may see the old and new values in the events of `KIND/NAME`."""
+    return caller.allows(Action.INSPECT) or maintains_resource(service, caller, resource)
+
+
 class VisibleResources:
     """The resources that one caller can read in one transaction."""
 

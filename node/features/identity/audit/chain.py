@@ -14,6 +14,7 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
+from consensus.model.changes import encode_changes
 from consensus.state.commands.base import MAX_TIME_MS
 from consensus.state.read.events import chain_hash
 from consensus.state.read.view import ReadTxn
@@ -72,22 +73,22 @@ async def audit_chain(context: MemberContext, query: ChainQuery) -> ChainPage:
     """Return a part of the member's copy of the hash chain."""
 
     def read(txn: ReadTxn) -> ChainPage:
-        found = read_changes(txn, int(query.after or -1), query.limit + 1)
+        found = read_changes(txn, int(query.after or -1), query.limit).records
         anchor, latest = cursor_range(txn)
 
         items = []
         size_bytes = 0
-        for record in found[: query.limit]:
-            if size_bytes >= MAX_REPLY_BYTES:
+        for record in found:
+            size_bytes += len(msgspec.json.encode(record))
+            if items and size_bytes > MAX_REPLY_BYTES:
                 break
             items.append(as_anchor(record) if record.cursor == anchor else record)
-            size_bytes += len(msgspec.json.encode(record))
 
         return ChainPage(
             member=context.this_member.member,
             region=context.this_member.region,
             items=tuple(items),
-            next=str(items[-1].cursor) if len(found) > len(items) else None,
+            next=str(items[-1].cursor) if items and items[-1].cursor < latest else None,
             anchor=anchor,
             trimmed=_trimmed_by_policy(txn),
             latest=latest,
@@ -99,7 +100,11 @@ async def audit_chain(context: MemberContext, query: ChainQuery) -> ChainPage:
 
 @operation("GET", "/audit/chain", Action.AUDIT, Gone)
 async def list_audit_chain(services: Services, query: ChainQuery) -> ChainPage:
-    """List the events exactly as one member stores them, so that their hash chain can be verified."""
+    """List the events exactly as one member stores them, so that their hash chain can be verified.
+
+    The events have the values of all resources, so this also needs the permission inspect.
+    """
+    services.caller.authorize(Action.INSPECT)
     member = query.member or services.this_member.member
     if services.cluster.unknown([member]):
         raise MemberUnknown([member])
@@ -188,6 +193,6 @@ def _follows(previous: AuditRecord, event: AuditRecord) -> bool:
         head = (previous.cursor + 1, event.index, time_ms, event.type)
         origin = (event.principal, event.address, event.region)
         subject = (event.repository, event.tag, event.digest, event.previous, event.resource)
-        cause = (event.detail, event.other_repository)
+        cause = (event.detail, event.other_repository, encode_changes(event.changes))
         return chain_hash(bytes.fromhex(previous.hash), (*head, *origin, *subject, *cause)).hex() == event.hash
     return False

@@ -247,7 +247,7 @@ async def _verify_since(read_local: LocalReader, checkpoint: AuditCheckpoint | N
 
 def _verify_batch(cursor: int, signed: dict[int, str], txn: ReadTxn) -> AuditRecord:
     cursor = max(cursor, cursor_range(txn).anchor)  # Events may have been trimmed in the meantime.
-    events = iter(read_changes(txn, cursor - 1, BATCH_SIZE))
+    events = iter(read_changes(txn, cursor - 1, BATCH_SIZE).records)
     first = next(events, None)
     if first is None or first.cursor != cursor:
         raise ChainBroken(f"event {cursor} is missing")

@@ -72,11 +72,11 @@ async def export_events(context: ControllerContext) -> None:
     """
     changes = context.watch(EVENTS)
     while context.config.audit.otlp_endpoint:
-        logs, cursor = await context.read_local(partial(_next_events, context.name))
+        logs, cursor, has_more = await context.read_local(partial(_next_events, context.name))
         if logs:
             await _send(context.config, logs)
             await context.propose(SaveCursor(context.name, cursor))
-        if len(logs) < BATCH_SIZE:
+        if not has_more:
             await asyncio.sleep(BATCH_SECONDS)
             await changes.wait()
 
@@ -86,12 +86,12 @@ async def export_events(context: ControllerContext) -> None:
             await context.propose(SaveCursor(context.name, cursors.latest))
 
 
-def _next_events(controller: str, txn: ReadTxn) -> tuple[_Logs, int]:
-    """Return the next batch to export, and the cursor of its last event."""
+def _next_events(controller: str, txn: ReadTxn) -> tuple[_Logs, int, bool]:
+    """Return the next batch to export, the cursor of its last event, and whether more may follow."""
     saved = controller_cursor(txn, controller) or 0
-    events = read_changes(txn, max(saved, cursor_range(txn).anchor), BATCH_SIZE)
+    events, is_full = read_changes(txn, max(saved, cursor_range(txn).anchor), BATCH_SIZE)
     if not events:
-        return {}, 0
+        return {}, 0, False
 
     logs: dict[str, AuditRecord | AuditCheckpoint] = {f"event/{event.hash}": event for event in events}
     new_checkpoints = {event.resource for event in events if event.resource.startswith(f"{CHECKPOINT_KIND}/")}
@@ -99,7 +99,7 @@ def _next_events(controller: str, txn: ReadTxn) -> tuple[_Logs, int]:
         for name, checkpoint in stored_checkpoints(txn).items():
             if f"{CHECKPOINT_KIND}/{name}" in new_checkpoints:
                 logs[f"checkpoint/{checkpoint.hash}"] = checkpoint
-    return logs, events[-1].cursor
+    return logs, events[-1].cursor, is_full
 
 
 async def _send(config: Config, logs: _Logs) -> None:

@@ -5,11 +5,16 @@ The rows may have been tampered with, so these queries make no assumption about 
 
 from __future__ import annotations
 
+import sqlite3
+from contextlib import closing
+from functools import partial
 from typing import NamedTuple
 
 from consensus.errors import InvalidName
+from consensus.model.changes import decode_changes
 from consensus.model.names import Digest
 from consensus.state.commands.base import MAX_TIME_MS
+from consensus.state.read.events import MAX_PAGE_BYTES
 from consensus.state.read.view import ReadTxn
 from node.telemetry.audit import AuditRecord
 from node.telemetry.logs import timestamp
@@ -41,6 +46,13 @@ class ChangeFilter(NamedTuple):
     type_prefix: str
 
 
+class FoundChanges(NamedTuple):
+    """Events in order. `is_full` means that they reached the limit or MAX_PAGE_BYTES, so more may follow."""
+
+    records: list[AuditRecord]
+    is_full: bool
+
+
 class _RawEvent(NamedTuple):
     """A row of the table `events`. Text is read as bytes, because it may not be valid UTF-8."""
 
@@ -58,6 +70,7 @@ class _RawEvent(NamedTuple):
     resource: bytes
     detail: bytes
     other_repository: bytes
+    changes: bytes
     hash: bytes
 
 
@@ -78,20 +91,31 @@ def anchor_row(txn: ReadTxn) -> AnchorRow | None:
     return AnchorRow(*rows[0]) if rows else None
 
 
-def read_changes(txn: ReadTxn, after: int, limit: int) -> list[AuditRecord]:
+def read_changes(txn: ReadTxn, after: int, limit: int) -> FoundChanges:
     """Return up to `limit` events that follow a cursor. After -1, the first is the anchor."""
-    rows = txn.query(f"{_EVENTS_AFTER} ORDER BY cursor LIMIT ?", after, limit)
-    return [_to_record(_RawEvent(*row)) for row in rows]
+    return txn.inspect(partial(_read_page, f"{_EVENTS_AFTER} ORDER BY cursor", (after,), limit))
 
 
-def search_changes(txn: ReadTxn, after: int, limit: int, wanted: ChangeFilter) -> list[AuditRecord]:
+def search_changes(txn: ReadTxn, after: int, limit: int, wanted: ChangeFilter) -> FoundChanges:
     """Return up to `limit` events that follow a cursor and pass a filter."""
     query = (
         f"{_EVENTS_AFTER} AND cursor <= ? AND time_ms BETWEEN ? AND ? AND ? IN ('', actor)"
-        " AND instr(repository, ?) = 1 AND instr(type, ?) = 1 ORDER BY cursor LIMIT ?"
+        " AND instr(repository, ?) = 1 AND instr(type, ?) = 1 ORDER BY cursor"
     )
-    rows = txn.query(query, after, *wanted, limit)  # The filter's fields are in the order of the conditions.
-    return [_to_record(_RawEvent(*row)) for row in rows]
+    values = (after, *wanted)  # The filter's fields are in the order of the conditions.
+    return txn.inspect(partial(_read_page, query, values, limit))
+
+
+def _read_page(query: str, values: tuple[object, ...], limit: int, connection: sqlite3.Connection) -> FoundChanges:
+    records = []
+    size_bytes = 0
+    with closing(connection.execute(query, values)) as rows:
+        for event in map(_RawEvent._make, rows):
+            records.append(_to_record(event))
+            size_bytes += len(event.changes)
+            if len(records) == limit or size_bytes >= MAX_PAGE_BYTES:
+                return FoundChanges(records, is_full=True)
+    return FoundChanges(records, is_full=False)
 
 
 def _to_record(event: _RawEvent) -> AuditRecord:
@@ -111,6 +135,7 @@ def _to_record(event: _RawEvent) -> AuditRecord:
         detail=_text(event.detail),
         other_repository=_text(event.other_repository),
         hash=event.hash.hex(),
+        changes=decode_changes(event.changes),
     )
 
 

@@ -28,6 +28,7 @@ from node.access import ALL_REPOSITORIES, Action
 from node.cluster.calls import MemberContext, peer_call
 from node.cluster.client import UnreachableMember
 from node.errors import InvalidRequest, Problem
+from node.features.content.resources.visibility import may_read_values
 from node.features.identity.audit.chain import MAX_REPLY_BYTES, to_milliseconds
 from node.features.identity.audit.files import MAX_DELAY_MS, START, AuditScan, Position, ScannedRecord, scan_files
 from node.features.identity.audit.queries import ChangeFilter, cursor_range, read_changes, search_changes
@@ -148,7 +149,8 @@ async def audit_requests(context: MemberContext, search: AuditSearch) -> MemberA
 async def list_audit_records(services: Services, query: AuditQuery) -> AuditPage:
     """List the changes, pulls, logins and denials of all regions, oldest first.
 
-    A caller that may audit only some repositories gets only their records.
+    A caller that may audit only some repositories gets only their records. The old and new values of a resource are
+    omitted unless the caller may read that resource.
     """
     cursor = _parse_cursor(query.after)
     since_ms = _parse_time(query.since, "since", 0)
@@ -170,6 +172,8 @@ async def list_audit_records(services: Services, query: AuditQuery) -> AuditPage
         scan.records[:] = [scanned async for scanned in services.paced(scan.records) if is_listed(scanned.record)]
 
     def redact(record: AuditRecord) -> AuditRecord:
+        if record.changes and not may_read_values(services.resources, services.caller, record.resource):
+            record = replace(record, changes=())
         other = record.other_repository
         if not other or may_see(other) or services.caller.allows(Action.PULL, other):
             return record
@@ -244,12 +248,12 @@ def _scan_events(search: AuditSearch, txn: ReadTxn) -> AuditScan:
         repository_prefix=globs.literal_prefix(search.repositories),
         type_prefix=globs.literal_prefix(search.types),
     )
-    found = search_changes(txn, after, MAX_PAGE_SIZE, wanted)
+    found, is_full = search_changes(txn, after, MAX_PAGE_SIZE, wanted)
 
-    end_cursor = found[-1].cursor if len(found) == MAX_PAGE_SIZE else wanted.last_cursor
+    end_cursor = found[-1].cursor if is_full else wanted.last_cursor
     reached = None
     if end_cursor < latest:
-        last_scanned = read_changes(txn, after=end_cursor - 1, limit=1)
+        last_scanned = read_changes(txn, after=end_cursor - 1, limit=1).records
         reached = max(record.time for record in found + last_scanned)
 
     records = [ScannedRecord((0, record.cursor - 1), record) for record in found if search.matches(record)]

@@ -14,7 +14,7 @@ import msgspec
 from consensus.system.backoff import Backoff
 from node.client.api import ApiClient, ApiUnavailable, RequestFailed
 from node.client.connection import pass_client
-from node.client.output import format_subject, warn
+from node.client.output import format_changes, format_subject, warn
 from node.client.references import split_reference
 from node.features.content.history.events import HEARTBEAT_SECONDS, EventQuery, EventRecord, list_events
 from node.schemas.api import MAX_PAGE_SIZE
@@ -33,8 +33,8 @@ MAX_BACKOFF_SECONDS = 5.0
 def events(client: ApiClient, *, follow: bool, after: str, repository: str, types: str, as_json: bool) -> None:
     """List the changes to the cluster, oldest first.
 
-    Each line shows an event's cursor, time, type, region, actor and subject. Every region has the same events in the
-    same order, so a cursor is valid in all of them.
+    Each line shows an event's cursor, time, type, region, actor and subject. The old and new values of a resource
+    follow it. Every region has the same events in the same order, so a cursor is valid in all of them.
 
     With --follow, the command reconnects after an interruption, and neither repeats nor misses an event. It fails if
     the events after its cursor have been trimmed.
@@ -105,4 +105,5 @@ def _format(event: EventRecord) -> str:
     subject = format_subject(
         resource=event.resource, repository=event.repository, tag=event.tag, digest=event.digest, detail=event.detail
     )
-    return f"{event.cursor:<6}  {event.time}  {event.type:<18}  {event.region or '-':<4}  {event.actor}  {subject}"
+    line = f"{event.cursor:<6}  {event.time}  {event.type:<18}  {event.region or '-':<4}  {event.actor}  {subject}"
+    return line + format_changes(event.changes)

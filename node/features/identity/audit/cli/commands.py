@@ -14,7 +14,7 @@ from consensus.state.read.events import EventType
 from node.client.api import NOT_READY, SLOW_TIMEOUT_SECONDS, ApiClient
 from node.client.connection import pass_client
 from node.client.options import parse_principal, parse_time
-from node.client.output import format_subject, warn
+from node.client.output import format_changes, format_subject, warn
 from node.client.references import split_reference
 from node.features.identity.access.sessions import PermissionQuery, check_permission
 from node.features.identity.audit.checkpoints import create_checkpoint, list_checkpoints
@@ -47,11 +47,12 @@ def audit() -> None:
 def list_records(client: ApiClient, /, *, principal: str, types: str, as_json: bool, **filters: object) -> None:
     """List the audit records of all regions, roughly in time order.
 
-    Each line shows a record's time, type, region, principal, address and subject. If a member is unreachable, the
-    command lists the other records, names the member, and exits with 3.
+    Each line shows a record's time, type, region, principal, address and subject. The old and new values of a
+    resource follow it. If a member is unreachable, the command lists the other records, names the member, and exits
+    with 3.
 
-    Without a filter, --json prints an export for `meridian audit verify` if you may audit all repositories. Its first
-    line has the checkpoints and their public keys. The whole chain of changes follows, and then the requests.
+    Without a filter, --json prints an export for `meridian audit verify` if you may audit and inspect the cluster. Its
+    first line has the checkpoints and their public keys. The whole chain of changes follows, and then the requests.
 
     \b
     Examples:
@@ -60,7 +61,7 @@ def list_records(client: ApiClient, /, *, principal: str, types: str, as_json: b
       meridian audit list --json > audit.jsonl
     """
     is_filtered = principal or types or any(filters.values())
-    if as_json and not is_filtered and client.call(check_permission, PermissionQuery(action="audit")).allowed:
+    if as_json and not is_filtered and _may_export(client):
         _export(client)
         return
 
@@ -71,6 +72,11 @@ def list_records(client: ApiClient, /, *, principal: str, types: str, as_json: b
     filters["repositories"] = split_reference(client, str(filters["repositories"])).repository
     for record in _records(client, filters | {"principal": parse_principal(principal), "types": types}):
         click.echo(msgspec.json.encode(record) if as_json else _format(record))
+
+
+def _may_export(client: ApiClient) -> bool:
+    queries = (PermissionQuery(action="audit"), PermissionQuery(action="inspect"))
+    return all(client.call(check_permission, query).allowed for query in queries)
 
 
 def _export(client: ApiClient) -> None:
@@ -127,4 +133,6 @@ def _format(record: AuditRecord) -> str:
     origin = f"{record.region or '-':<4}  {record.principal or '-'}  {record.address or '-'}"
     line = f"{record.time}  {record.type:<17}  {origin}  {subject}".rstrip()
     # Clients choose some of the text, which must not forge a line or control the terminal.
-    return line if line.isprintable() else line.encode("unicode_escape").decode()
+    if not line.isprintable():
+        line = line.encode("unicode_escape").decode()
+    return line + format_changes(record.changes)

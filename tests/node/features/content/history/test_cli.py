@@ -15,7 +15,7 @@ from tests.support.scripted_server import server as server
 
 
 def event(cursor: int) -> str:
-    record = dict.fromkeys(EventRecord.__struct_fields__, "\u2028") | {"cursor": str(cursor), "index": 1}
+    record = dict.fromkeys(EventRecord.__struct_fields__, "\u2028") | {"cursor": str(cursor), "index": 1, "changes": []}
     return f"id: {cursor}\ndata: {json.dumps(record, ensure_ascii=False)}\n\n"
 
 

@@ -120,7 +120,7 @@ async def test_unreachable_member_is_named_and_loses_no_record_when_it_returns(p
     pair.is_down = True
     page = await pair.api.get("/audit/records", limit=4)
     assert page["unreachable"] == {"us-1": "connection refused"}
-    for command, count in (("list", 5), ("verify", 1)):
+    for command, count in (("list", 6), ("verify", 1)):  # One line of the list has the values of a resource.
         result = await run_audit(pair.api, command)
         assert (result.exit_code, len(result.stdout.splitlines())) == (3, count)
         assert "us-1 " in result.stderr

@@ -76,8 +76,10 @@ async def success(api: ManagedNode, *arguments: object, unsigned: int = 0) -> st
 def rewrite_history(api: ManagedNode) -> None:
     """Change the actor of event 2, and recompute all hashes."""
     previous, script = bytes(32), "UPDATE events SET actor = 'x' WHERE cursor = 2;"
+    changes = api.services.state.read_local(lambda txn: dict(txn.query("SELECT cursor, changes FROM events")))
     for event in api.services.state.read_local(lambda txn: events.read_events(txn, 0, 100)).events:
-        previous = events.chain_hash(previous, (event._replace(actor="x") if event.cursor == 2 else event)[:-1])
+        fields = (event._replace(actor="x") if event.cursor == 2 else event)[:-1]
+        previous = events.chain_hash(previous, (*fields, changes[event.cursor]))
         script += f"UPDATE events SET hash = x'{previous.hex()}' WHERE cursor = {event.cursor};"
     tamper(api.services.config, script)
 
@@ -88,6 +90,9 @@ def rewrite_history(api: ManagedNode) -> None:
         ("UPDATE events SET actor = 'x' WHERE cursor IN (3, 5)", "event 3 was altered"),
         ("UPDATE events SET time_ms = -1 << 62 WHERE cursor = 4", "event 4 was altered"),
         ("UPDATE events SET digest = x'00', tag = CAST(x'ff' AS TEXT) WHERE cursor = 2", "event 2 was altered"),
+        ("""UPDATE events SET changes = '[{"field":"spec.role"}]' WHERE cursor = 8""", "event 8 was altered"),
+        ("UPDATE events SET changes = '' WHERE cursor = 8", "event 8 was altered"),
+        ("UPDATE events SET changes = '[' WHERE cursor = 2", "event 2 was altered"),
         ("UPDATE events SET hash = x'' WHERE cursor = 9", "event 9 was altered"),
         ("UPDATE events SET hash = x'' WHERE cursor = 0", "event 0, with which the chain starts, was altered"),
         ("DELETE FROM events WHERE cursor IN (1, 5)", "event 1 is missing"),

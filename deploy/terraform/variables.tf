@@ -185,9 +185,9 @@ variable "internal" {
 }
 
 variable "client_cidrs" {
-  description = "The IPv4 networks from which clients may connect."
+  description = "The IPv4 networks from which clients may connect. `0.0.0.0/0` opens the registry to the internet."
   type        = list(string)
-  default     = ["0.0.0.0/0"]
+  nullable    = false
 
   validation {
     condition     = length(var.client_cidrs) > 0 && alltrue([for cidr in var.client_cidrs : can(cidrnetmask(cidr))])

@@ -34,6 +34,13 @@ def test_readme_describes_every_input_and_output() -> None:
     assert not [name for name in names if f"`{name}`" not in readme.read_text()]
 
 
+@pytest.mark.e2e
+def test_no_input_admits_the_internet_by_default() -> None:
+    defaults = [line for file in TERRAFORM.rglob("*.tf") for line in re.findall(r"default +=.*", file.read_text())]
+    assert defaults
+    assert not [line for line in defaults if "0.0.0.0/0" in line]
+
+
 @pytest.mark.parametrize("module", [".", "examples/small", "examples/production"])
 def test_validate(module: str, tmp_path: Path) -> None:
     result = json.loads(initialized(tmp_path, module)("validate", "-json"))

@@ -43,6 +43,7 @@ override_resource {
 variables {
   domain_name    = "registry.example.com"
   zone_id        = "Z1"
+  client_cidrs   = ["0.0.0.0/0"]
   bundle_path    = "versions.tf" # Any file will do for a plan.
   primary_region = "eu"
   regions = {

@@ -159,6 +159,7 @@ class Moto:
         zone = self("route53", "create-hosted-zone", "--name=example.com", "--caller-reference=test")["HostedZone"]
         tofu = initialized(self.directory, "examples/small", self.prefix)
         tofu.inputs.update(domain_name="registry.example.com", zone_id=zone["Id"].rpartition("/")[2])
+        tofu.inputs["client_cidrs"] = '["0.0.0.0/0"]'
         return tofu
 
     def production_example(self, regions: dict[str, str]) -> Tofu:

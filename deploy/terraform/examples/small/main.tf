@@ -11,6 +11,8 @@ module "meridian" {
   zone_id     = var.zone_id
   bundle_path = "${path.module}/../../../../dist/meridian-linux-x86_64.tar.gz"
 
+  client_cidrs = var.client_cidrs
+
   primary_region = "eu"
   regions = {
     eu = { aws_region = "eu-central-1", cidr = "10.71.0.0/24", voters = 1, instance_type = "t3.medium", volume_size_gib = 50 }

@@ -31,7 +31,15 @@ def topology(**roles: str) -> dict[str, Any]:
 
 
 REGIONS = topology(eu="voter learner", us="voter", ap="learner voter")
-VALUES = {"region": "eu", "regions": REGIONS, "cluster": {"name": "test"}, "image": {"repository": "meridian"}}
+VALUES: dict[str, Any] = {
+    "region": "eu",
+    "regions": REGIONS,
+    "cluster": {"name": "test"},
+    "image": {"repository": "meridian"},
+    "peerService": {"type": "LoadBalancer", "loadBalancerSourceRanges": ["10.0.0.0/8"]},
+}
+INGRESS = {"enabled": True, "hosts": [{"host": "registry.test"}]}
+TRUSTED = {"config": {"http": {"trusted_proxies": ["10.0.0.0/8"]}}}
 ENDPOINTS = ["https://etcd-eu.test:2379", "https://etcd-us.test:2379"]
 
 
@@ -82,6 +90,19 @@ def test_releases_agree_on_the_cluster_and_are_secure_by_default(tmp_path: Path)
     assert eu["Service/meridian-eu-2"]["spec"]["selector"] == {"statefulset.kubernetes.io/pod-name": "meridian-eu-2"}
     (admin,) = (rule for rule in eu["NetworkPolicy/meridian"]["spec"]["ingress"] if {"port": 5100} in rule["ports"])
     assert admin["from"] == [{"namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": "monitoring"}}}]
+    (peers,) = (rule for rule in eu["NetworkPolicy/meridian"]["spec"]["ingress"] if {"port": 5200} in rule["ports"])
+    own_pods = {"podSelector": eu["NetworkPolicy/meridian"]["spec"]["podSelector"]}
+    assert peers["from"] == [own_pods, {"ipBlock": {"cidr": "10.0.0.0/8"}}]
+
+
+def test_unsafe_choices_can_be_written_out() -> None:
+    objects = render(
+        ingress=INGRESS | {"allowPlaintext": True},
+        config={"http": {"trusted_proxies": []}},
+        peerService={},
+        networkPolicy={"enabled": False},
+    )
+    assert "tls" not in objects["Ingress/meridian"]["spec"]
 
 
 def test_overrides_reach_the_configuration_and_the_pods(tmp_path: Path) -> None:
@@ -252,7 +273,8 @@ def test_ingress_and_route_allow_large_and_slow_requests(customized: dict[str, A
 
 
 @pytest.mark.parametrize(
-    ("http", "expected"), [({}, "https://registry.example.com"), ({"trusted_proxies": ["10.0.0.0/8"]}, "")]
+    ("http", "expected"),
+    [({"trusted_proxies": []}, "https://registry.example.com"), ({"trusted_proxies": ["10.0.0.0/8"]}, "")],
 )
 def test_upload_urls_use_https_behind_a_proxy_that_is_not_trusted(
     tmp_path: Path, http: dict[str, Any], expected: str
@@ -294,6 +316,12 @@ def test_upgrade_check_may_query_the_voters_but_gets_no_client_requests(customiz
         ({"regions": REGIONS | {"us": REGIONS["eu"]}}, "two members have the address eu1.test"),
         ({"regions": topology(eu="leader")}, "role"),
         ({"cluster": {}}, "cluster.name is required"),
+        ({"ingress": INGRESS, **TRUSTED}, "ingress.tls does not cover registry.test"),
+        ({"ingress": INGRESS | {"tls": [{"hosts": ["other.test"]}]}, **TRUSTED}, "does not cover registry.test"),
+        ({"ingress": INGRESS | {"tls": [{}]}}, "trusted_proxies is required"),
+        ({"httpRoute": EVERY_VALUE["httpRoute"]}, "trusted_proxies is required"),
+        ({"peerService": {"type": "LoadBalancer"}}, "loadBalancerSourceRanges is required"),
+        ({"peerService": {}}, "networkPolicy.peers is required"),
         ({"tls": {"secret": ""}}, "tls.secret is required"),
         ({"tls": {"certManager": {"issuerRef": {"name": "acme"}}}}, "dnsNames is required"),
         ({"etcd": {"endpoints": ["etcd.test:2379"]}}, "endpoints"),
@@ -302,8 +330,8 @@ def test_upgrade_check_may_query_the_voters_but_gets_no_client_requests(customiz
         ({"etcd": {"endpoints": ENDPOINTS, "username": "meridian"}}, "etcd.passwordSecret is required"),
         ({"etcd": {"endpoints": ENDPOINTS, "passwordSecret": "user"}}, "etcd.username is required"),
         ({"etcd": {"certificateSecret": "client"}}, "etcd.endpoints is required"),
-        ({"ingress": {"enabled": True}}, "ingress.hosts is required"),
-        ({"httpRoute": {"enabled": True}}, "httpRoute.parentRefs is required"),
+        ({"ingress": {"enabled": True}, **TRUSTED}, "ingress.hosts is required"),
+        ({"httpRoute": {"enabled": True}, **TRUSTED}, "httpRoute.parentRefs is required"),
         ({"outbound": {"proxy": "http://user:password@proxy.test"}}, "use outbound.proxySecret"),
         ({"podDisruptionBudget": {"maxUnavailable": 2}}, "maxUnavailable"),
         ({"fullnameOverride": "x" * 50}, "longer than 52 characters"),
@@ -333,5 +361,6 @@ def test_empty_maps_and_lists_may_be_null() -> None:
 
     values = nulls(yaml.safe_load((CHART / "values.yaml").read_text()))
     values["image"]["repository"] = "meridian"
+    values["peerService"] |= VALUES["peerService"]
     del values["regions"], values["cluster"]
     assert render(**values).keys() == render().keys()

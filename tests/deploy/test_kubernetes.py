@@ -44,6 +44,7 @@ VALUES: dict[str, Any] = {
     "regions": {region: members(region, "voter") for region in REGIONS},
     "image": dict(zip(("repository", "tag"), IMAGE.split(":"), strict=True)),
     "config": {"node": {"gateways": 1}},
+    "networkPolicy": {"peers": [{"namespaceSelector": {}}]},
     "resources": {"requests": {"cpu": "10m", "memory": "100Mi"}},
 }
 
@@ -273,7 +274,8 @@ def push_through_traefik(cluster: Kubernetes, provider: str) -> None:
 def test_gateway_reaches_pods_that_serve_tls(cluster: Kubernetes) -> None:
     cluster.kubectl("us", "create", "configmap", "registry-ca", f"--from-file=ca.crt={cluster.certificate}")
     cluster.kubectl("us", "create", "--filename=-", stdin=GATEWAY)
-    upgrade(cluster, "us", {"httpRoute": ROUTE}, "--reuse-values", "--no-hooks", "--wait")
+    behind_proxy = {"httpRoute": ROUTE, "config": {"http": {"trusted_proxies": []}}}
+    upgrade(cluster, "us", behind_proxy, "--reuse-values", "--no-hooks", "--wait")
     push_through_traefik(cluster, "kubernetesgateway")
 
 

@@ -86,12 +86,13 @@ service:  # For clients.
   ipFamilyPolicy: ""
   ipFamilies: []
 
-# With an Ingress or a route, also set config.http.trusted_proxies to the addresses of the proxy's pods.
+# An Ingress or a route requires config.http.trusted_proxies, with the addresses of the proxy's pods.
 ingress:
   enabled: false
   className: ""
   hosts: []  # Such as {host: registry.example.com}. The default of `paths` is [{path: /, pathType: Prefix}].
-  tls: []  # Such as {secretName: meridian-tls, hosts: [registry.example.com]}.
+  tls: []  # Such as {secretName: meridian-tls, hosts: [registry.example.com]}. It must cover every host.
+  allowPlaintext: false  # Allows hosts without `tls`. Set it only if TLS is configured elsewhere, as in an annotation.
   annotations: {}  # They override the chart's settings for ingress-nginx and for the OpenShift router.
   labels: {}
 
@@ -113,7 +114,7 @@ peerService:  # One for each member. Use LoadBalancer, with an internal address,
   annotations: {}
   labels: {}
   loadBalancerClass: ""
-  loadBalancerSourceRanges: []
+  loadBalancerSourceRanges: []  # The networks of all regions. Required with LoadBalancer.
 
 persistence:  # Kubernetes does not allow changing these after the installation. Resize the claims instead.
   size: 100Gi
@@ -125,7 +126,7 @@ persistence:  # Kubernetes does not allow changing these after the installation.
 networkPolicy:  # Each list is the `from` of an ingress rule.
   enabled: true
   clients: []  # The registry port. An empty list allows all sources.
-  peers: []  # The Raft and peer API ports, which require a member certificate. An empty list allows all sources.
+  peers: []  # The Raft and peer API ports, besides this release's pods and peerService.loadBalancerSourceRanges.
   monitoring:  # The admin port, which has no authentication. An empty list allows no source.
     - namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: monitoring}}
   extraIngress: []  # Complete rules, for example for the ports of extraContainers.

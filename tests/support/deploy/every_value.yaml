@@ -50,11 +50,12 @@ service:
   ipFamilyPolicy: PreferDualStack
 peerService: {type: LoadBalancer, labels: {a: b}, loadBalancerClass: example.com/lb, loadBalancerSourceRanges: [10.0.0.0/8]}
 networkPolicy: {extraIngress: [{ports: [{port: 2020}]}], egress: [{to: [{ipBlock: {cidr: 10.0.0.0/8}}]}]}
+config: {http: {trusted_proxies: [10.42.7.0/24]}}
 ingress:
   enabled: true
   className: nginx
   hosts: [{host: registry.example.com}, {host: eu.example.com, paths: [{path: /, pathType: ImplementationSpecific}]}]
-  tls: [{secretName: public, hosts: [registry.example.com]}]
+  tls: [{secretName: public, hosts: ["*.example.com"]}]
   annotations: {nginx.ingress.kubernetes.io/proxy-read-timeout: "900"}
 httpRoute:
   enabled: true

@@ -65,16 +65,16 @@
 {{- toJson $section }}
 {{- end }}
 
-{{/* Returns "true" if this region's configuration lists trusted proxies. */}}
-{{- define "meridian.trustsProxies" -}}
+{{/* Returns this region's http.trusted_proxies as JSON, which is null if the key is not set. */}}
+{{- define "meridian.trustedProxies" -}}
 {{- $region := include "meridian.region" . | fromJson }}
-{{- $shared := dig "http" "trusted_proxies" list (.Values.config | default dict) }}
-{{- if dig "config" "http" "trusted_proxies" $shared $region }}true{{ end }}
+{{- $shared := dig "http" "trusted_proxies" nil (.Values.config | default dict) }}
+{{- dig "config" "http" "trusted_proxies" $shared $region | toJson }}
 {{- end }}
 
 {{/* The default of http.external_url. Behind a proxy that it does not trust, a node without TLS would send http:// URLs. */}}
 {{- define "meridian.externalUrl" -}}
-{{- if and .Values.tls.allowPlaintext (not (include "meridian.trustsProxies" .)) }}
+{{- if and .Values.tls.allowPlaintext (eq (include "meridian.trustedProxies" .) "[]") }}
   {{- $hosts := list }}
   {{- if .Values.ingress.enabled }}
     {{- range .Values.ingress.hosts }}{{ $hosts = append $hosts .host }}{{ end }}

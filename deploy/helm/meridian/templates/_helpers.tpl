@@ -120,7 +120,15 @@ ingress:
   - ports: [{port: 5000}]
     from: {{ $policy.clients | default list | toJson }}
   - ports: [{port: 5200}, {port: 5300}]
-    from: {{ $policy.peers | default list | toJson }}
+    from:
+      - podSelector:
+          matchLabels: {{- include "meridian.selector" . | nindent 12 }}
+      {{- range $policy.peers }}
+      - {{ toJson . }}
+      {{- end }}
+      {{- range .Values.peerService.loadBalancerSourceRanges }}
+      - ipBlock: {cidr: {{ quote . }}}
+      {{- end }}
   {{- with $policy.monitoring }}
   - ports: [{port: 5100}]
     from: {{ toJson . }}

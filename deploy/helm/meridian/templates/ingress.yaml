@@ -1,6 +1,17 @@
 {{- $ingress := .Values.ingress }}
 {{- if $ingress.enabled }}
 {{- if not $ingress.hosts }}{{ fail "ingress.hosts is required, for example [{host: registry.example.com}]" }}{{ end }}
+{{- range $ingress.hosts }}
+  {{- $host := .host }}
+  {{- $wildcard := regexReplaceAll "^[^.]+" $host "*" }}
+  {{- $hasTLS := false }}
+  {{- range $ingress.tls }}
+    {{- if or (not .hosts) (has $host .hosts) (has $wildcard .hosts) }}{{ $hasTLS = true }}{{ end }}
+  {{- end }}
+  {{- if not (or $hasTLS $ingress.allowPlaintext) }}
+    {{- fail (printf "ingress.tls does not cover %s, so passwords could be intercepted: add the host, or set ingress.allowPlaintext if TLS is configured elsewhere" $host) }}
+  {{- end }}
+{{- end }}
 {{- /* Layers have any size, and a durable push can wait for 600 s. Other controllers ignore these annotations. */}}
 {{- $annotations := dict
   "nginx.ingress.kubernetes.io/backend-protocol" (ternary "HTTP" "HTTPS" .Values.tls.allowPlaintext)

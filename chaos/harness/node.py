@@ -59,7 +59,7 @@ class NodeProcess:
 
     Args:
         directory: where the configuration and the log output are written. It must be on a real file system.
-        settings: the node's configuration, apart from its directories and addresses.
+        settings: the node's configuration, apart from its directories and addresses. By default, it has no logins.
         data_dir: the data directory, by default `directory/data`. It may be on the lossy file system.
         addresses: the registry address and the admin address. By default, two free loopback ports are used.
         prefix: a wrapper command that executes its arguments, such as one that enters a namespace.
@@ -98,6 +98,7 @@ class NodeProcess:
             "node.runtime_dir": str(self.runtime_dir),
             "listen.address": self.address,
             "listen.admin": self.admin_address,
+            "auth.mode": "none",
         }
         self.directory.mkdir(parents=True, exist_ok=True)
         self.configure(settings)

@@ -40,8 +40,10 @@ systemd-sysusers --inline 'u meridian - "Meridian container registry" /var/lib/m
 install -d -m 0750 -g meridian /etc/meridian
 install -d -m 0700 -o meridian -g meridian /var/lib/meridian
 if [ ! -e /etc/meridian/meridian.toml ]; then
-	printf '[node]\ndata_dir = "/var/lib/meridian/data"\n' >/etc/meridian/meridian.toml
+	printf '[node]\ndata_dir = "/var/lib/meridian/data"\n\n[auth]\nmode = "rbac"\n' >/etc/meridian/meridian.toml
 fi
 install -m 0644 meridian.service /etc/systemd/system/
 systemctl daemon-reload
 echo "installed $(/opt/meridian/bin/meridian version); the configuration is in /etc/meridian/meridian.toml"
+echo "after the first start, create an administrator:"
+echo "  sudo -u meridian meridian user create NAME --role admin --config /etc/meridian/meridian.toml"

@@ -31,11 +31,10 @@ from node.network import check_ca_file
 from node.pki.credentials import check_credentials
 
 _NEXT_STEPS = """\
-Other machines can reach this node, so it has authentication and TLS. Next steps:
-  1. Put the TLS certificate and key in {directory}, as registry.crt and registry.key.
-  2. Start the node: meridian serve --config {file}
-  3. Create the first administrator: meridian user create NAME --role admin --config {file}
-  4. Log in from any machine: meridian login HOST:PORT --username NAME"""
+The node requires logins. Next steps:
+  1. Start the node: meridian serve --config {file}
+  2. Create the first administrator: meridian user create NAME --role admin --config {file}
+  3. Log in: meridian login HOST:PORT --username NAME"""
 
 
 @click.group("config")
@@ -121,7 +120,7 @@ def init(file: Path, listen: str | None) -> None:
     """Generate a configuration file with documented defaults.
 
     FILE is the file to create. If it is omitted or is -, the configuration is printed to standard output. An existing
-    file is never overwritten. If --listen is not a loopback address, the file turns on authentication and TLS.
+    file is never overwritten. If --listen is not a loopback address, the file turns on TLS.
 
     \b
     Examples:
@@ -129,7 +128,9 @@ def init(file: Path, listen: str | None) -> None:
       meridian config init meridian.toml --listen 0.0.0.0:5000
       meridian config init | less
     """
-    settings = {} if listen is None else _listen_settings(listen)
+    settings = {"auth.mode": "rbac"}
+    if listen is not None:
+        settings |= _listen_settings(listen)
     text = "\n".join(_template(settings))
     if file == Path("-"):
         click.echo(text)
@@ -144,8 +145,9 @@ def init(file: Path, listen: str | None) -> None:
         raise click.ClickException(f"the directory {file.parent} does not exist; create it first") from error
 
     click.echo(f"wrote {file}")
-    if "auth.mode" in settings:
-        click.echo(_NEXT_STEPS.format(file=file, directory=file.absolute().parent))
+    if "listen.tls_key" in settings:
+        click.echo(f"Put the TLS certificate and key in {file.absolute().parent}, as registry.crt and registry.key.")
+    click.echo(_NEXT_STEPS.format(file=file))
 
 
 def _listen_settings(address: str) -> dict[str, str]:
@@ -156,7 +158,7 @@ def _listen_settings(address: str) -> dict[str, str]:
 
     settings = {"listen.address": address}
     if not is_loopback(address):
-        settings |= {"auth.mode": "rbac", "listen.tls_certificate": "registry.crt", "listen.tls_key": "registry.key"}
+        settings |= {"listen.tls_certificate": "registry.crt", "listen.tls_key": "registry.key"}
     return settings
 
 

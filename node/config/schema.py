@@ -189,7 +189,7 @@ class AuthConfig(ConfigSection, frozen=True):
             description='With "rbac", clients authenticate, and role bindings decide what they may do. With "none", '
             "every client may pull, push and delete. Set the same value on every member."
         ),
-    ] = "none"
+    ] = "rbac"
     token_seconds: Annotated[
         int, Meta(ge=1, le=86400), Meta(description="The lifetime of an access token, in seconds.")
     ] = 900

@@ -120,7 +120,7 @@ def test_create_keeps_the_existing_settings_and_can_be_repeated(tmp_path: Path) 
     assert "whose data is not in" in fails(tmp_path, 1, *create)
 
 
-def test_create_turns_on_authentication_beyond_loopback(tmp_path: Path) -> None:
+def test_create_requires_logins_and_beyond_loopback_tls(tmp_path: Path) -> None:
     path = tmp_path / "meridian.toml"
     path.write_text('[listen]\naddress = "0.0.0.0:5000"\n')
     create = ("cluster", "create", "--region", "eu", "--address", "192.0.2.1", "--no-start")

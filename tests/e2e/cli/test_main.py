@@ -119,11 +119,11 @@ def test_completion_finds_commands_and_options(tmp_path: Path) -> None:
 # --- config ---
 
 
-def test_config_init_writes_every_key_commented_out(tmp_path: Path) -> None:
+def test_config_init_requires_logins_and_writes_every_other_key_commented_out(tmp_path: Path) -> None:
     file = tmp_path / "meridian.toml"
-    assert succeeds(tmp_path, "config", "init", "meridian.toml") == "wrote meridian.toml\n"
+    assert "user create NAME --role admin" in succeeds(tmp_path, "config", "init", "meridian.toml")
     assert file.read_text() == succeeds(tmp_path, "config", "init")
-    assert set(load_with_origins(file, {}).origins.values()) == {"default"}
+    assert [key for key, origin in load_with_origins(file, {}).origins.items() if origin != "default"] == ["auth.mode"]
     uncommented = re.sub(r"^#([a-z0-9_]+ = )", r"\1", file.read_text(), flags=re.MULTILINE)
     document = tomllib.loads(uncommented)
     assert {section: set(keys) for section, keys in document.items()} == {

@@ -316,10 +316,10 @@ def test_node_waits_for_its_stopping_predecessor(node: NodeProcess) -> None:
 def test_unauthenticated_node_rejects_non_loopback_address(tmp_path: Path) -> None:
     program = (
         "import msgspec, sys\n"
-        "from node.config.schema import Config, ListenConfig, NodeConfig\n"
+        "from node.config.schema import AuthConfig, Config, ListenConfig, NodeConfig\n"
         "from node.supervisor.supervisor import run\n"
         f"sys.exit(run(Config(node=NodeConfig(data_dir={str(tmp_path)!r}), "
-        "listen=ListenConfig(address='0.0.0.0:0')), None))"
+        "auth=AuthConfig(mode='none'), listen=ListenConfig(address='0.0.0.0:0')), None))"
     )
     result = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=30, check=False)
     assert result.returncode == 1

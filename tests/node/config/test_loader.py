@@ -27,6 +27,8 @@ from node.config.loader import (
 from node.config.schema import Config, HttpConfig
 from tests.support.seeds import examples
 
+OPEN = '[auth]\nmode = "none"\n'
+
 
 @pytest.fixture
 def file(tmp_path: Path) -> Path:
@@ -56,6 +58,7 @@ def test_environment_overrides_file_and_file_overrides_defaults(file: Path) -> N
 
 def test_variables_are_converted_to_the_type_of_their_key() -> None:
     variables = {
+        "MERIDIAN_AUTH_MODE": "none",
         "MERIDIAN_LISTEN_ALLOW_UNAUTHENTICATED": "true",
         "MERIDIAN_LISTEN_ADDRESS": "[::]:443",
         "MERIDIAN_TELEMETRY_TRACE_RATIO": "0.5",
@@ -121,7 +124,7 @@ def test_unrelated_environment_variables_are_ignored() -> None:
         ("[limits]\nidle_seconds = inf", "[limits] idle_seconds: expected a number"),
         ("[limits]\nidle_seconds = nan", "[limits] idle_seconds: expected a number"),
         ('[outbound]\nallowed_networks = ["ldap"]', "[outbound] allowed_networks: expected an IP address or network"),
-        ('[listen]\naddress = "0.0.0.0:5000"\nallow_plaintext = true', 'and auth.mode is "none"'),
+        (f'{OPEN}[listen]\naddress = "0.0.0.0:5000"\nallow_plaintext = true', 'and auth.mode is "none"'),
         ('[auth]\nmode = "closed"', "[auth] mode: expected one of none, rbac, got 'closed'"),
         ("[registry]\ndelete_tags = 1", "[registry] delete_tags: expected true or false, got 1"),
         ('[listen]\naddress = "5000"', "[listen] address: expected host:port, got '5000'"),
@@ -132,7 +135,7 @@ def test_unrelated_environment_variables_are_ignored() -> None:
         ("[supervisor]\nrestart_backoff_min_seconds = 20", "expected at most restart_backoff_max_seconds"),
         ("[wal]\nretain_bytes = 65536", "[wal] segment_bytes: expected at most retain_bytes"),
         ('[storage]\ncache_max_bytes = 1\n[s3]\nbucket = "b"', "[storage] cache_max_bytes: expected 0 with s3.bucket"),
-        ('[listen]\naddress = "0.0.0.0:5000"', 'is reachable from other machines and auth.mode is "none"'),
+        (f'{OPEN}[listen]\naddress = "0.0.0.0:5000"', 'is reachable from other machines and auth.mode is "none"'),
         ('[listen]\nadmin = "0.0.0.0:5100"', "admin: 0.0.0.0:5100 is reachable from other machines"),
         ('[http]\nexternal_url = "example.com"', "[http] external_url: expected an http or https URL"),
         ('[http]\nexternal_url = "https://example.com/v2"', "[http] external_url: expected an http or https URL"),
@@ -202,8 +205,12 @@ def test_relative_paths_are_resolved_against_the_config_file(file: Path) -> None
     assert config.node.runtime_dir == str(file.parent / "run")
 
 
+def test_logins_are_required_even_on_loopback_unless_that_is_waived(file: Path) -> None:
+    assert load(None, {}).auth.mode == load(write_config(file, '[node]\ndata_dir = "data"'), {}).auth.mode == "rbac"
+
+
 def test_allow_unauthenticated_permits_a_public_address(file: Path) -> None:
-    config = load(write_config(file, '[listen]\naddress = "0.0.0.0:5000"\nallow_unauthenticated = true\n'), {})
+    config = load(write_config(file, f'{OPEN}[listen]\naddress = "0.0.0.0:5000"\nallow_unauthenticated = true\n'), {})
     assert config.listen.address == "0.0.0.0:5000"
 
 

@@ -130,7 +130,7 @@ def test_error_names_the_address_that_cannot_be_bound(tmp_path: Path) -> None:
         acquire_handles(
             Config(
                 node=NodeConfig(data_dir=str(tmp_path)),
-                listen=ListenConfig(address="192.0.2.1:5000", admin="127.0.0.1:0", allow_unauthenticated=True),
+                listen=ListenConfig(address="192.0.2.1:5000", admin="127.0.0.1:0", allow_plaintext=True),
             )
         ),
     ):

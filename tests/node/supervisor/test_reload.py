@@ -42,7 +42,7 @@ def test_keys_that_need_a_node_restart_are_reverted_and_the_others_are_applied()
 
 
 def test_authentication_mode_changes_only_with_a_restart() -> None:
-    plan = plan_reload(Config(auth=AuthConfig(mode="rbac")), Config(auth=AuthConfig(token_seconds=60)))
+    plan = plan_reload(Config(auth=AuthConfig(mode="rbac")), Config(auth=AuthConfig(mode="none", token_seconds=60)))
     assert (plan.config.auth, plan.needs_node_restart) == (AuthConfig(mode="rbac", token_seconds=60), ("auth.mode",))
 
 

@@ -200,7 +200,7 @@ class InProcessCluster:
             "key": str(files.key),
         }
         node = {"name": name, "region": self.regions.get(name, name), "data_dir": str(self.directory / name)}
-        return msgspec.convert({**self.sections, "node": node, "cluster": cluster}, Config)
+        return msgspec.convert({"auth": {"mode": "none"}, **self.sections, "node": node, "cluster": cluster}, Config)
 
     def prepare_data_dir(self, name: str) -> Path:
         """Create the member's data directory, using the shared identity and blob store for its name."""

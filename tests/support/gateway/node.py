@@ -32,7 +32,7 @@ from node.access import UNRESTRICTED, Caller, NoAuthentication
 from node.api.node_health import Health
 from node.api.oci.app import OciApp, create_app
 from node.api.oci.context import AccessControl
-from node.config.schema import Config, NodeConfig, StorageConfig
+from node.config.schema import AuthConfig, Config, NodeConfig, StorageConfig
 from node.features.loaded import KINDS
 from node.gateway.assembly import Gateway, GatewayInputs, assemble_gateway
 from node.http.server import HttpServer
@@ -150,6 +150,7 @@ async def in_process_node(
     stop the log, because any disk is occasionally slow.
     """
     sections["node"] = {"data_dir": str(directory), **sections.get("node", {})}
+    sections["auth"] = {"mode": "none", **sections.get("auth", {})}
     config = msgspec.convert(sections, Config)
     if files.current(directory / "state") is None:
         create_state(directory / "state", CLUSTER_ID)
@@ -284,7 +285,9 @@ async def raw_connection(port: int) -> AsyncIterator[tuple[asyncio.StreamReader,
 def gateway_spec(directory: Path, *, free_bytes: int = 0) -> ProcessSpec:
     """Return the arguments of a gateway process whose data and sockets are in `directory`."""
     config = Config(
-        node=NodeConfig(region="eu", data_dir=str(directory)), storage=StorageConfig(min_free_bytes=free_bytes)
+        node=NodeConfig(region="eu", data_dir=str(directory)),
+        auth=AuthConfig(mode="none"),
+        storage=StorageConfig(min_free_bytes=free_bytes),
     )
     return ProcessSpec(
         name="gateway-0", config=config, runtime=str(directory), incarnation="0", started_ms=0, ready_descriptor=-1

@@ -66,8 +66,6 @@ def create(path: Path | None, region: str | None, address: str, name: str | None
     stopped standalone node becomes the first member with all of its data. If the node is a member already, it is only
     started.
 
-    If listen.address is not a loopback address and auth.mode is not set, authentication is turned on, which needs TLS.
-
     \b
     Example:
       meridian cluster create --region eu --address 10.0.0.1
@@ -270,18 +268,11 @@ def _join(parsed: Token, path: Path, data_dir: Path, settings: dict[str, Any]) -
 
 
 def _load(path: Path | None) -> tuple[Path, ConfigWithOrigins]:
-    """Load the configuration. A missing file is created first, because relative paths are resolved against it.
-
-    Authentication is turned on if the registry listens beyond loopback, and the configuration does not decide that.
-    """
+    """Load the configuration. A missing file is created first, because relative paths are resolved against it."""
     path = find_config(path) or Path("meridian.toml")
     if not path.exists():
         path.parent.mkdir(parents=True, exist_ok=True)
         path.touch()
-    given = load_with_origins(path, environment(), is_checked=False)
-    listen = given.config.listen
-    if given.origins["auth.mode"] == "default" and not (is_loopback(listen.address) or listen.allow_unauthenticated):
-        update_file(path, {"auth.mode": "rbac"})
     return path, load_with_origins(path, environment())
 
 

@@ -55,6 +55,7 @@ def test_risky_settings() -> None:
     expect(diagnosis.check_settings(config(cluster={"members": ["node-1=127.0.0.1:5200"]})))
     risky = config(
         cluster={"members": [EU]},
+        auth={"mode": "none"},
         listen={"raft": "0.0.0.0:5200", "address": "0.0.0.0:5000"},
         storage={"scrub_bytes_per_second": 0},
     )

@@ -24,18 +24,40 @@ MAX_VALUE_BYTES = 24 * 1024  # This exceeds the size of any subject, repository 
 SHORT_LIST_BYTES = 1024  # A change to a longer list is recorded as the added and the removed items.
 HIDDEN = "(hidden)"
 
-# The internal kinds in which controllers keep their progress. Their events have no values.
-PROGRESS_KINDS = frozenset(
+# The public kinds, and the users of providers. The other internal kinds hold the cluster's keys and the progress of its
+# controllers, which no caller may read and which must not reach a backup. Their events have no values.
+AUDITED_KINDS = frozenset(
     {
-        "AdvisoryFeed",
-        "AdvisoryTask",
-        "AuditCheckpoint",
-        "BackupStatus",
-        "DrillRun",
-        "ImportReservation",
-        "KeyUse",
-        "MemberStores",
-        "RetentionRun",
+        "AdmissionPolicy",
+        "AdvisorySource",
+        "BackupSchedule",
+        "BandwidthLimit",
+        "ClusterSettings",
+        "DurabilityRule",
+        "ExternalScanner",
+        "ExternalUser",
+        "Group",
+        "LdapProvider",
+        "Mirror",
+        "OidcProvider",
+        "Pin",
+        "Project",
+        "PullOnlyRule",
+        "Quota",
+        "RateLimit",
+        "ReplicationRule",
+        "ResidencyRule",
+        "RetentionPolicy",
+        "Robot",
+        "Role",
+        "RoleBinding",
+        "TagRule",
+        "Upstream",
+        "User",
+        "VexSource",
+        "VulnerabilityException",
+        "Webhook",
+        "WorkloadIdentity",
     }
 )
 _ROUTINE_FIELDS = {"ExternalUser": ("checked_ms", "provider_token")}
@@ -93,7 +115,7 @@ def decode_changes(encoded: bytes) -> tuple[FieldChange, ...]:
 
 def audited_fields(kind: str, spec: bytes | None, owner: str) -> dict[str, Any]:
     """Return the fields of a resource for `compare`. A resource that does not exist has none."""
-    if spec is None or kind in PROGRESS_KINDS:
+    if spec is None or kind not in AUDITED_KINDS:
         return {}
     try:
         fields = msgspec.json.decode(spec, type=dict[str, Any])

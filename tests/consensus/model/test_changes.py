@@ -16,7 +16,7 @@ KEY = {"id": "1", "type": "key", "name": "ci", "creators": ["user:alice"], "expi
 MEMBERS = [f"user:{number}" for number in range(200)]
 
 
-def events(old: Spec, new: Spec, kind: str = "Toy") -> list[list[FieldChange]]:
+def events(old: Spec, new: Spec, kind: str = "Group") -> list[list[FieldChange]]:
     before, after = (
         audited_fields(kind, None if spec is None else msgspec.json.encode(spec), "") for spec in (old, new)
     )
@@ -54,10 +54,10 @@ def test_credentials_are_recorded_without_their_hashes_and_sessions() -> None:
     assert events(old, {"_credentials": [KEY | {"hash": "a", "ended_sessions": {"x": 1}}]}) == [[]]
 
 
-def test_routine_updates_have_no_values() -> None:
+def test_routine_updates_and_internal_kinds_have_no_values() -> None:
     old = {"groups": ["a"], "checked_ms": 1, "provider_token": SEALED}
     assert events(old, old | {"checked_ms": 2, "provider_token": RESEALED}, "ExternalUser") == [[]]
-    assert events(None, {"used_ms": 1}, "KeyUse") == [[]]
+    assert events(None, {"public": "a"}, "SigningKey") == [[]]
 
 
 def test_large_change_is_divided_and_loses_no_member() -> None:

@@ -132,6 +132,6 @@ def test_a_merge_needs_all_of_its_conditions(
 
 
 def test_values_count_towards_the_events_of_a_share(node: StateNode) -> None:
-    write(node, ResourceWrite("Toy", "a", b'{"text":"%b"}' % (b"x" * 10 * BYTES_PER_EVENT)))
+    write(node, ResourceWrite("Group", "a", b'{"text":"%b"}' % (b"x" * 10 * BYTES_PER_EVENT)))
     assert len(events(node)) == 1
     assert node.views.read_local(lambda txn: txn.query("SELECT sum(events) FROM event_counts")) == [(11,)]

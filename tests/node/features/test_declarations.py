@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from consensus.model.changes import AUDITED_KINDS
 from node.console.navigation import Navigation, NavigationLink, Tab
 from node.console.rendering import load_templates
 from node.features.loaded import KIND_CATALOG, KINDS, PEER_CALLS
@@ -25,6 +26,10 @@ def test_every_peer_call_is_served_at_its_own_path() -> None:
     files = [*FEATURES_DIRECTORY.rglob("*.py"), *FEATURES_DIRECTORY.with_name("management").glob("*.py")]
     declared = sum(file.read_text().count("peer_call(") for file in files)
     assert len({call.path for call in PEER_CALLS}) == declared
+
+
+def test_events_have_the_values_of_every_public_kind() -> None:
+    assert {"ExternalUser", *(kind.name for kind in KINDS)} == AUDITED_KINDS
 
 
 def test_restore_keeps_only_the_internal_kinds_that_outlive_a_cluster() -> None:

@@ -76,7 +76,7 @@ async def audit_chain(context: MemberContext, query: ChainQuery) -> ChainPage:
         found = read_changes(txn, int(query.after or -1), query.limit).records
         anchor, latest = cursor_range(txn)
 
-        items = []
+        items: list[AuditRecord] = []
         size_bytes = 0
         for record in found:
             size_bytes += len(msgspec.json.encode(record))

@@ -11,12 +11,11 @@ from typing import Any
 
 import pytest
 
-from consensus.model.changes import PROGRESS_KINDS
+from chaos.harness.access import binding
 from node.auth.kinds import BUILT_IN_ROLES
 from node.auth.providers.identity import ExternalIdentity
-from node.features.loaded import INTERNAL_KINDS
 from node.telemetry.audit import AuditType
-from tests.support.access import Credentials, SecuredNode, binding, secured_node
+from tests.support.access import Credentials, SecuredNode, secured_node
 from tests.support.gateway.audit import run_audit
 from tests.support.management import Json, document
 
@@ -216,7 +215,3 @@ async def test_a_pull_that_a_policy_warned_about_says_so(node: SecuredNode) -> N
     details = [record.fields["detail"] for record in node.audited if record.type is AuditType.MANIFEST_PULLED]
     warning = f"admission warning: {REPOSITORY}:v1 does not meet AdmissionPolicy lenient"
     assert [detail.partition(warning)[:2] for detail in details] == [("", warning), ("", warning), ("HEAD; ", warning)]
-
-
-def test_the_kinds_without_values_are_internal() -> None:
-    assert PROGRESS_KINDS.issubset(kind.name for kind in INTERNAL_KINDS)

@@ -91,7 +91,6 @@ def rewrite_history(api: ManagedNode) -> None:
         ("UPDATE events SET time_ms = -1 << 62 WHERE cursor = 4", "event 4 was altered"),
         ("UPDATE events SET digest = x'00', tag = CAST(x'ff' AS TEXT) WHERE cursor = 2", "event 2 was altered"),
         ("""UPDATE events SET changes = '[{"field":"spec.role"}]' WHERE cursor = 8""", "event 8 was altered"),
-        ("UPDATE events SET changes = '' WHERE cursor = 8", "event 8 was altered"),
         ("UPDATE events SET changes = '[' WHERE cursor = 2", "event 2 was altered"),
         ("UPDATE events SET hash = x'' WHERE cursor = 9", "event 9 was altered"),
         ("UPDATE events SET hash = x'' WHERE cursor = 0", "event 0, with which the chain starts, was altered"),

@@ -65,7 +65,7 @@ _OMITTED_CREDENTIAL_FIELDS = ("hash", "ended_sessions")
 _CREDENTIALS = "credentials"
 
 _CIPHERTEXT = re.compile(r"[0-9a-f]{32}:[A-Za-z0-9+/]{38,}={0,2}")  # See `node.resources.keys.Keyring`.
-_URL = re.compile(r"(?P<scheme>\w+://)(?:[^/?#]*@)?(?P<host>[^/?#]*)/?(?P<rest>.*)", re.DOTALL)
+_URL = re.compile(r"(?P<scheme>\w+://)(?:[^/?#]*@)?(?P<location>[^?#]*)(?P<query>.*)", re.DOTALL)
 
 # Unlike that of msgspec, this format of numbers does not depend on the version of a library.
 _encode = json.JSONEncoder(sort_keys=True, separators=(",", ":"), default=msgspec.to_builtins).encode
@@ -171,7 +171,7 @@ def _items_missing_from(others: list[Any], items: list[Any]) -> list[Any]:
 
 
 def _masked(name: str, value: Any) -> Any:
-    """Hide ciphertext, and all of a URL but its scheme and host. `name` is that of the field, or "" in a list."""
+    """Hide ciphertext, and the credentials and the query of a URL. `name` is that of the field, or "" in a list."""
     if isinstance(value, dict):
         return {key: _masked(key, field) for key, field in value.items()}
     if isinstance(value, list):
@@ -181,7 +181,7 @@ def _masked(name: str, value: Any) -> Any:
 
     is_url_field = name == "url" or name.endswith("_url")
     if is_url_field and (url := _URL.fullmatch(value)):
-        return url["scheme"] + url["host"] + (f"/{HIDDEN}" if url["rest"] else "")
+        return url["scheme"] + url["location"] + (f"?{HIDDEN}" if url["query"] else "")
     return HIDDEN if _CIPHERTEXT.fullmatch(value) else value
 
 

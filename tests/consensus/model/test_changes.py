@@ -35,8 +35,8 @@ def events(old: Spec, new: Spec, kind: str = "Group") -> list[list[FieldChange]]
         ({"password": SEALED}, {"password": RESEALED}, [f'spec.password: "{HIDDEN}" -> "{HIDDEN}"']),
         ({}, {"cas": [{"key": SEALED}]}, [f'spec.cas: (unset) -> [{{"key":"{HIDDEN}"}}]']),
         ({}, {"groups": [SEALED]}, [f'spec.groups: (unset) -> ["{SEALED}"]']),
-        ({"url": "https://a/"}, {"url": "https://b/token"}, [f'spec.url: "https://a" -> "https://b/{HIDDEN}"']),
-        ({}, {"jwks_url": "https://me:token@a?token"}, [f'spec.jwks_url: (unset) -> "https://a/{HIDDEN}"']),
+        ({"url": "https://a/"}, {"url": "https://b/c?token"}, [f'spec.url: "https://a/" -> "https://b/c?{HIDDEN}"']),
+        ({}, {"jwks_url": "https://me:token@a?token"}, [f'spec.jwks_url: (unset) -> "https://a?{HIDDEN}"']),
     ],
 )
 def test_changed_fields(old: Spec, new: Spec, expected: list[str]) -> None:

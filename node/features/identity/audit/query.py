@@ -20,6 +20,7 @@ from msgspec.structs import replace
 
 from consensus.errors import DECODE_ERRORS
 from consensus.model import globs
+from consensus.model.projects import repositories_of
 from consensus.state.commands.base import MAX_TIME_MS, TimeMs
 from consensus.state.read.events import redacted_detail
 from consensus.state.read.view import ReadTxn
@@ -28,7 +29,7 @@ from node.access import ALL_REPOSITORIES, Action
 from node.cluster.calls import MemberContext, peer_call
 from node.cluster.client import UnreachableMember
 from node.errors import InvalidRequest, Problem
-from node.features.content.resources.visibility import may_read_values
+from node.features.content.resources.visibility import may_read_values, project_of_event
 from node.features.identity.audit.chain import MAX_REPLY_BYTES, to_milliseconds
 from node.features.identity.audit.files import MAX_DELAY_MS, START, AuditScan, Position, ScannedRecord, scan_files
 from node.features.identity.audit.queries import ChangeFilter, cursor_range, read_changes, search_changes
@@ -149,8 +150,8 @@ async def audit_requests(context: MemberContext, search: AuditSearch) -> MemberA
 async def list_audit_records(services: Services, query: AuditQuery) -> AuditPage:
     """List the changes, pulls, logins and denials of all regions, oldest first.
 
-    A caller that may audit only some repositories gets only their records. The old and new values of a resource are
-    omitted unless the caller may read that resource.
+    A caller that may audit only some repositories gets only their records, and those of the resources of whole
+    projects. The old and new values of a resource are omitted unless the caller may read that resource.
     """
     cursor = _parse_cursor(query.after)
     since_ms = _parse_time(query.since, "since", 0)
@@ -163,7 +164,7 @@ async def list_audit_records(services: Services, query: AuditQuery) -> AuditPage
         return services.caller.allows(Action.AUDIT, repositories or ALL_REPOSITORIES)
 
     def is_listed(record: AuditRecord) -> bool:
-        return wanted.matches(record) and may_see(record.repository)
+        return wanted.matches(record) and may_see(record.repository or _scope_of_resource(services, record))
 
     # If the sources filtered records that are hidden from the caller, their positions would reveal which ones match.
     search = wanted if may_see(query.repositories) else by_time
@@ -182,6 +183,12 @@ async def list_audit_records(services: Services, query: AuditQuery) -> AuditPage
     oldest = _take_oldest(list(scans.values()), query.limit)
     records = tuple(map(redact, oldest))
     return AuditPage(items=records, next=_next_cursor(cursor, scans), unreachable=unreachable)
+
+
+def _scope_of_resource(services: Services, record: AuditRecord) -> str:
+    """Return the repositories of the project whose resource a record is about, or ""."""
+    project = project_of_event(services.resources, record.resource) if record.type.startswith("resource.") else ""
+    return repositories_of(project) if project else ""
 
 
 async def _scan_sources(

@@ -141,7 +141,7 @@ async def test_the_trail_alone_shows_who_could_push_at_an_earlier_time(node: Sec
 
 async def test_no_secret_is_recorded_but_its_change_is(node: SecuredNode) -> None:
     for secret in ("a plain secret", "another plain secret"):
-        spec = {"url": "https://ci.example.com/plain?token=plain", "authorization": secret}
+        spec = {"url": "https://ci.example.com/hook?token=plain", "authorization": secret}
         await node.admin.apply(document("Webhook", "ci", spec), PROVIDER)
     await node.bearer(await node.user("alice"))  # This creates the signing key.
     await node.robot("ci")
@@ -167,7 +167,6 @@ async def test_only_callers_who_may_read_a_resource_see_its_values(node: Secured
     maintainer = await node.robot("maintainer", "maintainer", "team/**")
     only_audit = await node.robot("only-audit", "trail", "**")
     await node.admin.apply(*(document("Robot", "ci", {"disabled": True}, project=name) for name in ("team", "other")))
-    await node.admin.apply(binding("trail", "robot:maintainer", "trail", "**"))
 
     async def with_values(credentials: Credentials, path: str) -> set[str]:
         page = (await node.call(credentials, "GET", path)).raise_for_status().json()

@@ -12,7 +12,7 @@ def cluster() -> None:
     \b
     Create a cluster of three machines:
       meridian cluster create --region eu --address 10.0.0.1
-      meridian cluster token --count 2
+      meridian cluster token create --count 2
       meridian cluster join TOKEN --region us --address 10.1.0.1
 
     The members are recorded in the log. Voters elect the leader and commit writes, and a cluster should have three or

@@ -136,7 +136,7 @@ def create_token(client: ApiClient, count: int, role: Any, ttl: int, as_json: bo
 
     \b
     Example:
-      meridian cluster token --count 2
+      meridian cluster token create --count 2
     """
     from node.features.operations.enrollment.tokens import TokenRequest, create_tokens
 

@@ -11,6 +11,8 @@ import hashlib
 import json
 import re
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
+from datetime import UTC, datetime
 from itertools import zip_longest
 from typing import Any, TypeVar
 
@@ -93,11 +95,22 @@ class FieldChange(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknow
     def describe(self) -> str:
         """Return the change as one line for people."""
         if self.added or self.removed:
-            items = [f"-{_encode(item)}" for item in self.removed] + [f"+{_encode(item)}" for item in self.added]
+            show = _describe_credential if self.field == _CREDENTIALS else _encode
+            items = [f"-{show(item)}" for item in self.removed] + [f"+{show(item)}" for item in self.added]
             return f"{self.field}: {' '.join(items)}"
 
         old, new = ("(unset)" if value is None else _encode(value) for value in (self.old, self.new))
         return f"{self.field}: {old} -> {new}"
+
+
+def _describe_credential(credential: Any) -> str:
+    """Return the fields that identify a credential, and its expiry. The record has the other fields."""
+    if not isinstance(credential, dict):
+        return _encode(credential)
+    words = [str(credential[name]) for name in ("type", "id", "name") if credential.get(name)]
+    with suppress(KeyError, TypeError, ValueError, OverflowError, OSError):
+        words.append(f"until {datetime.fromtimestamp(credential['expires_ms'] / 1000, UTC):%Y-%m-%dT%H:%M:%SZ}")
+    return f"({' '.join(words)})"
 
 
 def encode_changes(changes: Sequence[FieldChange]) -> str:

@@ -48,8 +48,9 @@ class Credential(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         hash: The Argon2id hash of a password, or the SHA-256 of a key.
         expires_ms: The end of its validity, or 0 if there is none.
         actions, repositories, allowed_networks: The limits of a key or a CI identity. Empty means no limit.
-        creators: The principal that created it, after the creators of that principal's key if it is a program.
-        creator_id: The `Account.id` of the first creator if that is a user. A later user of that name has another.
+        creators: The principal that created it, after the creators of that principal's key if it is a program. A CI
+            identity also has those of its earlier versions.
+        creator_ids: The `Account.id` of each creator that is a user. A later user of that name has another.
         first_id: The id of the user's first password or login, if this credential has replaced that one.
         ended_sessions: The ids of the sessions that have logged out, with the times at which they would have expired.
     """
@@ -64,7 +65,7 @@ class Credential(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     repositories: tuple[str, ...] = ()
     allowed_networks: tuple[str, ...] = ()
     creators: tuple[str, ...] = ()
-    creator_id: str = ""
+    creator_ids: dict[str, str] = {}
     first_id: str = ""
     ended_sessions: dict[str, int] = {}
 

@@ -149,11 +149,14 @@ class ExternalLogins:
         self, state: AccessState, provider: str, identity: ExternalIdentity, *, is_recheck: bool = False
     ) -> Login:
         """Bring the user's record up to date, and return the login. A new OIDC login replaces the stored token."""
-        _check_groups(state.providers[provider], identity.groups)
+        if len(identity.groups) > MAX_GROUPS:
+            raise AccountRefused(f"a user can have at most {MAX_GROUPS} groups")
         if not _USERNAME.fullmatch(identity.username):
             raise AccountRefused("a user name must be ASCII without spaces or colons")
         account = await self._find_account(state, provider, identity.subject)
         name = account.resource if account else f"{provider}/{identity.username}"
+        if not account:
+            _check_groups(state.providers[provider], identity.groups)
 
         now_ms = clock.cluster_ms()
         token = await self._keyring.encrypt(identity.refresh_token, _TOKEN_PURPOSE) if identity.refresh_token else ""
@@ -182,6 +185,7 @@ class ExternalLogins:
             with suppress(LogError, RegistryError):  # The login does not depend on this write.
                 await update()
         assert credential
+        _check_groups(state.providers[provider], identity.groups)  # A refused user has lost the former groups too.
         if not account:  # A concurrent first login may have used another name.
             await self._find_account(state, provider, identity.subject)
 
@@ -281,10 +285,7 @@ def _issuer(provider: StoredResource) -> str:
 
 
 def _check_groups(provider: StoredResource, groups: Collection[str]) -> None:
-    """Raise AccountRefused if a user has too many groups, or none of those that the provider requires."""
-    if len(groups) > MAX_GROUPS:
-        raise AccountRefused(f"a user can have at most {MAX_GROUPS} groups")
-
+    """Raise AccountRefused if a user has none of the groups that the provider requires."""
     required = msgspec.json.decode(provider.spec).get("required_groups", ())
     if provider.kind == LDAP_PROVIDER.name:
         required = [group.casefold() for group in required]

@@ -108,6 +108,9 @@ class Logins:
                 return login, f"workload token of {subject}"
             if is_docker_hub_token(secret):  # It must neither count as a guess nor reach an LDAP directory.
                 raise InvalidCredentials("this is an access token of Docker Hub, which is not valid here")
+            has_directory = any(stored.kind == LDAP_PROVIDER.name for stored in state.providers.values())
+            if not has_directory and not accepts_local_passwords(state, address):  # This is not a guess either.
+                raise InvalidCredentials(LOCAL_PASSWORDS_REFUSED)
             verify = partial(self._check_password, state, username, secret, address)
             return await self.passwords.check(username, secret, address, verify), "password"
 

@@ -31,7 +31,7 @@ from node.config.addresses import parse_ip
 NEVER_MS = 1 << 62
 RECENT_LOGIN_MINUTES = 5
 LOGIN_TOO_OLD = (
-    f"creating a key, a token, a password or a CI identity needs a login in the last {RECENT_LOGIN_MINUTES} minutes. "
+    f"this request creates a way to log in, so it needs a login in the last {RECENT_LOGIN_MINUTES} minutes. "
     "Run `meridian login`, or log out of the console and in again, and retry."
 )
 # What a program's credential can still do when the person who created it has been removed.
@@ -86,6 +86,7 @@ class Principal(Caller):
         self.account = account = state.accounts.get(login.principal)
         self.credential = credential = account.credentials.get(login.credential) if account else None
         self.expires_ms = login.expires_ms
+        self.lost_creator = ""
         self.limits = list[Rule]()
         self.network_limits = list[tuple[str, ...]]()
         if self.name != ANONYMOUS:
@@ -94,7 +95,8 @@ class Principal(Caller):
             if login.session in credential.ended_sessions:
                 raise InvalidCredentials("the session has ended. Log in again.")
             self.expires_ms = min(login.expires_ms, state.expiry_ms(account, credential) or NEVER_MS)
-            self.limits = _limits(state, account, credential)
+            self.lost_creator = state.lost_creator(account, credential)
+            self.limits = _limits(account, credential, self.lost_creator)
             networks = (tuple(account.spec.get("allowed_networks", ())), credential.allowed_networks)
             self.network_limits = list(filter(None, networks))
         self.grants = state.grants(account)
@@ -224,7 +226,9 @@ class Principal(Caller):
             return error
 
         decision = self.decide(action, repositories)
-        if not decision.allowed and self.grants.permissions.allows(action, repositories):
+        if self.lost_creator and action not in REMAINING_ACTIONS:
+            error = Forbidden(f"access denied: {limit_reason('this credential', self.lost_creator)}")
+        elif not decision.allowed and self.grants.permissions.allows(action, repositories):
             error = Forbidden(f"access denied: {action} on {repositories} is refused, because {decision.reason}")
         if not self._in_scope(action, repositories) and decision.allowed:
             return InsufficientScope(f"the token does not cover this request. Request a token that includes {action}.")
@@ -279,10 +283,15 @@ def accepts_local_passwords(state: AccessState, address: str) -> bool:
     return networks is None or _is_in_networks(address, networks)
 
 
-def _limits(state: AccessState, account: Account, credential: Credential) -> list[Rule]:
+def limit_reason(credential: str, creator: str) -> str:
+    """Return the reason why a credential has only REMAINING_ACTIONS. `credential` is its name in a sentence."""
+    return f"{credential} can only list, pull and push, because it comes from {creator}, who was removed or disabled"
+
+
+def _limits(account: Account, credential: Credential, lost_creator: str) -> list[Rule]:
     limits = [account.confinement] if account.confinement else []
-    if state.has_lost_creator(account, credential):
-        source = f"credentials from {credential.creators[0]}, who has been removed. A maintainer must rotate them"
+    if lost_creator:
+        source = f"credentials from {lost_creator}, who was removed or disabled"
         limits.append(Rule(source, REMAINING_ACTIONS, (ALL_REPOSITORIES,)))
     if credential.actions or credential.repositories:
         actions = frozenset(map(Action, credential.actions or Action))

@@ -28,7 +28,6 @@ from node.auth.kinds import (
     PROJECT,
     RATE_LIMIT,
     READ_ACTIONS,
-    REPOSITORY_ACTIONS,
     ROBOT,
     ROLE,
     ROLE_BINDING,
@@ -261,24 +260,24 @@ class AccessState:
             deadlines_ms.append(credential.created_ms + 1000 * self.settings.max_key_lifetime_seconds)
         return min(filter(None, deadlines_ms), default=0)
 
-    def has_lost_creator(self, account: Account, credential: Credential) -> bool:
-        """Return whether a program's credential comes from a person who could no longer create it.
+    def lost_creator(self, account: Account, credential: Credential) -> str:
+        """Return a person from whom a program's credential comes and who has since been removed, or "".
 
         That depends only on the current accounts and bindings, so it covers every way in which a person is removed.
         """
-        if not credential.creator_id:
-            return False
-        creator = self.accounts.get(credential.creators[0])
-        if creator is None or creator.id != credential.creator_id or creator.spec.get("disabled"):
-            return True
+        for name, creator_id in credential.creator_ids.items():
+            creator = self.accounts.get(name)
+            if creator is None or creator.id != creator_id or creator.spec.get("disabled"):
+                return name
 
-        permissions = self.grants(creator).permissions
-        if permissions.allows(Action.MANAGE, ALL_REPOSITORIES):
-            return False
-        if not credential.actions:  # Only an administrator creates a credential without limits.
-            return True
-        maintained = repositories_of(account.project)
-        return not all(permissions.allows(action, maintained) for action in REPOSITORY_ACTIONS)
+            permissions = self.grants(creator).permissions
+            needs_administrator = not credential.actions  # Nobody else creates a credential without limits.
+            is_maintainer = not needs_administrator and permissions.allows(
+                Action.GRANT, repositories_of(account.project)
+            )
+            if not is_maintainer and not permissions.allows(Action.MANAGE, ALL_REPOSITORIES):
+                return name
+        return ""
 
     def is_public(self, action: Action, repositories: str) -> bool:
         """Return whether the action is a read that needs no login. The limits of accounts and keys do not cover it."""

@@ -13,6 +13,7 @@ def why_guessable(password: str, username: str) -> str:
     """
     from zxcvbn import zxcvbn  # Its word lists take 18 MB.
 
-    if zxcvbn(password[:RATED_CHARACTERS], [username, "meridian"])["score"] >= MIN_SCORE:
+    rated = password[:RATED_CHARACTERS].replace("\n", " ")  # The library takes "123\n" for a number, and fails.
+    if zxcvbn(rated, [username, "meridian"])["score"] >= MIN_SCORE:
         return ""
     return "the password is too easy to guess. Use several unrelated words, or random characters."

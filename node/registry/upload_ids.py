@@ -45,7 +45,8 @@ def owner_node(signed_id: str) -> str:
 
 def opener_of(header: bytes | None) -> str:
     """Return the four hexadecimal digits for an Authorization header, which are the second group of the UUID."""
-    return hashlib.sha256(header or b"").hexdigest()[:4]
+    claims = (header or b"").split(b".")[1:2]  # The holder of a token can vary its other parts, but not this one.
+    return hashlib.sha256(b"".join(claims)).hexdigest()[:4]
 
 
 def was_opened_with(signed_id: str, header: bytes | None) -> bool:

@@ -53,16 +53,12 @@ def maintained_projects(txn: ReadTxn, caller: Caller) -> list[str]:
     return sorted(name for name in names - patterns if caller.allows(Action.GRANT, repositories_of(name)))
 
 
-def project_of_event(service: ResourceService, resource: str) -> str:
-    """Return the project that an event's `KIND/NAME` defines or belongs to, or NO_PROJECT."""
-    kind, _, name = resource.partition("/")
-    is_public = kind in service.kinds  # The name of an internal resource can have a slash too.
-    return project_of_resource(kind, name) if is_public else NO_PROJECT
-
-
 def maintains_resource(service: ResourceService, caller: Caller, resource: str) -> bool:
     """Return whether `KIND/NAME` is a project that the caller maintains, or a resource of one."""
-    project = project_of_event(service, resource)
+    kind, _, name = resource.partition("/")
+    if kind not in service.kinds:  # The name of an internal resource can have a slash too.
+        return False
+    project = project_of_resource(kind, name)
     return bool(project) and caller.allows(Action.GRANT, repositories_of(project))
 
 

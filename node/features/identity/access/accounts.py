@@ -82,7 +82,7 @@ async def list_users(services: Services, query: UsersQuery) -> Page[UserSummary]
             groups=state.grants(account).groups,
             disabled=bool(account.spec.get("disabled")),
             has_password=account.credential("password") is not None,
-            password_set_by=password_creator(account),
+            password_set_by=next(reversed(password_creators(account)), ""),
             tokens=sum(credential.type == "key" for credential in account.credentials.values()),
         )
         for account in accounts
@@ -90,10 +90,10 @@ async def list_users(services: Services, query: UsersQuery) -> Page[UserSummary]
     return page_of(users, query.limit, lambda user: user.name)
 
 
-def password_creator(account: Account) -> str:
-    """Return the principal that set an account's password, or "" if it has none."""
+def password_creators(account: Account) -> tuple[str, ...]:
+    """Return the `creators` of an account's password, which are empty if it has none."""
     password = account.credential("password")
-    return password.creators[0] if password else ""
+    return password.creators if password else ()
 
 
 def binding_of(account: ResourceDocument, role: str, globs: Sequence[str]) -> ResourceDocument:

@@ -25,6 +25,7 @@ from node.schemas.resources import ResourceChange
 from node.telemetry.logs import timestamp
 
 MAX_CREATORS = 16
+MAX_AUTHORS = 12  # Of a CI identity. This leaves room for the keys that it creates.
 
 _Spec = Mapping[str, Any]
 
@@ -36,9 +37,9 @@ def key_fields(caller: Caller, robot: Account) -> dict[str, Any]:
         Forbidden: the caller's own key is the last of too long a chain of keys.
     """
     if not isinstance(caller, Principal) or caller.allows(Action.MANAGE):
-        return _creator_fields(caller)
+        return creator_fields(caller)
 
-    fields = _creator_fields(caller) | _inherited_limits(caller, robot.project)
+    fields = creator_fields(caller) | _inherited_limits(caller, robot.project)
     assert caller.account
     if caller.account.kind == WORKLOAD_IDENTITY.name:
         return fields | {"expires_ms": clock.cluster_ms() + 1000 * caller.account.spec["session_seconds"]}
@@ -46,26 +47,39 @@ def key_fields(caller: Caller, robot: Account) -> dict[str, Any]:
 
 
 def workload_credentials(write: AccountWrite) -> Spec:
-    """Return the spec of a CI identity with its author and that author's limits, as `key_fields` does for a key.
+    """Return the spec of a CI identity with its authors and their limits, as `key_fields` does for a key.
 
-    A person who applies an unchanged identity becomes its author if the former author has been removed. An
-    administrator keeps the limits of an identity that a maintainer wrote.
+    Each author may have added a claim, so all of them are kept. If one has been removed, the next person who applies
+    the identity becomes its only author. An administrator keeps the limits of an identity that a maintainer wrote.
 
     Raises:
         LoginTooOld: the identity changes, and the caller has not logged in recently.
     """
     caller = write.caller
-    if write.after == write.before and not _takes_over(write):
+    is_taken_over = _takes_over(write)
+    if write.after == write.before and not is_taken_over:
         return write.after
     if not write.dry_run:
         caller.require_recent_login()
 
     credential = next(iter(credentials_of(write.after)), Credential(id="", type="external"))
-    fields = _creator_fields(caller)
+    fields = creator_fields(caller)
+    if not is_taken_over:
+        earlier = [name for name in credential.creators if name not in fields["creators"]]
+        fields["creators"] = (*earlier, *fields["creators"])[-MAX_AUTHORS:]
+        creator_ids = fields["creator_ids"] | credential.creator_ids
+        fields["creator_ids"] = {name: creator_ids[name] for name in fields["creators"] if name in creator_ids}
     if isinstance(caller, Principal) and not caller.allows(Action.MANAGE):
         project, _ = split_name(write.name)
         fields |= _inherited_limits(caller, project)
     return with_credentials(write.after, [msgspec.structs.replace(credential, **fields)])
+
+
+def provider_credentials(write: AccountWrite) -> Spec:
+    """Return the spec of an identity provider unchanged. A provider creates logins, so a change needs a recent one."""
+    if write.after != write.before and not write.dry_run:
+        write.caller.require_recent_login()
+    return write.after
 
 
 def _takes_over(write: AccountWrite) -> bool:
@@ -79,19 +93,19 @@ def _takes_over(write: AccountWrite) -> bool:
 
     (credential,) = workload.account.credentials.values()
     has_lasting_access = caller.allows(Action.MANAGE) or not _deadline_ms(caller)
-    return has_lasting_access and caller.state.has_lost_creator(workload.account, credential)
+    return has_lasting_access and bool(caller.state.lost_creator(workload.account, credential))
 
 
-def _creator_fields(caller: Caller) -> dict[str, Any]:
+def creator_fields(caller: Caller) -> dict[str, Any]:
     """Return the fields of `Credential` that lead back to the person from whom a program's credential descends."""
     if not (isinstance(caller, Principal) and caller.account and caller.credential):
-        return {"creators": (caller.name,), "creator_id": ""}
+        return {"creators": (caller.name,), "creator_ids": {}}
 
     creators = (*(name for name in caller.creators if name != caller.name), caller.name)
     if len(creators) > MAX_CREATORS:
         raise Forbidden(f"access denied: this key descends from {MAX_CREATORS} accounts; let a person replace it")
-    creator_id = caller.account.id if caller.account.is_user else caller.credential.creator_id
-    return {"creators": creators, "creator_id": creator_id}
+    creator_ids = {caller.name: caller.account.id} if caller.account.is_user else caller.credential.creator_ids
+    return {"creators": creators, "creator_ids": creator_ids}
 
 
 def _inherited_limits(caller: Principal, project: str) -> dict[str, Any]:

@@ -20,7 +20,13 @@ def _kinds() -> tuple["ResourceKind[Any]", ...]:
     granting = partial(replace, authorize=delegation.authorize_changes)
     removing_people = partial(replace, find_problems=key_status.limit_warnings)
     reviewed_providers = [
-        removing_people(kind, review=accounts.review_providers, related=provider_names) for kind in providers
+        removing_people(
+            kind,
+            review=accounts.review_providers,
+            related=provider_names,
+            set_credentials=delegation.provider_credentials,
+        )
+        for kind in providers
     ]
 
     return (

@@ -21,6 +21,7 @@ from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.access import Action
 from node.auth.credentials import Credential
+from node.auth.principal import limit_reason
 from node.auth.state import AccessState, Account, StateCache, programs_in
 from node.features.identity.access.last_use import LastUses, find_last_uses
 from node.management.controllers import Controller, ControllerContext
@@ -106,9 +107,8 @@ def expiry_of(state: AccessState, key: Key) -> str | None:
 
 def status_of(state: AccessState, key: Key, uses: LastUses | None = None) -> KeyStatus:
     """Return the status of a key. Without `uses`, its state is never expiring."""
-    if state.has_lost_creator(*key):
-        creator = key.credential.creators[0]
-        problem = f"{key.title} can only list, pull and push, because it comes from {creator}, who has been removed"
+    if creator := state.lost_creator(*key):
+        problem = limit_reason(key.title, creator)
         return _status(state, key, "limited", problem, _how_to_replace(key))
     if uses and _expires_soon(state, key) and _is_in_use(key, uses):
         return _expiry_status(state, key)
@@ -134,7 +134,7 @@ def limit_warnings(txn: ReadTxn, project: str | None) -> list[str]:
     """Return a warning for each limited key of a project, or of all robots and CI identities for None."""
     state = StateCache().load(txn)
     keys = keys_of(programs_in(txn, state, project))
-    return [status_of(state, key).warning for key in keys if state.has_lost_creator(*key)]
+    return [status_of(state, key).warning for key in keys if state.lost_creator(*key)]
 
 
 @operation("GET", "/key-warnings", Action.INSPECT, delegated=Action.GRANT)
@@ -209,13 +209,14 @@ def _expires_soon(state: AccessState, key: Key) -> bool:
 
 def _is_in_use(key: Key, uses: LastUses) -> bool:
     """Return whether a key has been used recently. For a robot, only the uses since its last rotation count."""
-    since_ms = clock.cluster_ms() - IN_USE_MS
-    if not key.account.is_user:
-        newer_keys = [
-            other for other in key.account.credentials.values() if other.created_ms > key.credential.created_ms
-        ]
-        since_ms = max([since_ms, *(other.created_ms for other in newer_keys)])
+    since_ms = max(clock.cluster_ms() - IN_USE_MS, _rotated_ms(key))
     return uses.times_ms.get(key.credential.id, 0) > since_ms
+
+
+def _rotated_ms(key: Key) -> int:
+    """Return the time at which a robot got its newest key, if that is newer than `key`, or else 0."""
+    newest_ms = max(credential.created_ms for credential in key.account.credentials.values())
+    return newest_ms if newest_ms > key.credential.created_ms and not key.account.is_user else 0
 
 
 def _how_to_replace(key: Key) -> str:
@@ -223,6 +224,9 @@ def _how_to_replace(key: Key) -> str:
         return "replace it with `meridian token create`"
     if key.credential.type != "key":
         return "check it, and apply it again"
+    if _rotated_ms(key):
+        command = f"meridian robot revoke {key.account.resource} {key.credential.id}"
+        return f"give its clients the newer key, and run `{command}`"
     return f"give its clients a new key from `meridian robot rotate {key.account.resource}`"
 
 

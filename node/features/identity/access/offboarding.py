@@ -1,21 +1,24 @@
 """The operations that end a person's access: deleting or disabling a user, and resetting a password.
 
 The person's own credentials end at once. The robot keys and CI identities that the person created belong to a team, so
-they are listed, and revoked only on request. `AccessState.has_lost_creator` limits them in the meantime.
+they are listed, and revoked only on request. `AccessState.lost_creator` limits them in the meantime.
 """
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
 from typing import Annotated
+from weakref import WeakValueDictionary
 
 from msgspec import Meta
 from msgspec.structs import replace
 
 from consensus.model.merges import ResourceMerge
+from consensus.model.projects import split_name
 from consensus.model.resource_index import StoredResource
 from consensus.model.spec import ResourceName
 from consensus.state.commands.resources import ResourceWrite, WriteResources
@@ -25,6 +28,7 @@ from node.access import Action, Forbidden
 from node.auth.credentials import Credential, Spec, credentials_of, new_password, update_resource, with_credentials
 from node.auth.kinds import USER
 from node.auth.principal import Principal
+from node.auth.providers.kinds import WORKLOAD_IDENTITY
 from node.auth.state import EXTERNAL_USER, AccessState, Account, programs_in
 from node.config.passwords import why_guessable
 from node.config.schema import MAX_PASSWORD_CHARACTERS, MIN_PASSWORD_CHARACTERS
@@ -34,10 +38,12 @@ from node.features.identity.access.accounts import (
     UserName,
     change_credentials,
     find_account,
-    password_creator,
+    password_creators,
 )
+from node.features.identity.access.delegation import creator_fields
 from node.features.identity.access.grants import remove_grants
 from node.features.identity.access.key_status import Key, KeyStatus, keys_of, status_of
+from node.features.identity.access.queries import last_changed_by
 from node.management.operation import operation
 from node.management.services import Services
 from node.resources import plan
@@ -52,6 +58,7 @@ REVOCATION_ROUNDS = 5
 MAX_NAMES = 5  # In one warning.
 
 _RATING_THREAD = ThreadPoolExecutor(1, thread_name_prefix="zxcvbn")
+_rating_locks = WeakValueDictionary[str, asyncio.Lock]()
 
 RevokeKeys = Annotated[
     bool, Meta(description="Whether to revoke the robot keys, and delete the CI identities, that the person created.")
@@ -172,9 +179,10 @@ async def set_password(services: Services, change: PasswordChange) -> UserChange
     caller.require_recent_login()
 
     account = await find_account(services, principal)
-    if reason := await why_guessable_in_thread(change.password, change.name):
+    if reason := await why_guessable_in_thread(change.password, change.name, caller.name):
         raise InvalidRequest(Problem(reason, "password"))
-    password = await new_password(change.password, caller.name)
+    hashed = await new_password(change.password, caller.name)
+    password = replace(hashed, creators=creator_fields(caller)["creators"])
     replaced_types = ("password", "key") if is_reset else ("password",)
 
     def replace_password(credentials: list[Credential]) -> list[Credential]:
@@ -188,9 +196,10 @@ async def set_password(services: Services, change: PasswordChange) -> UserChange
     return UserChanged(principal=principal)
 
 
-async def why_guessable_in_thread(password: str, username: str) -> str:
-    """Return the result of `why_guessable` without blocking the event loop."""
-    return await threads.run(_RATING_THREAD, partial(why_guessable, password, username))
+async def why_guessable_in_thread(password: str, username: str, caller: str) -> str:
+    """Return the result of `why_guessable` without blocking the event loop. Callers take turns at the thread."""
+    async with _rating_locks.setdefault(caller, asyncio.Lock()):
+        return await threads.run(_RATING_THREAD, partial(why_guessable, password, username))
 
 
 def _has_sent_password(caller: object) -> bool:
@@ -224,10 +233,30 @@ async def _result(services: Services, principal: str, *, revoke_keys: bool) -> U
 
     state = await services.read(services.access.load)
     others = [account async for account in services.paced(state.accounts.values()) if account.name != principal]
-    known = [account.name for account in others if password_creator(account) == principal]
+    known = [account.name for account in others if principal in password_creators(account)]
     if known:
         warnings.append(f"{principal} set the current password of {_some(known)}, which should be changed")
+    warnings += await connection_warnings(services, None, principal)
     return UserChanged(principal=principal, keys=keys, warnings=tuple(warnings))
+
+
+async def connection_warnings(services: Services, project: str | None, principal: str) -> list[str]:
+    """Return a warning if a principal last changed resources that connect a project, or the cluster, to other systems.
+
+    Those are the kinds with secrets, such as webhooks, mirrors, identity providers and the issuers of CI identities.
+    """
+    kinds = [kind.name for kind in services.resources.kinds.values() if kind.secret_fields]
+
+    def read(txn: ReadTxn) -> list[StoredResource]:
+        workloads = services.access.load(txn).workloads  # These are listed with the keys.
+        changed = [stored for kind in kinds for stored in last_changed_by(txn, kind, principal)]
+        return [stored for stored in changed if stored.kind != WORKLOAD_IDENTITY.name or stored.name not in workloads]
+
+    found = await services.read(read)
+    names = [f"{stored.kind} {stored.name}" for stored in found if project in (None, split_name(stored.name)[0])]
+    if not names:
+        return []
+    return [f"check {_some(names)}, which {principal} last changed, and which can send data out or admit logins"]
 
 
 async def created_keys(

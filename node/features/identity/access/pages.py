@@ -177,8 +177,10 @@ async def save_user(view: View) -> Response:
         raise Refusal(400, f"a password must have {MIN_PASSWORD_CHARACTERS} to {MAX_PASSWORD_CHARACTERS} characters")
     if not is_new and not view.form.get("confirmed"):
         raise Refusal(400, f"confirm that the sessions and tokens of {name} may end")
-    if is_new and view.can("manage") and (reason := await offboarding.why_guessable_in_thread(password, name)):
-        raise Refusal(400, reason)  # A later refusal would leave a user without a password.
+    if is_new and view.identity and view.can("manage"):  # A later refusal would leave a user without a password.
+        reason = await offboarding.why_guessable_in_thread(password, name, view.identity.principal)
+        if reason:
+            raise Refusal(400, reason)
 
     warnings = await _create_account(view, ResourceDocument("User", name, {})) if is_new else ()
     change = await view.api.call(offboarding.set_password, offboarding.PasswordChange(name, password))

@@ -11,3 +11,10 @@ def resources_containing(txn: ReadTxn, kind: str, text: str) -> list[StoredResou
     txn.kind_mod_index(kind)
     query = "SELECT kind, name, spec, version, owner, time_ms, actor FROM resources WHERE kind = ? AND instr(spec, ?)"
     return [StoredResource(*row) for row in txn.unobserved_rows(query, kind, text.encode())]
+
+
+def last_changed_by(txn: ReadTxn, kind: str, actor: str) -> list[StoredResource]:
+    """Return the resources of a kind whose last change was made by a principal."""
+    txn.kind_mod_index(kind)
+    query = "SELECT kind, name, spec, version, owner, time_ms, actor FROM resources WHERE kind = ? AND actor = ?"
+    return [StoredResource(*row) for row in txn.unobserved_rows(query, kind, actor)]

@@ -13,7 +13,7 @@ from consensus.system import clock
 from node.access import ALL_REPOSITORIES, ANONYMOUS, Action, Caller
 from node.auth.credentials import Credential
 from node.auth.kinds import CLUSTER_ACTIONS, REPOSITORY_ACTIONS, ActionName
-from node.auth.principal import ACCOUNT_TYPES, Principal
+from node.auth.principal import ACCOUNT_TYPES, REMAINING_ACTIONS, Principal, limit_reason
 from node.auth.providers.identity import DeviceAuthorization
 from node.auth.providers.kinds import OIDC_PROVIDER
 from node.auth.providers.redirects import own_redirect_uri
@@ -150,6 +150,10 @@ async def _decide_for(services: Services, principal: str, action: Action, reposi
         return Decision(allowed, f"{reason}, if the account exists and its own limits allow it" if allowed else reason)
 
     account = None if principal == ANONYMOUS else await find_account(services, principal)
+    if account and account.credentials and action not in REMAINING_ACTIONS:
+        lost_creators = [state.lost_creator(account, credential) for credential in account.credentials.values()]
+        if all(lost_creators):
+            return Decision(False, limit_reason("its credential", lost_creators[-1]))
     return state.decide(account, action, repositories)
 
 

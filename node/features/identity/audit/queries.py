@@ -100,7 +100,7 @@ def search_changes(txn: ReadTxn, after: int, limit: int, wanted: ChangeFilter) -
     """Return up to `limit` events that follow a cursor and pass a filter."""
     query = (
         f"{_EVENTS_AFTER} AND cursor <= ? AND time_ms BETWEEN ? AND ? AND ? IN ('', actor)"
-        " AND instr(repository, ?) = 1 AND instr(type, ?) = 1 ORDER BY cursor"
+        " AND (instr(repository, ?) = 1 OR instr(type, 'resource.') = 1) AND instr(type, ?) = 1 ORDER BY cursor"
     )
     values = (after, *wanted)  # The filter's fields are in the order of the conditions.
     return txn.inspect(partial(_read_page, query, values, limit))

@@ -20,16 +20,18 @@ from msgspec.structs import replace
 
 from consensus.errors import DECODE_ERRORS
 from consensus.model import globs
-from consensus.model.projects import repositories_of
+from consensus.model.changes import AUDITED_KINDS
+from consensus.model.projects import project_of_resource, repositories_of
 from consensus.state.commands.base import MAX_TIME_MS, TimeMs
 from consensus.state.read.events import redacted_detail
 from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.access import ALL_REPOSITORIES, Action
+from node.auth.state import EXTERNAL_USER
 from node.cluster.calls import MemberContext, peer_call
 from node.cluster.client import UnreachableMember
 from node.errors import InvalidRequest, Problem
-from node.features.content.resources.visibility import may_read_values, project_of_event
+from node.features.content.resources.visibility import may_read_values
 from node.features.identity.audit.chain import MAX_REPLY_BYTES, to_milliseconds
 from node.features.identity.audit.files import MAX_DELAY_MS, START, AuditScan, Position, ScannedRecord, scan_files
 from node.features.identity.audit.queries import ChangeFilter, cursor_range, read_changes, search_changes
@@ -100,7 +102,7 @@ class AuditSearch(Schema, frozen=True, kw_only=True):
 
     def matches(self, record: AuditRecord) -> bool:
         """Return whether a record passes the filters."""
-        repository = record.repository
+        repository = _repositories_of(record)
         return (
             self.principal in ("", record.principal)
             and self.since <= record.time <= self.until
@@ -164,7 +166,7 @@ async def list_audit_records(services: Services, query: AuditQuery) -> AuditPage
         return services.caller.allows(Action.AUDIT, repositories or ALL_REPOSITORIES)
 
     def is_listed(record: AuditRecord) -> bool:
-        return wanted.matches(record) and may_see(record.repository or _scope_of_resource(services, record))
+        return wanted.matches(record) and may_see(_repositories_of(record))
 
     # If the sources filtered records that are hidden from the caller, their positions would reveal which ones match.
     search = wanted if may_see(query.repositories) else by_time
@@ -185,9 +187,12 @@ async def list_audit_records(services: Services, query: AuditQuery) -> AuditPage
     return AuditPage(items=records, next=_next_cursor(cursor, scans), unreachable=unreachable)
 
 
-def _scope_of_resource(services: Services, record: AuditRecord) -> str:
-    """Return the repositories of the project whose resource a record is about, or ""."""
-    project = project_of_event(services.resources, record.resource) if record.type.startswith("resource.") else ""
+def _repositories_of(record: AuditRecord) -> str:
+    """Return a record's repository, or the glob of the project whose resource it is about, or ""."""
+    kind, _, name = record.resource.partition("/")
+    if record.repository or kind not in AUDITED_KINDS or kind == EXTERNAL_USER:  # Such a name has a provider.
+        return record.repository
+    project = project_of_resource(kind, name)
     return repositories_of(project) if project else ""
 
 

@@ -39,7 +39,7 @@ from node.errors import Conflict, InvalidRequest, NotFound, Problem
 from node.features.content.resources.api import DryRun
 from node.features.content.resources.choices import grantable_roles
 from node.features.identity.access.key_status import Key, KeyStatus, find_key_warnings
-from node.features.identity.access.offboarding import RevokeKeys, created_keys, key_advice
+from node.features.identity.access.offboarding import RevokeKeys, connection_warnings, created_keys, key_advice
 from node.features.identity.projects import members
 from node.features.identity.projects.members import BindingChanges, ProjectMember, Visibility
 from node.management.operation import operation
@@ -306,6 +306,7 @@ async def remove_project_member(services: Services, removal: ProjectMemberRemova
     if removal.revoke_keys:
         keys = await find_keys(revoke=True)
     warnings += key_advice(subject, keys)
+    warnings += await connection_warnings(services, project, subject)
     warnings += _remaining_access(await services.read(services.access.load), project, subject)
     return MemberRemoved(result.dry_run, result.changes, tuple(warnings), result.notes, keys=keys)
 
@@ -314,9 +315,7 @@ def _comes_from(subject: str, state: AccessState, key: Key) -> bool:
     """Return whether a subject created a key. For a group, only the keys of people who have lost their role count."""
     if subject in key.credential.creators:
         return True
-    if not state.has_lost_creator(*key):
-        return False
-    creator = state.accounts.get(key.credential.creators[0])
+    creator = state.accounts.get(state.lost_creator(*key))
     return creator is not None and not state.spellings(subject).isdisjoint(state.grants(creator).subjects)
 
 

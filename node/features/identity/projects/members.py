@@ -119,9 +119,9 @@ def audience_of(state: AccessState, project: str) -> Audience:
 
     sentences = []
     if anonymous:
-        sentences.append(f"Anyone can {', '.join(sorted(anonymous))} in it without logging in.")
+        sentences.append(f"Anyone has these actions without logging in: {', '.join(sorted(anonymous))}.")
     if authenticated:
-        sentences.append(f"Every account can {', '.join(sorted(authenticated))} in it.")
+        sentences.append(f"Every account has these actions: {', '.join(sorted(authenticated))}.")
     if anonymous:
         return Audience("public", " ".join(sentences))
     return Audience("internal" if authenticated else "private", " ".join(sentences))

@@ -142,9 +142,10 @@ def _has_creator(access: AccessState, token: StoredToken) -> bool:
     if not token.creator_credential:
         return True
     try:
-        return Principal(access, Login(token.created_by, token.creator_credential)).allows(Action.MANAGE)
+        creator = Principal(access, Login(token.created_by, token.creator_credential))
     except InvalidCredentials:
         return False
+    return creator.allows(Action.MANAGE) and creator.expires_ms > clock.cluster_ms()
 
 
 class TokenRequest(ApiRequest, frozen=True):

@@ -25,6 +25,13 @@ async def review_settings(review: Review) -> None:
             f"gc_grace is only {exact_duration(after.gc_grace_seconds)}, so a slow push can fail because "
             f"its layers are deleted before its manifest arrives. Use at least {exact_duration(SLOW_PUSH_SECONDS)}"
         )
+    networks = after.access.local_password_networks
+    if networks is not None and networks != before.access.local_password_networks:
+        where = f"outside {', '.join(networks)}" if networks else "everywhere"
+        review.warnings.append(
+            f"local users, also administrators, are logged out and refused {where}. If nobody can log in, set "
+            "access.local_password_networks to null with --config on a node"
+        )
     _review_history(review, before.history, after.history)
 
 

@@ -231,7 +231,8 @@ def update_user(
 
     if disabled is None:
         change = _set_password(client, name, is_self=is_self, revoke_keys=revoke_keys, from_stdin=password_stdin)
-        _show_change(change, f"the password of user:{name} is set", as_json)
+        ended = "sessions" if is_self else "sessions and tokens"
+        _show_change(change, f"the password of user:{name} is set, and its {ended} have ended", as_json)
         return
 
     if password_stdin:

@@ -1,14 +1,16 @@
-"""What remains of a person's access after each way of removing it. `tests/e2e/cluster` tries every credential."""
+"""The access that a person keeps after each kind of removal. `tests/e2e/cluster` tries every credential."""
 
 from __future__ import annotations
 
+import asyncio
 import json
 from collections.abc import Awaitable, Callable
 
 import pytest
 
 from chaos.harness.access import binding
-from node.auth.providers.identity import ExternalIdentity
+from node.auth.providers.identity import AccountRefused, ExternalIdentity
+from node.features.identity.access.offboarding import why_guessable_in_thread
 from tests.support.access import Credentials, SecuredNode, Sender, advance_wall_clock
 from tests.support.console.client import Browser
 from tests.support.identity.issuer import CLIENT_ID, running_issuer
@@ -83,6 +85,8 @@ async def test_the_project_and_its_page_name_limited_keys(team: Team, gitops: Cr
     await team.run("root", "user delete bob")
     assert "robot:pay/gitops can only list" in (await browser.get("/ui/projects/pay")).text
     assert "robot:pay/gitops can only list" in await team.run("carol", "project show pay")
+    assert "comes from user:bob" in await team.run("root", "auth can-i grant pay/app --as robot:pay/gitops", code=1)
+    assert "comes from user:bob" in (await team.node.call(gitops, "PUT", "/projects/pay", public=True)).text
     for project in ("", "other"):
         assert (await team.node.call(team.users["carol"], "GET", "/key-warnings", project=project)).status_code == 403
 
@@ -140,10 +144,48 @@ async def test_the_user_of_a_provider_can_be_disabled(team: Team) -> None:
     assert [user["name"] for user in await team.json("root", "user list") if user["disabled"]] == ["corp/dan"]
 
 
-async def test_the_passwords_that_a_person_set_are_named(team: Team) -> None:
-    team.users["eve"] = await team.node.user("eve", "admin")
-    await team.run("eve", "user create backup --password-stdin", "a long and unusual passphrase")
-    assert "user:eve set the current password of user:backup" in await team.run("root", "user delete eve")
+async def test_a_user_who_is_refused_for_a_missing_group_loses_that_group(team: Team) -> None:
+    node = team.node
+    spec = {"issuer": "https://login.example", "client_id": "id", "required_groups": ["devs"]}
+    await node.admin.apply(document("OidcProvider", "corp", spec))
+    assert node.services.logins
+    state = await node.services.read(node.services.access.load)
+    await node.services.logins.external.record(state, "corp", ExternalIdentity("dan", "dan", ("devs",)))
+    with pytest.raises(AccountRefused):
+        await node.services.logins.external.record(state, "corp", ExternalIdentity("dan", "dan", ()))
+    assert [user["groups"] for user in await team.json("root", "user list") if user["provider"]] == [[]]
+
+
+async def test_the_passwords_and_connections_that_a_person_set_are_named(team: Team) -> None:
+    node = team.node
+    team.users["eve"] = eve = await node.user("eve", "admin")
+    key = await team.json("eve", "robot create tool --role admin")
+    team.users["tool"] = key["username"], key["secret"]
+    await team.run("tool", "user create backup --password-stdin", "a long and unusual passphrase")
+    issuer = document("WorkloadIdentity", "platform", {"issuer": ISSUER})
+    hook = in_project("pay", document("Webhook", "out", {"url": "https://eve.example/"}))
+    (await node.call(eve, "POST", "/apply", resources=[issuer, hook])).raise_for_status()
+
+    output = await team.run("root", "user delete eve")
+    assert "user:eve set the current password of user:backup" in output
+    assert "check Webhook pay/out, WorkloadIdentity platform, which user:eve last changed" in output
+
+
+async def test_a_narrow_deny_rule_is_no_removal(team: Team, gitops: Credentials) -> None:
+    role = document("Role", "deleter", {"actions": ["delete"]})
+    await team.node.admin.apply(role, binding("keep", "group:staff", "deleter", "pay/release", effect="deny"))
+    assert await abilities(team.node, gitops) == ["push", "delete", "grant"]
+
+
+async def test_one_caller_cannot_hold_up_the_rating_of_passwords() -> None:
+    finished = []
+
+    async def rate(caller: str) -> None:
+        assert await why_guessable_in_thread("123456789012\n", "bob", caller)
+        finished.append(caller)
+
+    await asyncio.gather(*map(rate, ["user:bob"] * 5 + ["user:root"]))
+    assert finished.index("user:root") == 1
 
 
 async def test_a_ci_identity_is_limited_until_a_person_applies_it(team: Team, gitops: Credentials) -> None:
@@ -154,10 +196,12 @@ async def test_a_ci_identity_is_limited_until_a_person_applies_it(team: Team, gi
     await node.admin.apply(document("WorkloadIdentity", "platform", {"issuer": ISSUER, "jwks": keys}))
     assert await apply(node, gitops, IDENTITY, binding("job", "workload:pay/job", "maintainer", "pay/**")) == 200
     assert await apply(node, team.users["carol"], IDENTITY) == 200  # This does not make carol its author.
+    shorter = {**IDENTITY, "spec": {**IDENTITY["spec"], "session": "10m"}}
+    assert await apply(node, team.users["carol"], shorter) == 200  # This adds her to the authors.
 
     await team.run("root", "user delete bob")
     assert await abilities(node, job) == ["push"]
-    assert await apply(node, team.users["carol"], IDENTITY) == 200
+    assert await apply(node, team.users["carol"], shorter) == 200
     assert await abilities(node, job) == ["push", "delete", "grant"]
 
 
@@ -170,6 +214,7 @@ async def test_an_old_session_creates_no_credential(team: Team, monkeypatch: pyt
         ("POST", "/robots/ci/keys", {}),
         ("PUT", "/users/bob/password", {"password": "a new long passphrase"}),
         ("POST", "/apply", {"resources": [identity]}),
+        ("PUT", "/resources/OidcProvider/own", {"spec": {"issuer": ISSUER, "client_id": "id"}}),
         ("POST", "/cluster/tokens", {}),
         ("POST", "/cluster/replacements", {"member": "eu"}),
     ]
@@ -184,7 +229,7 @@ async def test_an_old_session_creates_no_credential(team: Team, monkeypatch: pyt
             assert response.json()["errors"][0]["code"] == "LOGIN_TOO_OLD", path
 
     new_session, _ = await node.log_in(team.users["root"])
-    for method, path, fields in requests[:4]:  # The others need a cluster.
+    for method, path, fields in requests[:5]:  # The others need a cluster.
         (await node.call(new_session, method, path, **fields)).raise_for_status()
 
 

@@ -51,6 +51,7 @@ async def test_local_passwords_can_be_limited_to_networks_or_turned_off(secured:
 
     right, wrong = [await secured.client.get("/token", auth=sender) for sender in (alice, ("nobody", "a guess"))]
     assert right.json() == wrong.json()
+    assert [(await secured.client.get("/token", auth=alice)).status_code for _ in range(6)] == [401] * 6
 
 
 async def test_logout_ends_one_session_or_all(secured: SecuredNode, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -158,7 +158,7 @@ async def test_no_secret_is_recorded_but_its_change_is(node: SecuredNode) -> Non
     (key,) = await node.admin.items("/robots/ci/keys")
     listing = (await run_audit(node.admin, "list")).stdout
     assert 'Webhook/ci\n    spec.authorization: "(hidden)" -> "(hidden)"\n' in listing
-    assert re.search(f'Robot/ci\n    credentials: \\+.*"id":"{key["id"]}"', listing)
+    assert f"Robot/ci\n    credentials: +(key {key['id']})" in listing
 
 
 async def test_only_callers_who_may_read_a_resource_see_its_values(node: SecuredNode) -> None:
@@ -175,6 +175,8 @@ async def test_only_callers_who_may_read_a_resource_see_its_values(node: Secured
     for path in ("/events", "/events/recent", "/audit/records"):
         assert await with_values(auditor, path) > {"Robot/team/ci", "Robot/other/ci", "OidcProvider/team"}
         assert await with_values(maintainer, path) == {"Robot/team/ci"}
+    of_team = await node.admin.items("/audit/records", repositories="team/**")
+    assert {record["resource"] for record in of_team} == {"Project/team", "Robot/team/ci"}
     assert await with_values(only_audit, "/audit/records") == set()
     assert (await node.call(only_audit, "GET", "/audit/chain")).status_code == 403
 

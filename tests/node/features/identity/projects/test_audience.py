@@ -43,7 +43,7 @@ async def test_maintainers_see_the_members_from_cluster_wide_bindings(team: Team
     members = (await team.json("carol", "project show pay"))["members"]
     inherited = [(member["subject"], member["repositories"]) for member in members if member["cluster_wide"]]
     assert inherited == [("anonymous", ["pay/**"]), ("user:root", ["**"])]
-    assert "Anyone can list, pull, push" in await team.run("carol", "project show pay")
+    assert "without logging in: list, pull, push" in await team.run("carol", "project show pay")
     assert "private" not in await team.run("carol", "project list")
 
     browser = await Browser(team.node).log_in(team.users["carol"])

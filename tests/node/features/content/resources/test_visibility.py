@@ -46,7 +46,8 @@ async def test_maintainer_sees_only_the_part_of_each_rule_that_applies(team: Tea
         shared = document(kind, "shared", {**SPECS[kind], "repositories": ["secret/**", "pay/**"]})
         await team.node.admin.apply(shared, document(kind, "secret", {**SPECS[kind], "repositories": ["secret/**"]}))
     hook = document("Webhook", "secret", {"url": "https://example.com/", "repositories": ["pay/**"]})
-    await team.node.admin.apply(hook, binding("secret", "user:bob", "reader"))
+    shared_binding = binding("shared", "user:bob", "reader", "secret/**", "pay/**")
+    await team.node.admin.apply(hook, shared_binding, binding("secret", "user:bob", "reader", "secret/**"))
 
     listed = (await team.node.call(team.users["carol"], "GET", "/resources")).json()["items"]
     shown = await team.json("carol", "project show pay")

@@ -125,7 +125,7 @@ def test_generated_pages_are_current_on_any_machine(monkeypatch: pytest.MonkeyPa
     # A new process is needed, because defaults are computed on import, and click caches each command's help option.
     script = f"""
 import os, sys
-os.cpu_count = lambda: {size}
+os.sched_getaffinity = lambda _: set(range({size}))
 sys.path.insert(0, {str(REFERENCE.parents[1])!r})
 from docs.generate import REFERENCE, regenerate
 for page in REFERENCE.glob("*.md"):

@@ -135,7 +135,7 @@ class Health:
             replicator_pid=replicator.pid if replicator else None,
             fetches=replicator.transfers if replicator else None,
             gateway_pid=os.getpid(),
-            gateways=node.gateways or len(os.sched_getaffinity(0)),
+            gateways=node.gateway_count,
             free_bytes=self._free_bytes(),
             uploads=uploads,
             ready=is_ready,

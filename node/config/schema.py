@@ -15,6 +15,7 @@ from consensus.model.members import MAX_MEMBERS, JoinRole
 from node.config.addresses import MEMBER_ADDRESS, peer_api_addresses, raft_addresses
 from node.config.buckets import AzureConfig, BucketConfig, GcsConfig
 from node.config.buckets import S3Config as S3Config  # noqa: PLC0414
+from node.config.capacity import usable_cpus
 from node.config.etcd import EtcdConfig
 from node.config.outbound import OutboundConfig as OutboundConfig  # noqa: PLC0414
 from node.config.section import ConfigSection as ConfigSection  # noqa: PLC0414
@@ -59,8 +60,16 @@ class NodeConfig(ConfigSection, frozen=True):
     gateways: Annotated[
         int,
         Meta(ge=0, le=256),
-        Meta(description="The number of gateway processes that serve HTTP requests. 0 starts one per available CPU."),
+        Meta(
+            description="The number of gateway processes that serve HTTP requests. 0 starts one per CPU, within the "
+            "CPU quota of the node's container or systemd unit."
+        ),
     ] = 0
+
+    @property
+    def gateway_count(self) -> int:
+        """The number of gateways that the node runs."""
+        return self.gateways or usable_cpus()
 
 
 class ListenConfig(ConfigSection, frozen=True):

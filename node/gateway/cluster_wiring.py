@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
 from functools import partial
@@ -87,9 +86,7 @@ async def connect(
     )
     cluster = ClusterClient(this_member, members, peers)
 
-    copy_holder = CopyHolder(
-        this_member, blobs, replicator, watch, gateways=config.node.gateways or len(os.sched_getaffinity(0))
-    )
+    copy_holder = CopyHolder(this_member, blobs, replicator, watch, gateways=config.node.gateway_count)
     announcer = UploadAnnouncer(this_member, cluster)
     stack.push_async_callback(announcer.close)
 

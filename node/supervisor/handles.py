@@ -317,7 +317,7 @@ def _try_prepare_runtime(directory: Path) -> bool:
 
 
 def _has_room_for_metrics(config: Config, runtime: Path) -> bool:
-    processes = (config.node.gateways or len(os.sched_getaffinity(0))) + OTHER_METRICS_FILES
+    processes = config.node.gateway_count + OTHER_METRICS_FILES
     has_bytes = disk.free_bytes(runtime) >= processes * METRICS_BYTES_PER_PROCESS
     return has_bytes and _has_inodes(runtime, RUNTIME_INODES + processes * METRICS_INODES_PER_PROCESS)
 

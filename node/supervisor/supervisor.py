@@ -20,7 +20,6 @@ from __future__ import annotations
 import asyncio
 import faulthandler
 import logging
-import os
 import signal
 import socket
 from collections.abc import Awaitable, Sequence
@@ -69,8 +68,9 @@ SUPERVISOR_VALID_SECONDS = 10.0
 CHILD_VALID_SECONDS = 300.0
 
 # Settings for gRPC's C core. It needs no fork handlers, because no process forks after it has started to use gRPC, and
-# it must not write its own lines to the log.
-_GRPC_ENVIRONMENT = {"GRPC_ENABLE_FORK_SUPPORT": "0", "GRPC_VERBOSITY": "NONE"}
+# it must not write its own lines to the log. It resolves names with the system's resolver, as the peer API does. Its
+# own resolver waits for DNS even if /etc/hosts has the name.
+GRPC_ENVIRONMENT = {"GRPC_ENABLE_FORK_SUPPORT": "0", "GRPC_VERBOSITY": "NONE", "GRPC_DNS_RESOLVER": "native"}
 _AUXILIARY_MODULES = {"maintenance": "node.maintenance.process", "replicator": "node.replicator.process"}
 MODULES = ("node.metadata.process", "node.gateway.process", "node.maintenance.process")
 MEMBER_MODULES = (
@@ -109,7 +109,7 @@ def run(config: Config, config_path: Path | None) -> int:
             if config.cluster.members:
                 _prepare_credentials(config)
             variables = metrics.prepare_metrics(handles.metrics_directory)
-            environment = {**loader.environment(), **variables, **_GRPC_ENVIRONMENT}
+            environment = {**loader.environment(), **variables, **GRPC_ENVIRONMENT}
             reason = asyncio.run(NodeSupervisor(config, config_path, handles, environment).serve())
     except (HandleUnavailable, IdentityError, VersionUnsupported, ConfigError, TlsConfigError, OSError) as error:
         reason = str(error)
@@ -285,10 +285,9 @@ class NodeSupervisor:
         return self._supervise(name, name, partial(self._auxiliary_program, config, name), config)
 
     def _start_gateways(self, config: Config) -> list[Supervised]:
-        count = config.node.gateways or len(os.sched_getaffinity(0))
         return [
             self._supervise("gateway", f"gateway-{number}", partial(self._gateway_program, config, number), config)
-            for number in range(count)
+            for number in range(config.node.gateway_count)
         ]
 
     def _supervise(self, kind: str, name: str, make_program: partial[Program], config: Config) -> Supervised:

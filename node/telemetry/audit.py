@@ -156,7 +156,7 @@ class AuditLog:
         self._debounce = Debounce(self._submit)
         self._counts: Counter[tuple[AuditType, str]] = Counter()
         self._window = Debounce(self._end_window, WINDOW_SECONDS)
-        gateways = config.node.gateways or len(os.sched_getaffinity(0))
+        gateways = config.node.gateway_count
         self._daily_bytes = config.audit.max_bytes / FILES_PER_CATEGORY / gateways  # Of all categories, per account.
         self._bytes_today: Counter[tuple[str, str]] = Counter()  # By category and account group.
         self._today = 0

@@ -47,7 +47,7 @@ tls:
 # Sections and keys of meridian.toml. They take precedence over the chart's own settings.
 config:
   node:
-    gateways: 2  # Use one per requested CPU. With 0, the node starts one per CPU of the host, whatever its limits.
+    gateways: 2  # Use one per requested CPU. With 0, the node starts one per CPU of its limit, or of the host.
 
 # Existing Secrets whose keys become environment variables, such as AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY for S3.
 envFromSecrets: []

@@ -5,14 +5,11 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-import os
 import sqlite3
 from collections import Counter
-from collections.abc import Container, Mapping, Sequence, Set
-from contextlib import suppress
+from collections.abc import Container, Mapping, Set
 from functools import partial
 from itertools import product
-from pathlib import Path
 from typing import NamedTuple
 
 from consensus.errors import ConsensusError
@@ -25,6 +22,7 @@ from consensus.system import clock
 from consensus.system.tasks import task_group
 from consensus.system.turns import Turns
 from node.cluster.settings import ScannerSettings
+from node.config.capacity import memory_limit_bytes, usable_cpus
 from node.errors import RegistryError
 from node.features.security.scanning import queries
 from node.features.security.scanning.assignment import NO_MEMBER
@@ -45,25 +43,11 @@ CPUS_PER_SCAN = 4
 NODE_MEMORY_BYTES = 2 * 1024**3  # For everything but scans.
 EXTRA_SLOTS = 2  # `JobScheduler` adds one for an idle project and one for a request.
 
-_LIMIT_FILES = (Path("/sys/fs/cgroup/memory.max"), Path("/sys/fs/cgroup/memory/memory.limit_in_bytes"))
-
-
 log = logging.getLogger(__name__)
 
 
-def container_memory_bytes(files: Sequence[Path] = _LIMIT_FILES) -> int | None:
-    """Return the memory limit of this container under cgroup version 2 or 1, or None if it has none."""
-    for file in files:
-        with suppress(OSError, ValueError):  # The file has "max" if there is no limit.
-            return int(file.read_text())
-    return None
-
-
 def scan_slots(cpus: int, memory_bytes: int | None) -> int:
-    """Return the number of regular slots, so that all scans fit in memory at their default limit. It is at least 1.
-
-    A container sees all CPUs of its host, so their number alone would allow too many.
-    """
+    """Return the number of regular slots, so that all scans fit in memory at their default limit. It is at least 1."""
     slots = cpus // CPUS_PER_SCAN
     if memory_bytes is not None:
         fitting = (memory_bytes - NODE_MEMORY_BYTES) // ScannerSettings().max_memory_bytes
@@ -71,7 +55,7 @@ def scan_slots(cpus: int, memory_bytes: int | None) -> int:
     return max(1, slots)
 
 
-_SCAN_SLOTS = scan_slots(os.cpu_count() or 1, container_memory_bytes())
+_SCAN_SLOTS = scan_slots(usable_cpus(), memory_limit_bytes())
 CONCURRENCY = {JobKind.SCAN: _SCAN_SLOTS, JobKind.SIGNATURE: 2, JobKind.EXTERNAL: 4}
 
 

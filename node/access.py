@@ -193,6 +193,9 @@ class SystemCaller(_UnrestrictedCaller):
         return self.name
 
 
+SOCKET_USER = SystemCaller("socket")  # The caller on a node's Unix socket, which the file's permissions protect.
+
+
 class ReadGrant(NamedTuple):
     """The proof that a read was authorized. Only `node.registry.checks` creates one.
 

@@ -293,6 +293,13 @@ def unguarded_client(tls: ssl.SSLContext | None = None) -> aiohttp.ClientSession
     return _new_session(aiohttp.TCPConnector(ssl=tls or client_context()), use_proxy)
 
 
+def socket_client(path: str) -> aiohttp.ClientSession:
+    """Return a client that sends every request to a node's Unix socket. The caller must close it."""
+    import aiohttp
+
+    return _new_session(aiohttp.UnixConnector(path))
+
+
 async def download_unguarded(url: str, path: Path, seconds: float, max_bytes: int) -> None:
     """Download a file as `Outbound.download` does, from a host that the command line names."""
     await _download(unguarded_client, url, path, {}, seconds=seconds, max_bytes=max_bytes)
@@ -350,11 +357,11 @@ async def use_proxy(request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerT
     return await (_send_to_proxy(proxy, request, send) if proxy else send(request))
 
 
-def _new_session(connector: aiohttp.TCPConnector, middleware: aiohttp.ClientMiddlewareType) -> aiohttp.ClientSession:
+def _new_session(connector: aiohttp.BaseConnector, *middlewares: aiohttp.ClientMiddlewareType) -> aiohttp.ClientSession:
     import aiohttp
 
     return aiohttp.ClientSession(
-        connector=connector, auto_decompress=False, cookie_jar=aiohttp.DummyCookieJar(), middlewares=(middleware,)
+        connector=connector, auto_decompress=False, cookie_jar=aiohttp.DummyCookieJar(), middlewares=middlewares
     )
 
 

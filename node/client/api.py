@@ -123,6 +123,7 @@ class ApiClient:
         scheme, _, location = self.server.partition("://")
         if scheme not in ("http", "https", "unix") or not location:
             raise click.UsageError(f"invalid server {server!r}: expected an http, https or unix URL, or HOST:PORT")
+        self.socket_path = location if scheme == "unix" else None
 
         try:
             # Loading the system's CAs takes tens of milliseconds, so it is done only when they are needed.
@@ -131,9 +132,8 @@ class ApiClient:
                 saved_ca = login.ca if login and login.ca else None
                 has_own_ca = ca or saved_ca  # The credentials are then sent only to a server that this CA vouches for.
                 self.tls = verifying_context(cafile=ca, cadata=saved_ca) if has_own_ca else network.new_client_context()
-            uds = location if scheme == "unix" else None
             base_url = httpx.URL("http://localhost" if scheme == "unix" else self.server)
-            transport = httpx.HTTPTransport(verify=self.tls, uds=uds, proxy=self._choose_proxy())
+            transport = httpx.HTTPTransport(verify=self.tls, uds=self.socket_path, proxy=self._choose_proxy())
             self._http = httpx.Client(base_url=base_url, transport=transport, trust_env=False)
         except (httpx.InvalidURL, ssl.SSLError, ValueError) as error:
             raise click.ClickException(f"{self.server}: {error}") from error

@@ -95,15 +95,6 @@ def open_client(server: str | None = None, ca: str | None = None, path: Path | N
     return ApiClient(url, ca, config, password=password, login=login)
 
 
-def open_registry_client(client: ApiClient) -> contextlib.AbstractContextManager[ApiClient]:
-    """Return a client of the same node with the address and credentials for the OCI API, which a socket lacks."""
-    if not client.server.startswith("unix:"):
-        return contextlib.nullcontext(client)
-    if client.config is None:
-        raise click.UsageError("a node's socket does not serve images; give the registry's address with --server")
-    return contextlib.closing(open_client(_registry_url(client.config), client.ca))
-
-
 def cluster_urls(client: ApiClient) -> set[str]:
     """Return the URLs that are known to lead to the client's cluster, without asking any server."""
     return _own_urls(client).union(region_urls(client))

@@ -11,6 +11,7 @@ import socket
 import sqlite3
 import ssl
 from contextlib import AsyncExitStack
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
@@ -25,11 +26,12 @@ from consensus.state.read.view import ReadTxn, StateReader
 from consensus.system import disk
 from consensus.system.tasks import in_background
 from node import network
+from node.access import SOCKET_USER, NoAuthentication
 from node.api.activity import ClientActivity
 from node.api.admin import create_admin_app
 from node.api.management.app import ManagementApp, with_management
 from node.api.node_health import OK, GatewayStorage, Health
-from node.api.oci.app import create_app, with_cors
+from node.api.oci.app import OciApp, create_app, with_cors
 from node.cluster.store_owner import StoreGuard
 from node.config.schema import Config, LimitsConfig
 from node.features.loaded import CONSOLE, OPERATIONS
@@ -165,7 +167,7 @@ async def _start_servers(
     await public_server.start(socket.socket(fileno=launch.registry_descriptor))
 
     trusted_api = ManagementApp(gateway.services, OPERATIONS, observer, trusted=True)
-    socket_server = HttpServer(trusted_api, SOCKET_LIMITS)
+    socket_server = HttpServer(with_management(_socket_registry(gateway, observer), trusted_api), SOCKET_LIMITS)
     await socket_server.start(socket.socket(fileno=launch.api_descriptor))
     if cluster is None:
         return [public_server, socket_server]
@@ -174,6 +176,18 @@ async def _start_servers(
 
     peer_server = await serve_peer_api(gateway, cluster, observer, trusted_api)
     return [public_server, socket_server, peer_server]
+
+
+def _socket_registry(gateway: Gateway, observer: RequestObserver) -> OciApp:
+    """Create the OCI API for imports and exports through the Unix socket. None of its URLs leads to another address."""
+    config = gateway.inputs.launch.config
+    http = msgspec.structs.replace(config.http, external_url="")
+    return create_app(
+        gateway.services.registry,
+        config=msgspec.structs.replace(config, http=http),
+        access_control=replace(gateway.access_control, authenticator=NoAuthentication(SOCKET_USER), issue_token=None),
+        observe=observer,
+    )
 
 
 async def _open_inputs(

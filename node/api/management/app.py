@@ -30,13 +30,13 @@ from consensus.state.commands.base import Actor
 from consensus.system import clock
 from node.access import (
     ALL_REPOSITORIES,
+    SOCKET_USER,
     AccessDenied,
     Action,
     Caller,
     LoginTooOld,
     NoAuthentication,
     RateLimited,
-    SystemCaller,
     Unauthenticated,
 )
 from node.api.management.openapi import EVENT_STREAM, JSON, openapi_document
@@ -103,7 +103,7 @@ class ManagementApp:
         self._services = services
         self._observer = observer
         self._local_only = not trusted and services.logins is None
-        self._authenticator = NoAuthentication(SystemCaller("socket")) if trusted else services.authenticator
+        self._authenticator = NoAuthentication(SOCKET_USER) if trusted else services.authenticator
         self._slots = RequestSlots()
 
         by_path: dict[str, dict[str, Operation[Any, Any]]] = {}

@@ -75,6 +75,10 @@ def test_back_up_under_load_destroy_every_node_and_restore(tmp_path: Path) -> No
                     stop.set()
             assert [each.exception() for each in pushers] == [None] * 3
             assert len(acknowledged) > len(before)
+            with eu.client() as client:
+                client.delete("/v2/team/app/manifests/us-0").raise_for_status()
+            _run(eu, *book.arguments("backup restore", paths))
+            _assert_pulls(eu, ["us-0"])
             exported = _run(eu, "export").stdout
         shutil.rmtree(tmp_path / "old")
 

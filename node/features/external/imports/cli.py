@@ -21,6 +21,8 @@ from node.client.references import parse_repositories
 if TYPE_CHECKING:
     from node.features.external.harbor.migration import HarborImport
 
+CONCURRENCY = 16
+
 
 def _checked_globs(patterns: Sequence[str], kind: object) -> tuple[str, ...]:
     for pattern in patterns:
@@ -31,7 +33,9 @@ def _checked_globs(patterns: Sequence[str], kind: object) -> tuple[str, ...]:
     return tuple(patterns)
 
 
-def _globs(kind: object) -> Any:
+def glob_option(kind: object) -> Any:
+    """Return the arguments of `click.option` for a repeatable option whose values must be globs of a kind."""
+
     def check(_: click.Context, __: click.Parameter, patterns: tuple[str, ...]) -> tuple[str, ...]:
         return _checked_globs(patterns, kind)
 
@@ -41,12 +45,14 @@ def _globs(kind: object) -> Any:
 def _copy_options(command: Command) -> Command:
     """Add the options that are fields of `CopyOptions` and that both commands have."""
     options = (
-        click.option("--tag", "tags", help="Copy only these tags, with their signatures. Repeatable.", **_globs(Glob)),
+        click.option(
+            "--tag", "tags", help="Copy only these tags, with their signatures. Repeatable.", **glob_option(Glob)
+        ),
         click.option(
             "--concurrency",
             metavar="N",
             type=click.IntRange(1, 64),
-            default=16,
+            default=CONCURRENCY,
             show_default=True,
             help="The number of transfers and other requests in progress at a time.",
         ),
@@ -111,7 +117,7 @@ def _harbor_import(
 
 @click.command("import")
 @click.argument("url")
-@click.option("--repository", "repositories", help="Copy only these. Repeatable.", **_globs(RepositoryGlob))
+@click.option("--repository", "repositories", help="Copy only these. Repeatable.", **glob_option(RepositoryGlob))
 @_harbor_options
 @click.option("--prefix", metavar="PREFIX", default="", help="Import each REPOSITORY as PREFIX/REPOSITORY.")
 @_copy_options

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections.abc import AsyncIterator, Coroutine, Iterator, Mapping, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, nullcontext
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -18,7 +18,6 @@ from consensus.model import globs
 from consensus.model.names import RepositoryName
 from consensus.system.tasks import task_group
 from node.client.api import NOT_READY, ApiClient, ApiUnavailable, RequestFailed
-from node.client.connection import open_registry_client
 from node.client.output import row_of, short_digest, show_json, show_table, warn
 from node.features.external.client.bulk import BulkCopy, CopyFailure, CopyReport
 from node.features.external.client.client import RegistryClient
@@ -33,9 +32,10 @@ from node.features.external.client.layout import (
 from node.features.external.client.push import RegistryWriter
 from node.features.external.client.session import REPLICATION_HEADERS, RegistrySession, RemoteError
 from node.features.external.client.spec import RemoteRegistry
+from node.features.external.client.state_images import StateImages
 from node.features.external.harbor.client import API_PATH, HarborApi, HarborImages
 from node.features.external.harbor.migration import HarborImport, HarborReport
-from node.outbound import client_context, unguarded_client
+from node.outbound import client_context, socket_client, unguarded_client
 from node.units import format_count, format_size
 
 ATTEMPTS = 6  # With the copier's backoff, these span 8 to 16 s unless the registry asks for more.
@@ -44,6 +44,8 @@ BAR_SECONDS = 0.2
 LINE_SECONDS = 10.0
 MAX_ROWS = 50
 MAX_NAMES = 5
+
+_Source = LayoutReader | RegistryClient | StateImages
 
 
 class CopyOptions(NamedTuple):
@@ -75,7 +77,8 @@ class _MeridianSession(RegistrySession):
 
     def __init__(self, http: aiohttp.ClientSession, client: ApiClient) -> None:
         username = "cli" if client.password or client.login else ""  # With a name, `ping` requires a valid login.
-        spec = RemoteRegistry(url=client.server, username=username, timeout_seconds=TIMEOUT_SECONDS)
+        url = "http://localhost" if client.socket_path else client.server
+        spec = RemoteRegistry(url=url, username=username, timeout_seconds=TIMEOUT_SECONDS)
         super().__init__(http, spec, {"Cache-Control": "only-if-cached"}, client.tls)
         self._client = client
 
@@ -130,6 +133,16 @@ def run_import(
     _finish(run(), options)
 
 
+def run_state_import(client: ApiClient, state: AbstractAsyncContextManager[StateImages], options: CopyOptions) -> None:
+    """Copy from a state database to Meridian. Raises ClickException if anything failed."""
+
+    async def run() -> CopyReport:
+        async with _meridian(client) as target, state as source:
+            return await _copy(source, target, options)
+
+    _finish(run(), options)
+
+
 def run_export(client: ApiClient, directory: Path, options: CopyOptions) -> None:
     """Copy from Meridian to a layout. Raises ClickException if anything failed."""
 
@@ -159,13 +172,16 @@ def _is_selected(name: str, options: CopyOptions) -> bool:
 
 
 @asynccontextmanager
-async def _meridian(management: ApiClient) -> AsyncIterator[RegistryWriter]:
-    with open_registry_client(management) as client:
-        async with unguarded_client(client.context_with_system_cas()) as http:
-            writer = RegistryWriter(_MeridianSession(http, client), single_post=True)
-            with _naming(client.server):
-                await _check_login(writer)
-            yield writer
+async def _meridian(client: ApiClient) -> AsyncIterator[RegistryWriter]:
+    if client.socket_path:
+        http = socket_client(client.socket_path)
+    else:
+        http = unguarded_client(client.context_with_system_cas())
+    async with http:
+        writer = RegistryWriter(_MeridianSession(http, client), single_post=True)
+        with _naming(client.server):
+            await _check_login(writer)
+        yield writer
 
 
 async def _check_login(registry: RegistryClient) -> None:
@@ -217,7 +233,7 @@ async def _copy_from_harbor(
 
 
 async def _copy(
-    source: LayoutReader | RegistryClient, target: ImageTarget, options: CopyOptions, renamed: Mapping[str, str] = {}
+    source: _Source, target: ImageTarget, options: CopyOptions, renamed: Mapping[str, str] = {}
 ) -> CopyReport:
     copier = ImageCopier(
         source,
@@ -254,7 +270,7 @@ async def _copy(
     return report
 
 
-async def _list_repositories(copier: ImageCopier, source: LayoutReader | RegistryClient) -> list[RepositoryName]:
+async def _list_repositories(copier: ImageCopier, source: _Source) -> list[RepositoryName]:
     try:
         return await copier.call("source", source.repositories) or []
     except CopyError as error:

@@ -13,13 +13,15 @@ from typing import Any, TypeVar
 import click
 import msgspec
 
+from consensus.model.globs import RepositoryGlob
 from consensus.model.policy import RegionName
 from node.client.api import ApiClient
-from node.client.connection import load_config, load_outbound_settings, pass_client, use_outbound_settings
+from node.client.connection import load_config, load_outbound_settings, open_client, pass_client, use_outbound_settings
 from node.client.node import stopped_node
 from node.client.options import config_option, find_config, resource_kinds
 from node.client.output import format_age, json_option, row_of, show_json, show_table, warn
 from node.config.loader import environment, load
+from node.features.external.imports.cli import CONCURRENCY, glob_option
 from node.features.operations.backup.archive import BackupManifest, open_archive
 from node.features.operations.backup.create import CreatedBackup, create_backup
 from node.features.operations.backup.prune import clean_destination
@@ -232,13 +234,26 @@ def clean(destination: str, yes: bool, passphrase: str, as_json: bool) -> None:
 @click.argument("destination")
 @click.option("--id", "backup_id", default="", help="The backup to restore. Defaults to the last in the log.")
 @click.option("--allow-missing", is_flag=True, help="Restore even if some images would lack blobs, and list them.")
+@click.option(
+    "--repository",
+    "repositories",
+    help="Copy only this repository, into the running registry. Repeatable.",
+    **glob_option(RepositoryGlob),
+)
 @_passphrase_option
 @config_option
 @json_option
-def restore(
-    destination: str, backup_id: str, *, allow_missing: bool, passphrase: str, path: Path | None, as_json: bool
+def restore(  # noqa: PLR0913
+    destination: str,
+    backup_id: str,
+    *,
+    allow_missing: bool,
+    repositories: tuple[str, ...],
+    passphrase: str,
+    path: Path | None,
+    as_json: bool,
 ) -> None:
-    """Restore a backup as a new standalone node.
+    """Restore a backup as a new standalone node, or restore single repositories.
 
     The node must be stopped, and its data directory must be empty. It gets a new cluster id, and `meridian cluster
     create` can then grow it into a cluster. If the command is interrupted, the node refuses to start. Run the command
@@ -246,10 +261,18 @@ def restore(
 
     A node with cluster.ca_key becomes the first member of its configured cluster, which needs a new cluster.id.
 
+    With --repository, the images, tags and signatures of these repositories are pushed to the running registry
+    instead. Tags that exist there stay as they are.
+
     \b
-    Example:
+    Examples:
       meridian backup restore /mnt/backups/meridian --config /etc/meridian/meridian.toml
+      meridian backup restore /mnt/backups/meridian --repository team/app
     """
+    if repositories:
+        _restore_repositories(destination, passphrase, backup_id, repositories, path, as_json=as_json)
+        return
+
     config = load(find_config(path), environment())
     use_outbound_settings(config)
 
@@ -273,9 +296,27 @@ def restore(
     _warn_about_secrets(manifest, "must be applied again")
 
 
+def _restore_repositories(  # noqa: PLR0913
+    destination: str, passphrase: str, backup_id: str, names: tuple[str, ...], path: Path | None, *, as_json: bool
+) -> None:
+    from node.features.external.imports.run import CopyOptions, run_state_import
+    from node.features.operations.backup.images import open_images
+
+    load_outbound_settings(path)
+    options = CopyOptions(names, (), CONCURRENCY, dry_run=False, as_json=as_json, keep_existing_tags=True)
+    with closing(open_client(path=path)) as client, _reported_errors():
+        run_state_import(client, open_images(destination, passphrase, backup_id), options)
+
+
 def _run(work: Coroutine[Any, Any, T]) -> T:
-    try:
+    with _reported_errors():
         return asyncio.run(work)
+
+
+@contextmanager
+def _reported_errors() -> Iterator[None]:
+    try:
+        yield
     except (BackupError, StoreError, sqlite3.Error) as error:
         raise click.ClickException(str(error)) from error
 

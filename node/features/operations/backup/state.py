@@ -132,9 +132,16 @@ async def denied_blobs(
 
 
 @contextmanager
+def open_transaction(path: Path) -> Iterator[ReadTxn]:
+    """Yield a read transaction on the state."""
+    with _open(path) as connection, ReadTxn(connection, 0, CompiledCache()) as txn:
+        yield txn
+
+
+@contextmanager
 def open_checks(path: Path, region: str) -> Iterator[ContentChecks]:
     """Yield the checks that a node in `region` would make with this state."""
-    with _open(path) as connection, ReadTxn(connection, 0, CompiledCache()) as txn:
+    with open_transaction(path) as txn:
 
         async def read(query: Callable[[ReadTxn], T]) -> T:
             return query(txn)
@@ -153,7 +160,7 @@ def secret_key_ids(path: Path, kinds: KindCatalog) -> dict[str, str]:
     """Return the id of the key that encrypts each secret field of a resource, by the field's description."""
     kinds_with_secrets = [kind for kind in kinds.public if kind.secret_fields]
     key_ids = {}
-    with _open(path) as connection, ReadTxn(connection, 0, CompiledCache()) as txn:
+    with open_transaction(path) as txn:
         for kind in kinds_with_secrets:
             for stored in list_resources(txn, kind.name):
                 for field, value in msgspec.json.decode(stored.spec).items():

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Iterable
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 from typing import get_args
 
@@ -15,19 +16,17 @@ import httpx
 import msgspec
 
 from consensus.errors import ManifestDamaged
-from consensus.model.manifest import parse_manifest
 from consensus.model.names import Digest, Reference, RepositoryName, Tag
 from consensus.state.commands.scans import NoticeType
 from consensus.state.read import events
 from consensus.state.read.events import Event, EventType
 from consensus.state.read.repository_names import current_name
 from consensus.state.read.view import ReadTxn
-from node.features.content.catalog.queries import get_tag
 from node.features.content.history.events import EventPage
-from node.features.external.client.client import RemoteManifest
 from node.features.external.client.copy import CopyError, ImageCopier, ImageCopy
 from node.features.external.client.layout import LayoutWriter, writing_layout
 from node.features.external.client.session import RemoteError
+from node.features.external.client.state_images import StateImages
 from node.features.operations.divergence import queries
 from node.management.operation import PREFIX
 from node.schemas.api import MAX_PAGE_SIZE
@@ -189,30 +188,11 @@ def _image_name(repository: str, reference: Reference) -> str:
     return f"{repository}:{reference}" if isinstance(reference, Tag) else f"{repository}@{reference}"
 
 
-class _MemberImages:
-    """An `ImageSource` over this member's state and store. It lists no attachments, because each is its own write."""
+class _MemberImages(StateImages):
+    """The images in this member's state and store. It lists no attachments, because each is its own write."""
 
     def __init__(self, txn: ReadTxn, blobs: BlobStore) -> None:
-        self._txn = txn
-        self._blobs = blobs
-
-    async def resolve(self, repository: RepositoryName, reference: Reference) -> Digest | None:
-        view = self._txn.resolve(repository, reference)
-        return view.digest if view else None
-
-    async def manifest(self, repository: RepositoryName, reference: Reference) -> RemoteManifest | None:
-        digest = await self.resolve(repository, reference)
-        found = self._txn.manifest(repository, digest) if digest else None
-        if found is None:
-            return None
-        view, content = found
-        return RemoteManifest(view.digest, content, parse_manifest(content, view.media_type))
-
-    async def blob(self, repository: RepositoryName, digest: Digest) -> tuple[int, AsyncGenerator[bytes]]:
-        blob = self._txn.blob(repository, digest)
-        if blob is None:
-            raise RemoteError(f"has no blob {digest}", 404)
-        return blob.size_bytes, self._chunks(digest)
+        super().__init__(txn, partial(_read_blob, blobs))
 
     async def tags(self, repository: RepositoryName) -> list[Tag]:
         return []
@@ -221,18 +201,18 @@ class _MemberImages:
         return []
 
     async def tag_time(self, image: ImageCopy, tag: Tag) -> int:
-        listed = get_tag(self._txn, self._txn.repository_id(image.source) or 0, tag.value)
-        assert listed
-        return listed.time_ms if listed.source_ms is None else listed.source_ms
+        age = self.recorded_tag(image.source, tag).age
+        return age.time_ms if age.source_ms is None else age.source_ms
 
-    async def _chunks(self, digest: Digest) -> AsyncGenerator[bytes]:
-        try:
-            with closing(await self._blobs.open(digest)) as reader:
-                offset = 0
-                while offset < reader.size_bytes and (chunk := await reader.read(offset, CHUNK_BYTES)):
-                    yield chunk
-                    offset += len(chunk)
-        except BlobNotFound as error:
-            raise RemoteError(f"has no blob {digest}", 404) from error
-        except StoreError as error:
-            raise RemoteError(f"cannot read the blob {digest}: {error}") from error
+
+async def _read_blob(blobs: BlobStore, digest: Digest, size_bytes: int) -> AsyncGenerator[bytes]:
+    try:
+        with closing(await blobs.open(digest)) as reader:
+            offset = 0
+            while offset < size_bytes and (chunk := await reader.read(offset, CHUNK_BYTES)):
+                yield chunk
+                offset += len(chunk)
+    except BlobNotFound as error:
+        raise RemoteError(f"has no blob {digest}", 404) from error
+    except StoreError as error:
+        raise RemoteError(f"cannot read the blob {digest}: {error}") from error

@@ -19,9 +19,8 @@ import click
 
 from consensus.version import INITIAL_CLUSTER_VERSION
 from node.access import Action
-from node.cli.config import key_description
+from node.cli.config import format_toml, key_description
 from node.cli.main import cli
-from node.config.editing import format_toml
 from node.config.loader import describe_accepted_values, key_types, section_types
 from node.config.schema import Config
 from node.features.content.resources.fields import FieldHelp, describe_fields

@@ -99,7 +99,6 @@ async def _idle_cpu(processes: dict[str, list[int]], seconds: float) -> Figures:
 
 async def _catch_up(cluster: ProcessCluster, manifests: int) -> Figures:
     """Add a learner, and measure the time from its start until it is ready."""
-    await asyncio.to_thread(cluster.remove_bootstrap)
     await cluster.wait_converged()
     node = cluster.add("new", "learner")
     started = clock.monotonic()

@@ -2,7 +2,7 @@
 
 `loopback_cluster` builds a cluster on this machine, in which each node has its own certificate. As options, the nodes
 reach each other through a TCP relay, store their data on lossy file systems, or cannot see each other's directories.
-The first node creates the cluster once all of the listed nodes are running. `ProcessCluster.add` adds a node later.
+The harness prepares the nodes' data directories, so they need no token. `ProcessCluster.add` adds a node later.
 """
 
 from __future__ import annotations
@@ -12,23 +12,36 @@ import contextlib
 import os
 import shlex
 import shutil
+import signal
 import subprocess
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import httpx
 
 from chaos.harness.client import NO_TLS
+from chaos.harness.founding import first_membership, start_log
 from chaos.harness.node import FAULT_TEST_SETTINGS, READY_TIMEOUT_SECONDS, NodeNotReady, NodeProcess, Settings
 from chaos.harness.ports import free_addresses
 from chaos.network.control import Links, LinkShape, Pair
-from consensus.model.members import JoinRole, Membership
+from consensus.model.members import JoinRole, Member, Membership
+from consensus.raft.identity import RaftIdentity, load_identity
 from consensus.state.read.cluster import get_membership
 from consensus.state.read.view import StateReader
+from consensus.system import entropy
 from consensus.system.clock import monotonic
-from node.pki.ca import CertificateAuthority, create_directory_atomically
+from consensus.system.directories import make_directory
+from node.config.addresses import split_address
+from node.config.contacts import CONTACTS_FILE, Contacts, store_contacts, with_contacts
+from node.config.loader import load_with_origins
+from node.config.schema import Config
+from node.metadata.engines import configured_member, initial_etcd_target
+from node.pki.ca import CertificateAuthority
+from node.pki.credentials import MEMBER_FILE, NEW_CA_FILE, TRUSTED_FILE, store_file
+from node.runtime.identity import IdentityError, NodeIdentity
 
 if TYPE_CHECKING:
     from chaos.disk.control import LossyMount  # The wheel has this module, but not `chaos.disk`.
@@ -63,15 +76,17 @@ class ProcessCluster:
     system, and is empty if the nodes use the real disk.
     """
 
-    def __init__(self, cluster_id: str, nodes: dict[str, NodeProcess]) -> None:
-        self.cluster_id = cluster_id
+    def __init__(self, authority: CertificateAuthority, nodes: dict[str, NodeProcess]) -> None:
+        self.authority = authority
+        self.cluster_id = authority.cluster_id
         self.nodes = nodes
         self.default_copies = 1  # Most tests and benchmarks rely on a blob staying in the region of its push.
         self._is_initialized = False
         self.relay = Links({})
         self.mounts: dict[str, LossyMount] = {}
         self.create_node: Callable[[str], NodeProcess] | None = None  # Set if nodes can be added.
-        self.ca_files: Mapping[str, bytes] = {}  # The CA's certificate and key, if the harness has created them.
+        self._founders: list[str] = []  # The initial members, until the first start prepares them.
+        self._contacts: dict[str, Contacts] = {}
         self.etcd_endpoints: Sequence[str] = ()  # The endpoints for nodes that are added, if the log is in etcd.
         # The client keeps no connections, so that synchronous callers can use a new event loop for each call.
         limits = httpx.Limits(max_keepalive_connections=0)
@@ -95,13 +110,56 @@ class ProcessCluster:
             self.use_etcd(self.etcd_endpoints, name)
         return node
 
-    def remove_bootstrap(self) -> None:
-        """Restart the bootstrap node without that setting, so that its member list limits no membership change."""
-        for name, node in self.nodes.items():
-            if node.setting("cluster.bootstrap") == name:
-                node.stop()
-                node.configure({"cluster.bootstrap": ""})
-                node.start_and_wait()
+    def enroll(self, name: str, node: NodeProcess, peers: Mapping[str, tuple[str, str]]) -> None:
+        """Configure a node as a member, which gets a certificate and contacts whenever it starts without them.
+
+        `peers` has the Raft and peer API addresses at which it reaches each member, including itself.
+        """
+        raft, peer_api = peers[name]
+        node.configure({"node.name": name, "cluster.address": f"{raft}/{split_address(peer_api)[1]}"})
+        node.before_start = partial(self._prepare, name, node)
+        self._contacts[name] = Contacts(self.cluster_id, peers)
+
+    def found(self, *names: str) -> None:
+        """Let the next start form a new cluster of the named nodes (by default, all), which must then have no log."""
+        self._founders = list(names or self.nodes)
+
+    def store_ca(self) -> None:
+        """Let the running cluster keep its CA, as one from `cluster create` does. Tokens and renewal need that."""
+        node = next(node for node in self.nodes.values() if node.is_running)
+        reloads = len(node.events("node_reloaded"))
+        store_file(node.data_dir, NEW_CA_FILE, b"".join(self.authority.files.values()))
+        node.signal(signal.SIGHUP)  # The new maintenance process finds the file at once.
+        node.wait_for("node_reloaded", reloads + 1)
+        node.api("/cluster/ca").raise_for_status()
+
+    def _prepare(self, name: str, node: NodeProcess) -> None:
+        founders = {founder: self.nodes[founder] for founder in self._founders if founder in self.nodes}
+        self._founders = []
+        if founders:
+            first, *others = [self._issue_files(*founder) for founder in founders.items()]
+            etcd = initial_etcd_target(first)
+            identities = [RaftIdentity(_described_member(other), other.cluster.role) for other in others]
+            cluster_id = entropy.token_bytes(16).hex()
+            start_log(first.data / "wal", first_membership(cluster_id, _described_member(first), identities, etcd))
+
+        with contextlib.suppress(OSError):  # A test may start a node on a failing disk.
+            if not (node.data_dir / CONTACTS_FILE).exists():
+                self._issue_files(name, node)
+
+    def _issue_files(self, name: str, node: NodeProcess) -> Config:
+        """Store the files that a node would have after a join, and return its configuration."""
+        config = load_with_origins(node.config_file, node.environment, is_checked=False).config
+        config = with_contacts(config, self._contacts[name])
+        make_directory(config.data)
+        with contextlib.suppress(IdentityError):  # The node reports this when it starts.
+            NodeIdentity.from_config(config)
+
+        issued = self.authority.issue(name, _CERTIFICATE_DAYS)
+        store_file(config.data, TRUSTED_FILE, issued.ca)
+        store_file(config.data, MEMBER_FILE, issued.certificate + issued.key)
+        store_contacts(config.data, self._contacts[name])
+        return config
 
     def use_etcd(self, endpoints: Sequence[str], *names: str) -> None:
         """Configure the named nodes (by default, all) to keep the log in etcd from their next start.
@@ -278,8 +336,7 @@ def loopback_cluster(  # noqa: PLR0913
     """
     names = (*names, *learners)
     listening = {name: _free_listeners() for name in names}
-    authority = CertificateAuthority.create()
-    cluster = ProcessCluster(authority.cluster_id, {})
+    cluster = ProcessCluster(CertificateAuthority.create(), {})
     with contextlib.ExitStack() as stack:
         if relayed:
             targets = {name: [listening[name][listener] for listener in relayed] for name in names}
@@ -291,18 +348,21 @@ def loopback_cluster(  # noqa: PLR0913
             peers = {}
             for other in listening:
                 through_relay = zip(relayed, cluster.relay.addresses.get((name, other), ()), strict=False)
-                peers[other] = list((listening[other] | dict(through_relay)).values())
+                raft, peer_api = (listening[other] | dict(through_relay)).values()
+                peers[other] = raft, peer_api
             own = {f"listen.{listener}": address for listener, address in listening[name].items()}
             own |= {"node.region": name.partition("-")[0], "cluster.role": "learner" if name in learners else "voter"}
-            membership = enroll_member(directory, authority, peers)
             if mount:
                 cluster.mounts[name] = stack.enter_context(mount(directory / "disk"))
             data_dir = cluster.mounts[name].directory / "data" if mount else None
-            return NodeProcess(directory, {**membership, **own, **settings}, data_dir=data_dir, prefix=prefix)
+            node = NodeProcess(directory, own, data_dir=data_dir, prefix=prefix)
+            cluster.enroll(name, node, peers)
+            node.configure(settings)
+            return node
 
         cluster.create_node = create_node
-        cluster.ca_files = authority.files
         cluster.nodes.update({name: create_node(name) for name in names})
+        cluster.found()
         for node in cluster.nodes.values():
             others = [other for other in cluster.nodes.values() if other is not node]
             node.prefix = (*(_hiding(others) if isolated else ()), *prefix)
@@ -314,23 +374,8 @@ def _free_listeners() -> dict[str, str]:
     return dict(zip(LISTENERS, free_addresses(2), strict=True))
 
 
-def enroll_member(directory: Path, authority: CertificateAuthority, peers: Mapping[str, Sequence[str]]) -> Settings:
-    """Write the certificate of the member that is named after `directory`, and return its membership settings.
-
-    `peers` maps each member's name to the HOST:PORT of its metadata server (Raft) and of its gateways (peer API), as
-    this member reaches them.
-    """
-    create_directory_atomically(directory / "tls", authority.issue(directory.name, _CERTIFICATE_DAYS).files)
-    return {
-        "node.name": directory.name,
-        "cluster.id": authority.cluster_id,
-        "cluster.members": tuple(f"{name}={raft}/{api.rpartition(':')[2]}" for name, (raft, api) in peers.items()),
-        "cluster.bootstrap": next(iter(peers)),
-        "cluster.role": "voter",
-        "cluster.ca": "tls/ca.crt",
-        "cluster.certificate": "tls/node.crt",
-        "cluster.key": "tls/node.key",
-    }
+def _described_member(config: Config) -> Member:
+    return configured_member(config, load_identity(config.data / "wal").id)
 
 
 def can_isolate() -> bool:

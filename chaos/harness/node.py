@@ -14,7 +14,7 @@ import subprocess
 import sys
 import time
 import weakref
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -90,6 +90,7 @@ class NodeProcess:
         self.address, self.admin_address = addresses or free_addresses(2)
         self.prefix = tuple(prefix)
         self.process: subprocess.Popen[bytes] | None = None
+        self.before_start: Callable[[], None] | None = None  # Prepares the data directory of a member.
         self._source_root = source_root or _SOURCE_ROOT
         self.environment = dict(environment or {})
         self._log_start = 0
@@ -119,6 +120,8 @@ class NodeProcess:
 
     def start(self) -> None:
         """Start the node and return immediately. Use `wait_ready` to wait until it serves requests."""
+        if self.before_start:
+            self.before_start()
         inherited = {name: value for name, value in os.environ.items() if not name.startswith(_UNINHERITED_VARIABLES)}
         python_path = os.pathsep.join(filter(None, (str(self._source_root), inherited.get("PYTHONPATH"))))
         with self.log_file.open("ab") as log:

@@ -28,7 +28,7 @@ from typing import Any
 
 import msgspec
 
-from chaos.harness.cluster import ProcessCluster, enroll_member
+from chaos.harness.cluster import ProcessCluster
 from chaos.harness.etcd import Engine, EtcdHarnessError
 from chaos.harness.node import KILL_ON_PARENT_EXIT, NodeProcess, Settings
 from chaos.lab.errors import FaultUnavailable, LabStateError, TopologyError
@@ -70,9 +70,9 @@ class Lab(ProcessCluster):
     """A cluster on an emulated WAN whose links can be changed. `create_lab` creates it with no node started yet."""
 
     def __init__(
-        self, lab_id: str, topology: Topology, wan: Wan, cluster_id: str, nodes: dict[str, NodeProcess]
+        self, lab_id: str, topology: Topology, wan: Wan, authority: CertificateAuthority, nodes: dict[str, NodeProcess]
     ) -> None:
-        super().__init__(cluster_id, nodes)
+        super().__init__(authority, nodes)
         self.id = lab_id
         self.topology = topology
         self.wan = wan
@@ -227,16 +227,16 @@ def create_lab(
             settings, no_volume_reason = _with_volumes(settings, topology, work_dir)
         stack.callback(stop_lab_processes, lab_id)
 
-        authority = CertificateAuthority.create()
         algorithms = topology.congestion_control if wan.info.kind == "namespaces" else {}
         nodes = {
-            name: _create_node(
-                work_dir / name, authority, wan, lab_id, lab_settings=settings, congestion=algorithms.get(name, "")
-            )
+            name: _create_node(work_dir / name, wan, lab_id, lab_settings=settings, congestion=algorithms.get(name, ""))
             for name in topology.regions
         }
 
-        cluster = Lab(lab_id, topology, wan, authority.cluster_id, nodes)
+        cluster = Lab(lab_id, topology, wan, CertificateAuthority.create(), nodes)
+        for name, node in nodes.items():
+            cluster.enroll(name, node, {other: wan.peer_addresses(name, other) for other in wan.endpoints})
+        cluster.found()
         cluster.default_copies = settings.default_copies
         cluster.no_volume_reason = no_volume_reason
         if isinstance(wan, EtcdWan):
@@ -268,7 +268,6 @@ def _with_volumes(settings: LabSettings, topology: Topology, work_dir: Path) -> 
 
 def _create_node(
     directory: Path,
-    authority: CertificateAuthority,
     wan: Wan,
     lab_id: str,
     *,
@@ -277,7 +276,6 @@ def _create_node(
 ) -> NodeProcess:
     name = directory.name
     endpoints = wan.endpoints[name]
-    peer_addresses = {other: wan.peer_addresses(name, other) for other in wan.endpoints}
     settings = {
         "node.region": name,
         "node.gateways": 1,
@@ -286,7 +284,7 @@ def _create_node(
         "listen.allow_unauthenticated": True,
         "telemetry.access_log": lab_settings.access_log,
         "cluster.congestion_control": congestion,
-        **enroll_member(directory, authority, peer_addresses),
+        "cluster.role": "voter",
         **lab_settings.wal,
     }
     return NodeProcess(

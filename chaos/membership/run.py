@@ -77,7 +77,6 @@ class _Run:
         await self._pull_everywhere()  # This also copies the images that were pushed before the rule existed.
         await self._grow_to_five()
         await self._replace_leader_disk()
-        await asyncio.to_thread(self._cluster.remove_bootstrap)
         for name in self._rng.sample(list(self._cluster.nodes), 2):
             await self._remove(name)
 
@@ -95,13 +94,6 @@ class _Run:
     async def _grow_to_three(self) -> None:
         us = self._cluster.add("us")
         ap = self._cluster.add("ap")
-
-        # A bootstrap node admits members only once it lists another one.
-        eu = self._cluster["eu"]
-        await asyncio.to_thread(eu.stop)
-        eu.configure({"cluster.members": ap.setting("cluster.members")})
-        eu.start()
-        await eu.wait_ready()
 
         async with self._load():
             await self._wait_for_writes()

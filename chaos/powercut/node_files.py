@@ -7,7 +7,6 @@ the crash. `chaos.powercut.run` runs the scenarios, against either the product o
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import hashlib
 from collections.abc import Sequence
 from contextlib import closing
@@ -40,7 +39,6 @@ from consensus.state.commands.codec import encode
 from consensus.state.machine import StateMachine
 from consensus.system import disk
 from consensus.system.directories import make_directory
-from node.pki.ca import CertificateAuthorityError, create_directory_atomically
 from node.runtime.identity import NodeIdentity
 from node.storage.downloads import FilesystemDownloads
 from node.storage.filesystem import FilesystemStore
@@ -250,39 +248,6 @@ class DataDirectoryScenario:
         make_directory(directory / "node" / "data")
         node_id = NodeIdentity.load_or_create(directory / "node" / "data").node_id
         assert all(ack == (node_id,) for ack in acks), "the node id has changed"
-
-
-class CertificateAuthorityScenario:
-    """Writes a cluster's keys and certificates.
-
-    The files must appear atomically. If writing fails because they already exist, the existing files must be durable.
-    """
-
-    name: ClassVar[str] = "certificate authority"
-    covers: ClassVar[tuple[str, ...]] = ("node/pki/ca.py",)
-    dense_changes: ClassVar[int] = 999
-    repeats: ClassVar[int] = 1
-    _FILES: ClassVar[dict[str, bytes]] = {"ca.key": b"key" * 500, "nodes/eu-1/node.crt": b"certificate" * 500}
-
-    def prepare(self, directory: Path) -> None:
-        """Do nothing."""
-
-    def run(self, directory: Path, ack: RecordAck) -> None:
-        """Write the files, unless they already exist."""
-        with contextlib.suppress(CertificateAuthorityError):
-            create_directory_atomically(directory / "cluster" / "pki", self._FILES)
-        ack(("created",))
-
-    def resume(self, directory: Path, ack: RecordAck) -> None:
-        """Repeat `run`."""
-        self.run(directory, ack)
-
-    def check(self, directory: Path, acks: Sequence[Ack]) -> None:
-        """Check that all files are intact. They may all be absent only if nothing was acknowledged."""
-        pki_dir = directory / "cluster" / "pki"
-        if acks or pki_dir.exists():
-            for name, content in self._FILES.items():
-                assert (pki_dir / name).read_bytes() == content, f"{name} is damaged"
 
 
 class BlobScenario:

@@ -14,6 +14,7 @@ from functools import partial
 from random import Random
 from typing import Protocol
 
+from chaos.harness.founding import append_membership, first_membership
 from chaos.simulation.applier import Applier, read_range
 from chaos.simulation.checker import InvariantViolation, RaftChecker
 from chaos.simulation.membership.checker import NodeId
@@ -128,6 +129,7 @@ class Machine:
         self._rng = Random(f"machine/{plan.seed}/{name}")
         self._links: set[str] | None = None
         self.incarnation = 0
+        self._has_created_cluster = False
         self._calls: deque[Callable[[RaftNode], None]] = deque()
         self._ready_results: list[tuple[RequestCallback, int | LogError]] = []
         self._pending_callbacks: dict[int, RequestCallback] = {}
@@ -214,6 +216,8 @@ class Machine:
                     self.name, storage.entry_ids, self._maybe_on_disk
                 )
                 storage.maybe_on_disk = self._maybe_on_disk
+                if identity and self.name == plan.names[0] and not self._has_created_cluster:
+                    self._create_cluster(storage, identity)
                 self._start_member(storage, identity)
             except BaseException:
                 storage.wal.close()
@@ -230,6 +234,12 @@ class Machine:
             raise InvariantViolation("members can restart", f"{self.name}: {error!r}") from error
         self._world.trace.add(self._world.now, "starts", self.name, self.replica.applied, self.observer.commit)
 
+    def _create_cluster(self, storage: MonitoredStorage, identity: RaftIdentity) -> None:
+        """Make this node the only member, as `meridian cluster create` does once. The others then ask to join."""
+        if storage.last_index <= 1:
+            append_membership(storage, first_membership("simulated", identity.member))
+        self._has_created_cluster = True
+
     def _load_identity(self) -> RaftIdentity | None:
         plan = self._world.plan
         if not plan.changes_members:
@@ -239,7 +249,7 @@ class Machine:
         except OSError as error:
             raise LogUnavailable(str(error)) from error
         role = plan.roles[plan.names.index(self.name)]
-        return RaftIdentity(Member(self.name, stored.id), role, bootstrap=plan.names[0])
+        return RaftIdentity(Member(self.name, stored.id), role)
 
     def _start_member(self, storage: MonitoredStorage, identity: RaftIdentity | None) -> None:
         plan = self._world.plan

@@ -28,7 +28,8 @@ from chaos.system import scenario
 from chaos.system.recorder import eventually
 from chaos.system.scenario import MEMBERS, region_of
 from node.config.buckets import S3Config
-from node.pki.ca import CertificateAuthority, create_directory_atomically
+from node.pki.ca import CertificateAuthority
+from node.pki.credentials import store_file
 from node.storage.bucket.s3 import S3Client
 from replication.stores import StoreError
 
@@ -85,7 +86,8 @@ async def system_cluster(directory: Path, engine: Engine, seed: int, mutation: s
         raise LabStateError("SeaweedFS is not installed: run .ci/install-clients")
 
     certificate = CertificateAuthority.create().issue("registry", _CERTIFICATE_DAYS)
-    create_directory_atomically(directory / "tls", certificate.files)
+    for name, content in certificate.files.items():
+        store_file(directory, name, content)
     (directory / "tmp").mkdir()
     environment = {"TMPDIR": str(directory / "tmp"), **mutation_environment(mutation)}
     settings = LabSettings(environment=environment, default_copies=2, engine=engine, volumes=True)

@@ -5,8 +5,7 @@ The links carry no log entries. They show which members can reach each other, an
 - `hello` and `join` come from a node that runs Raft: it is empty, or it has missed the cut-over. An empty node is
   added by the leader as on Raft, so it needs a valid certificate and not only access to etcd.
 - `use_etcd` is the reply to such a node, once it is a member.
-- `alive` tells the leader which node is running under a member's name. It is also the first message on a new link,
-  which shows an empty node that the cluster exists.
+- `alive` tells the leader which node is running under a member's name.
 - `take_over` asks a voter to become the leader.
 """
 
@@ -19,7 +18,6 @@ import msgspec
 from msgspec.structs import replace
 
 from consensus.etcd.view import EtcdView
-from consensus.model.bootstrap import bootstrap_refusal
 from consensus.model.members import MAX_MEMBERS, Member, Membership, change_refusal
 from consensus.raft.discovery import JOINING_HELLO_SECONDS, ReceivedHello
 from consensus.raft.engine import MembersCallback
@@ -137,8 +135,7 @@ class MemberLinks:
 
     def refusal(self, new: Membership) -> str:
         """Return the reason why `new` cannot be the next membership, or ""."""
-        old = self._view.membership
-        return change_refusal(old.members, new) or bootstrap_refusal(old, new)
+        return change_refusal(self._view.membership.members, new)
 
     def _on_hello(self, peer: str, message: Message) -> None:
         hello = msgspec.convert(message["hello"], Hello)

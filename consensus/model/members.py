@@ -7,7 +7,7 @@ outdated value is refused.
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from operator import attrgetter
 from typing import Annotated, Literal
 
@@ -44,7 +44,7 @@ class Member(msgspec.Struct, frozen=True, omit_defaults=True):
         promote: Whether the leader makes this learner a voter once it has caught up.
         lease: Whether it may hold a read lease. Writes never wait for a member that may not.
         leaving: Whether its removal has been requested, and its blobs are being copied to other members.
-        moved: Whether its addresses have changed since its name first joined, which outdates `cluster.members`.
+        moved: Whether its addresses have changed since its name first joined, which outdates the nodes' contacts.
     """
 
     name: MemberName
@@ -123,8 +123,6 @@ class Membership(msgspec.Struct, frozen=True, omit_defaults=True):
         terms: The last MAX_TERMS leaders, oldest first. The leader maintains this field.
         time_ms, actor: The time and the origin of the last change, for its events.
         etcd: The etcd that orders the log, or that will after a migration.
-        bootstrap_lists: For each bootstrap node, the names in its `cluster.members` (see `bootstrap`). An entry
-            stays after its node is removed, because that node may start again.
         original_id: The id that the cluster had before its first recovery, or "" if it has had no other id.
     """
 
@@ -137,7 +135,6 @@ class Membership(msgspec.Struct, frozen=True, omit_defaults=True):
     time_ms: _Count = 0
     actor: _Text = "system"
     etcd: EtcdTarget | None = None
-    bootstrap_lists: dict[MemberName, tuple[MemberName, ...]] = {}  # noqa: RUF012
     original_id: _Text = ""
 
     @property
@@ -200,27 +197,10 @@ class Membership(msgspec.Struct, frozen=True, omit_defaults=True):
         members = sorted([*others, member], key=attrgetter("name"))
         return replace(self, version=self.version + 1, members=tuple(members))
 
-    def with_bootstrap_list(self, name: str, listed: Collection[str]) -> Membership:
-        """Return the next version, with a member's entry in `bootstrap_lists`, or this one if nothing changes."""
-        lists = self._bootstrap_lists_without(name)
-        if listed and self.get(name) is None:
-            return self
-        if listed:
-            lists[name] = tuple(sorted(listed))
-        if lists == self.bootstrap_lists:
-            return self
-        return replace(self, version=self.version + 1, bootstrap_lists=lists)
-
-    def _bootstrap_lists_without(self, name: str) -> dict[str, tuple[str, ...]]:
-        return {node: listed for node, listed in self.bootstrap_lists.items() if node != name}
-
-    def without(
-        self, name: str, *, replaced: bool = False, revoke_ms: int = 0, forget_bootstrap: bool = False
-    ) -> Membership:
+    def without(self, name: str, *, replaced: bool = False, revoke_ms: int = 0) -> Membership:
         """Return the next version, in which a member is removed.
 
         If `revoke_ms` is the current Unix time in milliseconds, all certificates that exist for its name are revoked.
-        With `forget_bootstrap`, its entry in `bootstrap_lists` is deleted.
         """
         removed = [RemovedMember(member, replaced, self.cluster_id) for member in self.members if member.name == name]
         revoked = {name: max(revoke_ms // 1000, self.revoked.get(name, 0)) + 1} if revoke_ms else {}
@@ -230,7 +210,6 @@ class Membership(msgspec.Struct, frozen=True, omit_defaults=True):
             members=tuple(member for member in self.members if member.name != name),
             removed=(*self.removed, *removed)[-MAX_REMOVED:],
             revoked=self.revoked | revoked,
-            bootstrap_lists=self._bootstrap_lists_without(name) if forget_bootstrap else self.bootstrap_lists,
         )
 
     def encode(self) -> bytes:

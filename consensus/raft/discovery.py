@@ -46,11 +46,6 @@ class Discovery(RaftBase):
         """Whether this node has never been part of a cluster."""
         return not self.has_fixed_voters and self.term == 0 and self.storage.last_index <= 1
 
-    @property
-    def would_bootstrap_alone(self) -> bool:
-        """Whether this node is meant to create a cluster, and has no peer that it could ask whether one exists."""
-        return self.is_empty and self.identity.bootstrap == self.local_name and not self.configured_peers
-
     def recent_hellos(self, max_age_seconds: float = EXPIRY_SECONDS) -> list[Hello]:
         """Return the last hello of each node that has sent one recently, sorted by name and id."""
         cutoff = now() - max_age_seconds
@@ -62,10 +57,6 @@ class Discovery(RaftBase):
         Learners need none to each other. Any node that describes itself as a voter may be the leader, even if an
         uncommitted entry in this log has removed it. A record without an address stands for the configured address.
         """
-        if self.would_bootstrap_alone:
-            # A request to join would remove its old member, and after a restart neither side would have an address.
-            return {}
-
         links = {name: member for name, member in self.peers.items() if self.is_voter or member.voter}
         if self.local_member is None:
             links = {name: Member(name, "") for name in self.configured_peers} | links
@@ -109,8 +100,6 @@ class Discovery(RaftBase):
             raise ValueError("the hello describes another node")
 
         self._store_hello(hello)
-        if self.would_bootstrap_alone and not hello.is_empty:
-            self.storage.record_cluster_seen()
         if hello.is_empty and self.leader not in {None, self.local_name}:
             self.send(str(self.leader), {"type": "join", "term": self.term, "hello": msgspec.to_builtins(hello)})
         member_id, term, index = message.position
@@ -135,9 +124,7 @@ class Discovery(RaftBase):
             self._store_hello(hello)
 
     def on_alive(self, _node: Node, _message: Alive) -> None:
-        """Handle the first message of a member whose log is in etcd. Such a member sends no hello."""
-        if self.would_bootstrap_alone:
-            self.storage.record_cluster_seen()
+        """Ignore the first message of a member whose log is in etcd."""
 
     def _store_hello(self, hello: Hello) -> None:
         key = hello.member.name, hello.member.id
@@ -159,7 +146,6 @@ class Discovery(RaftBase):
             version=membership.version if membership else 0,
             is_empty=self.is_empty,
             role=identity.role,
-            bootstrap=identity.bootstrap,
             max_cluster_version=MAX_CLUSTER_VERSION,
         )
         peer_id = self.peers[peer].id if peer in self.peers else ""

@@ -15,7 +15,7 @@ from pathlib import Path
 import msgspec
 
 from consensus.errors import DECODE_ERRORS, LogCorrupt, MemberHalted
-from consensus.model.members import EtcdTarget, JoinRole, Member
+from consensus.model.members import JoinRole, Member
 from consensus.system import atomic_file, disk, entropy
 from consensus.system.directories import make_directory
 
@@ -32,14 +32,10 @@ class RaftIdentity:
     Attributes:
         member: Its name, id, region and addresses.
         role: The role that it asks for if it has to join.
-        bootstrap: The name of the node that may create the cluster if all configured nodes are empty, or "".
-        etcd: The etcd to which a cluster that this node creates migrates at once.
     """
 
     member: Member
     role: JoinRole = "auto"
-    bootstrap: str = ""
-    etcd: EtcdTarget | None = None
 
 
 class StoredIdentity(msgspec.Struct, frozen=True):

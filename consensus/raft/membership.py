@@ -4,8 +4,7 @@ A member uses the newest membership in its log, whether or not that is committed
 
 - it has committed an entry in its own term, and the previous change is committed;
 - the change adds or removes at most one voter, and a new voter is a learner that has caught up;
-- the leader stays a voter, and a majority of the new voters is responding;
-- the change does not let a bootstrap node create a second cluster (see `consensus.model.bootstrap`).
+- the leader stays a voter, and a majority of the new voters is responding.
 
 The leader makes these changes by itself:
 
@@ -23,13 +22,11 @@ from typing import Any, NamedTuple
 from msgspec.structs import replace
 
 from consensus.errors import LogUnavailable, MembershipRefused
-from consensus.model.bootstrap import bootstrap_refusal
 from consensus.model.members import Member, Membership, change_refusal
 from consensus.raft.discovery import JOINING_HELLO_SECONDS, Discovery
 from consensus.raft.leader import Leader
 from consensus.raft.messages import Hello
 from consensus.raft.pysyncobj_pin import now
-from consensus.raft.storage import MEMBERSHIP
 from consensus.system import clock
 from consensus.transport.log_throttle import ThrottledLogger
 
@@ -38,8 +35,6 @@ REPLACE_AFTER_SECONDS = 4.0  # How long a member must be unresponsive before an 
 # a read lease with its drift margins.
 NAME_REUSE_SECONDS = 3.6
 MAX_PROMOTION_LAG = 1000  # Entries.
-# How long a node without configured peers waits for a hello before it creates a cluster.
-BOOTSTRAP_WAIT_SECONDS = 6.0  # Members try to reconnect every second.
 
 _MAX_HELLO_AGE_SECONDS = 6 * JOINING_HELLO_SECONDS
 
@@ -58,7 +53,6 @@ class MembershipChanges(Leader, Discovery):
     """The part of a member that changes the membership."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
-        self._bootstrap_alone_at = now() + BOOTSTRAP_WAIT_SECONDS
         self._committed_version = -1
         self._committed_at = 0.0  # When this member first saw that version as the leader.
         self._throttled_log = ThrottledLogger(_logger)
@@ -72,7 +66,7 @@ class MembershipChanges(Leader, Discovery):
     @property
     def has_joining_nodes(self) -> bool:
         """Whether a node is waiting to be added or promoted, so that `reconcile` may have something to do."""
-        return self.is_empty or bool(self._empty_nodes()) or any(member.promote for member in self.peers.values())
+        return bool(self._empty_nodes()) or any(member.promote for member in self.peers.values())
 
     def change_membership(self, new: Membership) -> tuple[int, int]:
         """Append the next version of the membership, and return the (index, term) of its entry.
@@ -93,8 +87,6 @@ class MembershipChanges(Leader, Discovery):
 
     def reconcile(self) -> bool:
         """Make the next change that needs no operator, if there is one. Return whether an entry was appended."""
-        if self.is_empty:
-            return self._bootstrap()
         if self.membership is None or not self.can_change_membership:
             return False
 
@@ -112,7 +104,7 @@ class MembershipChanges(Leader, Discovery):
         return False
 
     def _refusal(self, old: Membership, new: Membership) -> str:
-        if reason := change_refusal(old.members, new) or bootstrap_refusal(old, new):
+        if reason := change_refusal(old.members, new):
             return reason
 
         voters = [voter.name for voter in new.voters]
@@ -159,37 +151,6 @@ class MembershipChanges(Leader, Discovery):
 
     def _empty_nodes(self) -> list[Hello]:
         return [hello for hello in self.recent_hellos(_MAX_HELLO_AGE_SECONDS) if hello.is_empty]
-
-    def _bootstrap(self) -> bool:
-        """Create the cluster if this node is meant to, and every other configured node is empty and agrees.
-
-        A replacement of this node never gets here, because its peers are either unreachable or not empty. Without
-        configured peers, it relies on the hellos of the members that joined later.
-        """
-        if self.would_bootstrap_alone and (self.storage.has_seen_a_cluster or now() < self._bootstrap_alone_at):
-            return False
-        if self.identity.bootstrap != self.local_name or not all(hello.is_empty for hello in self.recent_hellos()):
-            return False
-
-        agreeing = {hello.member.name: hello for hello in self._empty_nodes() if hello.bootstrap == self.local_name}
-        if not agreeing.keys() >= set(self.configured_peers):
-            return False
-
-        founder = replace(self.identity.member, voter=True)
-        cluster_id = self._random_id() + self._random_id()
-        membership = Membership(cluster_id, 1, (founder,), time_ms=clock.cluster_ms(), etcd=self.identity.etcd)
-        for name in self.configured_peers:
-            membership = membership.with_member(new_member(membership, agreeing[name]))
-        membership = membership.with_bootstrap_list(self.local_name, [self.local_name, *self.configured_peers])
-
-        self.storage.add(MEMBERSHIP + membership.encode(), self.storage.last_index + 1, self.term)
-        self.storage.flush()
-        self.update_membership()
-        _logger.info("cluster_created", extra={"cluster_id": membership.cluster_id})
-        return True
-
-    def _random_id(self) -> str:
-        return "".join(f"{int(self._random_fraction() * 2**32):08x}" for _ in range(2))
 
 
 def new_member(membership: Membership, hello: Hello) -> Member:

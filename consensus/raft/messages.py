@@ -21,7 +21,7 @@ class Hello(msgspec.Struct, frozen=True):
         member: Its record in its newest membership, or its configured name, region and addresses if it has none.
         cluster_id, version: The id and the version of that membership.
         is_empty: Whether it has never been part of a cluster, so that it can only join as a new member.
-        role, bootstrap: See `RaftIdentity`.
+        role: See `RaftIdentity`.
     """
 
     member: Member
@@ -29,7 +29,6 @@ class Hello(msgspec.Struct, frozen=True):
     version: int = 0
     is_empty: bool = False
     role: JoinRole = "auto"
-    bootstrap: str = ""
     max_cluster_version: int = 0
 
 

@@ -61,15 +61,7 @@ def describe_joining(core: RaftCore, committed: Membership | None) -> str:
         )
     if not core.is_empty:
         return "this node is receiving the log as a new member"
-    if core.would_bootstrap_alone and core.storage.has_seen_a_cluster:
-        return "this node has no log, but its cluster exists: add the other members to cluster.members, and restart it"
-    if core.would_bootstrap_alone:
-        return "this node has no log, and creates a cluster in a few seconds unless an existing one connects to it"
 
     peers = ", ".join(core.configured_peers) or "any member"
     waiting = f"this node has no log, and is waiting to join the cluster through {peers}"
-    if core.identity.bootstrap == core.local_name and all(hello.is_empty for hello in core.recent_hellos()):
-        return f"{waiting}, or to create it once they are all running without data and with the same cluster.bootstrap"
-    if list(core.configured_peers) == [core.identity.bootstrap]:
-        return f"{waiting}, which must be running, and must either list this node or have no cluster.bootstrap"
     return f"{waiting}, which needs a quorum. If it has one, look for membership_change_waiting in the leader's log"

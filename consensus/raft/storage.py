@@ -19,14 +19,12 @@ from consensus.log.port import MAX_PAYLOAD_BYTES, Entry
 from consensus.log.wal import DEFAULT_SEGMENT_BYTES, Wal
 from consensus.model.members import Membership
 from consensus.raft.hardstate import HardState
-from consensus.system import atomic_file
 
 REGULAR = b"\x00"
 NO_OP = b"\x01"
 MEMBERSHIP = b"\x02"
 KINDS = (REGULAR, NO_OP, MEMBERSHIP)
 MAX_COMMAND_BYTES = 1 + MAX_PAYLOAD_BYTES
-CLUSTER_SEEN_FILE = "cluster-seen"
 
 _TERM = struct.Struct("<Q")
 _MAX_TERM = 2**63  # Far enough below the u64 limit that incrementing a term cannot overflow.
@@ -56,10 +54,8 @@ class RaftStorage:
     method names. It adds `flush`, `term`, `truncate` and others for Meridian's own replication code.
     """
 
-    def __init__(self, wal: Wal, hard_state: HardState, cluster_seen_file: Path | None = None) -> None:
+    def __init__(self, wal: Wal, hard_state: HardState) -> None:
         self.wal = wal
-        self.has_seen_a_cluster = cluster_seen_file is not None and cluster_seen_file.exists()
-        self._cluster_seen_file = cluster_seen_file
         self._hard_state = hard_state
         self._recent: list[RaftEntry] = []  # The newest entries, without gaps, up to the last one.
         self._recent_bytes = 0
@@ -97,7 +93,7 @@ class RaftStorage:
                 # The process crashed after installing a snapshot but before resetting the log.
                 _reset_to_snapshot(wal, base, term)
             _check_log_covers_state(directory, wal.last_index, applied)
-            storage = cls(wal, hard_state, directory / CLUSTER_SEEN_FILE)
+            storage = cls(wal, hard_state)
             storage._load_memberships(applied, membership)
             last_term = storage.term(storage.last_index) or 0
             if last_term > hard_state.stored.term:
@@ -107,12 +103,6 @@ class RaftStorage:
             wal.close()
             raise
         return storage
-
-    def record_cluster_seen(self) -> None:
-        """Record durably that a cluster exists although this log is empty. Raises OSError."""
-        if self._cluster_seen_file and not self.has_seen_a_cluster:
-            atomic_file.put(self._cluster_seen_file, b"")
-        self.has_seen_a_cluster = True
 
     @property
     def membership(self) -> Membership | None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 from collections.abc import Iterator
 from pathlib import Path
@@ -13,7 +14,6 @@ import msgspec
 from node.client.options import config_option, find_config
 from node.client.output import show_json
 from node.config.addresses import is_loopback
-from node.config.editing import format_toml
 from node.config.loader import (
     ConfigError,
     ConfigWithOrigins,
@@ -99,6 +99,8 @@ def show(path: Path | None, as_json: bool) -> None:
         show_json(msgspec.to_builtins(values))
         return
     for name, section_type in section_types().items():
+        if name == "cluster" and not values.cluster.address:
+            continue
         click.echo(f"[{name}]")
         section = getattr(values, name)
         for key in key_types(section_type):
@@ -181,7 +183,7 @@ def _template(settings: dict[str, str]) -> Iterator[str]:
     defaults = Config()
     for section, section_type in section_types().items():
         yield f"\n# {_summary(section_type)}"
-        yield f"[{section}]"
+        yield "#[cluster]" if section == "cluster" else f"[{section}]"
         for key, key_type in key_types(section_type).items():
             yield f"# {key_description(key_type)} Accepts {describe_accepted_values(key, key_type)}."
             value = settings.get(f"{section}.{key}")
@@ -190,6 +192,15 @@ def _template(settings: dict[str, str]) -> Iterator[str]:
             else:
                 default = getattr(getattr(defaults, section), key)
                 yield f"#{key} = {format_toml(default)}"
+
+
+def format_toml(value: object) -> str:
+    """Format a value as TOML.
+
+    JSON strings, numbers and booleans are also valid TOML, except for escaped surrogate pairs and an unescaped DEL
+    character.
+    """
+    return json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")
 
 
 def key_description(key_type: Any) -> str:

@@ -10,13 +10,10 @@ import click
 LINUX_COMMANDS = frozenset(
     {
         "admin adopt-store",
-        "admin ca",
-        "admin cert",
         "admin clean-backups",
         "admin clean-drill",
         "admin clear-alarm",
         "admin hash",
-        "admin init",
         "admin rejoin",
         "admin salvage",
         "backup create",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -9,6 +10,7 @@ import click
 
 from node.client.node import run_node
 from node.client.options import config_option, find_config
+from node.config.loader import environment, load
 
 
 @click.command("serve")
@@ -18,6 +20,9 @@ def serve(path: Path | None) -> None:
 
     Starts the node's metadata server and gateways. All of the node's processes exit together with this one.
 
+    A node with a [cluster] section that is not a member yet joins with cluster.token_file, or waits. It never creates a
+    cluster: see `meridian cluster create`.
+
     SIGTERM stops the node after in-flight requests have finished. SIGHUP reloads the configuration and replaces the
     gateways without dropping requests.
 
@@ -26,7 +31,15 @@ def serve(path: Path | None) -> None:
       meridian serve --config /etc/meridian/meridian.toml
       MERIDIAN_LISTEN_ADDRESS=127.0.0.1:6000 meridian serve
     """
-    run_node(find_config(path))
+    path = find_config(path)
+    config = load(path, environment())
+    if config.cluster.address and not config.cluster.members:
+        from node.features.operations.enrollment.waiting import wait_for_cluster
+
+        exit_status = wait_for_cluster(config)
+        if exit_status is not None:
+            sys.exit(exit_status)
+    run_node(path)
 
 
 @click.command("version")

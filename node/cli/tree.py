@@ -39,7 +39,6 @@ SECTIONS = (
     "Resources",
     "Access",
     "Security",
-    "Certificates",
     "Operations",
     "Recovery",
 )

@@ -116,7 +116,6 @@ class ClusterRecord(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The content of `cluster.json`. The order of the regions determines their ports, so regions are only appended."""
 
     regions: tuple[str, ...]
-    id: str  # Empty for a single standalone region.
 
     @classmethod
     def load(cls, data: Path) -> ClusterRecord | None:

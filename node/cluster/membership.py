@@ -18,7 +18,7 @@ class MemberView(Mapping[str, str]):
     """A live mapping from the name of each other member to the `host:port` of its peer API.
 
     Each access reads the local state, which takes microseconds. Until that state has a membership, the view shows
-    `cluster.members`, and on a standalone node it is empty. Use it from one thread, and close it.
+    the node's contacts, and on a standalone node it is empty. Use it from one thread, and close it.
     """
 
     def __init__(self, config: Config) -> None:

@@ -1,8 +1,8 @@
 """The binding of a blob store to the cluster whose log describes its blobs.
 
-The configured `cluster.id` cannot show that a store is this cluster's, because nodes that start with empty volumes
-create a new cluster under the same configuration. The store's record `OWNER` therefore holds the ids that the cluster
-has generated. Every process checks the store before it uses it, and the maintenance process writes the record.
+The id in the certificates cannot show that a store is this cluster's, because a recovery keeps that id. The store's
+record `OWNER` therefore holds the ids that the cluster has generated.
+Every process checks the store before it uses it, and the maintenance process writes the record.
 
 A standalone node needs no such record. It generates its ids itself, and opening the store compares them.
 """
@@ -202,7 +202,7 @@ class StoreGuard:
             return not self._is_another_cluster(self._owner, facts.cluster)
         if facts.knows_store:  # Only an accepted store enters the log.
             return True
-        # `cluster create` and a restore give a cluster the configured id, which opening the store has compared.
+        # `cluster create` and a restore give a cluster the id of its node, which opening the store has compared.
         return self._is_inspected and facts.cluster.cluster_id == self._config.cluster.id
 
     def _is_another_cluster(self, owner: StoreOwner | None, cluster: StoreOwner) -> bool:

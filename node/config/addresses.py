@@ -14,13 +14,20 @@ from functools import lru_cache
 from consensus.model.members import Member
 
 PEER_API_PORT_OFFSET = 100
-MEMBER_ADDRESS = r"(\[[0-9a-fA-F:]+\]|[0-9A-Za-z.-]+):[0-9]{1,5}(/[0-9]{1,5})?"
+DEFAULT_PEER_API_PORT = 5300
+HOST = r"(\[[0-9a-fA-F:]+\]|[0-9A-Za-z.-]+)"
+MEMBER_ADDRESS = HOST + r":[0-9]{1,5}(/[0-9]{1,5})?"
 
 
 def split_address(address: str) -> tuple[str, int]:
     """Split `host:port` into host and port, removing the brackets from an IPv6 host."""
     host, _, port = address.rpartition(":")
     return host.strip("[]"), int(port)
+
+
+def has_port(address: str) -> bool:
+    """Return whether an address has a port after its host. An IPv6 host is in brackets."""
+    return ":" in address.rpartition("]")[2]
 
 
 def is_loopback(address: str) -> bool:
@@ -84,15 +91,14 @@ def member_addresses(text: str) -> tuple[str, str]:
 
 
 def member_entry(name: str, raft: str, peer_api: str) -> str:
-    """Format an entry of `cluster.members`, given the addresses of a member's two listeners."""
+    """Format a `NAME=HOST:PORT/PORT` entry, given the addresses of a member's two listeners."""
     return f"{name}={raft}/{split_address(peer_api)[1]}"
 
 
 def reachable_address(member: Member, recorded: str, configured: Mapping[str, str]) -> str:
     """Return the address at which this node reaches a member, given the one that is `recorded` in the membership.
 
-    An entry in `cluster.members` takes precedence, because the address may depend on the caller's network. It does not
-    once the member has moved.
+    The address in this node's contacts, which are `configured`, takes precedence until the member has moved.
     """
     return recorded if member.moved else configured.get(member.name, recorded)
 

@@ -13,7 +13,7 @@ import ipaddress
 import os
 import re
 import tomllib
-from collections.abc import Iterator, Mapping
+from collections.abc import Container, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -21,10 +21,11 @@ from typing import Any, get_type_hints
 
 import msgspec
 
-from node.config.addresses import is_loopback, split_address
+from node.config.addresses import has_port, is_loopback, member_addresses, split_address
+from node.config.contacts import with_contacts
 from node.config.outbound import hide_credentials, parse_proxy
 from node.config.passwords import why_guessable
-from node.config.schema import MAX_PASSWORD_CHARACTERS, MIN_PASSWORD_CHARACTERS, Config, ConfigSection
+from node.config.schema import MAX_PASSWORD_CHARACTERS, MIN_PASSWORD_CHARACTERS, ClusterConfig, Config, ConfigSection
 from node.config.unit_fields import unit_of
 
 # These helpers derive the accepted values of a key from its type annotation.
@@ -85,7 +86,7 @@ class ConfigError(Exception):
 _PATH_KEYS = {
     "node": ("data_dir", "runtime_dir"),
     "listen": ("tls_certificate", "tls_key"),
-    "cluster": ("ca", "certificate", "key", "ca_key"),
+    "cluster": ("token_file",),
     "etcd": ("ca", "certificate", "key", "password_file"),
     "auth": ("initial_admin_password_file",),
     "outbound": ("ca_file",),
@@ -130,13 +131,14 @@ def section_types() -> dict[str, type[ConfigSection]]:
 
 def key_types(section: type[ConfigSection]) -> dict[str, Any]:
     """Return the annotated type of each key of a section, in file order."""
-    return get_type_hints(section, include_extras=True)
+    learned = ("id", "members") if section is ClusterConfig else ()
+    return {key: kind for key, kind in get_type_hints(section, include_extras=True).items() if key not in learned}
 
 
 def load(path: Path | None, environ: Mapping[str, str]) -> Config:
     """Load the file at `path`, or the defaults if it is None, and apply the overrides in `environ`.
 
-    All paths in the result are absolute.
+    All paths in the result are absolute. On a member, it includes what the node has learned about its cluster.
 
     Raises:
         ConfigError: the file is unreadable or the configuration is invalid.
@@ -159,6 +161,13 @@ def load_with_origins(path: Path | None, environ: Mapping[str, str], *, is_check
 
     base = (path.parent if path else Path()).absolute()
     config = _resolve_paths(msgspec.convert(values, Config), base)
+    if config.cluster.address:
+        config = with_contacts(_with_member_ports(config, origins))
+    elif is_checked and "cluster" in values:
+        raise ConfigError(
+            "[cluster] address: expected the address at which the other members reach this node. "
+            "For a standalone node, remove the [cluster] section"
+        )
     if is_checked:
         check(config)
 
@@ -168,6 +177,25 @@ def load_with_origins(path: Path | None, environ: Mapping[str, str], *, is_check
             name = f"{section}.{key}"
             all_origins[name] = origins.get(name, "default")
     return ConfigWithOrigins(config, all_origins)
+
+
+def _with_member_ports(config: Config, given_keys: Container[str]) -> Config:
+    """Add the listeners' ports to a `cluster.address` without any, and let the default listeners serve that address."""
+    listen = config.listen
+    address = config.cluster.address
+    if not has_port(address):
+        address += f":{split_address(listen.raft)[1]}/{split_address(listen.peer_api)[1]}"
+    try:
+        raft, peer_api = member_addresses(address)
+    except ValueError as error:
+        raise ConfigError(f"[cluster] address: {error}") from error
+
+    any_host = "[::]" if address.startswith("[") else "0.0.0.0"  # noqa: S104
+    for key, public in (("raft", raft), ("peer_api", peer_api)):
+        if f"listen.{key}" not in given_keys:
+            listen = msgspec.structs.replace(listen, **{key: f"{any_host}:{split_address(public)[1]}"})
+    cluster = msgspec.structs.replace(config.cluster, address=address)
+    return msgspec.structs.replace(config, listen=listen, cluster=cluster)
 
 
 def _quoting_hint(text: str) -> str:
@@ -196,8 +224,9 @@ def _read_file(path: Path) -> tuple[Values, dict[str, str]]:
         kind = section_types().get(section)
         if kind is None or not isinstance(content, dict):
             raise ConfigError(f"{path}: [{section}]: unknown section; valid sections are {', '.join(section_types())}")
+        values[section] = {}
         for key, value in content.items():
-            values.setdefault(section, {})[key] = _convert(f"{path}: [{section}] {key}", kind, key, value)
+            values[section][key] = _convert(f"{path}: [{section}] {key}", kind, key, value)
             origins[f"{section}.{key}"] = "file"
     return values, origins
 
@@ -363,45 +392,13 @@ def check_http(config: Config) -> None:
 
 
 def check_cluster(config: Config) -> None:
-    """Validate `[cluster]`: a member list requires an id and must include this node.
+    """Validate `[cluster]`.
 
     Raises:
-        ConfigError: the section is incomplete or inconsistent.
+        ConfigError: a join address has an invalid port.
     """
-    cluster = config.cluster
-    addresses = cluster.addresses
-    if not addresses:
-        return
-
-    all_addresses = [*addresses.values(), *cluster.peer_api_addresses.values()]
-    if len(addresses) != len(cluster.members) or len(set(all_addresses)) != len(all_addresses):
-        raise ConfigError("[cluster] members: expected every name and every address to be unique")
-    if not all(1 <= split_address(address)[1] <= 65535 for address in all_addresses):
-        raise ConfigError(
-            "[cluster] members: expected ports from 1 to 65535, including the peer API port "
-            "(by default the Raft port plus 100)"
-        )
-
-    if config.node.name not in addresses:
-        raise ConfigError(f"[cluster] members: expected the list to include this node, {config.node.name}")
-    if cluster.bootstrap and cluster.bootstrap not in addresses:
-        raise ConfigError(
-            f"[cluster] bootstrap: expected a name from cluster.members, got {cluster.bootstrap!r}. "
-            "Remove this key if the cluster exists already"
-        )
-
-    is_preissued = bool(cluster.ca or cluster.certificate or cluster.key)
-    if is_preissued and cluster.ca_key:
-        raise ConfigError("[cluster] ca_key: expected either this key, or ca, certificate and key")
-    required = ("id", "ca", "certificate", "key") if is_preissued else ("id",)
-    missing = [key for key in required if not getattr(cluster, key)]
-    if missing:
-        raise ConfigError(f"[cluster] {', '.join(missing)}: expected a value because cluster.members is set")
-
-
-def bootstrap_list(config: Config) -> tuple[str, ...]:
-    """Return the names in `cluster.members` if this node may create a cluster of them, and otherwise none."""
-    return tuple(config.cluster.addresses) if config.cluster.bootstrap == config.node.name else ()
+    if not all(1 <= split_address(address)[1] <= 65535 for address in config.cluster.join if has_port(address)):
+        raise ConfigError("[cluster] join: expected ports from 1 to 65535")
 
 
 def check_etcd(config: Config) -> None:
@@ -426,13 +423,14 @@ def check_etcd(config: Config) -> None:
 
 def unreachable_listeners(config: Config) -> Iterator[tuple[str, str]]:
     """Yield the problem and its remedy for each member listener that is on loopback although its address is not."""
-    for key, addresses in (("raft", config.cluster.addresses), ("peer_api", config.cluster.peer_api_addresses)):
+    if not config.cluster.address:
+        return
+    for key, public in zip(("raft", "peer_api"), member_addresses(config.cluster.address), strict=True):
         bound = getattr(config.listen, key)
-        public = addresses.get(config.node.name)
-        if public and is_loopback(bound) and not is_loopback(public):
+        if is_loopback(bound) and not is_loopback(public):
             yield (
                 f"listen.{key} is the loopback address {bound}, but other members connect to {public}",
-                f'Set listen.{key} = "0.0.0.0:{split_address(public)[1]}", and restart the node.',
+                f"Remove listen.{key}, and restart the node.",
             )
 
 

@@ -12,7 +12,7 @@ from typing import Annotated, Literal
 from msgspec import Meta
 
 from consensus.model.members import MAX_MEMBERS, JoinRole
-from node.config.addresses import MEMBER_ADDRESS, peer_api_addresses, raft_addresses
+from node.config.addresses import HOST, MEMBER_ADDRESS, peer_api_addresses, raft_addresses
 from node.config.buckets import AzureConfig, BucketConfig, GcsConfig
 from node.config.buckets import S3Config as S3Config  # noqa: PLC0414
 from node.config.etcd import EtcdConfig
@@ -20,10 +20,8 @@ from node.config.outbound import OutboundConfig as OutboundConfig  # noqa: PLC04
 from node.config.section import ConfigSection as ConfigSection  # noqa: PLC0414
 
 HostPort = Annotated[str, Meta(pattern=r"^(\[[0-9a-fA-F:]+\]|[0-9A-Za-z.-]+):[0-9]{1,5}\Z")]
-_MEMBER = rf"^[a-z0-9][a-z0-9.-]{{0,62}}={MEMBER_ADDRESS}\Z"
 _URL = r"^(https?://[^\s]+)?\Z"
 _ORIGIN = r"https?://(\[[0-9a-f:]+\]|[a-z0-9._-]+)(:[0-9]{1,5})?"
-MemberAddress = Annotated[str, Meta(pattern=_MEMBER)]
 Positive = Annotated[int, Meta(ge=1)]
 Seconds = Annotated[float, Meta(gt=0, le=31_536_000)]
 MAX_SESSION_SECONDS = 90 * 86400
@@ -74,11 +72,11 @@ class ListenConfig(ConfigSection, frozen=True):
         Meta(description="The read-only address that serves /livez, /readyz, /status and /metrics."),
     ] = "127.0.0.1:5100"
     raft: Annotated[
-        HostPort, Meta(description="The address on which this node accepts Raft connections from the other members.")
-    ] = "127.0.0.1:5200"
+        HostPort, Meta(description="The address on which a member accepts Raft connections from the other members.")
+    ] = "0.0.0.0:5200"
     peer_api: Annotated[
         HostPort, Meta(description="The address of the peer API, from which the other members fetch blobs.")
-    ] = "127.0.0.1:5300"
+    ] = "0.0.0.0:5300"
     allow_unauthenticated: Annotated[
         bool,
         Meta(
@@ -347,28 +345,34 @@ class WalConfig(ConfigSection, frozen=True):
 
 
 class ClusterConfig(ConfigSection, frozen=True):
-    """The cluster that this node belongs to. Without members, the node runs standalone."""
+    """The cluster that this node belongs to. Without this section, the node runs standalone.
 
-    id: Annotated[
+    `id` and `members` are not keys of the file. They come from the data directory (see `node.config.contacts`), and are
+    empty until the node has created or joined a cluster. `members` has this node and its contacts.
+    """
+
+    address: Annotated[
         str,
-        Meta(pattern=r"^([0-9a-f]{32})?\Z"),
-        Meta(description="The id in the cluster's certificates: 32 hexadecimal characters."),
-    ] = ""
-    members: Annotated[
-        tuple[MemberAddress, ...],
-        Meta(max_length=MAX_MEMBERS, title="strings of the form NAME=HOST:PORT[/PORT]"),
+        Meta(pattern=rf"^({HOST}|{MEMBER_ADDRESS})?\Z", title="HOST or HOST:RAFTPORT/PEERPORT"),
         Meta(
-            description="This node and the nodes through which it joins, as NAME=HOST:PORT[/PORT]. The first port is "
-            "the node's listen.raft port. The second is its listen.peer_api port, and defaults to the first plus 100. "
-            "The membership is stored in the log, so editing this list adds or removes no members."
+            description="The address at which the other members reach this node. The ports default to those of "
+            "listen.raft and listen.peer_api. Every node of a cluster needs this key."
+        ),
+    ] = ""
+    join: Annotated[
+        tuple[Annotated[str, Meta(pattern=rf"^{HOST}(:[0-9]{{1,5}})?\Z")], ...],
+        Meta(max_length=MAX_MEMBERS, title="strings of the form HOST or HOST:PORT"),
+        Meta(
+            description="The peer API addresses of the nodes through which an empty node joins. The port defaults to "
+            "5300. The list may include this node. Editing it adds or removes no members."
         ),
     ] = ()
-    bootstrap: Annotated[
+    token_file: Annotated[
         str,
-        Meta(pattern=r"^([a-z0-9][a-z0-9.-]{0,62})?\Z"),
         Meta(
-            description="The name of the node that creates the cluster in an unattended start. It does so only when "
-            "every node in cluster.members is running, has no data, and has this same setting."
+            description="The path of a file with the token with which an empty node joins: a secret of at least 128 "
+            "random bits, or a token from `meridian cluster token create`. `meridian cluster create` registers it as "
+            "a reusable token."
         ),
     ] = ""
     role: Annotated[
@@ -378,22 +382,6 @@ class ClusterConfig(ConfigSection, frozen=True):
             "has fewer than three. A node that replaces a member takes over that member's role."
         ),
     ] = "auto"
-    ca: Annotated[str, Meta(description="The path of a PEM file with the certificate of the cluster's CA.")] = ""
-    certificate: Annotated[
-        str,
-        Meta(
-            description="The path of a PEM file with this node's pre-issued certificate. A certificate that the "
-            "cluster has issued, which is stored in the data directory, takes precedence."
-        ),
-    ] = ""
-    key: Annotated[str, Meta(description="The path of a PEM file with the private key for cluster.certificate.")] = ""
-    ca_key: Annotated[
-        str,
-        Meta(
-            description="The path of a PEM file with a private key that all members share, in place of the three keys "
-            "above. The node issues its own certificate with the first key in the file, and trusts all of them."
-        ),
-    ] = ""
     congestion_control: Annotated[
         str,
         Meta(pattern=r"^[a-z0-9_-]{0,15}\Z"),
@@ -402,6 +390,8 @@ class ClusterConfig(ConfigSection, frozen=True):
             "or cubic. If empty, the kernel's default is used."
         ),
     ] = ""
+    id: str = ""
+    members: tuple[str, ...] = ()
 
     @property
     def addresses(self) -> dict[str, str]:

@@ -1,7 +1,7 @@
 """Starts and stops the regions of a local cluster. Each is a detached `meridian serve` in its own directory.
 
 `$MERIDIAN_DATA/<region>/` holds everything that a region's processes read: `meridian.toml` (rewritten at each start),
-`meridian.log`, `meridian.pid`, `meridian.lock`, `data/` and, if there are several regions, `tls/`.
+`meridian.log`, `meridian.pid`, `meridian.lock`, `data/` and, if there are several regions, `join-token`.
 
 The forked process writes the pid file itself, under the lock, before it executes the supervisor, so a supervisor never
 runs without a pid file. A pid is trusted only if that process was started with this directory's configuration file. A
@@ -391,7 +391,8 @@ def wait_started(region: LocalRegion, deadline: float, *, log_start: int, others
         if status == http.HTTPStatus.OK:
             return True
         local_checks = [result for name, result in checks.items() if name in {"state", "metadata"}]
-        if local_checks != ["ok", "ok"] or any(other.ready() for other in others):
+        is_waiting_to_join = checks.keys() == {"cluster"}
+        if not (local_checks == ["ok", "ok"] or is_waiting_to_join) or any(other.ready() for other in others):
             no_quorum_since = None
         elif no_quorum_since is None:
             no_quorum_since = clock.monotonic()

@@ -25,7 +25,6 @@ from node.config.schema import Config
 from node.pki.credentials import credential_paths, require_valid
 from node.pki.reloading import Reloading
 from node.runtime.alarm import raise_alarm
-from node.runtime.data_swap import PREVIOUS_DIRECTORY
 from node.runtime.disk_space import SpaceLimit
 from node.runtime.identity import NodeIdentity
 
@@ -173,8 +172,6 @@ def _open_member(config: Config, identity: NodeIdentity, link_delay: LinkDelay) 
     handlers = DeferredHandlers()
     stored = load_identity(config.data / "wal")
     incarnation = next_incarnation(config.data / "incarnation")
-    # A node that has set an earlier log aside knows that its cluster exists.
-    bootstrap = "" if (config.data / PREVIOUS_DIRECTORY).exists() else config.cluster.bootstrap
     applied, membership = _read_state(config.data / "state")
 
     transport = _create_transport(config, identity, stored.id, handlers, incarnation, link_delay=link_delay)
@@ -186,7 +183,7 @@ def _open_member(config: Config, identity: NodeIdentity, link_delay: LinkDelay) 
         )
         settings = ClusterLogSettings(
             config.data / "wal",
-            RaftIdentity(member, config.cluster.role, bootstrap, initial_etcd_target(config)),
+            RaftIdentity(member, config.cluster.role),
             peers=tuple(name for name in config.cluster.addresses if name != identity.member),
             on_members=partial(_update_transport, config, transport),
             etcd=access,

@@ -9,7 +9,7 @@ from __future__ import annotations
 import shutil
 import sqlite3
 from collections.abc import Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, contextmanager
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -24,10 +24,8 @@ from consensus.raft.storage import RaftStorage, to_entry
 from consensus.state.machine import StateMachine
 from consensus.system import atomic_file, clock, entropy
 from consensus.system.directories import make_directory, remove_file
-from node.config.loader import bootstrap_list
 from node.config.schema import Config
 from node.metadata.engines import configured_member, initial_etcd_target
-from node.pki.credentials import MEMBER_FILE, TLS_DIRECTORY
 from node.runtime.alarm import ALARM_FILE
 from node.runtime.data_swap import swap_entries
 from node.runtime.identity import ADOPT_STORE_FILE, STORE_REFUSAL_FILE, NodeIdentity
@@ -36,15 +34,12 @@ _HISTORY = ("wal", "state", "snapshots", "last-confirmed", ALARM_FILE)
 
 
 @contextmanager
-def new_cluster(
-    config: Config, identity: NodeIdentity, *, keep_bootstrap_lists: bool = False
-) -> Iterator[tuple[Path, StateMachine]]:
+def new_cluster(config: Config, identity: NodeIdentity) -> Iterator[tuple[Path, StateMachine]]:
     """Make this node the only member of a new cluster, which starts with all of the node's data.
 
     `identity` is the node's current identity, as a standalone node or as a member. `config.cluster.members` must have
     the node's addresses. Every entry in the log is applied, because an entry that is not known to be committed may
-    have been acknowledged. All former members are recorded as removed, and the others' certificates as revoked. With
-    `keep_bootstrap_lists`, the member lists of their bootstrap nodes apply to the new cluster too.
+    have been acknowledged. All former members are recorded as removed, and the others' certificates as revoked.
 
     The block gets a directory for further files to put into the data directory, and the new state. Nothing changes
     unless the block succeeds.
@@ -61,10 +56,7 @@ def new_cluster(
             member_id = load_identity(staging / "wal").id
             founder = replace(configured_member(config, member_id), voter=True)
             old = state.membership() or Membership(identity.cluster_id, 0, ())
-            if not keep_bootstrap_lists:
-                old = replace(old, bootstrap_lists={})
             membership = replace(_first_membership(old, founder, identity), etcd=initial_etcd_target(config))
-            membership = membership.with_bootstrap_list(founder.name, bootstrap_list(config))
             if not identity.member:
                 replace(identity, member=config.node.name).store(staging)
             yield staging, state
@@ -77,14 +69,9 @@ def new_cluster(
 def rejoin(config: Config) -> None:
     """Set the log and the state aside, so that the node replaces its own member when it starts.
 
-    With `cluster.ca_key`, the certificate is deleted, because it may have been revoked. The node issues a new one.
-
     Raises:
         OSError: a disk operation failed.
     """
-    if config.cluster.ca_key:
-        with suppress(FileNotFoundError):
-            remove_file(config.data / TLS_DIRECTORY / MEMBER_FILE)
     with swap_entries(config.data, _HISTORY) as staging:
         # The store moves with the node, even if its old log was that of a cluster which was created by mistake.
         was_in_use = (config.data / "state").exists() and not (config.data / STORE_REFUSAL_FILE).exists()

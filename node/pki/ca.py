@@ -1,24 +1,16 @@
-"""A certificate authority (CA) for clusters that have no PKI of their own.
+"""The certificate authority (CA) of a cluster.
 
-The CA is one key, which either the cluster keeps (see `node.features.operations.enrollment`) or the operator keeps in a
-directory. It signs a certificate for each member, and members trust only certificates that it has signed. The cluster
-id is part of the CA's certificate, so members of different clusters never accept each other.
-
-Output is written atomically: files go into a temporary sibling directory, which is synced and then renamed into place.
-An existing directory is never overwritten.
+The CA is one key, which the cluster keeps (see `node.features.operations.enrollment`). It signs a certificate for each
+member, and members trust only certificates that it has signed. The cluster id is part of the CA's certificate, so
+members of different clusters never accept each other.
 """
 
 from __future__ import annotations
 
-import contextlib
-import errno
-import os
 import re
-import shutil
-from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
-from pathlib import Path, PurePosixPath
+from pathlib import Path
 from typing import Self
 
 from cryptography import x509
@@ -27,13 +19,11 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, load_pem_private_key
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from consensus.system import clock, disk, entropy
-from consensus.system.directories import make_directory
+from consensus.system import clock, entropy
 from consensus.transport.handshake import dns_name
 from node.pki.certificates import cluster_id_of, utc_now
 
 CA_VALIDITY_DAYS = 3650
-MEMBER_VALIDITY_DAYS = 730
 RENEWED_VALIDITY_DAYS = 90  # For the certificates that the cluster issues and renews.
 RENEW_BEFORE = timedelta(days=RENEWED_VALIDITY_DAYS // 2)
 CA_CERTIFICATE = "ca.crt"
@@ -48,7 +38,7 @@ _CLUSTER_ID = re.compile(r"[0-9a-f]{32}", re.ASCII)
 
 
 class CertificateAuthorityError(Exception):
-    """A CA operation failed: a directory exists or holds no valid CA, or a member name is invalid.
+    """A CA operation failed: a directory holds no valid CA, or a member name is invalid.
 
     The message gives the remedy.
     """
@@ -105,9 +95,7 @@ class CertificateAuthority:
         try:
             return cls.parse((directory / CA_CERTIFICATE).read_bytes(), (directory / CA_KEY).read_bytes(), directory)
         except OSError as error:
-            raise CertificateAuthorityError(
-                f"no CA in {directory}: {error}; create one with `meridian admin ca`"
-            ) from error
+            raise CertificateAuthorityError(f"no CA in {directory}: {error}") from error
 
     @classmethod
     def parse(cls, certificate_pem: bytes, key_pem: bytes, directory: Path = Path()) -> Self:
@@ -122,9 +110,13 @@ class CertificateAuthority:
         if not _CLUSTER_ID.fullmatch(cluster_id):
             raise CertificateAuthorityError(
                 f"{directory / CA_CERTIFICATE} is not a cluster CA certificate: "
-                "its organization (O) is not a cluster id"
+                "its organization (O) must be a cluster id of 32 hexadecimal characters"
             )
-        if not isinstance(key, ec.EllipticCurvePrivateKey) or key.public_key() != certificate.public_key():
+        if not isinstance(key, ec.EllipticCurvePrivateKey) or key.curve.name not in ("secp256r1", "secp384r1"):
+            raise CertificateAuthorityError(f"{directory / CA_KEY} is not a P-256 or P-384 key")
+        if certificate.issuer != certificate.subject:
+            raise CertificateAuthorityError(f"{directory / CA_CERTIFICATE} is not a self-signed root certificate")
+        if key.public_key() != certificate.public_key():
             raise CertificateAuthorityError(
                 f"{directory / CA_KEY} is not the private key of {directory / CA_CERTIFICATE}"
             )
@@ -141,7 +133,7 @@ class CertificateAuthority:
         return self.certificate.not_valid_after_utc
 
     def issue(
-        self, member: str, days: int = MEMBER_VALIDITY_DAYS, not_before: datetime | None = None
+        self, member: str, days: int = RENEWED_VALIDITY_DAYS, not_before: datetime | None = None
     ) -> IssuedCertificate:
         """Issue a new key and a certificate for it. The arguments and the errors are those of `sign`."""
         key = generate_key()
@@ -225,59 +217,6 @@ def check_member_name(name: str) -> str:
             "digits and '-' separated by '.'"
         )
     return name
-
-
-def create_directory_atomically(directory: Path, files: Mapping[str, bytes]) -> None:
-    """Atomically and durably create a directory that contains `files`, keyed by relative path.
-
-    Files named `*.key` are readable only by their owner.
-
-    Raises:
-        CertificateAuthorityError: the path already exists.
-        OSError: the files could not be written.
-    """
-    if os.path.lexists(directory):
-        with contextlib.suppress(PermissionError):
-            disk.sync_directory(directory.parent)  # The process that created it may have been killed before syncing it.
-        raise CertificateAuthorityError(f"{directory} already exists and will not be overwritten")
-
-    make_directory(directory.parent)
-    temporary = directory.parent / f".{directory.name}.{entropy.token_bytes(4).hex()}.new"
-    temporary.mkdir(mode=0o700)
-    try:
-        _write_files(temporary, files)
-        _rename(temporary, directory)
-    finally:
-        with contextlib.suppress(FileNotFoundError):
-            shutil.rmtree(temporary)
-    disk.sync_directory(directory.parent)
-
-
-def _rename(temporary: Path, directory: Path) -> None:
-    try:
-        temporary.rename(directory)
-    except OSError as error:
-        if error.errno in {errno.ENOTEMPTY, errno.EEXIST, errno.ENOTDIR}:  # Another process created it first.
-            raise CertificateAuthorityError(f"{directory} already exists and will not be overwritten") from error
-        raise
-
-
-def _write_files(root: Path, files: Mapping[str, bytes]) -> None:
-    for subdirectory in sorted(_parent_directories(files)):
-        (root / subdirectory).mkdir(mode=0o700)
-    for path, content in files.items():
-        mode = 0o600 if path.endswith(".key") else 0o644
-        descriptor = os.open(root / path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, mode)
-        with open(descriptor, "wb") as file:
-            file.write(content)
-            file.flush()
-            disk.sync_file(descriptor)
-    for subdirectory in (".", *_parent_directories(files)):
-        disk.sync_directory(root / subdirectory)
-
-
-def _parent_directories(files: Iterable[str]) -> set[str]:
-    return {str(parent) for path in files for parent in PurePosixPath(path).parents if str(parent) != "."}
 
 
 def _name(common_name: str, cluster_id: str) -> x509.Name:

@@ -1,7 +1,6 @@
 """The files that hold a member's certificate, its key and the CA certificates that it trusts.
 
-Certificates that the cluster has issued are in `<data>/tls`. They take precedence over the pre-issued files that the
-configuration names.
+The cluster issues them, and they are in `<data>/tls`.
 """
 
 from __future__ import annotations
@@ -17,12 +16,14 @@ from node.config.schema import Config
 from node.pki.reloading import TlsConfigError
 
 if TYPE_CHECKING:
+    from node.pki.ca import CertificateAuthority
     from node.pki.certificates import MemberCertificate
 
 TLS_DIRECTORY = "tls"
 TRUSTED_FILE = "ca.crt"
 MEMBER_FILE = "member.pem"  # The certificate and its key are one file, so that they are replaced together.
 NEW_CA_FILE = "new-ca.pem"  # The CA of a new cluster with its key, until the node has stored it in the log.
+NEW_TOKEN_FILE = "new-token"  # noqa: S105  # The secret of a new cluster's reusable token, likewise.
 
 _RUNBOOK = "See docs/how-to/manage-certificates.md"
 
@@ -38,13 +39,7 @@ class CredentialPaths(NamedTuple):
 def credential_paths(config: Config) -> CredentialPaths:
     """Return the files that this member uses now."""
     directory = config.data / TLS_DIRECTORY
-    cluster = config.cluster
-    ca = directory / TRUSTED_FILE
-    if cluster.ca and not ca.exists():
-        ca = Path(cluster.ca)
-    if cluster.certificate and not (directory / MEMBER_FILE).exists():
-        return CredentialPaths(ca, Path(cluster.certificate), Path(cluster.key))
-    return CredentialPaths(ca, directory / MEMBER_FILE, directory / MEMBER_FILE)
+    return CredentialPaths(directory / TRUSTED_FILE, directory / MEMBER_FILE, directory / MEMBER_FILE)
 
 
 def read_files(config: Config) -> list[bytes]:
@@ -58,8 +53,7 @@ def read_files(config: Config) -> list[bytes]:
     except OSError as error:
         raise TlsConfigError(
             f"member {config.node.name} has no usable certificate: {error.filename}: {error.strerror}. Get one with "
-            "`meridian cluster join TOKEN`, or set cluster.ca, cluster.certificate and cluster.key to pre-issued "
-            f"files. If the node has lost its disk, `meridian node replace {config.node.name}` prints a token"
+            f"`meridian cluster join TOKEN`. `meridian node replace {config.node.name}` prints a token"
         ) from error
 
 
@@ -83,19 +77,15 @@ def require_valid(config: Config, contents: Sequence[bytes] = ()) -> None:
     """Raise TlsConfigError if `read_certificate` does, or if the other members would reject the certificate."""
     if problem := read_certificate(config, contents).problem(config.node.name, config.cluster.id):
         raise TlsConfigError(
-            f"{credential_paths(config).certificate}: {problem}. If the cluster keeps its CA, the node renews an "
-            f"expired certificate when it runs. Otherwise issue one with `meridian admin cert`. {_RUNBOOK}"
+            f"{credential_paths(config).certificate}: {problem}. The node renews an expired certificate when it runs. "
+            f"{_RUNBOOK}"
         )
 
 
 def check_credentials(config: Config) -> list[str]:
     """Return the problems with this member's certificate, each with its remedy. A standalone node has none."""
     try:
-        if config.cluster.members and config.cluster.ca_key:  # The node issues a valid certificate when it starts.
-            from node.pki.ca_key import load_authorities
-
-            load_authorities(config)
-        elif config.cluster.members:
+        if config.cluster.members:
             require_valid(config)
     except TlsConfigError as error:
         return [str(error)]
@@ -113,14 +103,13 @@ def store_file(data_dir: Path, name: str, content: bytes) -> None:
     atomic_file.put(data_dir / TLS_DIRECTORY / name, content)
 
 
-def create_credentials(data_dir: Path, cluster_id: str, member: str, revoked: int = 0) -> None:
-    """Store a new CA and a certificate for the only member of a new cluster, which moves the CA into the log.
+def create_credentials(data_dir: Path, authority: CertificateAuthority, member: str, revoked: int = 0) -> None:
+    """Store the CA and a certificate for the only member of a new cluster, which moves the CA into the log.
 
     `revoked` is the value of `Membership.revoked` for the member's name. Raises OSError on failure.
     """
-    from node.pki.ca import RENEWED_VALIDITY_DAYS, CertificateAuthority, valid_from
+    from node.pki.ca import RENEWED_VALIDITY_DAYS, valid_from
 
-    authority = CertificateAuthority.create(cluster_id)
     issued = authority.issue(member, RENEWED_VALIDITY_DAYS, valid_from(revoked))
     store_file(data_dir, NEW_CA_FILE, b"".join(authority.files.values()))
     store_file(data_dir, TRUSTED_FILE, issued.ca)

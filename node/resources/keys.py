@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import base64
 import hashlib
+from collections.abc import Container
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -22,6 +23,7 @@ from msgspec import Meta
 
 from consensus.proposer import Proposer
 from consensus.state.commands.resources import ResourceWrite, WriteResources
+from consensus.state.read.cluster import get_membership
 from consensus.state.read.resources import list_resources
 from consensus.system import atomic_file, entropy
 from consensus.system.directories import make_directory
@@ -35,6 +37,7 @@ from node.resources.kinds import ResourceKind, S
 from node.schemas.base import Schema
 
 KEY_KIND = "SecretKey"  # An internal kind, which the API does not expose. The name of a resource is a key id.
+KEYLESS_KIND = "KeylessNode"  # Also internal. A resource is named after a new node that has not received a key yet.
 KEY_BYTES = 32
 NONCE_BYTES = 12
 
@@ -80,10 +83,6 @@ class KeyFiles:
         """
         make_directory(self._directory)
         atomic_file.put(self._directory / id_of(key), key)
-
-    def decrypt(self, value: str, purpose: str) -> str:
-        """Decrypt a value as `Keyring.decrypt` does, but with this node's keys only."""
-        return _decrypt(self.load(value.partition(":")[0]), value, purpose)
 
     def reply(self, key: bytes = b"") -> KeyReply:
         """Return this member's reply to a call."""
@@ -178,16 +177,25 @@ class Keyring:
             SecretUnavailable: a member is unreachable. The active key is unchanged.
         """
         key = entropy.token_bytes(KEY_BYTES)
-        for reply in await self._cluster.call_others(store_key, KeyDelivery(key=key)):
+        replies = await self._cluster.call_others(store_key, KeyDelivery(key=key))
+        for reply in replies:
             if isinstance(reply, UnreachableMember):
                 raise SecretUnavailable(
                     f"cannot store a secret yet: a new secret key must reach every member, but {reply.member} is "
                     f"unreachable ({reply.reason})"
                 )
 
+        await self.record_holders([reply.member for reply in replies])
         await asyncio.to_thread(self._files.store, key)
         await propose(self._proposer, WriteResources((ResourceWrite(KEY_KIND, id_of(key), b"{}"),)))
         return key
+
+    async def record_holders(self, members: Container[str]) -> None:
+        """Record that these members may have keys, so that their removal replaces the keys."""
+        keyless = await self._read_local(lambda txn: list_resources(txn, KEYLESS_KIND))
+        deletions = tuple(ResourceWrite(KEYLESS_KIND, node.name, None) for node in keyless if node.name in members)
+        if deletions:
+            await propose(self._proposer, WriteResources(deletions))
 
     async def fetch_missing(self) -> bool:
         """Fetch the recorded keys that this member lacks, and return whether it now has all of them."""
@@ -199,6 +207,12 @@ class Keyring:
     async def _find(self, key_id: str) -> bytes | None:
         if key := self._files.load(key_id):
             return key
+
+        own_name = self._files.config.node.name
+        membership = await self._read_local(get_membership)
+        if self._files.config.cluster.members and membership and not membership.get(own_name):
+            return None  # The state is older than this node's join, so it may lack the node's record of KEYLESS_KIND.
+        await self.record_holders([own_name])
 
         for reply in await self._cluster.call_others(fetch_key, KeyRequest(key_id=key_id)):
             if isinstance(reply, KeyReply) and id_of(reply.key) == key_id:

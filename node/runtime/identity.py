@@ -3,8 +3,8 @@
 The ids tie the log, the state and the blobs of a data directory together, so that a swapped disk or a copied directory
 is detected instead of being mixed with other data. The upload secret authenticates upload ids.
 
-A cluster member takes its cluster id from the configuration, and keeps its name permanently. Its member id is stored
-with its log instead (see `consensus.raft.identity`). `meridian cluster create` turns a standalone node into a member.
+A cluster member gets its cluster id when it creates or joins the cluster, and keeps its name permanently. Its member id
+is stored with its log instead (see `consensus.raft.identity`).
 """
 
 from __future__ import annotations
@@ -27,8 +27,8 @@ SECRET_BYTES = 32
 RESTORE_DIRECTORY = "restoring"  # Exists in the data directory until a backup has been restored completely.
 ADOPT_STORE_FILE = "adopt-store"  # Lets the node take over its blob store from another cluster, once.
 STORE_REFUSAL_FILE = "store-refusal"  # Holds the reason while the node refuses its blob store.
+IDENTITY_FILE = "identity"
 
-_FILE = "identity"
 _METADATA_SUBDIRECTORIES = ("wal", "state")
 
 _Id = Annotated[str, Meta(pattern=r"^[0-9a-f]{32}\Z")]
@@ -89,7 +89,7 @@ class NodeIdentity(msgspec.Struct, frozen=True, kw_only=True):
     @classmethod
     def load(cls, data_dir: Path) -> Self | None:
         """Read the identity of a data directory, or return None if it has none. Raises as `load_or_create` does."""
-        path = data_dir / _FILE
+        path = data_dir / IDENTITY_FILE
         try:
             content = path.read_bytes()
         except FileNotFoundError:
@@ -123,8 +123,8 @@ class NodeIdentity(msgspec.Struct, frozen=True, kw_only=True):
         for name in _METADATA_SUBDIRECTORIES:
             if (data_dir / name).exists():
                 raise IdentityError(
-                    f"{data_dir / _FILE} is missing, but {data_dir / name} exists: restore the file from a backup of "
-                    f"this node. To start empty instead, move {data_dir} away"
+                    f"{data_dir / IDENTITY_FILE} is missing, but {data_dir / name} exists: restore the file from a "
+                    f"backup of this node. To start empty instead, move {data_dir} away"
                 )
         if (data_dir / "blobs").exists():
             raise IdentityError(
@@ -148,7 +148,7 @@ class NodeIdentity(msgspec.Struct, frozen=True, kw_only=True):
         stored = _IdentityFile(
             DATA_FORMAT, self.cluster_id, self.node_id, self.store_id, self.upload_secret, self.member
         )
-        atomic_file.put(directory / _FILE, msgspec.json.format(msgspec.json.encode(stored), indent=2) + b"\n")
+        atomic_file.put(directory / IDENTITY_FILE, msgspec.json.format(msgspec.json.encode(stored), indent=2) + b"\n")
 
 
 def check_data_format(data_dir: Path) -> None:
@@ -158,7 +158,7 @@ def check_data_format(data_dir: Path) -> None:
     """
     for directory in (data_dir, data_dir / NEXT_DIRECTORY, data_dir / RESTORE_DIRECTORY):
         with suppress(FileNotFoundError, NotADirectoryError):
-            _check_format(data_dir, (directory / _FILE).read_bytes())
+            _check_format(data_dir, (directory / IDENTITY_FILE).read_bytes())
 
 
 def _check_format(data_dir: Path, identity_file: bytes) -> None:
@@ -183,13 +183,13 @@ def _check_owner(data_dir: Path, existing: NodeIdentity, cluster_id: str, member
         return
     if not existing.member:
         raise IdentityError(
-            f"{data_dir} belongs to a standalone node, which cannot join a cluster: remove cluster.members to keep "
-            f"using it or to run `meridian cluster create`, or give member {member} an empty data directory"
+            f"{data_dir} belongs to a standalone node, which cannot join a cluster: remove [cluster] to keep "
+            f"using it, run `meridian cluster create`, or give member {member} an empty data directory"
         )
     if not member:
         raise IdentityError(
             f"{data_dir} belongs to member {existing.member} of cluster {existing.cluster_id}, but the configuration "
-            "lists no members: restore cluster.members"
+            "has no [cluster] section: restore it"
         )
     raise IdentityError(
         f"{data_dir} belongs to member {existing.member} of cluster {existing.cluster_id}, but the configuration is "

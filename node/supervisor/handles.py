@@ -16,13 +16,13 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from consensus.db import files
-from consensus.errors import InvalidCommand, StateRejected, VersionUnsupported
+from consensus.errors import StateRejected, VersionUnsupported
 from consensus.leases.shared_status import SHARED_STATUS_BYTES
 from consensus.system import clock, disk, linux
 from consensus.system.directories import make_directory
 from consensus.system.locks import flock
 from node.config.addresses import split_address
-from node.config.loader import ConfigError, bootstrap_list, check_exposure
+from node.config.loader import ConfigError, check_exposure
 from node.config.schema import Config
 from node.health.table import TABLE_BYTES
 from node.runtime.data_swap import finish_swap, has_unfinished_swap
@@ -85,7 +85,7 @@ def acquire_handles(config: Config) -> Iterator[NodeHandles]:
         HandleUnavailable: a directory or address is in use or unsuitable.
         IdentityError: the data directory's identity is unusable or belongs to another node.
         VersionUnsupported: the state needs another release.
-        ConfigError: the configuration would expose an unauthenticated node to the network, or split its cluster.
+        ConfigError: the configuration would expose an unauthenticated node to the network.
         OSError: a file or socket operation failed.
     """
     check_exposure(config)
@@ -100,17 +100,18 @@ def acquire_handles(config: Config) -> Iterator[NodeHandles]:
 
     with contextlib.ExitStack() as stack:
         stack.enter_context(lock_data_directory(config.data))
-        _check_bootstrap(config)
+        if config.cluster.address and not config.cluster.members:
+            raise ConfigError(f"{config.data} has changed while the node was starting: start it again")
         identity = NodeIdentity.from_config(config)
         has_data = _state_has_data(config.data / "state")
 
         runtime, metrics_directory = stack.enter_context(_runtime_directories(config))
 
-        registry = stack.enter_context(_listening(config.listen.address))
-        admin = stack.enter_context(_listening(config.listen.admin))
+        registry = stack.enter_context(listening(config.listen.address))
+        admin = stack.enter_context(listening(config.listen.admin))
         api = stack.enter_context(_listening_on_path(runtime / API_SOCKET))
         standalone = not config.cluster.members
-        peer_api = None if standalone else stack.enter_context(_listening(config.listen.peer_api))
+        peer_api = None if standalone else stack.enter_context(listening(config.listen.peer_api))
         if peer_api and config.cluster.congestion_control:
             _set_congestion_control(peer_api, config.cluster.congestion_control)
 
@@ -147,27 +148,6 @@ def lock_data_directory(data_dir: Path, wait_seconds: float | None = None) -> It
         yield
 
 
-def _check_bootstrap(config: Config) -> None:
-    """Raise ConfigError if the node could create a second cluster. Damage is reported when the state opens."""
-    name = config.node.name
-    listed = bootstrap_list(config)
-    if not listed:
-        return
-
-    from consensus.model.bootstrap import bootstrap_fix, bootstrap_problem
-    from consensus.state.read.cluster import stored_membership
-
-    with contextlib.suppress(StateRejected, sqlite3.Error, InvalidCommand):
-        path = files.current(config.data / "state")
-        if path is None:
-            return
-        with contextlib.closing(files.open_reader(path)) as connection:
-            membership = stored_membership(connection)
-        problem = bootstrap_problem(membership, name, listed) if membership else ""
-        if problem:
-            raise ConfigError(f"{problem}. {bootstrap_fix(name)}")
-
-
 def _state_has_data(directory: Path) -> bool:
     """Return whether the state is readable and has applied a log entry.
 
@@ -183,6 +163,13 @@ def _state_has_data(directory: Path) -> bool:
     except (StateRejected, sqlite3.Error, OSError):
         pass
     return False
+
+
+@contextlib.contextmanager
+def listening_on_api_socket(config: Config) -> Iterator[socket.socket]:
+    """Listen on the API socket of a node that runs no processes yet. Enter this with the data directory locked."""
+    with _runtime_directories(config) as (runtime, _), _listening_on_path(runtime / API_SOCKET) as listener:
+        yield listener
 
 
 @contextlib.contextmanager
@@ -351,7 +338,7 @@ def _is_valid_socket_directory(directory: Path) -> bool:
 
 
 @contextlib.contextmanager
-def _listening(address: str) -> Iterator[socket.socket]:
+def listening(address: str) -> Iterator[socket.socket]:
     """Listen on `address`, retrying while the processes of a killed supervisor still hold the port."""
     host, port = split_address(address)
     resolved = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE | socket.AI_NUMERICSERV)

@@ -113,17 +113,7 @@ RESTARTS: Mapping[str, Mapping[str, frozenset[str]]] = {
         "redirects": NO_EXTRA,
     },
     "wal": {"segment_bytes": METADATA, "retain_bytes": METADATA},
-    "cluster": {
-        "id": NODE,
-        "members": NODE,
-        "bootstrap": NODE,
-        "role": NODE,
-        "ca": NODE,
-        "certificate": NODE,
-        "key": NODE,
-        "ca_key": NODE,
-        "congestion_control": NODE,
-    },
+    "cluster": dict.fromkeys(("address", "join", "token_file", "role", "congestion_control"), NODE),
     "etcd": dict.fromkeys(("endpoints", "prefix", "ca", "certificate", "key", "username", "password_file"), METADATA),
     "supervisor": {
         "drain_seconds": NO_EXTRA,
@@ -155,6 +145,8 @@ class ReloadPlan(msgspec.Struct, frozen=True):
 def plan_reload(current: Config, new: Config) -> ReloadPlan:
     """Compare the running configuration with a newly loaded one, and return what the reload must do."""
     needs_node_restart = []
+    learned = msgspec.structs.replace(new.cluster, id=current.cluster.id, members=current.cluster.members)
+    new = msgspec.structs.replace(new, cluster=learned)
     restarts = {"maintenance"}
     if current.bucket:
         restarts |= REPLICATOR  # It reads the bucket's credentials only at start-up, and their file may have changed.

@@ -107,7 +107,7 @@ def run(config: Config, config_path: Path | None) -> int:
             if not handles.has_data:
                 loader.read_initial_password(config)
             if config.cluster.members:
-                _prepare_credentials(config)
+                credentials.read_files(config)
             variables = metrics.prepare_metrics(handles.metrics_directory)
             environment = {**loader.environment(), **variables, **_GRPC_ENVIRONMENT}
             reason = asyncio.run(NodeSupervisor(config, config_path, handles, environment).serve())
@@ -118,19 +118,6 @@ def run(config: Config, config_path: Path | None) -> int:
         return 1
     log.info("node_stopped")
     return 0
-
-
-def _prepare_credentials(config: Config) -> None:
-    if config.cluster.ca_key:
-        from node.pki.shared_key import update_certificate  # Otherwise the supervisor needs no X.509 library.
-
-        try:
-            update_certificate(config)
-        except OSError as error:  # The present certificate may last until the maintenance process can renew it.
-            if not credentials.credential_paths(config).certificate.exists():
-                raise
-            log.warning("certificate_check_failed", extra={"reason": str(error)})
-    credentials.read_files(config)
 
 
 def modules_to_preload(config: Config) -> tuple[str, ...]:

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from chaos.harness.founding import found_logs
 from consensus import cluster_log
 from consensus.cluster_log import ClusterLog, ClusterLogSettings
 from consensus.errors import LogUnavailable
@@ -27,9 +28,10 @@ async def logs(
 ) -> AsyncIterator[dict[str, ClusterLog]]:
     """The logs of three voters, by name. An append waits for a leader for longer than a test may take."""
     monkeypatch.setattr(cluster_log, "LEADER_WAIT_SECONDS", 3600.0)
+    found_logs({name: tmp_path / name for name in NAMES}, NAMES[0])
     logs = {}
     for name in NAMES:
-        identity = RaftIdentity(Member(name, load_identity(tmp_path / name).id), bootstrap=NAMES[0])
+        identity = RaftIdentity(Member(name, load_identity(tmp_path / name).id))
         settings = ClusterLogSettings(tmp_path / name, identity, tuple(peer for peer in NAMES if peer != name))
         logs[name] = ClusterLog(settings, network.transport(name), 0, None)
     try:

@@ -154,7 +154,6 @@ def test_late_and_new_members_can_be_killed_before_they_have_caught_up(
     cluster: ProcessCluster, etcd: EtcdCluster
 ) -> None:
     eu, _, ap = cluster.nodes.values()
-    cluster.remove_bootstrap()
     migrate(eu, "--etcd", etcd.endpoints[0], "--hold")
     ap.kill()
     retry_on_503(lambda: eu.api("/cluster/migration", {}, method="PUT")).raise_for_status()

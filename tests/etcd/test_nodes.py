@@ -76,7 +76,6 @@ def test_one_member_is_enough_to_write_and_others_catch_up_from_a_snapshot(
     cluster: ProcessCluster, etcd: EtcdCluster
 ) -> None:
     eu, us, ap = cluster.nodes.values()
-    cluster.remove_bootstrap()
     old_id = id_of(membership_of(cluster, "eu"), "ap")
     cluster.kill(["us", "ap"])
     push_tag(eu, "v1")
@@ -134,7 +133,6 @@ def test_cluster_is_recovered_from_a_member_after_etcd_has_lost_its_data(
     assert [node.stop() for node in (eu, us, ap)] == [0, 0, 0]
     output = succeeds(eu.directory, "cluster", "recover", "--yes")
     assert f"are under {old}. Delete them afterwards.\nThe new cluster will start a new log in etcd" in output
-    eu.configure({"cluster.bootstrap": ""})
     eu.start()
     wait_until_ready(eu)
     sa = cluster.add("sa")

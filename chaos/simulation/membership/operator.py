@@ -36,7 +36,6 @@ class Operator:
         self._members = world.checker.members
         self._rng = Random(f"operator/{world.plan.seed}")
         self._stopped = False
-        self._witnesses: set[str] = set()  # The nodes that have had a log ever since the first node was last wiped.
         self._schedule_action()
 
     def stop(self) -> None:
@@ -167,18 +166,9 @@ class Operator:
                 self._wipe(name)
 
     def _wipe(self, name: str) -> None:
-        """Wipe a node, unless all nodes could then appear empty to the first one, which would create a new cluster."""
-        first = self._world.plan.names[0]
-        with_log = set()
-        for machine in self._world.machines.values():
-            last_index, _ = machine.observer.last_entry
-            if last_index > 1 and machine.name != name:
-                with_log.add(machine.name)
-
-        if name == first:
-            self._witnesses = with_log
-        if first in with_log or with_log & self._witnesses:
-            self._witnesses.discard(name)
+        """Wipe a node, unless no other one has a log, because nothing would create the cluster again."""
+        others = [machine for machine in self._world.machines.values() if machine.name != name]
+        if any(machine.observer.last_entry[0] > 1 for machine in others):
             self._world.wipe(name)
 
     def _random_machine(self) -> Machine:

@@ -66,10 +66,6 @@ MEMBERSHIP_GUARDS: dict[str, tuple[Edit, ...]] = {
         (RaftStorage, "_drop_cached_after", "self._memberships[-1][0] > after", "False"),
     ),
     "a snapshot sets the membership": ((RaftStorage, "apply_snapshot", "[(base, membership)]", "self._memberships"),),
-    "bootstrap needs all peers to be empty": (
-        (MembershipChanges, "_bootstrap", " or not all(hello.is_empty for hello in self.recent_hellos())", ""),
-        (MembershipChanges, "_bootstrap", "self._empty_nodes()", "self.recent_hellos()"),
-    ),
 }
 
 DIRECTED_GUARDS: dict[str, tuple[Edit, ...]] = {
@@ -81,10 +77,6 @@ DIRECTED_GUARDS: dict[str, tuple[Edit, ...]] = {
     ),
     "a learner that requests a read index does not count": (
         (Leader, "is_round_confirmed", "responders.add(requester)", "responders.add(min(self.peers))"),
-    ),
-    "bootstrap waits for all peers": (
-        (MembershipChanges, "_bootstrap", "not agreeing.keys() >= set(self.configured_peers)", "False"),
-        (MembershipChanges, "_bootstrap", "for name in self.configured_peers", "for name in agreeing"),
     ),
     "learners receive only committed memberships": ((Leader, "_followers", "member.voter or is_committed", "True"),),
     "a member links to every node that may lead": ((Discovery, "links", " or is_unknown_voter", ""),),

@@ -66,20 +66,6 @@ def hand_over(cluster: SimulatedCluster, old: str, new: str) -> None:
 # Wiped disks and membership changes
 
 
-def wiped_bootstrap_node_waits_for_its_peers(cluster: SimulatedCluster) -> None:
-    before = membership(cluster, "a")
-    commit(cluster, "a", b"kept")
-    cluster.isolate("a")
-    assert cluster.restore("a", None).core.is_empty
-    assert not cluster.run(6, lambda: not core(cluster, "a").is_empty)
-    cluster.heal()
-    cluster.wait_for_roles()
-    after = membership(cluster, "a")
-    assert (after.cluster_id, len(after.voters)) == (before.cluster_id, 3)
-    assert after.is_removed(before.members[0].id)
-    assert [payload for _, payload in cluster.log("a").values()] == [b"kept"]
-
-
 def late_acknowledgement_does_not_count_for_the_replacement(cluster: SimulatedCluster) -> None:
     cluster.propose("a", b"x")
     assert cluster.run(1, lambda: any(sender == "c" and "success" in each for sender, _, each in cluster.in_flight))
@@ -230,7 +216,6 @@ def member_refuses_its_vote_to_another_history(cluster: SimulatedCluster) -> Non
 
 
 SCENARIOS: dict[Scenario, str] = {
-    wiped_bootstrap_node_waits_for_its_peers: "bootstrap waits for all peers",
     late_acknowledgement_does_not_count_for_the_replacement: "replies from another member id are ignored",
     node_joins_although_its_first_addition_was_lost: "learners receive only committed memberships",
     old_voters_elect_a_leader_after_a_lost_demotion: "learners receive only committed memberships",
@@ -300,16 +285,21 @@ def test_name_is_reused_only_after_its_lease_has_ended() -> None:
     assert LEASE_SECONDS + 2 * drift_margin(LEASE_SECONDS) < NAME_REUSE_SECONDS
 
 
-def test_wiped_bootstrap_node_without_configured_peers_creates_no_second_cluster(tmp_path: Path) -> None:
+def test_wiped_founder_waits_for_its_peers_and_replaces_its_member(tmp_path: Path) -> None:
     with simulated_cluster(tmp_path, bootstrap="a") as cluster:
         cluster.wait_for_roles()
-        wiped = cluster.restore("a", None).core
-        wiped.configured_peers = ()
-        assert cluster.run(3, lambda: wiped.storage.has_seen_a_cluster)
-        assert not wiped.links()
-
+        before = membership(cluster, "a")
+        commit(cluster, "a", b"kept")
         cluster.isolate("a")
-        assert not cluster.run(30, lambda: not wiped.is_empty)
+        assert cluster.restore("a", None).core.is_empty
+        assert not cluster.run(6, lambda: not core(cluster, "a").is_empty)
+
+        cluster.heal()
+        cluster.wait_for_roles()
+        after = membership(cluster, "a")
+        assert (after.cluster_id, len(after.voters)) == (before.cluster_id, 3)
+        assert after.is_removed(before.members[0].id)
+        assert [payload for _, payload in cluster.log("a").values()] == [b"kept"]
 
 
 def test_node_accepts_messages_from_only_one_cluster(tmp_path: Path) -> None:

@@ -14,6 +14,7 @@ from chaos.harness.cluster import ProcessCluster, loopback_cluster
 from chaos.harness.node import NodeProcess
 from chaos.harness.ports import free_ports
 from consensus.version import RELEASE
+from node.config.contacts import Contacts, store_contacts
 from node.config.loader import load
 from node.runtime.alarm import raise_alarm
 from tests.support.cli import meridian
@@ -63,9 +64,9 @@ def test_status_and_doctor_follow_a_cluster_as_it_breaks(cluster: ProcessCluster
         assert "\neu      eu" in run(eu, *book.arguments("status"))
         assert "errors: 0" in run(eu, *book.arguments("doctor", {"/etc/meridian/meridian.toml": eu.config_file}))
 
-    *others, entry = load(us.config_file, {}).cluster.members
     us.stop()
-    us.configure({"cluster.members": (*others, f"{entry.partition('/')[0]}/{free_ports(1)[0]}")})
+    wrong = load(us.config_file, {}).cluster.addresses["ap"], f"127.0.0.1:{free_ports(1)[0]}"
+    store_contacts(us.data_dir, Contacts(cluster.cluster_id, {"ap": wrong}))
     us.start_and_wait()
     (problem,) = eventually(lambda: len(found := errors(eu)) == 1 and found)
     assert problem.startswith("us cannot reach the peer API port of ap at ")

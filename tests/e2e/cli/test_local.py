@@ -231,14 +231,14 @@ def test_three_regions_restart_one_at_a_time_after_a_crash(three_regions: Machin
     terminal.wait()
 
     # Restart the same cluster one region at a time, despite the files that the crash left behind.
-    before = {name: read_files(three_regions.cluster.data / name / "tls") for name in ("eu", "us", "ap")}
+    before = {name: read_files(three_regions.cluster.data / name / "data/tls") for name in ("eu", "us", "ap")}
     output = three_regions.local("start", "us")
     assert output.startswith("region us: running, but waiting for a majority of the regions to form a quorum, pid ")
     assert three_regions.status()["us"]["state"] == "waiting"
     assert three_regions.local("start", "ap").startswith("region ap: ready, pid ")
     eventually(lambda: three_regions.status()["us"]["state"] == "running")
     assert three_regions.local("start", "eu").startswith("region eu: ready, pid ")
-    assert before == {name: read_files(three_regions.cluster.data / name / "tls") for name in ("eu", "us", "ap")}
+    assert before == {name: read_files(three_regions.cluster.data / name / "data/tls") for name in ("eu", "us", "ap")}
 
     assert three_regions.local("stop", "eu") == "region eu: stopped\n"
     assert [row["state"] for row in three_regions.status().values()] == ["stopped", "running", "running"]
@@ -280,7 +280,7 @@ def test_wiped_copied_and_removed_regions_join_again(three_regions: Machine) -> 
 
     shutil.rmtree(eu.data)
     assert machine.local("start", "eu").startswith("region eu: running, but waiting for a majority")
-    assert "eu-1: this node has no log" in machine.cli("status", code=3)
+    assert "this node is waiting to join the cluster" in machine.cli("status", code=3)
     read_until(machine.up(), "ready")
     assert machine.voters() == {"eu": True, "us": True, "ap": True}
 
@@ -292,7 +292,6 @@ def test_wiped_copied_and_removed_regions_join_again(three_regions: Machine) -> 
         machine.cli(*command.split()[1:], *(["--yes"] if "rejoin" in command else []))
     assert machine.status()["us"]["state"] == "running"
 
-    machine.cli("cluster", "rotate-ca", "--import", str(machine.cluster.data))
     machine.cli("cluster", "rotate-ca")
     machine.local("stop", "us")
     shutil.rmtree(us.data)

@@ -241,7 +241,7 @@ def test_no_secret_reaches_the_files_of_a_node(cluster: ProcessCluster, clients:
     for node, client in zip(cluster.nodes.values(), clients.values(), strict=True):
         pull(client, log_in(client, ("alice", secrets[-1]))).raise_for_status()
         eventually(partial(files_with, node.data_dir / "audit", [f"key {personal.json()['id']}"]))
-        assert files_with(node.directory, secrets) == {node.directory / "tls/node.key"}
+        assert files_with(node.directory, secrets) == {node.data_dir / "tls/member.pem"}
         searched = {"wal", "state"} if ENGINE == "raft" else {"state"}
         assert searched <= {each.parent.name for each in files_with(node.data_dir, ["careful"])}
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import re
-import shutil
 import socket
 import ssl
 import threading
@@ -26,8 +25,7 @@ from node.config.addresses import split_address
 from node.config.loader import load
 from node.config.schema import Config
 from node.features.operations.enrollment.authority import get_authority
-from node.pki.ca import CertificateAuthority
-from node.pki.credentials import certificate_expiry, check_credentials, read_certificate
+from node.pki.credentials import check_credentials, read_certificate
 from node.pki.peer_tls import client_context
 from node.resources.keys import KeyFiles, Keyring
 from tests.support.cli import fails, meridian, succeeds
@@ -39,7 +37,6 @@ pytestmark = pytest.mark.slow
 
 Machines = Callable[[str], NodeProcess]
 
-EXAMPLE_HOSTS = ("10.0.0.1", "10.1.0.1", "10.2.0.1", "10.3.0.1", "10.1.0.9")
 # Executes `meridian ARGUMENTS` in place of the `serve` that the harness asks for.
 RUN_INSTEAD = 'exec "$1" "$2" "$3" {} "$5" "$6"'
 
@@ -49,21 +46,20 @@ def machine(tmp_path: Path) -> Iterator[Machines]:
     with ExitStack() as stack:
 
         def create(name: str) -> NodeProcess:
-            node = NodeProcess(tmp_path / name, {"node.gateways": 1}, prefix=KILL_ON_PARENT_EXIT)
+            region = name.partition("-")[0]
+            raft, peer_api = free_addresses(2)
+            settings = {"node.gateways": 1, "node.name": f"{region}-1", "node.region": region}
+            settings |= {"listen.raft": raft, "listen.peer_api": peer_api, "cluster.address": "127.0.0.1"}
+            node = NodeProcess(tmp_path / name, settings, prefix=KILL_ON_PARENT_EXIT)
             stack.callback(node.kill)
             return node
 
         yield create
 
 
-def new_address() -> str:
-    raft, peer_api = free_addresses(2)
-    return f"{raft}/{split_address(peer_api)[1]}"
-
-
 def launch(node: NodeProcess, book: Runbook, command: str, token: str = "") -> list[str]:
     """Start a node with the runbook's `create` or `join` command, and return the command's arguments."""
-    arguments = book.arguments(command, dict.fromkeys(EXAMPLE_HOSTS, new_address()) | {"TOKEN": token})
+    arguments = book.arguments(command, {"TOKEN": token})
     node.prefix = (*KILL_ON_PARENT_EXIT, "sh", "-c", RUN_INSTEAD.format(" ".join(arguments)), "sh")
     node.start()
     return arguments
@@ -152,11 +148,13 @@ def serial_of(node: NodeProcess) -> int:
 
 def test_standalone_node_grows_into_a_cluster_that_rotates_its_ca_and_replaces_a_member(machine: Machines) -> None:
     eu, us, ap, sa = map(machine, ("eu", "us", "ap", "sa"))
+    eu.configure({"cluster.address": None})
     eu.start()
     wait_ready(eu)
     push(eu, "standalone")
     eu.stop()
-    with runbook("set-up-a-cluster.md", "Create a cluster with join tokens") as book:
+    eu.configure({"cluster.address": "127.0.0.1"})
+    with runbook("set-up-a-cluster.md", "Create the cluster") as book:
         launch(eu, book, "cluster create")
         wait_ready(eu)
         first, second = succeeds(eu.directory, *book.arguments("cluster token")).split()
@@ -185,7 +183,7 @@ def test_standalone_node_grows_into_a_cluster_that_rotates_its_ca_and_replaces_a
 
 def test_new_cluster_takes_back_a_removed_member_and_one_whose_certificate_has_expired(machine: Machines) -> None:
     eu, us = machine("eu"), machine("us")
-    setup = read_runbook("set-up-a-cluster.md")
+    setup = read_runbook("set-up-a-cluster.md", "Create the cluster")
     launch(eu, setup, "cluster create")
     wait_ready(eu)
     launch(us, setup, "cluster join", eu.api("/cluster/tokens", {"role": "learner"}).json()["tokens"][0])
@@ -214,13 +212,14 @@ def test_new_cluster_takes_back_a_removed_member_and_one_whose_certificate_has_e
 
 def test_replacement_reports_a_secret_key_that_it_kept_and_replaces_it_when_repeated(machine: Machines) -> None:
     eu, us, ap = map(machine, ("eu", "us", "ap"))
-    with runbook("set-up-a-cluster.md", "Create a cluster with join tokens") as book:
+    with runbook("set-up-a-cluster.md", "Create the cluster") as book:
         launch(eu, book, "cluster create")
         wait_ready(eu)
         first, second = succeeds(eu.directory, *book.arguments("cluster token"), "--role=learner").split()
         launch(us, book, "cluster join", first)
         launch(ap, book, "cluster join", second)
     wait_ready(us, ap)
+    eventually(lambda: list(us.data_dir.glob("keys/*")))
     us.stop()
     ap.stop()
     old_keys = set(eu.data_dir.glob("keys/*"))
@@ -237,7 +236,7 @@ def test_replacement_reports_a_secret_key_that_it_kept_and_replaces_it_when_repe
 
 def test_running_member_with_an_unreachable_peer_api_is_replaced_only_after_its_removal(machine: Machines) -> None:
     eu, us = map(machine, ("eu", "us"))
-    setup = read_runbook("set-up-a-cluster.md")
+    setup = read_runbook("set-up-a-cluster.md", "Create the cluster")
     launch(eu, setup, "cluster create")
     wait_ready(eu)
     launch(us, setup, "cluster join", eu.api("/cluster/tokens", {"role": "learner"}).json()["tokens"][0])
@@ -245,9 +244,7 @@ def test_running_member_with_an_unreachable_peer_api_is_replaced_only_after_its_
 
     us.stop()
     (wrong_address,) = free_addresses(1)
-    settings = us.config_file.read_text()
-    us.config_file.write_text(settings.replace(f'"{config_of(us).listen.peer_api}"', f'"{wrong_address}"'))
-    assert config_of(us).listen.peer_api == wrong_address
+    us.configure({"listen.peer_api": wrong_address, "cluster.address": config_of(us).cluster.address})
     us.prefix = KILL_ON_PARENT_EXIT
     us.start()
     wait_ready(us)
@@ -302,53 +299,3 @@ def _replace(eu: NodeProcess, us: NodeProcess, new: NodeProcess) -> None:
     with connect(old_tls, eu) as connection:
         assert status_line(connection) == b""
     assert_pulls("standalone", new)
-
-
-def test_files_from_init_start_a_cluster_that_moves_blobs_and_renews_certificates(
-    machine: Machines, tmp_path: Path
-) -> None:
-    nodes = {name: machine(name) for name in ("eu-1", "us-1", "ap-1")}
-    eu, us, ap = nodes.values()
-    with runbook("set-up-a-cluster.md", "Start a cluster unattended") as book:
-        addresses = {f"{host}:5200": new_address() for host in EXAMPLE_HOSTS[:3]}
-        succeeds(tmp_path, *book.arguments("admin init", addresses))
-        for name, node in nodes.items():
-            own = config_of(node)
-            shutil.copytree(tmp_path / "cluster/nodes" / name, node.directory, dirs_exist_ok=True)
-            text = node.config_file.read_text()
-            text = text.replace("[node]", f'[node]\ngateways = 1\nruntime_dir = "{node.runtime_dir}"')
-            listen = f'[listen]\naddress = "{own.listen.address}"\nadmin = "{own.listen.admin}"'
-            node.config_file.write_text(text.replace("[listen]", listen))
-            assert book.arguments("serve", {"/etc/meridian": node.directory})[1:] == ["--config", str(node.config_file)]
-            node.start()
-        succeeds(tmp_path, *book.arguments("config check", {"/etc/meridian": eu.directory}))
-    wait_ready(eu, us, ap)
-    push(us, "v1")
-    assert_pulls("v1", eu, ap)
-
-    with runbook("manage-certificates.md", "Renew pre-issued certificates") as book:
-        succeeds(tmp_path, *book.arguments("admin cert"))
-    shutil.copytree(tmp_path / "renewed/eu-1", eu.directory, dirs_exist_ok=True)
-    eventually(lambda: served_certificates(eu, us) == {serial_of(eu)})
-
-    for name, content in CertificateAuthority.load(tmp_path / "cluster/authority").issue("ap-1", days=1).files.items():
-        (ap.directory / name).write_bytes(content)
-    expiring = certificate_expiry(config_of(ap))
-    assert "rotate-ca --import" in eu.api("/cluster/tokens", {}).text
-    with runbook("manage-certificates.md", "Import the CA") as book:
-        succeeds(eu.directory, *book.arguments("cluster rotate-ca", {"./cluster": tmp_path / "cluster"}))
-    ap.wait_for("certificate_renewed")
-    renewed = certificate_expiry(config_of(ap))
-    assert ((renewed - expiring).days, check_credentials(config_of(ap))) == (89, [])
-    eventually(lambda: served_certificates(ap, us) == {serial_of(ap)})
-    metric = re.compile(r"^meridian_certificate_expiry_timestamp_seconds (\S+)", re.MULTILINE)
-    eventually(lambda: float(metric.findall(ap.admin("/metrics").text)[0]) == renewed.timestamp())
-    assert not (us.data_dir / "tls").exists()
-
-
-def test_member_without_a_certificate_reports_how_to_get_one(machine: Machines) -> None:
-    node = machine("eu")
-    node.configure({"cluster.id": "c" * 32, "cluster.members": [f"node-1={new_address()}"]})
-    node.configure({"listen.peer_api": "127.0.0.1:0"})
-    node.start()
-    assert "`meridian cluster join TOKEN`" in node.wait_for("node_start_failed")["reason"]

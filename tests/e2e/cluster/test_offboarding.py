@@ -50,7 +50,7 @@ def test_no_kind_of_credential_is_left_out() -> None:
     }
     # The tokens of `replace_member` are those of `create_tokens`. The keys of the others belong to the cluster.
     made_by_person = {"set_password", "create_personal_token", "create_robot_key", "create_tokens"}
-    assert with_secrets == made_by_person | {"replace_member", "import_ca", "create_checkpoint"}
+    assert with_secrets == made_by_person | {"replace_member", "create_checkpoint"}
 
     assert {kind.name for kind in KINDS if kind.is_account} == {"User", "Robot", "WorkloadIdentity"}
     assert set(get_args(get_type_hints(Credential)["type"])) == {"password", "key", "external"}
@@ -63,8 +63,7 @@ def test_no_kind_of_credential_is_left_out() -> None:
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ProcessCluster]:
     settings = {region: {**RBAC, "outbound.allowed_networks": ["127.0.0.1"]} for region in REGIONS}
     with running_cluster(tmp_path_factory.mktemp("offboarding"), *REGIONS, gateways=1, settings=settings) as running:
-        certificate, key = (running.ca_files[name].decode() for name in ("ca.crt", "ca.key"))
-        call(running["eu"], "PUT", "/cluster/ca", certificate=certificate, key=key)  # Join tokens need the CA.
+        running.store_ca()
         yield running
 
 

@@ -31,6 +31,7 @@ from chaos.harness.cluster import REGION_NAMES, ProcessCluster
 from node.config.schema import Config
 from node.features.loaded import CONSOLE
 from node.local.samples import sample_resources
+from node.pki.ca import CertificateAuthority
 from tests.e2e.console.conftest import CHROMIUM_FLAGS, WIDE, Site, image
 from tests.support.identity.programs import find_program
 from tests.support.management import drill_progress, drill_summary
@@ -151,7 +152,9 @@ def main() -> None:
     settings = {**RBAC, "node.name": "eu-a"}
     with tempfile.TemporaryDirectory() as data, running_node(Path(data), gateways=1, settings=settings) as node:
         site = Site(
-            ProcessCluster("", {"eu": node}), create_user(node, "ada", "admin"), create_robot(node, "ci", "writer")
+            ProcessCluster(CertificateAuthority.create(), {"eu": node}),
+            create_user(node, "ada", "admin"),
+            create_robot(node, "ci", "writer"),
         )
         paths = [path for path in fill(site) if re.search(options.pattern, path)]
         asyncio.run(save_pages(site, paths, options.directory))

@@ -207,7 +207,6 @@ def test_member_whose_database_cannot_be_opened_repairs_itself(cluster: ProcessC
 
 
 def test_learner_repairs_itself_until_it_reaches_the_limit(cluster: ProcessCluster) -> None:
-    cluster.remove_bootstrap()
     learner = cluster.add("sa", "learner")
     asyncio.run(cluster.start("sa"))
     manifest = push(learner, "v1")

@@ -27,10 +27,7 @@ def test_moved_member_is_reached_at_its_new_address_and_is_needed_for_the_quorum
         with runbook("manage-members.md", "Change a member's address") as book:
             output = succeeds(eu.directory, *book.arguments("node update", {"10.1.0.7:5200": address}))
             assert output == f"us-1 is a voter at {raft}; voters: 3\n"
-            members = [
-                f"us-1={address}" if each.startswith("us-1=") else each for each in us.setting("cluster.members")
-            ]
-            us.configure({"listen.raft": raft, "listen.peer_api": peer_api, "cluster.members": members})
+            us.configure({"listen.raft": raft, "listen.peer_api": peer_api, "cluster.address": address})
             us.start()
             wait_until_ready(us)
             succeeds(us.directory, *book.arguments("admin node-status"))

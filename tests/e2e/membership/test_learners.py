@@ -35,7 +35,6 @@ def reads_since(before: Counter[str], node: NodeProcess, minimum: int) -> Counte
 @pytest.mark.timeout(500)
 def test_learners_serve_linearizable_local_reads_and_writes_do_not_need_them(tmp_path: Path) -> None:
     with running_cluster(tmp_path, *VOTERS, gateways=1, relayed=()) as cluster:
-        cluster.remove_bootstrap()
         for name in LEARNERS:  # One at a time, because each opens several TLS connections to every other member.
             cluster.add(name, "learner").start()
             cluster[name].wait_for("node_serving")

@@ -64,7 +64,6 @@ def test_survivor_becomes_a_new_cluster_that_locks_the_old_members_out_and_grows
         affected = meridian(*book.arguments("status"), cwd=eu.directory)
         assert (affected.returncode, "only-in-us" in affected.stdout) == (0, True), affected
 
-        cluster.remove_bootstrap()
         sa = cluster.add("sa-1")
         for node in (us, ap, sa):  # The first two are a majority of the old cluster.
             node.start()

@@ -1,4 +1,4 @@
-"""Two clusters that were created from one configuration, because all nodes once started with empty volumes."""
+"""Two clusters that have the same CA and the same names, because the second was created on empty volumes."""
 
 from __future__ import annotations
 

@@ -12,9 +12,8 @@ import httpx
 import pytest
 
 from bench.harness.s3_server import SeaweedServer
-from chaos.harness.cluster import loopback_cluster
+from chaos.harness.cluster import ProcessCluster, loopback_cluster
 from chaos.harness.node import KILL_ON_PARENT_EXIT, NodeProcess, Settings
-from node.pki.ca import encode_key, generate_key
 from tests.support.cli import meridian
 from tests.support.membership.checks import readiness, wait_for_voters
 from tests.support.nodes import TEST_SETTINGS, blobs_at, wait_until_ready
@@ -32,18 +31,15 @@ def bucket(s3_server: SeaweedServer, tmp_path: Path) -> Iterator[BucketStores]:
 
 
 @contextmanager
-def unattended_nodes(directory: Path, settings: dict[str, Settings]) -> Iterator[list[NodeProcess]]:
-    """Start members that form a cluster with a shared key, as those of Terraform and Helm do."""
-    (directory / "ca.key").write_bytes(encode_key(generate_key()))
-    common = {**TEST_SETTINGS, **dict.fromkeys(("cluster.ca", "cluster.certificate", "cluster.key"))}
-    common |= {"node.gateways": 1, "cluster.ca_key": "../ca.key"}
+def started_cluster(directory: Path, settings: dict[str, Settings]) -> Iterator[ProcessCluster]:
+    common = {**TEST_SETTINGS, "node.gateways": 1}
     with loopback_cluster(directory, [*settings], common, relayed=(), prefix=KILL_ON_PARENT_EXIT) as cluster:
         for name, node in cluster.nodes.items():
             node.configure(settings[name])
         start(*cluster.nodes.values())
         wait_for_voters(cluster, *settings)
         cluster.initialize()
-        yield [*cluster.nodes.values()]
+        yield cluster
 
 
 def start(*nodes: NodeProcess) -> None:
@@ -87,7 +83,8 @@ def start_and_expect_refusal(node: NodeProcess) -> None:
 
 
 def test_empty_cluster_refuses_the_bucket_until_the_volume_is_back(bucket: BucketStores, tmp_path: Path) -> None:
-    with unattended_nodes(tmp_path, {"eu": node_settings(bucket.config)}) as (node,):
+    with started_cluster(tmp_path, {"eu": node_settings(bucket.config)}) as cluster:
+        node = cluster["eu"]
         digest = push(node, b"layer")
         node.wait_for("maintenance_started")
         node.stop()
@@ -96,6 +93,7 @@ def test_empty_cluster_refuses_the_bucket_until_the_volume_is_back(bucket: Bucke
         for missing_records in ([], ["OWNER"]):  # The record of the owner can be lost.
             bucket.s3.wait(bucket.s3.delete(missing_records))
             objects = bucket.objects()
+            cluster.found()
             start_and_expect_refusal(node)
             assert "mount the original volumes" in run(node, "doctor", code=1)
             node.stop()
@@ -109,11 +107,13 @@ def test_empty_cluster_refuses_the_bucket_until_the_volume_is_back(bucket: Bucke
 
 
 def test_adopted_directory_keeps_its_blobs_until_the_command(tmp_path: Path) -> None:
-    with unattended_nodes(tmp_path, {"eu": {}}) as (node,):
+    with started_cluster(tmp_path, {"eu": {}}) as cluster:
+        node = cluster["eu"]
         digest = push(node, b"layer")
         node.stop()
         for name in ("wal", "state"):
             shutil.rmtree(node.data_dir / name)
+        cluster.found()
         start_and_expect_refusal(node)
 
         run(node, "admin", "adopt-store", "--yes")
@@ -131,7 +131,8 @@ def test_adopted_directory_keeps_its_blobs_until_the_command(tmp_path: Path) -> 
 def test_purge_replacement_and_recovery_with_a_shared_bucket(bucket: BucketStores, tmp_path: Path) -> None:
     shared = {**node_settings(bucket.config), "node.region": "eu"}
     settings: dict[str, Settings] = {"eu-1": shared, "eu-2": shared, "us": {}}
-    with unattended_nodes(tmp_path, settings) as (first, second, us):
+    with started_cluster(tmp_path, settings) as cluster:
+        first, second, us = cluster.nodes.values()
         first.change_settings(gc_grace="0s")
         secret = push(first, b"secret")
         assert pull(us, secret) == b"secret"
@@ -155,7 +156,11 @@ def test_purge_replacement_and_recovery_with_a_shared_bucket(bucket: BucketStore
         for node in (first, second, us):
             node.stop()
         run(us, "cluster", "recover", "--yes")
-        run(first, "admin", "rejoin", "--yes")
+        start(us)
+        cluster.store_ca()
         second.wipe()
-        start(us, first, second)
+        (token,) = us.api("/cluster/tokens", {"reusable": True}).json()["tokens"]
+        for node in (first, second):
+            run(node, "cluster", "join", token, "--no-start")
+        start(first, second)
         assert pull(first, digest) == pull(second, digest) == b"layer"

@@ -447,11 +447,7 @@ def check_membership_operations(call: ValidatingClient, pair: ProcessCluster) ->
     index = call("POST /cluster/check", 200, {})["index"]
     call(f"GET /cluster/check?index={index}", 200, until=lambda content: content["result"] == "consistent")
     call("POST /cluster/tokens", 409, {})
-    call(
-        "PUT /cluster/ca",
-        200,
-        {"certificate": pair.ca_files["ca.crt"].decode(), "key": pair.ca_files["ca.key"].decode()},
-    )
+    pair.store_ca()
     assert len(call("POST /cluster/tokens", 200, {"count": 2})["tokens"]) == 2
     first_token, _ = call("GET /cluster/tokens", 200)["items"]
     for status in (200, 404):

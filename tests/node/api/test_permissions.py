@@ -120,7 +120,7 @@ _OPERATION_GROUPS = {
        get_cluster_version get_check get_ca get_gc_status get_replication get_cluster_replication get_blob
        list_regions get_drain get_replication_policy""": INSPECTORS,
     """delete_user rotate_signing_key create_checkpoint remove_member cancel_removal move_leader update_member
-       drain_region undrain_region start_check create_tokens replace_member import_ca rotate_ca
+       drain_region undrain_region start_check create_tokens replace_member rotate_ca
        plan_replication_policy""": ADMINS,
 }
 MANAGEMENT_OPERATIONS = {name: clients for names, clients in _OPERATION_GROUPS.items() for name in names.split()}

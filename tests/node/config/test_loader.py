@@ -11,8 +11,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from node.cli.config import key_description
-from node.config.editing import format_toml
+from consensus.model.members import Member, Membership
+from node.cli.config import format_toml, key_description
+from node.config.contacts import Contacts, store_contacts
 from node.config.loader import (
     ConfigError,
     describe_accepted_values,
@@ -116,8 +117,10 @@ def test_unrelated_environment_variables_are_ignored() -> None:
         ('[node]\ndata_dir = "a\\u0000b"', "[node] data_dir: expected a UTF-8 path without NUL"),
         ('[s3]\ncloudfront_key_id = "K1"\ncloudfront_key = "k"', "and public_endpoint: expected all three"),
         ('[s3]\ncloudfront_key = "k"\npublic_endpoint = "https://cdn"', "and public_endpoint: expected all three"),
-        ('[node]\nname = "a"\n[cluster]\nmembers = ["a=h:1"]\nca_key = "k"', "[cluster] id: expected a value"),
-        ('[node]\nname = "a"\n[cluster]\nmembers = ["a=h:1"]\nca_key = "k"\nca = "c"', "ca_key: expected either"),
+        ("[cluster]", "[cluster] address: expected the address at which"),
+        ('[cluster]\naddress = "a:1/1"', "[cluster] address: invalid address"),
+        ('[cluster]\naddress = "a"\njoin = ["b:70000"]', "[cluster] join: expected ports"),
+        ('[cluster]\naddress = "a"\nmembers = []', "[cluster] members: unknown key"),
         ("[node]\ngateways = 257", "expected a whole number at least 0 and at most 256"),
         ("[supervisor]\ndrain_seconds = 30", "[supervisor] drain_seconds: expected a number above 0 and below 30"),
         ("[supervisor]\ndrain_seconds = nan", "[supervisor] drain_seconds: expected a number"),
@@ -242,37 +245,44 @@ def test_exposure_error_and_description_say_that_the_admin_address_is_read_only(
     assert "management API still serves only local clients" in key_description(keys["allow_unauthenticated"])
 
 
-def cluster(*members: str) -> str:
-    return f'[cluster]\nid = "{"c" * 32}"\nca = "a"\ncertificate = "b"\nkey = "k"\nmembers = {list(members)}\n'
-
-
-def test_member_list_gives_raft_and_peer_api_addresses(file: Path) -> None:
-    members = cluster("node-1=127.0.0.1:5200", "eu=registry.example:7000/443", "ap=[::1]:1").replace("'", '"')
-    config = load(write_config(file, members), {})
-    assert config.cluster.addresses == {"node-1": "127.0.0.1:5200", "eu": "registry.example:7000", "ap": "[::1]:1"}
-    peer_api = {"node-1": "127.0.0.1:5300", "eu": "registry.example:443", "ap": "[::1]:101"}
-    assert config.cluster.peer_api_addresses == peer_api
-
-
 @pytest.mark.parametrize(
-    "members",
+    ("text", "address", "listeners"),
     [
-        ("node-1=a:1", "node-2=a:1/9"),
-        ("node-1=a:1", "node-1=b:1"),
-        ("node-1=a:1", "node-2=a:101"),
-        ("node-1=a:1/5", "node-2=b:1/5", "node-3=a:2/5"),
-        ("node-1=a:65500",),
-        ("node-1=a:0",),
-        ("node-1=a:1/70000",),
-        ("node-2=a:1",),
-        ("node-1=a:1/",),
-        ("node-1=a",),
-        ("=a:1",),
+        ('address = "a"', "a:5200/5300", ("0.0.0.0:5200", "0.0.0.0:5300")),
+        ('address = "a:7000/443"', "a:7000/443", ("0.0.0.0:7000", "0.0.0.0:443")),
+        ('address = "[::1]"', "[::1]:5200/5300", ("[::]:5200", "[::]:5300")),
+        ('address = "a"\n[listen]\nraft = "10.0.0.1:1"', "a:1/5300", ("10.0.0.1:1", "0.0.0.0:5300")),
     ],
 )
-def test_invalid_member_lists_are_rejected(file: Path, members: tuple[str, ...]) -> None:
-    with pytest.raises(ConfigError, match="members"):
-        load(write_config(file, cluster(*members).replace("'", '"')), {})
+def test_address_and_listeners_agree_on_ports(file: Path, text: str, address: str, listeners: tuple[str, str]) -> None:
+    config = load(write_config(file, f"[cluster]\n{text}"), {})
+    assert (config.cluster.address, (config.listen.raft, config.listen.peer_api)) == (address, listeners)
+
+
+def test_member_has_its_contacts_from_the_data_directory_and_its_own_address_from_the_file(file: Path) -> None:
+    config = load(write_config(file, '[cluster]\naddress = "new"'), {})
+    assert (config.cluster.id, config.cluster.members) == ("", ())
+
+    config.data.mkdir()
+    store_contacts(config.data, Contacts("c" * 32, {"node-1": ("old:1", "old:2"), "us": ("us:1", "us:2")}, "learner"))
+    cluster = load(file, {}).cluster
+    assert (cluster.id, cluster.role) == ("c" * 32, "learner")
+    assert cluster.addresses == {"node-1": "new:5200", "us": "us:1"}
+    assert cluster.peer_api_addresses == {"node-1": "new:5300", "us": "us:2"}
+
+
+def test_contacts_follow_the_members_that_join_move_or_leave() -> None:
+    known = dict.fromkeys(("kept", "moved", "removed", "replaced"), ("old:1", "old:2"))
+    members = [Member(name, name, "", "new:1", "new:2", moved=name == "moved") for name in (*known, "joined")]
+    membership = Membership("id", 1, tuple(members)).without("removed").without("replaced", replaced=True)
+
+    addresses = Contacts("id", known).following(membership).addresses
+    assert {name: raft for name, (raft, _) in addresses.items()} == {
+        "kept": "old:1",
+        "moved": "new:1",
+        "replaced": "old:1",
+        "joined": "new:1",
+    }
 
 
 def test_port_zero_may_be_used_by_several_listeners(file: Path) -> None:

@@ -36,7 +36,7 @@ WITHOUT_CONTENT = """
     get_cluster_version get_drain get_gc_status get_health get_identity get_identity get_image get_inventory
     get_leases get_migration get_referrers get_removal get_replication get_replication_policy
     get_repository_rules get_resource get_root get_scan get_status get_tags get_token get_upload hashes
-    history image-replicated import_ca inject_fault inspect leases list_all_resources list_anomalies
+    history image-replicated inject_fault inspect leases list_all_resources list_anomalies
     list_audit_chain list_audit_records list_backup_schedules list_checkpoints list_drill_reports list_events
     list_faults list_kinds list_manifests list_mirrors list_personal_tokens list_pins list_providers
     list_quotas list_recent_events list_regions list_repositories list_resources list_retention_runs

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import itertools
+import os
 import shutil
+from collections.abc import Callable
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 
 import pytest
-from cryptography import x509
 
 from consensus.log.port import Entry
 from consensus.model.members import Member
@@ -15,10 +18,13 @@ from consensus.state.machine import StateMachine
 from consensus.state.read.cluster import get_membership
 from consensus.system import clock
 from node.client.local_cluster import LocalClusterError
+from node.config.contacts import Contacts, store_contacts
 from node.config.loader import load
 from node.local.cluster import LocalCluster
 from node.local.members import LocalMembership, latest_membership, removed_regions
+from node.pki.credentials import check_credentials
 from node.runtime.identity import NodeIdentity
+from node.supervisor.handles import lock_data_directory
 from tests.support.cli import read_files
 
 
@@ -47,7 +53,8 @@ def test_no_region_is_added_to_a_cluster_with_an_older_data_format(tmp_path: Pat
 
 
 def test_regions_keep_their_ports_whatever_is_listed_later(tmp_path: Path) -> None:
-    first = local(tmp_path, "eu,us")
+    local(tmp_path, "eu,us")
+    token = (tmp_path / "join-token").read_text()
     local(tmp_path, add="sa")
     local(tmp_path, "af,us")
     last = local(tmp_path)
@@ -57,7 +64,7 @@ def test_regions_keep_their_ports_whatever_is_listed_later(tmp_path: Path) -> No
         ("sa", "7003"),
         ("af", "7004"),
     ]
-    assert (last.cluster_id, len(last.cluster_id)) == (first.cluster_id, 32)
+    assert (tmp_path / "join-token").read_text() == token
 
 
 def test_two_commands_cannot_give_the_same_ports_to_different_regions(tmp_path: Path) -> None:
@@ -69,7 +76,8 @@ def test_two_commands_cannot_give_the_same_ports_to_different_regions(tmp_path: 
 
 def test_cluster_is_created_only_while_no_region_has_a_log(tmp_path: Path) -> None:
     members = local(tmp_path)
-    assert not any("bootstrap" in prepare(members, name) for name in ("us", "eu", "ap", "us"))
+    for name in ("us", "eu", "ap", "us"):
+        prepare(members, name)
     assert founders(members) == ["us"]
     first = latest_membership(members.cluster)
     (tmp_path / "us/data").rename(tmp_path / "ap/data")  # Only another region has a log now.
@@ -91,55 +99,77 @@ def test_first_five_regions_are_voters(tmp_path: Path) -> None:
 
 
 def test_standalone_region_keeps_its_identity_as_the_first_member(tmp_path: Path) -> None:
-    assert local(tmp_path, "eu").cluster_id == ""
+    assert local(tmp_path, "eu").is_standalone
     (tmp_path / "eu/data").mkdir(parents=True)
     before = NodeIdentity.load_or_create(tmp_path / "eu/data")
+    StateMachine.open(tmp_path / "eu/data/state", before.cluster_id).close()
     members = local(tmp_path, add="us")
-    assert (members.cluster_id, members.standalone_region) == (before.cluster_id, members.cluster.region("eu"))
+    assert members.standalone_region == members.cluster.region("eu")
     prepare(members, "eu")
     after = NodeIdentity.from_config(load(tmp_path / "eu/meridian.toml", {}))
     assert (after.store_id, after.member, members.standalone_region) == (before.store_id, "eu-1", None)
 
 
-def test_removed_region_gets_a_new_certificate_and_loses_its_log(tmp_path: Path) -> None:
+def test_removed_region_loses_its_log_and_waits_to_join(tmp_path: Path) -> None:
     members = local(tmp_path)
     prepare(members, "eu")
     prepare(members, "us")
     (tmp_path / "us/data/wal").mkdir(parents=True)
+    store_contacts(tmp_path / "us/data", Contacts("c" * 32))
     membership = latest_membership(members.cluster)
     assert membership is not None
     membership = membership.with_member(Member("us-1", "old")).without("us-1", revoke_ms=clock.wall_ms() - 1000)
-    with closing(StateMachine.open(tmp_path / "eu/data/state", members.cluster_id)) as state:
+    with closing(StateMachine.open(tmp_path / "eu/data/state", membership.cluster_id)) as state:
         state.apply([Entry(state.applied + 1, membership.encode(), is_membership=True)])
     assert removed_regions(members.cluster) == [members.cluster.region("us")]
     prepare(members, "us")
-    certificate = x509.load_pem_x509_certificate((tmp_path / "us/tls/node.crt").read_bytes())
-    assert not membership.is_revoked("us-1", certificate.not_valid_before_utc.timestamp())
+    assert not load(tmp_path / "us/meridian.toml", {}).cluster.members
     assert [path.parent.parent.name for path in (tmp_path / "us/data").rglob("wal")] == ["previous"]
 
 
-def test_regions_share_the_member_list_but_not_their_keys(tmp_path: Path) -> None:
-    members = local(tmp_path, "eu,us")
-    eu, us = prepare(members, "eu"), prepare(members, "us")
-    assert eu == us == prepare(members, "eu")
-    assert 'members = ["eu-1=127.0.0.1:7201", "us-1=127.0.0.1:7202"]' in eu
-    keys = [read_files(tmp_path / name / "tls") for name in ("eu", "us")]
-    assert keys[0]["ca.crt"] == keys[1]["ca.crt"]
-    assert keys[0]["node.key"] != keys[1]["node.key"]
-    (tmp_path / "ca.key").unlink()  # Only the first start of a region needs the CA's key.
-    assert prepare(members, "us") == us
-    shutil.rmtree(tmp_path / "us")
-    with pytest.raises(LocalClusterError, match="region us: no CA in"):
-        prepare(members, "us")
+class Interrupted(BaseException):
+    """Stands for a kill."""
 
 
-def test_interrupted_creation_is_restarted(tmp_path: Path) -> None:
-    (tmp_path / "ca.key").write_text("half")
-    (tmp_path / "ca.crt.new").write_text("half")
-    (tmp_path / "eu/data/next.partial/wal").mkdir(parents=True)
-    members = local(tmp_path)
-    prepare(members, "eu")
-    assert founders(members) == ["eu"]
+def prepare_until(step: int, data: Path) -> bool:
+    """Prepare the regions as a first `make up` does, up to a rename. Return whether there were that many renames."""
+    steps = itertools.count()
+
+    def unless_interrupted(rename: Callable[..., None], *arguments: object, **options: object) -> None:
+        if next(steps) >= step:
+            raise Interrupted
+        rename(*arguments, **options)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(os, "rename", partial(unless_interrupted, os.rename))
+        patch.setattr(os, "replace", partial(unless_interrupted, os.replace))
+        patch.setattr(shutil, "rmtree", lambda *_, **__: None)  # A killed process cleans nothing up.
+        try:
+            members = local(data, "eu,us")
+            for name in ("eu", "us"):
+                prepare(members, name)
+        except Interrupted:
+            return True
+    return False
+
+
+@pytest.mark.e2e
+def test_first_start_that_is_interrupted_at_any_step_can_be_repeated(tmp_path: Path) -> None:
+    step = 0
+    while prepare_until(step, tmp_path / str(step)):
+        data = tmp_path / str(step)
+        members = local(data, "eu,us")
+        for name in ("eu", "us"):
+            prepare(members, name)
+
+        with lock_data_directory(data / "eu/data"):  # The node finishes a swap when it starts.
+            config = load(data / "eu/meridian.toml", {})
+        assert founders(members) == ["eu"]
+        assert NodeIdentity.from_config(config).member == "eu-1"
+        assert check_credentials(config) == []
+        assert (data / "eu/data/tls/new-token").read_bytes() == (data / "us/join-token").read_bytes()
+        step += 1
+    assert step > 10
 
 
 def test_corrupt_cluster_record_is_rejected(tmp_path: Path) -> None:

@@ -19,25 +19,19 @@ from node.metadata import engines
 from node.metadata.engines import next_incarnation
 from node.pki.ca import CertificateAuthority
 from node.runtime.identity import NodeIdentity
+from tests.support.credentials import store_certificate
 
 
 def member_config(directory: Path, *others: str) -> Config:
     """Issue a certificate for member "a", and return that member's configuration."""
     authority = CertificateAuthority.create()
-    directory.mkdir(parents=True, exist_ok=True)
-    (directory / "data").mkdir()
-    files = {name: directory / name for name in ("ca.crt", "node.crt", "node.key")}
-    for name, content in authority.issue("a").files.items():
-        files[name].write_bytes(content)
+    store_certificate(directory / "data", authority.issue("a"))
     return Config(
         node=NodeConfig(name="a", data_dir=str(directory / "data")),
         listen=ListenConfig(raft="127.0.0.1:0"),
         cluster=ClusterConfig(
             id=authority.cluster_id,
             members=("a=127.0.0.1:1", *others),
-            ca=str(files["ca.crt"]),
-            certificate=str(files["node.crt"]),
-            key=str(files["node.key"]),
         ),
     )
 

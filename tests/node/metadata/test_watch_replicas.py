@@ -15,6 +15,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from chaos.harness.founding import found_logs
 from chaos.harness.ports import free_addresses
 from consensus.proposer import Proposer
 from consensus.replica import Replica
@@ -30,7 +31,9 @@ from node.metadata.rpc import MetadataClient, serve_metadata
 from node.metadata.service import MetadataService
 from node.metadata.watch import StateWatch
 from node.pki.ca import CertificateAuthority
+from node.runtime.identity import NodeIdentity
 from node.runtime.launch import ProcessSpec
+from tests.support.credentials import store_certificate
 from tests.support.gateway.controllers import WATCH_INTERVAL_SECONDS, in_background
 from tests.support.waiting import TIMEOUT_SECONDS, until
 
@@ -99,9 +102,7 @@ class Member:
 
 def member_config(directory: Path, authority: CertificateAuthority, addresses: dict[str, str]) -> Config:
     name = directory.name
-    (directory / "data").mkdir(parents=True)
-    for file, content in authority.issue(name).files.items():
-        (directory / file).write_bytes(content)
+    store_certificate(directory / "data", authority.issue(name))
 
     return Config(
         node=NodeConfig(name=name, region=name, data_dir=str(directory / "data")),
@@ -110,11 +111,7 @@ def member_config(directory: Path, authority: CertificateAuthority, addresses: d
         cluster=ClusterConfig(
             id=authority.cluster_id,
             members=tuple(f"{member}={address}" for member, address in addresses.items()),
-            bootstrap=NAMES[0],
             role="voter",
-            ca=str(directory / "ca.crt"),
-            certificate=str(directory / "node.crt"),
-            key=str(directory / "node.key"),
         ),
     )
 
@@ -133,6 +130,9 @@ async def members(
     addresses = dict(zip(NAMES, free_addresses(len(NAMES)), strict=True))
     async with AsyncExitStack() as stack:
         cluster = [Member(member_config(directory / name, authority, addresses), stack) for name in NAMES]
+        for member in cluster:
+            NodeIdentity.from_config(member.context.config)
+        found_logs({name: directory / name / "data/wal" for name in NAMES}, NAMES[0])
         for member in cluster:
             await member.start()
         await until(lambda: all(member.service.caught_up and member.log.status.voters == 3 for member in cluster))

@@ -13,13 +13,19 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from cryptography.x509.verification import PolicyBuilder, Store, VerificationError
 
 from consensus.system.clock import wall_ms
-from node.pki.ca import CertificateAuthority, CertificateAuthorityError, check_member_name, create_directory_atomically
+from node.pki.ca import CertificateAuthority, CertificateAuthorityError, check_member_name
 
 AUTHORITY = CertificateAuthority.create()
 
 
 def now() -> datetime:
     return datetime.fromtimestamp(wall_ms() / 1000, UTC)
+
+
+def write_files(directory: Path, files: dict[str, bytes]) -> None:
+    directory.mkdir(parents=True)
+    for name, content in files.items():
+        (directory / name).write_bytes(content)
 
 
 def subject_values(certificate: x509.Certificate, oid: x509.ObjectIdentifier) -> list[object]:
@@ -48,7 +54,7 @@ def test_member_certificate_names_the_member_and_its_cluster() -> None:
     purposes = certificate.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value
     assert set(purposes) == {ExtendedKeyUsageOID.CLIENT_AUTH, ExtendedKeyUsageOID.SERVER_AUTH}
     assert not certificate.extensions.get_extension_for_class(x509.BasicConstraints).value.ca
-    assert timedelta(days=729) < issued.expires - now() <= timedelta(days=730)
+    assert timedelta(days=89) < issued.expires - now() <= timedelta(days=90)
     key = load_pem_private_key(issued.key, None)
     assert key.public_key() == certificate.public_key()
     assert issued.key.decode() not in repr(issued)
@@ -67,7 +73,7 @@ def test_certificate_passes_web_pki_verification_only_with_its_own_ca() -> None:
 
 
 def test_ssl_module_loads_the_issued_files(tmp_path: Path) -> None:
-    create_directory_atomically(tmp_path / "node", AUTHORITY.issue("eu-1").files)
+    write_files(tmp_path / "node", AUTHORITY.issue("eu-1").files)
     context = ssl.create_default_context(cafile=str(tmp_path / "node" / "ca.crt"))
     context.load_cert_chain(tmp_path / "node" / "node.crt", tmp_path / "node" / "node.key")
 
@@ -92,42 +98,21 @@ def test_invalid_member_names_are_rejected(name: str) -> None:
 
 
 def test_saved_ca_is_loaded_unchanged(tmp_path: Path) -> None:
-    create_directory_atomically(tmp_path / "deep" / "authority", AUTHORITY.files)
+    write_files(tmp_path / "deep" / "authority", AUTHORITY.files)
     read = CertificateAuthority.load(tmp_path / "deep" / "authority")
     assert read.cluster_id == AUTHORITY.cluster_id
     assert read.files == AUTHORITY.files
 
 
 def test_missing_or_invalid_ca_is_reported(tmp_path: Path) -> None:
-    with pytest.raises(CertificateAuthorityError, match="create one with `meridian admin ca`"):
+    with pytest.raises(CertificateAuthorityError, match="no CA in"):
         CertificateAuthority.load(tmp_path)
     other_key, member_certificate = CertificateAuthority.create().files["ca.key"], AUTHORITY.issue("a").certificate
     for name, files, message in (
         ("damaged", AUTHORITY.files | {"ca.key": b"x"}, "cannot read the CA"),
         ("mixed", AUTHORITY.files | {"ca.key": other_key}, "is not the private key of"),
-        ("member", AUTHORITY.files | {"ca.crt": member_certificate}, "is not the private key of"),
+        ("member", AUTHORITY.files | {"ca.crt": member_certificate}, "is not a self-signed root"),
     ):
-        create_directory_atomically(tmp_path / name, files)
+        write_files(tmp_path / name, files)
         with pytest.raises(CertificateAuthorityError, match=message):
             CertificateAuthority.load(tmp_path / name)
-
-
-def test_key_files_are_readable_only_by_their_owner(tmp_path: Path) -> None:
-    create_directory_atomically(tmp_path / "made", {"a.key": b"1", "inner/b.key": b"2", "c.crt": b"3"})
-    modes = {file.name: file.stat().st_mode & 0o777 for file in (tmp_path / "made").rglob("*")}
-    assert modes.pop("c.crt") & 0o600 == 0o600
-    assert modes == {"a.key": 0o600, "inner": 0o700, "b.key": 0o600}
-    assert (tmp_path / "made").stat().st_mode & 0o777 == 0o700
-
-
-def test_atomic_directory_creation_never_overwrites_or_leaves_files(tmp_path: Path) -> None:
-    (tmp_path / "empty").mkdir()
-    (tmp_path / "file").write_text("mine")
-    (tmp_path / "dangling").symlink_to("nowhere")
-    for name in ("empty", "file", "dangling"):
-        with pytest.raises(CertificateAuthorityError, match="already exists and will not be overwritten"):
-            create_directory_atomically(tmp_path / name, {"ca.key": b"1"})
-    with pytest.raises(OSError, match="too long"):
-        create_directory_atomically(tmp_path / "new", {"a": b"1", "b" * 300: b"2"})
-    assert {each.name for each in tmp_path.iterdir()} == {"empty", "file", "dangling"}
-    assert (tmp_path / "file").read_text() == "mine"

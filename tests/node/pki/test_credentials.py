@@ -14,7 +14,13 @@ from node.metadata.engines import read_credentials, watch_credentials
 from node.pki import ca
 from node.pki.ca import CertificateAuthority
 from node.pki.certificates import utc_now
-from node.pki.credentials import MEMBER_FILE, certificate_expiry, check_credentials, read_certificate, store_file
+from node.pki.credentials import (
+    MEMBER_FILE,
+    TRUSTED_FILE,
+    check_credentials,
+    read_certificate,
+    store_file,
+)
 from node.pki.peer_tls import client_context, server_context
 from node.pki.tls import load_tls_context
 
@@ -26,13 +32,13 @@ def install(directory: Path, files: dict[str, bytes]) -> Config:
     for name, content in files.items():
         (directory / "new").write_bytes(content)
         (directory / "new").rename(directory / name)
-    authority, certificate, key = (str(directory / name) for name in ("ca.crt", "node.crt", "node.key"))
+    certificate, key = directory / "node.crt", directory / "node.key"
+    store_file(directory / "data", TRUSTED_FILE, (directory / "ca.crt").read_bytes())
+    store_file(directory / "data", MEMBER_FILE, certificate.read_bytes() + key.read_bytes())
     return Config(
         node=NodeConfig(name="eu", data_dir=str(directory / "data")),
-        listen=ListenConfig(tls_certificate=certificate, tls_key=key),
-        cluster=ClusterConfig(
-            id=AUTHORITY.cluster_id, members=("eu=a:1",), ca=authority, certificate=certificate, key=key
-        ),
+        listen=ListenConfig(tls_certificate=str(certificate), tls_key=str(key)),
+        cluster=ClusterConfig(id=AUTHORITY.cluster_id, members=("eu=a:1",)),
     )
 
 
@@ -71,12 +77,6 @@ def test_registry_certificate_is_reloaded_once_both_files_are_replaced(tmp_path:
     assert tls() is first
     install(tmp_path, {"node.key": new.key})
     assert tls() is tls() is not first
-
-
-def test_certificate_from_the_cluster_takes_precedence(tmp_path: Path) -> None:
-    config, renewed = install(tmp_path, AUTHORITY.issue("eu", days=0).files), AUTHORITY.issue("eu", days=90)
-    store_file(config.data, MEMBER_FILE, renewed.certificate + renewed.key)
-    assert (check_credentials(config), certificate_expiry(config)) == ([], renewed.expires)
 
 
 @pytest.mark.parametrize(("days", "is_due"), [(730, False), (46, False), (44, True), (0, True)])

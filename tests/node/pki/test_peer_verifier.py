@@ -9,8 +9,9 @@ from typing import Any
 import pytest
 
 from consensus.model.members import Membership
-from node.config.schema import ClusterConfig, Config
+from node.config.schema import ClusterConfig, Config, NodeConfig
 from node.pki.peer_tls import PeerVerifier, client_context, server_context
+from tests.support.credentials import store_certificate
 from tests.support.membership.member_certificates import CLUSTER_ID, CertificateAuthority
 
 MEMBERS = ("eu=127.0.0.1:1", "us=127.0.0.1:2")
@@ -55,9 +56,8 @@ def test_certificate_from_before_a_revocation_is_rejected(revoked: int, accepted
 
 
 def test_both_sides_verify_certificates_and_require_tls_1_2(tmp_path: Path) -> None:
-    files = CertificateAuthority(tmp_path).issue("eu")
-    paths: dict[str, Any] = {"ca": str(files.ca), "certificate": str(files.certificate), "key": str(files.key)}
-    config = Config(cluster=ClusterConfig(id=CLUSTER_ID, members=MEMBERS, **paths))
+    store_certificate(tmp_path, CertificateAuthority.create(CLUSTER_ID).issue("eu"))
+    config = Config(node=NodeConfig(data_dir=str(tmp_path)), cluster=ClusterConfig(id=CLUSTER_ID, members=MEMBERS))
     server, client = server_context(config)(), client_context(config)()
     assert (server.verify_mode, client.verify_mode) == (ssl.CERT_OPTIONAL, ssl.CERT_REQUIRED)
     assert server.minimum_version is client.minimum_version is ssl.TLSVersion.TLSv1_2

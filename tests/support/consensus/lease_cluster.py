@@ -11,6 +11,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
+from chaos.harness.founding import found_logs
 from consensus.leases.last_confirmed import LastConfirmedFile
 from consensus.leases.service import LeaseService
 from consensus.leases.shared_status import SHARED_STATUS_BYTES, LeaseStatus, LeaseStatusReader, LeaseStatusWriter
@@ -129,7 +130,7 @@ class LeaseCluster:
         state = StateMachine.open(directory / "state", CLUSTER_ID)
         identity = None
         if self.bootstrap:
-            identity = RaftIdentity(Member(name, load_identity(directory / "wal").id), bootstrap=self.bootstrap)
+            identity = RaftIdentity(Member(name, load_identity(directory / "wal").id))
         log = RaftLog.open(
             directory / "wal",
             local_name=name,
@@ -166,6 +167,8 @@ async def nodes(directory: Path, bootstrap: str = "") -> AsyncIterator[LeaseClus
     """Start all nodes and yield the cluster. No node holds a lease yet."""
     async with AsyncExitStack() as stack:
         cluster = LeaseCluster(directory, {name: stack.enter_context(TcpRelay()) for name in NAMES}, bootstrap)
+        if bootstrap:
+            found_logs({name: directory / name / "wal" for name in NAMES}, bootstrap)
         try:
             for name in NAMES:
                 await cluster.start(name)

@@ -8,12 +8,13 @@ from tests.support.nodes import wait_until_ready
 
 
 def split_into_two_clusters(cluster: ProcessCluster) -> None:
-    """Start `eu`, `us` and `ap` with empty volumes, and then give only `ap` its original volume back."""
+    """Create a cluster with the same CA on empty volumes, and then give only `ap` its original volume back."""
     eu, us, ap = cluster.nodes.values()
     for node in (eu, us, ap):
         node.kill()
         node.data_dir.rename(node.directory / "original")
 
+    cluster.found()
     for node in (eu, us, ap):
         node.start()
     wait_until_ready(eu, us, ap)

@@ -9,6 +9,7 @@ from itertools import count
 from pathlib import Path
 from random import Random
 
+from chaos.harness.founding import found_logs
 from consensus.errors import LogError, MemberHalted
 from consensus.model.members import Member, Membership
 from consensus.raft.core import RaftCore, RaftTiming
@@ -49,7 +50,7 @@ class SimulatedCluster:
         """Start the member, or restart it from the files in its directory."""
         identity = None
         if self.bootstrap:
-            identity = RaftIdentity(Member(name, load_identity(self._data_dir(name)).id), bootstrap=self.bootstrap)
+            identity = RaftIdentity(Member(name, load_identity(self._data_dir(name)).id))
         storage = RaftStorage.open(self._data_dir(name), applied, segment_bytes=4096)
         others = [peer for peer in self.names if peer != name]
         core = RaftCore(
@@ -194,6 +195,8 @@ def simulated_cluster(
     cluster = SimulatedCluster(directory, names, seed, bootstrap)
     use_clock(lambda: cluster.now)
     try:
+        if bootstrap:
+            found_logs({name: cluster._data_dir(name) for name in cluster.names}, bootstrap)
         for name in cluster.names:
             cluster.start(name)
         yield cluster

@@ -5,7 +5,7 @@ from node.features.declaration import CliCommand, Feature, ServerParts
 
 def _server_parts() -> ServerParts:
     from node.features.content.resources import api, choices, pages
-    from node.resources.keys import KEY_KIND
+    from node.resources.keys import KEY_KIND, KEYLESS_KIND
     from node.resources.kinds import InternalKind
 
     return ServerParts(
@@ -20,7 +20,7 @@ def _server_parts() -> ServerParts:
             api.apply_resources,
         ),
         pages=(pages.PAGES,),
-        internal_kinds=(InternalKind(KEY_KIND, is_restored=True),),
+        internal_kinds=(InternalKind(KEY_KIND, is_restored=True), InternalKind(KEYLESS_KIND)),
     )
 
 

@@ -1,7 +1,8 @@
 """The operations that end a person's access: deleting or disabling a user, and resetting a password.
 
-The person's own credentials end at once. The robot keys and CI identities that the person created belong to a team, so
-they are listed, and revoked only on request. `AccessState.lost_creator` limits them in the meantime.
+The person's own credentials end at once. The robot keys, CI identities and reusable join tokens that the person created
+belong to a team, so they are listed, and revoked only on request. `AccessState.lost_creator` limits the first two in
+the meantime.
 """
 
 from __future__ import annotations
@@ -26,6 +27,7 @@ from consensus.state.read.resources import get_resource
 from consensus.state.read.view import ReadTxn
 from node.access import Action, Forbidden
 from node.auth.credentials import Credential, Spec, credentials_of, new_password, update_resource, with_credentials
+from node.auth.join_tokens import TOKEN_KIND, reusable_tokens, short_id
 from node.auth.kinds import USER
 from node.auth.principal import Principal
 from node.auth.providers.kinds import WORKLOAD_IDENTITY
@@ -61,7 +63,10 @@ _RATING_THREAD = ThreadPoolExecutor(1, thread_name_prefix="zxcvbn")
 _rating_locks = WeakValueDictionary[str, asyncio.Lock]()
 
 RevokeKeys = Annotated[
-    bool, Meta(description="Whether to revoke the robot keys, and delete the CI identities, that the person created.")
+    bool,
+    Meta(
+        description="Whether to revoke the robot keys, CI identities and reusable join tokens that the person created."
+    ),
 ]
 KeyFilter = Callable[[AccessState, Key], bool]
 
@@ -94,9 +99,13 @@ class PasswordChange(ApiRequest, frozen=True):
 
 
 class UserChanged(AccountChanged, frozen=True):
-    """A changed user. `keys` has the robot keys and CI identities that the user created, also through other keys."""
+    """A changed user. `keys` has the robot keys and CI identities that the user created, also through other keys.
+
+    `join_tokens` has the ids of the reusable join tokens that the user created.
+    """
 
     keys: tuple[KeyStatus, ...] = ()
+    join_tokens: tuple[str, ...] = ()
     warnings: tuple[str, ...] = ()
 
 
@@ -111,7 +120,7 @@ async def delete_user(services: Services, deletion: UserDeletion) -> UserChanged
         account = await find_account(services, principal)
     except NotFound:
         result = await _result(services, principal, revoke_keys=deletion.revoke_keys)
-        if deletion.revoke_keys and result.keys:
+        if deletion.revoke_keys and (result.keys or result.join_tokens):
             return result
         raise
 
@@ -230,6 +239,14 @@ async def _result(services: Services, principal: str, *, revoke_keys: bool) -> U
     """List or revoke the keys that a user created, and warn about everything that the user may still know."""
     keys = await created_keys(services, None, lambda _, key: principal in key.credential.creators, revoke=revoke_keys)
     warnings = key_advice(principal, keys)
+    join_tokens = await _created_join_tokens(services, principal, revoke=revoke_keys)
+    if join_tokens and revoke_keys:
+        warnings.append(f"no node can join with the revoked tokens {_some(join_tokens)} any more; replace them")
+    elif join_tokens:
+        warnings.append(
+            f"{principal} may still be able to add a node with the reusable join tokens {_some(join_tokens)}; revoke "
+            "them with --revoke-keys"
+        )
 
     state = await services.read(services.access.load)
     others = [account async for account in services.paced(state.accounts.values()) if account.name != principal]
@@ -237,7 +254,17 @@ async def _result(services: Services, principal: str, *, revoke_keys: bool) -> U
     if known:
         warnings.append(f"{principal} set the current password of {_some(known)}, which should be changed")
     warnings += await connection_warnings(services, None, principal)
-    return UserChanged(principal=principal, keys=keys, warnings=tuple(warnings))
+    return UserChanged(principal=principal, keys=keys, join_tokens=join_tokens, warnings=tuple(warnings))
+
+
+async def _created_join_tokens(services: Services, principal: str, *, revoke: bool) -> tuple[str, ...]:
+    """Return the short ids of the reusable join tokens that a user created, and optionally revoke them."""
+    tokens = await services.read(reusable_tokens)
+    ids = [token_id for token_id, token in tokens.items() if principal in token.creators]
+    if ids and revoke:
+        deletions = tuple(ResourceWrite(TOKEN_KIND, token_id, None) for token_id in ids)
+        await services.proposer.propose(WriteResources(deletions))
+    return tuple(map(short_id, ids))
 
 
 async def connection_warnings(services: Services, project: str | None, principal: str) -> list[str]:

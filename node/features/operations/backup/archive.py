@@ -69,7 +69,6 @@ class BackupManifest(msgspec.Struct, frozen=True, kw_only=True):
 
     `blobs` and `size_bytes` count what the backup holds. It lacks `unavailable_blobs`, which no member could supply,
     and `denied_blobs`, which a residency rule kept out. `lost_secrets` names the secrets whose key is not in `keys`.
-    `configured_id` is the value of `cluster.id`, which differs from `cluster_id` after a bootstrap or a recovery.
     `generation` counts how often the cluster's log has gone back, as it does when a disk is restored from a snapshot.
     `region` is the region that the destination counted as for residency rules, and `source_region` is that of the node
     that took the backup.
@@ -77,7 +76,6 @@ class BackupManifest(msgspec.Struct, frozen=True, kw_only=True):
 
     id: str
     cluster_id: str
-    configured_id: str = ""
     schedule: str = ""
     region: str = ""
     source_region: str = ""

@@ -240,11 +240,9 @@ def restore(
 ) -> None:
     """Restore a backup as a new standalone node.
 
-    The node must be stopped, and its data directory must be empty. It gets a new cluster id, and `meridian cluster
-    create` can then grow it into a cluster. If the command is interrupted, the node refuses to start. Run the command
-    again to continue.
-
-    A node with cluster.ca_key becomes the first member of its configured cluster, which needs a new cluster.id.
+    The node must be stopped or waiting for a cluster, and its data directory must be empty. It gets a new cluster id,
+    and `meridian cluster create` can then make it the first member. If the command is interrupted, the node serves
+    nothing. Run the command again to continue.
 
     \b
     Example:
@@ -268,8 +266,8 @@ def restore(
     else:
         click.echo(f"restored {_summary(manifest)}")
         _show_each("must be pushed again", missing)
-        kind = "the first member" if config.cluster.members else "a standalone node"
-        click.echo(f"{config.data} now holds {kind} of the new cluster {cluster_id}; start it")
+        next_step = "run `meridian cluster create`" if config.cluster.address else "start it"
+        click.echo(f"{config.data} now holds a standalone node of the new cluster {cluster_id}; {next_step}")
     _warn_about_secrets(manifest, "must be applied again")
 
 

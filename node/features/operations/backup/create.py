@@ -111,7 +111,6 @@ async def create_backup(
             manifest = BackupManifest(
                 id=backup_id,
                 cluster_id=cluster_id,
-                configured_id=source.config.cluster.id,
                 schedule=schedule,
                 region=region,
                 source_region=source.config.node.region,

@@ -1,7 +1,6 @@
 """Restoring a backup into an empty data directory, as a standalone node of a new cluster.
 
-A node with `cluster.ca_key` becomes the first member of the configured cluster instead, because a deployment that
-generates its configuration cannot adopt a random cluster id.
+On a node with a `[cluster]` section, `meridian cluster create` follows the restore.
 
 The node refuses to start while it has `RESTORE_DIRECTORY` and no identity. The blobs are restored first. The identity,
 the state, the log and the keys then appear in one step.
@@ -16,14 +15,13 @@ from contextlib import AsyncExitStack, closing
 from pathlib import Path
 from typing import NamedTuple
 
-from msgspec.structs import replace
-
 from consensus.db import files
 from consensus.log.wal import Wal
 from consensus.model.names import Digest
 from consensus.system import atomic_file, entropy
 from consensus.system.directories import make_directory
 from node.access import SystemCaller
+from node.config.contacts import CONTACTS_FILE
 from node.config.schema import Config
 from node.features.operations.backup import state
 from node.features.operations.backup.archive import BackupArchive, BackupManifest
@@ -36,14 +34,13 @@ from node.features.operations.backup.streams import (
     for_each_blob,
     write_file,
 )
-from node.metadata import offline
 from node.registry.purposes import Purpose, Requester
 from node.registry.rules import Addition
 from node.resources.keys import id_of
 from node.resources.kinds import KindCatalog
 from node.runtime.data_swap import swap_entries
-from node.runtime.identity import ADOPT_STORE_FILE, RESTORE_DIRECTORY, NodeIdentity
-from node.storage.base import NodeStore, StoreRecord
+from node.runtime.identity import RESTORE_DIRECTORY, NodeIdentity
+from node.storage.base import NodeStore
 from node.storage.factory import BUCKET_RECORD_FILE, open_store
 from node.telemetry.audit import no_audit
 
@@ -62,16 +59,10 @@ def begin_restore(config: Config) -> NodeIdentity:
     """Mark a locked data directory as being restored, and return the new identity, which is the same on every attempt.
 
     Raises:
-        BackupError: the node is configured as a cluster member without `cluster.ca_key`, or has data.
+        BackupError: the node has data.
     """
-    if config.cluster.members and not config.cluster.ca_key:
-        raise BackupError(
-            "a restore makes a standalone node: remove the [cluster] section from the configuration, restore, and "
-            "then run `meridian cluster create`"
-        )
-
     marker = config.data / RESTORE_DIRECTORY
-    names = ["identity", "wal", "state", "tls"]
+    names = ["identity", "wal", "state", CONTACTS_FILE]
     if not marker.exists():  # Otherwise, an earlier attempt may have created the store.
         names += ["blobs/STORE", BUCKET_RECORD_FILE]
     if any((config.data / name).exists() for name in names):
@@ -81,8 +72,7 @@ def begin_restore(config: Config) -> NodeIdentity:
     for leftover in marker.glob("meridian-backup-*"):
         shutil.rmtree(leftover)
 
-    identity = NodeIdentity.load_or_create(marker)
-    return replace(identity, cluster_id=config.cluster.id) if config.cluster.members else identity
+    return NodeIdentity.load_or_create(marker)
 
 
 async def choose_backup(archive: BackupArchive, backup_id: str = "") -> BackupManifest:
@@ -113,8 +103,6 @@ async def restore_backup(
     """
     identity = begin_restore(config)
     marker = config.data / RESTORE_DIRECTORY
-    if identity.cluster_id in (manifest.cluster_id, manifest.configured_id):  # A new id protects the old buckets.
-        raise BackupError(f"a restore makes a new cluster, but cluster.id is that of backup {manifest.id}: change it")
 
     async with AsyncExitStack() as stack:
         path = await stack.enter_async_context(archive.fetch_state(manifest, marker))
@@ -141,7 +129,6 @@ async def restore_backup(
         check_missing_images(f"a residency rule denies them in this node's region, {config.node.region}")
 
         store = await open_store(config, identity, stack)
-        await _claim_store(config, store)
         damaged = await _restore_blobs(archive, store, sizes, show)
         for digest in damaged:
             del sizes[digest]
@@ -150,24 +137,8 @@ async def restore_backup(
         state.detach(path, kinds, sizes, store.store_id, identity.cluster_id)
         _install(config.data, identity, manifest, path)
 
-    if config.cluster.members:
-        with offline.new_cluster(config, identity):
-            pass
     shutil.rmtree(marker)
     return RestoredBackup(manifest, identity.cluster_id, images)
-
-
-async def _claim_store(config: Config, store: NodeStore) -> None:
-    """Refuse a store that a cluster with the same `cluster.id` has used, unless that cluster has stored nothing."""
-    permission = config.data / ADOPT_STORE_FILE
-    if permission.exists() or not await store.read_record(StoreRecord.OWNER):
-        return
-    if not await store.is_empty():
-        raise BackupError(
-            "the store has the blobs of another cluster with the same cluster.id, such as an earlier restore: empty "
-            f"{config.data}, and restore with a new cluster.id and a new {(config.bucket or config.s3).section}.prefix"
-        )
-    atomic_file.put(permission, b"")
 
 
 async def _denied_blobs(path: Path, region: str) -> set[Digest]:

@@ -1,4 +1,5 @@
-"""The cluster's own CA: join tokens, the renewal of member certificates, and the rotation of the CA.
+"""Creating and joining a cluster: its CA, join tokens, the renewal of member certificates and the rotation of the CA.
 
-Gateways serve `join.serve_join` on the peer API port, and the maintenance process of every member runs `renewal`.
+A node that is not a member yet runs `new_node`, either in `waiting` or in a command. It sends the requests of
+`protocol` to the peer API port of a member, whose gateways run `join`. Every member runs `renewal`.
 """

@@ -13,11 +13,10 @@ from __future__ import annotations
 import asyncio
 import logging
 from pathlib import Path
-from typing import Annotated, Literal, Self
+from typing import Literal, Self
 
 import msgspec
 from cryptography import x509
-from msgspec import Meta
 from msgspec.structs import replace
 
 from consensus.model.members import Membership
@@ -32,15 +31,15 @@ from node.access import Action
 from node.cluster.calls import peer_call
 from node.cluster.client import ClusterClient, UnreachableMember
 from node.config.schema import Config
-from node.errors import Conflict, InvalidRequest, SecretUnavailable
+from node.errors import Conflict, SecretUnavailable
 from node.management.controllers import Controller, ControllerContext
 from node.management.operation import operation
 from node.management.services import Services
-from node.pki.ca import CA_CERTIFICATE, CA_KEY, CertificateAuthority, CertificateAuthorityError
+from node.pki.ca import CA_CERTIFICATE, CA_KEY, CertificateAuthority
 from node.pki.certificates import cluster_id_of, fingerprint
 from node.pki.credentials import NEW_CA_FILE, TLS_DIRECTORY, read_certificate
 from node.pki.reloading import TlsConfigError
-from node.resources.keys import KeyFiles, Keyring
+from node.resources.keys import Keyring
 from node.schemas.api import ApiRequest
 from node.schemas.base import NoArguments, Schema
 
@@ -72,10 +71,6 @@ class StoredCa(msgspec.Struct, frozen=True):
         """Decrypt the CA. Raises SecretUnavailable as `Keyring.decrypt` does."""
         key = await keyring.decrypt(self.key, _PURPOSE)
         return CertificateAuthority.parse(self.pem.encode(), key.encode())
-
-    def decrypt_locally(self, files: KeyFiles) -> CertificateAuthority:
-        """Decrypt the CA without a running node. Raises SecretUnavailable as `KeyFiles.decrypt` does."""
-        return CertificateAuthority.parse(self.pem.encode(), files.decrypt(self.key, _PURPOSE).encode())
 
     @property
     def certificate(self) -> x509.Certificate:
@@ -144,25 +139,10 @@ def new_ca_file(config: Config) -> Path:
 
 
 async def require_authority(services: Services) -> Authority:
-    """Return the CA, or raise Conflict if the cluster keeps none."""
-    authority = await _find_authority(services)
-    if authority is None:
-        raise Conflict(
-            "this cluster uses pre-issued certificates and does not keep its CA: "
-            "import the CA with `meridian cluster rotate-ca --import DIR`"
-        )
-    return authority
-
-
-async def _find_authority(services: Services) -> Authority | None:
+    """Return the CA, or raise Conflict on a standalone node."""
     config = services.config
     if not config.cluster.members:
-        raise Conflict("this node is standalone: stop it and run `meridian cluster create`")
-    if config.cluster.ca_key:
-        raise Conflict(
-            "this cluster uses cluster.ca_key, so it has no join tokens and keeps no CA: to add or replace a member, "
-            "start a node with the same key and an empty data directory. See docs/how-to/manage-certificates.md"
-        )
+        raise Conflict("this node is standalone: see `meridian cluster create`")
 
     try:
         async with asyncio.timeout(NEW_CA_SECONDS):
@@ -172,7 +152,11 @@ async def _find_authority(services: Services) -> Authority | None:
                 )
     except TimeoutError as error:
         raise SecretUnavailable("the new cluster has not stored its CA yet; try again") from error
-    return await services.read(lambda txn: get_authority(txn, config.cluster.id))
+
+    authority = await services.read(lambda txn: get_authority(txn, config.cluster.id))
+    if authority is None:
+        raise Conflict("the cluster has not stored its CA yet: start the member that created it")
+    return authority
 
 
 class MemberTrust(Schema, frozen=True):
@@ -230,13 +214,6 @@ class CaStatus(Schema, frozen=True):
     waiting: dict[str, str]
 
 
-class CaImport(ApiRequest, frozen=True):
-    """The PEM certificate and the unencrypted PEM key of the CA that signed the members' certificates."""
-
-    certificate: Annotated[str, Meta(max_length=16_384)]
-    key: Annotated[str, Meta(max_length=16_384)]
-
-
 @operation("GET", "/cluster/ca", Action.INSPECT, Conflict, SecretUnavailable)
 async def get_ca(services: Services, _: ApiRequest) -> CaStatus:
     """Get the state of the cluster's CA, and the progress of its rotation."""
@@ -251,31 +228,6 @@ async def rotate_ca(services: Services, _: ApiRequest) -> CaStatus:
         new = await StoredCa.encrypt(CertificateAuthority.create(services.config.cluster.id), services.keyring)
         authority = replace(authority, next=new)
         await store_authority(services.proposer, authority)
-    return await _status(services, authority)
-
-
-@operation("PUT", "/cluster/ca", Action.MANAGE, InvalidRequest, Conflict, SecretUnavailable)
-async def import_ca(services: Services, request: CaImport) -> CaStatus:
-    """Let the cluster keep the CA of its pre-issued certificates, which enables join tokens and renewal."""
-    try:
-        imported = CertificateAuthority.parse(request.certificate.encode(), request.key.encode())
-    except CertificateAuthorityError as error:
-        raise InvalidRequest(str(error)) from error
-
-    authority = await _find_authority(services)
-    if authority and (authority.is_rotating or authority.signer.certificate != imported.certificate):
-        raise Conflict("the cluster already keeps another CA")
-    if imported.cluster_id != services.config.cluster.id:
-        raise InvalidRequest(f"this is the CA of another cluster, {imported.cluster_id}")
-
-    for reply in await _ask_members(services.config, services.cluster):
-        if isinstance(reply, UnreachableMember):
-            raise Conflict(f"every member must be running, but {reply.member} is not responding")
-        if reply.issuer != fingerprint(imported.certificate):
-            raise InvalidRequest(f"this CA did not sign the certificate of {reply.member}")
-
-    authority = Authority(await StoredCa.encrypt(imported, services.keyring))
-    await store_authority(services.proposer, authority)
     return await _status(services, authority)
 
 

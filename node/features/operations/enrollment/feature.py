@@ -4,6 +4,7 @@ from node.features.declaration import CliCommand, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
+    from node.auth.join_tokens import TOKEN_KIND
     from node.features.operations.enrollment import authority, join, metrics, renewal, tokens
     from node.resources.kinds import InternalKind
 
@@ -15,13 +16,12 @@ def _server_parts() -> ServerParts:
             tokens.delete_join_token,
             tokens.replace_member,
             authority.get_ca,
-            authority.import_ca,
             authority.rotate_ca,
         ),
         metrics=metrics.METRICS,
         peer_calls=(authority.member_trust,),
         gateway_hooks=join.gateway_hooks,
-        internal_kinds=(InternalKind(tokens.KIND),),
+        internal_kinds=(InternalKind(TOKEN_KIND), InternalKind(join.RESERVATION_KIND)),
     )
 
 
@@ -30,36 +30,18 @@ FEATURE = Feature(
         CliCommand(
             "cluster create",
             f"{__package__}.cli.setup:create",
-            "Create a cluster with this node as its first member, and run the node.",
+            "Create a cluster with this node as its first member.",
         ),
         CliCommand(
             "cluster token",
             f"{__package__}.cli.setup:token",
             "Manage the tokens with which new nodes join the cluster.",
         ),
-        CliCommand("cluster join", f"{__package__}.cli.setup:join", "Join a cluster with a token, and run the node."),
+        CliCommand("cluster join", f"{__package__}.cli.setup:join", "Join a cluster with a token."),
         CliCommand(
             "node replace",
             f"{__package__}.cli.setup:replace",
             "Remove a lost member, and create a token for its replacement.",
-        ),
-        CliCommand(
-            "admin init",
-            f"{__package__}.cli.certificates:init",
-            "Create the CA and all node files for a new cluster.",
-            "Certificates",
-        ),
-        CliCommand(
-            "admin ca",
-            f"{__package__}.cli.certificates:ca",
-            "Create the certificate authority for a new cluster.",
-            "Certificates",
-        ),
-        CliCommand(
-            "admin cert",
-            f"{__package__}.cli.certificates:cert",
-            "Issue certificates for cluster members.",
-            "Certificates",
         ),
         CliCommand(
             "cluster rotate-ca",

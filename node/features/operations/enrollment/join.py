@@ -1,48 +1,104 @@
-"""Both sides of the two requests that a node without a certificate can send to the peer API port.
+"""A member's side of a join: the exchange of a token for a certificate (see `protocol`).
 
-As in kubeadm, the node first downloads the CA over an unverified connection and compares it with the token's pin. It
-sends the secret only on a second connection, on which that CA has authenticated the member.
+The leader adds the node later, once it runs with that certificate. A join changes the membership only if it replaces a
+member that no longer responds.
 """
 
 from __future__ import annotations
 
+import asyncio
+import hashlib
+import hmac
 import logging
-import ssl
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
+from datetime import UTC, datetime
+from typing import NamedTuple, TypeVar
 
 import msgspec
 from cryptography import x509
-from cryptography.hazmat.primitives import hashes
+from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.asymmetric import ec
-from cryptography.hazmat.primitives.serialization import Encoding
+from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
+from msgspec.structs import replace
 
 from consensus.errors import DECODE_ERRORS, ConsensusError
+from consensus.model.members import Member, Membership, change_refusal
 from consensus.proposer import current_actor
-from consensus.system.tls import verifying_context
-from consensus.transport.handshake import dns_name
-from node.errors import InvalidRequest, ManagementError, NotFound, RegistryError, TooLarge
-from node.features.operations.enrollment.tokens import JoinReply, JoinRequest, Token, redeem
+from consensus.state.commands.base import ResultStatus
+from consensus.state.commands.resources import ResourceWrite, WriteResources
+from consensus.state.read.resources import list_resources
+from consensus.state.read.view import ReadTxn
+from consensus.system import clock
+from node.auth.join_tokens import TOKEN_KIND, StoredToken
+from node.config.addresses import member_addresses
+from node.errors import Conflict, InvalidRequest, ManagementError, NotFound, RegistryError, TooLarge
+from node.features.operations.enrollment.authority import Authority, require_authority
+from node.features.operations.enrollment.protocol import (
+    JOIN_PATH,
+    STATE_PATH,
+    EnrollmentFailed,
+    JoinReply,
+    JoinRequest,
+    Proven,
+    connect,
+)
+from node.features.operations.enrollment.tokens import (
+    decrypt_token,
+    read_tokens,
+    require_membership,
+    settled_authority,
+)
+from node.features.operations.members.removal import declare_lost, revoke_access
+from node.features.operations.members.status import get_cluster_status
 from node.http.errors import ClientClosedRequest
 from node.http.request import Receive, Request, Scope, Send
 from node.http.response import Response, json_response, send_response
 from node.management.hooks import GatewayHooks, HookContext
 from node.management.services import Services
-from node.pki.certificates import cluster_id_of, fingerprint
-from node.pki.credentials import credential_paths
+from node.pki.ca import RENEWED_VALIDITY_DAYS, CertificateAuthorityError, check_member_name, valid_from
+from node.pki.certificates import fingerprint
+from node.pki.credentials import read_certificate
+from node.resources.keys import KEYLESS_KIND
+from node.schemas.api import ApiRequest
 
-CA_PATH = "/meridian/join/v1/ca"
-JOIN_PATH = "/meridian/join/v2/certificate"
+RESERVATION_KIND = "JoinReservation"  # An internal kind. The name of a resource is the member name that it reserves.
+RESERVATION_MS = 10 * 60 * 1000
 MAX_REQUEST_BYTES = 4096
-MAX_RESPONSE_BYTES = 65536
-CONNECT_SECONDS = 5.0
-RESPONSE_SECONDS = 25.0
+SILENCE_SECONDS = 4.0  # The time between the two checks that a member does not respond. It outlasts a restart.
+
+_ATTEMPTS = 8
+_UNKNOWN_TOKEN = "the token is unknown, revoked or expired: create another with `meridian cluster token create`"  # noqa: S105
+
+T = TypeVar("T")
 
 log = logging.getLogger(__name__)
 
 
-class JoinFailed(Exception):
-    """No member could be reached and authenticated, or the cluster refused the request."""
+class Reservation(msgspec.Struct, frozen=True):
+    """A name that is kept for a node which has received a certificate: its key's hash and that certificate's start."""
+
+    key: str
+    not_before: int
+    until_ms: int
+
+
+class JoinState(NamedTuple):
+    """The tokens by id, the reservations by name, the mod indexes of both kinds, and the membership."""
+
+    tokens: dict[str, StoredToken]
+    reservations: dict[str, Reservation]
+    mod_indexes: dict[str, int]
+    membership: Membership
+
+
+def _read_join_state(txn: ReadTxn) -> JoinState:
+    reservations = {}
+    for stored in list_resources(txn, RESERVATION_KIND):
+        reservation = msgspec.json.decode(stored.spec, type=Reservation)
+        is_extended = clock.is_future(stored.time_ms, clock.cluster_ms())  # A fast clock has written it.
+        reservations[stored.name] = replace(reservation, until_ms=0) if is_extended else reservation
+    mod_indexes = {kind: txn.kind_mod_index(kind) for kind in (TOKEN_KIND, RESERVATION_KIND)}
+    return JoinState(read_tokens(txn), reservations, mod_indexes, require_membership(txn))
 
 
 async def serve_join(services: Services, scope: Scope, receive: Receive, send: Send) -> None:
@@ -60,10 +116,8 @@ async def serve_join(services: Services, scope: Scope, receive: Receive, send: S
 
 
 async def _respond(services: Services, request: Request) -> Response:
-    if (request.method, request.path) == ("GET", CA_PATH.encode()):
-        # Parse the file, because a pre-issued one may contain a key too.
-        trusted = x509.load_pem_x509_certificates(credential_paths(services.config).ca.read_bytes())
-        return Response(200, body=b"".join(ca.public_bytes(Encoding.PEM) for ca in trusted))
+    if (request.method, request.path) == ("GET", STATE_PATH.encode()):
+        raise Conflict("it is a member of a cluster")
     if (request.method, request.path) != ("POST", JOIN_PATH.encode()):
         raise NotFound("the peer API requires a member's certificate")
 
@@ -72,87 +126,190 @@ async def _respond(services: Services, request: Request) -> Response:
         body += chunk
         if len(body) > MAX_REQUEST_BYTES:
             raise TooLarge(f"a join request may have at most {MAX_REQUEST_BYTES} bytes")
+    proven = _decode(body, Proven)
 
+    tokens = await services.read(read_tokens)
+    if proven.token_id not in tokens:
+        raise InvalidRequest(_UNKNOWN_TOKEN)
+    token = await decrypt_token(tokens[proven.token_id], services.keyring)
+    certificate = read_certificate(services.config).chain[0].public_bytes(Encoding.DER)
+    if not hmac.compare_digest(proven.proof, token.node_proof(certificate, proven.content)):
+        raise InvalidRequest("the proof of the token is wrong: check that no proxy terminates TLS on the peer API port")
+
+    join = _decode(proven.content, JoinRequest)
+    current_actor.set(request.actor)
+    reply = msgspec.json.encode(await redeem(services, token.id, join))
+    log.info("join_token_used", extra={"member": join.name, "client": request.client})
+    return json_response(Proven(token.id, reply, token.server_proof(certificate, proven.content, reply)))
+
+
+def _decode(content: bytes, expected: type[T]) -> T:
     try:
-        join = msgspec.json.decode(body, type=JoinRequest)
+        return msgspec.json.decode(content, type=expected)
     except DECODE_ERRORS as error:
         raise InvalidRequest(f"invalid join request: {error}") from error
 
-    current_actor.set(request.actor)
-    reply = await redeem(services, join)
-    log.info("join_token_used", extra={"member": join.name, "client": request.client})
-    return json_response(reply)
+
+async def redeem(services: Services, token_id: str, request: JoinRequest) -> JoinReply:
+    """Return a certificate for a node that has proven a token. A node can repeat its request with the same key.
+
+    Raises:
+        InvalidRequest, Conflict: the request is refused. A single-use token is not spent.
+        ConsensusError, RegistryError: the cluster is unavailable.
+    """
+    _check_settings(services, request)
+    public_key = _public_key(request.csr)
+    key = hashlib.sha256(public_key.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)).hexdigest()
+
+    state = await services.read(_read_join_state)
+    token = _usable_token(state, token_id, request, key)
+    lost = state.membership.get(request.name) if token.reusable else None
+    if lost and lost.region != request.region:
+        raise Conflict(f"{lost.name} is a member in region {lost.region}: choose another node.name")
+    vacated = state.membership.without(request.name, revoke_ms=clock.cluster_ms()) if lost else state.membership
+    _reserve_name(state._replace(membership=vacated), token, request, key)
+
+    await _dial_back(request, public_key)
+    if lost:
+        await _remove_silent_member(services, state.membership, request.name)
+
+    for _ in range(_ATTEMPTS):
+        state = await services.read(_read_join_state)
+        token = _usable_token(state, token_id, request, key)
+        reservation = _reserve_name(state, token, request, key)
+        authority = await _signing_authority(services, state.membership, token, request.name)
+        signer = await authority.signer.decrypt(services.keyring)
+
+        writes = _join_writes(state, token_id, request, reservation)
+        result = await services.proposer.propose(WriteResources(writes, state.mod_indexes))
+        if result.status is ResultStatus.DONE:
+            not_before = datetime.fromtimestamp(reservation.not_before, UTC)
+            certificate = signer.sign(request.name, public_key, RENEWED_VALIDITY_DAYS, not_before)
+            voters = {voter.name: (voter.raft_address, voter.peer_address) for voter in state.membership.voters}
+            return JoinReply(certificate=certificate, trusted=authority.trusted_pem, voters=voters, role=token.role)
+    raise Conflict("too many nodes are joining at once; try again")
 
 
-def fetch_ca(token: Token) -> x509.Certificate:
-    """Return the CA that a token pins, or raise JoinFailed."""
-    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    tls.check_hostname = False
-    tls.verify_mode = ssl.CERT_NONE
-
-    reasons = list[str]()
-    for name, address in token.contacts.items():
-        with _collect_failure(reasons, name, address):
-            _, pem = _send(tls, "GET", f"https://{address}{CA_PATH}")
-            for ca in x509.load_pem_x509_certificates(pem):
-                if fingerprint(ca) == token.pin.hex():
-                    return ca
-            raise ValueError("its CA is not the one in the token, which is outdated or belongs to another cluster")
-    raise JoinFailed(f"cannot join: {'; '.join(reasons)}")
-
-
-def request_certificate(token: Token, ca: x509.Certificate, request: JoinRequest) -> JoinReply:
-    """Send a join request to the first of the token's members that is available, or raise JoinFailed."""
-    tls = verifying_context(cadata=ca.public_bytes(Encoding.DER))
-    reasons = list[str]()
-    for name, address in token.contacts.items():
-        with _collect_failure(reasons, name, address):
-            url = f"https://{address}{JOIN_PATH}"
-            host = dns_name(name, cluster_id_of(ca))
-            status, body = _send(tls, "POST", url, msgspec.json.encode(request), host)
-            if status == 200:
-                return msgspec.json.decode(body, type=JoinReply)
-
-            if status == 404:
-                raise JoinFailed(f"cannot join: {name} runs a build of Meridian that is incompatible with this one")
-
-            reason = body.decode(errors="replace")
-            if status < 500:
-                raise JoinFailed(reason)
-            raise ValueError(reason)  # The next member is tried.
-    raise JoinFailed(f"cannot join: {'; '.join(reasons)}. Run the same command again to retry")
-
-
-def signing_request(key: ec.EllipticCurvePrivateKey) -> bytes:
-    """Return a PEM certificate signing request. The cluster uses only its public key."""
-    builder = x509.CertificateSigningRequestBuilder().subject_name(x509.Name([]))
-    return builder.sign(key, hashes.SHA256()).public_bytes(Encoding.PEM)
-
-
-@contextmanager
-def _collect_failure(reasons: list[str], name: str, address: str) -> Iterator[None]:
-    import httpx
-
+def _check_settings(services: Services, request: JoinRequest) -> None:
+    config = services.config
     try:
-        yield
-    except (httpx.HTTPError, httpx.InvalidURL, ValueError, msgspec.DecodeError) as error:
-        reasons.append(f"{name} at {address}: {error}")
+        check_member_name(request.name)
+        member_addresses(request.address)
+    except (CertificateAuthorityError, ValueError) as error:
+        raise InvalidRequest(str(error)) from error
+    if request.cluster_id not in ("", config.cluster.id):
+        raise InvalidRequest(f"{request.name} has the data of another cluster: give it an empty data directory")
+    if request.auth_mode != config.auth.mode:
+        raise InvalidRequest(f'the cluster has auth.mode = "{config.auth.mode}": set the same on {request.name}')
 
 
-def _send(tls: ssl.SSLContext, method: str, url: str, content: bytes = b"", host: str = "") -> tuple[int, bytes]:
-    import httpx
+def _usable_token(state: JoinState, token_id: str, request: JoinRequest, key: str) -> StoredToken:
+    """Return the token if the node whose key has the hash `key` may use it, or raise InvalidRequest or Conflict."""
+    token = state.tokens.get(token_id)
+    if token is None or token.has_expired:
+        raise InvalidRequest(_UNKNOWN_TOKEN)
+    if token.key and (token.key != key or state.membership.is_revoked(token.name, token.not_before)):
+        raise Conflict(f"the token has been used by {token.name}: create another with `meridian cluster token create`")
+    if token.name and (token.name, token.region) != (request.name, request.region):
+        raise InvalidRequest(
+            f"the token is for the member {token.name} in region {token.region}: set node.name and node.region to those"
+        )
+    return token
 
-    timeout = httpx.Timeout(RESPONSE_SECONDS, connect=CONNECT_SECONDS)
-    body = b""
-    with (
-        httpx.Client(verify=tls, timeout=timeout, trust_env=False) as client,
-        client.stream(method, url, content=content, extensions={"sni_hostname": host}) as response,
-    ):
-        for chunk in response.iter_raw():
-            body += chunk
-            if len(body) > MAX_RESPONSE_BYTES:
-                raise ValueError("the response is too large")
-        return response.status_code, body
+
+def _reserve_name(state: JoinState, token: StoredToken, request: JoinRequest, key: str) -> Reservation:
+    """Return the reservation of the node's name, or raise Conflict if the node could not be added under it."""
+    name = request.name
+    membership = state.membership
+    now_ms = clock.cluster_ms()
+    if membership.get(name):
+        raise Conflict(
+            f"{name} is already a member: choose another node.name, or see `meridian node replace` if it is lost"
+        )
+    earlier = state.reservations.get(name)
+    is_reserved = earlier and earlier.until_ms > now_ms and not membership.is_revoked(name, earlier.not_before)
+    if earlier and is_reserved and earlier.key != key:
+        raise Conflict(f"the name {name} was given to another node in the last 10 minutes: choose another node.name")
+
+    promote = membership.joins_as_voter(token.role)
+    member = Member(name, "", request.region, *member_addresses(request.address), promote=promote)
+    if reason := change_refusal(membership.members, membership.with_member(member)):
+        raise Conflict(f"{name} cannot join: {reason}")
+
+    not_before = token.not_before or int(valid_from(membership.revoked.get(name, 0)).timestamp())
+    return Reservation(key, not_before, now_ms + RESERVATION_MS)
+
+
+def _join_writes(
+    state: JoinState, token_id: str, request: JoinRequest, reservation: Reservation
+) -> tuple[ResourceWrite, ...]:
+    """Return the writes that reserve the name, spend a single-use token, and note that a new name has no keys."""
+    name = request.name
+    writes = [ResourceWrite(RESERVATION_KIND, name, msgspec.json.encode(reservation))]
+    for other, earlier in state.reservations.items():
+        if other != name and earlier.until_ms < clock.cluster_ms():
+            writes.append(ResourceWrite(RESERVATION_KIND, other, None))
+
+    token = state.tokens[token_id]
+    if not token.reusable and not token.key:
+        expires_ms = max(token.expires_ms or 0, reservation.until_ms)  # The node may have to repeat its request.
+        spent = replace(token, name=name, region=request.region, expires_ms=expires_ms)
+        spent = replace(spent, key=reservation.key, not_before=reservation.not_before)
+        writes.append(ResourceWrite(TOKEN_KIND, token_id, msgspec.json.encode(spent)))
+
+    if name not in state.membership.revoked and not state.membership.last_removed(name):
+        writes.append(ResourceWrite(KEYLESS_KIND, name, b"{}"))
+    return tuple(writes)
+
+
+async def _dial_back(request: JoinRequest, public_key: ec.EllipticCurvePublicKey) -> None:
+    """Raise Conflict unless this member reaches the node that has `public_key` on both of its ports."""
+    for port, address in zip(("Raft", "peer API"), member_addresses(request.address), strict=True):
+        try:
+            async with connect(address) as connection:
+                is_same_node = x509.load_der_x509_certificate(connection.certificate).public_key() == public_key
+            problem = "" if is_same_node else "another server responds there"
+        except EnrollmentFailed as error:
+            problem = str(error)
+        if problem:
+            raise Conflict(
+                f"the cluster cannot reach the {port} port of {request.name} at {address}: {problem}. Check "
+                "cluster.address and the firewall. A node behind NAT needs both ports forwarded"
+            )
+
+
+async def _remove_silent_member(services: Services, observed: Membership, name: str) -> None:
+    """Remove a member for the node that takes over its name, or raise Conflict if it responds to any member."""
+    for pause_seconds in (0.0, SILENCE_SECONDS):
+        await asyncio.sleep(pause_seconds)
+        status = await get_cluster_status.handler(services, ApiRequest())
+        if status.is_responding(name):
+            raise Conflict(f"{name} is a member that is responding, so it is not replaced: choose another node.name")
+
+    await declare_lost(services, observed, name, replaced=True)
+    warnings = await revoke_access(services, name)
+    log.warning("member_replaced", extra={"member": name, "warnings": warnings})
+
+
+async def _signing_authority(services: Services, membership: Membership, token: StoredToken, name: str) -> Authority:
+    """Return the CA. A rotation delays every join except a replacement, for which the rotation itself waits."""
+    removal = membership.last_removed(name)
+    is_replacement = removal is not None and removal.replaced
+    authority = await (require_authority(services) if is_replacement else settled_authority(services))
+    if not token.reusable and token.ca != fingerprint(authority.signer.certificate):
+        raise InvalidRequest("the token is for an earlier CA: create another with `meridian cluster token create`")
+    return authority
+
+
+def _public_key(csr: bytes) -> ec.EllipticCurvePublicKey:
+    try:
+        request = x509.load_pem_x509_csr(csr)
+        key = request.public_key()
+        if isinstance(key, ec.EllipticCurvePublicKey) and key.curve.name == "secp256r1" and request.is_signature_valid:
+            return key
+    except (ValueError, UnsupportedAlgorithm, x509.InvalidVersion):
+        pass
+    raise InvalidRequest("expected a certificate signing request for a P-256 key")
 
 
 def gateway_hooks(context: HookContext) -> GatewayHooks:

@@ -28,11 +28,13 @@ from node.features.operations.enrollment.authority import (
     store_authority,
 )
 from node.features.operations.enrollment.metrics import CERTIFICATE_EXPIRY
+from node.features.operations.enrollment.protocol import Token
+from node.features.operations.enrollment.tokens import register_first_token
 from node.management.controllers import Controller, ControllerContext
 from node.metadata.background_reads import LocalReader
 from node.metadata.rpc import MetadataClient
 from node.metadata.watch import LEADERSHIP
-from node.pki import credentials, shared_key
+from node.pki import credentials
 from node.pki.ca import (
     RENEW_BEFORE,
     RENEWED_VALIDITY_DAYS,
@@ -69,9 +71,7 @@ class Renewal:
         """Update the files if necessary, and return whether this member has all secret keys."""
         has_all_keys = await self.keyring.fetch_missing()
         try:
-            if self.config.cluster.ca_key:
-                await asyncio.to_thread(shared_key.update_certificate, self.config)
-            elif new_ca_file(self.config).exists():
+            if new_ca_file(self.config).exists():
                 await self._store_new_ca()
             else:
                 await self._follow_authority()
@@ -82,6 +82,11 @@ class Renewal:
 
     async def _store_new_ca(self) -> None:
         path = new_ca_file(self.config)
+        token_file = path.with_name(credentials.NEW_TOKEN_FILE)
+        if token_file.exists():
+            await register_first_token(Token(token_file.read_bytes()), self.proposer, self.keyring)
+            remove_file(token_file)
+
         pem = path.read_bytes()
         new = await StoredCa.encrypt(CertificateAuthority.parse(pem, pem, path.parent), self.keyring)
         await store_authority(self.proposer, Authority(new))

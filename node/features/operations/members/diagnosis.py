@@ -8,11 +8,9 @@ from typing import Literal, NamedTuple
 
 import msgspec
 
-from consensus.model.bootstrap import bootstrap_fix, bootstrap_problem, forget_advice
-from consensus.model.members import Membership
 from node.cluster.store_owner import FOREIGN
 from node.config.addresses import is_loopback
-from node.config.loader import bootstrap_list, unreachable_listeners
+from node.config.loader import unreachable_listeners
 from node.config.schema import Config
 from node.features.identity.access.key_status import KeyStatus
 from node.features.operations.members.links import NOT_LISTENING, PORT_NAMES, SILENT, PortProbe
@@ -112,50 +110,6 @@ def check_settings(config: Config) -> Iterator[Finding]:
     if not config.storage.scrub_bytes_per_second and not config.bucket:
         problem = "scrubbing is off, so corrupt blobs are not found and repaired in the background"
         yield Finding("warning", "settings", problem, "Remove storage.scrub_bytes_per_second = 0.")
-
-
-def check_member_list(config: Config, membership: Membership) -> Iterator[Finding]:
-    """Compare `cluster.members` and `cluster.bootstrap` with the recorded membership."""
-    listed = config.cluster.addresses
-    name = config.node.name
-    entries = []
-    for member in membership.members:
-        peer_port = member.peer_address.rpartition(":")[2]
-        entries.append(f'"{member.name}={member.raft_address}/{peer_port}"')
-    fix = f"Set cluster.members = [{', '.join(entries)}]."
-    if config.cluster.bootstrap and not membership.get(config.cluster.bootstrap):
-        fix += " Remove cluster.bootstrap."
-
-    unknown = [member for member in listed if member != name and not membership.get(member)]
-    if unknown:
-        problem = f"cluster.members lists {', '.join(unknown)}, which the cluster does not have as members"
-        yield Finding("hint", "members", problem, f"{fix} Ignore this if these nodes are about to join.")
-
-    moved = [member.name for member in membership.members if listed.get(member.name) not in {None, member.raft_address}]
-    if moved:
-        problem = f"cluster.members and the membership have different addresses for {', '.join(moved)}"
-        yield Finding("hint", "members", problem, f"Ignore this if this node needs other addresses. Otherwise: {fix}")
-
-    if problem := bootstrap_problem(membership, name, bootstrap_list(config)):
-        yield Finding("error", "members", problem, f"Remove cluster.bootstrap. {fix}")
-    elif bootstrap_list(config) == (name,):
-        problem = "no node can join, because this one has cluster.bootstrap and lists only itself"
-        yield Finding("hint", "members", problem, "To add a member, remove cluster.bootstrap, and restart this node.")
-
-    yield from _check_other_bootstrap_nodes(name, membership)
-
-
-def _check_other_bootstrap_nodes(this_node: str, membership: Membership) -> Iterator[Finding]:
-    for node, listed in membership.bootstrap_lists.items():
-        if node == this_node:
-            continue
-        is_removed = membership.get(node) is None
-        fix = forget_advice(node) if is_removed else bootstrap_fix(node)
-        if problem := bootstrap_problem(membership, node, listed):
-            yield Finding("error", "members", problem, f"{fix}.")
-        elif is_removed:
-            problem = f"the member list of the removed bootstrap node {node} can block joins and other changes"
-            yield Finding("warning", "members", problem, f"{fix}.")
 
 
 def check_member_health(member: str, results: Sequence[CheckResult]) -> Iterator[Finding]:
@@ -262,10 +216,7 @@ def check_cluster(status: ClusterStatus, now_ms: int) -> Iterator[Finding]:
         fix = "Look up this error in docs/how-to/run-on-etcd.md#troubleshoot."
         yield Finding("error", "etcd", f"{status.reported_by}: {status.engine_problem}", fix)
     elif status.joining_reason:
-        fix = (
-            "If the cluster exists already, run `meridian doctor` on one of its members. "
-            "Delete removed members from this node's cluster.members, and do not start them."
-        )
+        fix = "Run `meridian doctor` on one of the cluster's members."
         yield Finding("error", "members", f"{status.reported_by}: {status.joining_reason}", fix)
     elif not status.has_quorum:
         fix = "Start or reconnect the voters that are down. If they are lost for good, use `meridian cluster recover`."
@@ -376,7 +327,7 @@ def _foreign_store_finding(member: str) -> Finding:
 
 def check_member_expiry(member: str, remaining_ms: float) -> Iterator[Finding]:
     """Check the remaining validity of a member's certificate."""
-    fix = "Issue a new one with `meridian admin cert`, or let the cluster renew it: see `meridian cluster rotate-ca`."
+    fix = "A running member renews it. Look for certificate_check_failed in the log of that node."
     return check_expiry(f"the certificate of {member}", remaining_ms / 86_400_000, fix)
 
 

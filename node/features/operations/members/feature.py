@@ -5,11 +5,11 @@ from node.features.declaration import CliCommand, Feature, ServerParts
 
 def _server_parts() -> ServerParts:
     from consensus.state.read.cluster import MEMBERSHIP_KIND
-    from node.features.operations.members import api, bootstrap, members, proxy_check, removal, status, upgrade
+    from node.features.operations.members import api, contacts, members, proxy_check, removal, status, upgrade
     from node.resources.kinds import InternalKind
 
     return ServerParts(
-        controllers=(bootstrap.CONTROLLER, removal.CONTROLLER, upgrade.CONTROLLER),
+        controllers=(contacts.CONTROLLER, removal.CONTROLLER, upgrade.CONTROLLER),
         operations=(
             api.get_status,
             status.get_cluster_status,

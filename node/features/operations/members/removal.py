@@ -13,16 +13,16 @@ from typing import Annotated
 from msgspec import Meta
 from msgspec.structs import replace
 
-from consensus.model.bootstrap import bootstrap_refusal, removed_node_warnings
 from consensus.model.members import Member, Membership
 from consensus.state.commands.cluster import RemoveLeaseHolder
 from consensus.state.read.cluster import get_membership
 from consensus.state.read.intents import intents_of
-from consensus.state.read.resources import list_resources
+from consensus.state.read.resources import get_resource, list_resources
 from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.access import Action
 from node.auth import signing_keys
+from node.auth.join_tokens import reusable_tokens, short_id
 from node.errors import Conflict, InvalidRequest, MemberUnknown, SecretUnavailable
 from node.features.operations.members.members import (
     change_membership,
@@ -40,7 +40,7 @@ from node.management.operation import operation
 from node.management.services import Services
 from node.metadata.background_reads import LocalReader
 from node.metadata.watch import MEMBERSHIP
-from node.resources.keys import KEY_KIND
+from node.resources.keys import KEY_KIND, KEYLESS_KIND
 from node.runtime.alarm import read_alarm
 from node.schemas.api import ApiRequest
 from node.schemas.base import Schema
@@ -66,12 +66,9 @@ class RemovalRequest(MemberRequest, frozen=True):
 
     Attributes:
         force: Declare the member lost, and do not copy its blobs first.
-        forget_bootstrap: Confirm that a lost or removed member never starts with its old configuration again, so that
-            its member list no longer limits membership changes.
     """
 
     force: bool = False
-    forget_bootstrap: bool = False
 
 
 class Removal(Schema, frozen=True):
@@ -105,10 +102,6 @@ async def remove_member(services: Services, request: RemovalRequest) -> Removal:
     name = request.member
     if request.force:
         return await _remove_by_force(services, request)
-    if request.forget_bootstrap:
-        membership = await change_membership(services.read, services.metadata, partial(_without_bootstrap_list, name))
-        await services.proposer.propose(RemoveLeaseHolder(name))
-        return Removal(name, removed=True, warnings=tuple(removed_node_warnings(membership)))
 
     removal = await get_removal.handler(services, request)
     if removal.blocked:
@@ -131,12 +124,14 @@ async def get_removal(services: Services, request: MemberRequest) -> Removal:
         raise Conflict("this node is standalone, or has not joined its cluster yet")
 
     if is_this_member and alarm and alarm.kind == "removed":  # It has halted, so it serves no more reads.
-        return Removal(name, removed=True, warnings=tuple(_warnings(membership.without(name))))
+        warnings = voter_warnings(membership.without(name)) + await read(token_warnings)
+        return Removal(name, removed=True, warnings=tuple(warnings))
     if membership.get(name) is None and membership.last_removed(name):
         if is_this_member:
             return Removal(name, leaving=True)
         await services.proposer.propose(RemoveLeaseHolder(name))  # This returns when the lease has ended.
-        return Removal(name, removed=True, warnings=tuple(_warnings(membership)))
+        warnings = voter_warnings(membership) + await read(token_warnings)
+        return Removal(name, removed=True, warnings=tuple(warnings))
 
     require_member(membership, name)
     layout = await survey_layout(services.cluster, services.this_member.read_local)
@@ -156,8 +151,8 @@ async def _remove_by_force(services: Services, request: RemovalRequest) -> Remov
     """Remove a lost member. Repeating this replaces the keys and lists the images again."""
     name = request.member
     observed = await current_membership(services.read, services.metadata)
-    membership = await declare_lost(services, observed, name, forget_bootstrap=request.forget_bootstrap)
-    warnings = _warnings(membership)
+    membership = await declare_lost(services, observed, name)
+    warnings = voter_warnings(membership)
     warnings += await revoke_access(services, name)
 
     layout = await survey_layout(services.cluster, services.read)
@@ -166,33 +161,25 @@ async def _remove_by_force(services: Services, request: RemovalRequest) -> Remov
     return Removal(name, removed=True, warnings=tuple(warnings), images=safety.images, truncated=safety.truncated)
 
 
-async def declare_lost(
-    services: Services, observed: Membership, name: str, *, replaced: bool = False, forget_bootstrap: bool = False
-) -> Membership:
+async def declare_lost(services: Services, observed: Membership, name: str, *, replaced: bool = False) -> Membership:
     """Remove a member, revoke its certificates, and return the new membership. Call `revoke_access` next.
 
     `observed` is the membership on which the caller based its decision. A node that has joined since is never removed.
-    With `replaced`, the next node that joins under the name takes over the member's role. For `forget_bootstrap`, see
-    `RemovalRequest`.
+    With `replaced`, the next node that joins under the name takes over the member's role.
 
     Raises:
-        Conflict: it is this member, another node has taken its name, the cluster would lose its quorum, or a bootstrap
-            node would list too few voters.
+        Conflict: it is this member, another node has taken its name, or the cluster would lose its quorum.
         MemberUnknown: the cluster has never had such a member.
     """
     if name == services.config.node.name and services.config.cluster.members:
         raise Conflict(f"{name} cannot declare itself lost: send the request to another member")
-    if forget_bootstrap:
-        # This comes first, so that two lost bootstrap nodes cannot block each other's removal. The removal deletes the
-        # list again, because a member that is still running records it again.
-        await change_membership(services.read, services.metadata, lambda old: old.with_bootstrap_list(name, ()))
 
-    change = partial(_without_lost_member, observed, name, replaced=replaced, forget_bootstrap=forget_bootstrap)
+    change = partial(_without_lost_member, observed, name, replaced=replaced)
     return await change_membership(services.read, services.metadata, change)
 
 
 def _without_lost_member(
-    observed: Membership, name: str, membership: Membership, *, replaced: bool = False, forget_bootstrap: bool = False
+    observed: Membership, name: str, membership: Membership, *, replaced: bool = False
 ) -> Membership:
     if latest_member(membership, name).id != latest_member(observed, name).id:
         was_revoked = membership.revoked.get(name) != observed.revoked.get(name)
@@ -210,7 +197,7 @@ def _without_lost_member(
             return membership
         removals = [replace(other, replaced=True) if other == removed else other for other in membership.removed]
         membership = replace(membership, removed=tuple(removals))
-    return membership.without(name, replaced=replaced, revoke_ms=clock.cluster_ms(), forget_bootstrap=forget_bootstrap)
+    return membership.without(name, replaced=replaced, revoke_ms=clock.cluster_ms())
 
 
 def latest_member(membership: Membership, name: str) -> Member:
@@ -223,10 +210,18 @@ def latest_member(membership: Membership, name: str) -> Member:
 
 
 async def revoke_access(services: Services, name: str) -> list[str]:
-    """End a lost member's read lease, replace the secret and signing keys, and return warnings for the operator."""
+    """End a lost member's read lease, replace the secret and signing keys, and return warnings for the operator.
+
+    The first call for a node that never received the keys does not replace them.
+    """
     await services.proposer.propose(RemoveLeaseHolder(name))
 
-    warnings = []
+    warnings = await services.read(token_warnings)
+    if await services.read(lambda txn: get_resource(txn, KEYLESS_KIND, name)):
+        await services.keyring.record_holders([name])
+        kept = f"{name} never received the keys, so they were not replaced; if it was stolen, repeat this command"
+        return [*warnings, kept]
+
     try:
         if await services.read(lambda txn: list_resources(txn, KEY_KIND, limit=1)):
             await services.keyring.rotate()
@@ -241,19 +236,12 @@ async def revoke_access(services: Services, name: str) -> list[str]:
     return warnings
 
 
-def _without_bootstrap_list(name: str, membership: Membership) -> Membership:
-    if membership.get(name):
-        raise Conflict(
-            f"--forget-bootstrap is for a lost or removed member, but {name} is still a member. "
-            "Remove it without that option first, or add --force if it is lost"
-        )
-    if name not in membership.bootstrap_lists and membership.last_removed(name) is None:
-        raise MemberUnknown([name])
-    return membership.with_bootstrap_list(name, ())
-
-
-def _warnings(membership: Membership) -> list[str]:
-    return voter_warnings(membership) + removed_node_warnings(membership)
+def token_warnings(txn: ReadTxn) -> list[str]:
+    """Return a warning that names the reusable tokens, with which a removed node could join again."""
+    ids = ", ".join(short_id(name) for name in reusable_tokens(txn))
+    if not ids:
+        return []
+    return [f"a node with one of these reusable tokens can still join: {ids}. See `meridian cluster token revoke`"]
 
 
 async def remove_leaving_members(context: ControllerContext) -> None:
@@ -339,7 +327,6 @@ async def _progress(read_local: LocalReader, membership: Membership, layout: Lay
             sample += group.ids[: MAX_DIGESTS - len(sample)]
 
     blocked = await read_local(lambda txn: layout.removal_refusal(name, membership, load_blobs(txn, sample)))
-    blocked = blocked or bootstrap_refusal(membership, membership.without(name))
     is_leaving = require_member(membership, name).leaving
     return Removal(name, leaving=is_leaving, remaining_blobs=blobs, remaining_bytes=size_bytes, blocked=blocked)
 

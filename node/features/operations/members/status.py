@@ -208,7 +208,7 @@ async def get_cluster_status(services: Services, _: ApiRequest) -> ClusterStatus
     rows = [member_row(members.get(name), replies[name], replies.values(), links) for name in sorted(replies)]
     if not config.cluster.members:
         rows = [replace(rows[0], role="standalone", voter=True, up=quorum.is_confirmed, lease=None, reason="")]
-    elif quorum.joining and membership is None:  # `cluster.members` says nothing about the roles.
+    elif quorum.joining and membership is None:  # The contacts say nothing about the roles.
         rows = [replace(row, role="leader" if row.role == "leader" else "unknown") for row in rows]
     elif membership is None and not quorum.is_confirmed:
         reason = "it has not applied the cluster's membership yet"

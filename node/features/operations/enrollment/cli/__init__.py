@@ -1,1 +1,1 @@
-"""The commands that form a cluster, with join tokens or with certificates that are issued ahead of time."""
+"""The commands that form a cluster and rotate its CA."""

@@ -1,111 +1,74 @@
-"""The commands that create a cluster and add nodes to it with join tokens.
-
-`create` and `join` can be interrupted at any point. The last change that each makes to the data directory marks it as
-finished, and every earlier step can be repeated.
-"""
+"""The commands that create a cluster and add nodes to it with join tokens."""
 
 from __future__ import annotations
 
-import socket
-from collections.abc import Callable
-from contextlib import suppress
+import asyncio
+from contextlib import nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
+import msgspec
 
 from node.client.api import SLOW_TIMEOUT_SECONDS, ApiClient
 from node.client.connection import pass_client
 from node.client.node import run_node, stopped_node
 from node.client.options import Duration, config_option, find_config
 from node.client.output import format_age, json_option, row_of, show_json, show_table, warn
-from node.config.addresses import is_loopback, member_addresses, member_entry, split_address
-from node.config.editing import update_file
-from node.config.loader import ConfigWithOrigins, environment, load_with_origins
+from node.config.contacts import with_contacts
+from node.config.loader import environment, load
 from node.config.schema import Config
-from node.schemas.api import ApiRequest
+from node.schemas.api import ApiRequest, ErrorResponse
 
 if TYPE_CHECKING:
-    from node.features.operations.enrollment.tokens import Token
+    from node.features.operations.enrollment.waiting import Command
 
-JOIN_KEY_FILE = "join.key"  # The key of an unfinished join, with which a token can be used again.
-JOINED_FILE = "joined"  # The id of the token with which the node has joined.
-
-
-_ttl_option = click.option(
-    "--ttl",
-    type=Duration(whole=True),
-    default="1h",
-    show_default=True,
-    help="How long a token is valid, such as 15m or 24h. The maximum is a week.",
+_no_start_option = click.option(
+    "--no-start", is_flag=True, help="Only prepare a stopped node. Start it later with `meridian serve`."
 )
 
 
-def _node_options(command: Callable[..., None]) -> Callable[..., None]:
-    for option in (
-        click.option("--no-start", is_flag=True, help="Only prepare the node. Start it later with `meridian serve`."),
-        click.option("--name", help="The member's name. Defaults to node.name if that is set, or else to REGION-1."),
-        click.option(
-            "--address",
-            required=True,
-            metavar="HOST[:PORT[/PORT]]",
-            help="The address at which the other members reach this one. The ports are those of Raft and the peer "
-            "API, by default 5200 and 5300.",
-        ),
-        click.option("--region", help="The member's region. Defaults to node.region if that is set."),
-    ):
-        command = option(command)
-    return config_option(command)
-
-
 @click.command("create")
-@_node_options
-def create(path: Path | None, region: str | None, address: str, name: str | None, no_start: bool) -> None:
-    """Create a cluster with this node as its first member, and run the node.
+@click.option(
+    "--ca-dir",
+    type=click.Path(path_type=Path),
+    metavar="DIR",
+    help="Use your own CA, whose ca.crt and ca.key are in DIR, instead of a new one.",
+)
+@_no_start_option
+@config_option
+def create(path: Path | None, ca_dir: Path | None, no_start: bool) -> None:
+    """Create a cluster with this node as its first member.
 
-    Writes the cluster settings to the configuration file, by default ./meridian.toml, and keeps its other settings. A
-    stopped standalone node becomes the first member with all of its data. If the node is a member already, it is only
-    started.
+    Run this once, on one node, whose configuration needs a [cluster] section. Every other node in cluster.join must be
+    running and waiting. The token in cluster.token_file becomes a reusable token, so those nodes then join.
+
+    A node that is waiting continues as the first member. A stopped node is started in the foreground, also if it is a
+    member already. A standalone or restored node keeps all of its data.
 
     \b
     Example:
-      meridian cluster create --region eu --address 10.0.0.1
+      meridian cluster create --config /etc/meridian/meridian.toml
     """
-    from node.metadata import offline
-    from node.pki.credentials import create_credentials
-    from node.runtime.identity import NodeIdentity
+    from node.features.operations.enrollment.waiting import Command
 
-    path, traced = _load(path)
-    config = traced.config
-    settings = _node_settings(traced, name, region, address)
-    with stopped_node(config):
-        identity = NodeIdentity.load(config.data)
-        if not (identity and identity.member):
-            if config.cluster.members and (identity is None or identity.cluster_id != config.cluster.id):
-                raise click.ClickException(
-                    f"{path} describes a member of cluster {config.cluster.id}, whose data is not in {config.data}. To "
-                    "get a lost member back, see `meridian node replace`. To start anew, remove [cluster]"
-                )
-            identity = NodeIdentity.load_or_create(config.data)
-            config = update_file(path, settings | {"cluster.id": identity.cluster_id})
-            with offline.new_cluster(config, identity) as (staging, state):
-                former = state.membership()
-                revoked = former.revoked.get(config.node.name, 0) if former else 0
-                if not config.cluster.ca_key:
-                    create_credentials(staging, identity.cluster_id, config.node.name, revoked)
-        NodeIdentity.from_config(config)
+    path, config = _load(path)
+    command = Command(ca=_read_ca(ca_dir) if ca_dir else b"")
+    is_running = _send_to_waiting_node(config, command)
+    if not is_running:
+        with stopped_node(config):
+            if not with_contacts(config).cluster.members:
+                _run_on_stopped_node(config, command)
 
-    click.echo(f"{config.node.name} is a member of the cluster; its configuration is in {path}")
-    if config.cluster.ca_key:
-        click.echo(f'to add members, start nodes with the same cluster.ca_key and cluster.id = "{config.cluster.id}"')
-    else:
-        click.echo("to add members, run `meridian cluster token` while this node is running")
-
+    click.echo(f"{config.node.name} is a member of cluster {with_contacts(config).cluster.id}")
+    if not config.cluster.token_file:
+        click.echo("to add members, run `meridian cluster token create` while this node is running")
     if config.auth.mode == "none":
-        click.echo(f'the registry has no authentication; to turn it on, set auth.mode = "rbac" in {path}')
-    else:
-        click.echo(f"to create the first administrator, run `meridian user create NAME --role admin --config {path}`")
-    _start(path, no_start)
+        click.echo('the registry has no authentication; to turn it on, set auth.mode = "rbac"')
+    elif not config.auth.initial_admin_password_file:
+        click.echo("to create the first administrator, run `meridian user create NAME --role admin` on this node")
+    if not is_running:
+        _start(path, no_start)
 
 
 @click.group("token")
@@ -117,22 +80,27 @@ def token() -> None:
 
 
 @token.command("create")
-@click.option("--count", type=click.IntRange(1, 64), default=1, help="The number of tokens. Each node needs its own.")
+@click.option("--count", type=click.IntRange(1, 64), default=1, help="The number of tokens.")
+@click.option("--reusable", is_flag=True, help="Let any number of nodes join with a token, and replace lost members.")
 @click.option(
     "--role",
     type=click.Choice(["auto", "voter", "learner"]),
     default="auto",
     show_default=True,
-    help="The role of the new members. With auto, they become voters while the cluster has fewer than three.",
+    help="The role of the new members. With auto, their cluster.role decides.",
 )
-@_ttl_option
+@click.option(
+    "--ttl",
+    type=Duration(whole=True),
+    help="How long a token is valid, up to a week. Defaults to 1h, and to no limit for a reusable token.",
+)
 @pass_client
 @json_option
-def create_token(client: ApiClient, count: int, role: Any, ttl: int, as_json: bool) -> None:
+def create_token(client: ApiClient, *, count: int, reusable: bool, role: Any, ttl: int | None, as_json: bool) -> None:
     """Create tokens with which new nodes join the cluster.
 
-    Prints one token per line. A token works once, and gives full access to the cluster's data, so keep it secret. It
-    is revoked if you are deleted or disabled, or if your password changes.
+    Prints one token per line. A token gives full access to the cluster's data, so keep it secret. Without --reusable,
+    it works once, and is revoked if you are deleted or disabled, or if your password changes.
 
     \b
     Example:
@@ -141,7 +109,7 @@ def create_token(client: ApiClient, count: int, role: Any, ttl: int, as_json: bo
     from node.features.operations.enrollment.tokens import TokenRequest, create_tokens
 
     client.timeout = SLOW_TIMEOUT_SECONDS
-    result = client.call(create_tokens, TokenRequest(count=count, ttl_seconds=ttl, role=role))
+    result = client.call(create_tokens, TokenRequest(count=count, ttl_seconds=ttl, role=role, reusable=reusable))
     if as_json:
         show_json(result)
     else:
@@ -159,8 +127,10 @@ def list_tokens(client: ApiClient, as_json: bool) -> None:
     if as_json:
         show_json(tokens)
     else:
-        rows = [row_of(summary, expires=format_age(summary.expires)) for summary in tokens]
-        show_table(["id", "role", "member", "created by", "expires"], rows)
+        rows = [
+            row_of(summary, expires=format_age(summary.expires) if summary.expires else "never") for summary in tokens
+        ]
+        show_table(["id", "reusable", "role", "member", "created by", "expires"], rows)
 
 
 @token.command("revoke")
@@ -180,17 +150,23 @@ def revoke_token(client: ApiClient, token_id: str) -> None:
 
 @click.command("replace")
 @click.argument("member")
-@_ttl_option
+@click.option(
+    "--ttl",
+    type=Duration(whole=True),
+    default="1h",
+    show_default=True,
+    help="How long the token is valid, up to a week.",
+)
 @pass_client
 @json_option
 def replace(client: ApiClient, member: str, ttl: int, as_json: bool) -> None:
     """Remove a lost member, and create a token for its replacement.
 
     The certificate of MEMBER is revoked, and its blobs are declared lost. If it is still running, first run `meridian
-    node remove`, which copies them. The other voters must have a quorum. The node that joins with the token takes
-    over the member's name, region and role.
+    node remove`, which copies them. The other voters must have a quorum. The node that joins with the token needs
+    the member's name and region, and takes over its role. With a reusable token, that node does not need this command.
 
-    Each run replaces the key that signs login tokens, so users must log in again.
+    Unless the member never received the keys, this replaces them, so users must log in again.
 
     \b
     Example:
@@ -205,166 +181,122 @@ def replace(client: ApiClient, member: str, ttl: int, as_json: bool) -> None:
         return
     click.echo(f"{member} is removed; `meridian status` lists any images whose layers only it had")
     click.echo(f"on the new machine, run this before {result.expires}:")
-    click.echo(f"  meridian cluster join {result.tokens[0]} --address HOST")
+    click.echo(f"  meridian cluster join {result.tokens[0]}")
     for warning in result.warnings:
         warn(warning)
 
 
 @click.command("join")
-@click.argument("text", metavar="TOKEN")
-@_node_options
-def join(*, text: str, path: Path | None, region: str | None, address: str, name: str | None, no_start: bool) -> None:
-    """Join a cluster with a token, and run the node.
+@click.argument("text", metavar="[TOKEN]", required=False)
+@_no_start_option
+@config_option
+def join(text: str | None, path: Path | None, no_start: bool) -> None:
+    """Join a cluster with a token.
 
-    TOKEN is from `meridian cluster token` or `meridian node replace`. The node gets its certificate and settings
-    from the cluster, and writes them to the data directory and the configuration file, by default ./meridian.toml. A
-    removed member can join again, and keeps its blobs. If the node has joined with TOKEN already, it is only started.
+    TOKEN is from `meridian cluster token create` or `meridian node replace`, and defaults to the one in
+    cluster.token_file. The configuration needs a [cluster] section. The cluster first checks that it reaches both ports
+    at cluster.address, and then issues the node's certificate. A removed member can join again, and keeps its blobs.
 
-    If the cluster has authentication, the command turns it on for this node too.
+    A node that is waiting continues as a member. A stopped node is started in the foreground, also if it has joined
+    with TOKEN already.
 
     \b
     Example:
-      meridian cluster join TOKEN --region us --address 10.1.0.1
+      meridian cluster join TOKEN --config /etc/meridian/meridian.toml
     """
-    from node.features.operations.enrollment.join import JoinFailed
-    from node.features.operations.enrollment.tokens import Token, token_id
-    from node.pki.credentials import TLS_DIRECTORY, store_file
+    from node.features.operations.enrollment.data_directory import has_joined_with
+    from node.features.operations.enrollment.protocol import EnrollmentFailed, Token
+    from node.features.operations.enrollment.waiting import Command
+    from node.runtime.alarm import read_alarm
 
+    path, config = _load(path)
+    if not (text or config.cluster.token_file):
+        raise click.UsageError("Missing argument 'TOKEN'.")
     try:
-        parsed = Token.decode(text)
-    except ValueError as error:
+        parsed = Token.decode(text) if text else Token.read(config.cluster.token_file)
+    except EnrollmentFailed as error:
         raise click.UsageError(str(error)) from error
 
-    path, traced = _load(path)
-    config = traced.config
-    joined = token_id(parsed.secret).encode()
-    settings = _node_settings(traced, name or parsed.name, region or parsed.region, address)
-    directory = config.data / TLS_DIRECTORY
-    with stopped_node(config):
-        marker = directory / JOINED_FILE
-        has_joined = marker.exists() and marker.read_bytes() == joined
-        if not has_joined:
-            try:
-                config = _join(parsed, path, config.data, settings)
-            except JoinFailed as error:
-                raise click.ClickException(str(error)) from error
-            store_file(config.data, JOINED_FILE, joined)
-        (directory / JOIN_KEY_FILE).unlink(missing_ok=True)
-    click.echo(f"{config.node.name} has its certificate and can now join; its configuration is in {path}")
-    _start(path, no_start)
+    command = Command(token=parsed.encode())
+    is_running = _send_to_waiting_node(config, command)
+    if not is_running:
+        with stopped_node(config):
+            alarm = read_alarm(config.data)
+            is_removed = alarm is not None and alarm.kind == "removed"
+            if is_removed or not has_joined_with(with_contacts(config), parsed):
+                _run_on_stopped_node(config, command)
+
+    click.echo(f"{config.node.name} has its certificate for cluster {with_contacts(config).cluster.id}")
+    if not is_running:
+        _start(path, no_start)
 
 
-def _join(parsed: Token, path: Path, data_dir: Path, settings: dict[str, Any]) -> Config:
-    from cryptography.hazmat.primitives.serialization import load_pem_private_key
-
-    from node.features.operations.enrollment.join import JoinFailed, fetch_ca, request_certificate, signing_request
-    from node.features.operations.enrollment.tokens import JoinRequest
-    from node.metadata import offline
-    from node.pki.ca import encode_key, generate_key
-    from node.pki.certificates import cluster_id_of
-    from node.pki.credentials import MEMBER_FILE, NEW_CA_FILE, TLS_DIRECTORY, TRUSTED_FILE, store_file
-    from node.runtime.identity import NodeIdentity
-
-    name = settings["node.name"]
-    (entry,) = settings["cluster.members"]
-    identity = NodeIdentity.load(data_dir)
-    if identity and not identity.member:
-        raise JoinFailed(
-            f"{data_dir} belongs to a standalone node, whose data cannot be merged into a cluster: set node.data_dir "
-            "to an empty directory, or make this node the first member with `meridian cluster create`"
+def _load(path: Path | None) -> tuple[Path | None, Config]:
+    path = find_config(path)
+    config = load(path, environment())
+    if not config.cluster.address:
+        raise click.UsageError(
+            f"{path or 'the configuration'} has no [cluster] section: add one with at least the key address. "
+            "See docs/how-to/set-up-a-cluster.md"
         )
-
-    ca = fetch_ca(parsed)
-    if identity:  # This fails if the directory belongs to another member or cluster.
-        NodeIdentity.load_or_create(data_dir, cluster_id=cluster_id_of(ca), member=name)
-
-    settings |= {"cluster.id": cluster_id_of(ca)}
-    update_file(path, settings, dry_run=True)
-
-    key_file = data_dir / TLS_DIRECTORY / JOIN_KEY_FILE
-    if not key_file.exists():
-        store_file(data_dir, JOIN_KEY_FILE, encode_key(generate_key()))
-
-    key: Any = load_pem_private_key(key_file.read_bytes(), None)
-    address = entry.partition("=")[2]
-    region = settings["node.region"]
-    request = JoinRequest(secret=parsed.secret, name=name, region=region, address=address, csr=signing_request(key))
-    reply = request_certificate(parsed, ca, request)
-
-    settings |= {"cluster.members": [entry, *reply.voters], "cluster.role": reply.role}
-    if reply.auth_mode != "none":
-        settings["auth.mode"] = reply.auth_mode
-
-    config = update_file(path, settings)
-    if config.auth.mode != reply.auth_mode:
-        warn(f'this node has auth.mode "{config.auth.mode}", but the cluster has "{reply.auth_mode}"')
-    if identity:
-        offline.rejoin(config)
-
-    (data_dir / TLS_DIRECTORY / NEW_CA_FILE).unlink(missing_ok=True)
-    store_file(data_dir, TRUSTED_FILE, reply.trusted)
-    store_file(data_dir, MEMBER_FILE, reply.certificate + encode_key(key))
-    return config
+    return path, config
 
 
-def _load(path: Path | None) -> tuple[Path, ConfigWithOrigins]:
-    """Load the configuration. A missing file is created first, because relative paths are resolved against it."""
-    path = find_config(path) or Path("meridian.toml")
-    if not path.exists():
-        path.parent.mkdir(parents=True, exist_ok=True)
-        path.touch()
-    return path, load_with_origins(path, environment())
-
-
-def _node_settings(traced: ConfigWithOrigins, name: str | None, region: str | None, address: str) -> dict[str, Any]:
-    """Return the settings that describe this node as a member, keyed by "section.key"."""
-    from node.pki.ca import CertificateAuthorityError, check_member_name
-
-    node = traced.config.node
-    listen = traced.config.listen
-    if not region and traced.origins["node.region"] == "default":
-        raise click.UsageError("Missing option '--region'.")
-
-    region = region or node.region
-    if not name:
-        name = f"{region}-1" if traced.origins["node.name"] == "default" else node.name
-
-    has_port = ":" in address.rpartition("]")[2]  # An IPv6 address is in brackets.
-    if not has_port:
-        _, raft_port = split_address(listen.raft)
-        _, peer_api_port = split_address(listen.peer_api)
-        address += f":{raft_port}/{peer_api_port}"
+def _read_ca(directory: Path) -> bytes:
+    from node.pki.ca import CertificateAuthority, CertificateAuthorityError
 
     try:
-        raft, peer_api = member_addresses(address)
-        check_member_name(name)
-    except (ValueError, CertificateAuthorityError) as error:
-        raise click.UsageError(str(error)) from error
-    return {
-        "node.name": name,
-        "node.region": region,
-        "listen.raft": _listen_address(raft, listen.raft),
-        "listen.peer_api": _listen_address(peer_api, listen.peer_api),
-        "cluster.members": [member_entry(name, raft, peer_api)],
-        "cluster.bootstrap": None,
-    }
+        return b"".join(CertificateAuthority.load(directory).files.values())
+    except CertificateAuthorityError as error:
+        raise click.ClickException(str(error)) from error
 
 
-def _listen_address(advertised: str, configured: str) -> str:
-    """Return the address on which to listen, so that other machines reach this one at `advertised`."""
-    host, port = split_address(advertised)
-    if split_address(configured)[1] == port and not is_loopback(configured):
-        return configured
-    with suppress(OSError), socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as probe:
-        probe.bind((host, 0))
-        if is_loopback(advertised) or probe.getsockname()[0] == host:
-            return advertised
-    # The host is behind NAT, or is a name, which may resolve to a loopback address on its own machine.
-    return f"[::]:{port}" if ":" in host else f"0.0.0.0:{port}"
+def _send_to_waiting_node(config: Config, command: Command) -> bool:
+    """Let the running node carry out a command. Return False if the node is stopped."""
+    import httpx
+
+    from node.features.operations.enrollment.waiting import COMMAND_PATH
+    from node.runtime.launch import API_SOCKET
+    from node.supervisor.handles import runtime_directory
+
+    transport = httpx.HTTPTransport(uds=str(runtime_directory(config) / API_SOCKET), verify=False)
+    try:
+        # The node bounds each of its own requests, but it may have to copy a large state.
+        with httpx.Client(transport=transport, timeout=None, trust_env=False) as client:  # noqa: S113
+            response = client.post(f"http://localhost{COMMAND_PATH}", content=msgspec.json.encode(command))
+    except httpx.ConnectError:
+        return False
+    except httpx.TransportError as error:
+        raise click.ClickException("the node closed the connection: see `meridian status`, and its log") from error
+
+    if response.status_code == httpx.codes.CONFLICT:
+        raise click.ClickException(msgspec.json.decode(response.content, type=ErrorResponse).errors[0].message)
+    if response.is_error:
+        cluster_id = config.cluster.id
+        state = f"as a member of cluster {cluster_id} already" if cluster_id else "standalone: stop it first"
+        raise click.ClickException(f"{config.node.name} is running {state}")
+    return True
 
 
-def _start(path: Path, no_start: bool) -> None:
+def _run_on_stopped_node(config: Config, command: Command) -> None:
+    """Carry out a command. The caller must hold the lock of the data directory."""
+    from node.features.operations.enrollment.new_node import NewNode
+    from node.features.operations.enrollment.waiting import FAILURES
+
+    async def run() -> None:
+        node = NewNode(config, nullcontext)
+        async with node.listen():
+            await command.run(node)
+
+    try:
+        asyncio.run(run())
+    except FAILURES as error:
+        raise click.ClickException(str(error)) from error
+
+
+def _start(path: Path | None, no_start: bool) -> None:
     if no_start:
-        click.echo(f"start the node with `meridian serve --config {path}`")
+        config_argument = f" --config {path}" if path else ""
+        click.echo(f"start the node with `meridian serve{config_argument}`")
     else:
         run_node(path)

@@ -178,10 +178,6 @@ def _check_node(config: Config) -> Iterator[Finding]:
     if alarm := read_alarm(config.data):
         yield diagnosis.alarm_finding(config.node.name, alarm.message)
 
-    with closing(MemberView(config)) as members:
-        if membership := members.membership:
-            yield from diagnosis.check_member_list(config, membership)
-
 
 def _check_certificates(config: Config) -> Iterator[Finding]:
     fix = "Replace the files in listen.tls_certificate and listen.tls_key, and send SIGHUP to the node."

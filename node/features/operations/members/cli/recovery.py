@@ -11,7 +11,6 @@ from pathlib import Path
 
 import click
 
-from consensus.model.bootstrap import forget_advice
 from consensus.model.members import Member
 from consensus.state.machine import StateMachine
 from consensus.system import atomic_file
@@ -31,7 +30,7 @@ def _stopped_member(path: Path | None) -> Iterator[tuple[Config, NodeIdentity]]:
 
     config = load(find_config(path), environment())
     if not config.cluster.members:
-        raise click.ClickException("this node is not configured as a cluster member: give its file with --config")
+        raise click.ClickException("this node is not a cluster member: give its file with --config")
     if not config.data.is_dir():
         raise click.ClickException(f"the data directory {config.data} does not exist")
     with stopped_node(config):
@@ -49,8 +48,6 @@ def rejoin(path: Path | None, yes: bool) -> None:
     Use this if the node's metadata is damaged, was restored from a copy, or has diverged. The node keeps its blobs and
     its certificate. When it starts, it replaces its old member and receives the metadata from the others, which must
     have a quorum without it. The old log and state are kept in previous/ in the data directory.
-
-    A node with cluster.ca_key issues a new certificate, so it can also rejoin after it has been removed.
 
     \b
     Example:
@@ -123,14 +120,9 @@ def clear_alarm(path: Path | None, yes: bool) -> None:
 
 
 @click.command("recover")
-@click.option(
-    "--forget-bootstrap",
-    is_flag=True,
-    help="Confirm that the bootstrap node never starts with its old configuration again.",
-)
 @config_option
 @yes_option
-def recover(path: Path | None, forget_bootstrap: bool, yes: bool) -> None:
+def recover(path: Path | None, yes: bool) -> None:
     """Make a new cluster from this node after the quorum is lost for good.
 
     Stop all surviving members, and run this on the one with the highest log index. The command shows that index and
@@ -145,7 +137,7 @@ def recover(path: Path | None, forget_bootstrap: bool, yes: bool) -> None:
 
     with (
         _stopped_member(path) as (config, identity),
-        offline.new_cluster(config, identity, keep_bootstrap_lists=not forget_bootstrap) as (_, state),
+        offline.new_cluster(config, identity) as (_, state),
     ):
         if state.applied <= 1:
             raise click.ClickException(
@@ -154,15 +146,11 @@ def recover(path: Path | None, forget_bootstrap: bool, yes: bool) -> None:
         others = _other_members(config, state)
         _refuse_if_any_is_running(config, others)
         _describe_loss(config, state, others)
-        _check_bootstrap_lists(config.node.name, state, forget=forget_bootstrap)
         if not yes and click.prompt("To continue, type this node's name") != config.node.name:
             raise click.ClickException("the name does not match; nothing was changed")
 
     click.echo(f"{config.node.name} is now the only member of a new cluster. Start it, then:")
-    if config.cluster.ca_key:
-        click.echo("  meridian admin rejoin    on each of the other nodes lets it join again")
-    else:
-        click.echo("  meridian cluster token     adds members again")
+    click.echo("  meridian cluster join      on each of the other nodes adds it again, with a token")
     click.echo("  meridian status            after that, lists the images whose layers only the lost members had")
 
 
@@ -189,25 +177,6 @@ def _refuse_if_any_is_running(config: Config, others: list[Member]) -> None:
             f"other members are still running: {', '.join(running)}. Stop them first. If they have a quorum, "
             "do not recover the cluster, but this node: see docs/how-to/recover-a-node.md"
         )
-
-
-def _check_bootstrap_lists(survivor: str, state: StateMachine, *, forget: bool) -> None:
-    """Show what happens to the list of each other bootstrap node, and refuse to keep one that lacks the survivor."""
-    membership = state.membership()
-    bootstrap_lists = membership.bootstrap_lists if membership else {}
-    for node, listed in bootstrap_lists.items():
-        if node == survivor:
-            continue
-        if forget:
-            click.echo(f"The bootstrap node {node} must never start with its old configuration again.")
-        elif survivor in listed:
-            click.echo(f"The member list of the bootstrap node {node} can block nodes with new names from joining.")
-            click.echo(f"  To end that after the recovery: {forget_advice(node)}.")
-        else:
-            raise click.ClickException(
-                f"{node} has cluster.bootstrap and does not list {survivor} in cluster.members, so it could create a "
-                f"second, empty cluster beside the recovered one. {forget_advice(node, 'cluster recover')}"
-            )
 
 
 def _describe_loss(config: Config, state: StateMachine, others: list[Member]) -> None:

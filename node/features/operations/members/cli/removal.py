@@ -24,15 +24,9 @@ PATIENCE_SECONDS = 20.0  # How long a removal may be blocked, or its progress un
 @click.argument("member")
 @click.option("--force", is_flag=True, help="Declare the member lost, and do not copy its blobs first.")
 @click.option("--cancel", is_flag=True, help="Cancel a removal that is not complete.")
-@click.option(
-    "--forget-bootstrap",
-    is_flag=True,
-    help="Confirm that a lost or removed bootstrap node never starts with its old configuration again. "
-    "The confirmation stays even if a forced removal is refused.",
-)
 @pass_client
 @json_option
-def remove(client: ApiClient, *, member: str, force: bool, cancel: bool, forget_bootstrap: bool, as_json: bool) -> None:
+def remove(client: ApiClient, *, member: str, force: bool, cancel: bool, as_json: bool) -> None:
     """Remove a member from the cluster, and revoke its certificate.
 
     MEMBER stops taking uploads, and the blobs that only it has are copied to other members before it is removed. The
@@ -49,13 +43,11 @@ def remove(client: ApiClient, *, member: str, force: bool, cancel: bool, forget_
 
     if force and cancel:
         raise click.UsageError("--force and --cancel cannot be combined")
-    if forget_bootstrap and cancel:
-        raise click.UsageError("--forget-bootstrap and --cancel cannot be combined")
     client.timeout = SLOW_TIMEOUT_SECONDS
     if cancel:
         result = client.call(removal.cancel_removal, removal.MemberRequest(member=member))
     else:
-        request = removal.RemovalRequest(member=member, force=force, forget_bootstrap=forget_bootstrap)
+        request = removal.RemovalRequest(member=member, force=force)
         started = client.call(removal.remove_member, request)
         result = _wait(client, started)
     if as_json:
@@ -63,8 +55,6 @@ def remove(client: ApiClient, *, member: str, force: bool, cancel: bool, forget_
         return
 
     click.echo(f"{member} has been removed" if result.removed else f"{member} stays in the cluster")
-    if forget_bootstrap:
-        click.echo("its member list does not limit membership changes")
     if force:
         _show_images(result.images, truncated=result.truncated)
     for warning in result.warnings:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import socket
 from collections.abc import AsyncIterator
+from contextlib import nullcontext
 from dataclasses import dataclass
 from dataclasses import replace as replace_fields
 from functools import partial
@@ -16,15 +17,23 @@ import httpx
 import msgspec
 import pytest
 from cryptography import x509
+from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.serialization import Encoding
 from msgspec.structs import replace
 
+from chaos.harness.ports import free_addresses
 from consensus.errors import LogUnavailable
 from consensus.model.members import Member, Membership
 from consensus.state.read.resources import list_resources
 from consensus.system import clock
-from node.config.schema import ClusterConfig, LimitsConfig
+from node.access import SystemCaller
+from node.auth.join_tokens import TOKEN_KIND
+from node.config.addresses import split_address
+from node.config.contacts import with_contacts
+from node.config.schema import AuthConfig, ClusterConfig, Config, LimitsConfig, ListenConfig, NodeConfig
 from node.errors import Conflict, InvalidRequest, ManagementError
-from node.features.operations.enrollment import tokens
+from node.features.identity.access.offboarding import UserDeletion, delete_user
+from node.features.operations.enrollment import join, tokens
 from node.features.operations.enrollment.authority import (
     Authority,
     StoredCa,
@@ -32,29 +41,29 @@ from node.features.operations.enrollment.authority import (
     require_authority,
     store_authority,
 )
-from node.features.operations.enrollment.join import (
+from node.features.operations.enrollment.join import redeem, serve_join
+from node.features.operations.enrollment.new_node import NewNode, asgi_app, request_certificate
+from node.features.operations.enrollment.protocol import (
     JOIN_PATH,
-    JoinFailed,
-    fetch_ca,
-    request_certificate,
-    serve_join,
-    signing_request,
-)
-from node.features.operations.enrollment.renewal import Renewal
-from node.features.operations.enrollment.tokens import (
+    EnrollmentFailed,
     JoinReply,
     JoinRequest,
+    Proven,
     Token,
-    TokenRequest,
-    create_tokens,
-    redeem,
+    connect,
 )
+from node.features.operations.enrollment.renewal import Renewal
+from node.features.operations.enrollment.tokens import TokenRequest, create_tokens
+from node.features.operations.members.removal import revoke_access
 from node.http import server as http_server
+from node.http.request import Request
+from node.http.response import Response, json_response
 from node.http.server import HttpServer
 from node.management.services import Services
 from node.pki.ca import CertificateAuthority, generate_key
 from node.pki.credentials import create_credentials, read_certificate
 from node.pki.peer_tls import client_context, server_context
+from node.resources.keys import KEY_KIND
 from tests.support.access import advance_wall_clock
 from tests.support.management import api_client, managed_node
 from tests.support.waiting import until
@@ -72,13 +81,19 @@ class Cluster:
     async def token(self, **fields: Any) -> Token:
         return Token.decode((await create_tokens.handler(self.services, TokenRequest(**fields))).tokens[0])
 
+    async def redeem(self, token: Token, request: JoinRequest | None = None) -> JoinReply:
+        """Redeem a token for a node that counts as reachable."""
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(join, "_dial_back", AsyncMock())
+            return await redeem(self.services, token.id, request or request_for())
+
 
 @pytest.fixture
 async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Cluster]:
     async with managed_node(tmp_path) as node:
         config = replace(node.services.config, cluster=ClusterConfig(id=CLUSTER_ID, members=("eu-1=eu:1",)))
         services = replace_fields(node.services, config=config)
-        create_credentials(tmp_path, CLUSTER_ID, "eu-1")
+        create_credentials(tmp_path, CertificateAuthority.create(CLUSTER_ID), "eu-1")
         renewal = Renewal(config, services.read, AsyncMock(), services.proposer, services.keyring)
         await renewal.check()
         listener, join_app = socket.create_server(("127.0.0.1", 0)), partial(serve_join, services)
@@ -92,9 +107,18 @@ async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncItera
         await server.drain(0)
 
 
-def request_for(token: Token, name: str = "us-1", address: str = "us:5200") -> JoinRequest:
-    return JoinRequest(
-        secret=token.secret, name=name, region="us", address=address, csr=signing_request(generate_key())
+def request_for(name: str = "us-1") -> JoinRequest:
+    csr = x509.CertificateSigningRequestBuilder().subject_name(x509.Name([])).sign(generate_key(), hashes.SHA256())
+    return JoinRequest(name=name, region="us", address="us:5200", csr=csr.public_bytes(Encoding.PEM), auth_mode="none")
+
+
+def node_config(directory: Path, *join_addresses: str) -> Config:
+    raft, peer_api = free_addresses(2)
+    return Config(
+        node=NodeConfig(name="us-1", region="us", data_dir=str(directory)),
+        listen=ListenConfig(raft=raft, peer_api=peer_api),
+        auth=AuthConfig(mode="none"),
+        cluster=ClusterConfig(address=f"{raft}/{peer_api.rpartition(':')[2]}", join=join_addresses),
     )
 
 
@@ -102,60 +126,136 @@ def not_before(reply: JoinReply) -> float:
     return x509.load_pem_x509_certificate(reply.certificate).not_valid_before_utc.timestamp()
 
 
+@pytest.mark.parametrize("port", ["raft", "peer_api"])
+async def test_node_joins_only_once_both_of_its_ports_are_reachable(
+    cluster: Cluster, tmp_path: Path, port: str
+) -> None:
+    token = await cluster.token(role="learner")
+    config = node_config(tmp_path / "us")
+    unreachable = NewNode(replace(config, listen=replace(config.listen, **{port: "127.0.0.1:0"})), nullcontext)
+    async with unreachable.listen():
+        with pytest.raises(
+            EnrollmentFailed, match=f"cannot reach .* at {getattr(config.listen, port)}: connection ref"
+        ):
+            await unreachable.join(token)
+
+    config = node_config(tmp_path / "other-key")
+    node = NewNode(config, nullcontext)
+    async with node.listen():
+        await node.join(token)
+    joined = with_contacts(config)
+    assert (joined.cluster.role, list(joined.cluster.addresses)) == ("learner", ["eu-1", "us-1"])
+    assert not read_certificate(joined).problem("us-1", CLUSTER_ID)
+
+
+async def test_server_in_the_middle_gets_no_secret_and_can_use_no_proof(cluster: Cluster, tmp_path: Path) -> None:
+    token = await cluster.token()
+    received = []
+
+    async def relay_and_reflect(request: Request) -> Response:
+        body = b"".join([chunk async for chunk in request.chunks()])
+        async with connect(cluster.membership.members[0].peer_address) as connection:
+            received.extend([body, *await connection.send("POST", JOIN_PATH, body)])
+        return json_response(msgspec.json.decode(body, type=Proven))
+
+    config = node_config(tmp_path / "middle")
+    create_credentials(config.data, CertificateAuthority.create(), "middle")
+    server = HttpServer(asgi_app(relay_and_reflect), LimitsConfig(), tls=server_context(config))
+    await server.start(socket.create_server(split_address(config.listen.peer_api)))
+    with pytest.raises(EnrollmentFailed, match="has not proven that it knows the token"):
+        await request_certificate(config.listen.peer_api, token, msgspec.json.encode(request_for()))
+    await server.drain(0)
+
+    body, status, refusal = received
+    assert status == 400
+    assert "the proof of the token is wrong" in str(refusal)
+    assert token.secret.hex() not in str(body)
+    assert msgspec.json.encode(token.secret).decode() not in str(body)
+
+
+async def test_create_needs_every_other_node_to_be_waiting_without_data(cluster: Cluster, tmp_path: Path) -> None:
+    other = node_config(tmp_path / "other")
+    (other.data / "state").mkdir(parents=True)
+    member_address = cluster.membership.members[0].peer_address
+    node = NewNode(node_config(tmp_path / "new", member_address, other.listen.peer_api), nullcontext)
+    async with NewNode(other, nullcontext).listen():
+        with pytest.raises(EnrollmentFailed, match=r"is a member of a cluster; .* is waiting with data"):
+            await node.create()
+
+
+async def test_two_nodes_that_create_at_once_do_not_both_succeed(tmp_path: Path) -> None:
+    configs = [node_config(tmp_path / name) for name in ("a", "b")]
+    addresses = tuple(config.listen.peer_api for config in configs)
+    first, second = (NewNode(replace(c, cluster=replace(c.cluster, join=addresses)), nullcontext) for c in configs)
+    async with first.listen(), second.listen():
+        results = await asyncio.gather(first.create(), second.create(), return_exceptions=True)
+    assert "it is creating a cluster" in str(results)
+
+
 async def test_token_works_for_one_key_until_its_member_is_removed(cluster: Cluster) -> None:
     token = await cluster.token(role="learner")
-    request, ca = request_for(token), await asyncio.to_thread(fetch_ca, token)
+    request = request_for()
     for _ in range(2):  # The first reply may have been lost.
-        reply = await asyncio.to_thread(request_certificate, token, ca, request)
+        reply = await cluster.redeem(token, request)
         certificate = x509.load_pem_x509_certificate(reply.certificate)
-        certificate.verify_directly_issued_by(ca)
         assert (certificate.public_key(), reply.role) == (x509.load_pem_x509_csr(request.csr).public_key(), "learner")
-    with pytest.raises(JoinFailed, match="has been used by us-1"):
-        await asyncio.to_thread(request_certificate, token, ca, request_for(token))
+    with pytest.raises(Conflict, match="has been used by us-1"):
+        await cluster.redeem(token)
     with pytest.raises(InvalidRequest, match="is for the member us-1"):
-        await redeem(cluster.services, replace(request, name="us-2"))
+        await cluster.redeem(token, replace(request, name="us-2"))
     cluster.membership = cluster.membership.without("us-1", revoke_ms=clock.wall_ms())
     with pytest.raises(Conflict, match="has been used"):
-        await redeem(cluster.services, request)
-    again = await redeem(cluster.services, request_for(await cluster.token()))
+        await cluster.redeem(token, request)
+    again = await cluster.redeem(await cluster.token())
     assert [cluster.membership.is_revoked("us-1", not_before(each)) for each in (reply, again)] == [True, False]
+
+
+async def test_reusable_token_is_listed_and_revoked_with_the_person_who_created_it(cluster: Cluster) -> None:
+    services = cluster.services
+    request = TokenRequest(reusable=True)
+    created = await create_tokens.handler(replace_fields(services, caller=SystemCaller("user:ada")), request)
+    token = Token.decode(created.tokens[0])
+    for name in ("us-1", "us-2"):
+        await cluster.redeem(token, request_for(name))
+
+    result = await delete_user.handler(services, UserDeletion(user="ada", revoke_keys=True))
+    assert result.join_tokens == (token.id[:12],)
+    with pytest.raises(InvalidRequest, match="unknown, revoked or expired"):
+        await cluster.redeem(token, request_for("us-3"))
+
+
+@pytest.mark.parametrize("has_keys", [False, True])
+async def test_removal_replaces_only_keys_that_the_node_has_received(cluster: Cluster, has_keys: bool) -> None:
+    services = cluster.services
+    token = await cluster.token(reusable=True)
+    await cluster.redeem(token)
+    if has_keys:
+        await services.keyring.record_holders(["us-1"])
+
+    warnings = await revoke_access(services, "us-1")
+    assert token.id[:12] in warnings[0]
+    assert len(await services.read(lambda txn: list_resources(txn, KEY_KIND))) == 1 + has_keys
 
 
 async def test_state_has_neither_the_secret_nor_the_ca_key(cluster: Cluster) -> None:
     secret = (await cluster.token()).secret
     stored = await cluster.services.read(
-        lambda txn: [list_resources(txn, each) for each in (tokens.KIND, "ClusterAuthority")]
+        lambda txn: [list_resources(txn, each) for each in (TOKEN_KIND, "ClusterAuthority")]
     )
     assert all(stored)
     for forbidden in (secret.hex(), msgspec.json.encode(secret).decode().strip('"'), "PRIVATE KEY"):
         assert forbidden not in repr(stored)
 
 
-async def test_token_without_a_role_is_checked_for_the_role_that_the_node_would_get(cluster: Cluster) -> None:
-    two_voters = cluster.membership.with_member(Member("sa-1", "2", "sa", "sa:1", "sa:2", voter=True))
-    cluster.membership = two_voters.with_bootstrap_list("eu-1", ["eu-1", "ap-1"])
-    with pytest.raises(Conflict, match="does not list sa-1, us-1"):
-        await redeem(cluster.services, request_for(await cluster.token()))
-    await redeem(cluster.services, request_for(await cluster.token(role="learner")))
-
-
-async def test_join_is_refused_until_the_bootstrap_node_lists_enough_members(cluster: Cluster) -> None:
-    token = await cluster.token()
-    cluster.membership = cluster.membership.with_bootstrap_list("eu-1", ["eu-1"])
-    with pytest.raises(Conflict, match="does not list us-1"):
-        await redeem(cluster.services, request_for(token))
-
-    cluster.membership = cluster.membership.with_bootstrap_list("eu-1", [])
-    assert await redeem(cluster.services, request_for(token))
-
-
 @pytest.mark.parametrize("shared", ["token", "name"])
-async def test_only_one_of_several_racing_nodes_gets_a_token_or_a_name(cluster: Cluster, shared: str) -> None:
-    token = await cluster.token()
-    requests = [
-        request_for(token, f"us-{n}") if shared == "token" else request_for(await cluster.token()) for n in range(4)
-    ]
-    results = await asyncio.gather(*(redeem(cluster.services, each) for each in requests), return_exceptions=True)
+async def test_only_one_of_several_racing_nodes_gets_a_token_or_a_name(
+    cluster: Cluster, shared: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(join, "_dial_back", AsyncMock())
+    token = await cluster.token(reusable=shared == "name")
+    requests = [request_for(f"us-{n}" if shared == "token" else "us-1") for n in range(4)]
+    redemptions = [redeem(cluster.services, token.id, request) for request in requests]
+    results = await asyncio.gather(*redemptions, return_exceptions=True)
     assert sorted(type(each).__name__ for each in results) == ["Conflict"] * 3 + ["JoinReply"]
 
 
@@ -163,7 +263,8 @@ async def test_only_one_of_several_racing_nodes_gets_a_token_or_a_name(cluster: 
 @pytest.mark.parametrize(
     ("fields", "message"),
     [
-        ({"secret": b"guess"}, "unknown or has expired"),
+        ({"auth_mode": "rbac"}, "set the same on us-1"),
+        ({"cluster_id": "d" * 32}, "data of another cluster"),
         ({"name": "eu-1"}, "already a member"),
         ({"name": "a..b"}, "not a valid member name"),
         ({"address": "127.0.0.1:1"}, "same name or address"),
@@ -174,47 +275,35 @@ async def test_only_one_of_several_racing_nodes_gets_a_token_or_a_name(cluster: 
 async def test_refused_request_does_not_use_the_token(cluster: Cluster, fields: dict[str, Any], message: str) -> None:
     token = await cluster.token()
     with pytest.raises(ManagementError, match=message):
-        await redeem(cluster.services, replace(request_for(token), **fields))
-    await redeem(cluster.services, request_for(token))
+        await cluster.redeem(token, replace(request_for(), **fields))
+    await cluster.redeem(token)
 
 
 async def test_expired_token_is_refused_and_then_deleted(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     token, later = await cluster.token(ttl_seconds=60), clock.wall_ms() + 61_000
     monkeypatch.setattr(clock, "wall_ms", lambda: later)
-    with pytest.raises(InvalidRequest, match="has expired"):
-        await redeem(cluster.services, request_for(token))
+    with pytest.raises(InvalidRequest, match="or expired"):
+        await cluster.redeem(token)
     await cluster.token()
-    assert len(await cluster.services.read(lambda txn: list_resources(txn, tokens.KIND))) == 1
+    assert len(await cluster.services.read(lambda txn: list_resources(txn, TOKEN_KIND))) == 1
 
 
-async def test_token_stops_working_when_the_ca_is_replaced(cluster: Cluster) -> None:
+async def test_only_a_reusable_token_outlives_the_ca(cluster: Cluster) -> None:
+    reusable = await cluster.token(reusable=True)
     token, services = await cluster.token(), cluster.services
     new = await StoredCa.encrypt(CertificateAuthority.create(CLUSTER_ID), services.keyring)
     await store_authority(services.proposer, Authority(new))
     with pytest.raises(InvalidRequest, match="for an earlier CA"):
-        await redeem(services, request_for(token))
+        await cluster.redeem(token)
+    await cluster.redeem(reusable)
 
 
-async def test_secret_is_not_sent_to_a_server_without_a_certificate_from_the_pinned_ca(cluster: Cluster) -> None:
-    token = await cluster.token()
-    with pytest.raises(JoinFailed, match="its CA is not the one in the token"):
-        await asyncio.to_thread(fetch_ca, replace(token, pin=bytes(32)))
-    other = CertificateAuthority.create(CLUSTER_ID).certificate
-    with pytest.raises(JoinFailed, match="certificate verify failed"):
-        await asyncio.to_thread(request_certificate, token, other, request_for(token))
-    await redeem(cluster.services, request_for(token))
-
-
-@pytest.mark.parametrize("text", ["", "TOKEN", "meridian1_é", Token(bytes(16), bytes(32), {"a": "a:1"}).encode()[:-3]])
-def test_garbage_is_not_a_token(text: str) -> None:
-    with pytest.raises(ValueError, match="not a complete join token"):
+@pytest.mark.parametrize(
+    "text", ["", "TOKEN", "0123456789abcdef01234567", "x" * 40, "meridian1_é", Token(bytes(16), ("a:1",)).encode()[:-3]]
+)
+def test_garbage_and_short_secrets_are_not_tokens(text: str) -> None:
+    with pytest.raises(EnrollmentFailed, match="join token"):
         Token.decode(text)
-
-
-async def test_node_of_an_older_build_gets_no_certificate(cluster: Cluster) -> None:
-    body = msgspec.json.encode(request_for(await cluster.token()))
-    async with api_client(partial(serve_join, cluster.services)) as client:
-        assert (await client.post("http://peer/meridian/join/v1/certificate", content=body)).status_code == 404
 
 
 async def test_client_without_a_certificate_reaches_only_the_join_requests(cluster: Cluster) -> None:
@@ -273,10 +362,10 @@ async def test_fast_clock_leaves_no_long_lived_token_and_no_unusable_certificate
     config = cluster.services.config
     with pytest.MonkeyPatch.context() as patch:
         advance_wall_clock(patch, 100 * 86400)
-        create_credentials(config.data, CLUSTER_ID, "eu-1")
+        create_credentials(config.data, CertificateAuthority.create(CLUSTER_ID), "eu-1")
         await cluster.renewal.check()
         token = await cluster.token()
     await cluster.renewal.check()
     assert not read_certificate(config).problem("eu-1", CLUSTER_ID)
-    with pytest.raises(InvalidRequest, match="has expired"):
-        await redeem(cluster.services, request_for(token))
+    with pytest.raises(InvalidRequest, match="or expired"):
+        await cluster.redeem(token)

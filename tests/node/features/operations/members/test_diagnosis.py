@@ -61,51 +61,10 @@ def test_risky_settings() -> None:
     )
     expect(
         diagnosis.check_settings(risky),
-        'error: listen.peer_api is the loopback*listen.peer_api = "0.0.0.0:5300"',
+        "error: listen.peer_api is the loopback*Remove listen.peer_api",
         "warning: any client",
         "warning: scrubbing",
     )
-
-
-@pytest.mark.parametrize(
-    ("cluster", "expected"),
-    [
-        ({"members": [EU, US], "bootstrap": "node-1"}, []),
-        ({"members": [EU, US, "ap=10.0.0.3:5200"]}, ['hint: cluster.members lists ap*"us=10.0.0.2:5200/5300"']),
-        ({"members": [EU, "us=10.9.9.9:5200"]}, ["hint: *different addresses for us"]),
-        ({"members": [EU]}, []),
-        ({"members": [EU], "bootstrap": "node-1"}, ["error: *second, empty cluster"]),
-    ],
-)
-def test_member_list_is_compared_with_the_membership(cluster: dict[str, Any], expected: list[str]) -> None:
-    expect(diagnosis.check_member_list(config(cluster=cluster), MEMBERSHIP), *expected)
-
-
-def test_bootstrap_node_must_list_half_of_the_voters() -> None:
-    membership = MEMBERSHIP
-    for name in ("x", "y", "z"):
-        membership = membership.with_member(Member(name, name, voter=True))
-    founder = config(cluster={"members": [EU, US], "bootstrap": "node-1"})
-    expect(diagnosis.check_member_list(founder, membership), "error: *does not list x, y, z*second, empty cluster")
-
-
-def test_bootstrap_node_that_lists_only_itself_explains_how_to_grow() -> None:
-    alone = config(cluster={"members": [EU], "bootstrap": "node-1"})
-    expect(diagnosis.check_member_list(alone, MEMBERSHIP.without("us")), "hint: no node can join")
-
-
-def test_other_members_report_a_bootstrap_node_that_is_unsafe_or_removed() -> None:
-    this_node = config(cluster={"members": [EU]})
-    unsafe = MEMBERSHIP.with_bootstrap_list("us", ["us"])
-    expect(diagnosis.check_member_list(this_node, unsafe), "error: us has cluster.bootstrap and does not list node-1")
-    removed = MEMBERSHIP.with_bootstrap_list("us", ["us", "node-1"]).without("us")
-    expect(diagnosis.check_member_list(this_node, removed), "warning: *removed bootstrap node us")
-
-
-def test_only_voter_must_list_a_learner_if_it_may_bootstrap() -> None:
-    membership = MEMBERSHIP.with_member(Member("us", "us", voter=False))
-    alone = config(cluster={"members": [EU], "bootstrap": "node-1"})
-    expect(diagnosis.check_member_list(alone, membership), "error: *second, empty cluster")
 
 
 @pytest.mark.parametrize(

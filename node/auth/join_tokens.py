@@ -1,0 +1,69 @@
+"""Join tokens as the state stores them. `node.features.operations.enrollment` creates and redeems them."""
+
+from __future__ import annotations
+
+import msgspec
+from msgspec.structs import replace
+
+from consensus.model.members import JoinRole
+from consensus.state.read.resources import list_resources
+from consensus.state.read.view import ReadTxn
+from consensus.system import clock
+
+TOKEN_KIND = "JoinToken"  # noqa: S105  # An internal kind, which the API does not expose. A resource's name is an id.
+ID_CHARACTERS = 12  # The part of an id that people see.
+
+
+class StoredToken(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
+    """A token in the state.
+
+    Attributes:
+        secret: The encrypted secret.
+        expires_ms: None if it does not expire.
+        creators: The caller that created it, and the principals behind that caller's key.
+        ca: For a single-use token, the fingerprint of the CA. The token is valid only while that CA signs.
+        creator_credential: For a single-use token, the credential of `created_by`, or "" if there was no login. The
+            token is valid only while that credential has the permission manage.
+        name, region: The member that a single-use token is for, or that has used it.
+        key, not_before: For a used single-use token, the hash of the node's key and the start of its certificate.
+    """
+
+    secret: str = ""
+    reusable: bool = False
+    expires_ms: int | None = None
+    role: JoinRole = "auto"
+    created_by: str = ""
+    creators: tuple[str, ...] = ()
+    ca: str = ""
+    creator_credential: str = ""
+    name: str = ""
+    region: str = ""
+    key: str = ""
+    not_before: int = 0
+
+    @property
+    def has_expired(self) -> bool:
+        """Whether the token no longer works."""
+        return self.expires_ms is not None and self.expires_ms <= clock.cluster_ms()
+
+
+def short_id(token_id: str) -> str:
+    """Return the id by which lists and messages name a token."""
+    return token_id[:ID_CHARACTERS]
+
+
+def stored_tokens(txn: ReadTxn) -> dict[str, StoredToken]:
+    """Return all tokens by id. A token that a fast clock has extended counts as expired."""
+    tokens = {}
+    for stored in list_resources(txn, TOKEN_KIND):
+        token = msgspec.json.decode(stored.spec, type=StoredToken)
+        if token.expires_ms is not None and clock.is_future(stored.time_ms, clock.cluster_ms()):
+            token = replace(token, expires_ms=0)
+        tokens[stored.name] = token
+    return tokens
+
+
+def reusable_tokens(txn: ReadTxn) -> dict[str, StoredToken]:
+    """Return the reusable tokens that still work, by id."""
+    tokens = stored_tokens(txn)
+    return {token_id: token for token_id, token in tokens.items() if token.reusable and not token.has_expired}

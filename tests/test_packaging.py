@@ -82,7 +82,7 @@ def test_client_works_without_the_extra_or_asks_for_it(wheel: dict[str, str], tm
     refused = [
         "serve",
         "local up",
-        "cluster create --region eu --address 127.0.0.1",
+        "cluster create",
         "image import oci:. --server 127.0.0.1:1",
         "advisories download advisories --mirror http://127.0.0.1:1",
     ]

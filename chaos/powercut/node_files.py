@@ -380,7 +380,6 @@ SCENARIOS: tuple[PowerCutScenario, ...] = (
     DataDirectoryScenario(),
     DataSwapScenario(),
     EmptyDataSwapScenario(),
-    CertificateAuthorityScenario(),
     BlobScenario(),
     StoreCreationScenario(),
     DownloadScenario(),

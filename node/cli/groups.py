@@ -11,9 +11,9 @@ def cluster() -> None:
 
     \b
     Create a cluster of three machines:
-      meridian cluster create --region eu --address 10.0.0.1
+      meridian cluster create
       meridian cluster token create --count 2
-      meridian cluster join TOKEN --region us --address 10.1.0.1
+      meridian cluster join TOKEN
 
     The members are recorded in the log. Voters elect the leader and commit writes, and a cluster should have three or
     five of them. Learners serve clients without voting.

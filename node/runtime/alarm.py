@@ -31,7 +31,7 @@ _REMEDIES: dict[HaltKind, str] = {
     "rolled_back": _REJOIN,
     "diverged": _SAVE_WRITES,
     "state_mismatch": _SAVE_WRITES,
-    "removed": "Stop the node. To add it again, use `meridian cluster join`, or `rejoin` with a shared key.",
+    "removed": "Stop the node. To add it again, use `meridian cluster join`.",
     "damaged": "Check the disk.",
 }
 

@@ -15,16 +15,19 @@ from yarl import URL
 
 from consensus.errors import DECODE_ERRORS
 from consensus.model.members import Member, Membership
+from node.auth.join_tokens import StoredToken
+from node.config.schema import Config
 from node.errors import Conflict, InvalidRequest
 from node.features.external.client.listing import next_link_in
 from node.features.external.client.session import _challenges
 from node.features.external.client.spec import RemoteRegistry
-from node.features.operations.enrollment import tokens
-from node.features.operations.enrollment.join import signing_request
+from node.features.operations.enrollment import join
+from node.features.operations.enrollment.new_node import signing_request
+from node.features.operations.enrollment.protocol import EnrollmentFailed, JoinRequest, Token
 
 _REGISTRY = RemoteRegistry(url="https://own.test")
 _KEY = ec.derive_private_key(1234, ec.SECP256R1())
-_SECRET = b"secret"
+_NODE: Any = SimpleNamespace(config=Config())
 _MEMBERS = Membership("cluster", 1, (Member("eu", "id", "eu", "eu:1", "eu:2", voter=True),))
 
 
@@ -56,30 +59,28 @@ def registry_header_seeds() -> Iterator[bytes]:
 
 
 def fuzz_join(data: bytes) -> None:
-    """Check that no changed signing request proves another key, and that only the secret admits a new name."""
+    """Check that no changed signing request proves another key, and that no request reserves a member's name."""
     pem = b"-----BEGIN CERTIFICATE REQUEST-----\n%b-----END CERTIFICATE REQUEST-----\n" % base64.encodebytes(data)
     with suppress(InvalidRequest):
-        assert tokens._public_key(pem) == _KEY.public_key()
-    with suppress(ValueError):
-        token = tokens.Token.decode(base64.urlsafe_b64encode(data).decode())
-        assert tokens.Token.decode(token.encode()) == token
+        assert join._public_key(pem) == _KEY.public_key()
+    with suppress(EnrollmentFailed):
+        token = Token.decode("meridian1_" + base64.urlsafe_b64encode(data).decode())
+        assert Token.decode(token.encode()) == token
 
     try:
-        request = msgspec.json.decode(data, type=tokens.JoinRequest)
+        request = msgspec.json.decode(data, type=JoinRequest)
     except DECODE_ERRORS:
         return
     with suppress(InvalidRequest, Conflict):
-        used = tokens.use_token(request, "key", {tokens.token_id(_SECRET): tokens.StoredToken(2)}, _MEMBERS, 1)
-        assert request.secret == _SECRET
-        assert used.name != "eu"
+        join._check_settings(_NODE, request)
+        join._reserve_name(join.JoinState({}, {}, {}, _MEMBERS), StoredToken(), request, "key")
+        assert request.name != "eu"
 
 
 def join_seeds() -> Iterator[bytes]:
     """Yield a signing request in DER, a token, and join requests."""
     yield base64.b64decode(b"".join(signing_request(_KEY).splitlines()[1:-1]))
-    yield msgspec.msgpack.encode(tokens.Token(_SECRET, bytes(32), {"eu": "eu:2"}))
-    for name, secret in (("us", _SECRET), ("eu", _SECRET), ("us", b"wrong")):
+    yield msgspec.msgpack.encode(Token(bytes(16), ("eu:2",)))
+    for name in ("us", "eu"):
         for address in ("us:1", "[::1]:1/2", "eu:1"):
-            yield msgspec.json.encode(
-                tokens.JoinRequest(secret=secret, name=name, region="us", address=address, csr=b"")
-            )
+            yield msgspec.json.encode(JoinRequest(name=name, region="us", address=address, csr=b"", auth_mode="rbac"))

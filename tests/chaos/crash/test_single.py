@@ -74,7 +74,6 @@ def test_every_fsync_call_has_a_power_cut_scenario() -> None:
         ("consensus/state/machine.py", 9),
         ("consensus/snapshots/store.py", 9),
         ("consensus/system/directories.py", 1),
-        ("node/pki/ca.py", 1),
         ("node/runtime/data_swap.py", 1),
         ("consensus/raft/identity.py", 3),
         ("node/registry/intents/", 1),

@@ -9,21 +9,21 @@ from pathlib import Path
 
 import pytest
 
-from chaos.harness.node import NodeProcess
+from chaos.harness.node import NodeProcess, Settings
 from chaos.harness.ports import free_addresses
-from node.config.loader import load
 from tests.clients.layouts import Layout
 from tests.clients.security import TLS_HOST, Certificate, Security
 from tests.clients.workspace import TOOLS, Workspace
 from tests.support.certificates import make_certificate
-from tests.support.cli import meridian, succeeds
+from tests.support.cli import fails, succeeds
 
 PASSWORD = "the password of alice"
 
 
-def member_options(region: str) -> list[str]:
+def member_settings(region: str) -> Settings:
     raft, peer_api = free_addresses(2)
-    return ["--region", region, "--address", f"{raft}/{peer_api.rpartition(':')[2]}", "--no-start"]
+    listeners = {"listen.raft": raft, "listen.peer_api": peer_api}
+    return {"node.name": f"{region}-1", "node.region": region, "cluster.address": "127.0.0.1", **listeners}
 
 
 @pytest.fixture(scope="module")
@@ -32,8 +32,8 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeProcess]:
     directory = tmp_path_factory.mktemp("eu")
     certificate = Certificate(directory / "tls.crt", directory / "tls.key")
     make_certificate(certificate.path, certificate.key, also=[TLS_HOST])
-    first = NodeProcess(directory, {"node.gateways": 1, **certificate.node_settings})
-    assert "meridian user create" in succeeds(directory, "cluster", "create", *member_options("eu"))
+    first = NodeProcess(directory, {"node.gateways": 1, **certificate.node_settings, **member_settings("eu")})
+    assert "meridian user create" in succeeds(directory, "cluster", "create", "--no-start")
     try:
         first.start_and_wait()
         yield first
@@ -69,10 +69,8 @@ def test_real_clients_use_the_login_of_the_first_administrator(node: NodeProcess
 
 
 @pytest.mark.slow
-def test_joining_node_gets_the_authentication_of_the_cluster(node: NodeProcess, tmp_path: Path) -> None:
-    token = succeeds(node.directory, "cluster", "token").strip()
-    join = ("cluster", "join", token, *member_options("us"))
-    refused = meridian(*join, cwd=tmp_path, MERIDIAN_AUTH_MODE="none")
-    assert (refused.returncode, "MERIDIAN_AUTH_MODE overrides auth.mode" in refused.stderr) == (2, True)
-    succeeds(tmp_path, *join)
-    assert load(tmp_path / "meridian.toml", {}).auth.mode == "rbac"
+def test_node_without_the_authentication_of_the_cluster_cannot_join(node: NodeProcess, tmp_path: Path) -> None:
+    NodeProcess(tmp_path, member_settings("us"))
+    join = ("cluster", "join", succeeds(node.directory, "cluster", "token").strip(), "--no-start")
+    assert 'the cluster has auth.mode = "rbac"' in fails(tmp_path, 1, *join)
+    succeeds(tmp_path, *join, MERIDIAN_AUTH_MODE="rbac")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import base64
 import hashlib
 import json
@@ -22,8 +23,8 @@ from node.access import IDENTITY_TOKEN
 from node.api.oci.token import _GRANT_FIELDS
 from node.auth.credentials import Credential
 from node.features.loaded import KINDS, OPERATIONS
-from node.features.operations.enrollment import join
-from node.features.operations.enrollment.tokens import JoinRequest, Token
+from node.features.operations.enrollment.new_node import request_certificate, signing_request
+from node.features.operations.enrollment.protocol import EnrollmentFailed, JoinRequest, Token
 from tests.support.access import Credentials, Sender, headers_of
 from tests.support.cli import meridian
 from tests.support.identity.issuer import CLIENT_ID, FakeIssuer, running_issuer
@@ -149,14 +150,12 @@ class Person:
 
     def join_refusals(self) -> list[str]:
         """Ask each region to admit a node under a name that is taken, which does not use up the token."""
-        csr = join.signing_request(ec.generate_private_key(ec.SECP256R1()))
-        request = JoinRequest(self.join_token.secret, "eu", "eu", "127.0.0.1:1/2", csr)
-        authority = join.fetch_ca(self.join_token)
+        csr = signing_request(ec.generate_private_key(ec.SECP256R1()))
+        request = msgspec.json.encode(JoinRequest("eu", "eu", "127.0.0.1:1/2", csr, "rbac"))
         refusals = []
-        for region, address in self.join_token.contacts.items():
-            token = msgspec.structs.replace(self.join_token, contacts={region: address})
-            with pytest.raises(join.JoinFailed) as refusal:
-                join.request_certificate(token, authority, request)
+        for address in self.join_token.contacts:
+            with pytest.raises(EnrollmentFailed) as refusal:
+                asyncio.run(request_certificate(address, self.join_token, request))
             refusals.append(str(refusal.value).partition(":")[0])
         return refusals
 
@@ -191,7 +190,7 @@ def test_the_credentials_of_a_removed_person(cluster: ProcessCluster, removal: s
             *(f"robot:{removal}/{name}" for name in ("first", "second", "third")),
         }
         assert person.abilities(cluster, person.own) == {name: {REFUSED} for name in person.own}
-        assert person.join_refusals() == ["the token is unknown or has expired"] * 3
+        assert person.join_refusals() == ["the token is unknown, revoked or expired"] * 3
         remaining = MANAGES if removal == "reset" else PUSHES  # A person whose password is reset has not left.
         assert person.abilities(cluster, person.programs) == {name: {remaining} for name in person.programs}
 

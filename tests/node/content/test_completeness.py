@@ -24,7 +24,7 @@ WITHOUT_CONTENT = """
     abort_migration anomalies apply_resources audit-checkpoints audit-event-export audit-expiry
     audit-file-export audit_chain audit_requests blob-report
     store-gc residency scrub get_cluster_settings configured_settings get_choices
-    check_outbound member-removal bootstrap-list blob_presence ca-rotation cancel_removal
+    check_outbound member-removal contacts blob_presence ca-rotation cancel_removal
     change_fault check_permission clear_fault create_checkpoint create_personal_token create_robot_key
     create_tokens delete_blob delete_image delete_manifest delete_personal_token delete_resource
     delete_robot_key delete_upload delete_user drain-report drain_region explain_replication_policy

@@ -16,6 +16,7 @@ from typing import Any
 import msgspec
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
 
 from consensus.errors import DECODE_ERRORS
@@ -145,12 +146,11 @@ class NewNode:
             IdentityError, HandleUnavailable, OSError: the data directory is incomplete, in use or failing.
         """
         config = self._config
-        csr = x509.CertificateSigningRequestBuilder().subject_name(x509.Name([])).sign(self._key, hashes.SHA256())
         request = JoinRequest(
             name=config.node.name,
             region=config.node.region,
             address=config.cluster.address,
-            csr=csr.public_bytes(Encoding.PEM),
+            csr=signing_request(self._key),
             auth_mode=config.auth.mode,
             cluster_id=data_directory.former_cluster_id(config),
         )
@@ -182,6 +182,12 @@ class NewNode:
             address if has_port(address) else f"{address}:{DEFAULT_PEER_API_PORT}" for address in cluster.join
         ]
         return [address for address in dict.fromkeys([*first, *configured]) if address != own_address]
+
+
+def signing_request(key: ec.EllipticCurvePrivateKey) -> bytes:
+    """Return a PEM certificate signing request. The cluster uses only its public key."""
+    builder = x509.CertificateSigningRequestBuilder().subject_name(x509.Name([]))
+    return builder.sign(key, hashes.SHA256()).public_bytes(Encoding.PEM)
 
 
 async def request_certificate(address: str, token: Token, request: bytes) -> JoinReply:

@@ -19,7 +19,6 @@ from node.api.management import app, slots
 from node.errors import StateUnconfirmed
 from node.features.loaded import OPERATIONS
 from node.management.operation import PREFIX, Operation
-from node.pki.ca import CertificateAuthority
 from node.resources.service import ResourceService
 from tests.support.management import ManagedNode, api_client, document, drill_summary, managed_node, problems
 from tests.support.waiting import until
@@ -30,7 +29,6 @@ JSON_TYPE = {"content-type": "application/json"}
 STREAM = {"accept": "text/event-stream"}
 CONTRADICTION = {"rules": [{"name": "a", "repositories": ["**"], "regions": ["eu"]}], "pull_only": ["eu"]}
 NO_ROLE = (Action.PUBLIC, Action.CONNECT)
-CA = CertificateAuthority.create("").files
 # A valid value for each required field of any operation.
 FIELDS: dict[str, Any] = {
     "content": "YQ==",
@@ -64,8 +62,6 @@ FIELDS: dict[str, Any] = {
     "code_challenge": "c" * 43,
     "redirect_uri": "http://127.0.0.1/callback",
     "state": "state",
-    "certificate": CA["ca.crt"].decode(),
-    "key": CA["ca.key"].decode(),
     "images": [{"source": "team/app:v1", "target": "team/other"}],
     "scenario": "region-loss",
     "progress": {"drill": "region-loss"},

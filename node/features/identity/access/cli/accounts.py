@@ -49,7 +49,9 @@ _role_option = click.option(
 _project_option = project_option("The project to which the robot belongs. NAME can also be written as PROJECT/NAME.")
 _user_option = click.option("--user", "username", metavar="NAME", default="", help="Act on another user's tokens.")
 revoke_keys_option = click.option(
-    "--revoke-keys", is_flag=True, help="Revoke the robot keys, and delete the CI identities, that the person created."
+    "--revoke-keys",
+    is_flag=True,
+    help="Revoke the robot keys, CI identities and reusable join tokens that the person created.",
 )
 
 

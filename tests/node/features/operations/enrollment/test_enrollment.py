@@ -17,8 +17,6 @@ import httpx
 import msgspec
 import pytest
 from cryptography import x509
-from cryptography.hazmat.primitives import hashes
-from cryptography.hazmat.primitives.serialization import Encoding
 from msgspec.structs import replace
 
 from chaos.harness.ports import free_addresses
@@ -42,7 +40,7 @@ from node.features.operations.enrollment.authority import (
     store_authority,
 )
 from node.features.operations.enrollment.join import redeem, serve_join
-from node.features.operations.enrollment.new_node import NewNode, asgi_app, request_certificate
+from node.features.operations.enrollment.new_node import NewNode, asgi_app, request_certificate, signing_request
 from node.features.operations.enrollment.protocol import (
     JOIN_PATH,
     EnrollmentFailed,
@@ -108,8 +106,7 @@ async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncItera
 
 
 def request_for(name: str = "us-1") -> JoinRequest:
-    csr = x509.CertificateSigningRequestBuilder().subject_name(x509.Name([])).sign(generate_key(), hashes.SHA256())
-    return JoinRequest(name=name, region="us", address="us:5200", csr=csr.public_bytes(Encoding.PEM), auth_mode="none")
+    return JoinRequest(name=name, region="us", address="us:5200", csr=signing_request(generate_key()), auth_mode="none")
 
 
 def node_config(directory: Path, *join_addresses: str) -> Config:

@@ -215,6 +215,24 @@ def test_large_log_is_rotated_at_start(machine: Machine) -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
+def test_first_up_succeeds_after_it_has_been_killed_at_each_stage(three_regions: Machine) -> None:
+    data = three_regions.cluster.data
+    for stage in ("join-token", "eu/data/contacts", "us/data/tls/join.pem", "eu/data/keys", "us/data/contacts"):
+        terminal = three_regions.up()
+        eventually((data / stage).exists, 120)
+        terminal.kill()
+        terminal.wait()
+        for region in three_regions.cluster.regions:
+            if pid := region.directory.supervisor_pid():
+                os.killpg(pid, signal.SIGKILL)
+        eventually(lambda: not any(region.directory.supervisor_pid() for region in three_regions.cluster.regions))
+
+    read_until(three_regions.up(), "ready")
+    assert three_regions.voters() == {"eu": True, "us": True, "ap": True}
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(300)
 def test_three_regions_restart_one_at_a_time_after_a_crash(three_regions: Machine) -> None:
     terminal = three_regions.up()
     lines = read_until(terminal, "ready")

@@ -14,7 +14,7 @@ import pytest
 from bench.harness.s3_server import SeaweedServer
 from chaos.harness.cluster import ProcessCluster, loopback_cluster
 from chaos.harness.node import KILL_ON_PARENT_EXIT, NodeProcess, Settings
-from tests.support.cli import meridian
+from tests.support.cli import fails, meridian
 from tests.support.membership.checks import readiness, wait_for_voters
 from tests.support.nodes import TEST_SETTINGS, blobs_at, wait_until_ready
 from tests.support.oci_client import push_blob
@@ -104,6 +104,14 @@ def test_empty_cluster_refuses_the_bucket_until_the_volume_is_back(bucket: Bucke
         start(node)
         assert pull(node, digest) == b"layer"
         eventually(lambda: "OWNER" in bucket.objects())
+
+
+def test_create_refuses_the_bucket_of_another_cluster(bucket: BucketStores, tmp_path: Path) -> None:
+    with started_cluster(tmp_path, {"eu": node_settings(bucket.config)}) as cluster:
+        node = cluster["eu"]
+        node.wipe()
+        assert "holds the blobs of cluster" in fails(node.directory, 1, "cluster", "create")
+        assert not (node.data_dir / "identity").exists()
 
 
 def test_adopted_directory_keeps_its_blobs_until_the_command(tmp_path: Path) -> None:

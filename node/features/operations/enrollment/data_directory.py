@@ -73,7 +73,7 @@ def founder_identity(config: Config, authority: CertificateAuthority | None) -> 
     """
     identity = NodeIdentity.load(config.data)
     if identity and (identity.member or authority):
-        _discard_unused_identity(config)
+        discard_unused_identity(config)
     identity = NodeIdentity.load(config.data)
     identity = identity or NodeIdentity.load_or_create(
         config.data, cluster_id=authority.cluster_id if authority else ""
@@ -109,7 +109,7 @@ def install_membership(config: Config, token: Token, reply: JoinReply, key_pem: 
     """Store what a node has received from the cluster. A former member keeps its blobs, and sets its log aside."""
     former_cluster_id(config)  # A restore may have begun since the request.
     cluster_id = cluster_id_of(x509.load_pem_x509_certificate(reply.certificate))
-    _discard_unused_identity(config)
+    discard_unused_identity(config)
     NodeIdentity.load_or_create(config.data, cluster_id=cluster_id, member=config.node.name)
     if (config.data / "wal").exists() or (config.data / "state").exists():
         offline.rejoin(config)
@@ -136,7 +136,7 @@ def remove_tls_file(config: Config, name: str) -> None:
         remove_file(config.data / TLS_DIRECTORY / name)
 
 
-def _discard_unused_identity(config: Config) -> None:
+def discard_unused_identity(config: Config) -> None:
     """Remove an identity on which no data depends, such as one from an interrupted or refused attempt."""
     if not has_data(config):
         (config.data / IDENTITY_FILE).unlink(missing_ok=True)

@@ -42,6 +42,7 @@ from node.http.server import HttpServer
 from node.pki.ca import CertificateAuthority, CertificateAuthorityError, check_member_name, encode_key
 from node.pki.certificates import utc_now
 from node.pki.credentials import TLS_DIRECTORY, store_file
+from node.runtime.identity import NodeIdentity
 from node.storage.factory import open_store
 from node.supervisor.handles import listening
 from replication.stores import StoreError
@@ -119,14 +120,20 @@ class NewNode:
                 if load_contacts(config.data):
                     raise EnrollmentFailed("no cluster was created, because this node has just joined one")
                 identity = data_directory.founder_identity(config, authority)
-                if config.bucket:
-                    async with AsyncExitStack() as stack:
-                        await open_store(config, identity, stack)  # This refuses the store of another cluster.
+                await self._check_bucket(identity)
                 await asyncio.to_thread(data_directory.install_new_cluster, config, identity, authority, token)
-        except StoreError as error:
-            raise EnrollmentFailed(f"no cluster was created: {error}") from error
         finally:
             self._is_creating = load_contacts(config.data) is not None
+
+    async def _check_bucket(self, identity: NodeIdentity) -> None:
+        """Open the node's bucket, if it has one, which refuses the store of another cluster."""
+        try:
+            async with AsyncExitStack() as stack:
+                if self._config.bucket:
+                    await open_store(self._config, identity, stack)
+        except StoreError as error:
+            data_directory.discard_unused_identity(self._config)  # A restore needs an empty data directory.
+            raise EnrollmentFailed(f"no cluster was created: {error}") from error
 
     async def _why_not_waiting(self, address: str) -> str:
         try:

@@ -273,7 +273,11 @@ def _send_to_waiting_node(config: Config, command: Command) -> bool:
         raise click.ClickException(msgspec.json.decode(response.content, type=ErrorResponse).errors[0].message)
     if response.is_error:
         cluster_id = config.cluster.id
-        state = f"as a member of cluster {cluster_id} already" if cluster_id else "standalone: stop it first"
+        state = (
+            f"as a member of cluster {cluster_id}, and is not waiting for one"
+            if cluster_id
+            else "standalone: stop it first"
+        )
         raise click.ClickException(f"{config.node.name} is running {state}")
     return True
 

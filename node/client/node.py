@@ -12,6 +12,7 @@ import click
 
 from node.config.loader import environment, load
 from node.config.schema import Config
+from node.runtime.alarm import read_alarm
 
 
 @contextmanager
@@ -36,4 +37,17 @@ def run_node(config_file: Path | None) -> NoReturn:
     config = load(config_file, environment())
     from node.supervisor import supervisor
 
-    sys.exit(supervisor.run(config, config_file.absolute() if config_file else None))
+    while True:
+        try:
+            sys.exit(supervisor.run(config, config_file.absolute() if config_file else None))
+        except supervisor.RejoinRequested:
+            config = load(config_file, environment())
+            _set_log_aside(config)
+
+
+def _set_log_aside(config: Config) -> None:
+    from node.metadata import offline
+
+    with stopped_node(config):
+        if read_alarm(config.data):
+            offline.rejoin(config)

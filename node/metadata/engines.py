@@ -22,6 +22,7 @@ from consensus.system import atomic_file, clock, entropy
 from consensus.transport.faults import LinkDelay, no_delay
 from node.config.addresses import reachable_address
 from node.config.schema import Config
+from node.metadata.peer_links import PeerLinks, refuse_clone
 from node.pki.credentials import credential_paths, require_valid
 from node.pki.reloading import Reloading
 from node.runtime.alarm import raise_alarm
@@ -54,6 +55,7 @@ class MemberComponents:
     log: ClusterLog
     snapshot_sync: SnapshotSync
     transport: GrpcTransport
+    links: PeerLinks
     incarnation: int
     add_handler: Callable[[grpc.GenericRpcHandler[Any, Any]], None]
 
@@ -76,6 +78,10 @@ async def open_engine(
         ConsensusError, OSError: the log could not be opened.
     """
     files.check_version(config.data / "state")
+    if identity.member:
+        _, membership = _read_state(config.data / "state")
+        await refuse_clone(config, membership)
+
     engine = _open_member(config, identity, link_delay) if identity.member else _open_standalone(config)
     try:
         yield engine
@@ -175,6 +181,7 @@ def _open_member(config: Config, identity: NodeIdentity, link_delay: LinkDelay) 
     applied, membership = _read_state(config.data / "state")
 
     transport = _create_transport(config, identity, stored.id, handlers, incarnation, link_delay=link_delay)
+    links = PeerLinks(config, transport)
     try:
         member = configured_member(config, stored.id)
         etcd = config.etcd
@@ -185,7 +192,7 @@ def _open_member(config: Config, identity: NodeIdentity, link_delay: LinkDelay) 
             config.data / "wal",
             RaftIdentity(member, config.cluster.role),
             peers=tuple(name for name in config.cluster.addresses if name != identity.member),
-            on_members=partial(_update_transport, config, transport),
+            on_members=links.follow,
             etcd=access,
             segment_bytes=config.wal.segment_bytes,
         )
@@ -209,7 +216,8 @@ def _open_member(config: Config, identity: NodeIdentity, link_delay: LinkDelay) 
         transport.authenticator.authenticate, lambda: bool(read_damage(config.data / "state"))
     )
     handlers.add(service.handler())
-    return LogEngine(cluster_log, MemberComponents(cluster_log, snapshot_sync, transport, incarnation, handlers.add))
+    components = MemberComponents(cluster_log, snapshot_sync, transport, links, incarnation, handlers.add)
+    return LogEngine(cluster_log, components)
 
 
 def _create_transport(
@@ -238,20 +246,6 @@ def _create_transport(
         on_removed=on_removed,
         link_delay=link_delay,
     )
-
-
-def _update_transport(
-    config: Config, transport: GrpcTransport, links: Mapping[str, Member], committed: Membership | None
-) -> None:
-    names = set(links)
-    if committed:
-        names.update(member.name for member in committed.members)
-    transport.authenticator.membership = committed
-    transport.authenticator.peers = frozenset(names - {config.node.name})
-
-    configured = config.cluster.addresses
-    addresses = {name: reachable_address(member, member.raft_address, configured) for name, member in links.items()}
-    transport.set_peers(addresses)
 
 
 def _read_state(state_dir: Path) -> tuple[int, Membership | None]:

@@ -270,7 +270,8 @@ async def _serve_replica(
         report = (lambda: lease_report(leases.report, replica.status.problem)) if leases else None
         transfer_leadership = partial(engines.transfer_leadership, engine.member.log) if engine.member else None
         change_membership = engine.member.log.change_membership if engine.member else None
-        server = serve_metadata(service, spec.metadata_socket, report, transfer_leadership, change_membership)
+        redirect_link = engine.member.links.redirect if engine.member else None
+        server = serve_metadata(service, spec.metadata_socket, report, transfer_leadership, change_membership, redirect_link)
 
         async with server, service.track_caught_up(spec.report_ready):
             spec.report_started()

@@ -40,6 +40,7 @@ STOP_SECONDS = 3.0
 R = TypeVar("R")
 TransferLeadership = Callable[[str], Awaitable[None]]
 ChangeMembership = Callable[[Membership], Awaitable[int]]
+RedirectLink = Callable[[str, str], None]
 
 _LOG_ERRORS = (
     HistoryFull,
@@ -120,11 +121,13 @@ class _Service:
         leases: Callable[[], LeaseReport] | None,
         transfer_leadership: TransferLeadership | None,
         change_membership: ChangeMembership | None,
+        redirect_link: RedirectLink | None,
     ) -> None:
         self._backend = backend
         self._leases = leases
         self._transfer_leadership = transfer_leadership
         self._change_membership = change_membership
+        self._redirect_link = redirect_link
 
     @ipc_call(raises=_LOG_ERRORS)
     async def register(self, name: str) -> int:
@@ -162,6 +165,11 @@ class _Service:
         with suppress(LogUnavailable):  # The change is committed. If it removed this node, the node never applies it.
             await self._backend.sync()
 
+    @ipc_call()
+    async def redirect_link(self, member: str, address: str) -> None:
+        if self._redirect_link:
+            self._redirect_link(member, address)
+
     @ipc_call(raises=_LOG_ERRORS)
     async def status(self) -> MetadataStatus:
         log_status = self._backend.status
@@ -184,22 +192,24 @@ class _Service:
 
 
 @asynccontextmanager
-async def serve_metadata(
+async def serve_metadata(  # noqa: PLR0913
     backend: MetadataBackend,
     socket: Path,
     leases: Callable[[], LeaseReport] | None = None,
     transfer_leadership: TransferLeadership | None = None,
     change_membership: ChangeMembership | None = None,
+    redirect_link: RedirectLink | None = None,
 ) -> AsyncIterator[None]:
     """Serve RPCs from the gateways for the duration of the block.
 
     Calls that are in flight when the block exits get STOP_SECONDS to finish. On a cluster member, `leases` returns the
-    lease report, `transfer_leadership` makes the named member the leader, and `change_membership` proposes a change.
+    lease report, `transfer_leadership` makes the named member the leader, `change_membership` proposes a change, and
+    `redirect_link` is `PeerLinks.redirect`.
 
     Raises:
         OSError: the socket could not be bound.
     """
-    service = _Service(backend, leases, transfer_leadership, change_membership)
+    service = _Service(backend, leases, transfer_leadership, change_membership, redirect_link)
     async with serve_calls(service, socket, stop_seconds=STOP_SECONDS, max_in_flight=MAX_IN_FLIGHT):
         yield
 
@@ -286,6 +296,10 @@ class MetadataClient:
             LogUnavailable: the change may or may not have been made.
         """
         await self._send(_Service.change_membership.request(membership.encode()))
+
+    async def redirect_link(self, member: str, address: str) -> None:
+        """Reach a member that has moved at another Raft address for a while. Raises LogUnavailable."""
+        await self._send(_Service.redirect_link.request(member, address), seconds=STATUS_TIMEOUT_SECONDS)
 
     async def close(self) -> None:
         """Close the connection. Calls that are in flight fail with LogUnavailable."""

@@ -132,11 +132,10 @@ async def _repair_and_evict(
     await watch.until_state_exists()
     with background_reader(state_dir) as read_local:
         async with asyncio.TaskGroup() as group:
-            group.create_task(
-                run_with_restarts("blob-repair", partial(repairer.run, fetcher.start_background, read_local))
-            )
             if evictor:
                 group.create_task(run_with_restarts("cache-eviction", partial(evictor.run, read_local)))
+            await watch.until_caught_up()  # After a rejoin, an earlier state does not record this store's blobs.
+            await run_with_restarts("blob-repair", partial(repairer.run, fetcher.start_background, read_local))
 
 
 def _open_staging(

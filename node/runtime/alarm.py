@@ -3,8 +3,8 @@
 The alarm is a file in the data directory, so it outlasts restarts. Any process of the node may raise it. The metadata
 server then leaves the cluster and gives up its read lease, and the gateways refuse clients. No data is changed.
 
-Only an operator clears an alarm, except for the kind "damaged", which belongs to `node.metadata.repair`. A standalone
-node can have that kind too, and its gateways keep serving what they can read.
+The kind "damaged" belongs to `node.metadata.repair`. A standalone node can have it too, and its gateways keep serving
+what they can read. After "copied" and "rolled_back", a member rejoins by itself. Only an operator clears the others.
 """
 
 from __future__ import annotations
@@ -25,10 +25,14 @@ from consensus.system.locks import flock
 ALARM_FILE = "alarm"
 
 _REJOIN = "Stop the node, run `meridian admin rejoin`, and start it again."
+_CONDITIONS = "at most once a day, if the others have a quorum"
 _SAVE_WRITES = f"List and export the writes that only this member has with `meridian admin salvage`. {_REJOIN}"
 _REMEDIES: dict[HaltKind, str] = {
-    "copied": f"{_REJOIN} If you moved the latest data of a stopped node, run `meridian admin clear-alarm` instead.",
-    "rolled_back": _REJOIN,
+    "copied": (
+        f"It rejoins by itself after its original has been silent for ten minutes, {_CONDITIONS}. If you moved the "
+        "latest data of a stopped node, run `meridian admin clear-alarm` instead."
+    ),
+    "rolled_back": f"It rejoins by itself, {_CONDITIONS}.",
     "diverged": _SAVE_WRITES,
     "state_mismatch": _SAVE_WRITES,
     "removed": "Stop the node. To add it again, use `meridian cluster join`.",

@@ -1,4 +1,4 @@
-"""The signals that the supervisor sends to the processes of a node."""
+"""The signals between the supervisor and the other processes of a node."""
 
 import signal
 
@@ -9,3 +9,5 @@ HUNG_SIGNAL = signal.SIGALRM
 # Makes one thread write its own stack. If both signals are pending, this handler runs first, because Linux nests the
 # handler of the higher number inside the other.
 OWN_STACK_SIGNAL = signal.SIGVTALRM
+# Sent to the supervisor of a halted member. The node stops, sets its log aside, and starts again.
+REJOIN_SIGNAL = signal.SIGUSR2

@@ -13,6 +13,7 @@ little as possible.
   stop, and finally the supervisor exits.
 - SIGHUP: the configuration file is read again. New gateways take over the same sockets, and the old ones drain once the
   new ones are serving. `node.supervisor.reload` decides which of the other processes are restarted.
+- REJOIN_SIGNAL: the processes stop as for SIGTERM, and `run` raises RejoinRequested.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ from node.pki.tls import TlsConfigError, load_tls_context
 from node.runtime.disk_space import fit_to_volume
 from node.runtime.identity import IdentityError
 from node.runtime.launch import ProcessSpec
-from node.runtime.signals import SUPERSEDED_SIGNAL
+from node.runtime.signals import REJOIN_SIGNAL, SUPERSEDED_SIGNAL
 from node.supervisor import systemd
 from node.supervisor.children import Supervised
 from node.supervisor.forkserver import ForkServer, Program
@@ -93,6 +94,10 @@ BUCKET_MODULES = (
 log = logging.getLogger(__name__)
 
 
+class RejoinRequested(Exception):
+    """A halted member has stopped its processes, so that it can set its log aside and start again."""
+
+
 def run(config: Config, config_path: Path | None) -> int:
     """Run the node until SIGTERM and return the exit status.
 
@@ -104,10 +109,10 @@ def run(config: Config, config_path: Path | None) -> int:
         load_tls_context(config.listen)
         check_ca_file(config.outbound)
         with acquire_handles(config) as handles:
-            if not handles.has_data:
-                loader.read_initial_password(config)
             if config.cluster.members:
                 credentials.read_files(config)
+            elif not handles.has_data:
+                loader.read_initial_password(config)
             variables = metrics.prepare_metrics(handles.metrics_directory)
             environment = {**loader.environment(), **variables, **GRPC_ENVIRONMENT}
             reason = asyncio.run(NodeSupervisor(config, config_path, handles, environment).serve())
@@ -157,11 +162,12 @@ class NodeSupervisor:
         self._auxiliary: dict[str, Supervised] = {}  # Processes that are not needed to serve clients.
         self._refusers: dict[socket.socket, Refuser] = {}  # By listening socket.
         self._start_failure = ""
+        self._is_rejoining = False
 
     async def serve(self) -> str:
         """Run until SIGTERM, SIGINT or a failed start, then wait for all processes to exit.
 
-        Returns the reason why the start failed, or "" after a signal.
+        Returns the reason why the start failed, or "" after a signal. Raises RejoinRequested after REJOIN_SIGNAL.
         """
         loop = asyncio.get_running_loop()
         handles = self._handles
@@ -169,8 +175,9 @@ class NodeSupervisor:
         self._refusers = {listener: Refuser(listener, is_tls=listener is handles.peer_api) for listener in listeners}
         self._update_refusers()
 
-        loop.add_signal_handler(signal.SIGTERM, self._stopping.set)
-        loop.add_signal_handler(signal.SIGINT, self._stopping.set)
+        loop.add_signal_handler(signal.SIGTERM, self._stop)
+        loop.add_signal_handler(signal.SIGINT, self._stop)
+        loop.add_signal_handler(REJOIN_SIGNAL, self._stop_to_rejoin)
         loop.add_signal_handler(signal.SIGHUP, self._reload.set)
 
         async with self._tasks:
@@ -194,7 +201,19 @@ class NodeSupervisor:
             fork_server_task.cancel()
             await self._drain()
             health_task.cancel()
+        if self._is_rejoining:
+            raise RejoinRequested
         return self._start_failure
+
+    def _stop(self) -> None:
+        self._is_rejoining = False
+        self._stopping.set()
+
+    def _stop_to_rejoin(self) -> None:
+        if not self._stopping.is_set():
+            log.warning("member_rejoining")
+            self._is_rejoining = True
+            self._stopping.set()
 
     async def _keep_reporting_health(self) -> None:
         while True:
@@ -318,7 +337,8 @@ class NodeSupervisor:
 
     async def _drain(self) -> None:
         log.info("node_draining")
-        systemd.notify("STOPPING=1", "STATUS=Finishing the requests in flight")
+        if not self._is_rejoining:
+            systemd.notify("STOPPING=1", "STATUS=Finishing the requests in flight")
         for gateway in self._gateways:
             gateway.disable_restart()
         while self._refusers:

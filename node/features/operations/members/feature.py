@@ -5,11 +5,11 @@ from node.features.declaration import CliCommand, Feature, ServerParts
 
 def _server_parts() -> ServerParts:
     from consensus.state.read.cluster import MEMBERSHIP_KIND
-    from node.features.operations.members import api, contacts, members, proxy_check, removal, status, upgrade
+    from node.features.operations.members import api, contacts, members, moves, proxy_check, rejoin, removal, status, upgrade
     from node.resources.kinds import InternalKind
 
     return ServerParts(
-        controllers=(contacts.CONTROLLER, removal.CONTROLLER, upgrade.CONTROLLER),
+        controllers=(contacts.CONTROLLER, moves.CONTROLLER, rejoin.CONTROLLER, removal.CONTROLLER, upgrade.CONTROLLER),
         operations=(
             api.get_status,
             status.get_cluster_status,
@@ -23,7 +23,7 @@ def _server_parts() -> ServerParts:
             removal.cancel_removal,
             upgrade.get_cluster_version,
         ),
-        peer_calls=(upgrade.version, status.inspect),
+        peer_calls=(moves.locate, upgrade.version, status.inspect),
         internal_kinds=(InternalKind(MEMBERSHIP_KIND),),
     )
 

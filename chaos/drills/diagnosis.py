@@ -1,22 +1,26 @@
-"""Watches what the other members report about a partial failure, as an operator would with `meridian status`."""
+"""Watches what the other members report about a fault, as an operator would with `status` and `doctor`."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Collection
+from collections.abc import Collection, Iterator, Mapping
 
 import click
 
 from chaos.drills.analysis import FaultRecord
-from chaos.drills.spec import Fault
+from chaos.drills.spec import DoctorCheck, Fault
 from chaos.drills.targets import Target
 from consensus.system.clock import monotonic
+from node.client.api import ApiClient
+from node.features.operations.members.cli.doctor import examine_cluster
 from node.features.operations.members.status import ClusterStatus, get_cluster_status
 from node.health.checks import Check
 from node.schemas.api import ApiRequest
 
 POLL_SECONDS = 1.0
+DOCTOR_SECONDS = 60.0  # The time for which a fault must stay in effect while `doctor` runs.
+DESTRUCTIVE_COMMANDS = ("cluster recover", "--force", "node replace", "backup restore")
 
 _CHECK_OF_ACTION = {"store-outage": Check.STORE, "disk-full": Check.DISK, "clock-jump": Check.CLOCK}
 
@@ -56,3 +60,34 @@ async def watch_diagnosis(target: Target, fault: Fault, record: FaultRecord) -> 
                 if fault.action != "hang":
                     return
         await asyncio.sleep(POLL_SECONDS)
+
+
+async def ask_doctor(target: Target) -> dict[str, str]:
+    """Return what `meridian doctor` prints about the cluster in each region, or else the error of that command."""
+
+    def run(client: ApiClient) -> str:
+        try:
+            return "\n".join(str(finding) for finding in examine_cluster(client))
+        except click.ClickException as error:
+            return error.message
+
+    clients = target.regional_clients
+    outputs = await asyncio.gather(*(asyncio.to_thread(run, client) for client in clients.values()))
+    return dict(zip(clients, outputs, strict=True))
+
+
+def find_doctor_mistakes(check: DoctorCheck, regions: Collection[str], outputs: Mapping[str, str]) -> Iterator[str]:
+    """Yield a sentence for each way in which the outputs, by region, fail the check of a fault in `regions`."""
+    if not outputs.keys() - regions:
+        yield "doctor could not be run in any region without the fault"
+
+    names = " and ".join(regions)
+    required = [phrase.replace("{region}", names) for phrase in check.says]
+    forbidden = [phrase.replace("{region}", names) for phrase in (*check.never_says, *DESTRUCTIVE_COMMANDS)]
+    for region, output in outputs.items():
+        for phrase in required:
+            if region not in regions and phrase not in output:
+                yield f"doctor in {region} does not print {phrase!r}, but: {output}"
+        for phrase in forbidden:
+            if phrase in output:
+                yield f"doctor in {region} prints {phrase!r}: {output}"

@@ -13,7 +13,7 @@ import click
 
 from chaos.checkers.suite import check_history
 from chaos.drills.analysis import FaultRecord, Missing, RunRecord
-from chaos.drills.diagnosis import watch_diagnosis
+from chaos.drills.diagnosis import DOCTOR_SECONDS, ask_doctor, find_doctor_mistakes, watch_diagnosis
 from chaos.drills.faults import longest_seconds, prepare_fault
 from chaos.drills.plan import DrillPlan, Step, failed_checks
 from chaos.drills.probes import CANARY_TYPE, INTERVAL_SECONDS, ProbeFailed, Prober, verification_seconds
@@ -194,7 +194,8 @@ class DrillRunner:
         undo = AsyncExitStack()
         fault = None
         try:
-            expiry = step.fault.seconds + verify_seconds + EXPIRY_MARGIN_SECONDS
+            doctor_seconds = DOCTOR_SECONDS if step.fault.doctor else 0.0
+            expiry = step.fault.seconds + doctor_seconds + verify_seconds + EXPIRY_MARGIN_SECONDS
             inject = await prepare_fault(step, target, prober, undo, expiry)
             self._announce(f"fault: {step.title}", "fault")
             fault = FaultRecord(step.title, step.regions, monotonic(), definition=step.fault)
@@ -209,6 +210,10 @@ class DrillRunner:
             if step.fault.is_partial_failure:
                 undo.callback(asyncio.create_task(watch_diagnosis(target, step.fault, fault)).cancel)
             await asyncio.sleep(step.fault.seconds)
+            if step.fault.doctor:
+                self._announce("running doctor in every region")
+                outputs = await ask_doctor(target)
+                self._record.errors += find_doctor_mistakes(step.fault.doctor, step.regions, outputs)
             if is_restore:  # The clients do not return to the cluster, which has never seen their latest pushes.
                 self._stop_probes()
                 await asyncio.sleep(RETRY_SECONDS)

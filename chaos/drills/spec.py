@@ -54,6 +54,18 @@ class SteadyState(_Section, frozen=True):
     error_rate: Fraction = 0
 
 
+class DoctorCheck(_Section, frozen=True):
+    """What `meridian doctor` must print at the end of a fault. In a phrase, `{region}` stands for the fault's region.
+
+    Attributes:
+        says: The phrases that it must print in every region without the fault.
+        never_says: The phrases that it must not print in any region.
+    """
+
+    says: tuple[str, ...] = ()
+    never_says: tuple[str, ...] = ()
+
+
 class Fault(_Section, frozen=True):
     """A fault that is injected, held for `seconds` and reverted.
 
@@ -63,6 +75,7 @@ class Fault(_Section, frozen=True):
         process: For `hang`, the process that is stopped.
         offset_seconds: For `clock-jump`, how far the clock is set ahead, or back if this is negative.
         start, stop: For `hook`, the shell commands that inject and revert the fault.
+        doctor: If this is set, the drill also fails if `meridian doctor` suggests a destructive command.
     """
 
     action: Action
@@ -73,6 +86,7 @@ class Fault(_Section, frozen=True):
     offset_seconds: Annotated[int, Meta(ge=-(10**9), le=10**9)] = 0
     start: str = ""
     stop: str = ""
+    doctor: DoctorCheck | None = None
 
     def __post_init__(self) -> None:
         if (self.action == "delay") != bool(self.delay_ms):

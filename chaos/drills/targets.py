@@ -99,6 +99,11 @@ class Target:
         async with asyncio.timeout(seconds):
             return await self.call(operation, request)
 
+    @property
+    def regional_clients(self) -> dict[str, ApiClient]:
+        """A client for the management API of each region."""
+        return dict(self._regional)
+
     def _all_clients(self) -> list[ApiClient]:
         return [self.client, *(client for _, client in self._regional)]
 

@@ -45,6 +45,9 @@ class Finding(msgspec.Struct, frozen=True):
     problem: str
     fix: str
 
+    def __str__(self) -> str:
+        return f"{self.severity}: {self.check}: {self.problem}\n  {self.fix}"
+
 
 class DiskFacts(NamedTuple):
     """The measurements of the data directory's file system. `sync_seconds` is the median time of an fsync."""

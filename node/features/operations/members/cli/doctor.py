@@ -70,7 +70,7 @@ def doctor(client: ApiClient, as_json: bool) -> None:
 
     client.timeout = SLOW_TIMEOUT_SECONDS
     findings = list(_check_node(client.config)) if client.config else []
-    findings += _check_cluster(client)
+    findings += examine_cluster(client)
     findings = sorted(dict.fromkeys(findings), key=lambda finding: _SEVERITIES.index(finding.severity))
 
     errors = sum(finding.severity == "error" for finding in findings)
@@ -79,12 +79,13 @@ def doctor(client: ApiClient, as_json: bool) -> None:
         show_json({"errors": errors, "warnings": warnings, "findings": findings})
     else:
         for finding in findings:
-            click.echo(f"{finding.severity}: {finding.check}: {finding.problem}\n  {finding.fix}")
+            click.echo(str(finding))
         click.echo(f"errors: {errors}, warnings: {warnings}")
     click.get_current_context().exit(1 if errors else 0)
 
 
-def _check_cluster(client: ApiClient) -> Iterator[Finding]:
+def examine_cluster(client: ApiClient) -> Iterator[Finding]:
+    """Yield the findings about the cluster, as seen from the node that `client` reaches."""
     try:
         status = client.call(get_cluster_status, ApiRequest())
     except (RequestFailed, ApiError) as error:

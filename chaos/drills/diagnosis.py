@@ -12,7 +12,7 @@ from chaos.drills.analysis import FaultRecord
 from chaos.drills.spec import DoctorCheck, Fault
 from chaos.drills.targets import Target
 from consensus.system.clock import monotonic
-from node.client.api import ApiClient
+from node.client.api import SLOW_TIMEOUT_SECONDS, ApiClient
 from node.features.operations.members.cli.doctor import examine_cluster
 from node.features.operations.members.status import ClusterStatus, get_cluster_status
 from node.health.checks import Check
@@ -66,8 +66,9 @@ async def ask_doctor(target: Target) -> dict[str, str]:
     """Return what `meridian doctor` prints about the cluster in each region, or else the error of that command."""
 
     def run(client: ApiClient) -> str:
+        client.timeout = SLOW_TIMEOUT_SECONDS
         try:
-            return "\n".join(str(finding) for finding in examine_cluster(client))
+            return "\n".join(str(finding) for finding in examine_cluster(client).findings)
         except click.ClickException as error:
             return error.message
 

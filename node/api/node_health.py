@@ -252,7 +252,7 @@ def _check_cluster(metadata: MetadataStatus) -> Outcome:
     if metadata.joining:
         cause = metadata.joining
     elif metadata.leader is None:
-        cause = f"no leader: {metadata.problem or 'a majority of the members is unreachable'}"
+        cause = f"no leader: {metadata.problem or 'this member is not in contact with one'}"
     else:
         leader = metadata.leader
         cause = f"applied index {metadata.applied}, but the leader {leader} has not confirmed that it is the latest"

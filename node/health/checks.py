@@ -23,6 +23,7 @@ class Check(StrEnum):
     GATEWAYS = "gateways"
     REPLICATOR = "replicator"
     MAINTENANCE = "maintenance"
+    JOBS = "jobs"
 
 
 class Outcome(msgspec.Struct, frozen=True):

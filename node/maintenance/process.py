@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import os
 import shutil
 import signal
@@ -25,6 +26,8 @@ from node.cluster.membership import MemberView, open_member_view
 from node.cluster.this_member import ThisMember
 from node.config.schema import Config
 from node.features.loaded import CONTROLLERS, KIND_CATALOG
+from node.health.checks import Check
+from node.health.probing import INTERVAL_SECONDS
 from node.maintenance.bucket_cleanup import clean_up_bucket
 from node.maintenance.certificate_expiry import report_certificate_expiry
 from node.maintenance.clock_skew import ClockSkewCheck
@@ -32,7 +35,7 @@ from node.maintenance.state_integrity import check_state_periodically
 from node.maintenance.upload_purge import run_upload_purge
 from node.management.controllers import Controller, ControllerContext, create_context, run_controllers
 from node.metadata.background_reads import background_reader
-from node.metadata.jobs import run_with_restarts
+from node.metadata.jobs import jobs_outcome, run_with_restarts
 from node.metadata.rpc import MetadataClient
 from node.metadata.watch import StateWatch
 from node.replicator.rpc import ReplicatorClient
@@ -151,6 +154,7 @@ def _node_controllers(launch: ProcessSpec, clocks: ClockSkewCheck) -> list[Contr
         always("upload-purge", lambda context: run_upload_purge(context.uploads, config)),
         always("state-integrity", lambda _: check_state_periodically(config.data / "state")),
         always("certificate-expiry", lambda _: report_certificate_expiry(config.listen)),
+        always("jobs-check", lambda _: _report_jobs(launch)),
     ]
     if config.cluster.members:
         time_file = MajorityTimeFile(Path(launch.runtime))
@@ -158,6 +162,14 @@ def _node_controllers(launch: ProcessSpec, clocks: ClockSkewCheck) -> list[Contr
     if config.bucket:
         controllers.append(Controller("bucket-cleanup", clean_up_bucket, on_every_member=True))
     return controllers
+
+
+async def _report_jobs(launch: ProcessSpec) -> None:
+    """Keep the `jobs` check up to date. It does not expire, because the supervisor reports if this process hangs."""
+    table = launch.open_health_table()
+    while True:
+        table.report(Check.JOBS, jobs_outcome(), valid_seconds=math.inf)
+        await asyncio.sleep(INTERVAL_SECONDS)
 
 
 async def _run_controllers(controllers: Sequence[Controller], context: ControllerContext) -> None:

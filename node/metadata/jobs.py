@@ -7,11 +7,12 @@ import logging
 import sqlite3
 from collections.abc import Awaitable, Callable
 
-from consensus.errors import ConsensusError
+from consensus.errors import ConsensusError, LogUnavailable
 from consensus.system import clock, tracing
 from consensus.system.backoff import Backoff
 from consensus.system.tasks import cancellation_requests
 from node.errors import RegistryError
+from node.health.checks import PASSED, Outcome
 from node.telemetry import metrics
 from replication.stores import StoreError
 
@@ -23,12 +24,32 @@ EXPECTED_ERRORS = (ConsensusError, RegistryError, StoreError, sqlite3.Error, OSE
 
 log = logging.getLogger(__name__)
 
+_problems: dict[str, tuple[float, str]] = {}  # By job: the expiry on the monotonic clock, and the reason.
+
+
+def report_problem(job: str, reason: str, retry_seconds: float = 0.0) -> None:
+    """Show in this process's `jobs` check that a job does not work, until a minute after its next attempt starts."""
+    _problems[job] = (clock.monotonic() + retry_seconds + MAX_RESTART_SECONDS, reason)
+
+
+def jobs_outcome() -> Outcome:
+    """Return the result of the `jobs` check. It is at most a warning, because clients do not wait for these jobs."""
+    now = clock.monotonic()
+    for job in [job for job, (expires_at, _) in _problems.items() if expires_at < now]:
+        del _problems[job]
+    if not _problems:
+        return PASSED
+
+    cause = "; ".join(f"the job {job} does not work: {reason}" for job, (_, reason) in sorted(_problems.items()))
+    return Outcome("warning", cause, "Remove that cause. This warning ends a minute after the job works again.")
+
 
 async def run_with_restarts(name: str, job: Callable[[], Awaitable[None]]) -> None:
     """Run `job` until it returns. After any error, log and count it under `name`, and start the job again.
 
     The delay doubles with each failure, and is reset once the job has run for MAX_RESTART_SECONDS. Cancelling the
     caller ends the job for good, even if the job's cleanup raises an error. Any other cancellation is a failure.
+    A job that fails again soon after its restart is shown in the `jobs` check.
     """
 
     async def attempt() -> None:
@@ -36,6 +57,7 @@ async def run_with_restarts(name: str, job: Callable[[], Awaitable[None]]) -> No
             await job()
 
     backoff = Backoff(MIN_RESTART_SECONDS, MAX_RESTART_SECONDS)
+    is_restart = False
     while True:
         started_at = clock.monotonic()
         try:
@@ -45,10 +67,17 @@ async def run_with_restarts(name: str, job: Callable[[], Awaitable[None]]) -> No
             if cancellation_requests():
                 raise asyncio.CancelledError from error
             _report_failure(name, error)
+            reason = str(error) or repr(error)
+            lacks_quorum = isinstance(error, LogUnavailable)  # Other checks report that.
 
-        if clock.monotonic() - started_at > MAX_RESTART_SECONDS:
+        has_run_long = clock.monotonic() - started_at > MAX_RESTART_SECONDS
+        if has_run_long:
             backoff.reset()
-        await asyncio.sleep(backoff.next_delay())
+        delay_seconds = backoff.next_delay()
+        if is_restart and not has_run_long and not lacks_quorum:
+            report_problem(name, reason, delay_seconds)
+        is_restart = True
+        await asyncio.sleep(delay_seconds)
 
 
 def _report_failure(name: str, error: BaseException) -> None:

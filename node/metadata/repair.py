@@ -31,10 +31,7 @@ MIN_RETRY_SECONDS = 5.0  # The first pause after a repair that failed.
 MAX_RETRY_SECONDS = 600.0
 MAX_DAMAGED_DOWNLOADS = 5
 
-_QUORUM_CURE = (
-    "Start the voters that are down, and the member then repairs itself. If no healthy majority can return, run "
-    "`meridian cluster recover` on a healthy member or, if there is none, `meridian backup restore`."
-)
+_QUORUM_CURE = "Start or reconnect the voters that are down, and the member then repairs itself."
 _FAILURE_CURE = "Remove that cause. The member keeps trying to repair itself."
 
 log = logging.getLogger(__name__)

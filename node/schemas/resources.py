@@ -68,15 +68,17 @@ class StateSource(Schema, frozen=True):
     """The GET operation that reports the states of a kind's resources, which `meridian get` shows next to the specs.
 
     Its response can have `items`, each with the `name` and any `project` of a resource, the cursor `next`, and
-    `warnings` for people.
+    `warnings` for people. `meridian doctor` reports each item that has an `error`, unless its `state` is "paused".
 
     Attributes:
         path: The path below /api/v1/, such as "webhooks".
         takes_project: Whether the operation has the parameter `project`. Otherwise it is not called for a project.
+        items_field: The field of the response that has the items.
     """
 
     path: str
     takes_project: bool = False
+    items_field: str = "items"
 
 
 class ApplyRequest(ApiRequest, frozen=True):

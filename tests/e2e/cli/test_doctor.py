@@ -70,6 +70,7 @@ def test_status_and_doctor_follow_a_cluster_as_it_breaks(cluster: ProcessCluster
     (problem,) = eventually(lambda: len(found := errors(eu)) == 1 and found)
     assert problem.startswith("us cannot reach the peer API port of ap at ")
     assert problem.endswith(": connection refused")
+    assert len(json.loads(run(us, "doctor", "--json", code=1))["links"]) == 12  # Those of ap are relayed through eu.
 
     raise_alarm(us.data_dir, "diverged", "its log is different")
     us.wait_for("member_halted")

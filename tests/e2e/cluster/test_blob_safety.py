@@ -110,7 +110,7 @@ def test_lost_region_keeps_copied_images_and_others_are_repaired_by_a_push(tmp_p
         eventually(lambda: [gauge(each, "meridian_lost_blobs") for each in (us, ap)] == [4, 4])
         assert gauge(us, "meridian_single_copy_bytes") > 10_000
         refusal = us.api("/cluster/members/eu-1/removal", {})
-        assert (refusal.status_code, "--force" in refusal.text) == (409, True)
+        assert (refusal.status_code, "recover-a-cluster.md" in refusal.text) == (409, True)
         with us.client() as client:
             failed = client.get(f"/v2/scratch/crane/blobs/{digest_of(layers['crane'])}")
             assert "is stored on eu-1" in failed.json()["errors"][0]["message"]

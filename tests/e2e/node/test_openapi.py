@@ -300,6 +300,7 @@ def check_scan_operations(call: ValidatingClient, manifest: bytes) -> None:
     call("GET /scans/{repository}?reference=v1", 200, repository="team/app", until=lambda each: not each["in_progress"])
     assert not call("GET /search/contents?package=missing", 200)["items"]
     call("GET /cluster/scanners", 200)
+    call("GET /external-scanners", 200)
     call("PUT /import-reservations/{project}", 200, {"origin": "harbor/1"}, project="imported")
     call("GET /import-reservations/{project}", 200, project="imported")
 

@@ -166,7 +166,7 @@ def make_status(**changes: object) -> MetadataStatus:
     ("metadata", "ready", "cluster"),
     [
         (make_status(), True, "ok"),
-        (make_status(caught_up=False, leader=None), False, "no leader: a majority of the members is unreachable"),
+        (make_status(caught_up=False, leader=None), False, "no leader: this member is not in contact with one"),
         (
             make_status(caught_up=False),
             False,

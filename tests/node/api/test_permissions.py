@@ -112,7 +112,7 @@ _OPERATION_GROUPS = {
     "update_user delete_join_token": ADMINS,
     "get_advisory_status": INSPECTORS,
     "set_up_advisories upload_feed_part publish_feeds remove_feed": ADMINS,
-    "list_upstreams list_mirrors": INSPECTORS,
+    "list_upstreams list_mirrors list_external_scanners": INSPECTORS,
     "list_webhooks list_webhook_deliveries": MAINTAINERS | INSPECTORS,
     "send_webhook_test replay_webhook": MAINTAINERS,
     """list_users list_backup_schedules get_blob_safety get_removal get_status get_cluster_status get_leases

@@ -5,25 +5,25 @@ A kind names the operation that reports its states (see `StateSource`), so the c
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, NamedTuple
 
-import msgspec
 from msgspec.structs import replace
 
 from node.client.api import SLOW_TIMEOUT_SECONDS, ApiClient, ApiError, RequestFailed
 from node.client.output import format_age, printable, warn
 from node.features.content.resources import api
 from node.features.content.resources.documents import describe_values
-from node.schemas.resources import ResourceDocument
+from node.schemas.resources import ResourceDocument, StateSource
 from node.units import format_size
 
 _IDENTIFYING_FIELDS = ("name", "project", "version")
 
 
-class _StatePage(msgspec.Struct):
-    items: list[dict[str, Any]] = []
-    warnings: list[str] = []
-    next: str | None = None
+class States(NamedTuple):
+    """The states of the resources of one kind, and the warnings of the operation that has reported them."""
+
+    items: list[dict[str, Any]]
+    warnings: list[str]
 
 
 def read_with_states(
@@ -68,7 +68,7 @@ def describe_state(document: ResourceDocument) -> list[str]:
     state = document.state or {}
     fields = {}
     for name, value in state.items():
-        is_empty = value is False or value in (None, "", [])
+        is_empty = value is False or value in (None, "", []) or (name.endswith("_ms") and not value)
         is_shown_elsewhere = name in _IDENTIFYING_FIELDS or name in document.spec or name.startswith("max_")
         if is_empty or is_shown_elsewhere:
             continue
@@ -86,7 +86,7 @@ def describe_state(document: ResourceDocument) -> list[str]:
 def _readable(field_name: str, value: Any) -> Any:
     if field_name.endswith("_bytes"):
         return format_size(value)
-    return format_age(value) if field_name.endswith("_since") else value
+    return format_age(value) if field_name.endswith(("_since", "_ms")) else value
 
 
 def _read_resources(client: ApiClient, kind: str, project: str, name: str | None) -> list[ResourceDocument]:
@@ -101,22 +101,29 @@ def _read_states(client: ApiClient, kind: api.KindSummary, project: str) -> list
     if kind.state is None or (project and not kind.state.takes_project):
         return None
 
+    try:
+        states = fetch_states(client, kind.state, project)
+    except (ApiError, RequestFailed) as error:
+        is_denied = isinstance(error, ApiError) and error.problems[0].code == "DENIED"
+        if not is_denied:
+            warn(f"the state is not shown, because it cannot be read: {error.message}")
+        return None
+
+    for warning in states.warnings:
+        warn(printable(warning))
+    return states.items
+
+
+def fetch_states(client: ApiClient, source: StateSource, project: str = "") -> States:
+    """Return all pages of the states of a kind. Raises ApiError and RequestFailed."""
     client.timeout = SLOW_TIMEOUT_SECONDS
     query = {"project": project} if project else {}
-    states = []
+    states = States([], [])
     while True:
-        try:
-            response = client.request("GET", kind.state.path, list(query.items()), None)
-        except (ApiError, RequestFailed) as error:
-            is_denied = isinstance(error, ApiError) and error.problems[0].code == "DENIED"
-            if not is_denied:
-                warn(f"the state is not shown, because it cannot be read: {error.message}")
-            return None
-
-        page = client.decode(response, _StatePage)
-        states += page.items
-        for warning in page.warnings:
-            warn(printable(warning))
-        if page.next is None:
+        response = client.request("GET", source.path, list(query.items()), None)
+        page = client.decode(response, dict[str, Any])
+        states.items.extend(page.get(source.items_field, ()))
+        states.warnings.extend(page.get("warnings", ()))
+        if page.get("next") is None:
             return states
-        query["after"] = page.next
+        query["after"] = page["next"]

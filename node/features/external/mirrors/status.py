@@ -45,7 +45,7 @@ class MirrorStatus(Schema, frozen=True, kw_only=True):
         member: The member that sends the images.
         backlog: The approximate number of tags that have yet to be compared with the target, and copied if they differ.
         failing_since: The time of the oldest failure that has not been resolved, or null.
-        error: The reason of the latest failure, while the state is "failing".
+        error: The reason why the state is "failing" or "waiting".
         failed: The number of tags whose copy has failed and will be retried, up to 10,000.
         skipped: The number of tags that must not or cannot be copied, up to 10,000.
         failed_images, skipped_images: The latest 20 of each, without the repositories that the caller may not see.
@@ -123,7 +123,11 @@ async def list_mirrors(services: Services, _: ApiRequest) -> Page[MirrorStatus]:
     statuses = []
     for stored, spec in mirrors:
         found = reported.get((stored.name, stored.version)) or MirrorStatus(
-            name=stored.name, version=stored.version, target=spec.target, state="paused" if spec.paused else "waiting"
+            name=stored.name,
+            version=stored.version,
+            target=spec.target,
+            state="paused" if spec.paused else "waiting",
+            error="" if spec.paused else "no reachable member runs it yet",
         )
         failed = tuple(filter(is_visible, found.failed_images))
         skipped = tuple(filter(is_visible, found.skipped_images))

@@ -28,11 +28,13 @@ from node.features.lifecycle.retention.planner import PlanInputs
 from node.features.lifecycle.retention.pulls import collect_pulls
 from node.management.controllers import Controller, ControllerContext
 from node.metadata.background_reads import throttle
+from node.metadata.jobs import report_problem
 
 MIN_PAUSE_SECONDS = 2.0  # Limits the attempts to run an overdue policy while the clock is not confirmed.
 PIN_CLEANUP_SECONDS = 3600.0
 MAX_RUNNING_PROJECTS = 4
 RETRY_SECONDS = 30.0  # After a project's run has failed.
+_HELD_REASON = "an unusual run needs confirmation, as `meridian retention history` shows"
 
 log = logging.getLogger(__name__)
 
@@ -101,6 +103,9 @@ class _Scheduler:
             released = {name for name, run in self._own_runs.items() if run.found_nothing}
             held = {name for name, state in states.items() if state.is_held} - released
             RETENTION_HELD.replace_series({name: name in held for name in states if "/" not in name})
+            for name in held:
+                if "/" not in name:  # A project's maintainers confirm the runs of its own policies.
+                    report_problem(f"{RETENTION_KIND} {name}", _HELD_REASON)
 
             due_ms = _due_times(states, self._own_runs)
             due = _due_by_project(due_ms, now_ms, was_running)
@@ -126,6 +131,7 @@ class _Scheduler:
             if project == NO_PROJECT:
                 raise
             log.warning("retention_failed", extra={"project": project, "reason": str(error)})
+            report_problem(f"retention in project {project}", str(error), RETRY_SECONDS)
             await asyncio.sleep(RETRY_SECONDS)
         else:
             self._own_runs |= {name: _OwnRun(now_ms, found_nothing=name not in affected) for name in due}

@@ -79,7 +79,7 @@ class WebhookStatus(Schema, frozen=True):
         pending: The number of matching events among the next 2,000, or among the next 200 of its project.
         more_pending: Whether there are further events that were not examined.
         failing_since: The time of the first failed attempt to send the next event, or null.
-        error: The reason why the last attempt to send the next event failed.
+        error: The reason why the last attempt to send the next event, or a test since then, failed.
     """
 
     name: str
@@ -228,6 +228,7 @@ def _status(txn: ReadTxn, stored: StoredResource, progress: WebhookProgress) -> 
     else:
         unsent = queries.events_after(txn, max(progress.cursor, events.anchor(txn).cursor), limit + 1)
 
+    progress = _with_failed_test(txn, stored, progress)
     return WebhookStatus(
         name=name,
         project=project,
@@ -239,6 +240,17 @@ def _status(txn: ReadTxn, stored: StoredResource, progress: WebhookProgress) -> 
         failing_since=timestamp(progress.failing_since_ms) if progress.error else None,
         error=progress.error,
     )
+
+
+def _with_failed_test(txn: ReadTxn, stored: StoredResource, progress: WebhookProgress) -> WebhookProgress:
+    """Count a failed test as a failure, until there is another attempt or the webhook is changed."""
+    attempts = [] if progress.error else delivery_log(txn, stored.name)
+    if not attempts:
+        return progress
+    latest = attempts[0]
+    if latest.type == TEST_EVENT and latest.error and latest.time_ms >= stored.time_ms:
+        return progress._replace(failing_since_ms=latest.time_ms, error=latest.error)
+    return progress
 
 
 def _state(spec: Webhook, progress: WebhookProgress) -> Literal["ok", "failing", "paused"]:

@@ -36,6 +36,7 @@ from node.management.services import Services
 from node.resources.kinds import KindGroup, ResourceKind, Secret
 from node.schemas.api import ApiRequest
 from node.schemas.base import Schema
+from node.schemas.resources import StateSource
 from replication.stores import StoreError
 
 RETRY_SECONDS = 900
@@ -78,6 +79,7 @@ BACKUP_SCHEDULE = ResourceKind(
     group=KindGroup.CLUSTER,
     max_count=16,
     secret_scope=("destination",),
+    state=StateSource("backup-schedules", items_field="schedules"),
 )
 
 

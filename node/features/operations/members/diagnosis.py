@@ -3,19 +3,22 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Iterator, Sequence
-from typing import Literal, NamedTuple
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
 
 import msgspec
 
 from consensus.model.bootstrap import bootstrap_fix, bootstrap_problem, forget_advice
 from consensus.model.members import Membership
+from consensus.model.projects import qualified_name
 from node.cluster.store_owner import FOREIGN
 from node.config.addresses import is_loopback
 from node.config.loader import bootstrap_list, unreachable_listeners
 from node.config.schema import Config
 from node.features.identity.access.key_status import KeyStatus
-from node.features.operations.members.links import NOT_LISTENING, PORT_NAMES, SILENT, PortProbe
+from node.features.operations.members.findings import Finding, Severity
+from node.features.operations.members.link_diagnosis import check_links
+from node.features.operations.members.links import PortProbe
 from node.features.operations.members.status import ClusterStatus, MemberRow
 from node.features.placement.copies.api import BlobSafety
 from node.features.placement.gc.unknown import UnknownContentReport
@@ -27,26 +30,12 @@ from node.health.checks import Check
 from node.health.effects import faults
 from node.runtime.disk_space import SpaceLimit
 from node.schemas.status import CheckResult
-from replication.peers.messages import WRONG_RECIPIENT
 
 SLOW_SYNC_SECONDS = 0.05
 EXPIRY_WARNING_DAYS = 14
 SINGLE_COPY_SECONDS = 600.0  # The time that a new blob gets to reach a second region.
+QUORUM_GUIDE = "docs/how-to/troubleshoot.md#no-quorum"
 _UNKNOWN_CURE = "If this lasts for a minute, read the log of that node, and see docs/how-to/troubleshoot.md."
-
-Severity = Literal["error", "warning", "hint"]
-
-
-class Finding(msgspec.Struct, frozen=True):
-    """A problem and its remedy. An error needs action now, a warning is a risk, and a hint is advice."""
-
-    severity: Severity
-    check: str
-    problem: str
-    fix: str
-
-    def __str__(self) -> str:
-        return f"{self.severity}: {self.check}: {self.problem}\n  {self.fix}"
 
 
 class DiskFacts(NamedTuple):
@@ -101,6 +90,18 @@ def check_advisories(status: AdvisoryStatus) -> Iterator[Finding]:
         problem = f"the advisories for {', '.join(ecosystems)} are stale, so reports may miss vulnerabilities"
         fix = "Run `meridian advisories status`, and repair the source or import newer files."
         yield Finding("warning", "advisories", problem, fix)
+
+
+def check_states(kind: str, states: Sequence[Mapping[str, Any]]) -> Iterator[Finding]:
+    """Report the resources of a kind whose state has an error. One that belongs to a project is only a warning."""
+    for state in states:
+        if not state.get("error") or state.get("state") == "paused":
+            continue
+        project = state.get("project", "")
+        problem = f"{kind} {qualified_name(project, state['name'])} does not work: {state['error']}"
+        option = f" --project {project}" if project else ""
+        fix = f"Remove that cause. `meridian get {kind} {state['name']}{option}` shows its settings and its state."
+        yield Finding("warning" if project else "error", "jobs", problem, fix)
 
 
 def check_settings(config: Config) -> Iterator[Finding]:
@@ -169,40 +170,6 @@ def check_member_health(member: str, results: Sequence[CheckResult]) -> Iterator
             yield Finding(severity, result.name, f"{member}: {result.cause}", result.cure or _UNKNOWN_CURE)
 
 
-def check_links(links: Sequence[PortProbe], without_raft: Collection[str] = ()) -> Iterator[Finding]:
-    """Report the failed connections. The members in `without_raft` are known not to serve their Raft port."""
-    failed: dict[PortProbe, list[str]] = {}
-    for link in links:
-        if link.problem == FOREIGN:
-            yield _foreign_store_finding(link.target)
-        elif link.problem and not (link.port == "raft" and link.target in without_raft):
-            failed.setdefault(msgspec.structs.replace(link, source="", skew_seconds=0.0), []).append(link.source)
-
-    for link, sources in failed.items():
-        port = f"the {PORT_NAMES[link.port]} port of {link.target} at {link.address}"
-        yield Finding("error", "ports", f"{', '.join(sources)} cannot reach {port}: {link.problem}", _link_fix(link))
-
-
-def _link_fix(link: PortProbe) -> str:
-    target = link.target
-    if link.problem == SILENT:
-        return (
-            f"The process on {target} is hung or stopped, or its machine is overloaded or waiting for a disk. "
-            "Read the log of that node, and restart it if this lasts for a minute."
-        )
-    if link.problem == WRONG_RECIPIENT:
-        return (
-            f"Run `meridian status` here and on {target}. If the cluster ids differ, see "
-            "docs/how-to/recover-a-node.md#a-node-is-in-another-cluster."
-        )
-    if link.problem == NOT_LISTENING:
-        return f"Check that {target} is running, and that its listen.{link.port} serves this address. Read its log."
-    return (
-        f"Check that {target} is running, that its listen.{link.port} serves this address, and that no firewall "
-        "blocks it. For a TLS or certificate problem, run `meridian doctor` on both nodes."
-    )
-
-
 def check_clocks(links: Sequence[PortProbe], reported: Collection[str] = ()) -> dict[str, Finding]:
     """Return a finding for each member whose clock differs from the others', except for the members in `reported`.
 
@@ -239,7 +206,10 @@ def check_connections(links: Sequence[PortProbe], members: Sequence[MemberRow] =
     }
     unexplained = [link for link in links if frozenset((link.source, link.target)) not in far_apart]
     without_raft = [row.member for row in members if row.alarm or faults(row.checks, [Check.METADATA])]
-    yield from check_links(unexplained, without_raft)
+    unexplained = [link for link in unexplained if link.port != "raft" or link.target not in without_raft]
+    yield from (_foreign_store_finding(link.target) for link in unexplained if link.problem == FOREIGN)
+    regions = {row.member: row.region for row in members}
+    yield from check_links([link for link in unexplained if link.problem != FOREIGN], regions)
 
 
 def _has_not_passed(row: MemberRow, check: Check) -> bool:
@@ -253,7 +223,19 @@ def member_problems(status: ClusterStatus, row: MemberRow) -> list[CheckResult]:
         repeated = {Check.METADATA, Check.CLUSTER}
     elif not status.has_quorum:
         repeated = {Check.CLUSTER}
-    return [result for result in row.checks if result.state != "ok" and result.name not in repeated]
+    problems = [result for result in row.checks if result.state != "ok" and result.name not in repeated]
+    return [_with_lost_leader(status, row.member, result) for result in problems]
+
+
+def _with_lost_leader(status: ClusterStatus, member: str, result: CheckResult) -> CheckResult:
+    """Give a failed `cluster` check the cause that the probes show, if the member cannot reach the others' leader."""
+    leaders = [row.member for row in status.members if row.role == "leader"]
+    raft_failures = {(link.source, link.target) for link in status.links if link.port == "raft" and link.problem}
+    for leader in leaders:
+        if result.name == Check.CLUSTER and raft_failures & {(member, leader), (leader, member)}:
+            cause = f"it is cut off from the leader {leader} and refuses writes, but the other members have a quorum"
+            return msgspec.structs.replace(result, cause=cause, cure=f"Repair the link between {member} and {leader}.")
+    return result
 
 
 def check_cluster(status: ClusterStatus, now_ms: int) -> Iterator[Finding]:
@@ -271,10 +253,7 @@ def check_cluster(status: ClusterStatus, now_ms: int) -> Iterator[Finding]:
         )
         yield Finding("error", "members", f"{status.reported_by}: {status.joining_reason}", fix)
     elif not status.has_quorum:
-        fix = "Start or reconnect the voters that are down. If they are lost for good, use `meridian cluster recover`."
-        if any(faults(row.checks, [Check.METADATA, Check.DISK]) for row in status.members if not row.alarm):
-            fix = "Correct the other errors in this list, which keep voters from running. The quorum then returns."
-        yield Finding("error", "quorum", "the cluster has no quorum, so it accepts no writes", fix)
+        yield _quorum_finding(status)
 
     for warning in status.warnings:
         fix = "Use 3 or 5 voters in different regions: see docs/how-to/manage-members.md."
@@ -291,6 +270,19 @@ def check_cluster(status: ClusterStatus, now_ms: int) -> Iterator[Finding]:
     links = [link for link in status.links if link.port == "raft" or not status.joining_reason]
     yield from check_connections(links, status.members)
     yield from check_access(status)
+
+
+def _quorum_finding(status: ClusterStatus) -> Finding:
+    """Describe a missing quorum. No member can know that the others are lost, so the fix never destroys anything."""
+    fix = f"Start or reconnect the voters that are down: see {QUORUM_GUIDE}."
+    if unseen := status.voters_that_may_have_a_quorum:
+        names = ", ".join(unseen)
+        problem = f"{status.reported_by} refuses writes, because it cannot reach {names}, which may have a quorum"
+        return Finding("error", "quorum", problem, f"Run `meridian doctor` there too. {fix}")
+
+    if any(faults(row.checks, [Check.METADATA, Check.DISK]) for row in status.members if not row.alarm):
+        fix = "Correct the other errors in this list, which keep voters from running. The quorum then returns."
+    return Finding("error", "quorum", "the cluster has no quorum, so it accepts no writes", fix)
 
 
 def check_access(status: ClusterStatus) -> Iterator[Finding]:
@@ -315,11 +307,14 @@ def check_blobs(blobs: BlobSafety) -> Iterator[Finding]:
         if blobs.unreachable_blobs:
             fix += " Unreachable blobs return with their member or its store, so correct the other errors first."
         if blobs.lost_blobs:
-            fix += " Restore lost blobs, or push them to the member that lost them: see docs/how-to/repair-blobs.md."
+            fix += " Push the images with lost blobs again: see docs/how-to/repair-blobs.md."
         yield Finding("error", "blobs", problem, fix)
     if (blobs.oldest_seconds or 0) > SINGLE_COPY_SECONDS:
         problem = f"{blobs.single_copy_blobs} blobs ({blobs.single_copy_bytes >> 20} MiB) have only one copy"
-        yield Finding("warning", "blobs", problem, "See `meridian status`. Add a region, or schedule backups.")
+        fix = "See `meridian status`. Add a region, or schedule backups."
+        if unreachable := [member.member for member in blobs.members if not member.reachable]:
+            fix = f"Start or reconnect {', '.join(unreachable)}. Copies on unreachable members do not count."
+        yield Finding("warning", "blobs", problem, fix)
 
 
 def check_cluster_settings(report: SettingsReport) -> Iterator[Finding]:
@@ -363,9 +358,7 @@ def check_unknown_blobs(report: UnknownContentReport) -> Iterator[Finding]:
             yield _foreign_store_finding(content.member)
         elif count:
             problem = f"the store of {content.member} has {count} blobs that are unknown to the log, and keeps them"
-            fix = (
-                "If images are missing, see docs/how-to/repair-blobs.md. If not: `meridian admin gc unknown --delete`."
-            )
+            fix = "List them with `meridian admin gc unknown`, and see docs/how-to/repair-blobs.md."
             yield Finding("warning", "store", problem, fix)
         elif content.problem and content.store_id:  # Other checks report a member that does not respond.
             problem = f"the search for unknown blobs on {content.member} is incomplete: {content.problem}"

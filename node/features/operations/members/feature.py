@@ -23,7 +23,7 @@ def _server_parts() -> ServerParts:
             removal.cancel_removal,
             upgrade.get_cluster_version,
         ),
-        peer_calls=(upgrade.version, status.inspect),
+        peer_calls=(upgrade.version, status.inspect, status.relay_inspection),
         internal_kinds=(InternalKind(MEMBERSHIP_KIND),),
     )
 

@@ -5,9 +5,14 @@ from __future__ import annotations
 import asyncio
 import os
 import re
+import socket
 import ssl
+import struct
 from contextlib import suppress
+from dataclasses import dataclass
 from email.utils import parsedate_to_datetime
+from ipaddress import IPv6Address, ip_address
+from pathlib import Path
 from typing import Literal
 
 from msgspec.structs import replace
@@ -24,7 +29,8 @@ from node.runtime.faults import ISOLATED
 from node.schemas.base import Schema
 from replication.peers.messages import RECIPIENT_HEADER, WRONG_RECIPIENT
 
-PROBE_SECONDS = 3.0
+PROBE_SECONDS = 3.0  # The time for a connection. The response may take this long too, plus its two round trips.
+MAX_PROBE_SECONDS = 7.0
 
 Port = Literal["raft", "peer_api"]
 PORT_NAMES: dict[Port, str] = {"raft": "Raft", "peer_api": "peer API"}
@@ -36,6 +42,9 @@ _SETTINGS_FRAME_TYPE = b"\x04"
 _DATE = re.compile(rb"\r\ndate: ([ -~]+)\r\n", re.IGNORECASE)
 _NO_CHECK_TIME = 0x200000  # X509_V_FLAG_NO_CHECK_TIME of OpenSSL, for which Python has no name.
 SILENT = "it accepts connections, but does not respond"
+ONE_WAY = "its packets arrive, but packets to it are lost"
+_NO_CONNECTION = f"no response within {PROBE_SECONDS:g} s"
+_SYN_RECEIVED = "03"  # A state in /proc/net/tcp.
 NOT_LISTENING = "connection refused"
 _REFUSED = "the member closed the connection, so it does not accept this certificate or is not listening"
 
@@ -48,6 +57,7 @@ class PortProbe(Schema, frozen=True):
         skew_seconds: How far the target's clock is ahead of the source's, to within about a second. Only the peer API
             reports its time.
         responded: Whether a node with the target's certificate responded, even if there is a problem.
+        round_trip_ms: The round-trip time, or null if the connection failed.
     """
 
     source: str
@@ -57,6 +67,17 @@ class PortProbe(Schema, frozen=True):
     problem: str = ""
     skew_seconds: float = 0.0
     responded: bool = False
+    round_trip_ms: int | None = None
+
+
+@dataclass(slots=True)
+class _Attempt:
+    """The deadline and the progress of one probe. `remote_ips` are the addresses of the target's host."""
+
+    timeout: asyncio.Timeout
+    remote_ips: tuple[str, ...] = ()
+    is_connected: bool = False
+    round_trip_seconds: float = 0.0
 
 
 def known_members(config: Config, membership: Membership | None) -> list[Member]:
@@ -69,7 +90,7 @@ def known_members(config: Config, membership: Membership | None) -> list[Member]
 async def probe_members(
     config: Config, membership: Membership | None, link_delay: LinkDelay = no_delay
 ) -> tuple[PortProbe, ...]:
-    """Connect to both ports of every other member, within PROBE_SECONDS."""
+    """Connect to both ports of every other member, within MAX_PROBE_SECONDS."""
     pending = []
     for member in known_members(config, membership):
         if member.name == config.node.name:
@@ -100,29 +121,65 @@ async def _probe(config: Config, link: PortProbe, request: bytes, link_delay: Li
     if link_delay(link.target) == CUT:
         return replace(link, problem=f"{link.source} is {ISOLATED}")
 
-    connected = asyncio.Event()
+    attempt = _Attempt(asyncio.timeout(PROBE_SECONDS))
     try:
-        async with asyncio.timeout(PROBE_SECONDS):
-            return await _probe_port(config, link, request, connected)
+        async with asyncio.timeout(MAX_PROBE_SECONDS), attempt.timeout:
+            probe = await _probe_port(config, link, request, attempt)
     except TimeoutError:
-        return replace(link, problem=SILENT if connected.is_set() else f"no response within {PROBE_SECONDS:g} s")
+        if attempt.is_connected:
+            return replace(link, problem=SILENT)
+        senders = await asyncio.to_thread(_read_stalled_senders, config)
+        return replace(link, problem=_NO_CONNECTION if senders.isdisjoint(attempt.remote_ips) else ONE_WAY)
+
+    if probe.problem:
+        return probe
+    return replace(probe, round_trip_ms=round(1000 * (attempt.round_trip_seconds + link_delay(link.target))))
 
 
-async def _probe_port(config: Config, link: PortProbe, request: bytes, connected: asyncio.Event) -> PortProbe:
+def _read_stalled_senders(config: Config) -> set[str]:
+    ports = {split_address(config.listen.raft)[1], split_address(config.listen.peer_api)[1]}
+    senders: set[str] = set()
+    for name in ("tcp", "tcp6"):
+        with suppress(OSError):
+            senders |= stalled_senders(Path("/proc/net", name).read_text(), ports)
+    return senders
+
+
+def stalled_senders(table: str, ports: set[int]) -> set[str]:
+    """Return the IP addresses whose connection requests arrive at `ports`, but which do not acknowledge the reply.
+
+    A link that loses the packets of one direction fails TCP connections in both. Only these half-open connections show
+    which direction works. `table` is the content of /proc/net/tcp or /proc/net/tcp6 (see proc_net(5)).
+    """
+    senders = set()
+    for line in table.splitlines()[1:]:
+        _, local, remote, state, _, _, retransmissions, *_ = line.split()
+        local_port = int(local.partition(":")[2], 16)
+        if state != _SYN_RECEIVED or local_port not in ports or not int(retransmissions, 16):
+            continue
+
+        words = re.findall(".{8}", remote.partition(":")[0])  # Each is a number in the machine's byte order.
+        address = ip_address(b"".join(struct.pack("=I", int(word, 16)) for word in words))
+        mapped = address.ipv4_mapped if isinstance(address, IPv6Address) else None
+        senders.add(str(mapped or address))
+    return senders
+
+
+async def _probe_port(config: Config, link: PortProbe, request: bytes, attempt: _Attempt) -> PortProbe:
     started_ms = clock.wall_ms()
     response = b""
     try:
         tls = _tls_context(config, link.port, as_member=True)
-        response = await _exchange(config, link, request, tls, connected)
+        response = await _exchange(config, link, request, tls, attempt)
         problem = _problem_in(response, link.port)
     except (OSError, ValueError) as error:
         problem = _describe_error(error)
 
-    if not response and connected.is_set() and link.port == "peer_api":
+    if not response and attempt.is_connected and link.port == "peer_api":
         # A wrong clock at either end makes the certificates invalid. A client without one can still read the time.
         with suppress(OSError, ValueError):
             tls = _tls_context(config, link.port, as_member=False)
-            response = await _exchange(config, link, request, tls, connected)
+            response = await _exchange(config, link, request, tls, attempt)
         if WRONG_RECIPIENT.encode() in response:  # Another cluster need not accept this member's certificate.
             problem = WRONG_RECIPIENT
     return replace(link, problem=problem, skew_seconds=_skew_seconds(response, started_ms), responded=bool(response))
@@ -180,14 +237,30 @@ def _tls_context(config: Config, port: Port, *, as_member: bool) -> ssl.SSLConte
 
 
 async def _exchange(
-    config: Config, link: PortProbe, request: bytes, context: ssl.SSLContext, connected: asyncio.Event
+    config: Config, link: PortProbe, request: bytes, context: ssl.SSLContext, attempt: _Attempt
 ) -> bytes:
-    """Send a request, and return the start of the response. `connected` is set before the TLS handshake."""
-    reader, writer = await asyncio.open_connection(*split_address(link.address))
-    connected.set()
+    """Send a request, and return the start of the response. The progress is recorded in `attempt`."""
+    loop = asyncio.get_running_loop()
+    host, port = split_address(link.address)
+    resolved = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+    attempt.remote_ips = tuple(str(address[0]) for *_, address in resolved)
+
+    started_at = clock.monotonic()
+    reader, writer = await asyncio.open_connection(host, port)
+    connected_at = clock.monotonic()
     try:
+        attempt.is_connected = True
+        attempt.timeout.reschedule(loop.time() + PROBE_SECONDS + 2 * (connected_at - started_at))
         await writer.start_tls(context, server_hostname=dns_name(link.target, config.cluster.id))
+        sent_at = clock.monotonic()
         writer.write(request)
-        return await reader.read(4096)
+        response = await reader.read(4096)
     finally:
         writer.transport.abort()
+
+    # The handshake and the request each take a round trip. A proxy may have accepted the connection sooner.
+    handshake_seconds = sent_at - connected_at
+    request_seconds = clock.monotonic() - sent_at
+    is_raft = link.port == "raft"  # That server sends its settings without waiting for the request.
+    attempt.round_trip_seconds = handshake_seconds if is_raft else min(handshake_seconds, request_seconds)
+    return response

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import sqlite3
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Literal, NamedTuple
@@ -18,12 +18,19 @@ from consensus.errors import LogUnavailable, StateRejected
 from consensus.model.members import EngineName, Member
 from consensus.state.read.view import ReadTxn
 from consensus.system import clock
+from consensus.system.tasks import task_group
 from node.access import ALL_REPOSITORIES, Action
 from node.cluster import calls
-from node.cluster.client import UnreachableMember
+from node.cluster.client import REQUEST_TIMEOUT_SECONDS, UnreachableMember
 from node.cluster.drains import active_drains
 from node.features.operations.members import upgrade
-from node.features.operations.members.links import PROBE_SECONDS, PortProbe, known_members, probe_members
+from node.features.operations.members.links import (
+    MAX_PROBE_SECONDS,
+    PROBE_SECONDS,
+    PortProbe,
+    known_members,
+    probe_members,
+)
 from node.features.operations.members.members import voter_warnings
 from node.management.operation import operation
 from node.management.services import Services
@@ -42,7 +49,10 @@ Role = Literal["leader", "voter", "learner", "joining", "leaving", "standalone",
 
 
 class MemberInspection(Schema, frozen=True):
-    """A member's report about itself and its connections to the others. See `MemberRow` for the fields."""
+    """A member's report about itself and its connections to the others. See `MemberRow` for most fields.
+
+    `reaches_quorum` is whether a quorum has just confirmed the member's state.
+    """
 
     member: str
     region: str
@@ -53,6 +63,21 @@ class MemberInspection(Schema, frozen=True):
     auth_mode: str = "none"
     checks: tuple[CheckResult, ...] = ()
     started_ms: int | None = None
+    reaches_quorum: bool = False
+
+
+class RelayRequest(Schema, frozen=True):
+    """A request to inspect the member `target` for a caller that cannot reach it."""
+
+    target: str
+
+
+class RelayedInspection(Schema, frozen=True):
+    """The inspection that `member` has received from the target, or null if it has none either."""
+
+    member: str
+    region: str
+    inspection: MemberInspection | None = None
 
 
 class MemberRow(Schema, frozen=True):
@@ -93,6 +118,7 @@ class ClusterStatus(Schema, frozen=True):
     """The cluster, as seen from the member `reported_by`.
 
     Attributes:
+        has_quorum: Whether `reported_by`, or a member that it can query, reaches a quorum.
         tolerated_failures: The number of further voters that can fail without stopping writes.
         survives_region_loss: For each region, whether the other regions have a quorum without it.
         warnings: The risks in the number and the placement of the voters.
@@ -128,6 +154,14 @@ class ClusterStatus(Schema, frozen=True):
                 return row.reason
         return ""
 
+    @property
+    def voters_that_may_have_a_quorum(self) -> list[str]:
+        """The voters that do not respond, if they are a majority and so may accept writes by themselves."""
+        voters = [row for row in self.members if row.voter]
+        responding = {row.member for row in voters if row.release or row.checks} | {self.reported_by}
+        unseen = [row.member for row in voters if row.member not in responding]
+        return unseen if 2 * len(unseen) > len(voters) else []
+
     def is_responding(self, name: str) -> bool:
         """Return whether a member has responded to a query, or to a probe of either port. It need not be `up`."""
         has_reported = any(row.member == name and row.release for row in self.members)
@@ -150,7 +184,7 @@ class ClusterSummary(Schema, frozen=True):
     regions: tuple[RegionSummary, ...]
 
 
-@calls.peer_call("inspection", processing_seconds=lambda _: 1.0, needs_store=False)
+@calls.peer_call("inspection", processing_seconds=lambda _: MAX_PROBE_SECONDS, needs_store=False)
 async def inspect(services: Services, request: NoArguments) -> MemberInspection:
     """Return the member's position, health checks, alarm and certificate expiry, and probe the other members."""
     config = services.config
@@ -163,8 +197,10 @@ async def inspect(services: Services, request: NoArguments) -> MemberInspection:
     alarm = read_alarm(config.data)
 
     link_delay = FaultFile(runtime_directory(config)).link_delay
-    links, checks = await asyncio.gather(
-        probe_members(config, services.members.membership, link_delay), services.health_checks()
+    links, checks, quorum = await asyncio.gather(
+        probe_members(config, services.members.membership, link_delay),
+        services.health_checks(),
+        _confirm_quorum(services),
     )
     return MemberInspection(
         member=config.node.name,
@@ -176,7 +212,20 @@ async def inspect(services: Services, request: NoArguments) -> MemberInspection:
         auth_mode=config.auth.mode,
         checks=tuple(checks),
         started_ms=services.started_ms,
+        reaches_quorum=quorum.is_confirmed,
     )
+
+
+@calls.peer_call(
+    "relayed_inspection", processing_seconds=lambda _: REQUEST_TIMEOUT_SECONDS + MAX_PROBE_SECONDS, needs_store=False
+)
+async def relay_inspection(services: Services, request: RelayRequest) -> RelayedInspection:
+    """Inspect another member, so that the caller can compare both ends of a link that is cut."""
+    node = services.config.node
+    if request.target not in services.cluster.others:
+        return RelayedInspection(node.name, node.region)
+    reply = await services.cluster.call(request.target, inspect, NoArguments())
+    return RelayedInspection(node.name, node.region, reply if isinstance(reply, MemberInspection) else None)
 
 
 @dataclass(frozen=True, slots=True)
@@ -219,7 +268,8 @@ async def get_cluster_status(services: Services, _: ApiRequest) -> ClusterStatus
     is_led_by_another = any(reply.leader == name for name, reply in replies.items() if name != own_name)
     voters = sum(row.voter for row in rows)
     needed = membership.needed_voters(voters) if membership else voters // 2 + 1
-    has_quorum = quorum.is_confirmed or (is_led_by_another and spare_voters(rows, needed) >= 0)
+    is_confirmed_anywhere = quorum.is_confirmed or any(inspection.reaches_quorum for inspection in inspections)
+    has_quorum = is_confirmed_anywhere or (is_led_by_another and spare_voters(rows, needed) >= 0)
 
     alarm = read_alarm(config.data)
     can_check_accounts = quorum.is_confirmed and config.auth.mode != "none"
@@ -261,19 +311,50 @@ async def get_cluster_summary(services: Services, _: ApiRequest) -> ClusterSumma
 
 async def _query_members(services: Services) -> dict[str, Replies]:
     """Return the replies of all members by name, starting with this one."""
-    versions, leases, other_inspections, own_inspection = await asyncio.gather(
-        services.cluster.call_all(upgrade.version, NoArguments()),
-        services.cluster.call_all(calls.leases, NoArguments()),
-        services.cluster.call_others(inspect, NoArguments()),
-        inspect.handler(services, NoArguments()),
-    )
+    cluster = services.cluster
+    async with task_group() as group:
+        pending = {name: group.create_task(cluster.call(name, inspect, NoArguments())) for name in cluster.others}
+        versions, leases, own_inspection = await asyncio.gather(
+            cluster.call_all(upgrade.version, NoArguments()),
+            cluster.call_all(calls.leases, NoArguments()),
+            inspect.handler(services, NoArguments()),
+        )
+
+        # An inspection may take much longer than these calls, so it is awaited only from a member that responds.
+        responding = {link.target for link in own_inspection.links if link.port == "peer_api" and link.responded}
+        inspection_of: dict[str, MemberInspection | UnreachableMember] = {own_inspection.member: own_inspection}
+        for version in versions:
+            task = pending.get(version.member)
+            if task and isinstance(version, UnreachableMember) and version.member not in responding:
+                task.cancel()
+                inspection_of[version.member] = version
+            elif task:
+                inspection_of[version.member] = await task
+
+    inspection_of |= await _inspect_through_others(services, inspection_of)
     lease_of = {reply.member: reply for reply in leases}
-    inspection_of = {reply.member: reply for reply in (own_inspection, *other_inspections)}
     return {
         version.member: Replies(version, lease_of[version.member], inspection_of[version.member])
         for version in versions
         if version.member in lease_of and version.member in inspection_of  # The membership may have just changed.
     }
+
+
+async def _inspect_through_others(
+    services: Services, replies: Mapping[str, MemberInspection | UnreachableMember]
+) -> dict[str, MemberInspection]:
+    """Return the inspections of the members that this one cannot reach, but another one can."""
+    relay_of = {}
+    for name, reply in replies.items():
+        if isinstance(reply, MemberInspection) and name in services.cluster.others:
+            reached = [link.target for link in reply.links if link.port == "peer_api" and not link.problem]
+            relay_of |= {target: name for target in reached if isinstance(replies.get(target), UnreachableMember)}
+
+    relayed = await asyncio.gather(
+        *(services.cluster.call(relay, relay_inspection, RelayRequest(target)) for target, relay in relay_of.items())
+    )
+    inspections = [reply.inspection for reply in relayed if isinstance(reply, RelayedInspection)]
+    return {inspection.member: inspection for inspection in inspections if inspection}
 
 
 async def _has_administrator(services: Services) -> bool:
@@ -317,14 +398,17 @@ def member_row(
     """Describe a member from its own replies, those of all members, and the probes. A non-member is passed as None."""
     name = replies.version.member
     version = replies.version
-    inspection = replies.inspection
+    details = replies.inspection if isinstance(replies.inspection, MemberInspection) else None
     report = replies.leases.leases if isinstance(replies.leases, MemberLeases) else None
 
     is_up = replies.leader is not None
     reason = replies.leases.reason or "it is not in contact with a leader"
     if report and report.log_problem:
         reason = report.log_problem
-    if isinstance(replies.leases, UnreachableMember):  # It may still be voting, if only its peer API is unreachable.
+    if isinstance(replies.leases, UnreachableMember) and details:
+        is_up = details.reaches_quorum
+        reason = "it is not in contact with a leader"
+    elif isinstance(replies.leases, UnreachableMember):  # It may still be voting, if only its peer API is unreachable.
         probes = [link for link in links if link.target == name and link.port == "raft"]
         # A prober without a membership cannot recognize a node of another cluster.
         probes = [link for link in probes if link.problem == WRONG_RECIPIENT] or probes
@@ -340,7 +424,6 @@ def member_row(
 
     applied = _applied(replies)
     highest_applied = max(_applied(other) or 0 for other in everyone)
-    details = inspection if isinstance(inspection, MemberInspection) else None
     return MemberRow(
         member=name,
         region=(member.region if member else "") or version.region,

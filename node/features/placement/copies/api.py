@@ -37,7 +37,7 @@ MAX_EXAMINED_BLOBS = 10_000  # Further blobs without a reachable store are count
 
 
 class MemberBlobs(Schema, frozen=True):
-    """The blobs whose only copy is in one member's store. Members that share a store show the same blobs.
+    """The blobs whose only usable copy is in one member's store. Members that share a store show the same blobs.
 
     `oldest_seconds` is the time since the oldest of them was pushed, or null if there are none.
     """
@@ -143,11 +143,15 @@ async def _repair_reports(cluster: ClusterClient) -> list[RepairReport]:
 
 
 def _single_copies(layout: Layout, counts: BlobCounts) -> list[MemberBlobs]:
-    """Return the blobs that only each holder's store has, in the order of the holders."""
+    """Return the blobs that only each holder's store has, in the order of the holders.
+
+    A copy in an unreachable store counts only if no reachable store has one.
+    """
     stores_in_use = {holder.store for holder in layout.holders}
+    reachable_stores = {holder.store for holder in layout.holders if holder.reachable}
     groups_by_store = defaultdict(list)
     for group in counts.groups():
-        stores = group.stores & stores_in_use
+        stores = (group.stores & reachable_stores) or (group.stores & stores_in_use)
         if len(stores) == 1:
             (only_store,) = stores
             groups_by_store[only_store].append(group)

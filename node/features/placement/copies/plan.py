@@ -133,7 +133,7 @@ class Layout:
             names = ", ".join(holder.name for holder in remaining if not holder.reachable)
             return f"the other voters would have no quorum without {names}, which cannot be reached"
 
-        advice = "Start it, or run `meridian doctor` if it is running. If it is gone, declare it lost with --force"
+        advice = "Start it, or run `meridian doctor`. If it is gone, see docs/how-to/recover-a-cluster.md"
         if not member.store:
             return f"it is unreachable, and its blobs are unknown. {advice}"
         for blob in blobs:

@@ -28,6 +28,7 @@ REPORT_TYPES = (  # In order of preference. Both have the same schema.
 MAX_RESPONSE_BYTES = 64 * 1024
 MAX_REPORT_BYTES = 32 * 1024**2
 MAX_REPORT_OBJECTS = 300_000  # Decoding a small JSON object takes far more memory than its text.
+PING_SECONDS = 5.0
 MIN_POLL_SECONDS = 1.0
 MAX_POLL_SECONDS = 30.0
 MAX_TEXT_CHARACTERS = 200
@@ -92,6 +93,20 @@ async def scan_externally(
         raise InspectionFailed(f"a request to the scanner failed: {error}") from None
 
 
+async def ping_scanner(config: Config, scanner: ExternalScanner) -> str:
+    """Request a scanner's metadata. Return the reason why that failed, or ""."""
+    try:
+        async with asyncio.timeout(PING_SECONDS):
+            await _AdapterClient(config, scanner).read_metadata()
+    except TimeoutError:
+        return f"the scanner did not respond within {PING_SECONDS:g} s"
+    except (OutboundError, OSError) as error:
+        return f"a request to the scanner failed: {error}"
+    except InspectionFailed as error:
+        return str(error)
+    return ""
+
+
 class _AdapterClient:
     def __init__(self, config: Config, scanner: ExternalScanner) -> None:
         self._outbound = Outbound(config)
@@ -105,9 +120,12 @@ class _AdapterClient:
         if token:
             self._secrets.append(token)
 
-    async def scan(self, repository: str, digest: str, media_type: str) -> ExternalReport:
+    async def read_metadata(self) -> _Metadata:
         response = await self._send("metadata", "application/vnd.scanner.adapter.metadata+json; version=1.0")
-        metadata = self._decode(response, 200, _Metadata, "metadata")
+        return self._decode(response, 200, _Metadata, "metadata")
+
+    async def scan(self, repository: str, digest: str, media_type: str) -> ExternalReport:
+        metadata = await self.read_metadata()
         report_type = _choose_report_type(metadata, media_type)
 
         scan_id = await self._request_scan(repository, digest, media_type)

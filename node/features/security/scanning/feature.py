@@ -12,7 +12,7 @@ def _server_parts() -> ServerParts:
     return ServerParts(
         kinds=(EXTERNAL_SCANNER, EXCEPTION, VEX_SOURCE),
         controllers=(planner.CONTROLLER, worker.CONTROLLER),
-        operations=(get_scan, request_scan, search_contents, members.get_scanners),
+        operations=(get_scan, request_scan, search_contents, members.get_scanners, members.list_external_scanners),
         peer_calls=(members.member_scanner,),
         metrics=metrics.METRICS,
     )

@@ -23,6 +23,7 @@ from node.features.security.inspection.signatures.trust import (
 from node.features.security.inspection.signatures.vex import parse_vex
 from node.outbound import is_valid_url
 from node.resources.kinds import KindGroup, ResourceKind, Review, Secret
+from node.schemas.resources import StateSource
 
 _EXCEPTION_KIND = "VulnerabilityException"
 _EXAMPLE_DIGEST = "sha256:9b923016166fade15a9249a492c1075d667d1c85e293f889a39982a58acfa974"
@@ -173,7 +174,12 @@ async def _review_exceptions(review: Review) -> None:
 
 
 EXTERNAL_SCANNER = ResourceKind(
-    "ExternalScanner", ExternalScanner, group=KindGroup.SECURITY, max_count=8, secret_scope=("url", "registry_url")
+    "ExternalScanner",
+    ExternalScanner,
+    group=KindGroup.SECURITY,
+    max_count=8,
+    secret_scope=("url", "registry_url"),
+    state=StateSource("external-scanners"),
 )
 EXCEPTION = ResourceKind(
     _EXCEPTION_KIND,

@@ -6,9 +6,10 @@ import asyncio
 import statistics
 import sys
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import closing, suppress
 from pathlib import Path
+from typing import NamedTuple
 
 import click
 from cryptography import x509
@@ -16,15 +17,18 @@ from cryptography import x509
 from consensus.system import clock, disk
 from node.client.api import SLOW_TIMEOUT_SECONDS, ApiClient, ApiError, RequestFailed
 from node.client.connection import pass_client
-from node.client.output import json_option, show_json
+from node.client.output import json_option, printable, show_json, show_table
 from node.cluster.membership import MemberView
 from node.config.schema import Config
-from node.features.content.resources.api import ResourcesQuery, list_resources
+from node.features.content.resources.api import ResourcesQuery, list_kinds, list_resources
+from node.features.content.resources.states import fetch_states
 from node.features.identity.access.key_status import list_key_warnings
 from node.features.operations.members import diagnosis
 from node.features.operations.members.cli.node import get_status_from_admin_address
-from node.features.operations.members.diagnosis import DiskFacts, Finding
-from node.features.operations.members.links import probe_members
+from node.features.operations.members.diagnosis import DiskFacts
+from node.features.operations.members.findings import Finding
+from node.features.operations.members.link_diagnosis import round_trips_ms
+from node.features.operations.members.links import PortProbe, probe_members
 from node.features.operations.members.proxy_check import check_outbound, find_problems
 from node.features.operations.members.status import get_cluster_status
 from node.features.placement.copies.api import get_blob_safety
@@ -45,17 +49,24 @@ _SEVERITIES = ("error", "warning", "hint")
 _PROXY_FIX = "Check the proxy, [outbound], HTTP_PROXY and HTTPS_PROXY. Reload the node, or restart it for a variable."
 
 
+class Examination(NamedTuple):
+    """The findings about a cluster, and the probes between its members."""
+
+    findings: list[Finding]
+    links: Sequence[PortProbe]
+
+
 @click.command("doctor")
 @pass_client
 @json_option
 def doctor(client: ApiClient, as_json: bool) -> None:
     """Check a node and its cluster, and show how to fix each problem.
 
-    The command shows the health checks of every member: its processes, database, blob store, disk and clock. It also
-    checks the Raft and peer API ports between all members in both directions, their certificates and alarms, and the
-    voters. It checks the settings, the outbound proxy and the speed of the disk of the configured node only, so run it
-    on each machine, as the user that runs the node. If the node is stopped, it checks the connections from this
-    machine.
+    The command shows the round trips between the members, and the health checks of every member: its processes,
+    database, blob store, disk and clock. It also checks both cluster ports in both directions, the certificates, alarms
+    and voters, and configured jobs such as backups, mirrors and webhooks. It checks the settings, the outbound proxy
+    and the speed of the disk of the configured node only, so run it on each machine, as the user that runs the node. If
+    the node is stopped, it checks the connections from this machine.
 
     `meridian status` shows the members, and lists the commands that have more details.
 
@@ -70,41 +81,64 @@ def doctor(client: ApiClient, as_json: bool) -> None:
 
     client.timeout = SLOW_TIMEOUT_SECONDS
     findings = list(_check_node(client.config)) if client.config else []
-    findings += examine_cluster(client)
+    examination = examine_cluster(client)
+    findings += examination.findings
     findings = sorted(dict.fromkeys(findings), key=lambda finding: _SEVERITIES.index(finding.severity))
 
     errors = sum(finding.severity == "error" for finding in findings)
     warnings = sum(finding.severity == "warning" for finding in findings)
     if as_json:
-        show_json({"errors": errors, "warnings": warnings, "findings": findings})
+        show_json({"errors": errors, "warnings": warnings, "findings": findings, "links": examination.links})
     else:
+        _show_links(examination.links)
         for finding in findings:
-            click.echo(str(finding))
+            click.echo("\n".join(map(printable, str(finding).splitlines())))
         click.echo(f"errors: {errors}, warnings: {warnings}")
     click.get_current_context().exit(1 if errors else 0)
 
 
-def examine_cluster(client: ApiClient) -> Iterator[Finding]:
-    """Yield the findings about the cluster, as seen from the node that `client` reaches."""
+def _show_links(links: Sequence[PortProbe]) -> None:
+    """Print a row for each member that has probed the others, with its round trip to each of them."""
+    round_trips = round_trips_ms(links)
+    failed = {(link.source, link.target) for link in links if link.problem}
+    rows: dict[str, dict[str, object]] = {}
+    for source, target in sorted({(link.source, link.target) for link in links}):
+        row = rows.setdefault(source, {"from": source})
+        row[f"to {target}"] = "fails" if (source, target) in failed else f"{round_trips[source, target]} ms"
+
+    if rows:
+        show_table(["from", *sorted({f"to {link.target}" for link in links})], list(rows.values()))
+        click.echo()
+
+
+def examine_cluster(client: ApiClient) -> Examination:
+    """Check the cluster through the node that `client` reaches."""
     try:
         status = client.call(get_cluster_status, ApiRequest())
     except (RequestFailed, ApiError) as error:
         if client.config is None:
             raise
-        yield from _check_unresponsive_node(client.config, error.message)
-        yield from _check_stopped_member(client.config)
-        return
+        findings = list(_check_unresponsive_node(client.config, error.message))
+        stopped = _examine_stopped_member(client.config)
+        return Examination(findings + stopped.findings, stopped.links)
 
-    yield from diagnosis.check_cluster(status, status.time_ms or clock.wall_ms())
+    findings = list(diagnosis.check_cluster(status, status.time_ms or clock.wall_ms()))
     if client.config is None:
-        yield Finding("hint", "node", "no settings were checked", "Run this on each node, with --config.")
-    yield from _check_proxy_of_node(client)
-    if status.has_quorum:
-        try:
-            yield from _check_data(client)
-        except (RequestFailed, ApiError) as error:
-            problem = f"the blobs and backups were not checked completely ({error.message})"
-            yield Finding("warning", "blobs", problem, "Run this again.")
+        findings.append(Finding("hint", "node", "no settings were checked", "Run this on each node, with --config."))
+    findings += _check_proxy_of_node(client)
+    if any(row.member == status.reported_by and row.up for row in status.members) and status.has_quorum:
+        findings += _unless_unavailable("blobs", _check_data(client))
+        findings += _unless_unavailable("jobs", _check_jobs(client))
+    elif status.has_quorum:
+        findings.append(Finding("hint", "node", "blobs and jobs were not checked", "Run this on a member that is up."))
+    return Examination(findings, status.links)
+
+
+def _unless_unavailable(check: str, findings: Iterator[Finding]) -> Iterator[Finding]:
+    try:
+        yield from findings
+    except (RequestFailed, ApiError) as error:
+        yield Finding("warning", check, f"the {check} were not checked completely ({error.message})", "Run this again.")
 
 
 def _check_proxy_of_node(client: ApiClient) -> Iterator[Finding]:
@@ -143,22 +177,32 @@ def _check_data_format(config: Config) -> Iterator[Finding]:
         yield Finding("error", "node", "this build cannot use the data directory", f"{error}.")
 
 
-def _check_stopped_member(config: Config) -> Iterator[Finding]:
+def _examine_stopped_member(config: Config) -> Examination:
     has_certificate = credentials.credential_paths(config).certificate.exists()
-    if config.cluster.members and has_certificate and not credentials.check_credentials(config):
-        remaining_ms = credentials.certificate_expiry(config).timestamp() * 1000 - clock.wall_ms()
-        yield from diagnosis.check_member_expiry(config.node.name, remaining_ms)
-        with closing(MemberView(config)) as members:
-            yield from diagnosis.check_connections(asyncio.run(probe_members(config, members.membership)))
+    if not config.cluster.members or not has_certificate or credentials.check_credentials(config):
+        return Examination([], ())
+
+    remaining_ms = credentials.certificate_expiry(config).timestamp() * 1000 - clock.wall_ms()
+    findings = list(diagnosis.check_member_expiry(config.node.name, remaining_ms))
+    with closing(MemberView(config)) as members:
+        links = asyncio.run(probe_members(config, members.membership))
+    return Examination([*findings, *diagnosis.check_connections(links)], links)
 
 
 def _check_data(client: ApiClient) -> Iterator[Finding]:
     yield from diagnosis.check_blobs(client.call(get_blob_safety, ApiRequest()))
-    if not client.call(list_resources, ResourcesQuery(kind="BackupSchedule")).items:
-        yield Finding("hint", "backup", "no backups are scheduled", "Apply a BackupSchedule: see `meridian backup`.")
     yield from diagnosis.check_unknown_blobs(client.call(get_unknown_blobs, UnknownContentQuery()))
     yield from diagnosis.check_cluster_settings(client.call(get_cluster_settings, ApiRequest()))
     yield from diagnosis.check_keys(client.call(list_key_warnings, ProjectRequest()).items)
+
+
+def _check_jobs(client: ApiClient) -> Iterator[Finding]:
+    """Check the resources of every kind that has a state. The members' health checks cover their controllers."""
+    if not client.call(list_resources, ResourcesQuery(kind="BackupSchedule")).items:
+        yield Finding("hint", "backup", "no backups are scheduled", "Apply a BackupSchedule: see `meridian backup`.")
+    for kind in client.call(list_kinds, ApiRequest()).items:
+        if kind.state:
+            yield from diagnosis.check_states(kind.name, fetch_states(client, kind.state).items)
     yield from diagnosis.check_scanners(client.call(get_scanners, ApiRequest()))
     yield from diagnosis.check_advisories(client.call(get_advisory_status, ApiRequest()))
 

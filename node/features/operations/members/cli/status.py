@@ -14,7 +14,7 @@ from node.client.api import NOT_READY, SLOW_TIMEOUT_SECONDS, ApiClient, ApiError
 from node.client.connection import pass_client
 from node.client.output import MAX_COLUMNS, format_table, json_option, printable, row_of, show_json, show_table
 from node.features.identity.access.sessions import get_identity
-from node.features.operations.members.diagnosis import check_access, member_problems
+from node.features.operations.members.diagnosis import QUORUM_GUIDE, check_access, member_problems
 from node.features.operations.members.status import ClusterStatus, MemberRow, get_cluster_status, get_cluster_summary
 from node.features.operations.regions.api import RegionStatus, list_regions
 from node.features.placement.copies.api import BlobSafety, get_blob_safety
@@ -28,7 +28,6 @@ MAX_SHOWN_MEMBERS = 9
 MAX_SHOWN_IMAGES = 3
 _COLUMNS = ["member", "region", "role", "state", "healthz", "blobs", "single copy"]
 _DETAILS = "For details, add --json, or run `meridian doctor` or `meridian node list`."
-_GUIDE = "docs/how-to/troubleshoot.md"
 _ETCD_GUIDE = "docs/how-to/run-on-etcd.md#troubleshoot"
 
 
@@ -43,9 +42,9 @@ def status(client: ApiClient, as_json: bool) -> None:
 
     STATE is "degraded" if a member is up, but one of its health checks has a fault. HEALTHZ is the check that DNS uses.
     BLOBS shows whether its store, its replicator and its connections to the other members work. SINGLE COPY counts the
-    blobs that would be lost with its store.
+    blobs that no other reachable member has.
 
-    This works without a quorum, and on a halted or joining node. Exits with code 3 if the cluster has no quorum.
+    This works without a quorum, and on a halted or joining node. Exits with code 3 if it finds no quorum.
 
     \b
     Examples:
@@ -66,7 +65,7 @@ def _show_summary(client: ApiClient, as_json: bool) -> bool:
         show_json(summary)
     else:
         show_table(["region", "reachable", "drained"], [row_of(region) for region in summary.regions])
-        condition = "has a quorum" if summary.has_quorum else "has no quorum, so writes fail"
+        condition = "has a quorum" if summary.has_quorum else "cannot reach a quorum, so its writes fail"
         click.echo(f"\n{client.server} {condition}.\nTo see the members, you need the permission inspect.")
     return summary.has_quorum
 
@@ -215,9 +214,13 @@ def _quorum_lines(result: ClusterStatus) -> Iterator[str]:
     if result.joining_reason:
         yield f"{result.reported_by} has not joined, so it cannot tell whether there is a quorum: run this on a member"
         return
+    if not result.has_quorum and result.voters_that_may_have_a_quorum:
+        yield f"{result.reported_by} cannot reach a majority of the voters, so its writes fail"
+        yield f"the others may have a quorum: see {QUORUM_GUIDE}"
+        return
     if not result.has_quorum:
         running = sum(member_state(member) in {"up", "degraded", "waiting"} for member in voters)
-        yield f"voters running: {running} of {len(voters)}. There is no quorum, so writes fail: see {_GUIDE}"
+        yield f"voters running: {running} of {len(voters)}. There is no quorum, so writes fail: see {QUORUM_GUIDE}"
         return
 
     up = sum(member.up for member in voters)

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from fnmatch import fnmatchcase
-from typing import Any
+from itertools import permutations, product
+from typing import Any, get_args
 
 import msgspec
 import pytest
@@ -12,8 +13,9 @@ import pytest
 from consensus.model.members import Member, Membership
 from node.config.schema import Config
 from node.features.operations.members import diagnosis
-from node.features.operations.members.diagnosis import DiskFacts, Finding
-from node.features.operations.members.links import SILENT, Port, PortProbe
+from node.features.operations.members.diagnosis import DiskFacts
+from node.features.operations.members.findings import Finding
+from node.features.operations.members.links import ONE_WAY, SILENT, Port, PortProbe
 from node.features.operations.members.status import ClusterStatus, MemberRow
 from node.features.placement.copies.api import BlobSafety
 from node.features.security.advisories.api import AdvisoryStatus, FeedStatus
@@ -151,7 +153,7 @@ def test_cluster_findings() -> None:
     )
     expect(
         diagnosis.check_cluster(status, 0),
-        "error: *no quorum*cluster recover",
+        "error: eu refuses writes, because it cannot reach ap, us, which may have a quorum",
         "warning: 4 voters",
         "error: the certificate of ap has expired",
         "warning: the certificate of eu expires in 3.0 days",
@@ -230,6 +232,63 @@ def test_clock_that_its_own_check_reports_is_reported_once() -> None:
     eu = member("eu", CheckResult("clock", "warning", "the clock is 120 s ahead", "Use NTP."))
     links = [probe("eu", target, "peer_api", skew=-120) for target in ("us", "ap")]
     expect(diagnose(eu, links=links), "warning: eu: the clock is 120 s ahead Use NTP.")
+
+
+def mesh(problems: Mapping[str, str], round_trips_ms: Mapping[str, int] | None = None) -> list[PortProbe]:
+    """Return the probes of both ports between three members. The keys name a direction, such as "eu>ap"."""
+    links = []
+    for (source, target), port in product(permutations(("ap", "eu", "us"), 2), get_args(Port)):
+        problem = problems.get(f"{source}>{target}", "")
+        round_trip_ms = None if problem else (round_trips_ms or {}).get(f"{source}>{target}", 80)
+        links.append(PortProbe(source, target, port, "host:1", problem, 0.0, not problem, round_trip_ms))
+    return links
+
+
+@pytest.mark.parametrize(
+    ("links", "expected"),
+    [
+        (mesh({}, {"eu>ap": 350, "us>ap": 350}), []),
+        (mesh({}, {"eu>ap": 900, "ap>us": 910}), ["warning: ap is slow to reach: *900 ms to eu, 910 ms to us"]),
+        (mesh({}, {"eu>ap": 900}), ["warning: the link between ap and eu is slow"]),
+        (mesh({"us>ap": ONE_WAY, "ap>us": "timeout"}), ["error: packets from us to ap in region asia are lost"]),
+        (mesh({"us>ap": "timeout", "ap>us": "timeout"}), ["error: ap in region asia and us *cannot reach each other"]),
+        (mesh({"us>ap": SILENT}), ["error: us cannot reach *works from eu*from us to ap"] * 2),
+        (mesh({"us>ap": "timeout", "eu>ap": "timeout"}), ["error: eu, us cannot reach *ap is running, and its"] * 2),
+    ],
+)
+def test_links_are_judged_by_the_probes_of_all_members(links: list[PortProbe], expected: list[str]) -> None:
+    ap = msgspec.structs.replace(member("ap"), region="asia")
+    expect(diagnose(ap, member("eu"), member("us"), links=links), *expected)
+
+
+def test_member_that_has_lost_only_the_leader_does_not_blame_the_quorum() -> None:
+    eu = member("eu", CheckResult("cluster", "failed", "no leader"))
+    leader = msgspec.structs.replace(member("us"), role="leader")
+    expect(
+        diagnose(member("ap"), eu, leader, links=mesh({"eu>us": "timeout", "us>eu": "timeout"})),
+        "error: eu: it is cut off from the leader us*the other members have a quorum",
+        "error: eu and us are running, but cannot reach each other",
+    )
+
+
+@pytest.mark.parametrize(
+    ("responding", "silent", "expected"),
+    [
+        ("eu", "ap us", "eu refuses writes, because it cannot reach ap, us, which may have a quorum"),
+        ("eu sa", "af ap us", "eu refuses writes, because it cannot reach af, ap, us, which may have a quorum"),
+        ("eu", "us", "the cluster has no quorum"),
+    ],
+)
+def test_minority_cannot_know_whether_the_others_have_a_quorum(responding: str, silent: str, expected: str) -> None:
+    rows = [member(name, CheckResult("store", "ok")) for name in responding.split()]
+    (finding,) = diagnose(*rows, *map(member, silent.split()), has_quorum=False)
+    assert finding.problem.startswith(expected)
+    assert "recover" not in finding.fix
+
+
+def test_failing_resource_of_a_project_is_a_warning_and_a_paused_one_is_ignored() -> None:
+    states = [{"name": "a", "project": "pay", "error": "timeout"}, {"name": "b", "state": "paused", "error": "timeout"}]
+    expect(diagnosis.check_states("Webhook", states), "warning: Webhook pay/a does not work: timeout*--project pay")
 
 
 def test_unreachable_blobs_need_not_be_pushed_again() -> None:

@@ -46,5 +46,5 @@ def test_status_with_many_problems_fits_one_screen(count: int, prefix: str) -> N
 
     assert len(lines) < 24
     assert max(map(len, lines)) <= 100
-    for expected in ("There is no quorum", "cannot be pulled: 50", "no route"):
+    for expected in ("others may have a quorum", "cannot be pulled: 50", "no route"):
         assert expected in "\n".join(lines)

@@ -46,7 +46,9 @@ async def test_random_histories_and_layouts(
             reachable = {store for store in sorted(stores) if random.random() < 0.5}
             layout = Layout(tuple(Holder(store, store, store, store in reachable) for store in stores))
             report = await api.assess(read, AsyncMock(), layout, followed)
-            assert report.single_copy_blobs == sum(group.blobs for group in scanned if len(group.stores & stores) == 1)
+            only_stored = {group for group in scanned if len(group.stores & stores) == 1}
+            only_reachable = {group for group in scanned if len(group.stores & reachable) == 1}
+            assert report.single_copy_blobs == sum(group.blobs for group in only_stored | only_reachable)
             assert report.lost_blobs == sum(group.blobs for group in scanned if not group.stores & stores)
             unreadable = sum(group.blobs for group in scanned if not group.stores & reachable)
             assert report.unreachable_blobs == unreadable - report.lost_blobs

@@ -121,7 +121,7 @@ def test_store_is_lost_only_if_no_member_can_have_it() -> None:
         (Layout((EU._replace(reachable=False), US, AP)), [], ""),
         (Layout((EU,)), [], "only voter"),
         (Layout((EU, US, AP._replace(reachable=False))), [], "no quorum without ap-1"),
-        (Layout((EU._replace(reachable=False), US, AP)), [blob("eu")], "--force"),
+        (Layout((EU._replace(reachable=False), US, AP)), [blob("eu")], "recover-a-cluster.md"),
         (Layout((EU._replace(reachable=False, store=""), US, AP)), [], "its blobs are unknown"),
         (denying("us", "ap"), [blob("eu")], "residency"),
     ],

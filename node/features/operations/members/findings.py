@@ -1,0 +1,21 @@
+"""The type of what `meridian doctor` reports."""
+
+from __future__ import annotations
+
+from typing import Literal
+
+import msgspec
+
+Severity = Literal["error", "warning", "hint"]
+
+
+class Finding(msgspec.Struct, frozen=True):
+    """A problem and its remedy. An error needs action now, a warning is a risk, and a hint is advice."""
+
+    severity: Severity
+    check: str
+    problem: str
+    fix: str
+
+    def __str__(self) -> str:
+        return f"{self.severity}: {self.check}: {self.problem}\n  {self.fix}"

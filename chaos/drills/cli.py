@@ -61,7 +61,7 @@ def list_drills(as_json: bool) -> None:
         definition = load_drill(path)
         reason = "it is destructive" if definition.is_destructive else ""
         if definition.needs_lab:
-            reason = "it needs the lab's clocks"
+            reason = "it needs the lab"
         rows.append(
             {"name": definition.name, "live": not reason, "reason": reason, "description": definition.description}
         )

@@ -101,6 +101,10 @@ async def prepare_fault(step: Step, target: Target, prober: Prober, undo: AsyncE
             case "isolate" | "refuse-clients" | "delay":
                 undo.push_async_callback(target.clear, region)
                 await _uninterrupted([target.inject(region, (fault.action,), seconds, fault.delay_ms)])
+            case "distance":
+                await target.change_links(region, "", {"delay_ms": fault.delay_ms / 2}, undo, both=True)
+            case "cut-one-way":
+                await target.change_links(await _leader_region(target), region, {"cut": True}, undo)
             case "drain" | "restart":
                 await _drain(target, region, undo, seconds)
                 if fault.action == "restart":
@@ -116,6 +120,14 @@ async def prepare_fault(step: Step, target: Target, prober: Prober, undo: AsyncE
     if fault.action == "restore":
         return await _prepare_restore(target, region, prober, undo)
     return inject
+
+
+async def _leader_region(target: Target) -> str:
+    status = await target.call(get_cluster_status, ApiRequest())
+    for row in status.members:
+        if row.role == "leader":
+            return row.region
+    raise DrillAborted("the cluster has no leader")
 
 
 async def _uninterrupted(calls: Iterable[Awaitable[object]]) -> None:

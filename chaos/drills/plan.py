@@ -24,6 +24,8 @@ _DESCRIPTIONS = {
     "isolate": "isolate {} from the other regions",
     "refuse-clients": "make {} refuse clients",
     "delay": "slow down the links of {}",
+    "distance": "move {} far away from the other regions",
+    "cut-one-way": "drop the packets from the leader to {}",
     "drain": "drain {}",
     "restart": "drain and restart {}",
     "wipe": "kill {} and delete its data",
@@ -133,8 +135,8 @@ def _require_applicable(drill: Drill, target: Target) -> None:
 
     if target.kind != "lab" and drill.needs_lab:
         raise InvalidDrill(
-            f"the drill {drill.name} runs only in the lab. Elsewhere, it would have to set the clock of a whole "
-            "machine, and could not set it back if the runner were killed."
+            f"the drill {drill.name} runs only in the lab. Elsewhere, it would have to change the clock or the network "
+            "of a whole machine, and could not change it back if the runner were killed."
         )
 
     kills_majority = any(fault.region == "majority" and fault.action == "kill" for fault in drill.faults)

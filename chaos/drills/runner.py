@@ -238,7 +238,7 @@ class DrillRunner:
         """Return the regions whose copy of an image does not count during the fault."""
         if step.fault.action == "restore":
             return self._homes
-        return () if step.fault.action == "delay" else step.regions
+        return () if step.fault.action in ("delay", "distance") else step.regions
 
     async def _verify(self, seconds: float, avoid: Collection[str]) -> Missing:
         self._announce(f"pulling all {len(self._prober.images)} acknowledged pushes, for up to {seconds:.0f} s")

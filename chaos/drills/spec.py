@@ -19,8 +19,19 @@ MAX_FAULT_SECONDS = 900
 MIN_OFFSET_SECONDS = 600  # A member tolerates an offset of up to five minutes.
 
 PartialFailure = Literal["store-outage", "disk-full", "hang", "clock-jump", "silence"]
+LinkFault = Literal["distance", "cut-one-way"]
 Action = Literal[
-    "kill", "isolate", "refuse-clients", "delay", "drain", "restart", "wipe", "restore", "hook", PartialFailure
+    "kill",
+    "isolate",
+    "refuse-clients",
+    "delay",
+    "drain",
+    "restart",
+    "wipe",
+    "restore",
+    "hook",
+    LinkFault,
+    PartialFailure,
 ]
 Seconds = Annotated[float, Meta(ge=0, le=86_400)]
 Count = Annotated[int, Meta(ge=0)]
@@ -71,7 +82,7 @@ class Fault(_Section, frozen=True):
 
     Attributes:
         region: The name of a region, or `leader`, `follower`, `majority` or `each`.
-        delay_ms: For `delay`, the time that is added to the region's round trips.
+        delay_ms: For `delay`, the time that is added to the region's round trips. For `distance`, their new time.
         process: For `hang`, the process that is stopped.
         offset_seconds: For `clock-jump`, how far the clock is set ahead, or back if this is negative.
         start, stop: For `hook`, the shell commands that inject and revert the fault.
@@ -89,8 +100,8 @@ class Fault(_Section, frozen=True):
     doctor: DoctorCheck | None = None
 
     def __post_init__(self) -> None:
-        if (self.action == "delay") != bool(self.delay_ms):
-            raise ValueError("the action delay needs delay_ms, and no other action takes it")
+        if (self.action in ("delay", "distance")) != bool(self.delay_ms):
+            raise ValueError("the actions delay and distance need delay_ms, and no other action takes it")
         if (self.action == "hang") != bool(self.process):
             raise ValueError("the action hang needs process, and no other action takes it")
         if (self.action == "clock-jump") != bool(self.offset_seconds):
@@ -102,6 +113,8 @@ class Fault(_Section, frozen=True):
             raise ValueError("the action hook needs start and stop, and no other action takes them")
         if self.region == "majority" and self.action not in ("kill", "hook"):
             raise ValueError("only the actions kill and hook can have the region majority")
+        if self.action == "cut-one-way" and self.region in ("leader", "each"):
+            raise ValueError("the action cut-one-way needs a region without the leader")
         if self.region == "each" and self.action in ("restore", "wipe"):
             raise ValueError(f"the action {self.action} cannot have the region each")
 
@@ -165,8 +178,8 @@ class Drill(_Section, frozen=True, kw_only=True):
 
     @property
     def needs_lab(self) -> bool:
-        """Whether one of the faults changes a clock, which only the lab can do for a single node."""
-        return any(fault.action == "clock-jump" for fault in self.faults)
+        """Whether one of the faults changes a clock or a real link, which only the lab can do for a single node."""
+        return any(fault.action in ("clock-jump", *get_args(LinkFault)) for fault in self.faults)
 
 
 def built_in_files() -> dict[str, Path]:

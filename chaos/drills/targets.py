@@ -16,6 +16,7 @@ import sys
 import tempfile
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any, Literal
 from urllib.parse import urlsplit
@@ -152,6 +153,18 @@ class Target:
     async def clear(self, region: str) -> None:
         """End the faults of `inject`."""
         await self.call(clear_fault, FaultRegion(region=region))
+
+    async def change_links(
+        self,
+        source: str,
+        sink: str,
+        changes: Mapping[str, float],
+        undo: contextlib.AsyncExitStack,
+        *,
+        both: bool = False,
+    ) -> None:
+        """Change real links as `meridian lab set` does, until `undo` is closed. "" stands for every region."""
+        raise InvalidDrill("only the lab can change its links")
 
     async def take_down(self, region: str, outage: Outage, seconds: float) -> None:
         """Take a region out of service. On a live cluster, it isolates itself and refuses clients for `seconds`."""
@@ -291,6 +304,23 @@ class LabTarget(Target):
         """End the faults of `inject`."""
         await self._impair_etcd(region, cut=False, delay_ms=0)
         await super().clear(region)
+
+    async def change_links(
+        self,
+        source: str,
+        sink: str,
+        changes: Mapping[str, float],
+        undo: contextlib.AsyncExitStack,
+        *,
+        both: bool = False,
+    ) -> None:
+        """Change the links, and let `undo` restore the previous values on all links. The change does not expire."""
+        send = partial(asyncio.to_thread, send_command, self._directory)
+        for link in (await send({"command": "status"}))["links"]:
+            previous = {name: link[name] for name in changes}
+            restore = {"command": "set", "from": link["from"], "to": link["to"], "both": False, "changes": previous}
+            undo.push_async_callback(send, restore)
+        await send({"command": "set", "from": source, "to": sink, "both": both, "changes": changes})
 
     async def _impair_etcd(self, region: str, *, cut: bool, delay_ms: float) -> None:
         if self._record.engine == "etcd":

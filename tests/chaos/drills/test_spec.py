@@ -19,14 +19,16 @@ def test_built_in_drills_are_valid_and_only_three_are_destructive() -> None:
     assert destructive == {"disk-loss", "quorum-loss", "restore"}
     reversible = {"region-loss", "leader-loss", "partition", "slow-link", "planned-failover", "rolling-restart"}
     partial = {"store-outage", "disk-full", "hung-process", "clock-jump", "silent-region"}
-    assert drills.keys() - destructive == reversible | partial
+    links = {"distant-region", "distant-leader", "one-way-cut"}
+    assert drills.keys() - destructive == reversible | partial | links
 
 
 def test_list_says_why_a_drill_cannot_run_on_a_live_cluster() -> None:
     rows = json.loads(CliRunner().invoke(list_drills, ["--json"]).stdout)
     reasons = {row["name"]: row["reason"] for row in rows if not row["live"]}
     destructive = dict.fromkeys(("disk-loss", "quorum-loss", "restore"), "it is destructive")
-    assert reasons == destructive | {"clock-jump": "it needs the lab's clocks"}
+    lab_only = dict.fromkeys(("clock-jump", "distant-region", "distant-leader", "one-way-cut"), "it needs the lab")
+    assert reasons == destructive | lab_only
 
 
 @pytest.mark.e2e

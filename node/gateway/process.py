@@ -60,7 +60,7 @@ from node.storage.probe import StoreProbe
 from node.telemetry.audit import open_auditor
 from node.telemetry.heartbeat import start_heartbeat
 from node.telemetry.logs import configure_logging
-from node.telemetry.requests import RequestObserver
+from node.telemetry.requests import PeerObserver, RequestObserver
 from node.telemetry.tracing import export_spans
 from replication.stores import StoreError
 
@@ -172,7 +172,7 @@ async def _start_servers(
 
     from node.gateway.peer_api import serve_peer_api
 
-    peer_server = await serve_peer_api(gateway, cluster, observer, trusted_api)
+    peer_server = await serve_peer_api(gateway, cluster, PeerObserver(observer), trusted_api)
     return [public_server, socket_server, peer_server]
 
 

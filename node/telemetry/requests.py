@@ -16,11 +16,7 @@ from node.telemetry.tracing import end_request_span
 if TYPE_CHECKING:
     from prometheus_client import Histogram
 
-# Routes that other members and load balancers poll. Successful requests to them are left out of the access log.
-POLLED_ROUTES = frozenset(
-    {"version", "inventory", "replication", "blob_presence", "fetches", "upload_tail", "upload_mirrors"}
-    | {"health", "member_health"}
-)
+HEALTH_ROUTE = "health"  # Load balancers poll it, so it is logged only if it fails.
 METHODS = frozenset({"GET", "HEAD", "PUT", "POST", "PATCH", "DELETE", "OPTIONS"})
 
 
@@ -47,8 +43,8 @@ class RequestObserver:
         self._in_flight += 1
         self._debounce.trigger()
 
-    def __call__(self, record: RequestRecord) -> None:
-        """Record a finished request."""
+    def __call__(self, record: RequestRecord, *, is_from_peer: bool = False) -> None:
+        """Record a finished request. One from another member is logged only if it fails."""
         method = record.method if record.method in METHODS else "OTHER"
         self._in_flight -= 1
         self._durations[method, record.route, record.status].append(record.seconds)
@@ -56,7 +52,8 @@ class RequestObserver:
         self._bytes_out += record.bytes_out
         self._debounce.trigger()
         trace_id = end_request_span(record.span, record) if record.span else ""
-        if self._access_log and (record.route not in POLLED_ROUTES or record.status >= 400):
+        is_routine = (is_from_peer or record.route == HEALTH_ROUTE) and record.status < 400
+        if self._access_log and not is_routine:
             self._access_log.write(self._access_log_line(record, trace_id))
 
     def record_read(self, record: ReadRecord) -> None:
@@ -104,6 +101,21 @@ class RequestObserver:
         if trace_id:
             line["trace_id"] = trace_id
         return line
+
+
+class PeerObserver:
+    """The observer of the peer API, which passes its requests to the gateway's observer."""
+
+    def __init__(self, observer: RequestObserver) -> None:
+        self._observer = observer
+
+    def request_started(self) -> None:
+        """Record that a request's headers have arrived."""
+        self._observer.request_started()
+
+    def __call__(self, record: RequestRecord) -> None:
+        """Record a finished request."""
+        self._observer(record, is_from_peer=True)
 
 
 def _observe_all(histogram: Histogram, values: list[float]) -> None:

@@ -21,7 +21,7 @@ from node.config.schema import TelemetryConfig
 from node.telemetry.logs import FLUSH_BYTES, AccessLog, JsonFormatter, request_id, timestamp
 from node.telemetry.metrics import render_metrics
 from node.telemetry.records import RequestRecord
-from node.telemetry.requests import RequestObserver
+from node.telemetry.requests import PeerObserver, RequestObserver
 from tests.support.waiting import until
 
 NO_ACCESS_LOG = TelemetryConfig(access_log=False)
@@ -144,8 +144,8 @@ async def test_successful_peer_polling_is_counted_but_not_logged() -> None:
     before = REGISTRY.get_sample_value("meridian_http_requests_total", labels) or 0  # Other tests use this route too.
     with pipe() as (reader, writer):
         observe = RequestObserver("gateway-0", TelemetryConfig(), descriptor=writer)
-        observe(Record(route="inventory", status=200))
-        observe(Record(route="inventory", status=503))
+        PeerObserver(observe)(Record(route="inventory", status=200))
+        PeerObserver(observe)(Record(route="inventory", status=503))
         observe.close()
         assert [line["status"] for line in read_lines(reader)] == [503]
     assert REGISTRY.get_sample_value("meridian_http_requests_total", labels) == before + 1

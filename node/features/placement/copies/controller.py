@@ -41,6 +41,7 @@ RETRY_SECONDS = 30.0  # The pause between scans while some blobs cannot be copie
 SCAN_SECONDS = 3600.0
 PAUSE_FACTOR = 30.0  # A report pauses for this multiple of the time that it took.
 CHANGED_PAUSE_FACTOR = 10.0  # The same if the layout has changed, as it often does while members are overloaded.
+MAX_PAUSE_SECONDS = 120.0  # After a slow report, the gauges must still change before an alert on them fires.
 SMALL_BLOB_BYTES = 256 * 1024  # A scan queues more blobs at a time if their average size is at most this.
 MAX_PENDING = 4096  # Further changed blobs, of the projects that have the most, are left to a scan.
 
@@ -88,7 +89,8 @@ class _Reporter:
         layout = await self._survey() if self._context.config.cluster.members else None
         started_at = clock.monotonic()
         pause_factor = PAUSE_FACTOR if layout == self._layout else CHANGED_PAUSE_FACTOR
-        if started_at < self._ended_at + pause_factor * self._last_seconds:
+        pause_seconds = min(pause_factor * self._last_seconds, MAX_PAUSE_SECONDS)
+        if started_at < self._ended_at + pause_seconds:
             return
 
         counts = await self._counts.updated(self._context.read_local)

@@ -38,3 +38,20 @@ async def test_layout_that_keeps_changing_does_not_make_reports_run_back_to_back
         await reporter.report()
         await asyncio.sleep(1)
     assert 3 <= set_gauges.await_count <= 60 / controller.CHANGED_PAUSE_FACTOR + 1
+
+
+@on_virtual_time
+async def test_slow_report_does_not_leave_the_gauges_stale(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def take_one_minute(layout: object) -> None:
+        await asyncio.sleep(60)
+
+    reporter = controller._Reporter(MagicMock())
+    set_gauges = AsyncMock(side_effect=take_one_minute)
+    monkeypatch.setattr(BlobCounts, "updated", AsyncMock(return_value=BlobCounts()))
+    monkeypatch.setattr(reporter, "_survey", AsyncMock(return_value=object()))
+    monkeypatch.setattr(reporter, "_set_gauges", set_gauges)
+
+    await reporter.report()
+    await asyncio.sleep(300)
+    await reporter.report()
+    assert set_gauges.await_count == 2

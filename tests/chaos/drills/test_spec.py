@@ -43,7 +43,7 @@ def test_list_says_why_a_drill_cannot_run_on_a_live_cluster() -> None:
         ("{name: a, faults: []}", r"\$.faults"),
         ("{name: a, faults: [{action: burn}]}", "burn"),
         ("{name: a, faults: [{action: kill, seconds: .nan}]}", "seconds"),
-        ("{name: a, faults: [{action: delay}]}", "needs delay_ms"),
+        ("{name: a, faults: [{action: delay}]}", "need delay_ms"),
         ("{name: a, faults: [{action: hang}]}", "needs process"),
         ("{name: a, faults: [{action: hang, process: supervisor}]}", "supervisor"),
         ("{name: a, faults: [{action: clock-jump}]}", "needs offset_seconds"),

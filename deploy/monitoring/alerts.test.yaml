@@ -24,23 +24,7 @@ tests:
       - expr: *firing
         eval_time: 16m
         exp_samples:
-          - {value: 1, labels: '{alertname="MeridianWebhookFailing", severity="warning", webhook="deploy"}'}
-      - {expr: *firing, eval_time: 32m}
-  - name: One mirror fails for half an hour, and another for five minutes.
-    interval: 1m
-    input_series:
-      - {series: 'up{job="meridian", instance="eu-1"}', values: 1x40}
-      - {series: 'meridian_caught_up{job="meridian", instance="eu-1"}', values: 1x40}
-      - {series: 'meridian_mirror_failing_seconds{job="meridian", instance="eu-1", mirror="ecr"}',
-         values: 0+60x30 0x9}
-      - {series: 'meridian_mirror_failing_seconds{job="meridian", instance="eu-1", mirror="hub"}',
-         values: 0x11 60+60x4 0x23}
-    promql_expr_test:
-      - {expr: *firing, eval_time: 14m}
-      - expr: *firing
-        eval_time: 16m
-        exp_samples:
-          - {value: 1, labels: '{alertname="MeridianMirrorFailing", severity="warning", mirror="ecr"}'}
+          - {value: 1, labels: '{alertname="MeridianJobFailing", severity="warning", webhook="deploy"}'}
       - {expr: *firing, eval_time: 32m}
   - name: A mass delete and a new network are reported at minute 5.
     interval: 1m
@@ -58,38 +42,31 @@ tests:
         exp_samples:
           - {value: 1, labels: '{alertname="MeridianUnusualActivity", severity="warning", signal="mass-delete"}'}
       - {expr: *firing, eval_time: 22m}
-  - name: One source of advisories fails for hours and another briefly. Matching fails for the first 20 minutes.
+  - name: Every other kind of job fails. A single lost event or audit record is enough.
     interval: 1m
     input_series:
-      - {series: 'up{job="meridian", instance="eu-1"}', values: 1x130}
-      - {series: 'meridian_caught_up{job="meridian", instance="eu-1"}', values: 1x130}
-      - {series: 'meridian_advisory_source_failures{job="meridian", instance="eu-1", source="osv"}', values: 3x130}
-      - {series: 'meridian_advisory_source_failures{job="meridian", instance="eu-1", source="kev"}', values: 1x60 0x69}
-      - {series: 'meridian_advisory_matching_failures{job="meridian", instance="eu-1"}', values: 1x20 0x109}
+      - {series: 'up{job="meridian", instance="eu-1"}', values: 1x30}
+      - {series: 'meridian_mirror_failing_seconds{job="meridian", instance="eu-1", mirror="ecr"}', values: 0+60x30}
+      - {series: 'meridian_advisory_source_failures{job="meridian", instance="eu-1", source="osv"}', values: 3x30}
+      - {series: 'meridian_advisory_source_failures{job="meridian", instance="eu-1", source="kev"}', values: 1x5 0x24}
+      - {series: 'meridian_advisory_matching_failures{job="meridian", instance="eu-1"}', values: 1x30}
+      - {series: 'meridian_scan_oldest_job_seconds{job="meridian", instance="eu-1"}', values: 3600+60x30}
+      - {series: 'meridian_audit_dropped_records_total{job="meridian", instance="eu-1"}', values: 0 1x29}
+      - {series: 'meridian_controller_failures_total{job="meridian", instance="eu-1", controller="gc"}', values: 0+1x30}
+      - {series: 'meridian_controller_missed_events_total{job="meridian", instance="eu-1", controller="anomalies"}',
+         values: 0 1x29}
     promql_expr_test:
-      - {expr: *firing, eval_time: 9m}
+      - {expr: *firing, eval_time: 14m}
       - expr: *firing
-        eval_time: 11m
+        eval_time: 20m
         exp_samples:
-          - {value: 1, labels: '{alertname="MeridianAdvisoryMatchingFailing", severity="warning"}'}
-      - {expr: *firing, eval_time: 119m}
-      - expr: *firing
-        eval_time: 121m
-        exp_samples:
-          - {value: 1, labels: '{alertname="MeridianAdvisorySourceFailing", severity="warning", source="osv"}'}
-  - name: A scan is queued at minute 0, and finishes at minute 80.
-    interval: 1m
-    input_series:
-      - {series: 'up{job="meridian", instance="eu-1"}', values: 1x90}
-      - {series: 'meridian_caught_up{job="meridian", instance="eu-1"}', values: 1x90}
-      - {series: 'meridian_scan_oldest_job_seconds{job="meridian", instance="eu-1"}', values: 0+60x79 0x10}
-    promql_expr_test:
-      - {expr: *firing, eval_time: 69m}
-      - expr: *firing
-        eval_time: 72m
-        exp_samples:
-          - {value: 1, labels: '{alertname="MeridianScansStalled", severity="warning"}'}
-      - {expr: *firing, eval_time: 82m}
+          - {value: 1, labels: '{alertname="MeridianJobFailing", severity="warning", mirror="ecr"}'}
+          - {value: 1, labels: '{alertname="MeridianJobFailing", severity="warning", source="osv"}'}
+          - {value: 1, labels: '{alertname="MeridianJobFailing", severity="warning", controller="matching"}'}
+          - {value: 1, labels: '{alertname="MeridianJobFailing", severity="warning", controller="scanner"}'}
+          - {value: 1, labels: '{alertname="MeridianJobFailing", severity="warning", controller="audit"}'}
+          - {value: 1, labels: '{alertname="MeridianJobFailing", severity="warning", controller="gc"}'}
+          - {value: 1, labels: '{alertname="MeridianJobFailing", severity="warning", controller="anomalies"}'}
   - name: A follower stops at minute 1, and is removed from the cluster and from the targets at minute 20.
     interval: 1m
     input_series:
@@ -109,7 +86,7 @@ tests:
           - {value: 1, labels: '{alertname="MeridianNodeDown", severity="warning", instance="us-1"}'}
           - {value: 1, labels: '{alertname="MeridianPeerUnreachable", severity="warning", member="us-1"}'}
           - {value: 1, labels: '{alertname="MeridianNoFailureTolerance", severity="warning"}'}
-          - {value: 1, labels: '{alertname="MeridianBlobsLost", severity="critical"}'}
+          - {value: 1, labels: '{alertname="MeridianDataAtRisk", severity="critical", reason="lost_blobs"}'}
       - {expr: *firing, eval_time: 21m}
     alert_rule_test:
       - alertname: MeridianPeerUnreachable
@@ -120,136 +97,83 @@ tests:
               summary: A member is unreachable from other members.
               description: The peer API of us-1 is unreachable from 1 of the members.
               runbook_url: https://docs.example.com/meridian/reference/alerts/#meridianpeerunreachable
-  - name: The quorum is lost.
+  - name: The quorum is lost, which the members' own checks do not repeat.
     interval: 1m
     input_series:
       - {series: 'up{job="meridian", instance="eu-1"}', values: 1x20}
       - {series: 'meridian_caught_up{job="meridian", instance="eu-1"}', values: 1 0x19}
       - {series: 'meridian_build_info{job="meridian", instance="eu-1", cluster_id="c"}', values: 1x20}
+      - {series: 'meridian_health_check{job="meridian", instance="eu-1", check="cluster", state="failed"}',
+         values: 0 1x19}
     promql_expr_test:
-      - expr: *firing
-        eval_time: 3m
-        exp_samples:
-          - {value: 1, labels: '{alertname="MeridianNoQuorum", severity="critical"}'}
       - expr: *firing
         eval_time: 11m
         exp_samples:
           - {value: 1, labels: '{alertname="MeridianNoQuorum", severity="critical"}'}
-          - {value: 1, labels: '{alertname="MeridianNodeNotReady", severity="warning", instance="eu-1"}'}
-  - name: No metadata server runs, so their gauges have expired.
+  - name: The metadata server keeps dying, so its gauges have expired.
     interval: 1m
     input_series:
       - {series: 'up{job="meridian", instance="eu-1"}', values: 1x9}
       - {series: 'meridian_caught_up{job="meridian", instance="eu-1"}', values: 1 stale}
       - {series: 'meridian_build_info{job="meridian", instance="eu-1", cluster_id="c"}', values: 1x9}
+      - {series: 'meridian_process_restarts_total{job="meridian", instance="eu-1", process="metadata"}', values: 0+1x9}
       - {series: 'meridian_health_check{job="meridian", instance="eu-1", check="metadata", state="failed"}',
          values: 0 1x8}
     promql_expr_test:
-      - {expr: *firing, eval_time: 2m}
+      - {expr: *firing, eval_time: 1m}
       - expr: *firing
-        eval_time: 3m
+        eval_time: 7m
         exp_samples:
           - {value: 1, labels: '{alertname="MeridianNoQuorum", severity="critical"}'}
           - value: 1
-            labels: '{alertname="MeridianProcessFailing", severity="warning", instance="eu-1", check="metadata",
-              state="failed"}'
-  - name: A store fails for five minutes, and a database is then damaged.
-    interval: 1m
-    input_series:
-      - {series: 'up{job="meridian", instance="eu-1"}', values: 1x20}
-      - {series: 'meridian_caught_up{job="meridian", instance="eu-1"}', values: 1x20}
-      - {series: 'meridian_health_check{job="meridian", instance="eu-1", check="store", state="failed"}',
-         values: 0 1x4 0x14}
-      - {series: 'meridian_health_check{job="meridian", instance="eu-1", check="state", state="warning"}',
-         values: 0x9 1x10}
-    promql_expr_test:
-      - {expr: *firing, eval_time: 1m}
-      - expr: *firing
-        eval_time: 2m
-        exp_samples:
+            labels: '{alertname="MeridianProcessRestarting", severity="warning", instance="eu-1", process="metadata"}'
           - value: 1
-            labels: '{alertname="MeridianStoreFailing", severity="critical", instance="eu-1", check="store",
-              state="failed"}'
-      - {expr: *firing, eval_time: 8m}
-      - expr: *firing
-        eval_time: 11m
-        exp_samples:
-          - value: 1
-            labels: '{alertname="MeridianStateDamaged", severity="critical", instance="eu-1", check="state",
-              state="warning"}'
-  - name: One clock differs from the other members', and one only from that of Prometheus.
+            labels: '{alertname="MeridianHealthCheckFailing", severity="warning", instance="eu-1", check="metadata"}'
+  - name: A store is degraded and then fails. One clock differs from that of Prometheus.
     interval: 1m
     input_series:
       - {series: 'up{job="meridian", instance="eu-1"}', values: 1x9}
-      - {series: 'meridian_caught_up{job="meridian", instance="eu-1"}', values: 1x9}
-      - {series: 'meridian_health_check{job="meridian", instance="eu-1", check="clock", state="warning"}', values: 1x9}
+      - {series: 'meridian_health_check{job="meridian", instance="eu-1", check="store", state="degraded"}',
+         values: 1x3 0x5}
+      - {series: 'meridian_health_check{job="meridian", instance="eu-1", check="store", state="failed"}',
+         values: 0x3 1x5}
       - {series: 'meridian_clock_timestamp_seconds{job="meridian", instance="us-1"}', values: 120+60x9}
       - {series: 'meridian_clock_timestamp_seconds{job="meridian", instance="ap-1"}', values: 3+60x9}
     promql_expr_test:
-      - {expr: *firing, eval_time: 1m}
-      - expr: *firing
-        eval_time: 3m
-        exp_samples:
-          - {value: 1, labels: '{alertname="MeridianClockSkew", severity="warning", instance="eu-1"}'}
-          - {value: 1, labels: '{alertname="MeridianClockSkew", severity="warning", instance="us-1"}'}
-  - name: A node refuses its store.
-    interval: 1m
-    input_series:
-      - {series: 'up{job="meridian", instance="eu-1"}', values: 1x20}
-      - {series: 'meridian_caught_up{job="meridian", instance="eu-1"}', values: 1x20}
-      - {series: 'meridian_store_refused{job="meridian", instance="eu-1"}', values: 1x20}
-    promql_expr_test:
-      - expr: *firing
-        eval_time: 3m
-        exp_samples:
-          - {value: 1, labels: '{alertname="MeridianStoreRefused", severity="critical", instance="eu-1"}'}
-  - name: One member has halted, and another disagrees with a voter.
-    interval: 1m
-    input_series:
-      - {series: 'up{job="meridian", instance="eu-1"}', values: 1x20}
-      - {series: 'meridian_caught_up{job="meridian", instance="eu-1"}', values: 1x20}
-      - {series: 'meridian_members{job="meridian", instance="eu-1"}', values: 3x20}
-      - {series: 'meridian_hashes_disagree{job="meridian", instance="eu-1"}', values: 1x20}
-      - {series: 'up{job="meridian", instance="us-1"}', values: 1x20}
-      - {series: 'meridian_caught_up{job="meridian", instance="us-1"}', values: 0x20}
-      - {series: 'meridian_alarm{job="meridian", instance="us-1", kind="copied"}', values: 1x20}
-      - {series: 'meridian_alarm{job="meridian", instance="us-1", kind="removed"}', values: 0x20}
-    promql_expr_test:
+      - {expr: *firing, eval_time: 4m}
       - expr: *firing
         eval_time: 6m
         exp_samples:
-          - {value: 1, labels: '{alertname="MeridianMemberHalted", severity="critical", instance="us-1", kind="copied"}'}
-          - {value: 1, labels: '{alertname="MeridianMembersDisagree", severity="critical", instance="eu-1"}'}
-  - name: The metadata server keeps dying, so its gauges are absent.
+          - value: 1
+            labels: '{alertname="MeridianHealthCheckFailing", severity="warning", instance="eu-1", check="store"}'
+          - value: 1
+            labels: '{alertname="MeridianHealthCheckFailing", severity="warning", instance="us-1", check="clock"}'
+  - name: One member has halted, which its checks do not repeat, and another disagrees with a voter.
     interval: 1m
     input_series:
-      - {series: 'up{job="meridian", instance="eu-1"}', values: 1x40}
-      - {series: 'meridian_process_restarts_total{job="meridian", instance="eu-1", process="metadata"}', values: 0+1x40}
-      - {series: 'meridian_controller_failures_total{job="meridian", instance="eu-1", controller="gc"}', values: 0+1x40}
+      - {series: 'up{job="meridian", instance="eu-1"}', values: 1x20}
+      - {series: 'meridian_hashes_disagree{job="meridian", instance="eu-1"}', values: 1x20}
+      - {series: 'meridian_alarm{job="meridian", instance="us-1", kind="copied"}', values: 1x20}
+      - {series: 'meridian_alarm{job="meridian", instance="us-1", kind="removed"}', values: 0x20}
+      - {series: 'meridian_health_check{job="meridian", instance="us-1", check="cluster", state="failed"}',
+         values: 1x20}
     promql_expr_test:
       - expr: *firing
-        eval_time: 35m
+        eval_time: 16m
         exp_samples:
-          - {value: 1, labels: '{alertname="MeridianNodeNotReady", severity="warning", instance="eu-1"}'}
-          - {value: 1, labels: '{alertname="MeridianProcessRestarting", severity="warning", instance="eu-1", process="metadata"}'}
-          - {value: 1, labels: '{alertname="MeridianControllerFailing", severity="warning", instance="eu-1", controller="gc"}'}
-  - name: A single event is enough for these counters.
+          - {value: 1, labels: '{alertname="MeridianMemberHalted", severity="critical", instance="us-1", kind="copied"}'}
+          - {value: 1, labels: '{alertname="MeridianDataAtRisk", severity="critical", reason="disagreement"}'}
+  - name: A single corrupt blob is enough.
     interval: 1m
     input_series:
       - {series: 'up{job="meridian", instance="eu-1"}', values: 1x40}
-      - {series: 'meridian_caught_up{job="meridian", instance="eu-1"}', values: 1x40}
       - {series: 'meridian_corrupt_blobs_total{job="meridian", instance="eu-1"}', values: 0x25 1x14}
-      - {series: 'meridian_audit_dropped_records_total{job="meridian", instance="eu-1"}', values: 0x25 1x14}
-      - {series: 'meridian_controller_missed_events_total{job="meridian", instance="eu-1", controller="gc"}',
-         values: 0 1x39}
     promql_expr_test:
       - {expr: *firing, eval_time: 25m}
       - expr: *firing
         eval_time: 35m
         exp_samples:
           - {value: 1, labels: '{alertname="MeridianCorruptBlobs", severity="warning", instance="eu-1"}'}
-          - {value: 1, labels: '{alertname="MeridianAuditRecordsDropped", severity="warning", instance="eu-1"}'}
-          - {value: 1, labels: '{alertname="MeridianControllerFailing", severity="warning", instance="eu-1", controller="gc"}'}
   - name: The events in the rollback window approach their limit.
     interval: 1m
     input_series:
@@ -272,8 +196,6 @@ tests:
          values: 0+90x20}
       - {series: 'meridian_http_requests_total{job="meridian", instance="eu-1", route="blob", status="503"}',
          values: 0+10x20}
-      - {series: 'meridian_s3_requests_total{job="meridian", instance="eu-1", status="ok"}', values: 0+90x20}
-      - {series: 'meridian_s3_requests_total{job="meridian", instance="eu-1", status="403"}', values: 0+10x20}
       - {series: 'meridian_http_request_seconds_bucket{job="meridian", instance="eu-1", route="manifest", method="GET", le="1.0"}',
          values: 0+80x20}
       - {series: 'meridian_http_request_seconds_bucket{job="meridian", instance="eu-1", route="manifest", method="GET", le="5.0"}',
@@ -289,29 +211,20 @@ tests:
         eval_time: 18m
         exp_samples:
           - {value: 1, labels: '{alertname="MeridianRequestErrors", severity="critical", instance="eu-1"}'}
-          - {value: 1, labels: '{alertname="MeridianBucketErrors", severity="warning", instance="eu-1"}'}
-          - {value: 1, labels: '{alertname="MeridianPullsSlow", severity="warning", instance="eu-1"}'}
-          - {value: 1, labels: '{alertname="MeridianWritesSlow", severity="warning", instance="eu-1"}'}
+          - {value: 1, labels: '{alertname="MeridianRequestsSlow", severity="warning", instance="eu-1", requests="pulls"}'}
+          - {value: 1, labels: '{alertname="MeridianRequestsSlow", severity="warning", instance="eu-1", requests="writes"}'}
   - name: The disk fills up.
     interval: 1m
     input_series:
       - {series: 'up{job="meridian", instance="eu-1"}', values: 1x30}
       - {series: 'meridian_caught_up{job="meridian", instance="eu-1"}', values: 1x30}
       - {series: 'meridian_store_size_bytes{job="meridian", instance="eu-1"}', values: 1000x30}
-      - {series: 'meridian_health_check{job="meridian", instance="eu-1", check="disk", state="degraded"}',
-         values: 0x19 1x10}
       - {series: 'meridian_store_free_bytes{job="meridian", instance="eu-1"}', values: 90x19 9x10}
     promql_expr_test:
       - expr: *firing
         eval_time: 16m
         exp_samples:
           - {value: 1, labels: '{alertname="MeridianDiskLow", severity="warning", instance="eu-1"}'}
-      - expr: *firing
-        eval_time: 23m
-        exp_samples:
-          - {value: 1, labels: '{alertname="MeridianDiskLow", severity="warning", instance="eu-1"}'}
-          - value: 1
-            labels: '{alertname="MeridianDiskFull", severity="critical", instance="eu-1", check="disk", state="degraded"}'
   - name: Both certificates are 14 days from their expiry at minute 10.
     interval: 1m
     input_series:
@@ -330,62 +243,46 @@ tests:
   - name: Replication is stuck.
     interval: 1m
     input_series:
-      - {series: 'up{job="meridian", instance="eu-1"}', values: 1x40}
-      - {series: 'meridian_caught_up{job="meridian", instance="eu-1"}', values: 1x40}
-      - {series: 'meridian_copy_timeouts_total{job="meridian", instance="eu-1"}', values: 0+1x40}
-      - {series: 'meridian_single_copy_bytes{job="meridian", instance="eu-1"}', values: 5000x40}
-      - {series: 'meridian_policy_backlog_age_seconds{job="meridian", instance="eu-1"}', values: 3000+60x40}
-      - {series: 'meridian_policy_slo_burn_rate{job="meridian", instance="eu-1", rule="prod"}', values: 100x40}
+      - {series: 'up{job="meridian", instance="eu-1"}', values: 1x50}
+      - {series: 'meridian_caught_up{job="meridian", instance="eu-1"}', values: 1x50}
+      - {series: 'meridian_copy_timeouts_total{job="meridian", instance="eu-1"}', values: 0+1x50}
+      - {series: 'meridian_single_copy_bytes{job="meridian", instance="eu-1"}', values: 5000x50}
+      - {series: 'meridian_policy_backlog_age_seconds{job="meridian", instance="eu-1"}', values: 3000+60x50}
+      - {series: 'meridian_policy_slo_burn_rate{job="meridian", instance="eu-1", rule="prod"}', values: 100x50}
       - {series: 'meridian_policy_images_total{job="meridian", instance="eu-1", rule="prod", outcome="late"}',
-         values: 0+1x40}
+         values: 0+1x50}
     promql_expr_test:
-      - {expr: *firing, eval_time: 8m}
+      - {expr: *firing, eval_time: 29m}
       - expr: *firing
-        eval_time: 35m
+        eval_time: 45m
         exp_samples:
-          - {value: 1, labels: '{alertname="MeridianSingleCopyBlobs", severity="warning"}'}
-          - {value: 1, labels: '{alertname="MeridianReplicationBacklog", severity="warning", instance="eu-1"}'}
-          - {value: 1, labels: '{alertname="MeridianReplicationSloBurn", severity="critical", instance="eu-1", rule="prod"}'}
-  - name: An upgrade is abandoned, backups fail, and an SLO is narrowly missed.
+          - {value: 1, labels: '{alertname="MeridianReplicationBehind", severity="warning", reason="second_copies"}'}
+          - {value: 1, labels: '{alertname="MeridianReplicationBehind", severity="warning", instance="eu-1", reason="backlog"}'}
+          - value: 1
+            labels: '{alertname="MeridianReplicationBehind", severity="warning", instance="eu-1", rule="prod",
+              reason="slo"}'
+  - name: Backups fail for a day.
     interval: 5m
     input_series:
       - {series: 'up{job="meridian", instance="eu-1"}', values: 1x300}
       - {series: 'meridian_caught_up{job="meridian", instance="eu-1"}', values: 1x300}
-      - {series: 'meridian_build_info{job="meridian", instance="eu-1", release="0.6.0"}', values: 1x300}
-      - {series: 'meridian_build_info{job="meridian", instance="us-1", release="0.7.0"}', values: 1x300}
       - {series: 'meridian_backup_interval_seconds{job="meridian", instance="eu-1", schedule="hourly"}',
          values: 3600x300}
       - {series: 'meridian_backup_last_success_timestamp_seconds{job="meridian", instance="eu-1", schedule="hourly"}',
          values: 1x300}
       - {series: 'meridian_backup_last_run_failed{job="meridian", instance="eu-1", schedule="hourly"}',
          values: 0x11 1x288}
-      - {series: 'meridian_policy_slo_burn_rate{job="meridian", instance="eu-1", rule="prod"}', values: 2x300}
     promql_expr_test:
-      - {expr: *firing, eval_time: 80m}
+      - {expr: *firing, eval_time: 70m}
       - expr: *firing
         eval_time: 4h
         exp_samples:
-          - {value: 1, labels: '{alertname="MeridianBackupFailed", severity="warning", schedule="hourly"}'}
+          - {value: 1, labels: '{alertname="MeridianJobFailing", severity="warning", schedule="hourly"}'}
       - expr: *firing
         eval_time: 1441m
         exp_samples:
-          - {value: 1, labels: '{alertname="MeridianBackupFailed", severity="warning", schedule="hourly"}'}
+          - {value: 1, labels: '{alertname="MeridianJobFailing", severity="warning", schedule="hourly"}'}
           - {value: 1, labels: '{alertname="MeridianBackupOverdue", severity="critical", schedule="hourly"}'}
-          - {value: 1, labels: '{alertname="MeridianVersionSkew", severity="warning"}'}
-          - {value: 1, labels: '{alertname="MeridianReplicationSloBurn", severity="warning", instance="eu-1", rule="prod"}'}
-  - name: A retention run is held, and someone confirms it after 20 minutes.
-    interval: 1m
-    input_series:
-      - {series: 'up{job="meridian", instance="eu-1"}', values: 1x30}
-      - {series: 'meridian_caught_up{job="meridian", instance="eu-1"}', values: 1x30}
-      - {series: 'meridian_retention_held{job="meridian", instance="eu-1", policy="ci"}', values: 1x19 0x10}
-    promql_expr_test:
-      - {expr: *firing, eval_time: 9m}
-      - expr: *firing
-        eval_time: 15m
-        exp_samples:
-          - {value: 1, labels: '{alertname="MeridianRetentionHeld", severity="warning", policy="ci"}'}
-      - {expr: *firing, eval_time: 25m}
   - name: One quota runs out of bytes and one out of tags. A third has a limit of 0 by design.
     interval: 1m
     input_series:
@@ -433,12 +330,10 @@ tests:
       - {series: 'up{job="meridian", instance="eu-1"}', values: 1x9 0x2 1x240}
       - {series: 'meridian_caught_up{job="meridian", instance="eu-1"}', values: 1x9 stale _x2 0 1x239}
       - {series: 'meridian_is_leader{job="meridian", instance="eu-1"}', values: 1x250}
-      - {series: 'meridian_members{job="meridian", instance="eu-1"}', values: 1x250}
       - {series: 'meridian_voters{job="meridian", instance="eu-1"}', values: 1x250}
       - {series: 'meridian_tolerated_failures{job="meridian", instance="eu-1"}', values: 0x250}
       - {series: 'meridian_store_size_bytes{job="meridian", instance="eu-1"}', values: 1000x250}
       - {series: 'meridian_store_free_bytes{job="meridian", instance="eu-1"}', values: 200x250}
-      - {series: 'meridian_store_min_free_bytes{job="meridian", instance="eu-1"}', values: 10x250}
       - {series: 'meridian_backup_interval_seconds{job="meridian", instance="eu-1", schedule="daily"}',
          values: 86400x250}
       - {series: 'meridian_backup_last_success_timestamp_seconds{job="meridian", instance="eu-1", schedule="daily"}',
@@ -451,16 +346,12 @@ tests:
     input_series:
       - {series: 'up{job="meridian", instance="eu-1"}', values: 1x60}
       - {series: 'meridian_caught_up{job="meridian", instance="eu-1"}', values: 1x60}
-      - {series: 'meridian_members{job="meridian", instance="eu-1"}', values: 3x60}
       - {series: 'meridian_voters{job="meridian", instance="eu-1"}', values: 3x60}
       - {series: 'meridian_is_leader{job="meridian", instance="eu-1"}', values: 0x60}
       - {series: 'meridian_tolerated_failures{job="meridian", instance="eu-1"}', values: 0x60}
       - {series: 'meridian_single_copy_bytes{job="meridian", instance="eu-1"}', values: 5000x60}
       - {series: 'meridian_copy_timeouts_total{job="meridian", instance="eu-1"}', values: 0x60}
       - {series: 'meridian_certificate_expiry_timestamp_seconds{job="meridian", instance="eu-1"}', values: 3888000x60}
-      - {series: 'meridian_s3_requests_total{job="meridian", instance="eu-1", status="404"}', values: 0+10x60}
-      - {series: 'meridian_s3_requests_total{job="meridian", instance="eu-1", status="412"}', values: 0+10x60}
-      - {series: 'meridian_s3_requests_total{job="meridian", instance="eu-1", status="503"}', values: 0x60}
     promql_expr_test:
       - {expr: 'count_over_time(ALERTS{alertstate="firing"}[1h])', eval_time: 1h}
   - name: A rolling upgrade stops each node for three minutes, from minute 2, 6 and 10. The leader eu-1 is last.
@@ -468,19 +359,10 @@ tests:
     input_series:
       - {series: 'up{job="meridian", instance="us-1"}', values: 1x1 0x2 1x50}
       - {series: 'meridian_caught_up{job="meridian", instance="us-1"}', values: 1x1 stale _x2 0 1x49}
-      - {series: 'meridian_members{job="meridian", instance="us-1"}', values: 3x1 stale _x2 3x50}
-      - {series: 'meridian_build_info{job="meridian", instance="us-1", release="0.6.0"}', values: 1x1 stale}
-      - {series: 'meridian_build_info{job="meridian", instance="us-1", release="0.7.0"}', values: _x5 1x50}
       - {series: 'up{job="meridian", instance="ap-1"}', values: 1x5 0x2 1x50}
       - {series: 'meridian_caught_up{job="meridian", instance="ap-1"}', values: 1x5 stale _x2 0 1x49}
-      - {series: 'meridian_members{job="meridian", instance="ap-1"}', values: 3x5 stale _x2 3x50}
-      - {series: 'meridian_build_info{job="meridian", instance="ap-1", release="0.6.0"}', values: 1x5 stale}
-      - {series: 'meridian_build_info{job="meridian", instance="ap-1", release="0.7.0"}', values: _x9 1x50}
       - {series: 'up{job="meridian", instance="eu-1"}', values: 1x9 0x2 1x50}
       - {series: 'meridian_caught_up{job="meridian", instance="eu-1"}', values: 1x9 stale _x2 0 1x49}
-      - {series: 'meridian_members{job="meridian", instance="eu-1"}', values: 3x9 stale _x2 3x50}
-      - {series: 'meridian_build_info{job="meridian", instance="eu-1", release="0.6.0"}', values: 1x9 stale}
-      - {series: 'meridian_build_info{job="meridian", instance="eu-1", release="0.7.0"}', values: _x13 1x50}
       - {series: 'meridian_is_leader{job="meridian", instance="eu-1"}', values: 1x9 stale _x2 0x50}
       - {series: 'meridian_voters{job="meridian", instance="eu-1"}', values: 3x9 stale _x2 3x50}
       - {series: 'meridian_tolerated_failures{job="meridian", instance="eu-1"}', values: 1 1 0x7 stale _x2 0x50}

@@ -37,6 +37,11 @@ def test_every_rule_is_fired_by_a_test_with_the_labels_that_its_description_uses
         assert used <= fired[rule["alert"], rule["labels"]["severity"]], rule["alert"]
 
 
+def test_few_alerts_page() -> None:
+    assert len(RULES) <= 20
+    assert sum(rule["labels"]["severity"] == "critical" for rule in RULES) <= 6
+
+
 def test_every_alert_links_to_its_own_runbook_entry() -> None:
     entries = re.findall(r"^## (.+)$", (ROOT / "docs/reference/alerts.md").read_text(), re.MULTILINE)
     assert entries == list(dict.fromkeys(rule["alert"] for rule in RULES))

@@ -176,9 +176,9 @@ class MonitoredCluster:
         except AssertionError:
             raise AssertionError(f"doctor on {run_on} reported: {json.dumps(findings, indent=2)}") from None
 
-    def wait_for_alert(self, alert: str, *members: str) -> None:
-        """Wait until an alert fires for exactly these members. Without members, wait until it has ended."""
-        eventually(_slowly(lambda: self.prometheus.firing(alert) == set(members)))
+    def wait_for_alert(self, check: str, *members: str) -> None:
+        """Wait until the alert about a check fires for exactly these members, or without members, has ended."""
+        eventually(_slowly(lambda: self.prometheus.failing(check) == set(members)))
 
     def wait_for_recovery(self, member: str) -> None:
         """Wait until no check of a member has a fault, it is back in DNS, and it accepts and serves a push."""

@@ -32,7 +32,7 @@ def test_clock_of_the_leader_jumps(tmp_path: Path) -> None:
         with regions.pulling("eu", image) as in_eu, regions.pulling("ap", image) as in_ap:
             clock.set_offset(120)
             assert regions.wait_for_finding("us", "eu", "clock", "s ahead of")["severity"] == "warning"
-            regions.wait_for_alert("MeridianClockSkew", "eu")
+            regions.wait_for_alert("clock", "eu")
             assert regions.prometheus.query('meridian_clock_skew_seconds{instance="eu"} > 115')
             assert regions.healthz("eu") == 200
             with regions.login("eu", image.repository) as issuer, regions.connect("us") as other_region:
@@ -52,4 +52,4 @@ def test_clock_of_the_leader_jumps(tmp_path: Path) -> None:
         clock.set_offset(0)
         regions.wait_for_healthz("eu", 200)
         regions.wait_for_recovery("eu")
-        regions.wait_for_alert("MeridianClockSkew")
+        regions.wait_for_alert("clock")

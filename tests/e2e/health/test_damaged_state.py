@@ -24,8 +24,6 @@ from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.slow
 
-ALERT = "MeridianStateDamaged"
-
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[ProcessCluster]:
@@ -84,9 +82,9 @@ def survive_flipped_bit(monitored: MonitoredCluster, flipped: Image, intact: Ima
     assert read_alarm(eu.data_dir) is None
     (copy,) = kept_copies(eu)
     assert monitored.wait_for_finding("us", "eu", "state", str(copy))["severity"] == "warning"
-    monitored.wait_for_alert(ALERT, "eu")
+    monitored.wait_for_alert("state", "eu")
     shutil.rmtree(copy)
-    monitored.wait_for_alert(ALERT)
+    monitored.wait_for_alert("state")
 
 
 def survive_zeroed_page(monitored: MonitoredCluster, intact: Image) -> None:
@@ -103,7 +101,7 @@ def survive_zeroed_page(monitored: MonitoredCluster, intact: Image) -> None:
         response = client.get("/v2/team/intact/manifests/v1")
     assert (response.status_code, "metadata is damaged" in response.text) == (503, True)
     monitored.pull("eu", intact)
-    monitored.wait_for_alert(ALERT, "us")
+    monitored.wait_for_alert("state", "us")
     eventually(lambda: any("only 1 of 3 voters are healthy" in row["problem"] for row in monitored.doctor("eu")))
     assert (damage.database_in(state_of(us)), kept_copies(us)) == (database, [])
 

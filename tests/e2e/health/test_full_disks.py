@@ -87,7 +87,7 @@ def test_one_disk_and_then_every_disk_is_full(regions: MonitoredCluster, volumes
             return "meridian-stale" in get_manifest(regions, "eu", local).headers
 
         eventually(is_left_behind)
-        regions.wait_for_alert("MeridianDiskFull", "eu")
+        regions.wait_for_alert("disk", "eu")
     assert (in_eu.errors, in_eu.succeeded > 0) == ([], True)
 
     for volume in volumes.values():
@@ -116,14 +116,14 @@ def test_one_disk_and_then_every_disk_is_full(regions: MonitoredCluster, volumes
         assert response.elapsed.total_seconds() < 4
         with regions.connect(name) as client:
             assert client.get("/token", auth=user).status_code == 200
-    regions.wait_for_alert("MeridianDiskFull", *REGIONS)
+    regions.wait_for_alert("disk", *REGIONS)
     regions.wait_for_finding("us", "us", "disk", "inodes")
 
     for volume in volumes.values():
         volume.free()
     for name in REGIONS:
         regions.wait_for_recovery(name)
-    regions.wait_for_alert("MeridianDiskFull")
+    regions.wait_for_alert("disk")
 
 
 def test_standalone_node_frees_its_own_disk_and_restarts_on_a_full_one(

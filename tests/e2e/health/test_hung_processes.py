@@ -76,7 +76,8 @@ def test_hung_metadata_server_replicator_and_gateway(
             regions.wait_for_finding("us", "eu", "metadata", "hung")
             regions.wait_for_finding("ap", "us", "replicator", "hung")
             assert regions.wait_for_finding("us", "ap", "gateways", "hung")["severity"] == "warning"
-            regions.wait_for_alert("MeridianProcessFailing", "eu", "us", "ap")
+            for member, check in (("eu", "metadata"), ("us", "replicator"), ("ap", "gateways")):
+                regions.wait_for_alert(check, member)
 
             for node, child in ((eu, "metadata"), (us, "replicator"), (ap, "gateway-1")):
                 require_replacement(node, child, hung_at, record_property)
@@ -117,7 +118,8 @@ def test_hung_maintenance_process_of_the_leader_and_hung_supervisor(
 
             regions.wait_for_finding("us", "eu", "maintenance", "hung")
             regions.wait_for_finding("us", "ap", "supervisor", "has not reported")
-            regions.wait_for_alert("MeridianProcessFailing", "eu", "ap")
+            regions.wait_for_alert("maintenance", "eu")
+            regions.wait_for_alert("supervisor", "ap")
             regions.wait_for_healthz("ap", 503)  # The node is about to be restarted.
             assert (regions.healthz("eu"), regions.healthz("ap", "local")) == (200, 200)
             assert eu.admin("/livez").status_code == 200
@@ -136,7 +138,7 @@ def test_hung_maintenance_process_of_the_leader_and_hung_supervisor(
         assert not ap.events("process_died")
         changes = [event["state"] for event in eu.events("health_changed") if event["check"] == "maintenance"]
         assert changes == ["failed", "warning"]
-        regions.wait_for_alert("MeridianProcessFailing", "eu")  # A replacement leaves a warning.
+        regions.wait_for_alert("maintenance", "eu")  # A replacement leaves a warning.
 
 
 # Makes the named method hang once the file `trigger` exists, and removes that file.

@@ -66,7 +66,7 @@ def check_outage(
             assert (regions.healthz("eu", "local"), regions.healthz("us")) == (200, 200)
             problem = regions.wait_for_finding("us", "eu", "store", causes[0])["problem"]
             assert all(cause in problem for cause in causes), problem
-            regions.wait_for_alert("MeridianStoreFailing", "eu")
+            regions.wait_for_alert("store", "eu")
             with pytest.raises(RequestFailed, match=r"503 .*the blob store of member eu in region eu is failing"):
                 regions.push("eu", "team/refused")
 
@@ -82,7 +82,7 @@ def check_outage(
         f"{len(pulls.errors)} failed, the slowest took {pulls.slowest_seconds:.1f} s"
     )
     assert pulls.errors == []
-    regions.wait_for_alert("MeridianStoreFailing")
+    regions.wait_for_alert("store")
     for event in ("blobs_lost", "blobs_removed", "blob_corrupt"):
         assert not regions["eu"].events(event)
 

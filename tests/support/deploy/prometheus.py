@@ -25,11 +25,10 @@ class Prometheus:
     def __init__(self, address: str) -> None:
         self._address = address
 
-    def firing(self, alert: str) -> set[str]:
-        """Return the instances for which an alert is firing."""
-        return {
-            labels.get("instance", "") for labels in self.query(f'ALERTS{{alertname="{alert}",alertstate="firing"}}')
-        }
+    def failing(self, check: str) -> set[str]:
+        """Return the instances for which the alert about a health check is firing."""
+        alerts = f'ALERTS{{alertname="MeridianHealthCheckFailing",check="{check}",alertstate="firing"}}'
+        return {labels["instance"] for labels in self.query(alerts)}
 
     def query(self, expression: str) -> list[dict[str, str]]:
         """Return the labels of each series in the result of a PromQL expression, or nothing while Prometheus starts."""

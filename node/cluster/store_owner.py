@@ -30,7 +30,6 @@ from node.metadata.watch import ANY_WRITE, MEMBERSHIP, StateWatch
 from node.runtime.identity import ADOPT_STORE_FILE, STORE_REFUSAL_FILE
 from node.storage.base import NodeStore, StoreRecord
 from node.storage.protection import protect_blobs
-from node.telemetry import metrics
 from replication.stores import StoreError
 
 POLL_SECONDS = 0.2  # The pause between checks of the files that adopt or refuse a store, while it is refused.
@@ -138,9 +137,8 @@ class StoreGuard:
             await asyncio.sleep(POLL_SECONDS if self.refusal() else INSPECT_SECONDS)
 
     def report(self) -> None:
-        """Publish a refusal, or its end, in the log, in a gauge and in the file that `meridian doctor` reads."""
+        """Publish a refusal, or its end, in the log and in the file that `meridian doctor` reads."""
         refusal = self.refusal()
-        metrics.metrics().store_refused.set(refusal == FOREIGN)
         file = self._config.data / STORE_REFUSAL_FILE
         with suppress(OSError):
             if not refusal:

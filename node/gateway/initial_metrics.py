@@ -52,11 +52,7 @@ def initial_series() -> dict[Any, Iterable[tuple[str, ...]]]:
         all_metrics.s3_requests: product(_S3_OPERATIONS, ("ok", "400", "403", "500", "503", "no_response")),
         all_metrics.audit_written: product(CATEGORIES),
         all_metrics.reads: product(ReadMode),
-        all_metrics.read_wait_seconds: product(ReadMode),
         all_metrics.policy.prefetch_images: product(("pulled", "wasted")),
-        all_metrics.rule_refusals: product(
-            ("move", "delete", "name", "bytes", "tags", "repositories", "metadata", "project", "residency")
-        ),
         # These labels name resources. Their series are created when the node first sees the resource.
         all_metrics.policy.images: (),
     }

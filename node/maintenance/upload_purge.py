@@ -70,7 +70,6 @@ async def _update_gauges(uploads: UploadStore, config: Config) -> None:
     gauges.uploads.set(uploads_by_owner.total())
     gauges.free_bytes.set(disk.free_bytes(config.data))
     gauges.size_bytes.set(disk.space(config.data).total_bytes)
-    gauges.min_free_bytes.set(config.storage.min_free_bytes)
 
 
 async def _purge(uploads: UploadStore, limits: LimitsConfig, steady_seconds: float) -> int:

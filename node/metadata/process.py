@@ -83,10 +83,8 @@ class InstrumentedLog:
         return await self._log.read_index()
 
     async def compact(self, upto: int, *, keep_bytes: int = 0) -> None:
-        """Compact the log. Compaction always follows a checkpoint, so this counts both."""
-        self._metrics.checkpoints.inc()
+        """Compact the wrapped log."""
         await self._log.compact(upto, keep_bytes=keep_bytes)
-        self._metrics.compactions.inc()
 
     @property
     def status(self) -> LogStatus:

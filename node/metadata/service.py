@@ -336,7 +336,6 @@ class MetadataService:
         caught_up = self.caught_up
         gauges = self._metrics
         gauges.applied.set(self._replica.applied)
-        gauges.cluster_version.set(self._replica.cluster_version)
         gauges.commit.set(status.commit)
         gauges.term.set(status.term)
         gauges.is_leader.set(status.is_leader)
@@ -344,7 +343,6 @@ class MetadataService:
         history = self._replica.history_usage
         gauges.history_usage.set(history.events / history.policy.max_events)
         gauges.slowed_shares.set(len(history.slowed))
-        gauges.members.set(status.members)
         gauges.voters.set(status.voters)
         gauges.tolerated_failures.set(status.tolerated_failures)
 
@@ -356,7 +354,6 @@ class MetadataService:
             log.info("metadata_status", extra=fields)
 
     async def _sync_once(self) -> int:
-        started_at = clock.monotonic()
         requested_at = clock.boottime()
         try:
             async with asyncio.timeout(self._sync_seconds), self._quorum.required():
@@ -364,7 +361,6 @@ class MetadataService:
         except TimeoutError as error:
             message = f"could not confirm within {self._sync_seconds:g} s that all committed entries are applied"
             raise LogUnavailable(message) from error
-        self._metrics.read_index_seconds.observe(clock.monotonic() - started_at)
         if self._stability:
             self._stability.on_read_index(requested_at, index)
         return index

@@ -182,7 +182,6 @@ class CacheEvictor:
             if len(still_cached) < len(selected):  # The policy changed in the meantime.
                 self._on_required_evicted()
 
-            metrics.metrics().policy.evicted_bytes.inc(size_bytes)
             removed += len(selected)
             removed_bytes += size_bytes
             if removed_bytes >= excess_bytes:

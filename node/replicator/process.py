@@ -249,18 +249,13 @@ async def _maintenance_loop(fetcher: Fetcher, downloads: DownloadStore, upload_p
     """Start queued transfers, update metrics, and remove expired downloads and prefetches, until cancelled."""
     cleaned_at = float("-inf")
     misses = 0
-    prefetched_bytes = 0
     while True:
         fetcher.start_background()
 
         previous_misses = misses
         misses = fetcher.sample()
         metrics.metrics().misses.inc(misses - previous_misses)
-        metrics.metrics().upload_prefetch_bytes.inc(upload_prefetcher.received_bytes - prefetched_bytes)
-        prefetched_bytes = upload_prefetcher.received_bytes
-        status = fetcher.status
-        metrics.metrics().fetches_in_progress.set(status.transfers)
-        metrics.metrics().fetch_requests_in_flight.set(status.requests_in_flight)
+        metrics.metrics().fetches_in_progress.set(fetcher.status.transfers)
 
         if clock.monotonic() - cleaned_at >= CLEANUP_SECONDS:
             cleaned_at = clock.monotonic()

@@ -38,7 +38,6 @@ if TYPE_CHECKING:
 
 REQUEST_BUCKETS = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 120.0)
 DISK_BUCKETS = (0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 1.0, 5.0)
-SYNC_BUCKETS = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0)
 PUSH_BUCKETS = (0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 120.0, 300.0, 600.0)
 # A blob may be replicated as soon as it is pushed, or weeks later when a client first pulls it.
 LAG_BUCKETS = (0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0, 900.0, 3600.0, 21600.0, 86400.0, 604800.0)
@@ -64,12 +63,6 @@ class PolicyMetrics:
     def __init__(self) -> None:
         from prometheus_client import Counter, Gauge
 
-        self.backlog_blobs = _gauge(
-            "meridian_policy_backlog_blobs", "Blobs in the backlog: required here by the policy but not yet fetched."
-        )
-        self.backlog_bytes = _gauge(
-            "meridian_policy_backlog_bytes", "Total size of the blobs in the backlog, in bytes."
-        )
         self.backlog_seconds = _gauge(
             "meridian_policy_backlog_age_seconds", "Seconds since the oldest blob in the backlog was found missing."
         )
@@ -99,12 +92,9 @@ class PolicyMetrics:
             ["outcome"],
         )
         self.cache_bytes = _gauge("meridian_cache_bytes", "Total size of the evictable cached blobs, in bytes.")
-        self.evicted_bytes = Counter("meridian_evicted_bytes_total", "Bytes of cached blobs evicted to free space.")
 
     def observe(self, report: BacklogReport, slo_tracker: SloTracker) -> None:
         """Update the metrics from the backlog report and the SLO counts. Call this about once per second."""
-        self.backlog_blobs.set(report.blobs)
-        self.backlog_bytes.set(report.size_bytes)
         self.backlog_seconds.set(report.age_seconds)
         self.remaining_bytes.set(report.remaining_bytes or 0)
         self.eta_seconds.set(report.eta_seconds or 0.0)
@@ -162,13 +152,6 @@ class Metrics:
         self.caught_up: Gauge = _gauge(
             "meridian_caught_up", "1 if this node recently confirmed that it has applied all writes, otherwise 0."
         )
-        self.read_index_seconds: Histogram = Histogram(
-            "meridian_read_index_seconds",
-            "Seconds from requesting a read index until the log is applied up to it.",
-            buckets=SYNC_BUCKETS,
-        )
-        self.checkpoints: Counter = Counter("meridian_checkpoints_total", "Durable checkpoints of the metadata state.")
-        self.compactions: Counter = Counter("meridian_log_compactions_total", "Compactions of the write-ahead log.")
         self.restarts: Counter = Counter(
             "meridian_process_restarts_total", "Processes restarted by the supervisor, by process type.", ["process"]
         )
@@ -192,9 +175,6 @@ class Metrics:
         )
         self.free_bytes: Gauge = _gauge("meridian_store_free_bytes", "Free space on the blob store's disk, in bytes.")
         self.size_bytes: Gauge = _gauge("meridian_store_size_bytes", "Size of the blob store's disk, in bytes.")
-        self.min_free_bytes: Gauge = _gauge(
-            "meridian_store_min_free_bytes", "The free space below which uploads are rejected, in bytes."
-        )
         self.tls_expiry: Gauge = _gauge(
             "meridian_registry_certificate_expiry_timestamp_seconds",
             "The Unix time at which the chain in listen.tls_certificate expires. Absent without TLS.",
@@ -212,7 +192,6 @@ class Metrics:
         self.peer_reachable: Gauge = _gauge(
             "meridian_peer_reachable", "1 if another member answered this node's last peer API probe, else 0.", "member"
         )
-        self.members: Gauge = _gauge("meridian_members", "Members of the cluster, according to this node's log.")
         self.voters: Gauge = _gauge("meridian_voters", "Voters of the cluster, according to this node's log.")
         self.history_usage: Gauge = _gauge(
             "meridian_history_usage_ratio", "Events in the rollback window, as a fraction of max_events."
@@ -223,7 +202,6 @@ class Metrics:
         self.tolerated_failures: Gauge = _gauge(
             "meridian_tolerated_failures", "On the leader, the further voters that can fail without stopping writes."
         )
-        self.cluster_version: Gauge = _gauge("meridian_cluster_version", "The cluster version in this node's state.")
         self.controller_failures: Counter = Counter(
             "meridian_controller_failures_total", "Errors after which a controller was restarted.", ["controller"]
         )
@@ -240,16 +218,8 @@ class Metrics:
             "meridian_fetches_total", "Finished blob fetches from other nodes, by outcome.", ["outcome"]
         )
         self.fetched_bytes: Counter = Counter("meridian_fetched_bytes_total", "Blob bytes fetched from other nodes.")
-        self.fetch_seconds: Histogram = Histogram(
-            "meridian_fetch_seconds",
-            "Seconds from the first request for a blob until its fetch is finished and verified.",
-            buckets=REQUEST_BUCKETS,
-        )
         self.fetches_in_progress: Gauge = _gauge(
             "meridian_fetches_in_progress", "Blobs currently being fetched from other nodes."
-        )
-        self.fetch_requests_in_flight: Gauge = _gauge(
-            "meridian_fetch_requests_in_flight", "Range requests to other nodes that are currently in flight."
         )
         self.fetch_errors: Counter = Counter(
             "meridian_fetch_errors_total", "Failed range requests to other nodes, by cause.", ["cause"]
@@ -265,10 +235,6 @@ class Metrics:
             "Seconds that a push waited for its blobs to be stored in other regions, by outcome.",
             ["outcome"],
             buckets=PUSH_BUCKETS,
-        )
-        self.upload_prefetch_bytes: Counter = Counter(
-            "meridian_upload_mirror_bytes_total",
-            "Bytes prefetched to this node from uploads in progress on other nodes.",
         )
         self.misses: Counter = Counter(
             "meridian_replication_misses_total", "Blobs that were requested but not present on this node."
@@ -286,16 +252,6 @@ class Metrics:
             "meridian_s3_requests_total",
             "Requests to the bucket in S3, Azure or Google Cloud, by operation and final status after retries.",
             ["operation", "status"],
-        )
-        self.store_refused: Gauge = _gauge(
-            "meridian_store_refused",
-            "1 if the node serves nothing because its blob store belongs to another cluster, otherwise 0.",
-        )
-        self.rule_refusals: Counter = Counter(
-            "meridian_rule_refusals_total",
-            "Requests refused by a tag rule (move, delete, name), a quota (bytes, tags, "
-            "repositories, metadata) or require_project (project).",
-            ["kind"],
         )
         self.lost_blobs: Gauge = _gauge(
             "meridian_lost_blobs",
@@ -315,27 +271,15 @@ class Metrics:
         )
 
     def _add_lease_metrics(self) -> None:
-        from prometheus_client import Counter, Histogram
+        from prometheus_client import Counter
 
         self.reads: Counter = Counter(
             "meridian_reads_total",
             "Metadata reads on a cluster member, by mode (lease, read_index, stale or refused).",
             ["mode"],
         )
-        self.read_wait_seconds: Histogram = Histogram(
-            "meridian_read_wait_seconds",
-            "Seconds that a metadata read waited for other members, by mode. Excludes reads that did not wait.",
-            ["mode"],
-            buckets=SYNC_BUCKETS,
-        )
         self.lease_remaining_seconds: Gauge = _gauge(
             "meridian_lease_remaining_seconds", "Seconds until this node's read lease expires, or 0 if it has none."
-        )
-        self.stable: Gauge = _gauge(
-            "meridian_stable_index", "Highest log index applied by every member that holds a read lease."
-        )
-        self.last_confirmed_age_seconds: Gauge = _gauge(
-            "meridian_last_confirmed_age_seconds", "Seconds since this node's state was last confirmed as up to date."
         )
         self.partitioned: Gauge = _gauge(
             "meridian_partitioned", "1 if this node has no read lease and no recent contact with a leader, otherwise 0."
@@ -345,10 +289,6 @@ class Metrics:
         )
         self.lease_holders_behind: Gauge = _gauge(
             "meridian_lease_holders_behind", "Lease holders that are delaying writes. Always 0 except on the leader."
-        )
-        self.lease_holders_suspended: Gauge = _gauge(
-            "meridian_lease_holders_suspended",
-            "Members whose read lease is suspended because they are too slow. Always 0 except on the leader.",
         )
 
 
@@ -395,7 +335,6 @@ def observe_transfer(record: TransferRecord) -> None:
     """Record a finished blob fetch from another node, whether it succeeded or failed."""
     metrics().fetches.labels(record.outcome).inc()
     metrics().fetched_bytes.inc(record.received_bytes)
-    metrics().fetch_seconds.observe(record.seconds)
     for cause, count in record.source_errors.items():
         metrics().fetch_errors.labels(cause).inc(count)
     if record.lag_seconds is not None:
@@ -406,14 +345,11 @@ def observe_leases(report: LeaseReport) -> None:
     """Update the lease gauges from the metadata server's lease report."""
     gauges = metrics()
     gauges.lease_remaining_seconds.set(report.lease_seconds)
-    gauges.stable.set(report.stable)
-    gauges.last_confirmed_age_seconds.set(report.confirmed_seconds_ago or 0.0)
     gauges.partitioned.set(report.partitioned)
 
     holders = report.leadership.holders if report.leadership else ()
     gauges.lease_holders.set(sum(holder.lease_seconds > 0 for holder in holders))
     gauges.lease_holders_behind.set(sum(holder.delays_writes for holder in holders))
-    gauges.lease_holders_suspended.set(sum(holder.suspended_seconds > 0 for holder in holders))
 
 
 def prepare_metrics(directory: Path) -> dict[str, str]:

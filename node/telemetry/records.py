@@ -16,14 +16,6 @@ class ReadRecord(Protocol):
     def mode(self) -> str:
         """The read mode, from a small fixed set of values."""
 
-    @property
-    def read_index_seconds(self) -> float:
-        """The seconds spent waiting for a read index from the leader."""
-
-    @property
-    def stable_wait_seconds(self) -> float:
-        """The seconds spent waiting for the data that was read to become stable."""
-
 
 @dataclass(slots=True)
 class RequestRecord:

@@ -59,8 +59,6 @@ class RequestObserver:
     def record_read(self, record: ReadRecord) -> None:
         """Record a metadata read on a cluster member, whether it was served or rejected."""
         self._reads[record.mode] += 1
-        if seconds := record.read_index_seconds + record.stable_wait_seconds:
-            self._metrics.read_wait_seconds.labels(record.mode).observe(seconds)
         self._debounce.trigger()
 
     def close(self) -> None:

@@ -71,7 +71,6 @@ from node.resources.validation import explain
 from node.schemas.api import ErrorDetail, ErrorResponse
 from node.telemetry import logs
 from node.telemetry.audit import AuditType
-from node.telemetry.metrics import metrics
 from replication.stores import StoreError
 
 MAX_BODY_BYTES = 2 * 1024 * 1024
@@ -332,7 +331,6 @@ def _error_response(error: Exception) -> Response:
         case RuleViolated():
             status = 409
             code = "DENIED"
-            metrics().rule_refusals.labels(error.violation.kind).inc()
         case InvalidCommand() | InvalidName() | MalformedRequest():
             status = InvalidRequest.status
             code = InvalidRequest.code

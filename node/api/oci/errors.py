@@ -111,7 +111,6 @@ from node.api.oci.uploads import progress_headers
 from node.http import errors as http_errors
 from node.http.request import Request
 from node.http.response import JSON, Header, Response
-from node.telemetry.metrics import metrics
 from replication import stores
 from replication.durability.quorum import MissingCopies
 from replication.fetch import sources
@@ -255,8 +254,6 @@ def error_response(request: Request, error: Exception) -> Response:
     rule = rule_for(error)
     if rule.logged:
         log.error("request_failed", exc_info=error, extra={"route": request.route, "repository": request.repository})
-    if isinstance(error, errors.RuleViolated):
-        metrics().rule_refusals.labels(error.violation.kind).inc()
 
     message = rule.message or str(error)
     if isinstance(error, errors.ManifestIncomplete):

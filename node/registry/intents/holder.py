@@ -22,7 +22,6 @@ from node.cluster.calls import PeerCall, peer_call
 from node.cluster.drains import active_drains
 from node.cluster.stores import is_leaving
 from node.metadata.background_reads import LocalReader
-from node.registry.intents.metrics import DROPPED_RECORDS
 from node.registry.intents.pending import PendingRecord, PendingRecords
 from node.schemas.base import Schema
 from node.schemas.replication import MAX_DIGESTS, DigestText
@@ -113,7 +112,6 @@ class IntentHolder:
 def _report_dropped(record: PendingRecord, reason: str) -> None:
     fields = {"repository": record.command.repository.value, "digest": str(record.command.blob.digest)}
     log.warning("pending_record_dropped", extra={**fields, "reason": reason})
-    DROPPED_RECORDS.inc()
 
 
 class CommitRequest(Schema, frozen=True):

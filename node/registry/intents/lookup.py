@@ -18,7 +18,6 @@ from node.cluster.client import ClusterClient, UnreachableMember
 from node.errors import IntentHolderUnreachable
 from node.metadata.background_reads import LocalReader
 from node.registry.intents.holder import CommitRequest, IntentHolder, commit_pending
-from node.registry.intents.metrics import UNANSWERED_LOOKUPS
 from node.schemas.replication import MAX_DIGESTS
 
 OPTIONAL_SECONDS = 4.0  # How long an optional lookup waits for a holder.
@@ -110,7 +109,6 @@ class IntentLookup:
                 try:
                     refusals += await answer
                 except IntentHolderUnreachable as error:
-                    UNANSWERED_LOOKUPS.inc()
                     unreachable = error
                 if await is_found():
                     return None
@@ -133,7 +131,6 @@ class IntentLookup:
             try:
                 await self._ask_if_reachable(AskedMember(member, None), [digest])
             except IntentHolderUnreachable:
-                UNANSWERED_LOOKUPS.inc()
                 unreachable.add(member)
 
         await run_all(map(ask, sorted({intent.member for intent in intents})))

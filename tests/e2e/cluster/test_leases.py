@@ -335,8 +335,6 @@ def test_metrics_report_leases_and_reads(regions: IsolatedRegions) -> None:
     eventually(lambda: metrics(regions, US).get('meridian_reads_total{mode="lease"}'))
     values = eventually(lambda: (found := metrics(regions, US))["meridian_lease_remaining_seconds"] > 0 and found)
     assert values["meridian_lease_remaining_seconds"] <= LEASE_SECONDS
-    assert values["meridian_stable_index"] > 0
-    assert values["meridian_last_confirmed_age_seconds"] < LEASE_SECONDS
     assert values["meridian_partitioned"] == 0
 
 

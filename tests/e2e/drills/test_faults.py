@@ -95,7 +95,6 @@ def test_region_refuses_clients_until_the_fault_is_cleared_or_expires(cluster: P
             assert (response.status_code, "failover drill" in response.text) == (503, True), path
         assert client.get("/api/v1/faults").json()["faults"][0]["member"] == "us"
     assert us.admin("/livez").is_success
-    eventually(lambda: "meridian_fault_active 1" in us.admin("/metrics").text)
     assert "region us has a fault" in refusal(inject(ap, "eu", "refuse-clients"))
     assert clear(ap, "us") == clear(ap, "us") == {"faults": [], "unreachable": []}
     assert status(us, MANIFEST) == 200
@@ -106,7 +105,6 @@ def test_region_refuses_clients_until_the_fault_is_cleared_or_expires(cluster: P
     first, second = "region us: refuse-clients for 600 s", "region us: refuse-clients, delay of 5 ms for 1 s"
     steps = [("injected", first), ("cleared", first), ("injected", first), ("injected", second), ("expired", second)]
     eventually(lambda: audited(ap, "us") == [(f"fault.{kind}", "system:socket", detail) for kind, detail in steps])
-    eventually(lambda: "meridian_fault_active 0" in us.admin("/metrics").text)
     assert [us.count_events(f"fault_{kind}") for kind in ("injected", "cleared", "expired")] == [3, 1, 1]
 
 

@@ -111,7 +111,6 @@ def test_cosign_verifies_in_distribution_and_the_command_shows_the_mirrors(tmp_p
         assert (
             json.loads(succeeds(node.directory, "get", "mirrors", "--json"))[1]["state"]["target"] == f"{target}/copies"
         )
-        assert 'meridian_mirror_failed_tags{mirror="locked"} 1' in node.admin("/metrics").text
         page = httpx.get(f"http://{node.address}/ui/policies/registries").text
         assert "signed/tag:v1" in page
 
@@ -189,7 +188,7 @@ def test_another_member_of_the_region_takes_over(tmp_path: Path, zot: str) -> No
         image = push_image(node, "pair:v1")
         eventually(lambda: digest_at(zot, "pair:v1") == image.digest)
         cluster["eu-1"].start()
-        eventually(lambda: "meridian_mirror_backlog_tags{" not in cluster["eu-2"].admin("/metrics").text)
+        eventually(lambda: "meridian_mirror_failing_seconds{" not in cluster["eu-2"].admin("/metrics").text)
         eventually(lambda: status(node, "pair").get("member") == "eu-1")
 
 

@@ -87,7 +87,6 @@ def test_drained_region_serves_its_clients_and_can_then_be_stopped(cluster: Proc
         result = meridian(*book.arguments("region drain"), cwd=eu.directory)
         assert (result.returncode, "safe to stop" in result.stdout) == (0, True), result
         assert eu.api("/status").json()["leader"] != "eu-1"
-        assert "meridian_region_drained 1" in eu.admin("/metrics").text
         eu.kill()
         assert [b"".join(stream_blob(ap, digest_of(each))) for each in blobs] == blobs
         assert not json.loads(meridian(*book.arguments("region undrain"), "--json", cwd=us.directory).stdout)["drained"]

@@ -83,7 +83,6 @@ def start_and_expect_refusal(node: NodeProcess) -> None:
         assert client.post("/v2/team/app/blobs/uploads/").status_code == 503
     assert "mount the original volumes" in readiness(node)
     assert node.api("/gc/unknown", method="DELETE").status_code == 503
-    eventually(lambda: "meridian_store_refused 1" in node.admin("/metrics").text)
 
 
 def test_empty_cluster_refuses_the_bucket_until_the_volume_is_back(bucket: BucketStores, tmp_path: Path) -> None:

@@ -27,7 +27,7 @@ WITHOUT_CONTENT = """
     check_outbound member-removal bootstrap-list blob_presence ca-rotation cancel_removal
     change_fault check_permission clear_fault create_checkpoint create_personal_token create_robot_key
     create_tokens delete_blob delete_image delete_manifest delete_personal_token delete_resource
-    delete_robot_key delete_upload delete_user drain-report drain_region explain_replication_policy
+    delete_robot_key delete_upload delete_user drain_region explain_replication_policy
     drill-timeout forwarded_drill_request get_drill_options get_drill_run list_drill_runs listener_certificate
     put_drill_progress start_drill stop_drill
     external-users fault-expiry fault_state fetch_key first-admin gc get_admission get_advisory_status

@@ -41,14 +41,7 @@ def test_first_scrape_has_every_counter_at_zero_and_no_removed_series(tmp_path: 
     assert families.keys() == {each.describe()[0].name for each in create_collectors()}
     counters = [each for each in families.values() if each.type in {"counter", "histogram"}]
     assert {sample.value for each in counters for sample in each.samples} == {0}
-    assert {each.name for each in counters if not each.samples} == {
-        "meridian_backup_failures",
-        "meridian_policy_images",
-        "meridian_upstream_fetches",
-        "meridian_upstream_received_bytes",
-        "meridian_upstream_stale_responses",
-        "meridian_webhook_attempts",
-    }
+    assert {each.name for each in counters if not each.samples} == {"meridian_policy_images"}
     assert 'meridian_http_requests_total{method="PUT",route="manifest",status="503"} 0.0' in body
     assert f'meridian_build_info{{cluster_id="",node="eu-1",region="eu",release="{RELEASE}"}} 1.0' in body
     peers = families["meridian_peer_reachable"].samples

@@ -280,15 +280,15 @@ def test_library_logs_and_warnings_go_to_stderr_as_json(tmp_path: Path) -> None:
 def test_any_process_reports_totals_that_include_exited_processes(tmp_path: Path) -> None:
     directory = tmp_path / "metrics [a]"
     run_script("print(prepare_metrics(Path(%r)))" % str(directory), directory)  # noqa: UP031
-    work = "import os\nmetrics().checkpoints.inc(3)\nmetrics().uploads.set(5)\nmetrics().append_seconds.observe(0.01)\n"
+    work = "import os\nmetrics().bytes_in.inc(3)\nmetrics().uploads.set(5)\nmetrics().append_seconds.observe(0.01)\n"
     first = int(run_script(work + "print(os.getpid())", directory))
     second = int(run_script(work + "print(os.getpid())", directory))
     body = run_script("print(render_metrics()[0].decode())", directory).encode()
-    assert sample(body, "meridian_checkpoints_total") == 6
+    assert sample(body, "meridian_http_received_bytes_total") == 6
     assert sample(body, "meridian_uploads_open") == 10
     run_script(f"child_ended({first})\nchild_ended({second})\nchild_ended({second})", directory)
     body = run_script("print(render_metrics()[0].decode())", directory).encode()
-    assert sample(body, "meridian_checkpoints_total") == 6
+    assert sample(body, "meridian_http_received_bytes_total") == 6
     assert sample(body, "meridian_uploads_open") == 0
     assert sample(body, 'meridian_log_append_seconds_bucket{le="0.01"}') == 2
     assert not [file for file in directory.iterdir() if f"_{first}." in file.name or f"_{second}." in file.name]
@@ -312,17 +312,15 @@ def test_metric_files_are_preallocated(tmp_path: Path) -> None:
 
 
 def test_process_without_a_metrics_directory_counts_locally(tmp_path: Path) -> None:
-    out = run_script(
-        "metrics().compactions.inc()\nprint(render_metrics()[0].decode())", tmp_path / "is" / "not" / "there"
-    )
-    assert sample(out.encode(), "meridian_log_compactions_total") == 1
+    out = run_script("metrics().bytes_in.inc()\nprint(render_metrics()[0].decode())", tmp_path / "is" / "not" / "there")
+    assert sample(out.encode(), "meridian_http_received_bytes_total") == 1
 
 
 SIMULATE_FULL_DISK = "import resource\nresource.setrlimit(resource.RLIMIT_FSIZE, (0, 0))\n"
 FORK_CHILD = """
 import os
 if (pid := os.fork()) == 0:
-    metrics().compactions.inc()
+    metrics().bytes_in.inc()
     os._exit(0)
 os.waitpid(pid, 0)
 """
@@ -346,7 +344,7 @@ def test_gauges_of_a_silent_process_expire_and_its_counters_stay(tmp_path: Path)
 from consensus.system import clock
 metrics().is_leader.set(1)
 metrics().uploads.set(5)
-metrics().compactions.inc()
+metrics().bytes_in.inc()
 renewed_at = clock.monotonic()
 clock.monotonic = lambda: renewed_at
 renew_gauges()
@@ -357,7 +355,7 @@ for age in (GAUGE_SECONDS - 1, GAUGE_SECONDS + 1):
     current, expired, _ = run_script(script, tmp_path).split("---")
     for line in ("\nmeridian_is_leader 1", "\nmeridian_uploads_open 5"):
         assert (line in current, line in expired) == (True, False)
-    assert sample(expired.encode(), "meridian_log_compactions_total") == 1
+    assert sample(expired.encode(), "meridian_http_received_bytes_total") == 1
     assert "last_heartbeat" not in current
 
 
@@ -368,15 +366,15 @@ FILL_DISK = "import resource\nresource.setrlimit(resource.RLIMIT_FSIZE, (0, reso
 @pytest.mark.e2e
 @pytest.mark.parametrize("obstacle", [FILL_DISK, HOLD_LOCK], ids=["full disk", "stopped lock holder"])
 def test_gauges_of_a_dead_process_go_at_once_and_its_counters_are_merged_later(obstacle: str, tmp_path: Path) -> None:
-    work = "import os\nmetrics().is_leader.set(1)\nmetrics().compactions.inc()\nprint(os.getpid())"
+    work = "import os\nmetrics().is_leader.set(1)\nmetrics().bytes_in.inc()\nprint(os.getpid())"
     pid = int(run_script(work, tmp_path))
     end_child = f"child_ended({pid})\nprint(render_metrics()[0].decode())"
 
     body = run_script(f"import os\nmetrics()\n{obstacle}{end_child}", tmp_path)
     assert "\nmeridian_is_leader 1" not in body
-    assert sample(body.encode(), "meridian_log_compactions_total") == 1
+    assert sample(body.encode(), "meridian_http_received_bytes_total") == 1
     assert (tmp_path / f"counter_{pid}.db").exists()
 
     body = run_script("child_ended(1)\nprint(render_metrics()[0].decode())", tmp_path)
-    assert sample(body.encode(), "meridian_log_compactions_total") == 1
+    assert sample(body.encode(), "meridian_http_received_bytes_total") == 1
     assert not list(tmp_path.glob(f"*_{pid}.db"))

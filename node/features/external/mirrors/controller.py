@@ -21,7 +21,7 @@ from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from consensus.system.tasks import task_group
 from node.features.external.mirrors.kinds import MIRROR, Mirror
-from node.features.external.mirrors.metrics import MIRROR_BACKLOG, MIRROR_FAILED, MIRROR_FAILING, MIRROR_SKIPPED
+from node.features.external.mirrors.metrics import MIRROR_FAILING
 from node.features.external.mirrors.sender import MirrorSender
 from node.features.external.mirrors.status import (
     MirrorStatus,
@@ -122,9 +122,6 @@ def _failing_seconds(status: MirrorStatus) -> float:
 
 def _publish_metrics(statuses: list[MirrorStatus]) -> None:
     MIRROR_FAILING.replace_series({status.name: _failing_seconds(status) for status in statuses})
-    MIRROR_BACKLOG.replace_series({status.name: status.backlog for status in statuses})
-    MIRROR_FAILED.replace_series({status.name: status.failed for status in statuses})
-    MIRROR_SKIPPED.replace_series({status.name: status.skipped for status in statuses})
 
 
 CONTROLLER = Controller("mirrors", run_mirrors, on_every_member=True)

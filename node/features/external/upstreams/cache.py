@@ -24,7 +24,6 @@ from node.errors import BlobUnknown, ManifestUnknown, RegionDenied, UpstreamNotF
 from node.features.external.upstreams.jobs import UpstreamJobs, call_jobs
 from node.features.external.upstreams.kinds import UpstreamRoute, route_of, upstream_routes
 from node.features.external.upstreams.messages import POLL_SECONDS, TAGS_PER_REPLY, JobReply, JobRequest, JobType
-from node.features.external.upstreams.metrics import STALE_RESPONSES
 from node.features.security.admission.kinds import admission_policies
 from node.management.hooks import GatewayHooks, HookContext
 from node.management.services import Services
@@ -245,7 +244,6 @@ class UpstreamCache(UpstreamAccess):
                     return reply
                 raise
         except UpstreamUnavailable:
-            STALE_RESPONSES.labels(route.name).inc()
             self._remember(key, RETRY_SECONDS)
             return None
 

@@ -4,7 +4,7 @@ from node.features.declaration import Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
-    from node.features.external.upstreams import cache, impact, metrics
+    from node.features.external.upstreams import cache, impact
     from node.features.external.upstreams.api import list_upstreams
     from node.features.external.upstreams.kinds import UPSTREAM
 
@@ -12,7 +12,6 @@ def _server_parts() -> ServerParts:
         kinds=(UPSTREAM,),
         impact_checks=(impact.CHECK,),
         operations=(list_upstreams,),
-        metrics=metrics.METRICS,
         peer_calls=(cache.upstream_job,),
         gateway_hooks=cache.gateway_hooks,
     )

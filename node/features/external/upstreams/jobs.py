@@ -43,7 +43,6 @@ from node.features.external.upstreams.messages import (
     JobReply,
     JobRequest,
 )
-from node.features.external.upstreams.metrics import FETCHES
 from node.features.external.upstreams.transfer import UpstreamTransfers, job_share
 from node.health.checks import Check
 from node.health.effects import faults, public_reason
@@ -58,7 +57,6 @@ MAX_RUNNING = 768  # Per upstream. One share can have two thirds of them.
 MAX_FINISHED = 200_000  # Each tag of a list counts as one.
 MAX_LIST_SECONDS = 30.0
 
-_RESULT_LABELS = {200: "ok", 403: "refused", 404: "not_found", 429: "rate_limited"}
 _ERRORS = (RemoteError, RegistryError, RequestError, ConsensusError, StoreError, sqlite3.Error, OSError)
 
 log = logging.getLogger(__name__)
@@ -204,8 +202,6 @@ class UpstreamJobs:
             raise
         finally:
             job.early = None
-            status = job.failure.status if job.failure else 200
-            FETCHES.labels(route.name, request.type, _RESULT_LABELS.get(status, "failed")).inc()
 
     async def _perform(self, job: _Job, route: UpstreamRoute, request: JobRequest) -> float:
         """Do the work, and return the number of seconds for which the result is fresh."""

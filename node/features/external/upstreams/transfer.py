@@ -30,7 +30,6 @@ from node.features.external.client.client import RegistryClient, RemoteManifest
 from node.features.external.client.session import RegistrySession, RemoteError, guarded_client
 from node.features.external.upstreams.kinds import ACTOR, UPSTREAM, UpstreamRoute
 from node.features.external.upstreams.messages import EarlyContent
-from node.features.external.upstreams.metrics import RECEIVED_BYTES
 from node.features.security.admission.kinds import admission_policies
 from node.management.services import Services
 from node.registry.conditions import ANYTHING, Condition
@@ -198,7 +197,6 @@ class UpstreamTransfers:
         async def counted(allowed_bytes: float) -> AsyncIterator[bytes]:
             received_bytes = 0
             async for chunk in chunks:
-                RECEIVED_BYTES.labels(self.route.name).inc(len(chunk))
                 received_bytes += len(chunk)
                 if size_bytes > 0 and received_bytes > size_bytes:
                     raise RemoteError(f"sent more than the {size_bytes} bytes of the blob")

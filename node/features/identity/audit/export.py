@@ -23,7 +23,6 @@ from node.config.schema import Config
 from node.features.identity.audit.chain import to_milliseconds
 from node.features.identity.audit.checkpoints import CHECKPOINT_KIND, AuditCheckpoint, stored_checkpoints
 from node.features.identity.audit.files import START, Position, scan_files
-from node.features.identity.audit.metrics import AUDIT_EXPORTED
 from node.features.identity.audit.queries import cursor_range, read_changes
 from node.management.controllers import Controller, ControllerContext
 from node.metadata.watch import EVENTS
@@ -124,7 +123,6 @@ async def _send(config: Config, logs: _Logs) -> None:
         problem = type(error).__name__  # The message could contain a password from the URL.
     if problem:
         raise ConnectionError(f"the collector at audit.otlp_endpoint did not accept the records: {problem}")
-    AUDIT_EXPORTED.inc(len(logs))
 
 
 def _encode(config: Config, logs: _Logs) -> bytes:

@@ -4,7 +4,7 @@ from node.features.declaration import CliCommand, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
-    from node.features.identity.audit import chain, checkpoints, export, files, metrics, pages, query
+    from node.features.identity.audit import chain, checkpoints, export, files, pages, query
     from node.resources.kinds import InternalKind
 
     return ServerParts(
@@ -16,7 +16,6 @@ def _server_parts() -> ServerParts:
             checkpoints.create_checkpoint,
         ),
         peer_calls=(query.audit_requests, chain.audit_chain),
-        metrics=metrics.METRICS,
         pages=(pages.PAGES,),
         internal_kinds=(
             InternalKind(checkpoints.CHECKPOINT_KIND, is_restored=True),

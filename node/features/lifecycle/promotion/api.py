@@ -20,7 +20,6 @@ from consensus.state.read.view import ReadTxn
 from node import errors
 from node.access import Action
 from node.errors import Conflict, InvalidRequest, NotDurable, NotFound, Problem
-from node.features.lifecycle.promotion.metrics import PROMOTED_IMAGES
 from node.features.lifecycle.promotion.plan import PromotedImage, PromotionPreview, preview_promotion, refusal_error
 from node.http.errors import ClientLimitExceeded, Overloaded
 from node.management.operation import operation
@@ -245,7 +244,6 @@ async def _commit(services: Services, preview: PromotionPreview, locations: list
 
     result = await services.proposer.propose(preview.command)
     if result.status is ResultStatus.DONE:
-        PROMOTED_IMAGES.inc(len(preview.images))
         for command in locations:  # These apply only to blobs that the target has.
             await services.proposer.propose(command)
         return True

@@ -4,12 +4,10 @@ from node.features.declaration import CliCommand, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
-    from node.features.lifecycle.promotion import metrics
     from node.features.lifecycle.promotion.api import promote_images
 
     return ServerParts(
         operations=(promote_images,),
-        metrics=metrics.METRICS,
     )
 
 

@@ -27,7 +27,6 @@ from node.cluster.client import UnreachableMember
 from node.errors import Conflict, NotFound
 from node.features.lifecycle.retention import queries
 from node.features.lifecycle.retention.graph import ImageGraph, Item
-from node.features.lifecycle.retention.metrics import PURGED_MANIFESTS
 from node.features.lifecycle.retention.planner import BATCH_STEPS
 from node.features.placement.gc.erasure import MemberPurge, call_member, purge_blobs
 from node.management.operation import operation
@@ -219,7 +218,6 @@ async def _apply(services: Services, purge: _Purge, digest: Digest, *, force: bo
             await propose(services.proposer, command)
 
     await propose(services.proposer, PurgeImages(repository, steps=(), blobs=(digest,)))
-    PURGED_MANIFESTS.inc(len(purge.content.manifests))
 
 
 def _plan(

@@ -27,7 +27,6 @@ from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.features.lifecycle.retention import queries
 from node.features.lifecycle.retention.kinds import retention_policies
-from node.features.lifecycle.retention.metrics import RETENTION_REMOVED
 from node.features.lifecycle.retention.planner import PlanInputs, RepositoryRemovals, RetentionPlan, make_plan
 from node.features.security.advisories.feeds import REPOSITORY as ADVISORY_REPOSITORY
 from node.metadata.background_reads import LocalReader, throttle
@@ -182,8 +181,6 @@ async def execute(
     tags = counts.get(events.EventType.TAG_DELETED, 0)
     manifests = counts.get(events.EventType.MANIFEST_DELETED, 0)
     skipped = sum(removals.tags + removals.manifests for removals in applied) - tags - manifests
-    RETENTION_REMOVED.labels("tag").inc(tags)
-    RETENTION_REMOVED.labels("manifest").inc(manifests)
 
     run = replace(run, tags=tags, manifests=manifests, skipped=skipped, finished=True)
     await _record(proposer, read_local, run, owner, expected=None)

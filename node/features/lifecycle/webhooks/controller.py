@@ -36,7 +36,7 @@ from node.errors import RegistryError
 from node.features.lifecycle.webhooks import queries
 from node.features.lifecycle.webhooks.endpoint import WebhookEndpoint
 from node.features.lifecycle.webhooks.kinds import WEBHOOK
-from node.features.lifecycle.webhooks.metrics import WEBHOOK_ATTEMPTS, WEBHOOK_FAILING, WEBHOOK_LAG
+from node.features.lifecycle.webhooks.metrics import WEBHOOK_FAILING
 from node.features.lifecycle.webhooks.payload import as_seen_by, build_notification, wait_for_parent
 from node.management.controllers import Controller, ControllerContext
 from node.management.events import NewEvents
@@ -47,7 +47,6 @@ METRICS_SECONDS = 1.0  # The interval between updates of the gauges, which hold 
 MIN_BACKOFF_SECONDS = 0.5
 PROJECT_BACKOFF_SECONDS = 5.0  # The lowest `max_backoff_seconds` in a project, because attempts are written to the log.
 BATCH_SIZE = 200
-PROJECTS_LABEL = "*/*"  # The metrics count the webhooks of all projects under this name.
 
 # These limit the events that are sent again after a change of leader.
 SAVE_SECONDS = 1.0
@@ -65,14 +64,13 @@ class _Sender:
 
     def __init__(self, context: ControllerContext, name: str, saved: WebhookProgress) -> None:
         self.generation = saved.generation
-        self.lag_since_ms = 0  # The time of the event that is being sent, or 0.
+        self.is_sending = False  # It is false while the webhook is idle or paused.
         self.project, _ = split_name(name)
         self.is_running = False
         self.is_outdated = asyncio.Event()  # Set when a later generation exists.
         self.has_events = asyncio.Event()  # Set when the project has new events.
         self._context = context
         self._name = name
-        self._label = PROJECTS_LABEL if self.project else name
         self._is_behind = bool(saved.error)  # Whether the project may have had events that are still unsent.
         self._passed = 0  # The number of events that the cursor has passed since it was saved.
         self._has_progress = asyncio.Event()
@@ -81,12 +79,10 @@ class _Sender:
         self._unsaved_attempts: list[DeliveryAttempt] = []
         self._must_save = asyncio.Event()
         self._has_saved = asyncio.Event()
-        for result in ("delivered", "failed"):
-            WEBHOOK_ATTEMPTS.labels(self._label, result)  # The series starts at 0.
 
     async def run(self, stored: StoredResource) -> None:
         """Send the events as `stored` specifies, until a replay or a deletion ends this generation."""
-        self.lag_since_ms = 0
+        self.is_sending = False
         self.is_running = True
         try:
             if not await self._is_current(stored):  # Later changes are reported through `is_outdated`.
@@ -175,7 +171,7 @@ class _Sender:
 
     async def _deliver(self, endpoint: WebhookEndpoint, event: events.Event) -> None:
         """Send an event until the receiver accepts it."""
-        self.lag_since_ms = event.time_ms
+        self.is_sending = True
         await self._wait_for_all_regions(event)
         await wait_for_parent(self._context, event)
 
@@ -189,7 +185,7 @@ class _Sender:
             last_error = attempt.error
             is_brief = is_brief or attempt.status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE
             await asyncio.sleep(with_jitter(backoff.next_delay()))
-        self.lag_since_ms = 0
+        self.is_sending = False
 
     async def _wait_for_all_regions(self, event: events.Event) -> None:
         """Wait until every region shows the event, so that a receiver can pull its image from any of them."""
@@ -215,7 +211,6 @@ class _Sender:
 
         self._unsaved_attempts.append(attempt)
         self._has_progress.set()
-        WEBHOOK_ATTEMPTS.labels(self._label, "failed" if attempt.error else "delivered").inc()
         return attempt
 
     async def _save_progress(self) -> None:
@@ -319,16 +314,11 @@ def _cluster_wide(progress: dict[str, WebhookProgress]) -> dict[str, WebhookProg
 
 
 def _publish_metrics(senders: dict[str, _Sender], progress: dict[str, WebhookProgress]) -> None:
-    lag_seconds = dict.fromkeys(progress, 0.0)
     failing_seconds = dict.fromkeys(progress, 0.0)
     for name, sender in senders.items():
-        if not sender.lag_since_ms:  # The webhook is idle or paused.
-            continue
-        lag_seconds[name] = clock.age_ms(sender.lag_since_ms) / 1000
-        if failing_since_ms := progress[name].failing_since_ms:
+        failing_since_ms = progress[name].failing_since_ms
+        if sender.is_sending and failing_since_ms:
             failing_seconds[name] = clock.age_ms(failing_since_ms) / 1000
-
-    WEBHOOK_LAG.replace_series(lag_seconds)
     WEBHOOK_FAILING.replace_series(failing_seconds)
 
 

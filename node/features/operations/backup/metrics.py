@@ -1,10 +1,7 @@
 """The metrics of the `backup` feature."""
 
-from node.telemetry.feature_metrics import Counter, Gauge
+from node.telemetry.feature_metrics import Gauge
 
-BACKUP_FAILURES = Counter(
-    "meridian_backup_failures_total", "Scheduled backups that failed or lack unavailable blobs.", schedule=()
-)
 BACKUP_LAST_SUCCESS = Gauge(
     "meridian_backup_last_success_timestamp_seconds",
     "Unix time at which a schedule's last successful backup began, or 0. Only the leader reports it.",
@@ -17,4 +14,4 @@ BACKUP_FAILED = Gauge(
     "meridian_backup_last_run_failed", "On the leader, 1 if a schedule's last run failed, else 0.", "schedule"
 )
 
-METRICS = (BACKUP_FAILURES, BACKUP_LAST_SUCCESS, BACKUP_INTERVAL, BACKUP_FAILED)
+METRICS = (BACKUP_LAST_SUCCESS, BACKUP_INTERVAL, BACKUP_FAILED)

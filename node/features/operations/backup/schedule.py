@@ -26,7 +26,7 @@ from node.access import Action
 from node.errors import SecretUnavailable
 from node.features.operations.backup.archive import BackupArchive, open_archive
 from node.features.operations.backup.create import create_backup
-from node.features.operations.backup.metrics import BACKUP_FAILED, BACKUP_FAILURES, BACKUP_INTERVAL, BACKUP_LAST_SUCCESS
+from node.features.operations.backup.metrics import BACKUP_FAILED, BACKUP_INTERVAL, BACKUP_LAST_SUCCESS
 from node.features.operations.backup.prune import prune_backups
 from node.features.operations.backup.source import open_source
 from node.features.operations.backup.streams import BackupError
@@ -157,8 +157,6 @@ def _report(schedules: Sequence[_Schedule]) -> None:
     BACKUP_INTERVAL.replace_series({name: spec.interval_seconds for name, spec in specs.items()})
     BACKUP_LAST_SUCCESS.replace_series({status.name: status.last_success_ms / 1000 for status in statuses})
     BACKUP_FAILED.replace_series({status.name: bool(status.error) for status in statuses})
-    for name in specs:
-        BACKUP_FAILURES.labels(name)  # The series starts at 0.
 
 
 async def _run(context: ControllerContext, stored: StoredResource, previous: ScheduleStatus) -> ScheduleStatus:
@@ -187,7 +185,6 @@ async def _run(context: ControllerContext, stored: StoredResource, previous: Sch
 
     if status.error:
         log.warning("backup_failed", extra={"schedule": name, "reason": status.error})
-        BACKUP_FAILURES.labels(name).inc()
     else:
         log.info("backup_completed", extra={"schedule": name, "backup": status.backup, "denied": status.denied_images})
         status = replace(status, last_success_ms=started_ms)

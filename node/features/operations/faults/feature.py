@@ -4,12 +4,11 @@ from node.features.declaration import Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
-    from node.features.operations.faults import api, hooks, member, metrics
+    from node.features.operations.faults import api, hooks, member
 
     return ServerParts(
         controllers=(member.CONTROLLER,),
         operations=(api.inject_fault, api.clear_fault, api.list_faults),
-        metrics=metrics.METRICS,
         peer_calls=(member.fault_state, member.change_fault),
         gateway_hooks=hooks.gateway_hooks,
     )

@@ -14,7 +14,6 @@ from consensus.system import clock
 from node.cluster.calls import peer_call
 from node.cluster.client import ClusterClient, UnreachableMember
 from node.config.schema import Config
-from node.features.operations.faults.metrics import FAULT_ACTIVE
 from node.features.operations.faults.processes import signal_sibling
 from node.management.controllers import Controller, ControllerContext
 from node.management.services import Services
@@ -158,12 +157,11 @@ def _record_expiry(config: Config) -> None:
 
 
 async def watch_fault(context: ControllerContext) -> None:
-    """Keep the metric up to date, and record each expiry."""
+    """Record the expiry of each fault."""
     file = FaultFile(runtime_directory(context.config))
     while context.config.cluster.members:
         if file.read():
             _record_expiry(context.config)
-        FAULT_ACTIVE.set(file.active() is not None)
         await asyncio.sleep(WATCH_SECONDS)
 
 

@@ -14,7 +14,6 @@ from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.cluster.client import ClusterClient
 from node.cluster.drains import DRAIN_KIND, Drain, active_drains, stored_drains
-from node.features.operations.regions.metrics import REGION_DRAINED
 from node.management.controllers import Controller, ControllerContext
 from node.management.member_health import HealthRequest, MemberHealth, member_health
 from node.metadata.rpc import MetadataClient
@@ -36,15 +35,6 @@ async def maintain_drains(context: ControllerContext) -> None:
             await changes.wait(HAND_OVER_SECONDS)
         else:
             await changes.wait(_seconds_until_first_end(drains))
-
-
-async def report_drain(context: ControllerContext) -> None:
-    """Set the gauge that shows whether this member's region is drained, until cancelled."""
-    changes = context.watch(DRAIN_KIND, MEMBERSHIP)
-    while context.config.cluster.members:
-        drains = await context.read_local(active_drains)
-        REGION_DRAINED.set(context.config.node.region in drains)
-        await changes.wait(_seconds_until_first_end(drains))
 
 
 def _seconds_until_first_end(drains: dict[str, Drain]) -> float:
@@ -98,4 +88,3 @@ def _delete_ended(txn: ReadTxn) -> WriteResources | None:
 
 
 CONTROLLER = Controller("drain", maintain_drains)
-REPORTER = Controller("drain-report", report_drain, on_every_member=True)

@@ -5,14 +5,13 @@ from node.features.declaration import CliCommand, Feature, ServerParts
 
 def _server_parts() -> ServerParts:
     from node.cluster.drains import DRAIN_KIND
-    from node.features.operations.regions import api, controller, metrics, withdrawal
+    from node.features.operations.regions import api, controller, withdrawal
     from node.management.member_health import member_health
     from node.resources.kinds import InternalKind
 
     return ServerParts(
-        controllers=(controller.CONTROLLER, controller.REPORTER),
+        controllers=(controller.CONTROLLER,),
         operations=(api.list_regions, api.drain_region, api.get_drain, api.undrain_region),
-        metrics=metrics.METRICS,
         peer_calls=(member_health,),
         gateway_hooks=withdrawal.gateway_hooks,
         internal_kinds=(InternalKind(DRAIN_KIND),),

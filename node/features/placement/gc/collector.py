@@ -26,7 +26,7 @@ from consensus.system.tasks import task_group
 from node.cluster.settings import current_settings
 from node.features.placement.gc.controller import PAGE_SIZE, UNCONFIRMED_CLOCK, wait_for_round
 from node.features.placement.gc.erasure import BlobEraser
-from node.features.placement.gc.metrics import GC_DELETED_BLOBS, GC_DELETED_BYTES
+from node.features.placement.gc.metrics import GC_DELETED_BLOBS
 from node.features.placement.gc.sweep import sweep
 from node.features.placement.gc.unknown import UnknownContentScan
 from node.management.controllers import Controller, ControllerContext
@@ -179,9 +179,8 @@ class GarbageCollector:
         deletable = await self._eraser.release(old)
         removing = threads.run(self._blobs.writers, partial(self._blobs.remove_older_than, deletable, before))
         # Time spent waiting for the store also counts as a pause for the log.
-        size_bytes, _ = await asyncio.gather(removing, throttle(started))
+        await asyncio.gather(removing, throttle(started))
         GC_DELETED_BLOBS.inc(len(deletable))
-        GC_DELETED_BYTES.inc(size_bytes)
         return len(deletable)
 
 

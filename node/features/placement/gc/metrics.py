@@ -7,8 +7,5 @@ UNKNOWN_BLOBS = Gauge(
     "Blobs and data objects in the node's store that garbage collection keeps because the log does not know them.",
 )
 GC_DELETED_BLOBS = Counter("meridian_gc_deleted_blobs_total", "Unreferenced blobs deleted by garbage collection.")
-GC_DELETED_BYTES = Counter(
-    "meridian_gc_deleted_bytes_total", "Bytes of unreferenced blobs deleted by garbage collection."
-)
 
-METRICS = (GC_DELETED_BLOBS, GC_DELETED_BYTES, UNKNOWN_BLOBS)
+METRICS = (GC_DELETED_BLOBS, UNKNOWN_BLOBS)

@@ -23,7 +23,7 @@ from consensus.errors import InvalidName
 from consensus.model.names import Digest
 from consensus.system import clock
 from consensus.system.disk import SAFE_OPEN_FLAGS
-from node.features.placement.scrub.metrics import CORRUPT_BLOBS, SCRUBBED_BYTES
+from node.features.placement.scrub.metrics import CORRUPT_BLOBS
 from node.management.controllers import Controller, ControllerContext
 from node.schemas.scrub import MAX_LISTED, CorruptBlob, read_scrub_report, scrub_file
 from node.storage.filesystem import QUARANTINE_DIRECTORY, SHARDS, FilesystemStore
@@ -203,7 +203,6 @@ class Scrub:
         while count := self._read(descriptor, offset):
             hasher.update(memoryview(self._buffer)[:count])
             offset += count
-            SCRUBBED_BYTES.inc(count)
             now = clock.monotonic()
             self._due = max(self._due, now) + count / self._rate
             if self._stopping.wait(self._due - now):

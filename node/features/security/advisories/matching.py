@@ -21,7 +21,6 @@ from consensus.system.tasks import task_group
 from consensus.version import RELEASE
 from node.errors import BlobUnknown, RegionDenied
 from node.features.security.advisories import feeds, notices, queries
-from node.features.security.advisories.metrics import MATCHING_SECONDS
 from node.features.security.advisories.queries import StoredPackage
 from node.features.security.inspection import model
 from node.features.security.inspection.model import Advisory, PackageMatches, Severity, rating_times
@@ -86,7 +85,6 @@ class _Matcher:
 
     async def _catch_up(self, changes: Subscription) -> None:
         """Build the index and match all packages against it, as far as that is still needed. Delete older indexes."""
-        started = clock.monotonic()
         if self._digest and not self._index(self._digest).exists():
             superseded = await self._build_index_while_matching(changes)
             await self._context.read_local(self._check_version)
@@ -94,7 +92,6 @@ class _Matcher:
 
         if not self._has_matched_all():
             await self._match_all()
-            MATCHING_SECONDS.set(clock.monotonic() - started)
         await self._match_new(self._digest)
 
         old_indexes = set(self._index_directory.glob("*")) - {self._index(self._digest)}

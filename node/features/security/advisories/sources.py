@@ -22,9 +22,7 @@ from consensus.system.backoff import backoff_seconds
 from node.errors import RegistryError
 from node.features.security.advisories import feeds
 from node.features.security.advisories.metrics import (
-    ADVISORIES_AGE,
     MATCHING_FAILURES,
-    MATCHING_SECONDS,
     SOURCE_FAILURES,
     STALE_ECOSYSTEMS,
 )
@@ -78,14 +76,12 @@ async def sync_sources(context: ControllerContext) -> None:
 
             matching = await context.read_local(partial(feeds.read_task, feeds.MATCHING))
             MATCHING_FAILURES.set(matching.failures)
-            ages_ms = [clock.age_ms(feed.time_ms) for feed in state.stored_feeds.values()]
-            ADVISORIES_AGE.set(min(ages_ms, default=0) / 1000)
             STALE_ECOSYSTEMS.set(len(await context.read_local(stale_feeds)))
 
             await changes.wait(idle_seconds)
     finally:
         SOURCE_FAILURES.replace_series({})  # The next leader reports them.
-        for gauge in (MATCHING_FAILURES, ADVISORIES_AGE, MATCHING_SECONDS, STALE_ECOSYSTEMS):
+        for gauge in (MATCHING_FAILURES, STALE_ECOSYSTEMS):
             gauge.set(math.nan)
 
 

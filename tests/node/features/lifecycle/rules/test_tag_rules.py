@@ -9,7 +9,6 @@ import pytest
 from consensus.model.names import Digest, RepositoryName, Tag
 from consensus.state.commands.manifests import MoveTags, TagMove
 from node.registry import service
-from node.telemetry.metrics import metrics
 from tests.support.console.client import Browser, Document
 from tests.support.gateway.node import error_code, image
 from tests.support.management import Json, ManagedNode, document, problems
@@ -35,10 +34,8 @@ async def test_push_to_an_immutable_tag_is_denied_unless_it_changes_nothing(api:
     await api.apply(immutable())
     first = await api.node.push_image("team/app", "v1", "first")
     assert await api.node.push_image("team/app", "v1", "first") == first
-    counter = metrics().rule_refusals.labels("move")._value
-    before = counter.get()
     response = await api.node.push_manifest("team/app", "v1", image(annotations={"a": "x" * padding}))
-    assert (response.status_code, error_code(response), counter.get() - before) == (403, "DENIED", 1)
+    assert (response.status_code, error_code(response)) == (403, "DENIED")
     (error,) = response.json()["errors"]
     assert error["detail"] == {"kind": "move", "rule": "releases", "repository": "team/app", "tag": "v1"}
     assert "TagRule releases forbids moving it" in error["message"]

@@ -172,7 +172,7 @@ def test_commands_use_the_socket_without_a_quorum(three_regions: Machine) -> Non
     (three_regions.directory / "all.yaml").write_text(three_regions.cli("export"))
     assert {line.split()[1] for line in three_regions.cli("apply", "-f", "all.yaml").splitlines()} == {"unchanged"}
     stop([region.directory for region in three_regions.cluster.regions[1:]])
-    assert "cannot reach a majority of the voters" in three_regions.cli("status", code=3)
+    assert "the others may have a quorum" in three_regions.cli("status", code=3)
     # The login works until the read lease ends.
     eventually(lambda: "system:socket" in three_regions.cli("whoami"))
 

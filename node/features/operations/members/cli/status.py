@@ -215,12 +215,11 @@ def _quorum_lines(result: ClusterStatus) -> Iterator[str]:
         yield f"{result.reported_by} has not joined, so it cannot tell whether there is a quorum: run this on a member"
         return
     if not result.has_quorum and result.voters_that_may_have_a_quorum:
-        yield f"{result.reported_by} cannot reach a majority of the voters, so its writes fail"
-        yield f"the others may have a quorum: see {QUORUM_GUIDE}"
+        yield f"writes fail here, but the others may have a quorum: see {QUORUM_GUIDE}"
         return
     if not result.has_quorum:
         running = sum(member_state(member) in {"up", "degraded", "waiting"} for member in voters)
-        yield f"voters running: {running} of {len(voters)}. There is no quorum, so writes fail: see {QUORUM_GUIDE}"
+        yield f"voters running: {running} of {len(voters)}. There is no quorum for writes: see {QUORUM_GUIDE}"
         return
 
     up = sum(member.up for member in voters)

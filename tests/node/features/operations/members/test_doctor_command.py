@@ -55,7 +55,11 @@ async def test_resources_that_do_not_work_are_errors(terminal: Terminal, monkeyp
     closed = "http://127.0.0.1:1"
     await terminal.node.admin.apply(
         {"kind": "BackupSchedule", "name": "daily", "spec": {"destination": "/backups"}},
-        {"kind": "ExternalScanner", "name": "trivy", "spec": {"url": closed, "registry_url": closed}},
+        {
+            "kind": "ExternalScanner",
+            "name": "trivy",
+            "spec": {"url": closed, "registry_url": closed, "repositories": ["**"]},
+        },
         {"kind": "Mirror", "name": "spare", "spec": {"url": closed, "repositories": ["**"]}},
         {"kind": "Webhook", "name": "chat", "spec": {"url": closed}},
         {"kind": "Webhook", "name": "untested", "spec": {"url": closed}},

@@ -19,8 +19,19 @@ MAX_FAULT_SECONDS = 900
 MIN_OFFSET_SECONDS = 600  # A member tolerates an offset of up to five minutes.
 
 PartialFailure = Literal["store-outage", "disk-full", "hang", "clock-jump", "silence"]
+LinkFault = Literal["distance", "cut-one-way"]
 Action = Literal[
-    "kill", "isolate", "refuse-clients", "delay", "drain", "restart", "wipe", "restore", "hook", PartialFailure
+    "kill",
+    "isolate",
+    "refuse-clients",
+    "delay",
+    "drain",
+    "restart",
+    "wipe",
+    "restore",
+    "hook",
+    LinkFault,
+    PartialFailure,
 ]
 Seconds = Annotated[float, Meta(ge=0, le=86_400)]
 Count = Annotated[int, Meta(ge=0)]
@@ -54,15 +65,28 @@ class SteadyState(_Section, frozen=True):
     error_rate: Fraction = 0
 
 
+class DoctorCheck(_Section, frozen=True):
+    """What `meridian doctor` must print at the end of a fault. In a phrase, `{region}` stands for the fault's region.
+
+    Attributes:
+        says: The phrases that it must print in every region without the fault.
+        never_says: The phrases that it must not print in any region.
+    """
+
+    says: tuple[str, ...] = ()
+    never_says: tuple[str, ...] = ()
+
+
 class Fault(_Section, frozen=True):
     """A fault that is injected, held for `seconds` and reverted.
 
     Attributes:
         region: The name of a region, or `leader`, `follower`, `majority` or `each`.
-        delay_ms: For `delay`, the time that is added to the region's round trips.
+        delay_ms: For `delay`, the time that is added to the region's round trips. For `distance`, their new time.
         process: For `hang`, the process that is stopped.
         offset_seconds: For `clock-jump`, how far the clock is set ahead, or back if this is negative.
         start, stop: For `hook`, the shell commands that inject and revert the fault.
+        doctor: If this is set, the drill also fails if `meridian doctor` suggests a destructive command.
     """
 
     action: Action
@@ -73,10 +97,11 @@ class Fault(_Section, frozen=True):
     offset_seconds: Annotated[int, Meta(ge=-(10**9), le=10**9)] = 0
     start: str = ""
     stop: str = ""
+    doctor: DoctorCheck | None = None
 
     def __post_init__(self) -> None:
-        if (self.action == "delay") != bool(self.delay_ms):
-            raise ValueError("the action delay needs delay_ms, and no other action takes it")
+        if (self.action in ("delay", "distance")) != bool(self.delay_ms):
+            raise ValueError("the actions delay and distance need delay_ms, and no other action takes it")
         if (self.action == "hang") != bool(self.process):
             raise ValueError("the action hang needs process, and no other action takes it")
         if (self.action == "clock-jump") != bool(self.offset_seconds):
@@ -88,6 +113,8 @@ class Fault(_Section, frozen=True):
             raise ValueError("the action hook needs start and stop, and no other action takes them")
         if self.region == "majority" and self.action not in ("kill", "hook"):
             raise ValueError("only the actions kill and hook can have the region majority")
+        if self.action == "cut-one-way" and self.region in ("leader", "each"):
+            raise ValueError("the action cut-one-way needs a region without the leader")
         if self.region == "each" and self.action in ("restore", "wipe"):
             raise ValueError(f"the action {self.action} cannot have the region each")
 
@@ -151,8 +178,8 @@ class Drill(_Section, frozen=True, kw_only=True):
 
     @property
     def needs_lab(self) -> bool:
-        """Whether one of the faults changes a clock, which only the lab can do for a single node."""
-        return any(fault.action == "clock-jump" for fault in self.faults)
+        """Whether one of the faults changes a clock or a real link, which only the lab can do for a single node."""
+        return any(fault.action in ("clock-jump", *get_args(LinkFault)) for fault in self.faults)
 
 
 def built_in_files() -> dict[str, Path]:

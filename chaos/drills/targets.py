@@ -16,6 +16,7 @@ import sys
 import tempfile
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any, Literal
 from urllib.parse import urlsplit
@@ -99,6 +100,11 @@ class Target:
         async with asyncio.timeout(seconds):
             return await self.call(operation, request)
 
+    @property
+    def regional_clients(self) -> dict[str, ApiClient]:
+        """A client for the management API of each region."""
+        return dict(self._regional)
+
     def _all_clients(self) -> list[ApiClient]:
         return [self.client, *(client for _, client in self._regional)]
 
@@ -147,6 +153,18 @@ class Target:
     async def clear(self, region: str) -> None:
         """End the faults of `inject`."""
         await self.call(clear_fault, FaultRegion(region=region))
+
+    async def change_links(
+        self,
+        source: str,
+        sink: str,
+        changes: Mapping[str, float],
+        undo: contextlib.AsyncExitStack,
+        *,
+        both: bool = False,
+    ) -> None:
+        """Change real links as `meridian lab set` does, until `undo` is closed. "" stands for every region."""
+        raise InvalidDrill("only the lab can change its links")
 
     async def take_down(self, region: str, outage: Outage, seconds: float) -> None:
         """Take a region out of service. On a live cluster, it isolates itself and refuses clients for `seconds`."""
@@ -286,6 +304,23 @@ class LabTarget(Target):
         """End the faults of `inject`."""
         await self._impair_etcd(region, cut=False, delay_ms=0)
         await super().clear(region)
+
+    async def change_links(
+        self,
+        source: str,
+        sink: str,
+        changes: Mapping[str, float],
+        undo: contextlib.AsyncExitStack,
+        *,
+        both: bool = False,
+    ) -> None:
+        """Change the links, and let `undo` restore the previous values on all links. The change does not expire."""
+        send = partial(asyncio.to_thread, send_command, self._directory)
+        for link in (await send({"command": "status"}))["links"]:
+            previous = {name: link[name] for name in changes}
+            restore = {"command": "set", "from": link["from"], "to": link["to"], "both": False, "changes": previous}
+            undo.push_async_callback(send, restore)
+        await send({"command": "set", "from": source, "to": sink, "both": both, "changes": changes})
 
     async def _impair_etcd(self, region: str, *, cut: bool, delay_ms: float) -> None:
         if self._record.engine == "etcd":

@@ -27,7 +27,7 @@ WITHOUT_CONTENT = """
     check_outbound member-removal contacts blob_presence ca-rotation cancel_removal
     change_fault check_permission clear_fault create_checkpoint create_personal_token create_robot_key
     create_tokens delete_blob delete_image delete_manifest delete_personal_token delete_resource
-    delete_robot_key delete_upload delete_user drain-report drain_region explain_replication_policy
+    delete_robot_key delete_upload delete_user drain_region explain_replication_policy
     drill-timeout forwarded_drill_request get_drill_options get_drill_run list_drill_runs listener_certificate
     put_drill_progress start_drill stop_drill
     external-users fault-expiry fault_state fetch_key first-admin gc get_admission get_advisory_status
@@ -47,7 +47,7 @@ WITHOUT_CONTENT = """
     remove_pin replace_member replication retention rotate_ca rotate_signing_key run_retention save_profiles
     scan-planner scan-summaries search_contents search_repositories search_tags set_password signing-key
     list_tag_details list_verdicts get_security_totals count_pulls recent_pulls list_packages check_pull check_member
-    certificate-renewal hash-comparison key-uses key_uses
+    certificate-renewal hash-comparison key-uses key_uses list_external_scanners relay_inspection
     delete_join_token expiring-keys list_join_tokens list_key_warnings update_user
     delete_repository delete_tags list_deletions get_repository_description set_repository_description
     create_project delete_project get_project list_projects remove_project_member set_project_member update_project

@@ -5,10 +5,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -20,7 +19,6 @@ from consensus.model.members import EtcdTarget, Member, Membership
 from consensus.state.read.cluster import stored_membership
 from consensus.system import atomic_file, clock, entropy
 from consensus.transport.faults import LinkDelay, no_delay
-from node.config.addresses import reachable_address
 from node.config.schema import Config
 from node.metadata.peer_links import PeerLinks, refuse_clone
 from node.pki.credentials import credential_paths, require_valid

@@ -265,11 +265,15 @@ async def _serve_replica(
         run_lease_service(spec, status_writer, replica, engine) as leases,
     ):
         service = MetadataService(replica, leases, require_space=partial(growth.require_space, spec.config))
-        report = (lambda: lease_report(leases.report, replica.status.problem)) if leases else None
-        transfer_leadership = partial(engines.transfer_leadership, engine.member.log) if engine.member else None
-        change_membership = engine.member.log.change_membership if engine.member else None
-        redirect_link = engine.member.links.redirect if engine.member else None
-        server = serve_metadata(service, spec.metadata_socket, report, transfer_leadership, change_membership, redirect_link)
+        member = engine.member
+        server = serve_metadata(
+            service,
+            spec.metadata_socket,
+            leases=(lambda: lease_report(leases.report, replica.status.problem)) if leases else None,
+            transfer_leadership=partial(engines.transfer_leadership, member.log) if member else None,
+            change_membership=member.log.change_membership if member else None,
+            redirect_link=member.links.redirect if member else None,
+        )
 
         async with server, service.track_caught_up(spec.report_ready):
             spec.report_started()

@@ -195,6 +195,7 @@ class _Service:
 async def serve_metadata(  # noqa: PLR0913
     backend: MetadataBackend,
     socket: Path,
+    *,
     leases: Callable[[], LeaseReport] | None = None,
     transfer_leadership: TransferLeadership | None = None,
     change_membership: ChangeMembership | None = None,

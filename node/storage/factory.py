@@ -146,7 +146,7 @@ async def _open_bucket(
     if FilesystemStore.is_initialized(config.data / "blobs"):
         raise InvalidStore(
             f"this node stores its blobs in {config.data / 'blobs'}, and setting {settings.bucket_key} would hide "
-            f"them: remove the setting, or give the node an empty data directory"
+            "them: remove the setting. To move the blobs, see docs/how-to/store-blobs-in-a-bucket.md"
         )
 
     from node.storage.bucket.identity import resolve_store_id

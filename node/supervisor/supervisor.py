@@ -102,6 +102,9 @@ def run(config: Config, config_path: Path | None) -> int:
     """Run the node until SIGTERM and return the exit status.
 
     The status is 0 after a normal stop. If the node cannot start, the reason is logged and the status is 1.
+
+    Raises:
+        RejoinRequested: the node has stopped after REJOIN_SIGNAL.
     """
     configure_logging("supervisor", config.telemetry)
     faulthandler.enable(2)  # systemd's watchdog sends SIGABRT, and the log then shows where the supervisor hung.

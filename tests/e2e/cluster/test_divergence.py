@@ -227,16 +227,26 @@ def test_copied_directory_cannot_lose_a_tag(cluster: ProcessCluster) -> None:
 
 
 @pytest.mark.raft_only
-def test_rolled_back_member_that_the_leader_remembers_halts(cluster: ProcessCluster) -> None:
+def test_rolled_back_member_that_the_leader_remembers_halts_and_rejoins(cluster: ProcessCluster) -> None:
     eu, us, ap = cluster.nodes.values()
     asyncio.run(cluster.move_leader("eu"))
+    push(us, "old")
     copy = copy_disk(us)
     manifest = push(us, "v1")
+    assert pull(eu, f"blobs/{digest_of(b'v1' * 100)}")
     us.stop()
     restore_disk(us, copy, block_level=True)
     us.start()
     assert_halts(us, "rolled_back")
     assert pull(eu, "manifests/v1") == pull(ap, "manifests/v1") == manifest
+
+    us.wait_for("member_rejoining")
+    us.wait_for("node_serving")
+    wait_until_ready(us)
+    assert pull(us, "manifests/v1") == manifest
+    assert len([*us.data_dir.glob("previous/*/state")]) == 1
+    assert blob_file(us, digest_of(b"old" * 100)).exists()
+    eventually(blob_file(us, digest_of(b"v1" * 100)).exists, 30)  # The next periodic comparison would be later.
 
 
 def edit_state(node: NodeProcess, statement: str) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -15,8 +16,11 @@ from chaos.harness.cluster import ProcessCluster
 from chaos.harness.images import digest_of
 from consensus.system import entropy
 from node.config.schema import S3Config
-from tests.support.nodes import replication_status, running_cluster
-from tests.support.oci_client import push_blob, push_blob_to, push_image, stream_blob
+from tests.support.cli import succeeds
+from tests.support.membership.checks import wait_for_voters
+from tests.support.nodes import replication_status, running_cluster, wait_until_ready
+from tests.support.oci_client import push_blob, push_blob_to, push_image, push_layers, stream_blob
+from tests.support.runbooks import runbook
 from tests.support.storage.buckets import PART_BYTES, connected, node_settings, settings
 from tests.support.storage.faulty_s3 import faulty_s3_proxy
 from tests.support.waiting import eventually
@@ -128,3 +132,30 @@ def test_blob_is_fetched_only_once_while_bucket_writes_fail(
             assert b"".join(stream_blob(us, digest)) == content
             eventually(lambda: digest in digests_in(buckets["us"]))
             assert received == {replication_status(us)["totals"]["received_bytes"]}
+
+
+@pytest.mark.slow
+def test_region_moves_from_a_disk_to_a_bucket_while_it_serves(tmp_path: Path, buckets: Buckets) -> None:
+    with running_cluster(tmp_path, "eu-1", gateways=1, relayed=()) as cluster:
+        old = cluster["eu-1"]
+        with old.client() as client:
+            layers = push_layers(client, "v1", b"{}", os.urandom(PART_BYTES + 7))
+
+        new = cluster.add("eu-2")
+        new.configure(node_settings(buckets["eu"]))
+        new.start()
+        wait_for_voters(cluster, "eu-1", "eu-2")
+        wait_until_ready(new)
+        with (
+            runbook("store-blobs-in-a-bucket.md", "Move from a disk to a bucket") as book,
+            ThreadPoolExecutor() as pool,
+        ):
+            removal = pool.submit(succeeds, new.directory, *book.arguments("node remove"))
+            while not removal.done():
+                with new.client() as client:
+                    layers |= push_layers(client, "v2", b"{}", os.urandom(100))
+            removal.result()
+
+        old.kill()
+        assert layers <= digests_in(buckets["eu"])
+        assert all(digest_of(b"".join(stream_blob(new, layer))) == layer for layer in layers)

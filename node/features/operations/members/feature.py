@@ -5,7 +5,17 @@ from node.features.declaration import CliCommand, Feature, ServerParts
 
 def _server_parts() -> ServerParts:
     from consensus.state.read.cluster import MEMBERSHIP_KIND
-    from node.features.operations.members import api, contacts, members, moves, proxy_check, rejoin, removal, status, upgrade
+    from node.features.operations.members import (
+        api,
+        contacts,
+        members,
+        moves,
+        proxy_check,
+        rejoin,
+        removal,
+        status,
+        upgrade,
+    )
     from node.resources.kinds import InternalKind
 
     return ServerParts(

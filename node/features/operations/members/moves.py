@@ -13,9 +13,7 @@ import socket
 from collections.abc import Iterable
 from contextlib import suppress
 from functools import partial
-from typing import Annotated
 
-from msgspec import Meta
 from msgspec.structs import replace
 
 from consensus.errors import LogUnavailable

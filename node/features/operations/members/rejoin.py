@@ -57,7 +57,7 @@ async def rejoin_after_rollback(context: ControllerContext) -> None:
     if await asyncio.to_thread(has_rejoined_recently, config.data):
         reason = "it has already rejoined within a day, so find the cause and run `meridian admin rejoin`"
         log.error("rejoin_delayed", extra={"reason": reason})
-        await asyncio.Event().wait()
+        return
 
     await wait_until_safe(context, SILENCE_SECONDS[alarm.kind])
     os.kill(os.getppid(), REJOIN_SIGNAL)

@@ -200,7 +200,7 @@ async def inspect(services: Services, request: NoArguments) -> MemberInspection:
     links, checks, quorum = await asyncio.gather(
         probe_members(config, services.members.membership, link_delay),
         services.health_checks(),
-        _confirm_quorum(services),
+        confirm_quorum(services),
     )
     return MemberInspection(
         member=config.node.name,
@@ -247,7 +247,7 @@ class Replies:
 async def get_cluster_status(services: Services, _: ApiRequest) -> ClusterStatus:
     """Query every member, and report how many failures the cluster can tolerate. This works without a quorum."""
     config = services.config
-    replies, quorum = await asyncio.gather(_query_members(services), _confirm_quorum(services))
+    replies, quorum = await asyncio.gather(_query_members(services), confirm_quorum(services))
     membership = services.members.membership  # This comes second, because the node may join during the queries.
     inspections = [reply.inspection for reply in replies.values() if isinstance(reply.inspection, MemberInspection)]
     links = tuple(link for inspection in inspections for link in inspection.links)
@@ -299,7 +299,7 @@ async def get_cluster_status(services: Services, _: ApiRequest) -> ClusterStatus
 async def get_cluster_summary(services: Services, _: ApiRequest) -> ClusterSummary:
     """List the regions, and report whether this node reaches each of them, and a quorum."""
     quorum, replies = await asyncio.gather(
-        _confirm_quorum(services), services.cluster.call_all(upgrade.version, NoArguments())
+        confirm_quorum(services), services.cluster.call_all(upgrade.version, NoArguments())
     )
     reachable = {reply.region for reply in replies if not isinstance(reply, UnreachableMember)}
     members = known_members(services.config, services.members.membership)
@@ -368,7 +368,7 @@ async def _has_administrator(services: Services) -> bool:
     return await services.this_member.read_local(check)
 
 
-class _QuorumCheck(NamedTuple):
+class QuorumCheck(NamedTuple):
     """Whether a quorum has just confirmed this node's state. `joining` and `problem` are from the log's status."""
 
     is_confirmed: bool = False
@@ -376,12 +376,13 @@ class _QuorumCheck(NamedTuple):
     problem: str = ""
 
 
-async def _confirm_quorum(services: Services) -> _QuorumCheck:
-    check = _QuorumCheck()
+async def confirm_quorum(services: Services) -> QuorumCheck:
+    """Check within PROBE_SECONDS whether this node reaches a quorum."""
+    check = QuorumCheck()
     with suppress(LogUnavailable, TimeoutError):
         async with asyncio.timeout(PROBE_SECONDS):
             status = await services.metadata.status()
-            check = _QuorumCheck(joining=status.joining, problem=status.problem)
+            check = QuorumCheck(joining=status.joining, problem=status.problem)
             await services.metadata.sync()
             return check._replace(is_confirmed=True)
     return check

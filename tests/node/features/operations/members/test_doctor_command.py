@@ -50,7 +50,7 @@ async def test_proxy_of_the_running_node_is_checked(terminal: Terminal, monkeypa
 @pytest.mark.e2e
 async def test_resources_that_do_not_work_are_errors(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
     # The in-process node has no metadata server that could confirm a quorum, and runs no controllers.
-    monkeypatch.setattr(status, "_confirm_quorum", AsyncMock(return_value=status._QuorumCheck(is_confirmed=True)))
+    monkeypatch.setattr(status, "confirm_quorum", AsyncMock(return_value=status.QuorumCheck(is_confirmed=True)))
     await terminal.log_in(await terminal.node.robot("operator", "admin"))
     closed = "http://127.0.0.1:1"
     await terminal.node.admin.apply(

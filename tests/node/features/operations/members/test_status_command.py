@@ -14,7 +14,7 @@ from tests.support.terminal import terminal as terminal  # noqa: PLC0414
 
 async def test_status_shows_what_the_caller_may_see(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
     # The in-process node has no metadata server that could confirm a quorum.
-    monkeypatch.setattr(api, "_confirm_quorum", AsyncMock(return_value=api._QuorumCheck(is_confirmed=True)))
+    monkeypatch.setattr(api, "confirm_quorum", AsyncMock(return_value=api.QuorumCheck(is_confirmed=True)))
     await terminal.log_in(await terminal.node.user("root", "admin"))
     assert "default_copies: 2" in await terminal.run("status")
     await terminal.node.admin.apply({"kind": "ClusterSettings", "name": "default", "spec": {"default_copies": 1}})

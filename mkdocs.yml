@@ -54,6 +54,7 @@ nav:
       - how-to/release-images.md
       - how-to/remove-old-images.md
   - Operate:
+      - how-to/choose-a-topology.md
       - how-to/set-up-a-cluster.md
       - how-to/turn-on-authentication.md
       - how-to/back-up.md

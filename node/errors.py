@@ -26,7 +26,7 @@
     ├── UpstreamUnavailable     content is not stored, and could not be fetched from its upstream
     ├── OutcomeUnknown          the command may or may not have been applied; retry
     ├── StateUnconfirmed        this node's state may be out of date; retry, or use another region
-    ├── ClientsRefused          a drill has made this region refuse clients; use another region
+    ├── ClientsRefused          this member refuses all clients; use another region
     └── ManagementError         the errors of the management API, each of which has its own status and code
 
 Registry operations also propagate `ConsensusError` (names, manifests, the log) and `StoreError` (blob storage).
@@ -436,7 +436,7 @@ class IntentHolderUnreachable(RegistryError):
 
 
 class ClientsRefused(RegistryError):
-    """A drill has injected the fault `refuse-clients` into this region, or the node may not use its blob store."""
+    """The node is a witness, may not use its blob store, or has the fault `refuse-clients` from a drill."""
 
 
 class StateUnconfirmed(RegistryError):

@@ -68,7 +68,7 @@ def measure_cases(directory: Path, learner_count: int, round_trip_seconds: float
     with _cluster(directory / "learners", learners, round_trip_seconds) as cluster:
         results[f"{learner_count} with read leases"] = _measure(cluster, writes)
         for name in learners:
-            cluster[LEADER].api(f"/cluster/members/{name}", {"lease": False}).raise_for_status()
+            cluster[LEADER].api(f"/cluster/members/{name}", {"role": "edge"}).raise_for_status()
         results[f"{learner_count} without read leases"] = _measure(cluster, writes)
     return results
 

@@ -256,6 +256,7 @@ def loopback_cluster(  # noqa: PLR0913
     settings: Settings = MEMBER_SETTINGS,
     *,
     learners: Sequence[str] = (),
+    roles: Mapping[str, JoinRole] | None = None,
     relayed: Sequence[str] = LISTENERS,
     mount: type[LossyMount] | None = None,
     isolated: bool = False,
@@ -269,6 +270,7 @@ def loopback_cluster(  # noqa: PLR0913
         names: the voters. The part of a name before any hyphen is the region, so `eu` and `eu-1` are both in `eu`.
         settings: the configuration of every member.
         learners: further members, which do not vote.
+        roles: other roles for some of `names`, such as witness or edge. The first one is always a voter.
         relayed: the listeners that members reach through the relay. They reach the others directly.
         mount: the file system that each node gets for its data. By default, the nodes use the real disk.
         isolated: whether each node runs in a mount namespace that hides the other nodes' directories. See
@@ -294,6 +296,8 @@ def loopback_cluster(  # noqa: PLR0913
                 peers[other] = list((listening[other] | dict(through_relay)).values())
             own = {f"listen.{listener}": address for listener, address in listening[name].items()}
             own |= {"node.region": name.partition("-")[0], "cluster.role": "learner" if name in learners else "voter"}
+            if roles and name in roles:
+                own["cluster.role"] = roles[name]
             membership = enroll_member(directory, authority, peers)
             if mount:
                 cluster.mounts[name] = stack.enter_context(mount(directory / "disk"))

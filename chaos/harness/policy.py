@@ -35,9 +35,6 @@ def split_policy(policy: ReplicationPolicy | Mapping[str, Any]) -> list[dict[str
         for position, spec in enumerate(fields.get(key, ())):
             name = spec.pop("name", f"rule-{position:03}")
             documents.append({"kind": kind, "name": name, "spec": spec})
-
-    if fields.get("pull_only"):
-        documents.append({"kind": "PullOnlyRule", "name": "regions", "spec": {"regions": fields["pull_only"]}})
     return documents
 
 

@@ -153,12 +153,12 @@ class EtcdElection:
         """Return how long the present situation must last before this member takes over, or None if it should not."""
         member = self._links.local_member
         view = self._view
-        if member is None or not self.can_lead or self._follower.problem:
+        if member is None or not member.is_full_region or not self.can_lead or self._follower.problem:
             return None
         if self._requested_term == view.term.number:
             return 0.0
 
-        has_majority = 2 * self._links.reach > len(view.membership.members)
+        has_majority = 2 * self._links.reach > sum(other.is_full_region for other in view.membership.members)
         if self.leader is not None:
             is_suspect = self._interrupted_term == view.term.number and self.leader not in self._links.connected
             if member.voter and has_majority and is_suspect:

@@ -69,8 +69,9 @@ class MemberLinks:
 
     @property
     def reach(self) -> int:
-        """The number of members that this one is connected to, including itself."""
-        return 1 + sum(member.name in self.connected for member in self._view.membership.members)
+        """The number of members that this one is connected to, including itself. Edges do not count."""
+        members = self._view.membership.members
+        return 1 + sum(member.is_full_region and member.name in self.connected for member in members)
 
     def responding_voters(self) -> list[str]:
         """On the leader, return the other voters that are running, nearest first."""

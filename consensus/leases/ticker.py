@@ -235,8 +235,8 @@ class LeaseTicker:
             for node in self._roster.names - eligible:
                 self._change_roster(RemoveLeaseHolder(node))
 
-        learners = [member.name for member in members if not member.voter]
-        successor = self.grantor.successor(now, learners)
+        cannot_lead = [member.name for member in members if member.role != "voter"]
+        successor = self.grantor.successor(now, cannot_lead)
         if successor and not self._transfer_backoff.is_suspended(now):
             self._transfer_backoff.penalize(now)
             self._io.transfer_leadership(successor)

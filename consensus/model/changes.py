@@ -44,7 +44,6 @@ AUDITED_KINDS = frozenset(
         "OidcProvider",
         "Pin",
         "Project",
-        "PullOnlyRule",
         "Quota",
         "RateLimit",
         "ReplicationRule",

@@ -25,7 +25,11 @@ MAX_TERMS = 64
 MAX_ETCD_ENDPOINTS = 16
 
 EngineName = Literal["raft", "migrating", "etcd"]
-JoinRole = Literal["auto", "voter", "learner"]
+Role = Literal["voter", "learner", "witness", "edge"]
+JoinRole = Literal["auto", Role]
+VOTING_ROLES = ("voter", "witness")
+FULL_ROLES = ("voter", "learner")
+LIMITED_ROLES = ("witness", "edge")
 MemberName = Annotated[str, Meta(pattern=r"^[a-z0-9][a-z0-9.-]{0,62}\Z")]
 _Text = Annotated[str, Meta(pattern=r"^[ -~]{0,300}\Z")]
 _Count = Annotated[int, Meta(ge=0, le=2**63 - 1)]
@@ -40,9 +44,9 @@ class Member(msgspec.Struct, frozen=True, omit_defaults=True):
         id: A random id that is created with the member's log and is never reused. A node that has lost its disk keeps
             its name but has a new id, so it is a different member.
         raft_address, peer_address: The `host:port` at which other members reach its Raft and peer API listeners.
-        voter: Whether it counts towards quorums. A member that does not is a learner.
+        voter: Whether it counts towards quorums. In Raft's terms, a member that does not is a learner.
         promote: Whether the leader makes this learner a voter once it has caught up.
-        lease: Whether it may hold a read lease. Writes never wait for a member that may not.
+        lease: Whether it may hold a read lease. A member that may not is a witness if it votes, and otherwise an edge.
         leaving: Whether its removal has been requested, and its blobs are being copied to other members.
         moved: Whether its addresses have changed since its name first joined, which outdates `cluster.members`.
     """
@@ -59,9 +63,25 @@ class Member(msgspec.Struct, frozen=True, omit_defaults=True):
     moved: bool = False
 
     @property
-    def role(self) -> Literal["voter", "learner"]:
+    def role(self) -> Role:
         """The name of the member's role."""
-        return "voter" if self.voter else "learner"
+        if self.lease:
+            return "voter" if self.voter else "learner"
+        return "witness" if self.voter or self.promote else "edge"
+
+    @property
+    def stores_blobs(self) -> bool:
+        """Whether it stores blobs and serves registry clients, as every member but a witness does."""
+        return self.role != "witness"
+
+    @property
+    def is_full_region(self) -> bool:
+        """Whether it is a voter or a learner. Only those are in DNS, get copies and run jobs."""
+        return self.role in FULL_ROLES
+
+    def with_role(self, role: Role) -> Member:
+        """Return this member with another role."""
+        return replace(self, voter=role in VOTING_ROLES, promote=False, lease=role in FULL_ROLES)
 
 
 class RemovedMember(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -164,6 +184,11 @@ class Membership(msgspec.Struct, frozen=True, omit_defaults=True):
         """The members that vote."""
         return tuple(member for member in self.members if member.voter)
 
+    @property
+    def full_voters(self) -> tuple[Member, ...]:
+        """The voters that are not witnesses. Only they keep the leadership."""
+        return tuple(voter for voter in self.voters if voter.is_full_region)
+
     def get(self, name: str) -> Member | None:
         """Return the member with this name, or None."""
         return next((member for member in self.members if member.name == name), None)
@@ -192,7 +217,7 @@ class Membership(msgspec.Struct, frozen=True, omit_defaults=True):
     def joins_as_voter(self, role: JoinRole) -> bool:
         """Return whether a new node that asks for `role` is meant to become a voter."""
         voters = sum(member.voter or member.promote for member in self.members)
-        return role == "voter" or (role == "auto" and voters < DEFAULT_VOTERS)
+        return role in VOTING_ROLES or (role == "auto" and voters < DEFAULT_VOTERS)
 
     def with_member(self, member: Member) -> Membership:
         """Return the next version, in which `member` is added, or takes the place of the member with its name."""
@@ -272,7 +297,29 @@ def change_refusal(old: Sequence[Member], new: Membership) -> str:
     eventual_voters = sum(member.voter or member.promote for member in new.members)
     if len(new.members) > MAX_MEMBERS or eventual_voters > MAX_VOTERS:
         return f"a cluster can have at most {MAX_MEMBERS} members, of which at most {MAX_VOTERS} are voters"
+    return _witness_refusal(old, new)
+
+
+def _witness_refusal(old: Sequence[Member], new: Membership) -> str:
+    """Refuse a witness on etcd, and a quorum of only witnesses. A removal passes, because the member may be lost."""
+    witnesses = [member.name for member in new.members if member.role == "witness"]
+    if witnesses and new.etcd:
+        return (
+            f"{witnesses[0]} cannot be a witness in a cluster on etcd, where members do not vote. "
+            "Run a member of etcd at its site instead"
+        )
+
+    is_removal = len(new.members) < len(old)
+    if not is_removal and _witness_surplus(new.members) > max(0, _witness_surplus(old)):
+        return "most voters would be witnesses, which do not keep the leadership. Add a voter first"
     return ""
+
+
+def _witness_surplus(members: Sequence[Member]) -> int:
+    """Return by how many the witnesses outnumber the other voters, once all promotions are made."""
+    voters = [member for member in members if member.voter or member.promote]
+    witnesses = sum(voter.role == "witness" for voter in voters)
+    return 2 * witnesses - len(voters)
 
 
 def histories_conflict(first: Sequence[TermStart], second: Sequence[TermStart], index: int) -> bool:

@@ -250,18 +250,6 @@ class DurabilityRule(ResourceSpec, frozen=True, kw_only=True):
             raise ValueError("deadline limits how long a push waits, so it requires `wait_on_push: true`")
 
 
-class PullOnlyRule(ResourceSpec, frozen=True, kw_only=True):
-    """A rule that makes `regions` store only what is pulled there.
-
-    Nothing is replicated to them in advance, no replication rule may name them, and they do not count towards
-    durability.
-    """
-
-    regions: Annotated[
-        Regions, Meta(min_length=1), Meta(description="The regions that store only what is pulled there.")
-    ]
-
-
 REPLICATION_KIND = "ReplicationRule"
 RESIDENCY_KIND = "ResidencyRule"
 DURABILITY_KIND = "DurabilityRule"
@@ -270,7 +258,6 @@ POLICY_KINDS: dict[str, type[ResourceSpec]] = {
     RESIDENCY_KIND: ResidencyRule,
     "BandwidthLimit": BandwidthLimit,
     DURABILITY_KIND: DurabilityRule,
-    "PullOnlyRule": PullOnlyRule,
 }
 
 
@@ -278,12 +265,11 @@ class ReplicationPolicy(ResourceSpec, frozen=True, kw_only=True, dict=True):
     """The cluster's replication policy. An empty policy requires nothing.
 
     `rules` has the replication rules with the mode "always", and `prefetch` has the others. Both include the rules of
-    projects, and `durability` does not. `pull_only` is the union of all rules of that kind.
+    projects, and `durability` does not.
     """
 
     rules: tuple[ReplicationRule, ...] = ()
     residency: Annotated[tuple[ResidencyRule, ...], Meta(max_length=MAX_RULES)] = ()
-    pull_only: Annotated[tuple[RegionName, ...], Meta(max_length=MAX_RULES * MAX_REGIONS)] = ()
     prefetch: tuple[ReplicationRule, ...] = ()
     limits: Annotated[tuple[BandwidthLimit, ...], Meta(max_length=MAX_RULES)] = ()
     durability: Annotated[tuple[DurabilityRule, ...], Meta(max_length=MAX_RULES)] = ()
@@ -292,13 +278,6 @@ class ReplicationPolicy(ResourceSpec, frozen=True, kw_only=True, dict=True):
     def __post_init__(self) -> None:
         if sum("/" not in rule.name for rule in self.rules) > MAX_RULES:
             raise ValueError(f"rules must have a length <= {MAX_RULES}, apart from those of projects")
-
-        pull_only = set(self.pull_only)
-        for rule in (*self.rules, *self.prefetch):
-            if pull_only_targets := pull_only.intersection(rule.regions):
-                raise ValueError(
-                    f"ReplicationRule {rule.name} replicates to {min(pull_only_targets)}, which is pull-only"
-                )
 
     @cached_property
     def rules_by_project(self) -> dict[str, list[ReplicationRule]]:
@@ -351,7 +330,7 @@ class ReplicationPolicy(ResourceSpec, frozen=True, kw_only=True, dict=True):
     @property
     def named_regions(self) -> set[str]:
         """All regions that the policy mentions."""
-        regions = set(self.pull_only)
+        regions = set[str]()
         for rule in (*self.rules, *self.prefetch):
             regions.update(rule.regions)
         for residency in self.residency:
@@ -388,10 +367,10 @@ class ManifestSelectors:
 def build_policy(resources: Iterable[tuple[str, str, bytes]]) -> ReplicationPolicy:
     """Combine resources of the POLICY_KINDS into a policy. Each is given as its kind, its name and its JSON spec.
 
-    A project's rule cannot contradict the others, because it is adjusted to them (see `_project_rule`).
+    A project's rule cannot overtake the others, because it gets their lowest priority.
 
     Raises:
-        InvalidPolicy: a spec is invalid, or the cluster-wide rules contradict each other.
+        InvalidPolicy: a spec is invalid, or there are too many rules.
     """
     specs: dict[str, dict[str, Any]] = {kind: {} for kind in POLICY_KINDS}
     project_specs: dict[str, dict[str, bytes]] = {kind: {} for kind in POLICY_KINDS}
@@ -402,7 +381,6 @@ def build_policy(resources: Iterable[tuple[str, str, bytes]]) -> ReplicationPoli
             else:
                 specs[kind][name] = msgspec.json.decode(spec, type=POLICY_KINDS[kind])
 
-        pull_only = tuple(dict.fromkeys(chain.from_iterable(rule.regions for rule in specs["PullOnlyRule"].values())))
         rules = [
             ReplicationRule(name=name, **msgspec.structs.asdict(spec)) for name, spec in specs[REPLICATION_KIND].items()
         ]
@@ -410,13 +388,11 @@ def build_policy(resources: Iterable[tuple[str, str, bytes]]) -> ReplicationPoli
         lowest_priority = min([0, *(rule.priority for rule in rules)])
         for name, spec in project_specs[REPLICATION_KIND].items():
             decode = _project_rule if len(spec) <= _MAX_CACHED_SPEC_BYTES else _project_rule.__wrapped__
-            if rule := decode(name, spec, lowest_priority, pull_only):
-                rules.append(rule)
+            rules.append(decode(name, spec, lowest_priority))
 
         return ReplicationPolicy(
             rules=tuple(rule for rule in rules if rule.mode == "always"),
             residency=tuple(specs[RESIDENCY_KIND].values()),
-            pull_only=pull_only,
             prefetch=tuple(rule for rule in rules if rule.mode == "prefetch"),
             limits=tuple(specs["BandwidthLimit"].values()),
             durability=tuple(specs[DURABILITY_KIND].values()),
@@ -427,21 +403,18 @@ def build_policy(resources: Iterable[tuple[str, str, bytes]]) -> ReplicationPoli
 
 
 @lru_cache(maxsize=16_384)  # A change in one project leaves the rules of all others as they are.
-def _project_rule(name: str, encoded: bytes, priority: int, pull_only: tuple[str, ...]) -> ReplicationRule | None:
-    """Return a project's rule with this priority, no deadline and no pull-only region, or None if no region is left."""
+def _project_rule(name: str, encoded: bytes, priority: int) -> ReplicationRule:
+    """Return a project's rule with this priority and no deadline."""
     spec = msgspec.json.decode(encoded, type=ReplicationRuleSpec)
-    regions = tuple(region for region in spec.regions if region not in pull_only)
-    if spec.regions and not regions:
-        return None
     return ReplicationRule(
         name=name,
         repositories=spec.repositories,
-        regions=regions,
+        regions=spec.regions,
         tags=spec.tags,
         types=spec.types,
         platforms=spec.platforms,
         mode=spec.mode,
-        min_regions=min(spec.min_regions, len(regions)) if spec.min_regions else None,
+        min_regions=spec.min_regions,
         priority=priority if spec.mode == "always" else 0,
     )
 

@@ -48,6 +48,7 @@ class Leader(RaftBase):
         self._confirmed_round = 0  # A confirmed round stays confirmed when a voter is added.
         self._message_number = 0  # Numbers the AppendEntries messages, across all followers.
         self._proposals_paused_until = float("-inf")
+        self._witness_transfer_at = float("-inf")  # The earliest time of a witness's next attempt to hand over.
         self._reset_at: dict[str, int] = {}
         self._learner_heartbeat_at: dict[str, float] = {}  # The time at which each learner's next heartbeat is due.
         super().__init__(*args, **kwargs)
@@ -173,6 +174,24 @@ class Leader(RaftBase):
             self.step_down()
         elif now() > self.next_heartbeat_at:
             self.broadcast()
+        self._hand_over_if_witness()
+
+    def _hand_over_if_witness(self) -> None:
+        """Pass a witness's leadership on. It must be able to win an election, because it may have the longest log."""
+        is_witness = self.local_member is not None and self.local_member.role == "witness"
+        if not is_witness or not self.has_committed_in_term or now() < self._witness_transfer_at:
+            return
+
+        successor = self._caught_up_full_voter()
+        if successor and self.transfer_leadership(successor):
+            # Proposals pause during each attempt, so a successor that cannot win must not cause one after another.
+            self._witness_transfer_at = now() + self._timing.election_max
+
+    def _caught_up_full_voter(self) -> str | None:
+        """Return the responding voter with the longest log that has all committed entries and is not a witness."""
+        names = [name for name, member in self.peers.items() if member.role == "voter" and self.is_responding(name)]
+        caught_up = [name for name in names if self.match_index(name) >= self.commit]
+        return max(caught_up, key=self.match_index, default=None)
 
     def transfer_leadership(self, peer: str | None) -> bool:
         """Start a leadership transfer to `peer`, or to the most up-to-date follower if `peer` is None.
@@ -181,6 +200,11 @@ class Leader(RaftBase):
         for a short time, so that the target catches up and no other log is newer when it runs for election. Proposals
         are not paused for a named peer that is unresponsive or far behind.
         """
+        has_witness = any(member.role == "witness" for member in self.peers.values())
+        if peer is None and self.is_leader and has_witness:  # A witness could hand the leadership straight back.
+            peer = self._caught_up_full_voter()
+            if peer is None:
+                return False
         if peer and not self._is_transfer_candidate(Node(peer)):
             return False
         if self.is_leader:

@@ -24,7 +24,7 @@ from msgspec.structs import replace
 
 from consensus.errors import LogUnavailable, MembershipRefused
 from consensus.model.bootstrap import bootstrap_refusal
-from consensus.model.members import Member, Membership, change_refusal
+from consensus.model.members import LIMITED_ROLES, Member, Membership, change_refusal
 from consensus.raft.discovery import JOINING_HELLO_SECONDS, Discovery
 from consensus.raft.leader import Leader
 from consensus.raft.messages import Hello
@@ -198,7 +198,7 @@ def new_member(membership: Membership, hello: Hello) -> Member:
     previous = membership.last_removed(hello.member.name)
     addresses = described.raft_address, described.peer_address
     promote = membership.joins_as_voter(hello.role)
-    lease = True
+    lease = hello.role not in LIMITED_ROLES
     if previous and previous.replaced:
         promote = previous.member.voter or previous.member.promote
         lease = previous.member.lease

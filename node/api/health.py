@@ -13,6 +13,7 @@ from consensus.state.read.view import ReadTxn, StateReader
 from consensus.system import clock
 from node.api.node_health import OK, Health
 from node.cluster.drains import active_drains
+from node.cluster.roles import edge_names
 from node.cluster.stores import is_leaving
 from node.errors import StateUnconfirmed
 from node.health.checks import Check
@@ -96,6 +97,8 @@ class HealthProbe:
         node = self._health.launch.config.node
         if is_leaving(txn, node.name):
             return "this member is being removed"
+        if node.name in edge_names(txn):
+            return "this member is an edge, which is not in DNS: probe /healthz?scope=local"
         return "this region is drained" if node.region in active_drains(txn) else ""
 
     async def _try_read(self) -> None:

@@ -13,6 +13,8 @@ from replication.durability.quorum import QuorumCandidate
 from replication.placement.rules import denied_regions, durability_of, filtered_regions, likely_regions
 from replication.reports import MemberReport
 
+LIMITED_ROLE_REASON = "the member is an edge or a witness, so its copies do not count"
+
 
 def candidates(
     this_member: ThisMember,
@@ -20,23 +22,26 @@ def candidates(
     policy: ReplicationPolicy,
     repository: str,
     drained: Container[str] = (),
+    *,
+    limited: Container[str] = (),
 ) -> Iterator[tuple[QuorumCandidate, str]]:
     """Yield this member and each known member, with the reason why its copies do not count (empty if they do).
 
     This member ranks first, followed by the regions in which the policy places the repository's images. Regions that
     want only some platforms follow the others, and the `drained` regions rank last. Within a group, nearer members
-    rank first.
+    rank first. `limited` has the names of the witnesses and the edges.
     """
     denied = denied_regions(policy, repository)
     likely = likely_regions(policy, repository)
     filtered = filtered_regions(policy, repository)
 
-    def exclusion_reason(region: str) -> str:
+    def exclusion_reason(member: str, region: str) -> str:
         if region in denied:
             return "a residency rule denies the repository's blobs in this region"
-        return "the region is pull-only, so its copies do not count" if region in policy.pull_only else ""
+        return LIMITED_ROLE_REASON if member in limited else ""
 
-    yield QuorumCandidate(this_member.member, this_member.region, (0.0, 0.0)), exclusion_reason(this_member.region)
+    own_candidate = QuorumCandidate(this_member.member, this_member.region, (0.0, 0.0))
+    yield own_candidate, exclusion_reason(this_member.member, this_member.region)
     for name, report in sorted(known_members.items()):
         if not report.region:
             continue
@@ -50,7 +55,8 @@ def candidates(
             group += 3
         # Round the round-trip time, so that members at a similar distance do not swap places from blob to blob.
         distance = round(report.round_trip_seconds or 0.0, 2)
-        yield QuorumCandidate(name, report.region, (group, distance), is_unreachable), exclusion_reason(report.region)
+        candidate = QuorumCandidate(name, report.region, (group, distance), is_unreachable)
+        yield candidate, exclusion_reason(name, report.region)
 
 
 def recipients(
@@ -59,10 +65,12 @@ def recipients(
     policy: ReplicationPolicy,
     repository: str,
     drained: Container[str] = (),
+    *,
+    limited: Container[str] = (),
 ) -> tuple[str, ...]:
     """Return the other members that will probably have to store copies of a push to `repository`."""
     rule = durability_of(policy, repository)
-    ranked = candidates(this_member, known_members, policy, repository, drained)
+    ranked = candidates(this_member, known_members, policy, repository, drained, limited=limited)
     eligible = [candidate for candidate, exclusion in ranked if not exclusion]
     eligible.sort(key=lambda candidate: (candidate.is_unreachable, candidate.rank))
 

@@ -37,6 +37,12 @@ class MemberView(Mapping[str, str]):
                 self._membership = self._reader.read_local(get_membership)
         return self._membership
 
+    def without_edges(self) -> list[str]:
+        """Return the names of the other members that are expected to be running."""
+        membership = self.membership
+        edges = {member.name for member in membership.members if member.role == "edge"} if membership else set()
+        return [name for name in self if name not in edges]
+
     def qualified_id(self, name: str) -> str:
         """Return `Membership.qualified_id` for a name, or "" if no membership is recorded."""
         membership = self.membership

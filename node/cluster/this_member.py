@@ -30,6 +30,7 @@ from consensus.state.read.view import BlobMetadata, ReadTxn
 from consensus.system import clock, entropy
 from consensus.system.fair_queue import FairQueue
 from node.access import ReadGrant
+from node.cluster.roles import limited_roles
 from node.cluster.store_listing import StoreListing
 from node.metadata.background_reads import ReaderPool
 from node.runtime import threads
@@ -207,7 +208,8 @@ class ThisMember:
         """Queue the blobs that are in the log but missing locally, at a lower priority than client pulls.
 
         If there are more than the replicator can queue, a different random subset is chosen each time. Callers repeat
-        the request until nothing is missing, and blobs that cannot be fetched must not block the rest.
+        the request until nothing is missing, and blobs that cannot be fetched must not block the rest. A witness
+        queues nothing.
 
         Raises:
             StoreError, StateRejected, sqlite3.Error: the store or the state failed.
@@ -215,7 +217,8 @@ class ThisMember:
         present = set(await self._present(digests))
         missing = [digest for digest in digests if digest not in present]
         records = await self.lookup_blobs(missing)
-        allowed = self._allowed_requests(records)
+        is_witness = (await self.read_local(limited_roles)).get(self.member) == "witness"
+        allowed = [] if is_witness else self._allowed_requests(records)
 
         offset = int(entropy.fraction() * len(allowed))
         requests = [*allowed[offset:], *allowed[:offset]][:MAX_PREFETCH_QUEUE]
@@ -276,6 +279,8 @@ class ThisMember:
         Raises:
             StoreError, StateRejected, sqlite3.Error: the store or the state failed.
         """
+        if self.member in await self.read_local(limited_roles):
+            policy = ReplicationPolicy()
         scan = PolicyScan(policy, self.region, self._blobs.probably_contains)
         sizes: dict[Digest, int] = {}
         sizes_by_repository: defaultdict[str, list[int]] = defaultdict(list)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from email.utils import parsedate_to_datetime
 from statistics import median_low
@@ -28,11 +28,12 @@ log = logging.getLogger(__name__)
 class ClockSkewCheck:
     """The clock-skew check of one node.
 
-    `others` are the names of the other members. `peers` may be None if there are none. Each clock is represented by
-    the Unix time in milliseconds at which this machine booted according to that clock, because this value is constant.
+    `others` returns the names of the other members whose clocks count. `peers` may be None if there are none. Each
+    clock is represented by the Unix time in milliseconds at which this machine booted according to that clock, because
+    this value is constant.
     """
 
-    def __init__(self, peers: PeerRequester | None, others: Collection[str]) -> None:
+    def __init__(self, peers: PeerRequester | None, others: Callable[[], Collection[str]]) -> None:
         self._peers = peers
         self._others = others
         self._jumps = clock.ClockJumps()
@@ -42,7 +43,7 @@ class ClockSkewCheck:
 
         A node without other members distrusts its clock after a jump, for an hour or until the jump is undone.
         """
-        if not self._others:
+        if not self._others():
             return abs(self._jumps.unsettled_seconds()) <= MAX_SKEW_SECONDS
         clocks = await self._read_clocks()
         return self._is_confirmed(clock.booted_ms(), clocks, 1000 * MAX_SKEW_SECONDS)
@@ -75,11 +76,11 @@ class ClockSkewCheck:
 
     def _is_confirmed(self, booted_ms: int, clocks: Sequence[int], tolerance_ms: float) -> bool:
         agreeing = sum(abs(other_ms - booted_ms) <= tolerance_ms for other_ms in clocks)
-        return agreeing > (1 + len(self._others)) / 2
+        return agreeing > (1 + len(self._others())) / 2
 
     async def _read_clocks(self) -> list[int]:
         """Return the clocks of this node and of the members that respond."""
-        replies = await asyncio.gather(*map(self._read_clock, self._others))
+        replies = await asyncio.gather(*map(self._read_clock, self._others()))
         return [clock.booted_ms(), *(reply for reply in replies if reply is not None)]
 
     async def _read_clock(self, member: str) -> int | None:

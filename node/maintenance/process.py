@@ -80,7 +80,7 @@ async def serve(launch: ProcessSpec) -> None:
         blobs = await open_store(config, identity, stack, launch.open_fault_file())
         others = open_member_view(config, stack)
         peers = _open_peer_client(config, others, stack)
-        clocks = ClockSkewCheck(peers, others)
+        clocks = ClockSkewCheck(peers, others.without_edges)
         cluster = ClusterClient(_open_this_member(launch, blobs, others, stack), others, peers)
         context = await _open_context(launch, blobs, cluster, clocks, stack)
 

@@ -28,11 +28,12 @@ from consensus.system import clock, tracing
 from consensus.system.tasks import task_group
 from consensus.version import INITIAL_CLUSTER_VERSION
 from node.access import ReadGrant, SystemCaller
+from node.cluster.roles import limited_roles
 from node.cluster.store_owner import StoreGuard
 from node.management.events import NewEvents, follow_events
 from node.metadata.jobs import run_with_restarts
 from node.metadata.outcomes import propose
-from node.metadata.watch import CLUSTER_VERSION, LEADERSHIP, StateWatch, Subscription, Topic
+from node.metadata.watch import CLUSTER_VERSION, LEADERSHIP, MEMBERSHIP, StateWatch, Subscription, Topic
 from node.registry.artifacts import ArtifactWriter
 from node.registry.checks import ContentChecks
 from node.registry.intents.parts import WriteIntents, create_intents
@@ -305,6 +306,8 @@ async def _supervise(controller: Controller, context: ControllerContext) -> None
         if not controller.on_every_member:
             await context.metadata.sync()
         await context.state_watch.until_state_exists()
+        if not controller.on_every_member:  # A witness leads only until it has handed over, and must store no blobs.
+            await context.until(lambda txn: context.config.node.name not in limited_roles(txn), MEMBERSHIP)
         if controller.since > INITIAL_CLUSTER_VERSION:
             await context.until(lambda txn: txn.cluster_version >= controller.since, CLUSTER_VERSION)
         await controller.run(replace(context, name=controller.name))

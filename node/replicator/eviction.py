@@ -25,6 +25,7 @@ from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.cluster import calls
 from node.cluster.client import build_request
+from node.cluster.roles import placement_policy
 from node.cluster.settings import current_settings
 from node.cluster.store_listing import Shard, StoreListing
 from node.config.schema import Config
@@ -130,7 +131,7 @@ class CacheEvictor:
 
     def _requirements_version(self, txn: ReadTxn) -> int | None:
         """Return a value that changes with the blobs that the policy requires here, which depend on tags too."""
-        has_rules = self._region in txn.policy().policy.target_regions
+        has_rules = self._region in placement_policy(txn, self._config.node.name).policy.target_regions
         return latest_cursor(txn) if has_rules else None
 
     def _min_age_seconds(self, txn: ReadTxn) -> float:
@@ -231,7 +232,7 @@ class CacheEvictor:
 
     def _cached_only(self, digests: Sequence[Digest], txn: ReadTxn) -> list[Digest]:
         """Return the known blobs that are neither recorded for this store nor required here by the policy."""
-        scan = PolicyScan(txn.policy().policy, self._region, self._blobs.contains)
+        scan = PolicyScan(placement_policy(txn, self._config.node.name).policy, self._region, self._blobs.contains)
         recorded = txn.blobs_in_store(self._blobs.store_id, digests)
         _, unknown = unlinked_and_unknown_blobs(txn, digests)
         kept = {*recorded, *unknown}

@@ -28,10 +28,11 @@ from consensus.model.projects import NO_PROJECT
 from consensus.state.read.resources import changed_projects
 from consensus.state.read.view import ReadTxn, StateReader
 from consensus.system import clock
+from node.cluster.roles import placement_policy
 from node.metadata.background_reads import LocalReader, background_reader
 from node.metadata.consistency import CatchUpStatus
 from node.metadata.jobs import run_with_restarts
-from node.metadata.watch import FALLBACK_SECONDS, StateWatch
+from node.metadata.watch import FALLBACK_SECONDS, MEMBERSHIP, StateWatch
 from node.replicator.backlog_estimate import BacklogEstimator
 from node.replicator.prefetch import PREFETCH_PRIORITY, Prefetcher
 from node.storage.base import LISTING_MAX_AGE_SECONDS, NodeStore
@@ -83,8 +84,10 @@ class PlacementController:
         limiter: BandwidthLimiter,
         prefetcher: Prefetcher,
         *,
+        member: str,
         get_status: Callable[[], Awaitable[CatchUpStatus]],
     ) -> None:
+        self._member = member
         self._region = region
         self._state_dir = state_dir
         self._blobs = blobs
@@ -164,11 +167,12 @@ class PlacementController:
 
         This is a separate task because the planner can be delayed by an unavailable store or a long scan.
         """
-        changes = watch.subscribe(*POLICY_KINDS)
+        changes = watch.subscribe(*POLICY_KINDS, MEMBERSHIP)
         while True:
             active = await read_local(ReadTxn.policy)
             self._limiter.configure(active.policy.limits, clock.cluster_ms())
-            if active.version != self._cursor.version:
+            placement = await read_local(partial(placement_policy, member=self._member))
+            if placement.version != self._cursor.version:
                 self._step_needed.set()
             await changes.wait(POLL_SECONDS if active.policy.limits else math.inf)  # Limits depend on the time of day.
 
@@ -298,7 +302,7 @@ class PlacementController:
                 await self._step_needed.wait()
 
     def _scan(self, cursor: ScanCursor, txn: ReadTxn, *, new_limit: int, old_limit: int) -> _ScanResult:
-        active = txn.policy()
+        active = placement_policy(txn, self._member)
         has_changed = active.version != cursor.version
         if not active.policy.rules:
             return _ScanResult(active.policy, txn.applied, ScanCursor(active.version), [], [], is_restarted=has_changed)

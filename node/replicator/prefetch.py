@@ -100,7 +100,7 @@ class Prefetcher:
         Each call returns them again until they are present. `applied` is the log index at which `policy` was read.
         """
         started_ms = clock.wall_ms()
-        self._enabled = bool(policy.prefetch) and self._region not in policy.pull_only
+        self._enabled = bool(policy.prefetch)
         if not self._enabled or self._index is None:
             self._index = applied
             self._read_at_ms = started_ms

@@ -98,7 +98,9 @@ async def run_replicator(
         limiter = BandwidthLimiter(region, peers.region_of)
         prefetcher = await asyncio.to_thread(Prefetcher, region, config.data / "pull-model", blobs)
         stack.push_async_callback(prefetcher.save)
-        placement = PlacementController(region, state_dir, blobs, limiter, prefetcher, get_status=metadata.status)
+        placement = PlacementController(
+            region, state_dir, blobs, limiter, prefetcher, member=config.node.name, get_status=metadata.status
+        )
         await placement.load_limits()
         repairer = Repairer(region, blobs, listing, cache_index)
         evictor = _create_evictor(config, blobs, peers, metadata, placement, listing=listing)

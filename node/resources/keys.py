@@ -27,6 +27,7 @@ from consensus.system import atomic_file, entropy
 from consensus.system.directories import make_directory
 from node.cluster.calls import peer_call
 from node.cluster.client import ClusterClient, UnreachableMember
+from node.cluster.roles import edge_names
 from node.config.schema import Config
 from node.errors import SecretUnavailable
 from node.metadata.background_reads import LocalReader
@@ -175,11 +176,12 @@ class Keyring:
         """Create a key, send it to every member, make it the active key, and return it.
 
         Raises:
-            SecretUnavailable: a member is unreachable. The active key is unchanged.
+            SecretUnavailable: a member other than an edge is unreachable. The active key is unchanged.
         """
         key = entropy.token_bytes(KEY_BYTES)
+        edges = await self._read_local(edge_names)
         for reply in await self._cluster.call_others(store_key, KeyDelivery(key=key)):
-            if isinstance(reply, UnreachableMember):
+            if isinstance(reply, UnreachableMember) and reply.member not in edges:
                 raise SecretUnavailable(
                     f"cannot store a secret yet: a new secret key must reach every member, but {reply.member} is "
                     f"unreachable ({reply.reason})"

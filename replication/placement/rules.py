@@ -142,11 +142,6 @@ def _strictest(rules: Sequence[DurabilityRule], repository: str) -> DurabilityRu
     return max(matching, key=lambda rule: (rule.copies, rule.deadline_seconds), default=None)
 
 
-def non_quorum_regions(policy: ReplicationPolicy, repository: str) -> DeniedRegions:
-    """Return the regions whose copies do not count towards the write quorum of the repository's pushes."""
-    return denied_regions(policy, repository) | DeniedRegions.only(policy.pull_only)
-
-
 def likely_regions(policy: ReplicationPolicy, repository: str) -> frozenset[str]:
     """Return the regions in which a rule may require all platforms of the repository's images.
 
@@ -178,7 +173,7 @@ def _chosen_regions(policy: ReplicationPolicy, repository: str, rules: Iterable[
 def allows_prefetch(policy: ReplicationPolicy, repository: str, region: str) -> bool:
     """Return whether the policy allows the region to prefetch the repository's images."""
     rules = [rule for rule in policy.prefetch_for(project_of(repository)) if not rule.regions or region in rule.regions]
-    is_enabled = region not in policy.pull_only and any(matches(rule.repositories, repository) for rule in rules)
+    is_enabled = any(matches(rule.repositories, repository) for rule in rules)
     return is_enabled and region not in denied_regions(policy, repository)
 
 

@@ -23,6 +23,7 @@ from chaos.harness.cluster import ProcessCluster, loopback_cluster
 from chaos.harness.etcd import EtcdCluster
 from chaos.harness.node import KILL_ON_PARENT_EXIT, NodeProcess, Settings
 from chaos.harness.policy import replace_policy_request
+from consensus.model.members import JoinRole
 from consensus.state.read.view import StateReader
 from node.cluster.stores import MemberStore, member_stores
 from tests.support.cli import meridian
@@ -55,6 +56,7 @@ def running_cluster(  # noqa: PLR0913
     *names: str,
     gateways: int,
     learners: Sequence[str] = (),
+    roles: Mapping[str, JoinRole] | None = None,
     settings: Mapping[str, Settings] | None = None,
     relayed: Sequence[str] = ("peer_api",),
     isolated: bool = False,
@@ -65,13 +67,20 @@ def running_cluster(  # noqa: PLR0913
 
     `settings` holds extra settings by member. By default only blobs pass through the relay, so that `throttle` does not
     delay Raft. The log is in `etcd` if that is given, and otherwise in the engine that MERIDIAN_TEST_ENGINE names.
-    `prepare` may change the nodes before they start.
+    `roles` gives some of the named members another role. `prepare` may change the nodes before they start.
     """
     common = {**TEST_SETTINGS, "node.gateways": gateways}
     with (
         running_etcd(directory) if ENGINE == "etcd" and not etcd else contextlib.nullcontext(etcd) as engine,
         loopback_cluster(
-            directory, names, common, learners=learners, relayed=relayed, isolated=isolated, prefix=KILL_ON_PARENT_EXIT
+            directory,
+            names,
+            common,
+            learners=learners,
+            roles=roles,
+            relayed=relayed,
+            isolated=isolated,
+            prefix=KILL_ON_PARENT_EXIT,
         ) as cluster,
     ):
         if engine:

@@ -41,8 +41,6 @@ def apply_membership(ctx: ApplyContext, payload: bytes) -> CommandResult:
 
 def _record(ctx: ApplyContext, event_type: EventType, member: Member) -> None:
     detail = f"{member.role} {member.id} in {member.region} at {member.raft_address}"
-    if not member.lease:
-        detail += ", without a read lease"
     if member.leaving:
         detail += ", leaving"
     events.record(ctx, event_type, resource=f"Member/{member.name}", detail=detail)

@@ -18,6 +18,7 @@ from consensus.system import tracing
 from node.cluster.candidates import recipients
 from node.cluster.client import ClusterClient
 from node.cluster.drains import active_drains
+from node.cluster.roles import limited_roles
 from node.cluster.this_member import ThisMember
 from node.registry.durability import replica
 from node.schemas.replication import CompletedUpload, UploadPrefetchRequest
@@ -81,10 +82,11 @@ class UploadAnnouncer:
     ) -> None:
         chosen = self._recipients.get(signed_id)
         if chosen is None:
-            peers, drained = await asyncio.gather(
-                self._this_member.other_members(), self._this_member.read_local(active_drains)
+            peers, (drained, limited) = await asyncio.gather(
+                self._this_member.other_members(),
+                self._this_member.read_local(lambda txn: (active_drains(txn), limited_roles(txn))),
             )
-            chosen = recipients(self._this_member, peers, policy, repository.value, drained)
+            chosen = recipients(self._this_member, peers, policy, repository.value, drained, limited=limited)
             if chosen:  # Empty if this node has just started and knows no peers yet.
                 self._recipients[signed_id] = chosen
             while len(self._recipients) > MAX_TRACKED_UPLOADS:

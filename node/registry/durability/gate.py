@@ -28,6 +28,7 @@ from consensus.system import clock
 from node.cluster.candidates import candidates
 from node.cluster.client import ClusterClient, UnreachableMember
 from node.cluster.drains import active_drains
+from node.cluster.roles import limited_roles
 from node.cluster.this_member import BlobRecord, ThisMember
 from node.config.schema import LimitsConfig
 from node.errors import WriteQuorumNotMet
@@ -142,12 +143,12 @@ class DurabilityGate:
         started_at = clock.monotonic()
         outcome = "failed"
         try:
-            blobs, drained = await self._this_member.read_local(
-                lambda txn: (_referenced_blobs(repository, facts, txn), active_drains(txn))
+            blobs, drained, limited = await self._this_member.read_local(
+                lambda txn: (_referenced_blobs(repository, facts, txn), active_drains(txn), limited_roles(txn))
             )
             push = _Push(self._this_member, self._cluster, self._copy_holder, repository, rule=rule, blobs=blobs)
             with self._blobs.reserve(client, len(blobs), "blobs"):
-                location_commands = await push.run(policy, drained)
+                location_commands = await push.run(policy, drained, limited)
                 outcome = "stored"
         except WriteQuorumNotMet as error:
             reasons = {entry.member: entry.reason for entry in error.missing_copies}
@@ -186,7 +187,9 @@ class _Push:
         self._request_slots = defaultdict[str, asyncio.Semaphore](partial(asyncio.Semaphore, MAX_MEMBER_REQUESTS))
         self._unidentified = 0  # The number of members whose identity is still unknown.
 
-    async def run(self, policy: ReplicationPolicy, drained: Container[str]) -> list[RecordBlobs]:
+    async def run(
+        self, policy: ReplicationPolicy, drained: Container[str], limited: Container[str]
+    ) -> list[RecordBlobs]:
         """Wait for the write quorum, and return commands for the blob locations that are not in the log yet."""
         deadline = clock.monotonic() + self._rule.deadline_seconds
         peers = await self._this_member.other_members()
@@ -197,11 +200,12 @@ class _Push:
             logged[digest] = {members_by_store.get(store, "") for store in blob.locations}
 
         quorum = WriteQuorum(self._rule.copies, logged, response_seconds=self._wait_seconds + RESPONSE_MARGIN_SECONDS)
-        ranked = candidates(self._this_member, peers, policy, self._repository.value, drained)
+        ranked = candidates(self._this_member, peers, policy, self._repository.value, drained, limited=limited)
         for candidate, exclusion_reason in ranked:
             quorum.add_candidate(candidate, exclusion_reason)
 
-        unknown_members = [name for name in self._cluster.others if not (name in peers and peers[name].region)]
+        full_members = [name for name in self._cluster.others if name not in limited]
+        unknown_members = [name for name in full_members if not (name in peers and peers[name].region)]
         tasks = {asyncio.create_task(self._identify(quorum, name, policy)) for name in unknown_members}
         self._unidentified = len(tasks)
         try:

@@ -21,6 +21,7 @@ from consensus.model.projects import project_of
 from consensus.system import clock
 from consensus.system.tasks import task_group
 from node.cluster.calls import PeerCall, peer_call
+from node.cluster.roles import limited_roles
 from node.cluster.stores import is_leaving
 from node.cluster.this_member import ThisMember
 from node.metadata.watch import ANY_WRITE, StateWatch
@@ -36,7 +37,7 @@ from node.storage.base import NodeStore
 from replication.fetch.fetcher import MAX_TRANSFERS
 from replication.fetch.sources import BlobRequest, TransferError
 from replication.peers.messages import RemoteUpload
-from replication.placement.rules import non_quorum_regions
+from replication.placement.rules import denied_regions
 from replication.stores import StoreError
 
 MAX_CONCURRENT_CONFIRMS = 4  # Applies both per request and across all requests.
@@ -96,7 +97,7 @@ class CopyHolder:
             StoreCopiesResponse, member=this_member.member, region=this_member.region, store_id=this_member.store_id
         )
         if await self._is_excluded(repository):
-            return make_reply(denied=True, reason="the replication policy does not count copies in this region")
+            return make_reply(denied=True, reason="its role or a residency rule excludes this member")
         if await this_member.read_local(lambda txn: is_leaving(txn, this_member.member)):
             return make_reply(denied=True, reason="the member is being removed")
 
@@ -127,8 +128,9 @@ class CopyHolder:
         )
 
     async def _is_excluded(self, repository: RepositoryName) -> bool:
-        active = await self._this_member.read_local(lambda txn: txn.policy())
-        return self._this_member.region in non_quorum_regions(active.policy, repository.value)
+        this_member = self._this_member
+        active, limited = await this_member.read_local(lambda txn: (txn.policy(), limited_roles(txn)))
+        return this_member.member in limited or this_member.region in denied_regions(active.policy, repository.value)
 
     async def _confirm_next(self, unchecked: Iterator[tuple[Digest, int]], missing: set[Digest]) -> list[Digest]:
         """Check further blobs, remove the stored ones from `missing`, and return the next batch to fetch.

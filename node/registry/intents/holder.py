@@ -20,6 +20,7 @@ from consensus.state.read.view import ReadTxn
 from consensus.system.tasks import run_all
 from node.cluster.calls import PeerCall, peer_call
 from node.cluster.drains import active_drains
+from node.cluster.roles import limited_roles
 from node.cluster.stores import is_leaving
 from node.metadata.background_reads import LocalReader
 from node.registry.intents.metrics import DROPPED_RECORDS
@@ -54,8 +55,11 @@ class IntentHolder:
         return [intent.id for intent in intents if intent.member == self.member]
 
     def is_stepping_down(self, txn: ReadTxn) -> bool:
-        """Return whether this member is drained or leaving, in which case it must end its intents."""
-        return self.region in active_drains(txn) or is_leaving(txn, self.member)
+        """Return whether this member must end its intents, because it is drained, leaving, an edge or a witness.
+
+        Pushes elsewhere wait for the holder of an intent, and such a member may be switched off at any time.
+        """
+        return self.region in active_drains(txn) or is_leaving(txn, self.member) or self.member in limited_roles(txn)
 
     async def find(self, intents: Collection[str], digests: Collection[Digest] | None = None) -> list[PendingRecord]:
         """Return the pending records that the intents have of the given blobs, or of all blobs for None."""

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import get_args
+
 import pytest
 from msgspec.structs import replace
 
@@ -9,8 +11,10 @@ from consensus.errors import InvalidCommand
 from consensus.model.members import (
     MAX_REMOVED,
     MAX_VOTERS,
+    EtcdTarget,
     Member,
     Membership,
+    Role,
     TermStart,
     change_refusal,
     has_two_leaders_in_a_term,
@@ -83,3 +87,23 @@ def test_histories_conflict_only_where_both_know_different_leaders() -> None:
         assert [histories_conflict((shared, ours), (shared, theirs), each) for each in (2, 9, 10)] == [0, 0, 1]
         assert not histories_conflict((shared, ours), (theirs,), 9)
         assert has_two_leaders_in_a_term((shared, ours), (shared, theirs)) is is_same_term
+
+
+@pytest.mark.parametrize("role", get_args(Role))
+def test_role_is_a_name_for_voting_and_the_lease(role: Role) -> None:
+    member = D.with_role(role)
+    assert member.role == role
+    assert member.voter == OLD.joins_as_voter(role) == (role in ("voter", "witness"))
+    assert member.lease == member.is_full_region == (role in ("voter", "learner"))
+    assert member.stores_blobs == (role != "witness")
+
+
+def test_witnesses_are_refused_on_etcd_and_as_a_majority() -> None:
+    one = OLD.with_member(C.with_role("witness"))
+    assert change_refusal(OLD.members, one) == ""
+    assert "most voters" in change_refusal(one.members, one.with_member(B.with_role("witness")))
+    assert "on etcd" in change_refusal(one.members, replace(one, etcd=EtcdTarget("id", (), "/meridian")))
+
+    pair = one.without("b")
+    assert "most voters" in change_refusal(pair.members, pair.with_member(A.with_role("edge")))
+    assert change_refusal(pair.members, pair.without("a")) == ""  # It may be lost.

@@ -40,16 +40,6 @@ def test_rules_are_ordered_by_name() -> None:
     assert [rule.name for rule in policy.rules] == ["a", "b", "c"]
 
 
-def test_pull_only_regions_are_a_union() -> None:
-    policy = build_policy(
-        [
-            ("PullOnlyRule", "a", b'{"regions": ["ap", "sa"]}'),
-            ("PullOnlyRule", "b", b'{"regions": ["sa", "us"]}'),
-        ]
-    )
-    assert policy == ReplicationPolicy(pull_only=("ap", "sa", "us"))
-
-
 @pytest.mark.parametrize("kind", POLICY_KINDS)
 @pytest.mark.parametrize("spec", [b"", b"[]", b"{}", b'{"\xff": 1}'])
 def test_malformed_spec_is_rejected(kind: str, spec: bytes) -> None:
@@ -106,7 +96,6 @@ def test_pattern_that_matches_a_valid_name_is_accepted(name: str, data: st.DataO
         ({"rules": [RULE | {"slo": 1.0, "deadline_seconds": 60}]}, "< 1"),
         ({"prefetch": [{"mode": "prefetch", "repositories": ["a b"]}]}, "matching regex"),
         ({"rules": [RULE | {"region": "eu"}]}, "unknown field `region`"),
-        ({"rules": [RULE], "pull_only": ["us"]}, "ReplicationRule all replicates to us, which is pull-only"),
         ({"residency": [{"repositories": ["hr/*"], "denied_regions": []}]}, "at least one region"),
         ({"residency": [{"repositories": ["hr/*"], "allowed_regions": []}]}, "at least one region"),
         (

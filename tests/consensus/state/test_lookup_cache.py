@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from consensus.log.port import Entry
 from consensus.model.names import RepositoryName, Tag
-from consensus.model.policy import ReplicationPolicy
+from consensus.model.policy import BandwidthLimit, ReplicationPolicy
 from consensus.state.commands.base import Command
 from consensus.state.commands.blobs import DeleteBlob, MarkBlobs, SweepBlobs
 from consensus.state.commands.manifests import DeleteManifest, DeleteTag, ExpireManifests, MoveTags, TagMove
@@ -52,7 +52,7 @@ CHANGES: dict[str, list[Command]] = {
     "tagged manifest deleted": [DeleteManifest(REPOSITORY, DIGESTS[0])],
     "blob deleted and pushed again": [DeleteBlob(REPOSITORY, BLOB_DIGESTS[0]), record()],
     "blobs swept": [MarkBlobs(REPOSITORY, BLOB_DIGESTS, 99), SweepBlobs(REPOSITORY, BLOB_DIGESTS, 99)],
-    "policy set": [write_policy(ReplicationPolicy(pull_only=("ap",)))],
+    "policy set": [write_policy(ReplicationPolicy(limits=(BandwidthLimit(bytes_per_second=10**6),)))],
     "policy deleted": [WriteResources((ResourceWrite("ReplicationRule", "images", None),))],
     "tag rolled back": [MoveTags((TagMove(REPOSITORY, V1, DIGESTS[0], DIGESTS[2]),), "rollback")],
     "manifest restored": [MoveTags((TagMove(REPOSITORY, Tag("latest"), None, DIGESTS[1]),), "rollback")],

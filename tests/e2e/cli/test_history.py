@@ -112,7 +112,7 @@ def test_events_are_filtered_and_paged_to_the_end(node: NodeProcess) -> None:
     cursor = node.api("/events?after=latest").json()["cursor"]
     specs = {
         "ReplicationRule": {"mode": "prefetch", "repositories": ["x"]},
-        "PullOnlyRule": {"regions": ["ap"]},
+        "DurabilityRule": {"repositories": ["x"], "copies": 1},
         "ResidencyRule": {"repositories": ["x"], "denied_regions": ["us"]},
         "BandwidthLimit": {"bytes_per_second": 10**9},
     }

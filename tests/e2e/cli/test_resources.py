@@ -24,7 +24,6 @@ SPECS = {
     "ResidencyRule": {"repositories": ["hr/**"], "denied_regions": ["us"]},
     "BandwidthLimit": {"bytes_per_second": "25MB/s", "hours": [22, 6]},
     "DurabilityRule": {"repositories": ["prod/**"], "copies": 2, "wait_on_push": True},
-    "PullOnlyRule": {"regions": ["ap"]},
     "ClusterSettings": {"default_copies": 1, "history": {"rollback_window": "30d"}, "scan": {"repositories": []}},
     "Project": {"description": "The default team", "public": True},
     "TagRule": {"repositories": ["prod/**"], "immutable": ["v*"]},
@@ -109,16 +108,17 @@ def test_export_applied_to_an_empty_node_exports_the_same(node: NodeProcess, tmp
         assert succeeds(empty.directory, "export") == exported
         again = apply(empty, succeeds(node.directory, "export", "-o", "json"))
         assert again.stdout.splitlines() == [f"{name} unchanged" for name in stored(node)]
-    selected = json.loads(succeeds(node.directory, "export", "retentionpolicy", "pullonlyrules", "-o", "json"))
-    assert [each["kind"] for each in selected] == ["PullOnlyRule", "RetentionPolicy"]
+    selected = json.loads(succeeds(node.directory, "export", "retentionpolicy", "residencyrules", "-o", "json"))
+    assert [each["kind"] for each in selected] == ["ResidencyRule", "RetentionPolicy"]
 
 
 def test_bad_documents_are_located_and_nothing_is_applied(node: NodeProcess) -> None:
-    (node.directory / "more.yaml").write_text("kind: PullOnlyRule\nname: c\nspec:\n  regions:\n  - ap\n  - Not valid\n")
+    more = "kind: ReplicationRule\nname: c\nspec:\n  regions:\n  - ap\n  - Not valid\n  repositories: [a]\n"
+    (node.directory / "more.yaml").write_text(more)
     result = apply(node, rule("good") + rule("bad") + "  repositorys: []\n", "-f", "more.yaml", code=1)
     assert result.stderr.splitlines() == [
         "input.yaml:15: spec.repositorys: ReplicationRule bad: unknown field; did you mean repositories?",
-        "more.yaml:6: spec.regions[1]: PullOnlyRule c: expected a value such as eu or us-east",
+        "more.yaml:6: spec.regions[1]: ReplicationRule c: expected a value such as eu or us-east",
         "meridian: nothing was applied",
     ]
     assert apply(node, rule("good") + "---\na: b: c\n", code=1).stderr.startswith("input.yaml:9: invalid YAML: ")

@@ -60,9 +60,9 @@ def secured_cluster(directory: Path, learners: Sequence[str] = (), **options: An
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ProcessCluster]:
-    """Three voters and a learner without a lease."""
+    """Three voters and an edge."""
     with secured_cluster(tmp_path_factory.mktemp("access"), [LEARNER], gateways=2, relayed=LISTENERS) as running:
-        call(running["eu"], "POST", f"/cluster/members/{LEARNER}", lease=False)
+        call(running["eu"], "POST", f"/cluster/members/{LEARNER}", role="edge")
         yield running
 
 

@@ -178,7 +178,7 @@ def test_standalone_node_grows_into_a_cluster_that_rotates_its_ca_and_replaces_a
         launch(sa, book, "cluster join", succeeds(ap.directory, *book.arguments("cluster token")).strip())
         wait_ready(sa)
         assert roles(eu)["sa-1"] == "learner"
-        for change in ("--role voter", "--role learner", "--no-lease"):
+        for change in ("--role voter", "--role learner", "--role edge"):
             assert meridian(*book.arguments(f"node update sa-1 {change}"), cwd=eu.directory).returncode == 0
     assert_pulls("standalone", sa)
 
@@ -255,7 +255,7 @@ def test_running_member_with_an_unreachable_peer_api_is_replaced_only_after_its_
     assert "us-1 is responding" in fails(eu.directory, 1, "node", "replace", "us-1")
     assert "us-1" in roles(eu)
 
-    eu.api("/cluster/members/us-1", {"lease": False}).raise_for_status()
+    eu.api("/cluster/members/us-1", {"role": "edge"}).raise_for_status()
     eu.api("/cluster/members/us-1/removal", {"force": True}).raise_for_status()
     (token,) = eu.api("/cluster/replacements", {"member": "us-1"}).json()["tokens"]
     new = machine("us-new")

@@ -291,7 +291,7 @@ def test_lease_status_lists_leader_and_holders(regions: IsolatedRegions) -> None
 
 
 @pytest.mark.slow
-def test_lease_status_accepts_a_member_that_is_set_to_hold_no_lease(regions: IsolatedRegions) -> None:
+def test_lease_status_accepts_an_edge_without_a_lease(regions: IsolatedRegions) -> None:
     directory = regions.nodes[US].directory
 
     def succeeds_with_leases(count: int) -> bool:
@@ -299,7 +299,7 @@ def test_lease_status_accepts_a_member_that_is_set_to_hold_no_lease(regions: Iso
         members = json.loads(response.stdout)["members"]
         return not response.returncode and sum(each["leases"]["lease_seconds"] > 0 for each in members) == count
 
-    for option, count in (("--no-lease", 2), ("--lease", 3)):
+    for option, count in (("--role=edge", 2), ("--role=voter", 3)):
         assert meridian("node", "update", MEMBERS[AP], option, cwd=directory).returncode == 0
         eventually(partial(succeeds_with_leases, count))
 

@@ -71,10 +71,10 @@ def test_release_is_prefetched_only_where_similar_tags_were_pulled(cluster: Proc
         eventually(lambda: 'meridian_prefetch_images_total{outcome="pulled"} 1.0' in us.admin("/metrics").text)
         assert not (second | build) & blobs_at(ap)
         assert not build & blobs_at(us)
-        set_policy(eu, prefetch=prefetch_rules("team/*"), pull_only=["us"])
+        set_policy(eu, prefetch=prefetch_rules("other/*"))
         wait_for_policy(us)
         third = push_layers(client, "v1.2", os.urandom(1000))
-        set_policy(eu, prefetch=prefetch_rules("team/*", "more/*"), pull_only=["us"])
+        set_policy(eu, prefetch=prefetch_rules("other/*", "more/*"))
         wait_for_policy(us)  # The replicator has now also processed the earlier push.
         set_policy(
             eu,

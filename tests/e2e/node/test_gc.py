@@ -74,7 +74,7 @@ class FakePeerClocks:
         return PeerResponse(200, [("date", formatdate(times_ms / 1000, usegmt=True))], b"")
 
     async def is_in_sync(self) -> bool:
-        return await ClockSkewCheck(self, self.times_ms).is_in_sync()
+        return await ClockSkewCheck(self, self.times_ms.keys).is_in_sync()
 
 
 async def test_node_with_skewed_clock_collects_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

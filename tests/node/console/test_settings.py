@@ -33,7 +33,6 @@ SPECS: dict[str, dict[str, Any]] = {  # A kind that is not listed needs no field
     "ResidencyRule": {"denied_regions": ["us"], "repositories": ["us/**"]},
     "BandwidthLimit": {"bytes_per_second": 10**7, "hours": [8, 18]},
     "DurabilityRule": {"copies": 2, "wait_on_push": True, **TEAM},
-    "PullOnlyRule": {"regions": ["sa"]},
     "TagRule": {
         "immutable": ["v*"],
         "allow": ["ci-*"],

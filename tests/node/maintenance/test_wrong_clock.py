@@ -49,7 +49,7 @@ async def api(tmp_path: Path) -> AsyncIterator[ManagedNode]:
 
 
 async def test_standalone_node_distrusts_its_clock_after_a_jump(monkeypatch: pytest.MonkeyPatch) -> None:
-    check = clock_skew.ClockSkewCheck(None, ())
+    check = clock_skew.ClockSkewCheck(None, list)
     for days in (100, -100):
         with wrong_clock(days):
             assert not await check.is_in_sync()

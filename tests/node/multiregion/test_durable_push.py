@@ -19,7 +19,7 @@ from node.replicator.rpc import RangeComplete, RangeProgress
 from replication.fetch.sources import BlobRequest
 from replication.peers.messages import RemoteUpload
 from tests.support.content import MIB
-from tests.support.gateway.cluster import REPOSITORY, InProcessCluster, two_regions
+from tests.support.gateway.cluster import REPOSITORY, InProcessCluster, set_roles, two_regions
 from tests.support.gateway.node import error_code, image, in_process_node, index
 from tests.support.gateway.policy import replace_policy
 from tests.support.gateway.replication import (
@@ -120,7 +120,8 @@ async def test_large_image_is_copied_with_few_requests_at_a_time(
 ) -> None:
     """A member shares its time among the requests, so all of them would time out if there were dozens."""
     monkeypatch.setattr(gate, "MAX_DIGESTS", 1)
-    async with three_regions(cluster, durable(pull_only=("ap",))) as (eu, us, ap):
+    async with three_regions(cluster, durable()) as (eu, us, ap):
+        await set_roles((eu, us, ap), ap="edge")
         layers, active, counts = [b"%d" % number for number in range(6)], list[object](), list[int]()
         await push_blobs((eu, us, ap), EMPTY, *layers)
         store_copies = us.services.copy_holder.store_copies
@@ -275,7 +276,7 @@ async def test_push_fails_with_503_at_deadline_and_retry_succeeds(cluster: InPro
 
 
 @on_uvloop
-async def test_denied_and_pull_only_regions_do_not_count(cluster: InProcessCluster) -> None:
+async def test_denied_regions_and_edges_do_not_count(cluster: InProcessCluster) -> None:
     residency_rule = ResidencyRule(repositories=("team/app",), denied_regions=("us",))
     preferred = ReplicationRule(name="preferred", repositories=("team/*",), regions=("ap",), tags=("never",))
     async with three_regions(cluster, durable(residency=(residency_rule,), rules=(preferred,))) as (eu, us, ap):
@@ -285,12 +286,24 @@ async def test_denied_and_pull_only_regions_do_not_count(cluster: InProcessClust
         assert await ap.has_blob(layer)
         assert not await us.has_blob(layer)
         # The deadline is longer than the client's timeout, so a response proves that the push failed early.
-        await set_policy((eu, us, ap), durable(deadline_seconds=600, residency=(residency_rule,), pull_only=("ap",)))
+        await set_policy((eu, us, ap), durable(deadline_seconds=600, residency=(residency_rule,)))
+        await set_roles((eu, us, ap), ap="edge")
         response = await put_manifest(eu, image(layer), "v2")
         assert response.status_code == 503
         reasons = {each["region"]: each["reason"] for each in response.json()["errors"][0]["detail"]["missing"]}
         assert "a residency rule denies the repository's blobs" in reasons["us"]
-        assert "pull-only" in reasons["ap"]
+        assert "is an edge" in reasons["ap"]
+
+
+@on_uvloop
+async def test_push_at_an_edge_waits_for_copies_in_two_full_regions(cluster: InProcessCluster) -> None:
+    async with three_regions(cluster, durable()) as (eu, us, ap):
+        await set_roles((eu, us, ap), eu="edge")
+        layer = digest_of(b"from the edge")
+        await push_blobs((eu, us, ap), EMPTY, b"from the edge")
+        await push_manifest(eu, image(layer))
+        assert await us.has_blob(layer)
+        assert await ap.has_blob(layer)
 
 
 @on_uvloop

@@ -11,7 +11,7 @@ import httpx
 import pytest
 
 from chaos.harness.images import IMAGE_MANIFEST, digest_of
-from consensus.model.policy import ReplicationPolicy
+from consensus.model.policy import ReplicationPolicy, ResidencyRule
 from node.registry.durability.gate import DurabilityGate
 from tests.support.gateway.cluster import REPOSITORY, ClusterNode, InProcessCluster
 from tests.support.gateway.node import error_code, image
@@ -68,10 +68,10 @@ async def test_region_that_fails_during_push_does_not_count(cluster: InProcessCl
 
 
 @on_uvloop
-async def test_region_made_pull_only_during_push_does_not_count(
+async def test_region_denied_during_push_does_not_count(
     cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """An operator may shut a region down right after making it pull-only. Here that region still has the old policy."""
+    """An operator may shut a region down right after denying it. Here that region still has the old policy."""
     async with three_regions(cluster, durable()) as (eu, us, ap):
         layer = b"where it counts in the end"
         for content in (EMPTY, layer):
@@ -82,7 +82,8 @@ async def test_region_made_pull_only_during_push_does_not_count(
         async def ensure_copies_then_change_policy(*arguments: Any) -> object:
             answers.append(await ensure_copies(*arguments))
             if len(answers) == 1:
-                await set_policy((eu, ap), durable(pull_only=("us",)))
+                denial = ResidencyRule(repositories=("**",), denied_regions=("us",))
+                await set_policy((eu, ap), durable(residency=(denial,)))
                 for content in (EMPTY, layer):
                     await ap.record_blob(content, eu.store_id)
             return answers[-1]

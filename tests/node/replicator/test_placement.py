@@ -15,10 +15,12 @@ from unittest.mock import AsyncMock
 import pytest
 
 from consensus.model.manifest import OCI_INDEX, OCI_MANIFEST
+from consensus.model.members import Member, Membership, Role
 from consensus.model.names import Digest, StoreId
 from consensus.model.policy import MIN_BYTES_PER_SECOND, BandwidthLimit, ReplicationPolicy, ReplicationRule
 from consensus.model.projects import project_of
 from consensus.state.commands.resources import ResourceWrite, WriteResources
+from consensus.state.read.cluster import MEMBERSHIP_KIND
 from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.metadata.progress import LeaderStatus, Progress
@@ -66,7 +68,13 @@ class RegionNode:
     def __post_init__(self) -> None:
         prefetcher = Prefetcher("us", self.directory / "pull-model", self.store)
         self.controller = PlacementController(
-            "us", self.directory / "state", self.store, self.limiter, prefetcher, get_status=self.get_status
+            "us",
+            self.directory / "state",
+            self.store,
+            self.limiter,
+            prefetcher,
+            member="us-1",
+            get_status=self.get_status,
         )
 
     async def get_status(self) -> RegionNode:
@@ -104,6 +112,18 @@ def us(tmp_path: Path) -> Iterator[RegionNode]:
     with closing(StateNode(tmp_path / "state")) as node, closing(store):
         node.apply(replace_policy(node.views, POLICY))
         yield RegionNode(node, store, tmp_path)
+
+
+async def test_edge_fetches_what_the_rules_require_only_once_it_is_a_learner(us: RegionNode) -> None:
+    def set_role(role: Role) -> None:
+        membership = Membership("c", 1, (Member("us-1", "id", "us").with_role(role),))
+        us.node.apply(WriteResources((ResourceWrite(MEMBERSHIP_KIND, "cluster", membership.encode()),)))
+
+    set_role("edge")
+    apply_image(us.node, b"one", "v1")
+    assert await us.fetch_planned(b"one", b"layer") == []
+    set_role("learner")
+    assert {*await us.fetch_planned(b"one", b"layer")} == {typed_digest(b"one"), typed_digest(b"layer")}
 
 
 async def test_urgent_blobs_overtake_already_planned_ones(us: RegionNode) -> None:

@@ -28,7 +28,7 @@ from tests.support.storage.file_stores import add_blob
 
 T = TypeVar("T")
 PREFETCH_POLICY = ReplicationPolicy(prefetch=prefetch_rules("team/*"))
-PULL_ONLY = ReplicationPolicy(prefetch=prefetch_rules("team/*"), pull_only=("us",))
+NO_PREFETCH = ReplicationPolicy()
 
 
 @pytest.fixture
@@ -83,7 +83,7 @@ async def test_saved_model_prefetches_image_until_it_is_pulled(
     expected = {typed_digest(b"two"), typed_digest(b"layer")}
     assert await planned_digests(restarted, node) == expected
     assert await planned_digests(restarted, node) == expected
-    assert await planned_digests(restarted, node, PULL_ONLY) == set()
+    assert await planned_digests(restarted, node, NO_PREFETCH) == set()
     assert await planned_digests(restarted, node) == expected
     (stats,) = restarted.pull_stats("team/app")
     assert (stats.tags, stats.pushes, stats.pulled, stats.wait_seconds) == ("v#", 1, 1, 0)
@@ -107,7 +107,7 @@ async def test_large_image_is_prefetched_in_several_steps(
         add_blob(store, missing.pop(planned))
 
 
-async def test_region_that_became_pull_only_prefetches_nothing(
+async def test_region_whose_rule_was_deleted_prefetches_nothing(
     node: StateNode, store: FilesystemStore, tmp_path: Path
 ) -> None:
     prefetcher = Prefetcher("us", tmp_path / "pull-model", store)
@@ -116,7 +116,7 @@ async def test_region_that_became_pull_only_prefetches_nothing(
     await planned_digests(prefetcher, node)
     prefetcher.record_reads([("team/app", typed_digest(b"one"))])
     apply_image(node, b"two", "v2")
-    assert await planned_digests(prefetcher, node, since=PULL_ONLY) == set()
+    assert await planned_digests(prefetcher, node, since=NO_PREFETCH) == set()
 
 
 async def test_pushes_during_long_downtime_are_ignored(

@@ -14,14 +14,21 @@ from consensus.model.spec import ResourceSpec
 from consensus.state.commands.base import Command, CommandResult
 from consensus.state.commands.resources import ResourceWrite, WriteResources
 from node.resources import service
-from node.resources.kinds import ResourceKind, Secret
+from node.resources.kinds import ResourceKind, Review, Secret
 from node.resources.validation import MAX_SPEC_BYTES
 from tests.support.management import Json, ManagedNode, document, managed_node, problems
 from tests.support.toy_kinds import NEXT_VERSION, TOY, Toy, raise_to_next_version
 
-KINDS = (TOY, ResourceKind("Scarce", Toy, max_count=2), ResourceKind("Future", Toy, since=NEXT_VERSION))
+
+async def allow_one_side(review: Review) -> None:
+    if len(review.after) > 1:
+        raise ValueError("Right right and the other side exclude each other")
+
+
+SIDES = [ResourceKind(name, Toy, review=allow_one_side, related=("Left", "Right")) for name in ("Left", "Right")]
+KINDS = (TOY, ResourceKind("Scarce", Toy, max_count=2), ResourceKind("Future", Toy, since=NEXT_VERSION), *SIDES)
 RULE = {"repositories": ["team/**"], "regions": ["eu"]}
-PULL_ONLY = document("PullOnlyRule", "edge", {"regions": ["eu"]})
+LEFT, RIGHT = document("Left", "left", {"size": 1}), document("Right", "right", {"size": 1})
 
 
 @pytest.fixture
@@ -115,10 +122,10 @@ async def test_errors_of_several_documents_are_reported_up_to_a_limit(api: Manag
 
 
 async def test_review_rejects_a_document_that_contradicts_another_resource(api: ManagedNode) -> None:
-    assert "pull-only" in problems(await api.try_apply(toy("a"), PULL_ONLY, rule()))["resources[2].spec"]
-    await api.apply(rule())
-    assert "pull-only" in problems(await api.try_apply(toy("a"), PULL_ONLY))["resources[1].spec"]
-    assert [*await sizes(api)] == ["rule"]
+    assert "exclude" in problems(await api.try_apply(toy("a"), LEFT, RIGHT))["resources[2].spec"]
+    await api.apply(RIGHT)
+    assert "exclude" in problems(await api.try_apply(toy("a"), LEFT))["resources[1].spec"]
+    assert [*await sizes(api)] == ["right"]
 
 
 async def test_version_is_a_condition_for_the_whole_request(api: ManagedNode) -> None:
@@ -230,8 +237,8 @@ async def test_concurrent_unconditional_applies_all_succeed(api: ManagedNode) ->
 async def test_concurrent_applies_cannot_combine_into_a_contradiction(
     api: ManagedNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    interfere(api, monkeypatch, PULL_ONLY)
-    assert "pull-only" in problems(await api.try_apply(rule()))["resources[0].spec"]
+    interfere(api, monkeypatch, LEFT)
+    assert "exclude" in problems(await api.try_apply(RIGHT))["resources[0].spec"]
 
 
 async def test_concurrent_change_to_an_unchanged_document_is_noticed(

@@ -43,7 +43,6 @@ def test_placement_respects_residency_and_matches_rules(
     placement = place(policy, repository, related)
     assert placement.denied == denied_regions(policy, repository)
     assert not placement.denied.among(placement.requirements)
-    assert not {*placement.requirements} & {*policy.pull_only}
     for region, requirement in placement.requirements.items():
         matching_rules = [each for each in policy.rules if each.name in requirement.rules]
         assert matching_rules

@@ -72,8 +72,6 @@ def rules(draw: st.DrawFn, name: str, regions: tuple[str, ...]) -> ReplicationRu
 
 @st.composite
 def policies(draw: st.DrawFn) -> ReplicationPolicy:
-    pull_only = draw(small_tuple(st.sampled_from(REGIONS[2:])))
-    regions = tuple(region for region in REGIONS if region not in pull_only)
     names = [f"rule-{number}" for number in range(draw(st.integers(0, 4)))]
     patterns = small_tuple(PATTERNS, min_size=1)
     listed = small_tuple(st.sampled_from(REGIONS), min_size=1)
@@ -82,9 +80,8 @@ def policies(draw: st.DrawFn) -> ReplicationPolicy:
         st.builds(ResidencyRule, repositories=patterns, allowed_regions=listed),
     )
     return ReplicationPolicy(
-        rules=tuple(draw(rules(name, regions)) for name in names),
+        rules=tuple(draw(rules(name, REGIONS)) for name in names),
         residency=tuple(draw(st.lists(residency_rules, max_size=2))),
-        pull_only=pull_only,
         prefetch=draw(st.just(()) | PATTERNS.map(prefetch_rules)),
         limits=tuple(draw(st.lists(LIMITS, max_size=2))),
         durability=tuple(draw(st.lists(DURABILITY_RULES, max_size=2))),

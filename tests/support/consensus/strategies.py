@@ -305,8 +305,7 @@ COMMANDS: st.SearchStrategy[Command] = st.one_of(
         st.lists(WRITES, max_size=3).map(tuple),
         st.dictionaries(st.just("ReplicationRule"), VERSIONS, max_size=1),
     ),
-    # Policies are written on top of each other, and a pull-only region could contradict an earlier rule.
-    policies().map(lambda policy: write_policy(replace(policy, pull_only=()))),
+    policies().map(write_policy),
     st.builds(MarkBlobs, REPOSITORIES, SOME_BLOBS, INDEXES),
     st.builds(SweepBlobs, REPOSITORIES, SOME_BLOBS, CUTOFFS_MS),
     st.builds(DropBlobLocations, STORES, SOME_BLOBS, st.booleans()),

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import shutil
 import socket
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -21,12 +21,15 @@ import msgspec
 from chaos.harness import oci
 from chaos.harness.client import NO_TLS
 from consensus.log.standalone import StandaloneLog
+from consensus.model.members import Member, Membership, Role
 from consensus.model.names import Digest, RepositoryName, StoreId
 from consensus.model.parts import PartHasher
 from consensus.proposer import Proposer
 from consensus.replica import Replica
 from consensus.state.commands.blobs import BlobDescriptor, RecordBlobs
+from consensus.state.commands.resources import ResourceWrite, WriteResources
 from consensus.state.machine import StateMachine
+from consensus.state.read.cluster import MEMBERSHIP_KIND
 from consensus.state.read.view import StateReader
 from node.access import UNRESTRICTED, NoAuthentication
 from node.api.node_health import Health
@@ -301,6 +304,15 @@ async def _serve_http(gateway: Gateway, region: ClusterNode) -> AsyncIterator[Cl
     finally:
         await region.peer_server.drain(0)
         await server.drain(0)
+
+
+async def set_roles(nodes: Sequence[ClusterNode], **roles: Role) -> None:
+    """Record the nodes and the names in `roles` as members, in each node's log. The default role is voter."""
+    all_roles: dict[str, Role] = {node.name: "voter" for node in nodes}
+    members = tuple(Member(name, name, name).with_role(role) for name, role in (all_roles | roles).items())
+    membership = Membership(CLUSTER_ID, 1, members)
+    for node in nodes:
+        await node.proposer.propose(WriteResources((ResourceWrite(MEMBERSHIP_KIND, "cluster", membership.encode()),)))
 
 
 @asynccontextmanager

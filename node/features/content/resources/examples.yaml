@@ -44,9 +44,6 @@ Pin:
 Project:
   name: payments
   spec: {description: The images of the payments team}
-PullOnlyRule:
-  name: edge
-  spec: {regions: [ap]}
 Quota:
   name: team
   spec: {max_bytes: 10GiB}

@@ -97,7 +97,10 @@ async def _own_mirrors(
 
     node = context.config.node
     membership = await context.read_local(get_membership)
-    regions = {member.name: member.region for member in membership.members} if membership else {}
+    members = membership.members if membership else ()
+    if any(member.name == node.name and not member.is_full_region for member in members):
+        return []
+    regions = {member.name: member.region for member in members if member.is_full_region}
 
     earlier = []
     if any(spec.region == node.region for _, spec in mirrors):

@@ -123,7 +123,8 @@ class UpstreamRoute(NamedTuple):
             return None
 
         denied = denied_regions(txn.policy().policy, repository)
-        members = [member for member in membership.members if not member.leaving and member.region not in denied]
+        staying = [member for member in membership.members if member.is_full_region and not member.leaving]
+        members = [member for member in staying if member.region not in denied]
         if self.spec.regions:
             members = [member for member in members if member.region in self.spec.regions]
         return [member.name for member in sorted(members, key=self._rank)]

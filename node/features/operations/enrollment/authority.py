@@ -31,6 +31,7 @@ from consensus.system import clock
 from node.access import Action
 from node.cluster.calls import peer_call
 from node.cluster.client import ClusterClient, UnreachableMember
+from node.cluster.roles import edge_names
 from node.config.schema import Config
 from node.errors import Conflict, InvalidRequest, SecretUnavailable
 from node.management.controllers import Controller, ControllerContext
@@ -213,7 +214,11 @@ async def waiting_for(authority: Authority, config: Config, cluster: ClusterClie
 
 
 async def _ask_members(config: Config, cluster: ClusterClient) -> list[MemberTrust | UnreachableMember]:
-    return [_own_trust(config), *await cluster.call_others(member_trust, NoArguments())]
+    """Return the reply of each member, except for the edges that are switched off. Those may have to join again."""
+    replies = await cluster.call_others(member_trust, NoArguments())
+    edges = await cluster.this_member.read_local(edge_names)
+    needed = [reply for reply in replies if isinstance(reply, MemberTrust) or reply.member not in edges]
+    return [_own_trust(config), *needed]
 
 
 class CaStatus(Schema, frozen=True):

@@ -22,7 +22,7 @@ from msgspec.structs import replace
 
 from consensus.errors import DECODE_ERRORS
 from consensus.model.bootstrap import bootstrap_refusal
-from consensus.model.members import MAX_MEMBERS, JoinRole, Member, MemberName, Membership, change_refusal
+from consensus.model.members import LIMITED_ROLES, MAX_MEMBERS, JoinRole, Member, MemberName, Membership, change_refusal
 from consensus.state.commands.base import ResultStatus
 from consensus.state.commands.resources import ResourceWrite, WriteResources
 from consensus.state.read.cluster import get_membership
@@ -385,8 +385,9 @@ def use_token(
         raise Conflict(f"the name {name} was given to another node in the last 10 minutes: choose another --name")
 
     promote = membership.joins_as_voter(token.role)
+    lease = token.role not in LIMITED_ROLES
     try:
-        member = Member(name, "", request.region, *member_addresses(request.address), promote=promote)
+        member = Member(name, "", request.region, *member_addresses(request.address), promote=promote, lease=lease)
     except ValueError as error:
         raise InvalidRequest(str(error)) from error
     joined = membership.with_member(member)

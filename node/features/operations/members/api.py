@@ -22,7 +22,7 @@ from node.schemas.status import NodeStatus
 class ClusterLeases(Schema, frozen=True):
     """The read lease status of every member, starting with the member that received the request.
 
-    Only the leader's entry lists the lease holders. `ineligible` names the members that are set to hold no lease.
+    Only the leader's entry lists the lease holders. `ineligible` names the witnesses and edges, which hold no lease.
     """
 
     members: tuple[MemberLeases, ...]
@@ -64,7 +64,8 @@ async def move_leader(services: Services, request: LeaderName) -> LeaderName:
     if not services.config.cluster.members:
         raise Conflict(f"cannot transfer leadership: {STANDALONE_REASON}")
     membership = services.members.membership
-    if membership and request.member not in [voter.name for voter in membership.voters]:
-        raise Conflict(f"{request.member} is a learner, which cannot lead: promote it first")
+    member = membership.get(request.member) if membership else None
+    if member and member.role != "voter":
+        raise Conflict(f"{member.name} cannot lead, because it has the role {member.role}: make it a voter first")
     await services.this_member.move_leader(request.member)
     return request

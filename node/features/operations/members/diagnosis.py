@@ -277,6 +277,9 @@ def check_cluster(status: ClusterStatus, now_ms: int) -> Iterator[Finding]:
         fix = "Use 3 or 5 voters in different regions: see docs/how-to/manage-members.md."
         yield Finding("warning", "voters", warning, fix)
     for row in status.members:
+        if row.is_switched_off:
+            problem = f"the edge {row.member} does not respond, so it was not checked"
+            yield Finding("hint", "members", problem, "Ignore this if it is switched off.")
         is_shown_as_check = any(result.cause in row.alarm for result in faults(row.checks, [Check.STATE]))
         if row.alarm and not is_shown_as_check:
             yield alarm_finding(row.member, row.alarm)

@@ -5,7 +5,7 @@ from node.features.declaration import CliCommand, Feature, ServerParts
 
 def _server_parts() -> ServerParts:
     from consensus.state.read.cluster import MEMBERSHIP_KIND
-    from node.features.operations.members import api, bootstrap, members, proxy_check, removal, status, upgrade
+    from node.features.operations.members import api, bootstrap, hooks, members, proxy_check, removal, status, upgrade
     from node.resources.kinds import InternalKind
 
     return ServerParts(
@@ -24,6 +24,7 @@ def _server_parts() -> ServerParts:
             upgrade.get_cluster_version,
         ),
         peer_calls=(upgrade.version, status.inspect),
+        gateway_hooks=hooks.gateway_hooks,
         internal_kinds=(InternalKind(MEMBERSHIP_KIND),),
     )
 

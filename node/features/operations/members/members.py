@@ -1,28 +1,34 @@
-"""The operations that change a member's role, addresses and read lease."""
+"""The operations that change a member's role and addresses."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import Annotated, Literal
+from functools import partial
+from typing import Annotated
 
 from msgspec import Meta
 from msgspec.structs import replace
 
 from consensus.errors import LogPartitioned, LogUnavailable, MembershipRefused
-from consensus.model.members import Member, Membership
+from consensus.model.members import Member, Membership, Role
 from consensus.proposer import current_actor
 from consensus.state.read.cluster import get_membership
+from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.access import Action
+from node.cluster.roles import limited_regions
 from node.config.addresses import member_addresses
 from node.errors import Conflict, InvalidRequest, MemberUnknown
+from node.features.placement.copies.counts import current_counts
+from node.features.placement.copies.survey import survey_layout
 from node.management.operation import operation
 from node.management.services import Services
 from node.metadata.background_reads import LocalReader
 from node.metadata.rpc import MetadataClient
 from node.schemas.api import ApiRequest
 from node.schemas.base import Schema
+from node.units import format_count
 
 CHANGE_SECONDS = 15.0
 RETRY_SECONDS = 0.1
@@ -33,13 +39,11 @@ class MemberUpdate(ApiRequest, frozen=True):
 
     Attributes:
         address: The new `HOST:PORT[/PORT]` of its Raft and peer API listeners.
-        lease: Whether it may hold a read lease.
     """
 
     member: Annotated[str, Meta(max_length=63)]
-    role: Literal["voter", "learner"] | None = None
+    role: Role | None = None
     address: Annotated[str, Meta(max_length=280)] | None = None
-    lease: bool | None = None
 
 
 class MemberChange(Schema, frozen=True):
@@ -52,10 +56,13 @@ class MemberChange(Schema, frozen=True):
 
 @operation("POST", "/cluster/members/{member}", Action.MANAGE, InvalidRequest, Conflict)
 async def update_member(services: Services, request: MemberUpdate) -> MemberChange:
-    """Promote or demote a member, change its addresses, or allow or forbid its read lease.
+    """Change the role or the addresses of a member.
 
-    A change that would lose the quorum is refused. The leader hands over its leadership before it is demoted.
+    A change that would lose the quorum is refused, and so is making a member that stores blobs a witness. The leader
+    hands over its leadership before it is demoted.
     """
+    if request.role == "witness":
+        await _require_no_blobs(services, request.member)
 
     def change(membership: Membership) -> Membership:
         member = _updated(require_member(membership, request.member), request)
@@ -63,14 +70,41 @@ async def update_member(services: Services, request: MemberUpdate) -> MemberChan
 
     membership = await change_membership(services.read, services.metadata, change)
     member = require_member(membership, request.member)
-    return MemberChange(member=member, voters=len(membership.voters), warnings=tuple(voter_warnings(membership)))
+    warnings = voter_warnings(membership) + await services.read(partial(_rule_warnings, member.region))
+    return MemberChange(member=member, voters=len(membership.voters), warnings=tuple(warnings))
+
+
+async def _require_no_blobs(services: Services, name: str) -> None:
+    """Raise Conflict if the log records blobs in a member's store, unless a full region shares that store."""
+    membership = await current_membership(services.read, services.metadata)
+    if not require_member(membership, name).stores_blobs:
+        return
+
+    layout = await survey_layout(services.cluster, services.read)
+    store = next((holder.store for holder in layout.holders if holder.name == name), "")
+    if not store:
+        raise Conflict(f"{name} cannot become a witness while it is unreachable and its blobs are unknown: start it")
+    if any(holder.store == store and holder.name != name for holder in layout.staying):
+        return
+
+    counts = await current_counts(services.config, services.this_member.read_local)
+    blobs = sum(group.blobs for group in counts.groups() if store in group.stores)
+    if blobs:
+        raise Conflict(
+            f"{name} cannot become a witness, because it stores {format_count(blobs, 'blob')}. Move its data with "
+            f"`meridian node remove {name}`, and let it join with an empty data directory and the role witness"
+        )
+
+
+def _rule_warnings(region: str, txn: ReadTxn) -> list[str]:
+    if region in limited_regions(txn) & txn.policy().policy.target_regions:
+        return [f"region {region} has only edges or witnesses, so remove it from the replication rules that name it"]
+    return []
 
 
 def _updated(member: Member, request: MemberUpdate) -> Member:
     if request.role is not None:
-        member = replace(member, voter=request.role == "voter", promote=False)
-    if request.lease is not None:
-        member = replace(member, lease=request.lease)
+        member = member.with_role(request.role)
     if request.address is not None:
         try:
             raft_address, peer_address = member_addresses(request.address)
@@ -102,7 +136,7 @@ def voter_warnings(membership: Membership) -> list[str]:
     largest = max(sorted(regions), key=regions.count)
     voters_in_largest = regions.count(largest)
     is_needed_for_quorum = 2 * voters_in_largest >= len(regions)
-    has_other_regions = any(member.region != largest for member in membership.members)
+    has_other_regions = any(member.region != largest and member.role != "edge" for member in membership.members)
     if is_needed_for_quorum and voters_in_largest > 1 and has_other_regions:
         count = f"{voters_in_largest} of the {len(regions)} voters"
         warnings.append(f"region {largest} has {count}, so losing that region stops all writes")
@@ -161,7 +195,7 @@ async def _try_change(
 
 
 async def _move_leader(metadata: MetadataClient, membership: Membership) -> None:
-    for voter in membership.voters:
+    for voter in membership.full_voters:
         try:
             return await metadata.move_leader(voter.name)
         except LogUnavailable:

@@ -322,7 +322,7 @@ async def finish_removal(context: ControllerContext, name: str, *, waits_for_int
 
 def _with_leaving(name: str, leaving: bool, membership: Membership) -> Membership:
     member = require_member(membership, name)
-    if leaving and all(voter.leaving or voter == member for voter in membership.voters):
+    if leaving and all(voter.leaving or voter == member for voter in membership.full_voters):
         raise Conflict(f"cannot remove {name}: no other voter would stay. Promote a member, or cancel another removal")
     return membership if member.leaving == leaving else membership.with_member(replace(member, leaving=leaving))
 

@@ -38,7 +38,7 @@ from node.schemas.status import CheckResult
 from node.supervisor.handles import runtime_directory
 from replication.peers.messages import WRONG_RECIPIENT
 
-Role = Literal["leader", "voter", "learner", "joining", "leaving", "standalone", "unknown"]
+Role = Literal["leader", "voter", "learner", "witness", "edge", "joining", "leaving", "standalone", "unknown"]
 
 
 class MemberInspection(Schema, frozen=True):
@@ -88,6 +88,11 @@ class MemberRow(Schema, frozen=True):
     checks: tuple[CheckResult, ...] = ()
     started_ms: int | None = None
 
+    @property
+    def is_switched_off(self) -> bool:
+        """Whether it is an edge that does not respond, which is not a fault of the cluster."""
+        return self.role == "edge" and not self.up and not self.release
+
 
 class ClusterStatus(Schema, frozen=True):
     """The cluster, as seen from the member `reported_by`.
@@ -96,7 +101,7 @@ class ClusterStatus(Schema, frozen=True):
         tolerated_failures: The number of further voters that can fail without stopping writes.
         survives_region_loss: For each region, whether the other regions have a quorum without it.
         warnings: The risks in the number and the placement of the voters.
-        links: The connections that the responding members have just tried.
+        links: The connections that the responding members have just tried, except to edges that are switched off.
         removed: Whether `reported_by` has been removed from the cluster. The other fields are then out of date.
         needs_administrator: Whether `reported_by` has authentication, and no account has the permission manage.
         engine: What orders the log. With etcd, the two fields on failures do not cover the members of etcd.
@@ -235,7 +240,7 @@ async def get_cluster_status(services: Services, _: ApiRequest) -> ClusterStatus
         },
         members=tuple(rows),
         warnings=tuple(voter_warnings(membership)) if membership else (),
-        links=links,
+        links=_expected_links(links, rows),
         removed=alarm is not None and alarm.kind == "removed",
         needs_administrator=can_check_accounts and not await _has_administrator(services),
         drained_regions=tuple(sorted(services.state.read_local(active_drains))),
@@ -243,6 +248,11 @@ async def get_cluster_status(services: Services, _: ApiRequest) -> ClusterStatus
         engine_problem=quorum.problem,
         time_ms=clock.cluster_ms(),
     )
+
+
+def _expected_links(links: Sequence[PortProbe], rows: Sequence[MemberRow]) -> tuple[PortProbe, ...]:
+    switched_off = {row.member for row in rows if row.is_switched_off}
+    return tuple(link for link in links if link.responded or link.target not in switched_off)
 
 
 @operation("GET", "/cluster/summary", Action.CONNECT)

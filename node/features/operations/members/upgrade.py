@@ -1,13 +1,14 @@
 """The controller that raises the cluster version once every member supports a higher one, as in etcd.
 
 The leader asks the running members instead of relying on what they reported earlier, so a member that has been rolled
-back, or is stopped for that purpose, holds the version down.
+back, or is stopped for that purpose, holds the version down. An edge does that only while it responds.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Container, Sequence
 
 from consensus.state.commands.cluster import RaiseClusterVersion
 from consensus.state.read.view import ReadTxn
@@ -15,6 +16,7 @@ from consensus.version import MAX_CLUSTER_VERSION, RELEASE
 from node.access import Action
 from node.cluster.calls import MemberContext, peer_call
 from node.cluster.client import ClusterClient, UnreachableMember
+from node.cluster.roles import edge_names
 from node.cluster.settings import SETTINGS_KIND, current_settings
 from node.management.controllers import Controller, ControllerContext
 from node.management.operation import operation
@@ -79,7 +81,7 @@ async def raise_version(context: ControllerContext) -> None:
     while await context.read_local(lambda txn: txn.cluster_version) < MAX_CLUSTER_VERSION:
         await context.until(lambda txn: not _is_held(txn), SETTINGS_KIND)
         members = await _member_versions(context.cluster)
-        supported = min(member.max_cluster_version or 0 for member in members)
+        supported = supported_version(members, await context.read_local(edge_names))
 
         # Read the hold again, because querying the members can take seconds.
         current, held = await context.read_local(_version_and_hold)
@@ -89,6 +91,12 @@ async def raise_version(context: ControllerContext) -> None:
 
         await asyncio.sleep(INTERVAL_SECONDS)
         await context.metadata.sync()
+
+
+def supported_version(members: Sequence[MemberVersion], edges: Container[str]) -> int:
+    """Return the highest version that all members support, or 0 if one that is not an edge is unreachable."""
+    counted = [member for member in members if member.release or member.member not in edges]
+    return min(member.max_cluster_version or 0 for member in counted)
 
 
 async def _member_versions(cluster: ClusterClient) -> tuple[MemberVersion, ...]:

@@ -36,7 +36,7 @@ def health_problem(member: MemberRow) -> str:
 
 def stop_obstacles(status: ClusterStatus, name: str, *, allow_downtime: bool) -> list[str]:
     """Return the reasons, apart from its blobs, why a member may not be stopped now."""
-    others = [member for member in status.members if member.member != name]
+    others = [member for member in status.members if member.member != name and not member.is_switched_off]
     obstacles = [problem for problem in map(health_problem, others) if problem]
     if allow_downtime:
         return obstacles

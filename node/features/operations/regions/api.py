@@ -22,6 +22,7 @@ from consensus.system import clock
 from node.access import Action
 from node.cluster.client import UnreachableMember
 from node.cluster.drains import DRAIN_KIND, Drain, active_drains, stored_drains
+from node.cluster.roles import limited_roles
 from node.config.addresses import parse_ip, split_address
 from node.errors import Conflict, NotFound
 from node.features.operations.regions.plan import DrainProgress, next_drain
@@ -67,7 +68,7 @@ class RegionStatus(Schema, frozen=True):
 
 
 class RegionList(Schema, frozen=True):
-    """The regions that have a member or are drained, sorted by name."""
+    """The regions that have a voter or a learner, or are drained, sorted by name."""
 
     regions: tuple[RegionStatus, ...]
 
@@ -109,13 +110,16 @@ class DrainStatus(Schema, frozen=True):
 
 @operation("GET", "/regions", Action.INSPECT)
 async def list_regions(services: Services, _: ApiRequest) -> RegionList:
-    """List the regions, with the address and the health of each member. This works without a quorum."""
+    """List the regions, with the address and the health of each voter and learner. This works without a quorum."""
     reports = await _query_members(services)
+    limited = services.state.read_local(limited_roles)
     drains = services.state.read_local(active_drains)
     own_report = reports[0]
 
     members_by_region: dict[str, list[RegionMember]] = {region: [] for region in drains}
     for report in sorted(reports, key=lambda report: report.member):
+        if report.member in limited:
+            continue
         url = _url(services, report, own_report)
         faulty_checks = tuple(result.name for result in faults(report.checks))
         member = RegionMember(report.member, url, healthy=not report.reason, reason=report.reason, faults=faulty_checks)

@@ -87,7 +87,7 @@ async def member_reports(cluster: ClusterClient, names: Sequence[str]) -> AsyncG
 def _successors(txn: ReadTxn) -> list[str]:
     membership = get_membership(txn)
     drains = active_drains(txn)
-    voters = membership.voters if membership and drains else ()
+    voters = membership.full_voters if membership and drains else ()
     return [voter.name for voter in voters if voter.region not in drains and not voter.leaving]
 
 

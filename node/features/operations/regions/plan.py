@@ -80,7 +80,7 @@ class DrainProgress:
         if self.stuck_blob:
             yield (
                 f"a member that may store {self.stuck_blob}: the other members are unreachable or drained, or "
-                "residency or pull-only rules exclude them"
+                "their roles or the residency rules exclude them"
             )
         if self.blobs:
             yield f"{_count(self.blobs, 'blob')} to be copied to another region"

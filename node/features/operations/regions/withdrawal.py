@@ -90,7 +90,7 @@ class Withdrawal:
         if status.leader != own_name or membership is None:
             return
 
-        successors = [voter.name for voter in membership.voters if voter.name != own_name and not voter.leaving]
+        successors = [voter.name for voter in membership.full_voters if voter.name != own_name and not voter.leaving]
         is_suitable = partial(is_well, needed=NEEDED_FOR_LEADERSHIP)
         leader = await hand_over(services.cluster, services.metadata, successors, is_suitable)
         if leader is None and failures(obstacles, [Check.CLOCK]) and not await self._is_any_responding(successors):

@@ -144,10 +144,10 @@ async def _repair_reports(cluster: ClusterClient) -> list[RepairReport]:
 
 def _single_copies(layout: Layout, counts: BlobCounts) -> list[MemberBlobs]:
     """Return the blobs that only each holder's store has, in the order of the holders."""
-    stores_in_use = {holder.store for holder in layout.holders}
+    counted_stores = cache(layout.counted_stores)
     groups_by_store = defaultdict(list)
     for group in counts.groups():
-        stores = group.stores & stores_in_use
+        stores = counted_stores(group.stores)
         if len(stores) == 1:
             (only_store,) = stores
             groups_by_store[only_store].append(group)

@@ -17,6 +17,7 @@ from consensus.state.read.events import EventType, latest_cursor
 from consensus.system import clock
 from consensus.system.tasks import run_all
 from node.cluster.drains import DRAIN_KIND
+from node.cluster.roles import edge_names
 from node.cluster.settings import SETTINGS_KIND
 from node.cluster.stores import STORES_KIND
 from node.features.placement.copies.api import assess
@@ -105,8 +106,9 @@ class _Reporter:
     async def _survey(self) -> Layout:
         config = self._context.config
         replies = await survey(self._context.cluster)
-        reachable = {name: reply is not None for name, reply in replies.items() if name != config.node.name}
-        self.peers = len(reachable)
+        self.peers = len(replies) - 1
+        unreported = {config.node.name, *await self._context.read_local(edge_names)}  # An edge may be switched off.
+        reachable = {name: reply is not None for name, reply in replies.items() if name not in unreported}
         metrics.replace_series(metrics.metrics().peer_reachable, reachable)
         return await self._context.read_local(partial(read_layout, replies))
 
@@ -157,7 +159,7 @@ class _CopyController:
             if command := await self._context.read_local(partial(record_stores, self._replies)):
                 await self._context.proposer.propose(command)
 
-            knows_all_stores = all(holder.store for holder in self._layout.holders)
+            knows_all_stores = all(holder.store for holder in self._layout.staying)
             await changes.wait(SURVEY_SECONDS if knows_all_stores else URGENT_SECONDS)
             self._replies = await survey(self._context.cluster)
             self._copy_needed.wake()

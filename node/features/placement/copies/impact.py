@@ -4,19 +4,22 @@ from __future__ import annotations
 
 from consensus.model.policy import POLICY_KINDS
 from consensus.state.read.view import ReadTxn
+from node.cluster.roles import limited_regions
 from node.cluster.settings import SETTINGS_KIND, current_settings
 from node.resources.comparison import Comparison, Effect, ImpactCheck
-from replication.placement.rules import copies_of, non_quorum_regions
+from replication.placement.rules import copies_of, denied_regions
 
 _COPIED = Effect("copy", "more regions would keep a copy of {}")
 
 
 def _compare(comparison: Comparison) -> None:
+    regions = comparison.regions - limited_regions(comparison.before)
+
     def copies(txn: ReadTxn, repository: str) -> int:
         policy = txn.policy().policy
         wanted = copies_of(policy, repository, current_settings(txn).default_copies)
-        excluded = non_quorum_regions(policy, repository)
-        return min(wanted, sum(region not in excluded for region in comparison.regions))
+        excluded = denied_regions(policy, repository)
+        return min(wanted, sum(region not in excluded for region in regions))
 
     for repository in comparison.repositories():
         before = max(1, copies(comparison.before, repository.name))

@@ -12,7 +12,7 @@ from consensus.model.members import Membership
 from consensus.model.names import Digest
 from consensus.model.policy import ReplicationPolicy
 from consensus.model.projects import NO_PROJECT
-from replication.placement.rules import copies_of, filtered_regions, likely_regions, non_quorum_regions
+from replication.placement.rules import copies_of, denied_regions, filtered_regions, likely_regions
 
 
 class Blob(NamedTuple):
@@ -26,13 +26,17 @@ class Blob(NamedTuple):
 
 
 class Holder(NamedTuple):
-    """A member and its store. `store` is empty if the member has never reported it."""
+    """A member and its store. `store` is empty if the member has never reported it.
+
+    A member that is not a full region gets no copies. Its blobs can be read, but do not count as copies.
+    """
 
     name: str
     region: str
     store: str
     reachable: bool = True
     leaving: bool = False
+    is_full_region: bool = True
 
 
 class CopyTarget(NamedTuple):
@@ -56,9 +60,14 @@ class Layout:
     drained: frozenset[str] = frozenset()
 
     @cached_property
+    def staying(self) -> tuple[Holder, ...]:
+        """The members whose blobs count as copies."""
+        return tuple(holder for holder in self.holders if holder.is_full_region and not holder.leaving)
+
+    @cached_property
     def available(self) -> tuple[Holder, ...]:
         """The members that can take copies."""
-        return tuple(holder for holder in self.holders if holder.reachable and not holder.leaving)
+        return tuple(holder for holder in self.staying if holder.reachable)
 
     @cached_property
     def without_project_rules(self) -> Layout:
@@ -68,6 +77,12 @@ class Layout:
     def holders_of(self, stores: Collection[str]) -> list[Holder]:
         """Return the members that use one of the stores."""
         return [holder for holder in self.holders if holder.store in stores]
+
+    def counted_stores(self, stores: frozenset[str]) -> frozenset[str]:
+        """Return those of a blob's stores that full regions use, or else those that other members use."""
+        holders = self.holders_of(stores)
+        full_regions = [holder for holder in holders if holder.is_full_region]
+        return frozenset(holder.store for holder in full_regions or holders)
 
     def is_readable(self, stores: Collection[str]) -> bool:
         """Return whether a reachable member uses one of the stores."""
@@ -110,7 +125,7 @@ class Layout:
         image stays together.
         """
         for repository in blob.repositories:
-            excluded = non_quorum_regions(self.policy, repository)
+            excluded = denied_regions(self.policy, repository)
             candidates = self._candidates(blob.stores, copies_of(self.policy, repository, self.default_copies))
             allowed = [holder for holder in candidates if holder.region not in excluded]
             if allowed:
@@ -144,8 +159,8 @@ class Layout:
                 )
             if self.depends_on(name, blob.stores) and not self.targets(blob):
                 return (
-                    f"it has {subject}, and residency or pull-only rules exclude every other reachable member. "
-                    "Add a member in an allowed region, or change the rules"
+                    f"it has {subject}, and no other reachable voter or learner may store it. "
+                    "Add one in a region that the residency rules allow, or change the rules"
                 )
         return ""
 
@@ -166,7 +181,7 @@ class Layout:
 
     def _staying_regions(self, stores: Collection[str]) -> set[str]:
         # The copies of an unreachable member count, so that a restart does not copy its whole store.
-        return {holder.region for holder in self.holders_of(stores) if not holder.leaving}
+        return {holder.region for holder in self.staying if holder.store in stores}
 
     def _candidates(self, stores: Collection[str], copies: int) -> list[Holder]:
         holders = self.holders_of(stores)

@@ -41,7 +41,7 @@ def read_layout(replies: Replies, txn: ReadTxn) -> Layout:
         reply = replies.get(member.name)
         region = reply.region if reply else member.region
         store = reply.store_id if reply else recorded.get(member.id, "")
-        holders.append(Holder(member.name, region, store, reachable=reply is not None, leaving=member.leaving))
+        holders.append(Holder(member.name, region, store, reply is not None, member.leaving, member.is_full_region))
 
     current_stores = {holder.store for holder in holders}
     return Layout(

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from functools import partial
+from functools import cache, partial
 
 from consensus.state.read.view import ReadTxn
 from node.cluster.inventory_db import advertised_by
@@ -36,11 +36,11 @@ async def without_copied_blobs(
 
     A blob whose other copies are all in denied regions is counted as if it had only one store.
     """
-    in_use = {holder.store for holder in layout.holders}
+    counted_stores = cache(layout.counted_stores)
     available = {holder.store for holder in layout.available}
 
     def may_have_copy(stores: frozenset[str]) -> bool:
-        return len(stores & in_use) == 1 and layout.is_readable(stores) and bool(available - stores)
+        return len(counted_stores(stores)) == 1 and layout.is_readable(stores) and bool(available - stores)
 
     denied = await read_local(partial(_denied_repositories, layout)) if layout.policy.residency else {}
     denied_pages = set[int]()
@@ -66,7 +66,7 @@ async def without_copied_blobs(
 
             ids_by_denial = await read_local(partial(_by_denying_stores, denied, group))
             for denying, ids in ids_by_denial.items():
-                recorded = group.stores & in_use
+                recorded = counted_stores(group.stores)
                 lasting = recorded - denying
                 others = available - recorded - denying if may_have_copy(lasting) else set()
                 stores = lasting or frozenset({min(recorded)})  # The last copy is never deleted.

@@ -75,6 +75,7 @@ def member_image_status(
     replies: Sequence[PresenceReply],
     *,
     is_denied: bool = False,
+    is_edge: bool = False,
     part: RequiredPart | None = None,
 ) -> MemberImageStatus:
     """Return the replication progress of an image at one member, whose region a residency rule may deny.
@@ -116,6 +117,7 @@ def member_image_status(
         unmatched_platforms=part.platforms if part and not part.pulled else (),
         required_platforms=part.platforms if part else (),
         recorded_bytes=sum(blob.size_bytes for blob in blobs if reply.store_id in blob.stores),
+        edge=is_edge,
     )
     if presence is None:
         status = replace(status, state="unreachable", missing=(), reason=reply.reason)

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from consensus.model.names import Digest, RepositoryName
 from consensus.model.policy import POLICY_KINDS, ManifestSelectors, ReplicationPolicy
 from consensus.state.read.catalog import ListedRepository
+from node.cluster.roles import limited_regions
 from node.resources.comparison import Comparison, Effect, ImpactCheck
 from replication.placement import rules
 
@@ -19,9 +20,10 @@ _REFUSED = Effect("restrict", "pushes to {} would be refused")
 def _compare(comparison: Comparison) -> None:
     before = comparison.before.policy().policy
     after = comparison.after.policy().policy
+    regions = comparison.regions - limited_regions(comparison.before)
     for repository in comparison.repositories():
         name = repository.name
-        if _lacks_regions(after, name, comparison.regions) and not _lacks_regions(before, name, comparison.regions):
+        if _lacks_regions(after, name, regions) and not _lacks_regions(before, name, regions):
             reason = "a DurabilityRule needs more regions than are eligible"
             comparison.add(_REFUSED, name, [reason], unit="repository")
 
@@ -32,7 +34,7 @@ def _compare(comparison: Comparison) -> None:
 
 def _lacks_regions(policy: ReplicationPolicy, repository: str, regions: frozenset[str]) -> bool:
     durability = rules.durability_of(policy, repository)
-    excluded = rules.non_quorum_regions(policy, repository)
+    excluded = rules.denied_regions(policy, repository)
     return durability is not None and durability.copies > sum(region not in excluded for region in regions)
 
 

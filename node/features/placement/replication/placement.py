@@ -21,7 +21,7 @@ from node.features.placement.replication.schemas import (
     RegionPlacement,
 )
 from node.schemas.replication import MemberPullStats
-from replication.placement.rules import Placement, denied_regions, durability_of, non_quorum_regions, rules_of
+from replication.placement.rules import Placement, denied_regions, durability_of, rules_of
 from replication.placement.scan import RequiredPart
 
 MAX_SAMPLES = 1000
@@ -50,9 +50,9 @@ def explain_placement(
 
     member_regions = {member.region for member in image.members if member.region}
     regions = sorted(active.policy.for_project(project_of(image.repository)).named_regions | member_regions)
-    complete = [member for member in image.members if member.state == "complete"]
+    complete = [member for member in image.members if member.state == "complete" and not member.edge]
     complete_regions = {member.region for member in complete if not member.skipped_blobs}
-    excluded = non_quorum_regions(active.policy, image.repository)
+    excluded = denied_regions(active.policy, image.repository)
     durability = durability_of(active.policy, image.repository)
     if durability:  # The rule's globs can name projects that the caller may not see.
         durability = replace(durability, repositories=(image.repository,))
@@ -66,7 +66,6 @@ def explain_placement(
             _region_placement(
                 region,
                 image,
-                active.policy,
                 placement,
                 pull_stats,
                 denied_by=[name for name, denied in denied_by_rule.items() if region in denied],
@@ -83,14 +82,17 @@ def explain_placement(
 
 
 @lru_cache(maxsize=16)
-def policy_warnings(policy: ReplicationPolicy, known_regions: frozenset[str]) -> PolicyWarnings:
+def policy_warnings(
+    policy: ReplicationPolicy, known_regions: frozenset[str], limited_regions: frozenset[str]
+) -> PolicyWarnings:
     """Return the parts of a policy that cannot be satisfied if members exist only in `known_regions`.
 
-    This takes seconds for the largest policies, so do not call it on an event loop.
+    Copies in `limited_regions` do not count. This takes seconds for the largest policies, so do not call it on an event
+    loop.
     """
     return PolicyWarnings(
         unknown_regions=tuple(sorted(policy.named_regions - known_regions)),  # Not added yet, or misspelled.
-        unsatisfiable_durability=unsatisfiable_durability(policy, known_regions),
+        unsatisfiable_durability=unsatisfiable_durability(policy, known_regions - limited_regions),
         unsatisfiable_rules=_unsatisfiable_rules(policy),
     )
 
@@ -121,7 +123,7 @@ def unsatisfiable_durability(policy: ReplicationPolicy, known_regions: Collectio
     patterns_by_rule: dict[DurabilityRule, list[str]] = {}
     for pattern, name in _sample_repositories(policy, (*policy.durability, *policy.project_durability)):
         rule = durability_of(policy, name)
-        if rule and _count_allowed(known_regions, non_quorum_regions(policy, name)) < rule.copies:
+        if rule and _count_allowed(known_regions, denied_regions(policy, name)) < rule.copies:
             patterns_by_rule.setdefault(rule, []).append(pattern)
     return tuple(replace(rule, repositories=tuple(names[:MAX_PATTERNS])) for rule, names in patterns_by_rule.items())
 
@@ -172,7 +174,6 @@ def _sample_repositories(
 def _region_placement(
     region: str,
     image: ImageStatus,
-    policy: ReplicationPolicy,
     placement: Placement,
     pull_stats: Sequence[MemberPullStats],
     *,
@@ -186,7 +187,7 @@ def _region_placement(
     regional_replies = [reply for reply in pull_stats if reply.region == region]
     return RegionPlacement(
         region=region,
-        role=_region_role(region, policy, placement),
+        role=_region_role(region, image, placement),
         rules=requirement.rules if requirement else tuple(denied_by),
         priority=requirement.priority if requirement else 0,
         deadline_seconds=requirement.deadline_seconds if requirement else None,
@@ -201,13 +202,14 @@ def _region_placement(
 
 
 def _region_role(
-    region: str, policy: ReplicationPolicy, placement: Placement
-) -> Literal["required", "denied", "pull_only", "allowed"]:
-    if region in placement.requirements:
-        return "required"
+    region: str, image: ImageStatus, placement: Placement
+) -> Literal["required", "denied", "edge", "allowed"]:
     if region in placement.denied:
         return "denied"
-    return "pull_only" if region in policy.pull_only else "allowed"
+    members = [member for member in image.members if member.region == region]
+    if members and all(member.edge for member in members):
+        return "edge"
+    return "required" if region in placement.requirements else "allowed"
 
 
 def _most_complete(members: Sequence[MemberImageStatus]) -> MemberImageStatus | None:

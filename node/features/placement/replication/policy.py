@@ -30,6 +30,7 @@ from consensus.state.read.rows import ResourceRows
 from consensus.state.read.view import ReadTxn
 from node.cluster import calls
 from node.cluster.client import UnreachableMember
+from node.cluster.roles import limited_regions
 from node.features.placement.replication.placement import patterns_without_region, policy_warnings, warning_lines
 from node.resources.kinds import KindGroup, ResourceKind, Review
 from node.schemas.replication import MemberPlan, PolicyDraft
@@ -69,31 +70,31 @@ _FIELD_HINTS = {
 
 
 async def review_policy(review: Review) -> None:
-    """Reject a policy that contradicts itself, and warn about its consequences.
+    """Reject a policy that cannot work, and warn about its consequences.
 
     Raises:
-        InvalidPolicy: a rule replicates to a pull-only region, or the rules are too large.
+        InvalidPolicy: a rule replicates to a region of edges or witnesses, or the rules are too large.
     """
     _check_sizes(review.after)
     before = await asyncio.to_thread(build_policy, review.before)
     after = await asyncio.to_thread(build_policy, review.after)
-    review.warnings.extend(_check_project_rules(review, after))
+    limited = await review.this_member.read_local(limited_regions)
+    _check_targets(review, limited)
+    review.warnings.extend(_project_rule_warnings(review))
 
     await review.this_member.status()  # This refreshes the known regions of the other members.
     regions = frozenset(filter(None, review.cluster.regions))
-    review.warnings.extend(_too_many_copies(review, len(regions)))
+    review.warnings.extend(_too_many_copies(review, len(regions - limited)))
     if review.is_delegated:
-        warnings = await asyncio.to_thread(_new_warnings, _project_part(before), _project_part(after), regions)
+        warnings = await asyncio.to_thread(_new_warnings, _project_part(before), _project_part(after), regions, limited)
         review.warnings.extend(warnings)
         return
 
-    review.warnings.extend(await asyncio.to_thread(_new_warnings, before, after, regions))
+    review.warnings.extend(await asyncio.to_thread(_new_warnings, before, after, regions, limited))
     if after.residency != before.residency:
         review.warnings.extend(await asyncio.to_thread(_residency_warnings, review, regions))
         review.warnings.extend(await asyncio.to_thread(_no_region_left, before, after, regions))
         review.warnings.extend(await review.this_member.read_local(partial(_unpullable_images, before, after, regions)))
-    if newly_pull_only := set(after.pull_only) - set(before.pull_only):
-        review.warnings.extend(await review.this_member.read_local(partial(_overridden_rules, newly_pull_only)))
 
     changes_placement = after.rules != before.rules or after.residency != before.residency
     if review.dry_run and after.rules and changes_placement:
@@ -115,8 +116,21 @@ def _check_sizes(rows: ResourceRows) -> None:
             raise InvalidPolicy(f"{subject} would have {size_bytes} bytes, and the limit is {limit}")
 
 
-def _check_project_rules(review: Review, after: ReplicationPolicy) -> Iterator[str]:
-    """Yield warnings about the changed rules of projects, and reject one that names a pull-only region."""
+def _check_targets(review: Review, limited: frozenset[str]) -> None:
+    """Reject a changed replication rule that names one of the `limited` regions."""
+    for kind, name, encoded in sorted(set(review.after) - set(review.before)):
+        if kind != REPLICATION_KIND:
+            continue
+        targets = limited.intersection(msgspec.json.decode(encoded, type=ReplicationRuleSpec).regions)
+        if targets:
+            raise InvalidPolicy(
+                f"{kind} {name} replicates to {min(targets)}, which has only edges or witnesses: "
+                "remove that region from the rule, or make one of its members a learner"
+            )
+
+
+def _project_rule_warnings(review: Review) -> Iterator[str]:
+    """Yield warnings about the changed rules of projects."""
     for kind, name, encoded in sorted(set(review.after) - set(review.before)):
         project, _ = split_name(name)
         if kind == DURABILITY_KIND and project and msgspec.json.decode(encoded, type=DurabilityRule).copies == 1:
@@ -125,8 +139,6 @@ def _check_project_rules(review: Review, after: ReplicationPolicy) -> Iterator[s
             continue
 
         rule = msgspec.json.decode(encoded, type=ReplicationRuleSpec)
-        if pull_only_targets := set(after.pull_only).intersection(rule.regions):
-            raise InvalidPolicy(f"{kind} {name} replicates to {min(pull_only_targets)}, which is pull-only")
         if rule.priority or rule.deadline_seconds:
             yield (
                 f"{kind} {name} belongs to a project, so priority, deadline and slo have no effect; "
@@ -153,17 +165,7 @@ def _project_part(policy: ReplicationPolicy) -> ReplicationPolicy:
         prefetch=policy.prefetch[len(policy.prefetch_for(NO_PROJECT)) :],
         project_durability=policy.project_durability,
         residency=policy.residency,
-        pull_only=policy.pull_only,
     )
-
-
-def _overridden_rules(pull_only: set[str], txn: ReadTxn) -> list[str]:
-    """Return a warning if rules of projects name regions that become pull-only. They cannot prevent that change."""
-    rules = txn.policy().policy.rules
-    names = [rule.name for rule in rules if "/" in rule.name and pull_only.intersection(rule.regions)]
-    if not names:
-        return []
-    return [f"these rules of projects no longer replicate to {', '.join(sorted(pull_only))}: {_examples(names)}"]
 
 
 def _examples(names: list[str]) -> str:
@@ -180,10 +182,12 @@ def _describe_plan(plan: MemberPlan | UnreachableMember) -> str:
     return f"member {plan.member} in {plan.region} would fetch {amount}"
 
 
-def _new_warnings(before: ReplicationPolicy, after: ReplicationPolicy, regions: frozenset[str]) -> list[str]:
+def _new_warnings(
+    before: ReplicationPolicy, after: ReplicationPolicy, regions: frozenset[str], limited: frozenset[str]
+) -> list[str]:
     """Return the warnings about the rules of `after` that do not also apply to `before`."""
-    old_lines = {*warning_lines(policy_warnings(before, regions))}
-    new_lines = [line for line in warning_lines(policy_warnings(after, regions)) if line not in old_lines]
+    old_lines = {*warning_lines(policy_warnings(before, regions, limited))}
+    new_lines = [line for line in warning_lines(policy_warnings(after, regions, limited)) if line not in old_lines]
     return [*new_lines, *_shallow_globs(before, after)]
 
 

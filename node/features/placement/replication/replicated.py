@@ -27,10 +27,11 @@ from consensus.state.commands.images import RecordReplicated, TaggedImage
 from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.cluster.inventory_db import InventoryReader
+from node.cluster.roles import limited_roles
 from node.errors import RegistryError
 from node.features.placement.replication.queries import ImageId, blobs_to_pull, unreported_images, unreported_tags
 from node.management.controllers import Controller, ControllerContext
-from node.metadata.watch import EVENTS
+from node.metadata.watch import EVENTS, MEMBERSHIP
 from replication.placement.platforms import PlatformFilter
 from replication.placement.rules import denied_regions
 from replication.placement.scan import RequiredPart, required_parts
@@ -194,10 +195,11 @@ def _absent_child(txn: ReadTxn, image: TaggedImage, part: RequiredPart | None) -
 
 
 async def report_replicated_images(context: ControllerContext) -> None:
-    """Report complete images until cancelled. A standalone node has no inventory, and reports nothing."""
+    """Report complete images until cancelled. A standalone node, a witness and an edge report nothing."""
     changes = context.watch(EVENTS)
     last_reason = ""
     while context.inventory:
+        await context.until(lambda txn: context.config.node.name not in limited_roles(txn), MEMBERSHIP)
         tracker = ReplicatedImageTracker(context, context.inventory)
         reset_at = clock.monotonic() + RESET_SECONDS
         while clock.monotonic() < reset_at:

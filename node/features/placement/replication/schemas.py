@@ -86,6 +86,7 @@ class MemberImageStatus(Schema, frozen=True):
             The member then needs the whole index to be complete.
         required_platforms: The platforms that the region's rules select, whether or not the repository has them.
         recorded_bytes: The size of the blobs for which the log lists the member as a location.
+        edge: Whether the member is an edge, which needs only what is pulled there.
     """
 
     member: str
@@ -106,10 +107,11 @@ class MemberImageStatus(Schema, frozen=True):
     unmatched_platforms: tuple[str, ...] = ()
     required_platforms: tuple[str, ...] = ()
     recorded_bytes: int = 0
+    edge: bool = False
 
 
 class ImageStatus(Schema, frozen=True):
-    """The replication progress of an image at every member.
+    """The replication progress of an image at every member that is not a witness.
 
     The blobs of an image are all blobs that its manifest or any of its child manifests references.
 
@@ -198,7 +200,7 @@ class RegionPlacement(Schema, frozen=True):
 
     Attributes:
         role: "required" if `rules` require the image in the region, "denied" if the residency `rules` forbid it,
-            "pull_only" if the region is pull-only, and "allowed" if the region may store it when it is pulled.
+            "edge" if the region has only edges, and "allowed" if the region may store it when it is pulled.
         state: The state at the region's member that has most of the image, or "absent" if the region has no known
             member.
         pull_stats: If the policy enables prefetching, whether images with similar tags are prefetched.
@@ -210,7 +212,7 @@ class RegionPlacement(Schema, frozen=True):
     """
 
     region: str
-    role: Literal["required", "denied", "pull_only", "allowed"]
+    role: Literal["required", "denied", "edge", "allowed"]
     rules: tuple[str, ...]
     priority: int
     deadline_seconds: int | None

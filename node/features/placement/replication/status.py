@@ -19,6 +19,7 @@ from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.cluster import calls
 from node.cluster.client import PresenceReply, UnreachableMember
+from node.cluster.roles import limited_regions, limited_roles
 from node.cluster.this_member import BlobRecord
 from node.errors import MemberUnknown, NotFound, StateUnconfirmed, TooLarge
 from node.features.placement.replication.explain import (
@@ -156,6 +157,7 @@ class ReplicationStatus:
         parts = {} if all_platforms else await self._confirmed_parts(repository, list(images))
         replies = await self._cluster.presence(distinct_blobs)
         recorded = await self._this_member.lookup_blobs(distinct_blobs, {reply.region for reply in replies})
+        limited = await self._this_member.read_local(limited_roles)
 
         statuses = []
         for digest, image in images.items():
@@ -167,8 +169,10 @@ class ReplicationStatus:
                     replies,
                     is_denied=bool(reply.region) and reply.region in denied,  # An unknown region may be allowed.
                     part=parts.get(digest, {}).get(reply.region),
+                    is_edge=reply.member in limited,
                 )
                 for reply in replies
+                if limited.get(reply.member) != "witness"
             )
             size_bytes = sum(blob.size_bytes for blob in blobs)
             statuses.append(
@@ -185,7 +189,7 @@ class ReplicationStatus:
         *,
         all_platforms: bool = False,
     ) -> FetchImageResponse:
-        """Request that `members` (all members if None) fetch their missing blobs of an image.
+        """Request that `members` (the voters and learners if None) fetch their missing blobs of an image.
 
         A member in a region that is denied the repository fetches nothing, even if other repositories share the blobs.
         A member fetches only the platforms that the rules of its region select, unless `all_platforms` is true.
@@ -198,7 +202,11 @@ class ReplicationStatus:
             raise MemberUnknown(unknown)
         digest, image = await self._resolve_image(repository, reference)
         everyone = (self._this_member.member, *self._cluster.others)
-        selected = [name for name in everyone if members is None or name in members]
+        limited = await self._this_member.read_local(limited_roles)
+        if members is None:
+            selected = [name for name in everyone if name not in limited]
+        else:
+            selected = [name for name in everyone if name in members and limited.get(name) != "witness"]
 
         active, _ = await self._active_policy()
         denied = denied_regions(active.policy, repository.value)
@@ -349,9 +357,9 @@ class ReplicationStatus:
 
     async def _warning_fields(self, policy: ReplicationPolicy) -> dict[str, Any]:
         """Return the fields of the policy's PolicyWarnings, as keyword arguments."""
-        return msgspec.structs.asdict(
-            await asyncio.to_thread(policy_warnings, policy, frozenset(self._cluster.regions))
-        )
+        limited = await self._this_member.read_local(limited_regions)
+        warnings = await asyncio.to_thread(policy_warnings, policy, frozenset(self._cluster.regions), limited)
+        return msgspec.structs.asdict(warnings)
 
     async def _resolve_image(self, repository: RepositoryName, reference: Reference) -> tuple[Digest, _Image]:
         """Resolve a reference, and return the digest of the manifest and the content of the image.

@@ -26,6 +26,7 @@ from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.cluster.candidates import candidates
 from node.cluster.client import UnreachableMember
+from node.cluster.roles import limited_roles
 from node.cluster.settings import current_settings
 from node.features.placement.gc.controller import wait_for_round
 from node.features.placement.gc.sweep import sweep
@@ -171,13 +172,15 @@ class ResidencyEnforcer:
         regions. The members are `(name, region)` pairs in order of preference.
         """
         peers = await self._this_member.other_members()
+        limited = await self._read_local(limited_roles)
         allowed = [
             candidate
-            for candidate, is_denied in candidates(self._this_member, peers, policy, repository)
+            for candidate, is_denied in candidates(self._this_member, peers, policy, repository, limited=limited)
             if not is_denied
         ]
         copies = _required_copies(policy, repository)
-        knows_all_regions = all(name in peers and peers[name].region for name in self._members.others)
+        full_members = [name for name in self._members.others if name not in limited]
+        knows_all_regions = all(name in peers and peers[name].region for name in full_members)
         if knows_all_regions:
             copies = max(1, min(copies, len({candidate.region for candidate in allowed})))
         allowed.sort(key=lambda candidate: candidate.rank)

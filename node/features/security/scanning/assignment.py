@@ -30,7 +30,7 @@ class _Candidate(NamedTuple):
 
 
 def choose_member(txn: ReadTxn, job: Job, unreachable: Container[str] = ()) -> str:
-    """Return the allowed member that stores the most of a manifest's blobs.
+    """Return the allowed voter or learner that stores the most of a manifest's blobs.
 
     Ties are broken by repository, because its images share layers that should be fetched only once.
     """
@@ -41,7 +41,7 @@ def choose_member(txn: ReadTxn, job: Job, unreachable: Container[str] = ()) -> s
 
     candidates = []
     for member in membership.members if membership else ():
-        if member.region in denied or member.name in unreachable:
+        if not member.is_full_region or member.region in denied or member.name in unreachable:
             continue
         tie_breaker = sha256(f"{member.name} {job.repository}".encode()).digest()
         candidates.append(_Candidate(not member.leaving, bytes_by_member.get(member.id, 0), tie_breaker, member.name))

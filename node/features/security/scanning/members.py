@@ -7,6 +7,7 @@ import asyncio
 from node.access import Action
 from node.cluster.calls import MemberContext, peer_call
 from node.cluster.client import ClusterClient, UnreachableMember
+from node.cluster.roles import limited_roles
 from node.features.security.inspection.confinement import missing_mechanisms
 from node.features.security.inspection.sandbox import find_syft
 from node.features.security.scanning.settings import ScanSettings
@@ -32,7 +33,7 @@ class MemberScanner(Schema, frozen=True):
 
 
 class Scanners(Schema, frozen=True):
-    """The members that respond. `is_needed` is whether the built-in scanner scans the pushes to any repository."""
+    """The voters and learners that respond. `is_needed` is whether the built-in scanner scans any repository."""
 
     members: tuple[MemberScanner, ...]
     is_needed: bool
@@ -60,7 +61,8 @@ async def members_with_syft(cluster: ClusterClient) -> frozenset[str]:
 
 async def _ask_members(cluster: ClusterClient) -> tuple[MemberScanner, ...]:
     replies = await cluster.call_all(member_scanner, NoArguments())
-    return tuple(reply for reply in replies if isinstance(reply, MemberScanner))
+    limited = await cluster.this_member.read_local(limited_roles)
+    return tuple(reply for reply in replies if isinstance(reply, MemberScanner) and reply.member not in limited)
 
 
 async def find_unfit_members(cluster: ClusterClient) -> frozenset[str]:

@@ -213,7 +213,7 @@ class _Planner:
         membership = get_membership(txn)
         if not membership:
             return {NO_MEMBER}
-        return {member.name for member in membership.members} - self._unreachable
+        return {member.name for member in membership.members if member.is_full_region} - self._unreachable
 
 
 def _report_queues(queues: list[queries.JobQueue]) -> None:

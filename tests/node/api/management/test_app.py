@@ -28,7 +28,7 @@ pytestmark = [pytest.mark.e2e, pytest.mark.usefixtures("quick_usage_reports")]
 
 JSON_TYPE = {"content-type": "application/json"}
 STREAM = {"accept": "text/event-stream"}
-CONTRADICTION = {"rules": [{"name": "a", "repositories": ["**"], "regions": ["eu"]}], "pull_only": ["eu"]}
+CONTRADICTION = {"rules": [{"name": "a", "repositories": ["**"], "regions": ["eu"], "slo": 0.9}]}
 NO_ROLE = (Action.PUBLIC, Action.CONNECT)
 CA = CertificateAuthority.create("").files
 # A valid value for each required field of any operation.
@@ -217,7 +217,7 @@ async def test_malformed_request_names_the_field(api: ManagedNode, subtests: pyt
         ("POST /apply", {"resources": [], "dry_run": "true"}, "dry_run", "expected bool"),
         ("POST /apply", {}, "resources", "required"),
         ("POST /apply", {"resources": [{"kind": "A", "name": "a"}]}, "resources[0].spec", "required"),
-        ("POST /replication/policy/plan", {"policy": CONTRADICTION}, "policy", "ReplicationRule a replicates"),
+        ("POST /replication/policy/plan", {"policy": CONTRADICTION}, "policy.rules[0]", "slo requires deadline"),
         ("PUT /resources/ReplicationRule/a", {"name": "b", "spec": {}}, "name", "differs"),
     ]
 

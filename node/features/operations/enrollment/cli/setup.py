@@ -120,7 +120,7 @@ def token() -> None:
 @click.option("--count", type=click.IntRange(1, 64), default=1, help="The number of tokens. Each node needs its own.")
 @click.option(
     "--role",
-    type=click.Choice(["auto", "voter", "learner"]),
+    type=click.Choice(["auto", "voter", "learner", "witness", "edge"]),
     default="auto",
     show_default=True,
     help="The role of the new members. With auto, they become voters while the cluster has fewer than three.",

@@ -148,7 +148,9 @@ def _check_stopped_member(config: Config) -> Iterator[Finding]:
         remaining_ms = credentials.certificate_expiry(config).timestamp() * 1000 - clock.wall_ms()
         yield from diagnosis.check_member_expiry(config.node.name, remaining_ms)
         with closing(MemberView(config)) as members:
-            yield from diagnosis.check_connections(asyncio.run(probe_members(config, members.membership)))
+            links = asyncio.run(probe_members(config, members.membership))
+            expected = members.without_edges()
+        yield from diagnosis.check_connections([link for link in links if link.target in expected])
 
 
 def _check_data(client: ApiClient) -> Iterator[Finding]:

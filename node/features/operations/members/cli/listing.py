@@ -32,7 +32,7 @@ def list_members(client: ApiClient, as_json: bool) -> None:
     A second table lists the problems, such as a member that delays writes.
 
     Exits with code 3 if a member does not respond or has no lease, or if a new leader is still waiting for the previous
-    leader's leases to expire. A member that is set to --no-lease needs only contact with the leader.
+    leader's leases to expire. A witness or an edge needs no lease, and an edge may be switched off.
 
     \b
     Example:
@@ -51,12 +51,17 @@ def list_members(client: ApiClient, as_json: bool) -> None:
     else:
         show_table(_COLUMNS, [_row(member, status) for member in status.members])
         click.echo(f"\ncluster version {versions.cluster_version}{', held' if versions.held else ''}")
-        problems = sorted({*_connection_problems(status), *_lease_problems(leases.members)})
+        lease_problems = [
+            (name, text) for name, text in _lease_problems(leases.members) if name not in leases.ineligible
+        ]
+        problems = sorted({*_connection_problems(status), *lease_problems})
         if problems:
             click.echo()
             show_table(["member", "problem"], [{"member": name, "problem": problem} for name, problem in problems])
 
-    is_healthy = all(_is_healthy(member, leases.ineligible) for member in leases.members)
+    switched_off = {member.member for member in status.members if member.is_switched_off}
+    expected = [member for member in leases.members if member.member not in switched_off]
+    is_healthy = all(_is_healthy(member, leases.ineligible) for member in expected)
     click.get_current_context().exit(0 if is_healthy else NOT_READY)
 
 

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Literal
+from typing import get_args
 
 import click
 
+from consensus.model.members import Role
 from node.client.api import SLOW_TIMEOUT_SECONDS, ApiClient
 from node.client.connection import pass_client
 from node.client.output import json_option, show_json, warn
@@ -28,20 +29,11 @@ def node() -> None:
     metavar="HOST:PORT[/PORT]",
     help="The new address of its Raft listener. The peer API port is the second one, or else 100 higher.",
 )
-@click.option("--role", type=click.Choice(["voter", "learner"]), help="Make it a voter or a learner.")
-@click.option("--lease/--no-lease", default=None, help="Allow or forbid its read lease.")
+@click.option("--role", type=click.Choice(get_args(Role)), help="Its new role.")
 @pass_client
 @json_option
-def update(
-    client: ApiClient,
-    *,
-    member: str,
-    address: str | None,
-    role: Literal["voter", "learner"] | None,
-    lease: bool | None,
-    as_json: bool,
-) -> None:
-    """Change the role, the address or the read lease of a member.
+def update(client: ApiClient, *, member: str, address: str | None, role: Role | None, as_json: bool) -> None:
+    """Change the role or the address of a member.
 
     A cluster should have three or five voters, in different regions. To become a voter, MEMBER must be running and must
     have caught up with the log. A voter that becomes a learner keeps serving clients, and first hands over the
@@ -49,27 +41,27 @@ def update(
 
     To move MEMBER, stop it, change its address with this command, and start it at the new address.
 
-    Every write waits for the members that hold a read lease. With --no-lease, writes no longer wait for a distant
-    member. Each of its reads then needs a round trip to the leader.
+    An edge does not vote, caches only what is pulled there, and may be switched off. No write waits for it, but each of
+    its reads needs a round trip to the leader. A witness only votes, so a member that stores blobs cannot become one.
 
     \b
     Examples:
       meridian node update sa-1 --role voter
       meridian node update us-1 --address 10.1.0.7:5200
-      meridian node update sa-1 --no-lease
+      meridian node update sa-1 --role edge
     """
-    if address is None and role is None and lease is None:
-        raise click.UsageError("nothing to change: give --role, --address, --lease or --no-lease")
+    if address is None and role is None:
+        raise click.UsageError("nothing to change: give --role or --address")
 
     client.timeout = SLOW_TIMEOUT_SECONDS
-    result = client.call(update_member, MemberUpdate(member=member, address=address, role=role, lease=lease))
+    result = client.call(update_member, MemberUpdate(member=member, address=address, role=role))
     if as_json:
         show_json(result)
         return
 
     updated = result.member
-    lease_note = "" if updated.lease else ", without a read lease"
-    click.echo(f"{updated.name} is a {updated.role} at {updated.raft_address}{lease_note}; voters: {result.voters}")
+    article = "an" if updated.role == "edge" else "a"
+    click.echo(f"{updated.name} is {article} {updated.role} at {updated.raft_address}; voters: {result.voters}")
     for warning in result.warnings:
         warn(warning)
 

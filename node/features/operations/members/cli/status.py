@@ -129,6 +129,8 @@ def member_state(member: MemberRow) -> str:
 
 
 def _blob_state(member: MemberRow) -> str | None:
+    if member.role == "witness":
+        return None
     if member.blobs_reachable is False:
         return "unreachable"
     if faults(member.checks, [Check.STORE, Check.REPLICATOR]):

@@ -14,6 +14,7 @@ import click
 import msgspec
 from packaging.version import Version
 
+from consensus.model.members import LIMITED_ROLES
 from consensus.system import clock
 from consensus.version import FIRST_RELEASES, RELEASE
 from node.client.api import NOT_READY, SLOW_TIMEOUT_SECONDS, ApiClient, ApiUnavailable, RequestFailed
@@ -166,19 +167,20 @@ class RollingUpgrade:
         return self._client.call(get_cluster_status, ApiRequest())
 
     def pending(self, status: ClusterStatus) -> list[MemberRow]:
-        """Return the members that still need the upgrade, in order."""
+        """Return the members that still need the upgrade, in order. Edges that are switched off are left out."""
         if release := self._options.release:
             # A member that is down reports no release, so the progress file decides.
             done = {row.member for row in status.members if row.release == release}
             done |= {row.member for row in status.members if not row.release and row.member in self._progress.finished}
         else:
             done = set(self._progress.finished)
-        return upgrade_order(status, {row.member for row in status.members} - done)
+        return upgrade_order(status, {row.member for row in status.members if not row.is_switched_off} - done)
 
     def needs_drain(self, status: ClusterStatus, member: MemberRow) -> bool:
         """Return whether to drain the member's region. A drain that an operator began is left to that operator."""
         is_alone = [row.region for row in status.members].count(member.region) == 1
-        can_drain = member.up and len(status.members) > 1 and member.region not in status.drained_regions
+        has_clients = member.up and member.role not in LIMITED_ROLES
+        can_drain = has_clients and len(status.members) > 1 and member.region not in status.drained_regions
         return self._options.drain and is_alone and can_drain
 
     def obstacles(self, status: ClusterStatus, member: MemberRow, *, checks_blobs: bool = True) -> list[str]:
@@ -359,4 +361,5 @@ def _row(status: ClusterStatus, name: str) -> MemberRow:
 
 
 def _health_problems(status: ClusterStatus) -> list[str]:
-    return [problem for problem in map(health_problem, status.members) if problem]
+    expected = [row for row in status.members if not row.is_switched_off]
+    return [problem for problem in map(health_problem, expected) if problem]

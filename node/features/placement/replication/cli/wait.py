@@ -27,8 +27,8 @@ MIN_TIMEOUT_SECONDS = 1.0  # The minimum timeout for one request.
 class ImageWaiter:
     """A poller that waits for an image to be complete at some members.
 
-    `names` lists the regions or members to wait for. None selects all members that residency rules allow. A region
-    needs only the platforms that its replication rules select, unless `all_platforms` is true.
+    `names` lists the regions or members to wait for. None selects the voters and learners that residency rules allow. A
+    region needs only the platforms that its replication rules select, unless `all_platforms` is true.
     """
 
     client: ApiClient
@@ -44,7 +44,7 @@ class ImageWaiter:
         """The members that `names` selects."""
         members = self.status.members if self.status else ()
         if self.names is None:
-            return [member for member in members if not member.denied]
+            return [member for member in members if not member.denied and not member.edge]
         return [member for member in members if {member.member, member.region} & set(self.names)]
 
     @property

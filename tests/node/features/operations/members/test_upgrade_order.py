@@ -69,3 +69,8 @@ def test_member_is_back_only_after_a_restart_with_the_expected_release() -> None
     assert return_obstacles(cluster(member("a", started_ms=2)), before, "1.0.0") == ["a runs release 0.11.0, not 1.0.0"]
     assert not return_obstacles(cluster(member("a", started_ms=2)), before, None)
     assert not return_obstacles(cluster(before), member("a", release="0.10.0", started_ms=None), "0.11.0")
+
+
+def test_edge_that_is_switched_off_does_not_stop_the_upgrade() -> None:
+    edge = member("branch", role="edge", voter=False, up=False, release="")
+    assert stop_obstacles(cluster(member("a"), edge), "a", allow_downtime=False) == []

@@ -39,6 +39,17 @@ def test_blob_needs_copies_in_two_regions_with_members() -> None:
     assert targets(Layout((EU, Holder("eu-2", "eu", "eu2"), US)), blob("eu", "eu2")) == ["us-1"]
 
 
+@pytest.mark.parametrize("region", ["branch", "us"])
+def test_edge_or_witness_gets_no_copy_and_counts_as_none(region: str) -> None:
+    layout = Layout((EU, US, Holder("edge-1", region, "edge", is_full_region=False)))
+    assert targets(layout, blob("eu")) == targets(layout, blob("eu", "edge")) == ["us-1"]
+    assert {*targets(replace(layout, default_copies=1), blob("edge"))} == {"eu-1", "us-1"}
+    assert targets(replace(layout, default_copies=3), blob("eu", "us")) == []
+    assert layout.depends_on("eu-1", {"eu", "edge"})
+    assert layout.counted_stores(frozenset({"eu", "edge"})) == {"eu"}
+    assert layout.counted_stores(frozenset({"edge"})) == {"edge"}
+
+
 def test_copy_on_unreachable_member_counts_but_none_is_sent_there() -> None:
     layout = Layout((EU, US._replace(reachable=False), AP))
     assert targets(layout, blob("eu", "us")) == []
@@ -48,7 +59,6 @@ def test_copy_on_unreachable_member_counts_but_none_is_sent_there() -> None:
 @pytest.mark.parametrize("region", ["us", "ap"])
 def test_policy_excludes_and_prefers_regions(region: str) -> None:
     assert f"{region}-1" not in targets(denying(region), blob("eu"))
-    assert f"{region}-1" not in targets(replace(THREE, policy=ReplicationPolicy(pull_only=(region,))), blob("eu"))
     policy = ReplicationPolicy(rules=(ReplicationRule(name="rule", repositories=ALL, regions=(region,)),))
     assert targets(replace(THREE, policy=policy), blob("eu"))[0] == f"{region}-1"
 

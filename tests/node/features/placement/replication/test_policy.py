@@ -22,7 +22,6 @@ from consensus.model.policy import (
     ReplicationRule,
     ResidencyRule,
 )
-from consensus.state.commands.base import Command, CommandResult, ResultStatus
 from consensus.state.read.rows import ResourceRows
 from consensus.state.read.view import ReadTxn
 from node.features.placement.replication import placement
@@ -59,8 +58,6 @@ def no_region_for(pattern: str) -> str:
 
 
 REPLICATE_TO_US = document("ReplicationRule", "all", repositories=["**"], regions=["us"])
-US_IS_PULL_ONLY = document("PullOnlyRule", regions=["us"])
-CONTRADICTION = "ReplicationRule all replicates to us, which is pull-only"
 
 
 async def try_apply(node: ClusterNode, *documents: Json, **options: Any) -> httpx.Response:
@@ -188,53 +185,6 @@ async def test_estimate_that_runs_out_of_time_is_a_lower_bound(
         await push_tags(eu, "tools", "v1")
         notes = (await apply(eu, REPLICATE_TO_US, dry_run=True))["notes"]
         assert notes == ["member eu in eu would fetch at least 0 blobs (0 bytes)"]
-
-
-@pytest.mark.parametrize(
-    ("existing", "added", "field"),
-    [
-        ((), (US_IS_PULL_ONLY, REPLICATE_TO_US), "resources[1].spec"),
-        ((US_IS_PULL_ONLY,), (REPLICATE_TO_US,), "resources[0].spec"),
-        ((REPLICATE_TO_US,), (US_IS_PULL_ONLY,), "resources[0].spec"),
-    ],
-)
-@on_uvloop
-async def test_rule_that_names_pull_only_region_is_rejected(
-    cluster: InProcessCluster, existing: tuple[Json, ...], added: tuple[Json, ...], field: str
-) -> None:
-    async with first_region(cluster) as eu:
-        await apply(eu, *existing)
-        before = policy_of(eu)
-        for dry_run in (True, False):
-            response = await try_apply(eu, *added, dry_run=dry_run)
-            assert response.status_code == 400
-            assert response.json()["errors"] == [{"code": "INVALID", "message": CONTRADICTION, "field": field}]
-        assert policy_of(eu) == before
-        await apply(eu, added[-1], prune=True)  # One request may replace one of the two rules with the other.
-
-
-@pytest.mark.parametrize(("winner", "loser"), [(US_IS_PULL_ONLY, REPLICATE_TO_US), (REPLICATE_TO_US, US_IS_PULL_ONLY)])
-@on_uvloop
-async def test_racing_requests_cannot_make_the_policy_contradict_itself(
-    cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch, winner: Json, loser: Json
-) -> None:
-    """Each request passes its review, because the other one has not been committed yet."""
-    async with first_region(cluster) as eu:
-        propose, statuses = eu.proposer.propose, list[ResultStatus]()
-
-        async def propose_after_winner(command: Command) -> CommandResult:
-            monkeypatch.setattr(eu.proposer, "propose", propose)
-            await apply(eu, winner)
-            result = await propose(command)
-            statuses.append(result.status)
-            return result
-
-        monkeypatch.setattr(eu.proposer, "propose", propose_after_winner)
-        response = await try_apply(eu, loser)
-        assert statuses == [ResultStatus.CONFLICT]
-        assert (response.status_code, response.json()["errors"][0]["message"]) == (400, CONTRADICTION)
-        policy = policy_of(eu)
-        assert (bool(policy.rules), bool(policy.pull_only)) == (winner is REPLICATE_TO_US, winner is US_IS_PULL_ONLY)
 
 
 def largest_policy() -> ReplicationPolicy:

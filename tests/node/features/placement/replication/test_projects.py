@@ -99,13 +99,11 @@ def test_prefetch_rule_requires_nothing_and_covers_only_its_project_and_regions(
     policy = build_policy(
         [
             row("ReplicationRule", "archive", regions=["eu"], priority=-10),
-            ("PullOnlyRule", "edge", b'{"regions": ["sa"]}'),
             row("ReplicationRule", "all/own", mode="prefetch"),
             row("ReplicationRule", "some/own", mode="prefetch", regions=["us"]),
-            row("ReplicationRule", "none/own", mode="prefetch", regions=["sa"]),
         ]
     )
-    for project, expected in {"all": ["us", "ap"], "some": ["us"], "none": [], "other": []}.items():
+    for project, expected in {"all": ["us", "ap", "sa"], "some": ["us"], "other": []}.items():
         repository = f"{project}/app"
         assert [region for region in ("us", "ap", "sa") if allows_prefetch(policy, repository, region)] == expected
         assert list(place(policy, repository, []).requirements) == ["eu"]
@@ -119,20 +117,6 @@ def test_thousand_projects_fit_in_a_policy() -> None:
     assert place(policy, "p999/app", []).requirements["us"].rules == ("p999/own",)
     assert durability_of(policy, "p999/app")
     assert not durability_of(policy, "p1000/app")
-
-
-async def test_rule_neither_blocks_nor_overrides_a_pull_only_region(node: SecuredNode) -> None:
-    await node.admin.apply(
-        in_project("team", "ReplicationRule", regions=["eu", "us"], min_regions=2),
-        in_project("other", "ReplicationRule", regions=["us"]),
-    )
-    result = await node.admin.apply(document("PullOnlyRule", "edge", {"regions": ["us"]}))
-    assert "these rules of projects no longer replicate to us: other/own, team/own" in result["warnings"]
-    (rule,) = (await node.services.read(ReadTxn.policy)).policy.rules
-    assert (rule.regions, rule.min_regions) == (("eu",), 1)
-
-    refused = await node.admin.try_apply(in_project("team", "ReplicationRule", "new", regions=["us"]))
-    assert "which is pull-only" in problems(refused)["resources[0].spec"]
 
 
 async def test_review_for_a_maintainer_describes_only_the_project(node: SecuredNode) -> None:

@@ -165,6 +165,7 @@ class SimulationPlan:
     lease_loss_probability: float = 0.0  # The probability that a lease message is lost.
     changes_members: bool = False  # Whether nodes have ids, and an operator changes the membership and wipes disks.
     roles: tuple[JoinRole, ...] = ()  # For each node, the role that it asks for when it joins.
+    has_limited_roles: bool = False  # Whether the operator also makes members edges, and the last one a witness.
     mean_change_interval: float = 1.0  # The mean time between two actions of the operator.
     engine: str = RAFT
     etcd_commit_seconds: float = 0.0  # The time that etcd needs to order a request.
@@ -325,7 +326,7 @@ def _with_membership(plan: SimulationPlan, members: int | None) -> SimulationPla
     rng = Random(f"membership/{plan.seed}")
     count = members or rng.choice((3, 4, 4, 5))
     roles: tuple[JoinRole, ...] = ("auto", "auto", "voter", "learner")
-    return replace(
+    plan = replace(
         plan,
         names="abcde"[:count],
         idle_intervals=(max(plan.idle_intervals),) * count,
@@ -340,6 +341,18 @@ def _with_membership(plan: SimulationPlan, members: int | None) -> SimulationPla
         roles=tuple(rng.choice(roles) for _ in range(count)),
         mean_change_interval=rng.choice((0.2, 0.4, 0.8)),
     )
+    return _with_limited_roles(plan)
+
+
+def _with_limited_roles(plan: SimulationPlan) -> SimulationPlan:
+    """In a third of the seeds, let the last node join as a witness, and sometimes the one before it as an edge."""
+    rng = Random(f"roles/{plan.seed}")
+    if rng.random() > 1 / 3:
+        return plan
+    *others, second_last, _ = plan.roles
+    if rng.random() < 0.5:
+        second_last = "edge"
+    return replace(plan, roles=(*others, second_last, "witness"), has_limited_roles=True)
 
 
 def _with_failover(plan: SimulationPlan, scenario: str) -> SimulationPlan:

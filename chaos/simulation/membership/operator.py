@@ -2,6 +2,9 @@
 
 Many of its proposals are invalid or unsafe, and the leader must refuse those. Nodes are added by the production code,
 because a node with an empty disk asks to join. A removed node keeps running until the operator wipes it.
+
+After the faults, the operator gives witnesses and edges their leases back. It asks only a leader that is not a witness,
+so a run fails if a witness keeps the leadership.
 """
 
 from __future__ import annotations
@@ -15,7 +18,7 @@ from msgspec.structs import replace
 
 from chaos.simulation.machine import Machine
 from chaos.simulation.scenario_steps import ScenarioWorld, current_leader, request_read_index
-from consensus.model.members import Member, Membership
+from consensus.model.members import Member, Membership, Role
 from consensus.raft.node import RaftNode
 
 _UNSAFE_WIPE_PROBABILITY = 0.1  # The probability of going ahead with a wipe that destroys the quorum.
@@ -57,12 +60,14 @@ class Operator:
         return all(self._members.is_majority(nodes, membership) for membership in possible)
 
     def unsettled_nodes(self) -> list[str]:
-        """Return the nodes that are not yet members with their final role, and wipe those that were removed."""
+        """Return the nodes that are not yet members with their final role, and take the next steps towards that."""
         self._wipe_removed()
-        membership = self._members.committed
-        settled = (
-            {(member.name, member.id) for member in membership.members if not member.promote} if membership else set()
-        )
+        leader = current_leader(self._world)
+        if leader and self._world.plan.has_limited_roles:
+            leader.enqueue(self._restore_lease)
+
+        members = self._members.committed.members if self._members.committed else ()
+        settled = {(member.name, member.id) for member in members if member.lease and not member.promote}
         return [name for name in self._world.machines if self._members.node(name) not in settled]
 
     def _schedule_action(self) -> None:
@@ -102,10 +107,33 @@ class Operator:
         outsiders = [name for name in self._world.machines if old.get(name) is None]
         if kind == "add voter" and outsiders:
             return old.with_member(Member(*self._members.node(outsiders[0]), voter=True))
-        new = old.with_member(replace(first, voter=not first.voter, promote=False))
+        new = old.with_member(self._with_other_role(first))
         if kind == "two roles":
-            new = replace(new.with_member(replace(second, voter=not second.voter, promote=False)), version=new.version)
+            new = replace(new.with_member(self._with_other_role(second)), version=new.version)
         return new
+
+    def _with_other_role(self, member: Member) -> Member:
+        plan = self._world.plan
+        if not plan.has_limited_roles:
+            return member.with_role("learner" if member.voter else "voter")
+
+        roles: list[Role] = ["voter", "voter", "learner", "edge"]
+        if member.name == plan.names[-1]:  # A second witness could be refused for ever when it joins again.
+            roles += ["witness"] * 3
+        return member.with_role(self._rng.choice([role for role in roles if role != member.role]))
+
+    def _restore_lease(self, node: RaftNode) -> None:
+        membership = node.core.membership
+        if membership is None or not node.core.can_change_membership:
+            return
+
+        leads_as_witness = all(voter.name != node.core.local_name for voter in membership.full_voters)
+        if leads_as_witness and membership.full_voters:
+            return
+        for member in membership.members:
+            if not member.lease:
+                node.propose(membership.with_member(replace(member, lease=True)), lambda _: None)
+                return
 
     def _transfer_and_propose(self) -> None:
         """Move the leadership, and propose changes while the new leader is taking over."""

@@ -10,6 +10,7 @@ from chaos.drills.probes import INTERVAL_SECONDS, verification_seconds
 from chaos.drills.routing import ClientSite, open_clients
 from chaos.drills.spec import ClusterNotReady, Drill, Fault, InvalidDrill
 from chaos.drills.targets import Target, TargetKind
+from consensus.model.members import LIMITED_ROLES
 from node.features.identity.access.sessions import PermissionQuery, check_permission
 from node.features.operations.drills.api import list_drill_runs
 from node.features.operations.drills.runs import why_busy
@@ -200,8 +201,9 @@ async def _require_permissions(drill: Drill, target: Target, repository: str) ->
 
 
 def require_healthy(status: ClusterStatus, regions: RegionList) -> None:
-    """Raise ClusterNotReady unless every member is up, passes its checks and is in DNS."""
-    problems = [f"{row.member} is down ({row.reason})" for row in status.members if not row.up]
+    """Raise ClusterNotReady unless every member is up, passes its checks and is in DNS, as far as its role needs."""
+    expected = [row for row in status.members if not row.is_switched_off]
+    problems = [f"{row.member} is down ({row.reason})" for row in expected if not row.up]
     problems += [f"{row.member} is {row.role}" for row in status.members if row.role in ("joining", "leaving")]
     problems += [f"region {region.region} is drained" for region in regions.regions if region.drained]
     problems = problems or failed_checks(status)
@@ -225,8 +227,10 @@ def select_regions(selector: str, status: ClusterStatus, probed: Collection[str]
         return [tuple(regions)]
 
     choices = {name: [name] for name in (leader, *others)}
-    follower = min(others, key=lambda name: name not in probed, default=leader)
-    choices |= {"leader": [leader], "follower": [follower], "each": [*others, leader]}
+    full_regions = {member.region for member in members if member.role not in LIMITED_ROLES}
+    followers = [name for name in others if name in full_regions]
+    follower = min(followers, key=lambda name: name not in probed, default=leader)
+    choices |= {"leader": [leader], "follower": [follower], "each": [*followers, leader]}
     if selector not in choices:
         raise InvalidDrill(f"unknown region {selector!r}: expected one of {', '.join(choices)} or majority")
     return [(name,) for name in choices[selector]]

@@ -266,7 +266,8 @@ class DrillRunner:
             return f"the status of the cluster is unknown: {error.message}"
 
         working = {(row.member, row.voter) for row in status.members if row.up}
-        missing = [row.member for row in self._plan.cluster.members if (row.member, row.voter) not in working]
+        expected = [row for row in self._plan.cluster.members if not row.is_switched_off]
+        missing = [row.member for row in expected if (row.member, row.voter) not in working]
         return f"{', '.join(missing)} has not rejoined the cluster" if missing else "; ".join(failed_checks(status))
 
     async def _read_transitions(self, fault: FaultRecord) -> None:

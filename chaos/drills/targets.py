@@ -268,13 +268,15 @@ class LabTarget(Target):
         self._regional = [(name, ApiClient(url)) for name, url in sockets.items()]
 
     def locate_clients(self, regions: RegionList) -> list[ClientSite]:
-        """Return one client in each region, which uses the global name if the lab has one."""
+        """Return one client in each of the `regions`, which uses the global name if the lab has one."""
         record = self._record
-        routes = [Route(f"http://{region.registry}", name) for name, region in record.regions.items()]
+        names = {region.region for region in regions.regions}
+        sites = {name: region for name, region in record.regions.items() if name in names}
+        routes = [Route(f"http://{region.registry}", name) for name, region in sites.items()]
         global_url = f"http://{record.dns_name}:{urlsplit(routes[0].url).port}" if record.dns_name else ""
         return [
             ClientSite(name, global_url, _starting_at(name, routes), region.nameserver, namespace=region.namespace)
-            for name, region in record.regions.items()
+            for name, region in sites.items()
         ]
 
     async def inject(self, region: str, faults: tuple[FaultType, ...], seconds: float, delay_ms: int = 0) -> None:

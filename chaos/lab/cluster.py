@@ -235,6 +235,8 @@ def create_lab(
             )
             for name in topology.regions
         }
+        for name, role in topology.roles.items():
+            nodes[name].configure({"cluster.role": role})
 
         cluster = Lab(lab_id, topology, wan, authority.cluster_id, nodes)
         cluster.default_copies = settings.default_copies

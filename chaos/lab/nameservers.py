@@ -26,6 +26,7 @@ from chaos.harness.node import READY_TIMEOUT_SECONDS
 from chaos.lab.errors import LabStateError
 from chaos.lab.topology import Topology
 from chaos.lab.wan import REGISTRY_PORT, Wan, WanKind
+from consensus.model.members import LIMITED_ROLES
 from consensus.system.clock import monotonic
 from node.features.operations.dns.powerdns import DEFAULT_INTERVAL_SECONDS, DEFAULT_TTL_SECONDS, Zone, generate
 
@@ -53,19 +54,22 @@ class Nameservers:
         self._directories = {name: work_dir / name / "dns" for name in self.addresses}
         self._prefixes = {name: (*prefix, *site.command_prefix) for name, site in wan.endpoints.items()}
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
+        self._registries = {
+            name: address for name, address in self.addresses.items() if topology.roles.get(name) not in LIMITED_ROLES
+        }
         zone = Zone(
             name=GLOBAL_NAME,
             nameservers=["ns.meridian.test"],
             scheme="http",
             port=REGISTRY_PORT,
-            addresses={name: [ip_address(address)] for name, address in self.addresses.items()},
-            subnets={ip_network(address): name for name, address in self.addresses.items()},
+            addresses={name: [ip_address(address)] for name, address in self._registries.items()},
+            subnets={ip_network(address): name for name, address in self._registries.items()},
             round_trips={pair: topology.round_trip_ms(*pair) for pair in topology.links},
             ttl_seconds=DEFAULT_TTL_SECONDS,
         )
         for name, directory in self._directories.items():
             directory.mkdir(parents=True)
-            listen = zone.addresses[name]
+            listen = [ip_address(self.addresses[name])]
             files = generate(
                 zone, directory=PurePath(), listen=listen, port=53, interval_seconds=DEFAULT_INTERVAL_SECONDS
             )
@@ -119,9 +123,9 @@ class Nameservers:
             response = await dns.asyncquery.udp(query, address, timeout=1.0)
             log = self._log(region)
             url = f"http://{GLOBAL_NAME}:{REGISTRY_PORT}/healthz!"
-            is_checked = all(f" {registry} UP for URL {url}" in log for registry in self.addresses.values())
+            is_checked = all(f" {registry} UP for URL {url}" in log for registry in self._registries.values())
             answers = [str(record) for record in chain.from_iterable(response.answer)]
-            return is_checked and answers == [address]
+            return is_checked and (answers == [address] or region not in self._registries)
         return False
 
     def _log(self, region: str) -> str:

@@ -7,7 +7,7 @@ file order. Each overrides `[default]` and earlier links, but only for the keys 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from itertools import permutations
 from pathlib import Path
 from typing import Annotated, Literal
@@ -17,6 +17,7 @@ from msgspec import Meta
 
 from chaos.lab.errors import TopologyError
 from consensus.errors import InvalidName
+from consensus.model.members import Role
 from consensus.model.names import Region
 from node.config.unit_fields import convert_with_units
 
@@ -102,11 +103,15 @@ class LinkSettings:
 
 @dataclass(frozen=True, slots=True)
 class Topology:
-    """The regions in order, the link for each direction, and each region's TCP congestion control algorithm."""
+    """The regions in order, the link for each direction, and each region's TCP congestion control algorithm.
+
+    A region that is not in `roles` has a voter.
+    """
 
     regions: tuple[str, ...]
     links: Mapping[Pair, LinkSettings]
     congestion_control: Mapping[str, CongestionControl]
+    roles: Mapping[str, Role] = field(default_factory=dict)
 
     def round_trip_ms(self, one: str, other: str) -> float:
         """Return the round-trip time between two regions, excluding jitter and queueing.
@@ -150,6 +155,7 @@ class _LinkSection(
 class _TopologyFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     regions: list[str]
     congestion_control: CongestionControl | dict[str, CongestionControl] = "cubic"
+    roles: dict[str, Role] = {}
     default: _DefaultSection = _DefaultSection()
     links: list[_LinkSection] = []
 
@@ -184,7 +190,9 @@ def parse_topology(text: str) -> Topology:
             if pair not in links:
                 raise TopologyError(f"{where}: {' to '.join(pair)}: expected two of {', '.join(regions)}")
             links[pair] = _apply_section(links[pair], entry, where)
-    return Topology(regions, links, _congestion(file.congestion_control, regions))
+    if misplaced := file.roles.keys() - set(regions[1:]):
+        raise TopologyError(f"roles: {min(misplaced)}: expected a region after the first, which is always a voter")
+    return Topology(regions, links, _congestion(file.congestion_control, regions), file.roles)
 
 
 def _regions(names: Iterable[str]) -> tuple[str, ...]:

@@ -19,7 +19,7 @@ def test_built_in_drills_are_valid_and_only_three_are_destructive() -> None:
     assert destructive == {"disk-loss", "quorum-loss", "restore"}
     reversible = {"region-loss", "leader-loss", "partition", "slow-link", "planned-failover", "rolling-restart"}
     partial = {"store-outage", "disk-full", "hung-process", "clock-jump", "silent-region"}
-    assert drills.keys() - destructive == reversible | partial
+    assert drills.keys() - destructive == reversible | partial | {"data-center-loss"}
 
 
 def test_list_says_why_a_drill_cannot_run_on_a_live_cluster() -> None:

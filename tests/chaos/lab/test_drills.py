@@ -2,14 +2,25 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
+import re
 import subprocess
+import tempfile
 from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from chaos.drills.spec import built_in_files
+from chaos.drills.targets import LabTarget
+from chaos.lab.directory import DEFAULT_LAB_DIR, LabDirectory
+from chaos.lab.topology import DEFAULT_TOPOLOGY
+from node.features.operations.members.status import get_cluster_status
+from node.schemas.api import ApiRequest
 from tests.support.cli import MERIDIAN, clean_environment, meridian
 from tests.support.waiting import eventually
 
@@ -25,25 +36,69 @@ DIAGNOSES = {
 }
 
 
-@pytest.fixture(scope="module", params=["raft", "etcd"])
-def directory(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
-    path = tmp_path_factory.mktemp(request.param)
+WITNESS_DRILL = "data-center-loss"  # It needs another topology.
+
+
+@contextmanager
+def running_lab(path: Path, option: str) -> Iterator[Path]:
     try:
-        result = meridian("lab", "up", "--detach", f"--engine={request.param}", cwd=path)
+        result = meridian("lab", "up", "--detach", option, cwd=path)
         assert result.returncode == 0, result
         yield path
     finally:
         meridian("lab", "down", cwd=path)
 
 
-@pytest.mark.parametrize("name", built_in_files())
-def test_built_in_drill_passes(directory: Path, name: str) -> None:
-    arguments = ("drill", "run", name, "--target=lab", f"--report-dir={name}")
+@pytest.fixture(scope="module", params=["raft", "etcd"])
+def directory(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
+    with running_lab(tmp_path_factory.mktemp(request.param), f"--engine={request.param}") as path:
+        yield path
+
+
+def run_drill(directory: Path, name: str, *options: str) -> Any:
+    """Run a drill, which must pass, and return its report."""
+    report_dir = Path(tempfile.mkdtemp(prefix=name, dir=directory))
+    arguments = ("drill", "run", name, "--target=lab", f"--report-dir={report_dir}", *options)
     eventually(lambda: meridian(*arguments, "--dry-run", cwd=directory).returncode == 0, 90)
     command, environment = [*MERIDIAN, *arguments, "--yes"], clean_environment({})
     result = subprocess.run(command, cwd=directory, env=environment, capture_output=True, text=True, check=False)
     assert result.returncode == 0, result.stderr + result.stdout
-    report = json.loads((directory / name / "report.json").read_text())
+    return json.loads((report_dir / "report.json").read_text())
+
+
+@pytest.mark.parametrize("name", [name for name in built_in_files() if name != WITNESS_DRILL])
+def test_built_in_drill_passes(directory: Path, name: str) -> None:
+    report = run_drill(directory, name)
     assert report["faults"]
     assert (report["rpo"]["lost_tags"] > 0) == (name == "restore")
     assert DIAGNOSES.get(name, "") in report["faults"][0]["diagnosis"]
+
+
+def _doctor(target: LabTarget, region: str) -> str:
+    config_file, prefix = target.node_of(region)
+    command = [*prefix, *MERIDIAN, "doctor", "--config", str(config_file)]
+    return subprocess.run(command, env=clean_environment({}), capture_output=True, text=True, check=False).stdout
+
+
+def test_either_data_center_can_be_lost_beside_a_witness(tmp_path: Path) -> None:
+    topology = tmp_path / "topology.toml"
+    topology.write_text(f'roles = {{ ap = "witness" }}\n{DEFAULT_TOPOLOGY.read_text()}')
+    with running_lab(tmp_path, f"--topology={topology}"):
+        target = LabTarget(LabDirectory(tmp_path / DEFAULT_LAB_DIR))
+        for lost, survivor in (("eu", "us"), ("us", "eu")):
+            run_drill(tmp_path, WITNESS_DRILL, f"--region={lost}")
+
+            asyncio.run(target.take_down(lost, "kill", 0))
+            eventually(partial(_is_leader, target, survivor))
+            for output in (_doctor(target, survivor), _doctor(target, "ap")):
+                assert any(
+                    line.startswith("error: ") and re.search(rf"\b{lost}\b", line) for line in output.splitlines()
+                )
+                assert "no quorum" not in output
+                assert "cluster recover" not in output
+            asyncio.run(target.bring_back(lost))
+
+
+def _is_leader(target: LabTarget, region: str) -> bool:
+    status = asyncio.run(target.call(get_cluster_status, ApiRequest()))
+    return status.has_quorum and any(row.member == region and row.role == "leader" for row in status.members)

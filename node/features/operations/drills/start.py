@@ -33,6 +33,7 @@ LOCK_FILE = "drill.lock"
 SCENARIOS = {
     "region-loss": "A region goes offline",
     "leader-loss": "The leader's region goes offline",
+    "data-center-loss": "One of two data centers goes offline",
     "partition": "A region loses its links to the others",
     "silent-region": "A region stops responding",
     "slow-link": "A region's links become slow",

@@ -232,6 +232,8 @@ def create_lab(
             name: _create_node(work_dir / name, wan, lab_id, lab_settings=settings, congestion=algorithms.get(name, ""))
             for name in topology.regions
         }
+        for name, role in topology.roles.items():
+            nodes[name].configure({"cluster.role": role})
 
         cluster = Lab(lab_id, topology, wan, CertificateAuthority.create(), nodes)
         for name, node in nodes.items():

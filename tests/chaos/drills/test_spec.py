@@ -20,7 +20,7 @@ def test_built_in_drills_are_valid_and_only_three_are_destructive() -> None:
     reversible = {"region-loss", "leader-loss", "partition", "slow-link", "planned-failover", "rolling-restart"}
     partial = {"store-outage", "disk-full", "hung-process", "clock-jump", "silent-region"}
     links = {"distant-region", "distant-leader", "one-way-cut"}
-    assert drills.keys() - destructive == reversible | partial | links
+    assert drills.keys() - destructive == reversible | partial | links | {"data-center-loss"}
 
 
 def test_list_says_why_a_drill_cannot_run_on_a_live_cluster() -> None:

@@ -22,7 +22,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from msgspec.structs import replace
 
 from consensus.errors import DECODE_ERRORS, ConsensusError
-from consensus.model.members import Member, Membership, change_refusal
+from consensus.model.members import LIMITED_ROLES, Member, Membership, change_refusal
 from consensus.proposer import current_actor
 from consensus.state.commands.base import ResultStatus
 from consensus.state.commands.resources import ResourceWrite, WriteResources
@@ -232,7 +232,8 @@ def _reserve_name(state: JoinState, token: StoredToken, request: JoinRequest, ke
         raise Conflict(f"the name {name} was given to another node in the last 10 minutes: choose another node.name")
 
     promote = membership.joins_as_voter(token.role)
-    member = Member(name, "", request.region, *member_addresses(request.address), promote=promote)
+    lease = token.role not in LIMITED_ROLES
+    member = Member(name, "", request.region, *member_addresses(request.address), promote=promote, lease=lease)
     if reason := change_refusal(membership.members, membership.with_member(member)):
         raise Conflict(f"{name} cannot join: {reason}")
 

@@ -20,6 +20,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
 
 from consensus.errors import DECODE_ERRORS
+from consensus.model.members import LIMITED_ROLES
 from node.config.addresses import DEFAULT_PEER_API_PORT, has_port, member_addresses
 from node.config.contacts import load_contacts
 from node.config.schema import Config
@@ -105,6 +106,8 @@ class NewNode:
         """
         config = self._config
         token = Token.read(config.cluster.token_file) if config.cluster.token_file else None
+        if config.cluster.role in LIMITED_ROLES:
+            raise EnrollmentFailed(f"this node has the role {config.cluster.role}: create the cluster on a voter")
         if self._is_creating:
             raise EnrollmentFailed("this node is already creating a cluster")
 

@@ -8,6 +8,7 @@ def _server_parts() -> ServerParts:
     from node.features.operations.members import (
         api,
         contacts,
+        hooks,
         members,
         moves,
         proxy_check,
@@ -34,6 +35,7 @@ def _server_parts() -> ServerParts:
             upgrade.get_cluster_version,
         ),
         peer_calls=(moves.locate, upgrade.version, status.inspect, status.relay_inspection),
+        gateway_hooks=hooks.gateway_hooks,
         internal_kinds=(InternalKind(MEMBERSHIP_KIND),),
     )
 

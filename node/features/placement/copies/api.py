@@ -147,11 +147,11 @@ def _single_copies(layout: Layout, counts: BlobCounts) -> list[MemberBlobs]:
 
     A copy in an unreachable store counts only if no reachable store has one.
     """
-    stores_in_use = {holder.store for holder in layout.holders}
+    counted_stores = cache(layout.counted_stores)
     reachable_stores = {holder.store for holder in layout.holders if holder.reachable}
     groups_by_store = defaultdict(list)
     for group in counts.groups():
-        stores = (group.stores & reachable_stores) or (group.stores & stores_in_use)
+        stores = counted_stores(group.stores & reachable_stores) or counted_stores(group.stores)
         if len(stores) == 1:
             (only_store,) = stores
             groups_by_store[only_store].append(group)

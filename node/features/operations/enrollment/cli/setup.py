@@ -84,7 +84,7 @@ def token() -> None:
 @click.option("--reusable", is_flag=True, help="Let any number of nodes join with a token, and replace lost members.")
 @click.option(
     "--role",
-    type=click.Choice(["auto", "voter", "learner"]),
+    type=click.Choice(["auto", "voter", "learner", "witness", "edge"]),
     default="auto",
     show_default=True,
     help="The role of the new members. With auto, their cluster.role decides.",

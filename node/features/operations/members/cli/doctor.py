@@ -185,7 +185,8 @@ def _examine_stopped_member(config: Config) -> Examination:
     remaining_ms = credentials.certificate_expiry(config).timestamp() * 1000 - clock.wall_ms()
     findings = list(diagnosis.check_member_expiry(config.node.name, remaining_ms))
     with closing(MemberView(config)) as members:
-        links = asyncio.run(probe_members(config, members.membership))
+        probes = asyncio.run(probe_members(config, members.membership))
+        links = [probe for probe in probes if probe.target in members.without_edges()]
     return Examination([*findings, *diagnosis.check_connections(links)], links)
 
 

@@ -17,6 +17,7 @@ from consensus.raft.messages import Alive, HelloMessage, Join, RaftMessage
 from consensus.raft.pysyncobj_pin import Node, RaftRole, SyncObjAdapter, now
 from consensus.raft.storage import RaftStorage
 from consensus.system import clock
+from consensus.transport.connectivity import RoundTrips, measure_connectivity
 from consensus.transport.port import Message
 
 Send = Callable[[str, Message], bool]
@@ -39,11 +40,12 @@ class RaftTiming:
 
     @classmethod
     def for_round_trip(cls, seconds: float) -> RaftTiming:
-        """Return timeouts for a maximum round-trip time of `seconds`.
+        """Return timeouts for a quorum that responds within `seconds`.
 
-        The election timeout is at least ten times that.
+        The election timeout is ten times that, but at most 2 s more than two round trips, which is enough for TCP to
+        resend a packet.
         """
-        minimum = max(1.0, 10 * seconds)
+        minimum = max(1.0, min(10 * seconds, 2.0 + 2 * seconds))
         return cls(max(0.1, min(0.2, seconds)), minimum, 2 * minimum)
 
     @property
@@ -110,6 +112,11 @@ class RaftBase(SyncObjAdapter):
         self.inbox_drained_at = float("inf")  # When the current step started to read incoming messages.
         super().__init__(local_name, storage, timing, applied)
         self._use_membership()
+
+    @property
+    def timing(self) -> RaftTiming:
+        """The timeouts that are in effect."""
+        return self._timing
 
     @property
     def is_voter(self) -> bool:
@@ -228,6 +235,12 @@ class RaftBase(SyncObjAdapter):
         if timing != self._timing:
             self._timing = timing
             self.set_library_timing(timing)
+
+    def adapt_timing(self, round_trips: RoundTrips) -> None:
+        """Set the timeouts for the nearest quorum that responds. They stay as they are while there is none."""
+        members = [member for member in (self.local_member, *self.peers.values()) if member]
+        if connectivity := measure_connectivity(self.local_name, members, round_trips):
+            self.set_timing(RaftTiming.for_round_trip(connectivity.quorum_round_trip))
 
     def on_pause(self, seconds: float) -> None:
         """Move the timers forward after this member did not run for `seconds`.

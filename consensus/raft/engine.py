@@ -545,10 +545,10 @@ class RaftLog:
 
         self._next_timing_update = current_time + _TIMING_UPDATE_SECONDS
         self._counts = count_members(self._node.core)
+        self._node.core.adapt_timing(self._transport.round_trip_seconds)
+
         voters = [name for name, member in self._node.core.peers.items() if member.voter]
         round_trips = [seconds for seconds in map(self._transport.round_trip_seconds, voters) if seconds]
-        self._node.core.set_timing(RaftTiming.for_round_trip(max(round_trips, default=0.0)))
-
         nearest_seconds = min(round_trips, default=0.0)
         self._batch_window_seconds = min(_MAX_BATCH_WINDOW_SECONDS, nearest_seconds / _BATCH_WINDOW_DIVISOR)
         is_overloaded = self._overload.is_overloaded(current_time)

@@ -27,7 +27,7 @@ from consensus.transport.faults import LinkDelay, no_delay
 from consensus.transport.frames import encode
 from consensus.transport.handshake import dns_name
 from consensus.transport.inbound import MAX_STREAMS_PER_PEER, InboundStreams, PeerAuthenticator
-from consensus.transport.outbound import LinkConfig, OutboundLink
+from consensus.transport.outbound import DEAD_HEARTBEATS, LinkConfig, OutboundLink
 from consensus.transport.port import MAX_FRAME_BYTES, LinkCallback, Message, ReceiveCallback
 
 
@@ -216,9 +216,11 @@ class GrpcTransport:
         return grpc.aio.secure_channel(*self._channel_arguments(peer, _MAX_SERVICE_RECEIVE_BYTES))
 
     def round_trip_seconds(self, peer: str) -> float | None:
-        """Return the smoothed round-trip time to `peer`, or None before the first measurement."""
+        """Return the smoothed round-trip time to `peer`, or None unless the links in both directions work."""
         link = self._links.get(peer)
-        return link.round_trip_seconds if link else None
+        if link is None or self._inbound.silent_seconds(peer) > DEAD_HEARTBEATS * self._heartbeat:
+            return None
+        return link.round_trip_seconds
 
     def close(self) -> None:
         """Stop the server and all links, and wait up to CLOSE_TIMEOUT_SECONDS for their threads. Idempotent."""

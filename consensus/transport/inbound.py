@@ -162,6 +162,7 @@ class PeerStream:
         self._newest = (-1, -1)
         self._owner: grpc.ServicerContext | None = None
         self._stream_count = 0
+        self.last_frame_at = float("-inf")  # On the monotonic clock.
 
     @property
     def is_idle(self) -> bool:
@@ -250,6 +251,12 @@ class InboundStreams:
         for peer_stream in peer_streams:
             peer_stream.close(deadline - clock.monotonic())
 
+    def silent_seconds(self, peer: str) -> float:
+        """Return the time since the last heartbeat or message from `peer`, or infinity if there has been none."""
+        with self._lock:
+            times = [stream.last_frame_at for (name, _), stream in self._peer_streams.items() if name == peer]
+        return clock.monotonic() - max(times, default=float("-inf"))
+
     def _serve(self, requests: Iterator[bytes], context: grpc.ServicerContext) -> Iterator[bytes]:
         peer = "?"
         try:
@@ -296,6 +303,7 @@ class InboundStreams:
             for frame in requests:
                 self._authenticator.wait_while_cut(caller.name, context)
                 self._authenticator.check(caller)
+                peer_stream.last_frame_at = clock.monotonic()
                 if is_heartbeat(frame):
                     yield frame
                     continue

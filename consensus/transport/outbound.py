@@ -37,8 +37,8 @@ QUEUE_MESSAGES = 8192
 MIN_BACKOFF_SECONDS = 0.05
 MAX_BACKOFF_SECONDS = 1.0
 DEAD_HEARTBEATS = 4  # The link is down after this many heartbeat intervals without a reply.
-# Heartbeat intervals allowed for DNS, TCP, TLS and the handshake, which take four round trips.
-CONNECT_TIMEOUT_HEARTBEATS = 6
+# Heartbeat intervals allowed for DNS, TCP, TLS and the handshake, which take four round trips of up to a second.
+CONNECT_TIMEOUT_HEARTBEATS = 10
 
 HEARTBEAT_BYTES = 1024 * 1024
 
@@ -213,8 +213,14 @@ class OutboundLink:
 
     @property
     def round_trip_seconds(self) -> float | None:
-        """The smoothed round-trip time, or None before the first measurement."""
-        return self._round_trip
+        """The smoothed round-trip time, or None before the first measurement and while the link is down.
+
+        It includes the delay of a drill, from which the heartbeats themselves are spared.
+        """
+        delay = self._delay()
+        if self._round_trip is None or not self._attempt.up or delay == CUT:
+            return None
+        return self._round_trip + delay
 
     def tick(self, now: float) -> None:
         """Send a heartbeat if one is due, and end the stream if the peer has stopped replying."""

@@ -52,9 +52,9 @@ class Transport(Protocol):
         """
 
     def round_trip_seconds(self, peer: str) -> float | None:
-        """Return the smoothed round-trip time of the transport's heartbeats, or None before the first reply.
+        """Return the smoothed round-trip time of the transport's heartbeats.
 
-        The last value is kept while the link is down.
+        Return None before the first reply, and while the link to `peer` or the link from it is down.
         """
 
     def close(self) -> None:

@@ -265,6 +265,13 @@ def test_timeouts_scale_with_round_trip_time() -> None:
     assert far.election_max == 2 * far.election_min
 
 
+def test_timeouts_follow_the_nearest_quorum_that_responds(cluster: SimulatedCluster) -> None:
+    core = cluster.members["b"].core
+    for round_trips, election_min in (({"a": 0.08, "c": 0.9}, 1.0), ({"c": 0.9}, 3.8), ({}, 3.8)):
+        core.adapt_timing(round_trips.get)
+        assert core.timing.election_min == pytest.approx(election_min)
+
+
 def test_new_timing_applies_to_the_next_timeout(cluster: SimulatedCluster) -> None:
     core = cluster.members["b"].core
     core.set_timing(RaftTiming(0.2, 5.0, 10.0))

@@ -186,7 +186,7 @@ def test_slow_receiver_applies_backpressure_to_one_sender_only() -> None:
         cluster["us-1"].recorder.wait(lambda: len(cluster["us-1"].recorder.values_from("eu-1")) == sent)
 
 
-def test_round_trip_time_is_measured_and_kept_while_the_link_is_down() -> None:
+def test_round_trip_time_is_measured_only_while_both_links_work() -> None:
     started = clock.monotonic()
     with transport_cluster("a", "b") as cluster:
         transport = cluster["a"].transport
@@ -196,7 +196,15 @@ def test_round_trip_time_is_measured_and_kept_while_the_link_is_down() -> None:
         assert 0 < measured < clock.monotonic() - started
         cluster.relays["b"].cut()
         cluster["a"].wait_linked("b", up=False)
-        assert transport.round_trip_seconds("b") is not None
+        assert transport.round_trip_seconds("b") is None
+
+
+def test_peer_that_cannot_connect_has_no_round_trip_time() -> None:
+    with transport_cluster("a", "b", heartbeat=0.1) as cluster:
+        transport = cluster["a"].transport
+        eventually(lambda: transport.round_trip_seconds("b") is not None)
+        cluster.relays["a"].freeze()
+        eventually(lambda: transport.round_trip_seconds("b") is None and cluster["a"].recorder.is_linked("b"))
 
 
 def test_unresponsive_link_goes_down_within_three_to_six_heartbeats_and_recovers(

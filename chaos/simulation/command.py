@@ -18,7 +18,7 @@ from chaos.simulation.mutations.guards import GUARDS
 from chaos.simulation.mutations.intents import INTENT_GUARDS
 from chaos.simulation.mutations.leases import RULES
 from chaos.simulation.mutations.membership import MEMBERSHIP_GUARDS
-from chaos.simulation.plan import ENGINES, ETCD, FAILOVER_SCENARIOS, LEASE_SCENARIOS, RAFT, draw
+from chaos.simulation.plan import ENGINES, ETCD, FAILOVER_SCENARIOS, LEASE_SCENARIOS, RAFT, WAN_SCENARIOS, draw
 from chaos.simulation.world import SimulationOutcome, simulate
 from consensus.model.members import MAX_MEMBERS
 
@@ -67,7 +67,7 @@ _ALL_EVENTS = 1_000_000
 )
 @click.option(
     "--scenario",
-    type=click.Choice([*LEASE_SCENARIOS, *FAILOVER_SCENARIOS]),
+    type=click.Choice([*LEASE_SCENARIOS, *FAILOVER_SCENARIOS, *WAN_SCENARIOS]),
     metavar="NAME",
     help="Run this lease scenario in every seed. An unknown name prints the valid names.",
 )

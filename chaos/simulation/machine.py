@@ -51,6 +51,9 @@ class MachineWorld(Protocol):
     def send(self, sender: str, receiver: str, message: Message, delay: float) -> bool:
         """Send a message after `delay` seconds, and return whether it was accepted."""
 
+    def round_trip_seconds(self, one: str, other: str) -> float | None:
+        """Return the mean round trip between two members, or None if either cannot reach the other."""
+
     def schedule(self, delay: float, key: str, call: Callable[[], None]) -> None:
         """Run `call` after `delay` simulated seconds."""
 
@@ -180,6 +183,10 @@ class Machine:
                 member.core.transfer_leadership(peer)
 
         self.enqueue(transfer)
+
+    def round_trip_seconds(self, peer: str) -> float | None:
+        """Return what the transport would measure (see `Transport.round_trip_seconds`)."""
+        return self._world.round_trip_seconds(self.name, peer)
 
     # Process lifecycle
 
@@ -420,8 +427,7 @@ class Machine:
         """
         seconds = self._idle_interval * self._rng.uniform(0.8, 1.2)
         if self.faults_stopped and core.is_leader:
-            timing = self._world.plan.timing
-            return min(seconds, 0.75 * timing.check_quorum_timeout - timing.heartbeat)
+            return min(seconds, 0.75 * core.timing.check_quorum_timeout - core.timing.heartbeat)
         return seconds
 
     def _step(self) -> None:
@@ -472,6 +478,8 @@ class Machine:
             try:
                 while self._calls:
                     self._calls.popleft()(member)
+                if self._world.plan.adapts_timing:
+                    member.core.adapt_timing(self.round_trip_seconds)
                 member.step()
             except (InvariantViolation, LogUnavailable):
                 raise
@@ -486,7 +494,8 @@ class Machine:
         claimed_entries = self._claimed_entries(message)
         accepted = self._world.send(self.name, receiver, message, self.volume.busy_seconds)
         if message["type"] in {"response_vote", "pre_vote_granted"} and not self._is_transfer.get(receiver):
-            election_min = self._world.plan.timing.election_min
+            assert self.member is not None
+            election_min = self.member.core.timing.election_min
             self._world.checker.check_vote(self.name, self._world.now - self._last_leader_contact, election_min)
         if accepted:
             self._world.checker.on_send(self.name, receiver, message, claimed_entries)
@@ -535,7 +544,7 @@ class Machine:
             expected = {index: core.storage.term(index) for index in checker.committed if index >= first}
             checker.on_leader(self.name, core.term, expected, self.observer.last_entry)
 
-        cutoff = self._world.now - self._world.plan.timing.check_quorum_timeout
+        cutoff = self._world.now - core.timing.check_quorum_timeout
         if not self._has_majority_since(cutoff, self._leading_since):
             detail = f"{self.name} is still leader in term {core.term} without recent replies from a majority"
             raise InvariantViolation("leaders are in contact with a majority", detail)

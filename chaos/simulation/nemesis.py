@@ -16,6 +16,7 @@ from chaos.simulation.leased.driver import LeaseScenarioDriver
 from chaos.simulation.leased.failover_scenarios import FAILOVER_SCENARIOS
 from chaos.simulation.leased.faults import LEASE_FAULTS, LeaseFault
 from chaos.simulation.leased.scenarios import LEASE_SCENARIOS
+from chaos.simulation.leased.wan_scenarios import WAN_SCENARIOS
 from chaos.simulation.machine import CrashTrigger, Machine
 from chaos.simulation.plan import ETCD
 from chaos.simulation.scenario_steps import ScenarioDriver, ScenarioWorld, current_leader, request_read_index
@@ -43,7 +44,7 @@ class Nemesis:
         self._enabled_faults = [*world.plan.faults, *world.plan.lease_faults]
         if world.lease_world and world.plan.lease_scenario:
             lease_driver = LeaseScenarioDriver(self._driver, world.lease_world)
-            lease_scenario = (LEASE_SCENARIOS | FAILOVER_SCENARIOS)[world.plan.lease_scenario]
+            lease_scenario = (LEASE_SCENARIOS | FAILOVER_SCENARIOS | WAN_SCENARIOS)[world.plan.lease_scenario]
             self._advance(self._repeat(lambda _: lease_scenario(lease_driver)))
         elif world.plan.scenario is None:
             self._schedule_fault()

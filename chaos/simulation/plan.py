@@ -102,6 +102,16 @@ FAILOVER_SCENARIOS = (  # These lease scenarios run only on Raft.
     "witness_without_report",
     *_MEMBERSHIP_SCENARIOS,
 )
+# These lease scenarios run on three members with the round trips of `_WAN_ROUND_TRIPS`.
+WAN_SCENARIOS = ("distant_follower", "distant_leader", "one_way_cut", "chosen_leader", "election_with_distant_voter")
+_WAN_ROUND_TRIPS = {
+    ("a", "b"): 0.08,
+    ("a", "c"): 0.15,
+    ("b", "c"): 0.22,
+    ("a", ETCD): 0.01,
+    ("b", ETCD): 0.08,
+    ("c", ETCD): 0.15,
+}
 # These scenarios measure latency, so they run without message loss.
 _LOSSLESS_SCENARIOS = {"hot_tag", "slow_node", "stalling_node"}
 _HIGH_LOAD_SCENARIOS = {
@@ -170,6 +180,7 @@ class SimulationPlan:
     etcd_commit_seconds: float = 0.0  # The time that etcd needs to order a request.
     migration_seconds: float = 0.0  # If set, a run on etcd starts on Raft, and migrates after this time.
     delays: Mapping[tuple[str, str], float] = field(default_factory=dict)  # Replaces `delay` for (sender, receiver).
+    adapts_timing: bool = False  # Whether each member derives its timeouts from its round trips, as in production.
 
     @property
     def endpoints(self) -> Sequence[str]:
@@ -191,7 +202,8 @@ def draw(
     By default, the seed selects 3 or 5 members, and every fourth seed uses leases. Unless `leases` is given, the
     membership changes in every odd seed and in every eighth seed. Half of the seeds with leases and fixed members run
     on etcd. The engine "etcd", or a lease `scenario`, implies leases and fixed members. A failover scenario implies
-    leases and Raft. Half of the seeds with both leases and membership changes run one.
+    leases and Raft. Half of the seeds with both leases and membership changes run one. A quarter of those with leases
+    and fixed members run a WAN scenario, unless five members are requested.
     """
     if scenario in FAILOVER_SCENARIOS:
         plan = _with_leases(_draw(seed, members), members, scenario)
@@ -211,8 +223,12 @@ def draw(
         rng = Random(f"failover/{seed}")
         return _with_failover(plan, rng.choice(FAILOVER_SCENARIOS)) if plan.leases and rng.random() < 0.5 else plan
     if plan.leases and (engine or Random(f"engine/{seed}").choice(ENGINES)) == ETCD:
-        return _with_etcd(plan)
-    return plan
+        plan = _with_etcd(plan)
+
+    rng = Random(f"wan/{seed}")
+    if plan.leases and scenario is None and members in {None, 3} and rng.random() < 0.25:
+        scenario = rng.choice(WAN_SCENARIOS)
+    return _with_wan(plan, scenario) if scenario in WAN_SCENARIOS else plan
 
 
 def _draw(seed: int, members: int | None) -> SimulationPlan:
@@ -356,6 +372,30 @@ def _with_failover(plan: SimulationPlan, scenario: str) -> SimulationPlan:
         clock_rates=tuple(rng.choice((0.99, 1.01)) for _ in plan.names),
         active_seconds=25.0,
         mean_change_interval=rng.choice((3.0, 8.0)),
+    )
+
+
+def _with_wan(plan: SimulationPlan, scenario: str) -> SimulationPlan:
+    """Return the plan adapted for a WAN scenario, which measures time and therefore runs without message loss."""
+    delays = {}
+    for (one, other), seconds in _WAN_ROUND_TRIPS.items():
+        delays[one, other] = delays[other, one] = seconds / 2
+    return replace(
+        plan,
+        names="abc",
+        lease_scenario=scenario,
+        active_seconds=50.0,
+        timing=RaftTiming.for_round_trip(max(_WAN_ROUND_TRIPS.values())),
+        adapts_timing=True,
+        idle_intervals=(0.08,) * 3,
+        delay=0.04,
+        delays=delays,
+        jitter=Random(f"wan jitter/{plan.seed}").choice((0.001, 0.01)),
+        unreliable_network=False,
+        loss_probability=0.0,
+        lease_loss_probability=0.0,
+        migration_seconds=0.0,
+        batch_entries=4096,
     )
 
 

@@ -138,6 +138,12 @@ class ScenarioDriver:
         for pair in cuts:
             self.world.network.heal(*pair)
 
+    def move_away(self, machine: Machine, round_trip_seconds: float) -> None:
+        """Give all links of a member this round-trip time, including those to etcd."""
+        for pair, link in self.world.network.links.items():
+            if machine.name in pair:
+                link.delay = round_trip_seconds / 2
+
     def set_drop_filter(self, drop_filter: DropFilter | None) -> None:
         """Drop the messages that match this filter. It replaces any earlier filter."""
         self.world.network.drop_filter = drop_filter
@@ -167,8 +173,11 @@ class ScenarioDriver:
         return self.rng.choice((*triggers, triggers[0]))
 
     def reset(self) -> None:
-        """Heal the cuts, remove the drop filter, and resume paused processes."""
+        """Heal the cuts, restore the delays, remove the drop filter, and resume paused processes."""
         self.heal()
+        plan = self.world.plan
+        for pair, link in self.world.network.links.items():
+            link.delay = plan.delays.get(pair, plan.delay)
         self.set_drop_filter(None)
         paused = self._paused
         self._paused = []

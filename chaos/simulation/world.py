@@ -173,6 +173,13 @@ class SimulationWorld:
         self.schedule(delay, f"{sender}>{receiver}", lambda: self._send_delayed(sender, receiver, message))
         return True
 
+    def round_trip_seconds(self, one: str, other: str) -> float | None:
+        """Return the mean round trip between two members, or None if either cannot reach the other."""
+        links = self.network.links[one, other], self.network.links[other, one]
+        if not self.machines[other].is_running or any(link.cuts for link in links):
+            return None
+        return sum(link.delay + (self.plan.jitter + link.extra_delay) / 2 for link in links)
+
     def crash(self, name: str, *, power_lost: bool, restart_seconds: float | None = None) -> None:
         """Crash a member, and schedule its restart after `restart_seconds`, or after a random delay."""
         machine = self.machines[name]

@@ -30,7 +30,9 @@ The docstrings in this package refer to these rules by number:
 7. A new grantor publishes nothing until old leases are released or have expired (`Grantor.is_waiting_for_old_leases`).
    Only nodes in the roster get leases. A removed node releases its lease, or the lease expires, before the removal is
    acknowledged.
-8. A slow member loses its lease, with growing back-off, so that it cannot delay the others for long (`slow_members`).
+8. A slow member loses its lease, with growing back-off, so that it cannot delay the others for long. A distant member
+   gives up its lease until its link recovers (`slow_members`). A slow or badly connected leader hands over
+   (`Grantor.successor`).
 9. A partitioned member serves pulls from the state that it has, marked with their staleness
    (`read_rules.staleness_seconds`), and rejects writes. So does a member whose metadata server has confirmed nothing
    for `read_rules.UNCONFIRMED_SECONDS`, for example because it is dead, hung or out of disk space.

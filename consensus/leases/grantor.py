@@ -13,6 +13,7 @@ usually establish an earlier one (`LeaderProof.predecessors_silent_since`).
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Callable, Container, Iterator
 from dataclasses import dataclass
@@ -20,7 +21,8 @@ from typing import NamedTuple, Protocol
 
 from consensus.leases import LEASE_SECONDS, drift_margin
 from consensus.leases.messages import LeaseGrant, LeaseRequest
-from consensus.leases.slow_members import CommitHistory, Penalty, allowed_lag
+from consensus.leases.slow_members import DISTANT_REASON, LATENCY_BUDGET_SECONDS, CommitHistory, Penalty
+from consensus.transport.connectivity import Connectivity
 
 # If an expiry is noticed later than this, the grantor itself was paused, so the holder is not penalized.
 _EXPIRY_PENALTY_WINDOW_SECONDS = 1.0
@@ -32,6 +34,7 @@ _CATCH_UP_SECONDS = 1.0
 _ACTIVE_SECONDS = 2.0  # A node that has sent no request for longer than this may be down.
 _FAR_BEHIND_DURATIONS = 1.5  # A leader that lags by this many lease durations hands over even to an overloaded voter.
 _MAX_PENDING_PROOFS = 256
+HAND_OVER_AFTER_SECONDS = 10.0  # How long a voter must be clearly better connected than the leader.
 
 
 class LeaderProofView(Protocol):
@@ -101,7 +104,9 @@ class _MemberState:
 
     incarnation: int
     nonce: int = 0
-    wants_lease: bool = False
+    can_lead: bool = False  # Whether the node is fit to lead, and requests a lease or is only too distant for one.
+    connectivity: Connectivity | None = None
+    better_since: float = math.inf  # Every request since then has shown clearly better links than the grantor's.
     is_overloaded: bool = False
     applied: int = 0
     requested_at: float = 0.0
@@ -271,24 +276,22 @@ class Grantor:
             return False
         return stable_index >= roster.mod_index and not self._holds_lease(now, node)
 
-    def successor(self, now: float, learners: Container[str] = ()) -> str | None:
-        """Return the node that should take over leadership because this one lags (rule 8).
+    def successor(self, now: float, excluded: Container[str] = ()) -> str | None:
+        """Return the node that should take over leadership, or None (rule 8). `excluded` names those that may not.
 
-        If this node lags so far that all leases will soon expire, the result is the nearest voter that keeps up. Return
-        None if this node keeps up, or if no other node does. An overloaded voter would probably lag too once it leads,
-        so it is chosen only after a longer time.
+        If this node lags so far that all leases will soon expire, the result is the nearest voter that keeps up. An
+        overloaded voter would probably lag too once it leads, so it is chosen only after a longer time. Otherwise the
+        result is a voter that keeps up and has been clearly better connected for HAND_OVER_AFTER_SECONDS.
         """
-        if self._applied >= self._commits.commit_at(now - self._duration / 2):
-            return None
-
+        is_lagging = self._applied < self._commits.commit_at(now - self._duration / 2)
         is_far_behind = self._applied < self._commits.commit_at(now - _FAR_BEHIND_DURATIONS * self._duration)
-        candidates = [
-            (member.round_trip, node)
-            for node, member in self._members.items()
-            if node not in learners
-            and self._is_successor_candidate(now, node, member)
-            and (is_far_behind or not member.is_overloaded)
-        ]
+        candidates = []
+        for node, member in self._members.items():
+            is_faster = is_far_behind or (is_lagging and not member.is_overloaded)
+            is_better_connected = member.requested_at >= member.better_since + HAND_OVER_AFTER_SECONDS
+            is_wanted = (is_faster or is_better_connected) and node not in excluded
+            if is_wanted and self._is_successor_candidate(now, node, member):
+                candidates.append((member.round_trip, node))
         return min(candidates)[1] if candidates else None
 
     def next_event(self, now: float) -> float:
@@ -329,10 +332,11 @@ class Grantor:
         if member is None or member.incarnation != request.incarnation:
             member = self._members[request.node] = _MemberState(request.incarnation)
         was_stalled = self._is_stalled(now, member)
+        self._compare_links(now, request, member)
         member.nonce = request.nonce
         member.requested_at = now
         member.round_trip = request.round_trip
-        member.wants_lease = request.wants_lease
+        member.can_lead = request.is_fit_to_lead and (request.wants_lease or request.is_distant)
         member.applied = max(member.applied, request.applied)
         member.is_overloaded = request.is_overloaded
         local_member = self._members.get(self._local_name, member)  # An overloaded grantor makes others look slow.
@@ -346,13 +350,21 @@ class Grantor:
                 member.lease_until = 0.0
         return member
 
+    def _compare_links(self, now: float, request: LeaseRequest, member: _MemberState) -> None:
+        """Record since when the node has been clearly better connected than this one. A gap starts the count again."""
+        links = member.connectivity = request.connectivity
+        own_links = self._members.get(self._local_name, member).connectivity
+        was_active = now < member.requested_at + _ACTIVE_SECONDS
+        is_better = was_active and links and own_links and links.is_clearly_better(own_links)
+        member.better_since = min(member.better_since, now) if is_better else math.inf
+
     def _denial_reason(self, now: float, request: LeaseRequest, member: _MemberState) -> str:
         """Return the reason for denying a lease, or an empty string if one may be granted.
 
         The decision uses the applied index in this request (rule 4).
         """
         if not request.wants_lease:
-            return "no lease requested"
+            return DISTANT_REASON if request.is_distant else "no lease requested"
         if self._applied_proof is None or self._lease_seconds(now, request) <= 0:
             return self._unconfirmed_reason(now)
         if not self._is_eligible(request.node):
@@ -479,7 +491,7 @@ class Grantor:
 
     def _is_slow(self, now: float, request: LeaseRequest) -> bool:
         """Return whether the node had exceeded its allowed lag when it sent this request (rule 8)."""
-        return request.applied < self._commits.commit_at(now - request.round_trip - allowed_lag(request.round_trip))
+        return request.applied < self._commits.commit_at(now - request.round_trip - LATENCY_BUDGET_SECONDS)
 
     def _is_stalled(self, now: float, member: _MemberState) -> bool:
         """Return whether the node has stalled, even if it has caught up since (rule 8).
@@ -487,12 +499,12 @@ class Grantor:
         This allows twice the lag of `_is_slow`, because a packet may have been lost. It returns False if the grantor
         itself was paused during that time.
         """
-        due = now - member.round_trip - 2 * allowed_lag(member.round_trip)
+        due = now - member.round_trip - 2 * LATENCY_BUDGET_SECONDS
         return self._running_since <= due and member.applied < self._commits.commit_at(due)
 
     def _is_successor_candidate(self, now: float, node: str, member: _MemberState) -> bool:
-        """Return whether another node is active, requests a lease, keeps up and is not suspended (rule 8)."""
-        is_active = node != self._local_name and member.wants_lease and now < member.requested_at + _ACTIVE_SECONDS
+        """Return whether another node is active, can lead, keeps up and is not suspended (rule 8)."""
+        is_active = node != self._local_name and member.can_lead and now < member.requested_at + _ACTIVE_SECONDS
         return is_active and not self._is_blocking(now, member) and not self._is_suspended(now, node)
 
     def _is_suspended(self, now: float, node: str) -> bool:
@@ -531,7 +543,7 @@ class Grantor:
         This allows half the lag that a node allows itself (`LeaseHolder._is_lagging`). The grantor therefore always
         recognizes a node that releases its lease for being slow.
         """
-        return member.applied < self._commits.commit_at(now - member.round_trip - allowed_lag(member.round_trip) / 2)
+        return member.applied < self._commits.commit_at(now - member.round_trip - LATENCY_BUDGET_SECONDS / 2)
 
     def _penalty(self, node: str) -> Penalty:
         return self._penalties.setdefault(node, Penalty())

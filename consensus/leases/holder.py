@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from consensus.leases import LEASE_SECONDS, NEVER
 from consensus.leases.messages import LeaseGrant, LeaseRequest, StableIndex
-from consensus.leases.slow_members import CommitHistory, allowed_lag
+from consensus.leases.slow_members import LATENCY_BUDGET_SECONDS, CommitHistory, Distance
 
 
 class LeaseHolder:
@@ -46,6 +46,7 @@ class LeaseHolder:
         self.last_confirmed_at, self.confirmed_index = last_confirmed
         self.leader_contact_at = NEVER  # The last contact with the leader of this term or a later one.
         self.round_trip = 0.0
+        self.distance = Distance()
         self.draining = False  # The node requests no lease, because it is about to stop.
         self.is_eligible = True  # Whether the membership allows this node to hold a lease.
         # The grantor has not confirmed the release yet, so a request should be sent immediately.
@@ -76,7 +77,7 @@ class LeaseHolder:
             self._drop_lease()
 
     def release(self) -> None:
-        """Release the lease, because the node is draining or lagging, or the grantor requires it (rule 8)."""
+        """Release the lease, because the node is draining, distant or lagging, or the grantor requires it (rule 8)."""
         self._drop_lease()
         self.is_releasing = True
 
@@ -86,7 +87,9 @@ class LeaseHolder:
         `term` is the log's current term.
         """
         self.on_term(term)
-        if self.has_lease(now) and (self.draining or not self.is_eligible or self._is_lagging(now, applied)):
+        may_hold_lease = self.is_eligible and not self.draining
+        is_distant = may_hold_lease and self.distance.is_distant
+        if self.has_lease(now) and (not may_hold_lease or is_distant or self._is_lagging(now, applied)):
             self.release()
         self._nonce += 1
         while self._pending_requests:
@@ -97,7 +100,7 @@ class LeaseHolder:
             del self._pending_requests[nonce]
 
         self._pending_requests[self._nonce] = (now, applied, self.is_releasing)
-        wants_lease = self.is_eligible and not (self.draining or self.is_releasing)
+        wants_lease = may_hold_lease and not (is_distant or self.is_releasing)
         return LeaseRequest(
             self._node,
             self._incarnation,
@@ -107,6 +110,7 @@ class LeaseHolder:
             wants_lease,
             self.is_releasing,
             self.round_trip,
+            is_distant=is_distant,
         )
 
     def on_grant(self, now: float, grant: LeaseGrant) -> None:
@@ -128,6 +132,7 @@ class LeaseHolder:
 
         requested_at, applied, was_release = pending
         self.round_trip = min(now - requested_at, self._duration)  # The machine may have been suspended for days.
+        self.distance.on_round_trip(now, self.round_trip)
         if was_release:
             self.is_releasing = False
 
@@ -157,7 +162,7 @@ class LeaseHolder:
 
     def _is_lagging(self, now: float, applied: int) -> bool:
         """Return whether this node lags and should release its lease on its own initiative (rule 8)."""
-        return applied < self._commits.commit_at(now - allowed_lag(self.round_trip))
+        return applied < self._commits.commit_at(now - LATENCY_BUDGET_SECONDS)
 
     def _record_progress(self, now: float, message: LeaseGrant | StableIndex) -> None:
         self.leader_contact_at = now

@@ -12,6 +12,7 @@ from typing import Annotated
 import msgspec
 
 from consensus.errors import DECODE_ERRORS, InvalidMessage
+from consensus.transport.connectivity import Connectivity
 
 MAX_MESSAGE_BYTES = 4096
 
@@ -33,6 +34,9 @@ class LeaseRequest:
         releases_lease: The node holds no lease at all, and will not accept a grant for an earlier request.
         round_trip: The seconds that the last reply took to arrive.
         is_overloaded: Whether the node has recently lacked CPU time.
+        is_distant: The node would request a lease if it were nearer to the leader.
+        is_fit_to_lead: False if the node would give up the leadership again, for example because it is drained.
+        connectivity: The node's links, or None if it reaches no quorum.
     """
 
     node: _Text
@@ -44,6 +48,9 @@ class LeaseRequest:
     releases_lease: bool
     round_trip: _Seconds = 0.0
     is_overloaded: bool = False
+    is_distant: bool = False
+    is_fit_to_lead: bool = True
+    connectivity: Connectivity | None = None
 
 
 @dataclass(frozen=True, slots=True)

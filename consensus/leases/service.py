@@ -31,6 +31,7 @@ from consensus.state.commands.cluster import AddLeaseHolder, RemoveLeaseHolder
 from consensus.system import clock
 from consensus.system.overload import OverloadDetector
 from consensus.system.tasks import first_error
+from consensus.transport.connectivity import RoundTrips
 from consensus.transport.faults import CUT
 from consensus.transport.inbound import PeerAuthenticator
 
@@ -80,7 +81,7 @@ class TickLoop:
 SAVE_INTERVAL_SECONDS = 1.0  # The time between two saves of the last confirmation.
 # Enough to connect to the next leader and get its reply, which takes five and a half round trips.
 DRAIN_TIMEOUT_SECONDS = 1.5
-TRANSFER_TIMEOUT_SECONDS = 1.5
+TRANSFER_TIMEOUT_SECONDS = 2.5  # The successor needs a round trip to catch up, however distant it is.
 
 log = logging.getLogger(__name__)
 
@@ -126,7 +127,7 @@ class LeaseService:
     inside the `running` context. `incarnation` must be greater than that of every earlier process of the node.
     """
 
-    def __init__(
+    def __init__(  # noqa: PLR0913
         self,
         authenticator: PeerAuthenticator,
         incarnation: int,
@@ -136,9 +137,11 @@ class LeaseService:
         status_writer: LeaseStatusWriter,
         last_confirmed_file: LastConfirmedFile,
         connect: Callable[[str], grpc.aio.Channel],
+        round_trips: RoundTrips,
     ) -> None:
         self._local_name = authenticator.local_name
         self._authenticator = authenticator
+        self._round_trips = round_trips
         self._log = log
         self._replica = replica
         self._status_writer = status_writer
@@ -197,6 +200,10 @@ class LeaseService:
         The node was therefore caught up when it requested that index.
         """
         self._ticker.on_read_index(requested_at, index)
+
+    def set_fit_to_lead(self, *, is_fit: bool) -> None:
+        """Set whether a slow or badly connected leader may hand over to this node."""
+        self._ticker.is_fit_to_lead = is_fit
 
     async def drain(self) -> None:
         """Release this node's lease before a planned shutdown, so that writes do not wait for it to expire.
@@ -258,6 +265,7 @@ class LeaseService:
             wall_ms=clock.wall_ms,
             wake=self._tick_loop.wake,
             peers=lambda: self._authenticator.peers,
+            round_trips=self._round_trips,
             set_leader=self._set_leader,
             take_requests=self._inbox.take,
             send_request=self._send_request,
@@ -302,7 +310,7 @@ class LeaseService:
         self._tasks.create_task(self._transfer_leadership(successor))
 
     async def _transfer_leadership(self, successor: str) -> None:
-        """Transfer leadership to `successor`, because this node applies entries too slowly."""
+        """Transfer leadership to `successor`, because this node is slow or badly connected."""
         transferred = False
         with suppress(TimeoutError):
             async with asyncio.timeout(TRANSFER_TIMEOUT_SECONDS):

@@ -1,16 +1,21 @@
-"""Lease rule 8: how far a member may lag, and how long a slow member is suspended."""
+"""Lease rule 8: how far away a member may be, how far it may lag, and how long a slow member is suspended."""
 
 from __future__ import annotations
 
+import math
 from bisect import bisect_right
 from collections import deque
 
 from consensus.system.backoff import Backoff
 
-MIN_ALLOWED_LAG_SECONDS = 0.5
+# The limit on a lease holder's round trip to the leader, and on the time that it takes to apply a committed entry.
+LATENCY_BUDGET_SECONDS = 0.6
+DISTANT_AFTER_SECONDS = 5.0
+DISTANT_REASON = (
+    f"too far from the leader for a lease: the limit is a round trip of {1000 * LATENCY_BUDGET_SECONDS:g} ms"
+)
 
-# Round-trip times are capped at this, because a slower reply does not reflect network distance.
-_MAX_ROUND_TRIP_SECONDS = 1.0
+_RECOVERED_SECONDS = 0.5  # Below the budget, so that a link at the limit does not gain and lose its lease repeatedly.
 _RESOLUTION_SECONDS = 0.02
 _MAX_SAMPLES = 512
 MIN_SUSPENSION_SECONDS = 10.0  # The length of the first suspension.
@@ -51,9 +56,23 @@ class CommitHistory:
         return self._commits[position - 1] if position else 0
 
 
-def allowed_lag(round_trip: float) -> float:
-    """Return the seconds within which a node with this round-trip time must apply committed entries."""
-    return max(MIN_ALLOWED_LAG_SECONDS, 2 * min(round_trip, _MAX_ROUND_TRIP_SECONDS))
+class Distance:
+    """Whether a node is too far from the leader to hold a lease.
+
+    Load delays some replies, but distance delays all of them. A node is therefore distant once every round trip has
+    exceeded the budget for DISTANT_AFTER_SECONDS, and until one is clearly within it. Requests that ask for no lease
+    are answered too, so a distant node notices a recovery without delaying any write.
+    """
+
+    def __init__(self) -> None:
+        self.is_distant = False
+        self._over_budget_since = math.inf
+
+    def on_round_trip(self, now: float, seconds: float) -> None:
+        """Record the time that a reply from the leader took."""
+        limit_seconds = _RECOVERED_SECONDS if self.is_distant else LATENCY_BUDGET_SECONDS
+        self._over_budget_since = min(self._over_budget_since, now) if seconds > limit_seconds else math.inf
+        self.is_distant = now >= self._over_budget_since + DISTANT_AFTER_SECONDS
 
 
 class Penalty:

@@ -10,7 +10,7 @@ confirmed again, or a timer expires. Each tick handles all pending events, in an
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import Protocol
 
@@ -19,11 +19,13 @@ from consensus.leases.grantor import Grantor, Roster
 from consensus.leases.holder import LeaseHolder
 from consensus.leases.messages import LeaseGrant, LeaseRequest, RenewalFilter, StableIndex
 from consensus.leases.shared_status import LeaseStatus
-from consensus.leases.slow_members import Penalty
+from consensus.leases.slow_members import DISTANT_REASON, Penalty
 from consensus.log.port import LeaderProof, LogStatus
+from consensus.model.members import Member
 from consensus.replica import AppliedState
 from consensus.state.commands.cluster import AddLeaseHolder, RemoveLeaseHolder
 from consensus.system.overload import batch_seconds
+from consensus.transport.connectivity import Connectivity, RoundTrips, measure_connectivity
 
 REQUEST_INTERVAL_SECONDS = LEASE_SECONDS / 6
 REPORT_INTERVAL_SECONDS = 0.002  # The minimum time between two requests that report a new applied index.
@@ -64,6 +66,7 @@ class TickerIo:
     wall_ms: Callable[[], int]
     wake: Callable[[], None]  # Requests another tick.
     peers: Callable[[], Iterable[str]]
+    round_trips: RoundTrips
     set_leader: Callable[[str | None], None]  # Sets the node to which the lease stream connects.
     take_requests: Callable[[], Iterable[LeaseRequest]]
     send_request: Callable[[str, LeaseRequest], None]  # The first argument is the leader, or "" if none is known.
@@ -85,6 +88,7 @@ class LeaseTicker:
 
     Attributes:
         reason: The reason why this node has no lease.
+        is_fit_to_lead: See `LeaseRequest`. The owner sets it.
     """
 
     def __init__(
@@ -106,6 +110,9 @@ class LeaseTicker:
         self.holder = LeaseHolder(local_name, incarnation, last_confirmed=last_confirmed)
         self.grantor: Grantor | None = None
         self.reason = "no lease requested yet"
+        self.is_fit_to_lead = True
+        self._connectivity: Connectivity | None = None
+        self._next_measurement_at = NEVER
         self._pending_roster_changes: set[str] = set()
         # Transfers back off like slow members do, so that leadership does not keep moving between nodes.
         self._transfer_backoff = Penalty()
@@ -201,8 +208,25 @@ class LeaseTicker:
             return None
         self._last_request = (now, state.applied)
         self._next_request_at = now + REQUEST_INTERVAL_SECONDS
-        request = self.holder.next_request(now, state.applied, term)
-        return replace(request, is_overloaded=True) if self._io.is_overloaded(now) else request
+        self._measure_links(now, state)
+        return replace(
+            self.holder.next_request(now, state.applied, term),
+            is_overloaded=self._io.is_overloaded(now),
+            is_fit_to_lead=self.is_fit_to_lead,
+            connectivity=self._connectivity,
+        )
+
+    def _measure_links(self, now: float, state: AppliedState) -> None:
+        """Update this node's connectivity, but not for every report of a write."""
+        if now >= self._next_measurement_at:
+            self._next_measurement_at = now + REQUEST_INTERVAL_SECONDS / 2
+            self._connectivity = measure_connectivity(self._local_name, self._members(state), self._io.round_trips)
+
+    def _members(self, state: AppliedState) -> Sequence[Member]:
+        """Return the members. A log without a membership has a fixed set of voters."""
+        if state.membership:
+            return state.membership.members
+        return [Member(name, "", voter=True) for name in (self._local_name, *self._io.peers())]
 
     def _run_grantor(self, now: float, state: AppliedState, own_request: LeaseRequest | None) -> None:
         """Do the grantor's work for this tick, if this node's leadership is confirmed."""
@@ -235,8 +259,8 @@ class LeaseTicker:
             for node in self._roster.names - eligible:
                 self._change_roster(RemoveLeaseHolder(node))
 
-        learners = [member.name for member in members if not member.voter]
-        successor = self.grantor.successor(now, learners)
+        excluded = [member.name for member in members if member.leaving or not (member.voter and member.lease)]
+        successor = self.grantor.successor(now, excluded)
         if successor and not self._transfer_backoff.is_suspended(now):
             self._transfer_backoff.penalize(now)
             self._io.transfer_leadership(successor)
@@ -289,7 +313,8 @@ class LeaseTicker:
             self.holder.on_stable_index(now, message)
             return
         self.holder.on_grant(now, message)
-        self.reason = message.reason or "no leader has renewed the lease"
+        fallback = DISTANT_REASON if self.holder.distance.is_distant else "no leader has renewed the lease"
+        self.reason = message.reason or fallback
         if self.holder.is_releasing:
             self._next_request_at = 0.0
 

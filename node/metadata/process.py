@@ -35,8 +35,10 @@ from consensus.log.port import Entry, Log, LogStatus
 from consensus.replica import Replica
 from consensus.state.machine import StateMachine
 from consensus.system import clock
+from consensus.system.tasks import in_background
 from node.config.schema import Config
 from node.metadata import engines, growth
+from node.metadata.fitness import report_fitness
 from node.metadata.repair import StateRepair
 from node.metadata.rpc import serve_metadata
 from node.metadata.service import MetadataService
@@ -312,15 +314,15 @@ async def run_lease_service(
         status_writer=status_writer,
         last_confirmed_file=LastConfirmedFile(spec.config.data / LAST_CONFIRMED_FILE, boot_id()),
         connect=member.transport.async_channel,
+        round_trips=member.transport.round_trip_seconds,
     )
     member.add_handler(leases.handler())
-    async with leases.running():
-        metrics_task = asyncio.create_task(_publish_lease_metrics(leases))
-        try:
-            yield leases
-        finally:
-            metrics_task.cancel()
-            await asyncio.wait([metrics_task])
+    async with (
+        leases.running(),
+        in_background(_publish_lease_metrics(leases)),
+        in_background(report_fitness(spec, leases)),
+    ):
+        yield leases
 
 
 async def _publish_lease_metrics(leases: LeaseService) -> None:

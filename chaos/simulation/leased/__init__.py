@@ -17,5 +17,7 @@ Rule numbers in this package refer to the list in the docstring of `consensus.le
     failover_scenarios, failover_checker
                 the failures of a Raft leader, and the checks of its successor's wait for the old leases
     latency     the scenarios that check how long reads and writes take
+    wan_scenarios
+                one distant or half-connected region: the latency budget, handovers and election timeouts
     capacity    measures write latency and lease traffic in a cluster with many regions
 """

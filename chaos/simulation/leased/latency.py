@@ -11,7 +11,7 @@ from chaos.simulation.leased.driver import NEW_GRANTOR_WAIT_SECONDS, LeaseScenar
 from chaos.simulation.machine import Machine
 from chaos.simulation.scenario_steps import term
 from consensus.leases import LEASE_SECONDS
-from consensus.leases.slow_members import allowed_lag
+from consensus.leases.slow_members import LATENCY_BUDGET_SECONDS
 from consensus.leases.ticker import REQUEST_INTERVAL_SECONDS
 
 _DETECTION_SECONDS = LEASE_SECONDS + 1.0  # A slow node may delay writes for this long.
@@ -22,7 +22,7 @@ _SLACK_SECONDS = 0.05
 
 def hot_tag(lease_driver: LeaseScenarioDriver) -> ScenarioSteps:
     """Change one tag constantly, and check that each read of it returns within three round trips (rule 2)."""
-    leaseholders = yield from _wait_for_quiet_cluster(lease_driver)
+    leaseholders = yield from wait_for_quiet_cluster(lease_driver)
     if leaseholders is None:
         return
     leader, holders = leaseholders
@@ -31,7 +31,7 @@ def hot_tag(lease_driver: LeaseScenarioDriver) -> ScenarioSteps:
         lease_driver.client.write_on(leader.name)
         reader = lease_driver.rng.choice([leader, *holders])
         if lease_driver.has_lease(reader):
-            done = _expect_within(lease_driver, 3 * round_trip, "a hot tag is read within three round trips", leader)
+            done = expect_within(lease_driver, 3 * round_trip, "a hot tag is read within three round trips", leader)
             lease_driver.client.read_on([reader.name], HOT_KEY, done)
         yield max(0.01, round_trip / 4)
     yield 3 * round_trip + 2 * _SLACK_SECONDS
@@ -39,7 +39,7 @@ def hot_tag(lease_driver: LeaseScenarioDriver) -> ScenarioSteps:
 
 def slow_node(lease_driver: LeaseScenarioDriver) -> ScenarioSteps:
     """Make a node apply entries slowly for a long time, and check that it delays the others only briefly (rule 8)."""
-    leaseholders = yield from _wait_for_quiet_cluster(lease_driver)
+    leaseholders = yield from wait_for_quiet_cluster(lease_driver)
     if leaseholders is None:
         return
 
@@ -65,9 +65,9 @@ def slow_node(lease_driver: LeaseScenarioDriver) -> ScenarioSteps:
         is_suspended = _is_suspended(lease_driver, leader, slow)
         was_suspended |= is_suspended
         # A node that is not suspended may lag for as long as that goes undetected.
-        seconds = 3 * round_trip + (0.0 if is_suspended else allowed_lag(round_trip) + REQUEST_INTERVAL_SECONDS)
+        seconds = 3 * round_trip + (0.0 if is_suspended else LATENCY_BUDGET_SECONDS + REQUEST_INTERVAL_SECONDS)
         if world.now > started_at + _DETECTION_SECONDS:
-            done = _expect_within(lease_driver, seconds, "a slow node does not delay writes", leader)
+            done = expect_within(lease_driver, seconds, "a slow node does not delay writes", leader)
             lease_driver.client.write_on(leader.name, done)
         else:
             lease_driver.client.write_on(leader.name)
@@ -81,7 +81,7 @@ def slow_node(lease_driver: LeaseScenarioDriver) -> ScenarioSteps:
 
 def stalling_node(lease_driver: LeaseScenarioDriver) -> ScenarioSteps:
     """Pause a holder during a write, and check that it is suspended although it catches up before it reports."""
-    leaseholders = yield from _wait_for_quiet_cluster(lease_driver)
+    leaseholders = yield from wait_for_quiet_cluster(lease_driver)
     if leaseholders is None:
         return
 
@@ -91,14 +91,14 @@ def stalling_node(lease_driver: LeaseScenarioDriver) -> ScenarioSteps:
     round_trip = _round_trip(lease_driver)
     driver.pause(slow)
     lease_driver.client.write_on(leader.name)
-    yield 3 * round_trip + 2 * allowed_lag(round_trip) + 0.3
+    yield 3 * round_trip + 2 * LATENCY_BUDGET_SECONDS + 0.3
     driver.resume(slow)
     yield 1.0
     if term(leader) == initial_term and leader.status.is_leader and not _is_suspended(lease_driver, leader, slow):
         raise InvariantViolation("a slow node is suspended", f"{slow.name} stalled a write, but is not suspended")
 
 
-def _wait_for_quiet_cluster(
+def wait_for_quiet_cluster(
     lease_driver: LeaseScenarioDriver,
 ) -> Generator[float, None, tuple[Machine, list[Machine]] | None]:
     """Turn off the random delays of lease messages and gateways, and wait until their effects have passed."""
@@ -111,7 +111,7 @@ def _wait_for_quiet_cluster(
     return (yield from lease_driver.wait_for_holders())
 
 
-def _expect_within(
+def expect_within(
     lease_driver: LeaseScenarioDriver, seconds: float, invariant: str, leader: Machine
 ) -> Callable[[], None]:
     """Return a function that must be called within `seconds`, unless the leader changes or the faults end."""

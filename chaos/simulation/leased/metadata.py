@@ -157,6 +157,11 @@ class SimulatedMetadataServer:
             self._process.ticker.holder.draining = False
             self._process.ticker.request_now()
 
+    def set_fit_to_lead(self, *, is_fit: bool) -> None:
+        """Set whether the leader may hand over to this member, as a drain of its region does."""
+        if self._process is not None:
+            self._process.ticker.is_fit_to_lead = is_fit
+
     def remove_from_roster(self, node: str) -> None:
         """Propose the removal of a node from the roster."""
         if self._process is not None:
@@ -172,6 +177,7 @@ class SimulatedMetadataServer:
             wall_ms=self._wall_ms,
             wake=self._wake,
             peers=lambda: machine.peers,
+            round_trips=machine.round_trip_seconds,
             set_leader=self._set_leader,
             take_requests=self._inbox.take,
             send_request=self._send,

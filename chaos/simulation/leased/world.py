@@ -123,6 +123,7 @@ class LeaseWorld:
         for server in self.metadata_servers.values():
             server.leadership_stalled = False
             server.end_drain()
+            server.set_fit_to_lead(is_fit=True)
         for gateway in self.gateways.values():
             gateway.stalls = None
             gateway.leaves_txns_open = True

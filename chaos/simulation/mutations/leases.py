@@ -33,7 +33,7 @@ from consensus.leases import read_rules
 from consensus.leases.grantor import Grantor
 from consensus.leases.holder import LeaseHolder
 from consensus.leases.shared_status import LeaseStatusReader
-from consensus.leases.slow_members import Penalty
+from consensus.leases.slow_members import Distance, Penalty
 from consensus.leases.ticker import LeaseTicker
 from consensus.raft.base import RaftBase
 from consensus.raft.election import Election
@@ -43,6 +43,7 @@ from consensus.raft.messages import RaftMessage
 from consensus.raft.pysyncobj_pin import Node, now
 from consensus.state.machine import StateMachine
 from consensus.state.read.view import ReadTxn
+from consensus.transport.connectivity import Connectivity
 from node.metadata.lease_reads import LeaseReader
 
 
@@ -371,6 +372,21 @@ RULES: dict[str, RuleMutation] = {
         ETCD, "stalling_node", 1, _returns(Grantor, "_is_stalled", False)
     ),
     "rule 8: slow members are suspended": RuleMutation(ETCD, "slow_node", 1, _returns(Penalty, "penalize", None)),
+    "rule 8: distant members give up their lease": RuleMutation(
+        RAFT, "distant_follower", 1, _returns(Distance, "on_round_trip", None)
+    ),
+    "rule 8: a distant leader hands over": RuleMutation(
+        ETCD, "distant_leader", 1, _returns(Connectivity, "_is_clearly_nearer", False)
+    ),
+    "rule 8: a half-connected leader hands over": RuleMutation(
+        RAFT, "one_way_cut", 1, _edit(Connectivity, "is_clearly_better", "self.reach > other.reach", "False")
+    ),
+    "rule 8: a small gain does not move the leadership": RuleMutation(
+        RAFT,
+        "chosen_leader",
+        1,
+        _edit(Connectivity, "_is_clearly_nearer", "max(MIN_GAIN_SECONDS, other.quorum_round_trip / 2)", "0"),
+    ),
     "rule 9: staleness counts from the last confirmation": RuleMutation(
         RAFT,
         "partitioned_restart",

@@ -15,6 +15,7 @@ from chaos.simulation.command import simulate_command
 from chaos.simulation.leased.failover_scenarios import FAILOVER_SCENARIOS
 from chaos.simulation.leased.faults import LEASE_FAULTS
 from chaos.simulation.leased.scenarios import LEASE_SCENARIOS
+from chaos.simulation.leased.wan_scenarios import WAN_SCENARIOS
 from chaos.simulation.mutations.leases import RULES
 from chaos.simulation.plan import ENGINES, ETCD, draw
 from chaos.simulation.world import simulate
@@ -45,6 +46,7 @@ def first_migrating_seed() -> int:
 def test_plan_lists_all_lease_scenarios_and_faults() -> None:
     assert set(plan.LEASE_SCENARIOS) == set(LEASE_SCENARIOS)
     assert set(plan.FAILOVER_SCENARIOS) == set(FAILOVER_SCENARIOS)
+    assert set(plan.WAN_SCENARIOS) == set(WAN_SCENARIOS)
     assert set(plan.LEASE_FAULTS) <= set(LEASE_FAULTS) <= {*plan.LEASE_FAULTS, *plan.ETCD_FAULTS}
 
 
@@ -87,7 +89,7 @@ def test_reads_are_served_correctly_under_faults(engine: str) -> None:
 
 
 @pytest.mark.parametrize("engine", ENGINES)
-@pytest.mark.parametrize("scenario", LEASE_SCENARIOS)
+@pytest.mark.parametrize("scenario", [*LEASE_SCENARIOS, *WAN_SCENARIOS])
 def test_invariants_hold_in_scenario(scenario: str, engine: str) -> None:
     outcome = run(1, engine=engine, scenario=scenario)
     assert outcome.invariant is None, f"{outcome.invariant}: {outcome.detail}"

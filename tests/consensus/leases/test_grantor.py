@@ -1,11 +1,14 @@
 """Tests of `Grantor`: granting leases, publishing the stable index, and penalizing slow members."""
 
 from dataclasses import dataclass, replace
+from typing import Any
 
 import pytest
 
 from consensus.leases.grantor import Grantor, Roster
 from consensus.leases.messages import LeaseRequest
+from consensus.leases.slow_members import DISTANT_REASON
+from consensus.transport.connectivity import Connectivity
 
 NAMES = frozenset({"ap", "eu", "us"})
 WAIT = 3.5
@@ -156,6 +159,7 @@ def test_stable_index_never_exceeds_the_confirmed_commit_index(grantor: Grantor)
     ("lease_request", "reason"),
     [
         (_request("us", wants_lease=False), "no lease requested"),
+        (_request("us", wants_lease=False, is_distant=True), DISTANT_REASON),
         (_request("us", applied=99), "not caught up"),
         (_request("moon"), "not eligible"),
         (_request("us", term=4), "the request is from another term"),
@@ -340,7 +344,35 @@ def test_lagging_leader_hands_over_to_an_overloaded_voter_only_when_it_is_far_be
     assert grantor.successor(1005.1) == "us"
 
 
-def test_distant_node_is_allowed_more_lag(grantor: Grantor) -> None:
+@pytest.mark.parametrize(
+    ("fields", "interrupted_at", "hands_over_at"),
+    [
+        ({}, None, 11),
+        ({"wants_lease": False, "is_distant": True}, None, 11),
+        ({}, 8, 19),
+        ({"wants_lease": False}, None, None),
+        ({"is_fit_to_lead": False}, None, None),
+        ({"applied": 99}, None, None),
+    ],
+)
+def test_leader_hands_over_to_a_fit_voter_that_stays_better_connected(
+    grantor: Grantor, fields: dict[str, Any], interrupted_at: int | None, hands_over_at: int | None
+) -> None:
+    far = Connectivity(3, 0.9)
+    near = Connectivity(3, 0.08)
+    seconds = []
+    for second in range(30):
+        now = 1001.0 + second
+        grantor.on_request(now, _request("eu", second + 1, connectivity=far))
+        links = far if second == interrupted_at else near
+        grantor.on_request(now, _request("us", second + 1, connectivity=links, **fields))
+        if grantor.successor(now) == "us":
+            seconds.append(second)
+        assert grantor.successor(now, excluded=["us"]) is None
+    assert min(seconds, default=None) == hands_over_at
+
+
+def test_lag_is_counted_beyond_the_round_trip(grantor: Grantor) -> None:
     _grant_all(grantor)
     grantor.on_leader_proof(1000.5, Proof(confirmed_at=1000.5, commit=120))
     assert grantor.on_request(1001.5, _request("us", 2, 119, round_trip=0.4)).lease_seconds is not None
@@ -423,9 +455,9 @@ def test_node_delays_writes_only_when_its_lag_exceeds_the_round_trip(grantor: Gr
         grantor.on_request(1000.2, _request(name, round_trip=0.2))
     grantor.on_leader_proof(1000.5, Proof(confirmed_at=1000.5, commit=120))
     behind = {
-        now: [each.node for each in grantor.member_statuses(now) if each.delays_writes] for now in (1000.7, 1001.0)
+        now: [each.node for each in grantor.member_statuses(now) if each.delays_writes] for now in (1000.7, 1001.1)
     }
-    assert behind == {1000.7: [], 1001.0: sorted(NAMES)}
+    assert behind == {1000.7: [], 1001.1: sorted(NAMES)}
 
 
 def test_paused_leader_does_not_penalize_expired_leases(grantor: Grantor) -> None:

@@ -1,6 +1,6 @@
 """Tests of how slow members are detected and how long they are suspended."""
 
-from consensus.leases.slow_members import CommitHistory, Penalty, allowed_lag
+from consensus.leases.slow_members import CommitHistory, Distance, Penalty
 
 
 def test_commit_history_returns_the_commit_index_at_a_time() -> None:
@@ -14,8 +14,15 @@ def test_commit_history_returns_the_commit_index_at_a_time() -> None:
     assert commits.commit_at(300.0) == 1999
 
 
-def test_allowed_lag_grows_with_round_trip_time_within_bounds() -> None:
-    assert [allowed_lag(each) for each in (0.0, 0.2, 0.4, 60.0)] == [0.5, 0.5, 0.8, 2.0]
+def test_node_is_distant_from_five_slow_seconds_until_a_clearly_fast_reply() -> None:
+    round_trips = [0.9, 2.0, 0.9, 0.9, 0.55, *[0.9] * 6, 0.55, 0.35]
+    distance = Distance()
+    distant_seconds = []
+    for second, round_trip in enumerate(round_trips):
+        distance.on_round_trip(second, round_trip)
+        if distance.is_distant:
+            distant_seconds.append(second)
+    assert distant_seconds == [10, 11]
 
 
 def test_suspension_doubles_and_resets_after_an_hour() -> None:

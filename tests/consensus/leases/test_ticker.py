@@ -35,7 +35,7 @@ class BusyMember:
 
         self.io: dict[str, Any] = {field.name: Mock() for field in fields(TickerIo)}
         self.io |= {"boottime": lambda: self.now, "wall_ms": lambda: 0, "peers": lambda: NAMES[1:]}
-        self.io |= {"take_requests": list, "is_overloaded": lambda _: is_overloaded}
+        self.io |= {"take_requests": list, "round_trips": lambda _: 0.01, "is_overloaded": lambda _: is_overloaded}
         self.ticker = LeaseTicker(
             NAMES[0], 1, replica=self, log=self, io=TickerIo(**self.io), last_confirmed=(NEVER, 0)
         )

@@ -151,6 +151,7 @@ class LeaseCluster:
                     status_writer=LeaseStatusWriter(self.memory[name], BOOT),
                     last_confirmed_file=LastConfirmedFile(directory / "last-confirmed", BOOT),
                     connect=transport.async_channel,
+                    round_trips=transport.round_trip_seconds,
                 )
                 handlers.add(leases.handler())
                 async with leases.running():

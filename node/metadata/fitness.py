@@ -1,0 +1,28 @@
+"""Keeps the leadership from being offered to a member that would have to give it up again."""
+
+from __future__ import annotations
+
+import asyncio
+import sqlite3
+from contextlib import suppress
+
+from consensus.errors import StateRejected
+from consensus.leases.service import LeaseService
+from node.cluster.drains import active_drains
+from node.health.effects import NEEDED_FOR_LEADERSHIP
+from node.metadata.background_reads import background_reader
+from node.runtime.launch import ProcessSpec
+
+CHECK_SECONDS = 1.0
+
+
+async def report_fitness(spec: ProcessSpec, leases: LeaseService) -> None:
+    """Tell the lease service whether this member is drained or has a fault, until cancelled."""
+    health = spec.open_health_table()
+    with background_reader(spec.config.data / "state") as read_local:
+        while True:
+            with suppress(StateRejected, sqlite3.Error):  # The replica reports a state that cannot be read.
+                is_drained = spec.config.node.region in await read_local(active_drains)
+                has_fault = any(map(health.has_reported_fault, NEEDED_FOR_LEADERSHIP))
+                leases.set_fit_to_lead(is_fit=not (is_drained or has_fault))
+            await asyncio.sleep(CHECK_SECONDS)

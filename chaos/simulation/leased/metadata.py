@@ -24,7 +24,7 @@ from consensus.leases.grantor import Grantor
 from consensus.leases.holder import LeaseHolder
 from consensus.leases.last_confirmed import LastConfirmedFile
 from consensus.leases.messages import LeaseMessage, LeaseRequest, decode, encode
-from consensus.leases.service import SAVE_INTERVAL_SECONDS
+from consensus.leases.service import SAVE_INTERVAL_SECONDS, TRANSFER_TIMEOUT_SECONDS
 from consensus.leases.shared_status import SHARED_STATUS_BYTES, LeaseStatus, LeaseStatusReader, LeaseStatusWriter
 from consensus.leases.streams import LeaseRequestInbox
 from consensus.leases.ticker import REQUEST_INTERVAL_SECONDS, LeaseTicker, TickerIo
@@ -34,6 +34,7 @@ from consensus.state.commands.base import CommandResult
 from consensus.state.commands.cluster import AddLeaseHolder, RemoveLeaseHolder
 
 _MAX_CHECKPOINT_SECONDS = 1.0
+_TRANSFER_RETRY_SECONDS = 0.1
 
 # The argument is None if this process cannot return the result.
 CommandResultCallback = Callable[[CommandResult | None], None]
@@ -184,7 +185,7 @@ class SimulatedMetadataServer:
             send_to_holder=self._send,
             write_status=LeaseStatusWriter(self.memory, self._boot_id).write,
             change_roster=self._change_roster,
-            transfer_leadership=machine.transfer_leadership,
+            transfer_leadership=self._transfer_leadership,
             on_lease_change=lambda held: self._world.trace.add(self._world.now, "lease", machine.name, held),
             on_expired=lambda node: self._world.trace.add(self._world.now, "expired", machine.name, node),
         )
@@ -284,6 +285,19 @@ class SimulatedMetadataServer:
     def _send(self, receiver: str, message: LeaseMessage) -> None:
         if receiver in self.machine.peers:
             self._lease_network.send(self.machine.name, receiver, encode(message))
+
+    def _transfer_leadership(self, successor: str) -> None:
+        """Start a transfer. On Raft, repeat it until the successor has caught up, as `RaftLog` does."""
+        deadline = self._world.now + TRANSFER_TIMEOUT_SECONDS
+        member = self.machine.member
+
+        def attempt() -> None:
+            self.machine.transfer_leadership(successor)
+            is_pending = member is not None and member is self.machine.member and member.core.is_leader
+            if is_pending and self._world.now < deadline:
+                self._world.schedule(_TRANSFER_RETRY_SECONDS, self.machine.name, attempt)
+
+        attempt()
 
     def _change_roster(self, command: AddLeaseHolder | RemoveLeaseHolder) -> None:
         assert self._process is not None

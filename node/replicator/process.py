@@ -187,7 +187,8 @@ def _create_upload_prefetcher(
 ) -> UploadPrefetcher:
     """Return a prefetcher that uses only spare capacity, except for uploads that clients are reading."""
     source = ThrottledUploads(peers, limiter, peers.rtt_seconds)
-    return UploadPrefetcher(source, uploads, blobs, fetcher, reader_source=ThrottledUploads(peers, limiter))
+    reader_source = ThrottledUploads(peers, limiter, peers.rtt_seconds, has_readers=True)
+    return UploadPrefetcher(source, uploads, blobs, fetcher, reader_source=reader_source)
 
 
 def _create_evictor(

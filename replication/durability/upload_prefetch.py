@@ -262,7 +262,8 @@ class ThrottledUploads:
     full before bandwidth is acquired for its successor. Only bytes that the upload has already received are requested,
     because slices that waited for new data would arrive in a burst, long after their bandwidth was acquired.
 
-    Without a limit, the slices from a store that is distant according to `rtt_seconds` use only spare capacity.
+    Without a limit, the slices from a store that is distant according to `rtt_seconds` use only spare capacity. With
+    `has_readers`, they share the window of the pulls instead.
     """
 
     def __init__(
@@ -270,7 +271,10 @@ class ThrottledUploads:
         source: RangedUploadSource,
         limiter: BandwidthLimiter,
         rtt_seconds: Callable[[StoreId], float] = lambda _: 0.0,
+        *,
+        has_readers: bool = False,
     ) -> None:
+        self._find_queue = limiter.pull_queue if has_readers else limiter.ledbat_queue
         self._rtt_seconds = rtt_seconds
         self._source = source
         self._limiter = limiter
@@ -298,11 +302,11 @@ class ThrottledUploads:
         return not has_limit and not self._ledbat_queue(store)
 
     def _ledbat_queue(self, store: StoreId) -> ledbat.LedbatQueue | None:
-        return self._limiter.ledbat_queue(UPLOAD_PREFETCH_CONSUMER, store, self._rtt_seconds(store))
+        return self._find_queue(UPLOAD_PREFETCH_CONSUMER, store, self._rtt_seconds(store))
 
     def _slice_bytes(self, store: StoreId) -> int:
         if queue := self._ledbat_queue(store):
-            return queue.window.slice_bytes
+            return queue.slice_bytes()
         return min(MAX_SLICE_BYTES, self._limiter.max_slice_bytes(UPLOAD_PREFETCH_CONSUMER, store))
 
     async def _while_unlimited(self, chunks: AsyncIterator[bytes], store: StoreId | None) -> AsyncGenerator[bytes]:
@@ -355,7 +359,7 @@ class ThrottledUploads:
         content = bytearray()
         async with (
             self._limiter.reserve(
-                UPLOAD_PREFETCH_CONSUMER, store, stop - start, self._rtt_seconds(store)
+                UPLOAD_PREFETCH_CONSUMER, store, stop - start, self._ledbat_queue(store)
             ) as on_response,
             self._source.stream_upload(remote_upload, start, stop) as chunks,
         ):

@@ -182,9 +182,8 @@ class BatchFetcher:
         blobs = [BatchedBlob(str(request.digest), request.size_bytes, request.project) for request in requests]
         size_bytes = sum(blob.size_bytes for blob in blobs)
         contents: dict[Digest, bytes] = {}
-        async with self._limiter.reserve(
-            batch, batch.store, size_bytes, source.rtt_seconds(batch.store)
-        ) as on_response:
+        queue = self._limiter.ledbat_queue(batch, batch.store, source.rtt_seconds(batch.store))
+        async with self._limiter.reserve(batch, batch.store, size_bytes, queue) as on_response:
             if clock.monotonic() < self._paused_until.get(batch.store, 0.0):
                 return contents
             try:

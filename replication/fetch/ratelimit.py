@@ -22,7 +22,7 @@ from typing import Protocol
 from consensus.model.names import StoreId
 from consensus.model.policy import BandwidthLimit
 from consensus.system import clock
-from replication.fetch.ledbat import LedbatQueue
+from replication.fetch.ledbat import LedbatQueue, LedbatWindow, PathDelay, PullWindow
 from replication.fetch.scheduler import NEAR_SECONDS
 from replication.fetch.sources import Priority
 
@@ -137,6 +137,15 @@ class Bucket:
                 await self._wakeup.wait()
 
 
+class _StoreQueues:
+    """The queues for the traffic from one store that has no limit."""
+
+    def __init__(self) -> None:
+        path = PathDelay()
+        self.background = LedbatQueue(LedbatWindow(path))
+        self.pulls = LedbatQueue(PullWindow(path))
+
+
 class BandwidthLimiter:
     """The bandwidth limits that apply to a node in `region`. There are none until `configure` is called.
 
@@ -145,7 +154,7 @@ class BandwidthLimiter:
     """
 
     def __init__(self, region: str = "", region_of: Callable[[StoreId], str | None] = lambda _: None) -> None:
-        self._ledbat_queues: defaultdict[StoreId, LedbatQueue] = defaultdict(LedbatQueue)
+        self._queues: defaultdict[StoreId, _StoreQueues] = defaultdict(_StoreQueues)
         self._region = region
         self._region_of = region_of
         self._buckets: dict[BandwidthLimit, Bucket] = {}
@@ -176,15 +185,22 @@ class BandwidthLimiter:
 
         LEDBAT is used for traffic from a distant store for which no reader is waiting, and to which no limit applies.
         """
-        is_distant_background = consumer.priority is not Priority.ON_DEMAND and rtt_seconds >= NEAR_SECONDS
-        if is_distant_background and self.max_slice_bytes(consumer, store) == UNLIMITED:
-            return self._ledbat_queues[store]
+        is_background = consumer.priority is not Priority.ON_DEMAND
+        if is_background and self._needs_window(consumer, store, rtt_seconds):
+            return self._queues[store].background
         return None
+
+    def pull_queue(self, consumer: BandwidthConsumer, store: StoreId, rtt_seconds: float) -> LedbatQueue | None:
+        """Return the queue for the traffic that clients wait for, or None if the store is near or a limit applies."""
+        return self._queues[store].pulls if self._needs_window(consumer, store, rtt_seconds) else None
+
+    def _needs_window(self, consumer: BandwidthConsumer, store: StoreId, rtt_seconds: float) -> bool:
+        return rtt_seconds >= NEAR_SECONDS and self.max_slice_bytes(consumer, store) == UNLIMITED
 
     def admit_urgent(self) -> None:
         """Release the requests that wait in a LEDBAT queue although their blob has a reader now."""
-        for queue in self._ledbat_queues.values():
-            queue.admit()
+        for queues in self._queues.values():
+            queues.background.admit()
 
     async def acquire(self, consumer: BandwidthConsumer, store: StoreId, count: int) -> None:
         """Wait until `count` bytes may be requested from the store."""
@@ -198,10 +214,10 @@ class BandwidthLimiter:
 
     @asynccontextmanager
     async def reserve(
-        self, consumer: BandwidthConsumer, store: StoreId, count: int, rtt_seconds: float
+        self, consumer: BandwidthConsumer, store: StoreId, count: int, queue: LedbatQueue | None
     ) -> AsyncIterator[Callable[[], None]]:
-        """Wait for the limits or for LEDBAT, whichever applies. The block is as for `LedbatQueue.reserve`."""
-        if queue := self.ledbat_queue(consumer, store, rtt_seconds):
+        """Wait in the queue, or for the limits if there is none. The block is as for `LedbatQueue.reserve`."""
+        if queue:
             async with queue.reserve(count) as on_response:
                 yield on_response
         else:

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 
@@ -55,12 +55,17 @@ class StripedRange:
         self._changed = asyncio.Event()
 
     @asynccontextmanager
-    async def open(self, source: BlobSource, store: StoreId) -> AsyncIterator[StripedRange]:
+    async def open(
+        self, source: BlobSource, store: StoreId, on_response: Callable[[], None] = lambda: None
+    ) -> AsyncIterator[StripedRange]:
         """Request all stripes from `store`, and cancel those that are unfinished when the block ends.
 
         `chunks` yields the bytes in order. If a stripe fails, it raises PeerError after all bytes before the failure.
+        `on_response` is called when the response for a stripe starts to arrive.
         """
-        self._tasks = [asyncio.create_task(self._receive(source, store, stripe)) for stripe in self._stripes]
+        self._tasks = [
+            asyncio.create_task(self._receive(source, store, stripe, on_response)) for stripe in self._stripes
+        ]
         try:
             yield self
         finally:
@@ -68,10 +73,13 @@ class StripedRange:
                 task.cancel()
             await asyncio.gather(*self._tasks, return_exceptions=True)
 
-    async def _receive(self, source: BlobSource, store: StoreId, stripe: _Stripe) -> None:
+    async def _receive(
+        self, source: BlobSource, store: StoreId, stripe: _Stripe, on_response: Callable[[], None]
+    ) -> None:
         missing_bytes = stripe.stop - stripe.start
         try:
             async with source.stream_blob(store, self._digest, stripe.start, stripe.stop, self._project) as stream:
+                on_response()
                 require_size(stream, self.size_bytes)
                 async for chunk in stream.chunks:
                     missing_bytes -= len(chunk)

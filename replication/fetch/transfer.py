@@ -20,7 +20,7 @@ import asyncio
 import math
 from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Callable, Collection, Coroutine
-from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager, suppress
+from contextlib import aclosing, asynccontextmanager, suppress
 from typing import Any, NamedTuple
 
 from consensus.model.names import StoreId
@@ -61,10 +61,11 @@ POLL_SECONDS = 0.25  # The time between two checks for slow requests.
 
 
 class _Slice(NamedTuple):
-    """The end of the range to request next. If LEDBAT applies, `on_response` measures the latency."""
+    """The end of the range to request next. `on_response` measures the latency, if a window applies."""
 
     stop: int
-    on_response: Callable[[], None] | None = None
+    stripe_bytes: int
+    on_response: Callable[[], None] = lambda: None
 
 
 class Transfer(TransferProgress):
@@ -342,28 +343,41 @@ class Transfer(TransferProgress):
             self._wakeup.set()
 
     async def _receive_span(self, download: Download, scheduler: RangeScheduler, request: RangeRequest) -> None:
-        """Receive the request's span, one slice at a time if a bandwidth limit or LEDBAT applies."""
-        while request.position < download.spans.stop(request.piece) and not request.invalidated:
-            async with self._reserve_slice(scheduler, request, download.spans.stop(request.piece)) as next_slice:
+        """Receive the request's span, one slice at a time if a bandwidth limit or a window applies."""
+        span_stop = download.spans.stop(request.piece)
+        stripe_count = self._take_stripes(request, span_stop)
+        while request.position < span_stop and not request.invalidated:
+            async with self._reserve_slice(scheduler, request, span_stop, stripe_count) as next_slice:
                 scheduler.resume(request, clock.monotonic())
                 await self._receive_slice(download, scheduler, request, next_slice)
 
+    def _take_stripes(self, request: RangeRequest, span_stop: int) -> int:
+        """Return the number of connections for the span. A second attempt gets one, in case they caused the failure."""
+        if not self.stripe_bytes or request.piece in self._striped_spans:
+            return 1
+        self._striped_spans.add(request.piece)
+        return math.ceil((span_stop - request.position) / self.stripe_bytes)
+
     @asynccontextmanager
     async def _reserve_slice(
-        self, scheduler: RangeScheduler, request: RangeRequest, span_stop: int
+        self, scheduler: RangeScheduler, request: RangeRequest, span_stop: int, stripe_count: int
     ) -> AsyncIterator[_Slice]:
         """Wait until the next slice of the span may be requested."""
-        if queue := self._ledbat_queue(request.source):
-            count = min(span_stop - request.position, queue.window.slice_bytes)
-            if queue.must_wait(count):  # Otherwise the timeouts keep running, so that a slow source is detected.
-                scheduler.pause(request)
-            async with queue.reserve(count, is_urgent=lambda: bool(self.subscriptions)) as on_response:
-                yield _Slice(request.position + count, on_response)
-        else:
-            count = min(span_stop - request.position, self._limiter.max_slice_bytes(self, request.source))
+        missing_bytes = span_stop - request.position
+        background = self._ledbat_queue(request.source)
+        queue = background or self._limiter.pull_queue(self, request.source, self._source.rtt_seconds(request.source))
+        if queue is None:
+            count = min(missing_bytes, self._limiter.max_slice_bytes(self, request.source))
             scheduler.pause(request)
             await self._limiter.acquire(self, request.source, count)
-            yield _Slice(request.position + count)
+            yield _Slice(request.position + count, self.stripe_bytes if stripe_count > 1 else 0)
+            return
+
+        count = min(missing_bytes, queue.slice_bytes(stripe_count))
+        if queue.must_wait(count):  # Otherwise the timeouts keep running, so that a slow source is detected.
+            scheduler.pause(request)
+        async with queue.reserve(count, is_urgent=lambda: bool(background and self.subscriptions)) as on_response:
+            yield _Slice(request.position + count, stripes.stripe_size(count, stripe_count), on_response)
 
     async def _receive_slice(
         self, download: Download, scheduler: RangeScheduler, request: RangeRequest, next_slice: _Slice
@@ -372,8 +386,6 @@ class Transfer(TransferProgress):
         finishing = False
         async with self._open(request, next_slice) as stream, aclosing(self.coalesce(stream.chunks)) as chunks:
             require_size(stream, self.blob_request.size_bytes)
-            if next_slice.on_response:
-                next_slice.on_response()
             async for chunk in chunks:
                 if request.position + len(chunk) > stop:
                     raise PeerProtocolError("the source sent more bytes than were requested")
@@ -393,19 +405,24 @@ class Transfer(TransferProgress):
         if request.position < stop:
             raise PeerUnreachable("the source ended the response early")
 
-    def _open(self, request: RangeRequest, next_slice: _Slice) -> AbstractAsyncContextManager[RangeResponse]:
-        """Send the request. Only the first attempt at a span is striped, because stripes can overload a slow link."""
-        stop = next_slice.stop
-        may_stripe = next_slice.on_response is None and request.piece not in self._striped_spans
-        if may_stripe and 0 < self.stripe_bytes < stop - request.position:
-            self._striped_spans.add(request.piece)
-            striped = stripes.StripedRange(self.blob_request, request.position, stop, self.stripe_bytes)
-            return striped.open(self._source, request.source)
+    @asynccontextmanager
+    async def _open(self, request: RangeRequest, next_slice: _Slice) -> AsyncIterator[RangeResponse]:
+        """Send the request, and report the start of each response."""
         blob = self.blob_request
-        return self._source.stream_blob(request.source, blob.digest, request.position, stop, blob.project)
+        stop = next_slice.stop
+        if 0 < next_slice.stripe_bytes < stop - request.position:
+            striped = stripes.StripedRange(blob, request.position, stop, next_slice.stripe_bytes)
+            async with striped.open(self._source, request.source, next_slice.on_response):
+                yield striped
+        else:
+            async with self._source.stream_blob(
+                request.source, blob.digest, request.position, stop, blob.project
+            ) as stream:
+                next_slice.on_response()
+                yield stream
 
     def _ledbat_queue(self, store: StoreId) -> ledbat.LedbatQueue | None:
-        """Return the queue for requests to the store. A prefetch needs none if it is small, or part of a pull."""
+        """Return the background queue for the store. A prefetch does not use it if it is small, or part of a pull."""
         request = self.blob_request
         is_part_of_pull = request.is_for_cache and not self.was_requested
         if request.priority is Priority.PREFETCH and (is_part_of_pull or request.size_bytes <= stripes.MAX_BLOB_BYTES):

@@ -100,7 +100,7 @@ async def test_batches_are_pipelined_within_the_window_and_projects_take_turns(s
     async with batching_fetcher(store, source) as (fetcher, _):
         fetcher.prefetch(copies)
         assert copies[-1].digest in fetcher._batches.digests
-        queue = fetcher._limiter._ledbat_queues[STORE]
+        queue = fetcher._limiter._queues[STORE].background
         await until(lambda: len(queue._waiting) + len(source.batches) == batches.MAX_BATCHES)
         assert sum(blob.size_bytes for batch in source.batches for blob in batch) == ledbat.MIN_WINDOW_BYTES
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, closing
+from contextlib import asynccontextmanager, closing, suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -14,9 +14,18 @@ import pytest
 from consensus.model.names import Digest, StoreId
 from consensus.model.parts import PartHasher
 from consensus.model.policy import BandwidthLimit
+from consensus.system import clock
 from node.storage.downloads import FilesystemDownloads
 from node.storage.filesystem import FilesystemStore
-from replication.fetch.ledbat import MAX_SLICE_BYTES, MIN_SLICE_BYTES, MIN_WINDOW_BYTES, LedbatQueue, LedbatWindow
+from replication.fetch.ledbat import (
+    MAX_SLICE_BYTES,
+    MIN_SLICE_BYTES,
+    MIN_WINDOW_BYTES,
+    LedbatQueue,
+    LedbatWindow,
+    PathDelay,
+    PullWindow,
+)
 from replication.fetch.scheduler import RangeScheduler
 from replication.fetch.sources import BlobRequest, Priority
 from replication.fetch.transfer import Transfer
@@ -131,6 +140,63 @@ def test_non_overlapping_requests_do_not_grow_window() -> None:
     assert window.slice_bytes < 1.1 * MIN_SLICE_BYTES
 
 
+async def simulate_pulls(mbit: float, round_trip: float, seconds: float) -> tuple[float, float]:
+    """Run 48 requests through a pull queue. Return the utilization, and the longest queueing delay after 3 s."""
+    queue = LedbatQueue(PullWindow())
+    rate = mbit * 125_000
+    started_at = free_at = clock.monotonic()
+    max_delay = 0.0
+
+    async def keep_requesting() -> None:
+        nonlocal free_at, max_delay
+        while True:
+            count = queue.slice_bytes()
+            async with queue.reserve(count) as on_response:
+                delay = max(0.0, free_at - clock.monotonic() - round_trip)
+                free_at = clock.monotonic() + round_trip + delay + count / rate
+                if clock.monotonic() > started_at + 3:
+                    max_delay = max(max_delay, delay)
+                await asyncio.sleep(round_trip + delay)
+                on_response()
+                await asyncio.sleep(count / rate)
+
+    with suppress(TimeoutError):
+        async with asyncio.timeout(seconds):
+            await asyncio.gather(*(keep_requesting() for _ in range(48)))
+    return queue.window.finished_bytes / seconds / rate, max_delay
+
+
+@pytest.mark.parametrize(("mbit", "round_trip"), [(10, 0.15), (10, 0.02), (200, 0.22), (1000, 0.08)])
+@on_virtual_time
+async def test_pulls_fill_link_with_bounded_queueing_delay(mbit: float, round_trip: float) -> None:
+    utilization, max_delay = await simulate_pulls(mbit, round_trip, seconds=10)
+    assert utilization > 0.9
+    assert max_delay < 0.25
+
+
+@on_virtual_time
+async def test_requests_stop_waiting_when_the_store_is_silent() -> None:
+    queue = LedbatQueue(PullWindow())
+
+    async def request() -> None:
+        async with queue.reserve(queue.window.size_bytes):
+            await asyncio.sleep(5)
+            raise TimeoutError
+
+    started_at = clock.monotonic()
+    await asyncio.gather(*(request() for _ in range(10)), return_exceptions=True)
+    assert clock.monotonic() - started_at < 11
+
+
+def test_background_traffic_yields_to_the_queue_of_pulls() -> None:
+    path = PathDelay()
+    PullWindow(path).on_response(MIB, 0.0, 0.15, 0)
+    background = LedbatWindow(path)
+    for number in range(30):
+        background.on_response(MIN_SLICE_BYTES, number, number + 0.25, 0)
+    assert background.size_bytes == 2 * MIN_SLICE_BYTES
+
+
 def test_ledbat_applies_only_to_distant_unlimited_links() -> None:
     limiter, repair = (
         bandwidth_limiter(BandwidthLimit(bytes_per_second=MIB, sources=("eu",))),
@@ -172,7 +238,7 @@ async def test_repair_switches_away_from_slow_source(tmp_path: Path) -> None:
 @pytest.mark.e2e
 @pytest.mark.parametrize("case", ["repair", "policy", "prefetch", "part of a pull", "limited", "on demand"])
 @on_virtual_time_with_threads
-async def test_only_unlimited_background_traffic_uses_ledbat(tmp_path: Path, case: str) -> None:
+async def test_unlimited_traffic_uses_the_window_of_its_class(tmp_path: Path, case: str) -> None:
     store = FilesystemStore.at(tmp_path / "blobs", store_id=StoreId("f" * 32), min_free_bytes=0)
     source, digest = ZeroSource(), typed_digest(bytes(8 * MIB))
     priorities = {"policy": Priority.POLICY, "prefetch": Priority.PREFETCH, "part of a pull": Priority.PREFETCH}
@@ -189,8 +255,10 @@ async def test_only_unlimited_background_traffic_uses_ledbat(tmp_path: Path, cas
     assert transfer.verified
     if case in ("repair", "policy", "prefetch"):
         assert source.requests[0] == MIN_SLICE_BYTES
-    else:
+    elif case == "limited":
         assert set(source.requests) == {MIB}
+    else:
+        assert source.requests[0] == PullWindow().slice_bytes
 
 
 @on_virtual_time_with_threads
@@ -224,7 +292,7 @@ async def test_copy_finishes_while_a_reader_keeps_waiting(store: FilesystemStore
 
 @on_virtual_time
 async def test_cancelled_requests_leave_the_window_empty() -> None:
-    queue = LedbatQueue()
+    queue = LedbatQueue(LedbatWindow())
 
     async def request() -> None:
         async with queue.reserve(MIN_WINDOW_BYTES):

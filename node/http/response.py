@@ -36,13 +36,17 @@ class Response:
     reason: str = ""
 
 
-def as_private(headers: Sequence[Header]) -> list[Header]:
-    """Return the headers with the directive that keeps a response out of shared caches (RFC 9111, section 5.2.2.7)."""
-    directives = [value for name, value in headers if name == b"cache-control"]
-    if b"no-store" in directives:
-        return list(headers)
+def with_cache_control(headers: Sequence[Header], *, is_private: bool) -> list[Header]:
+    """Return the headers with the directives for caches (RFC 9111, section 5.2.2).
+
+    A response that has none must be revalidated, because a cache would otherwise choose a lifetime. `is_private` keeps
+    the response out of shared caches.
+    """
+    directives = [value for name, value in headers if name == b"cache-control"] or [b"no-cache"]
+    if is_private and b"no-store" not in directives:
+        directives.insert(0, b"private")
     others = [header for header in headers if header[0] != b"cache-control"]
-    return [*others, (b"cache-control", b", ".join((b"private", *directives)))]
+    return [*others, (b"cache-control", b", ".join(directives))]
 
 
 def json_response(value: object, headers: Sequence[Header] = (), *, content_type: Header = JSON) -> Response:

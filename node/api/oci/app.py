@@ -32,7 +32,7 @@ from node.config.schema import Config
 from node.errors import ClientsRefused, StateUnconfirmed
 from node.http.errors import ClientClosedRequest, MethodNotAllowed, RouteUnknown
 from node.http.request import FORWARDED, Observer, Receive, Request, Scope, Send, public_url
-from node.http.response import Response, as_private, send_response
+from node.http.response import Response, send_response, with_cache_control
 from node.metadata.lease_reads import read_options
 from node.registry.service import Registry
 from node.telemetry import logs
@@ -137,8 +137,8 @@ async def _serve(context: Context, observer: Observer, match: Matcher, request: 
         response = await _respond(context, match, request)
         if request.route in (routes.UPLOADS.name, routes.UPLOAD.name) and context.external_url is not None:
             response = with_absolute_location(response, _base_url(context, request))
-        if request.caller.name != ANONYMOUS:  # Only what an anonymous client gets is known to be public.
-            response.headers = as_private(response.headers)
+        is_private = request.caller.name != ANONYMOUS  # Only what an anonymous client gets is known to be public.
+        response.headers = with_cache_control(response.headers, is_private=is_private)
         if options.traces:
             response.headers = [*response.headers, *consistency_headers(request, options)]
         # An error while sending cannot become a response. It propagates to the server, which logs it and closes the

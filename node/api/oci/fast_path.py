@@ -29,7 +29,7 @@ from node.http.batch import Batch
 from node.http.errors import MalformedRequest, RangeUnsatisfiable, RouteUnknown, TooManyParameters
 from node.http.head import RequestHead
 from node.http.request import MIN_SENDFILE_BYTES, Observer, Query, get_base_url, get_request_id, public_url
-from node.http.response import COMMON_HEADERS, Header, as_private
+from node.http.response import COMMON_HEADERS, Header, with_cache_control
 from node.http.writer import SocketWriter
 from node.storage.reader import FileReader
 from node.telemetry.audit import AuditType
@@ -351,5 +351,5 @@ def _blob_lines(repository: RepositoryName, digest: Digest, is_private: bool) ->
 
 
 def _lines(*headers: Header, is_private: bool) -> bytes:
-    marked = as_private(headers) if is_private else headers
+    marked = with_cache_control(headers, is_private=is_private)
     return b"".join([b"%b: %b\r\n" % header for header in (*marked, *COMMON_HEADERS)])

@@ -148,5 +148,13 @@ async def test_shared_caches_may_store_only_what_anonymous_clients_get(secured: 
                 assert {slow.headers["cache-control"], fast.headers["cache-control"]} == {
                     f"{prefix}max-age=31536000, immutable"
                 }
-        assert (await server.send_on_both_paths("/v2/app/manifests/v1", token)).headers["cache-control"] == "private"
-        assert (await server.send("/v2/app/tags/list", token)).headers["cache-control"] == "private"
+
+        on_both_paths = ["/v2/app/manifests/v1", "/v2/app/tags/list"]
+        referrers = f"/v2/app/referrers/sha256:{'0' * 64}"
+        for sender, expected in ((token, "private, no-cache"), ({}, "no-cache")):
+            for path in on_both_paths:
+                assert (await server.send_on_both_paths(path, sender)).headers["cache-control"] == expected, path
+            for path in (referrers, "/v2/app/manifests/absent", f"/v2/app/blobs/sha256:{'0' * 64}"):
+                assert (await server.send(path, sender)).headers["cache-control"] == expected, path
+        for path in ("/v2/", "/v2/_catalog", "/v2/app/tags/list/", "/absent"):
+            assert (await server.send(path, {})).headers["cache-control"] == "no-cache", path

@@ -128,7 +128,7 @@ def _remote_blobs(
         blobs=blobs,
         downloads=downloads,
         cached_locations=cached_locations,
-        any_reachable=reachability.any_reachable,
+        any_delivers=reachability.any_delivers,
     )
     stack.push_async_callback(remote_blobs.close)
     return remote_blobs

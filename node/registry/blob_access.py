@@ -68,8 +68,11 @@ class RemoteBlobSource(Protocol):
     def is_prefetch_requested(self, digest: Digest) -> bool:
         """Return whether the blob was recently passed to `prefetch`."""
 
-    async def can_fetch(self, digest: Digest, recorded: Collection[StoreId], *, probe: bool) -> bool:
-        """Return whether another store has a recorded or cached copy of the blob and, with `probe`, is reachable."""
+    def other_holders(self, digest: Digest, recorded: Collection[StoreId]) -> set[StoreId]:
+        """Return the other stores that have a recorded or cached copy of the blob."""
+
+    async def can_fetch(self, digest: Digest, size_bytes: int, recorded: Collection[StoreId]) -> bool:
+        """Return whether one of the `other_holders` is reachable, and confirms that it has the blob."""
 
     def record_pull(self, repository: RepositoryName, digest: Digest) -> None:
         """Record that a client pulled the blob, whether or not it is local. Pulls are used to predict later pulls."""
@@ -145,7 +148,7 @@ class BlobAccess:
         """
 
         async def refuse_if_stored_elsewhere() -> BlobReader:
-            if await self._is_stored_elsewhere(digest, probe=False):
+            if self._has_other_holder(digest):
                 raise Overloaded(f"the blob store of member {self._node.name} is failing. Use another source.")
             raise SourcesUnreachable("no other store is known to have the blob", digest)
 
@@ -180,7 +183,7 @@ class BlobAccess:
         return False
 
     async def is_available(self, digest: Digest, size_bytes: int) -> bool:
-        """Return whether the blob is stored locally or on another node that is reachable.
+        """Return whether the blob is stored locally or another node confirms that it has it.
 
         A partitioned node cannot accept a push that would repair the blob, so there any known copy counts.
 
@@ -188,14 +191,17 @@ class BlobAccess:
             StoreUnavailable: this node's store is unavailable, and no other one can deliver the blob.
         """
         is_stored = partial(self._is_stored, digest, size_bytes)
-        if self._remote is None:
-            return await is_stored() or await self._is_stored_elsewhere(digest, probe=False)
+        remote = self._remote
+        if remote is None:
+            return await is_stored() or self._has_other_holder(digest)
 
         async def is_reachable() -> bool:
             options = read_options.get()
             traces = options.traces if options else ()
             is_partitioned = any(trace.mode in (ReadMode.STALE, ReadMode.REFUSED) for trace in traces)
-            return await self._is_stored_elsewhere(digest, probe=not is_partitioned)
+            if is_partitioned:
+                return self._has_other_holder(digest)
+            return await remote.can_fetch(digest, size_bytes, self._recorded_locations(digest))
 
         async def require_reachable() -> bool:
             if not await is_reachable():
@@ -263,11 +269,14 @@ class BlobAccess:
         except (BlobNotFound, StoreFailed):  # A file that cannot be examined counts as missing.
             return False
 
-    async def _is_stored_elsewhere(self, digest: Digest, *, probe: bool) -> bool:
-        recorded = self._views.read_local(lambda txn: txn.blob_locations(digest))
+    def _has_other_holder(self, digest: Digest) -> bool:
+        recorded = self._recorded_locations(digest)
         if self._remote is None:
             return any(store != self._blobs.store_id for store in recorded)
-        return await self._remote.can_fetch(digest, recorded, probe=probe)
+        return bool(self._remote.other_holders(digest, recorded))
+
+    def _recorded_locations(self, digest: Digest) -> Sequence[StoreId]:
+        return self._views.read_local(lambda txn: txn.blob_locations(digest))
 
 
 async def _hedge_delay() -> None:

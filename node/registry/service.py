@@ -54,6 +54,7 @@ from node.registry.blob_access import BlobAccess, RemoteBlobSource
 from node.registry.checks import ContentChecks, reader_of
 from node.registry.conditions import ANYTHING, UNCONDITIONAL, Condition
 from node.registry.fast_pull import FastPulls
+from node.registry.images.queries import children
 from node.registry.intents.parts import create_intents
 from node.registry.manifest_cache import ManifestCache
 from node.registry.manifest_push import CopyWaiter, ManifestPush, ManifestPusher, ManifestPushResult
@@ -72,6 +73,7 @@ LONG_CHECK_PAUSE_SECONDS = 0.25  # Before each check that may block the event lo
 MAX_TAGS_PER_DELETE = 1000  # A manifest with more tags than this is not deleted atomically with all of them.
 
 _MAX_CHECKED_BLOBS = 512
+_CONCURRENT_CHECKS = 32
 _MAX_SIBLING_LAYERS = 64  # Blobs of the same image that are prefetched when one of them is pulled.
 
 
@@ -344,17 +346,23 @@ class Registry:
             raise BlobUnknown(repository, digest)
 
     async def require_pullable(self, repository: RepositoryName, digest: Digest) -> None:
-        """Check the first blobs of an image, for a client that skips the whole push if the manifest exists.
+        """Check the first blobs of an image or index, for a client that skips the whole push if the manifest exists.
 
         Raises:
             ManifestUnknown: a blob is neither in the local store nor in a reachable one.
         """
         if self._remote_blobs is None:
             return
-        for blob in self._views.read_local(lambda txn: queries.own_blobs(txn, repository, digest, _MAX_CHECKED_BLOBS)):
+
+        async def is_missing(blob: queries.OwnBlob) -> bool:
             with suppress(StoreUnavailable):
-                if not await self._access.is_available(blob.digest, blob.size_bytes):
-                    raise ManifestUnknown(repository, digest)
+                return not await self._access.is_available(blob.digest, blob.size_bytes)
+            return False
+
+        blobs = self._views.read_local(partial(_first_blobs, repository, digest))
+        for start in range(0, len(blobs), _CONCURRENT_CHECKS):
+            if any(await asyncio.gather(*map(is_missing, blobs[start : start + _CONCURRENT_CHECKS]))):
+                raise ManifestUnknown(repository, digest)
 
     async def open_blob(self, grant: ReadGrant, size_bytes: int, start: int, stop: int) -> BlobReader:
         """Open the bytes [start, stop) of a blob that was just looked up, for sequential reading.
@@ -503,6 +511,15 @@ def _find_blob(repository: RepositoryName, digest: Digest, txn: ReadTxn) -> Blob
     if view is not None:
         txn.policy()  # The read also confirms the residency rules, which the caller is about to check.
     return view
+
+
+def _first_blobs(repository: RepositoryName, digest: Digest, txn: ReadTxn) -> list[queries.OwnBlob]:
+    """Return up to _MAX_CHECKED_BLOBS blobs of a manifest and of its children."""
+    blobs: list[queries.OwnBlob] = []
+    manifests = [digest, *children(txn, txn.repository_id(repository), digest)]
+    for manifest in manifests[:_MAX_CHECKED_BLOBS]:
+        blobs += queries.own_blobs(txn, repository, manifest, _MAX_CHECKED_BLOBS - len(blobs))
+    return list(dict.fromkeys(blobs))
 
 
 def _check_deletable(repository: RepositoryName, digest: Digest, condition: Condition, txn: ReadTxn) -> None:

@@ -24,7 +24,7 @@ from node.api.oci.manifests import manifest_headers
 from node.api.oci.pagination import PageRequest, parse_page
 from node.api.oci.ranges import parse_ranges
 from node.api.oci.tags import try_get_tags
-from node.api.oci.upstreams import is_own_host, skips_existing_images
+from node.api.oci.upstreams import is_oras, is_own_host, skips_existing_images
 from node.http.batch import Batch
 from node.http.errors import MalformedRequest, RangeUnsatisfiable, RouteUnknown, TooManyParameters
 from node.http.head import RequestHead
@@ -117,7 +117,7 @@ class PullFastPath:
             target is None
             or self._refusal()
             or not _SLOW_PATH_HEADERS.isdisjoint(headers)
-            or (method == b"HEAD" and skips_existing_images(headers))
+            or (method == b"HEAD" and (skips_existing_images(headers) or is_oras(headers)))
             or (target.host and b"cache-control" in headers)  # The header can turn off the upstream for that host.
         ):
             return False

@@ -19,7 +19,7 @@ from node.access import Action, Unauthenticated
 from node.api.oci.access import reauthenticate, requester_of
 from node.api.oci.context import Context
 from node.api.oci.preconditions import entity_tag, is_fresh, parse_condition, require_match
-from node.api.oci.upstreams import may_be_pushing, precedes_push, skips_existing_images, upstreams_for
+from node.api.oci.upstreams import is_oras, may_be_pushing, precedes_push, skips_existing_images, upstreams_for
 from node.errors import ContentTooLarge, ImageRefused, ManifestUnknown, UpstreamUnavailable
 from node.http.errors import BodyTimeout, ClientClosedRequest, MalformedRequest, MalformedTag, TooManyParameters
 from node.http.request import Request
@@ -82,7 +82,8 @@ async def get_manifest(context: Context, request: Request, repository: Repositor
         if precedes_push(request, reference) and request.caller.allows_with_new_token(Action.PUSH, repository.value):
             raise ManifestUnknown(repository, reference) from None
         raise
-    if request.method == "HEAD" and skips_existing_images(request.headers):
+    is_checked_by_oras = is_oras(request.headers) and may_be_pushing(request)
+    if is_checked_by_oras or (request.method == "HEAD" and skips_existing_images(request.headers)):
         await context.registry.require_pullable(repository, view.digest)
     require_match(request, view.digest)
     record_read(requester, repository, manifest=view.digest, tag=tag, warning=grant.warning)

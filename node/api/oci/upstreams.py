@@ -44,7 +44,7 @@ async def locate_repository(context: Context, request: Request, repository: Repo
         return repository
     if _is_existence_check(request):  # containerd also starts a pull by digest with such a request for the manifest.
         is_manifest = request.path.split(b"/")[-2] == b"manifests"
-        is_push = skips_existing_images(request.headers) or precedes_push(request) or _is_oras(request)
+        is_push = skips_existing_images(request.headers) or precedes_push(request) or is_oras(request.headers)
         return upstreams.official_image(repository) if is_manifest and not is_push else repository
     return await context.registry.default_repository(repository)
 
@@ -89,9 +89,9 @@ def precedes_push(request: Request, reference: Reference | None = None) -> bool:
     return isinstance(reference, Digest)
 
 
-def _is_oras(request: Request) -> bool:
+def is_oras(headers: Mapping[bytes, bytes]) -> bool:
     """Return whether the client is ORAS, or Helm, which is built on its library."""
-    return request.headers.get(b"user-agent", b"").startswith((b"oras/", b"Helm/"))
+    return headers.get(b"user-agent", b"").startswith((b"oras/", b"Helm/"))
 
 
 def may_use_mirrors(request: Request) -> bool:
@@ -99,7 +99,7 @@ def may_use_mirrors(request: Request) -> bool:
 
     They can start a push with a token that only allows pulls, and that push would fail with an anonymous one.
     """
-    return not (_is_oras(request) or keeps_first_token(request.headers))
+    return not (is_oras(request.headers) or keeps_first_token(request.headers))
 
 
 def skips_existing_images(headers: Mapping[bytes, bytes]) -> bool:

@@ -78,7 +78,7 @@ class RemoteBlobs:
         blobs: NodeStore,
         downloads: FilesystemDownloads,
         cached_locations: Callable[[Digest], Sequence[StoreId]],
-        any_reachable: Callable[[Collection[StoreId]], Awaitable[bool]],
+        any_delivers: Callable[[Collection[StoreId], Digest, int], Awaitable[bool]],
     ) -> None:
         """Create the source. `cached_locations` returns the stores with a copy that the log does not record."""
         self._replicator = replicator
@@ -87,7 +87,7 @@ class RemoteBlobs:
         self._blobs = blobs
         self._downloads = downloads
         self._cached_locations = cached_locations
-        self._any_reachable = any_reachable
+        self._any_delivers = any_delivers
         self._pull_reporter = PullReporter(replicator.record_reads)
         self._prefetch_tasks: set[asyncio.Task[bool]] = set()
         self._recent_prefetches: set[Digest] = set()
@@ -151,10 +151,13 @@ class RemoteBlobs:
         """Return whether the blob was recently passed to `prefetch`."""
         return digest in self._recent_prefetches
 
-    async def can_fetch(self, digest: Digest, recorded: Collection[StoreId], *, probe: bool) -> bool:
-        """Return whether another store is known to have the blob and, with `probe`, is reachable."""
-        stores = {*recorded, *self._cached_locations(digest)} - {self._blobs.store_id}
-        return await self._any_reachable(stores) if probe else bool(stores)
+    def other_holders(self, digest: Digest, recorded: Collection[StoreId]) -> set[StoreId]:
+        """Return the other stores that have a recorded or cached copy of the blob."""
+        return {*recorded, *self._cached_locations(digest)} - {self._blobs.store_id}
+
+    async def can_fetch(self, digest: Digest, size_bytes: int, recorded: Collection[StoreId]) -> bool:
+        """Return whether one of the `other_holders` is reachable, and confirms that it has the blob."""
+        return await self._any_delivers(self.other_holders(digest, recorded), digest, size_bytes)
 
     def record_pull(self, repository: RepositoryName, digest: Digest) -> None:
         """Queue a report to the replicator that a client pulled the blob."""

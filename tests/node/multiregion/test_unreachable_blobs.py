@@ -3,34 +3,75 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 
 import pytest
 
+from chaos.harness import oci
+from chaos.harness.images import (
+    CONFIG,
+    IMAGE_INDEX,
+    IMAGE_MANIFEST,
+    PLAIN_LAYER,
+    build_index,
+    build_manifest,
+    descriptor_of,
+    digest_of,
+)
 from consensus.model.names import Digest
 from node.features.placement.copies.copier import KeepRequest, keep_blobs
 from node.registry.remote import reachability
 from replication.peers.client import PeerClient
-from replication.peers.directory import PeerIdentity
+from replication.peers.messages import PeerRequest, PeerResponse
+from tests.support.content import typed_digest
 from tests.support.gateway.cluster import InProcessCluster, two_regions
 from tests.support.http_server import on_uvloop
 from tests.support.waiting import until
 
 
+@pytest.mark.parametrize("loss", ["unreachable", "deleted", "truncated"])
 @on_uvloop
-async def test_blob_of_unreachable_member_must_be_uploaded_again(
-    cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(reachability, "REACHABLE_SECONDS", 0.0)
+async def test_blob_that_its_holder_cannot_deliver_must_be_uploaded_again(cluster: InProcessCluster, loss: str) -> None:
     async with two_regions(cluster) as (eu, us):
         digest = await eu.push(b"layer")
         await us.record_blob(b"layer", eu.store_id)
         url, mount = f"/v2/team/app/blobs/{digest}", f"/v2/team/other/blobs/uploads/?mount={digest}&from=team/app"
         assert [(await us.client.head(url)).status_code, (await us.client.post(mount)).status_code] == [200, 201]
-        await eu.stop_peer_api()
+
+        if loss == "unreachable":
+            await eu.stop_peer_api()
+        else:
+            file = eu.blobs.path(Digest.parse(digest))
+            file.unlink()
+            if loss == "truncated":
+                file.touch()
         assert [(await us.client.head(url)).status_code, (await us.client.post(mount)).status_code] == [404, 202]
         await us.push(b"layer")
         assert (await us.client.head(url)).status_code == 200
-        assert us.store_id in us.state_reader.read_local(lambda txn: txn.blob_locations(Digest.parse(digest)))
+        locations = us.state_reader.read_local(lambda txn: txn.blob_locations(Digest.parse(digest)))
+        assert set(locations) == {eu.store_id, us.store_id}
+
+
+@on_uvloop
+async def test_clients_that_skip_existing_images_do_not_find_one_with_a_lost_layer(cluster: InProcessCluster) -> None:
+    async with two_regions(cluster) as (eu, us):
+        layer = await eu.push(b"layer")
+        await us.record_blob(b"layer", eu.store_id)
+        await us.push(b"{}")
+        image = build_manifest(descriptor_of(b"{}", CONFIG), [descriptor_of(b"layer", PLAIN_LAYER)])
+        index = build_index([descriptor_of(image, IMAGE_MANIFEST)])
+        for manifest, media_type in ((image, IMAGE_MANIFEST), (index, IMAGE_INDEX)):
+            path = oci.manifest_path("team/app", digest_of(manifest))
+            (await us.client.put(path, content=manifest, headers={"content-type": media_type})).raise_for_status()
+
+        async def statuses(manifest: bytes) -> list[int]:
+            path = oci.manifest_path("team/app", digest_of(manifest))
+            agents = ("go-containerregistry", "oras/1.2.0", "containerd/2.0")
+            return [(await us.client.head(path, headers={"user-agent": agent})).status_code for agent in agents]
+
+        assert await statuses(image) == await statuses(index) == [200, 200, 200]
+        eu.blobs.path(Digest.parse(layer)).unlink()
+        assert await statuses(image) == await statuses(index) == [404, 404, 200]
 
 
 @on_uvloop
@@ -39,7 +80,7 @@ async def test_silent_member_delays_only_the_first_check(
 ) -> None:
     requests = []
 
-    async def never_respond(member: str) -> PeerIdentity:
+    async def never_respond(member: str, _: PeerRequest) -> PeerResponse:
         requests.append(member)
         return await asyncio.Future()
 
@@ -47,11 +88,11 @@ async def test_silent_member_delays_only_the_first_check(
         peers = us.services.cluster._peers
         assert isinstance(peers, PeerClient)
         await peers.store_of("eu")
-        monkeypatch.setattr(peers, "identity", never_respond)
-        for name, seconds in {"IDENTITY_SECONDS": 0.05, "REACHABLE_SECONDS": 0.01, "SILENT_SECONDS": 600}.items():
+        monkeypatch.setattr(peers, "request", never_respond)
+        for name, seconds in {"IDENTITY_SECONDS": 0.05, "SILENT_SECONDS": 600}.items():
             monkeypatch.setattr(reachability, name, seconds)
-        check = reachability.StoreReachability(peers).any_reachable
-        assert not any([*await asyncio.gather(check([eu.store_id]), check([eu.store_id])), await check([eu.store_id])])
+        check = partial(reachability.StoreReachability(peers).any_delivers, [eu.store_id], typed_digest(b"layer"), 5)
+        assert [await check(), await check()] == [False, False]
         assert requests == ["eu"]
 
 

@@ -137,7 +137,7 @@ async def test_passthrough_is_used_for_full_store_but_not_denied_blob(
             blobs=store,
             downloads=downloads,
             cached_locations=lambda _: (),
-            any_reachable=lambda _: asyncio.sleep(0, False),
+            any_delivers=lambda *_: asyncio.sleep(0, False),
         )
         if error_type is StoreFull:
             with closing(await remote_blobs.open(request, 0, request.size_bytes)) as reader:

@@ -99,7 +99,7 @@ groups:
           runbook_url: https://docs.example.com/meridian/reference/alerts/#meridianclockskew
       - alert: MeridianProcessFailing
         expr: |
-          meridian_health_check{job="meridian", check=~"supervisor|gateways|metadata|replicator|maintenance",
+          meridian_health_check{job="meridian", check=~"supervisor|gateways|metadata|replicator|maintenance|peer_api",
             state!="ok"} == 1
         for: 2m
         labels: {severity: warning}

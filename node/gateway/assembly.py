@@ -88,6 +88,7 @@ async def assemble_gateway(inputs: GatewayInputs, stack: AsyncExitStack) -> Gate
         watch=inputs.watch,
         read=LinearizableReader(inputs.consistency),
         proposer=inputs.proposer,
+        health=inputs.health.table,
         this_member=cluster.this_member,
         blobs=inputs.blobs,
         replicator=inputs.cluster.replicator if inputs.cluster else None,

@@ -16,6 +16,7 @@ class Check(StrEnum):
     STATE = "state"
     METADATA = "metadata"
     CLUSTER = "cluster"
+    PEER_API = "peer_api"
     STORE = "store"
     DISK = "disk"
     CLOCK = "clock"

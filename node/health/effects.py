@@ -10,7 +10,9 @@ from node.schemas.status import CheckResult
 # A failure of one of these fails /readyz.
 NEEDED_FOR_READINESS = frozenset({Check.REGISTRY, Check.STATE, Check.METADATA, Check.CLUSTER})
 # With a fault in one of these, a node serves clients worse than a healthy member does, or is about to be restarted.
-NEEDED_FOR_CLIENTS = frozenset({Check.STATE, Check.STORE, Check.DISK, Check.CLOCK, Check.REPLICATOR, Check.SUPERVISOR})
+NEEDED_FOR_CLIENTS = frozenset(
+    {Check.STATE, Check.STORE, Check.DISK, Check.CLOCK, Check.REPLICATOR, Check.SUPERVISOR, Check.PEER_API}
+)
 # With a fault in one of these, the leader's controllers do not work.
 NEEDED_FOR_LEADERSHIP = NEEDED_FOR_CLIENTS | {Check.MAINTENANCE}
 # With a fault in one of these, a member cannot scan or verify images.

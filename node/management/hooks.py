@@ -13,6 +13,7 @@ if TYPE_CHECKING:
     from consensus.proposer import Proposer
     from consensus.state.read.view import StateReader
     from node.cluster.this_member import ThisMember
+    from node.health.table import HealthTable
     from node.management.services import Services
     from node.metadata.consistency import LinearizableReader
     from node.metadata.watch import StateWatch
@@ -42,6 +43,7 @@ class HookContext:
     watch: StateWatch
     read: LinearizableReader
     proposer: Proposer
+    health: HealthTable
     this_member: ThisMember
     blobs: NodeStore
     replicator: ReplicatorClient | None

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import math
+from collections.abc import Collection
 from contextlib import suppress
 from pathlib import Path
 
 from consensus.errors import LogUnavailable
 from consensus.system import clock
 from node.cluster.calls import peer_call
+from node.health.effects import faults
 from node.management.services import Services
 from node.schemas.base import Schema
 from node.schemas.status import CheckResult
@@ -46,6 +48,11 @@ class MemberHealth(Schema, frozen=True):
     uploads: int = 0
     idle_seconds: float = 0.0
     checks: tuple[CheckResult, ...] = ()
+
+
+def is_well(report: MemberHealth, needed: Collection[str]) -> bool:
+    """Return whether a member passes /healthz, and has no fault in the `needed` checks."""
+    return not report.reason and not faults(report.checks, needed)
 
 
 @peer_call("health")

@@ -211,11 +211,20 @@ class BlobAccess:
         return await self._store.run(is_stored, require_reachable) or await is_reachable()
 
     def require_writable(self) -> None:
-        """Raise Overloaded if this node is a member whose store has failed its check, so that a push goes elsewhere."""
+        """Raise Overloaded if this node is a member whose store has failed its check, or as `require_fetchable`."""
+        self.require_fetchable()
         if self._remote and self._health.has_reported_fault(Check.STORE):
             raise Overloaded(
                 f"the blob store of member {self._node.name} in region {self._node.region} is failing, so it accepts "
                 "no uploads. Push to another region, or retry later."
+            )
+
+    def require_fetchable(self) -> None:
+        """Raise Overloaded if no other member can fetch from this one, so that a push goes elsewhere."""
+        if self._health.has_reported_fault(Check.PEER_API):
+            raise Overloaded(
+                f"no other member can reach the peer API of member {self._node.name} in region {self._node.region}, "
+                "so it accepts no pushes. Push to another region, or retry later."
             )
 
     async def _until_stuck(self, remote: RemoteBlobSource) -> None:

@@ -134,6 +134,7 @@ class Registry:
         self._remote = remote
         self._access = BlobAccess(views, blobs, self._remote_blobs, health, config.node)
         self.redirect_url = self._access.redirect_url
+        self.require_fetchable = self._access.require_fetchable
         self._config = config.registry
         self._name = config.node.name
         self._region = config.node.region

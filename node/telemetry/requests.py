@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 # Routes that other members and load balancers poll. Successful requests to them are left out of the access log.
 POLLED_ROUTES = frozenset(
     {"version", "inventory", "replication", "blob_presence", "fetches", "upload_tail", "upload_mirrors"}
-    | {"health", "member_health"}
+    | {"health", "member_health", "call_back"}
 )
 METHODS = frozenset({"GET", "HEAD", "PUT", "POST", "PATCH", "DELETE", "OPTIONS"})
 

@@ -133,6 +133,7 @@ async def put_manifest(context: Context, request: Request, repository: Repositor
     sender = request.sender  # The caller can change below.
     content = await _read_body(context, request)
     try:
+        context.registry.require_fetchable()
         await reauthenticate(context.access.authenticator, request)
         requester = requester_of(context, request, Purpose.PUSH_MANIFEST)
         await context.registry.checks.authorize_add(requester, Addition(repository))

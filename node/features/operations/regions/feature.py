@@ -5,7 +5,7 @@ from node.features.declaration import CliCommand, Feature, ServerParts
 
 def _server_parts() -> ServerParts:
     from node.cluster.drains import DRAIN_KIND
-    from node.features.operations.regions import api, controller, metrics, withdrawal
+    from node.features.operations.regions import api, controller, metrics, peer_api_check, withdrawal
     from node.management.member_health import member_health
     from node.resources.kinds import InternalKind
 
@@ -13,7 +13,7 @@ def _server_parts() -> ServerParts:
         controllers=(controller.CONTROLLER, controller.REPORTER),
         operations=(api.list_regions, api.drain_region, api.get_drain, api.undrain_region),
         metrics=metrics.METRICS,
-        peer_calls=(member_health,),
+        peer_calls=(member_health, peer_api_check.call_back),
         gateway_hooks=withdrawal.gateway_hooks,
         internal_kinds=(InternalKind(DRAIN_KIND),),
     )

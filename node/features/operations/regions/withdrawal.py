@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from contextlib import aclosing, suppress
 from functools import partial
 
@@ -17,10 +17,11 @@ from consensus.errors import LogUnavailable
 from consensus.system import clock
 from consensus.system.tasks import in_background
 from node.features.operations.regions.controller import hand_over, member_reports
+from node.features.operations.regions.peer_api_check import PeerApiCheck, with_request_reports
 from node.health.checks import Check
 from node.health.effects import NEEDED_FOR_CLIENTS, NEEDED_FOR_LEADERSHIP, failures, faults, public_reason
 from node.management.hooks import GatewayHooks, HookContext
-from node.management.member_health import MemberHealth
+from node.management.member_health import is_well
 from node.management.services import Services
 from node.metadata.jobs import run_with_restarts
 from node.schemas.status import CheckResult
@@ -29,11 +30,6 @@ CHECK_SECONDS = 1.0
 HAND_OVER_AFTER_SECONDS = 2.0  # A node that has just started gets this long to confirm its store.
 
 log = logging.getLogger(__name__)
-
-
-def is_well(report: MemberHealth, needed: Collection[str]) -> bool:
-    """Return whether a member passes /healthz, and has no fault in the `needed` checks."""
-    return not report.reason and not faults(report.checks, needed)
 
 
 class Withdrawal:
@@ -120,17 +116,23 @@ class Withdrawal:
 def gateway_hooks(context: HookContext) -> GatewayHooks:
     """Run the reaction in the gateway of a cluster member."""
     withdrawal: Withdrawal | None = None
+    peer_api_check: PeerApiCheck  # Only a member serves the peer API, and only after `start`.
 
     async def start() -> None:
-        nonlocal withdrawal
+        nonlocal withdrawal, peer_api_check
         if not context.launch.config.cluster.members:
             return
 
         withdrawal = Withdrawal(context.services())
+        peer_api_check = PeerApiCheck(context.services(), context.health)
         jobs = [withdrawal.watch_peers]
         if context.launch.number == 0:  # Concurrent transfers of the leadership would disturb each other.
-            jobs.append(withdrawal.watch_leadership)
+            jobs += [withdrawal.watch_leadership, peer_api_check.watch]
         for job in jobs:
             await context.stack.enter_async_context(in_background(run_with_restarts("withdrawal", job)))
 
-    return GatewayHooks(on_start=start, withdrawal=lambda: withdrawal.reason() if withdrawal else "")
+    return GatewayHooks(
+        on_start=start,
+        withdrawal=lambda: withdrawal.reason() if withdrawal else "",
+        peer_middleware=lambda app: with_request_reports(app, peer_api_check),
+    )

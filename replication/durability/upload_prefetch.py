@@ -306,7 +306,7 @@ class ThrottledUploads:
 
     def _slice_bytes(self, store: StoreId) -> int:
         if queue := self._ledbat_queue(store):
-            return queue.slice_bytes()
+            return min(MAX_SLICE_BYTES, queue.share_bytes(ledbat.SLICES_PER_WINDOW))
         return min(MAX_SLICE_BYTES, self._limiter.max_slice_bytes(UPLOAD_PREFETCH_CONSUMER, store))
 
     async def _while_unlimited(self, chunks: AsyncIterator[bytes], store: StoreId | None) -> AsyncGenerator[bytes]:

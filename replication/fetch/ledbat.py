@@ -39,7 +39,7 @@ _GAIN = 0.16  # The largest fraction by which the window grows in one round trip
 _MAX_DECREASE = 4.0  # The largest decrease, as a multiple of _GAIN. It halves the window in one round trip.
 _FILTER_SAMPLES = 4  # The minimum of this many samples is used, to filter out handshakes and cold disk reads.
 _RATE_SAMPLES = 8  # The maximum of this many samples is used, to filter out retransmissions.
-_BURST_SECONDS = 0.5  # Limits the growth of a pull window, and so the time for which it can overload a link.
+_BURST_SECONDS = 0.4  # Limits the growth of a pull window, and so the time for which it can overload a link.
 _IDLE_SECONDS = 5.0
 _SILENT_SECONDS = 1.0
 _PERIOD_MS = 300_000
@@ -97,8 +97,8 @@ class Window:
     def on_response(self, count: int, sent_at: float, now: float, wall_ms: int) -> None:
         """Adjust the window when the response to a request for `count` bytes starts to arrive."""
 
-    def on_finished(self, count: int, bytes_per_second: float, now: float) -> None:
-        """Adjust the window when `count` bytes have arrived. The rate covers all requests since theirs was sent."""
+    def on_finished(self, count: int, total_bytes: int, sent_at: float, now: float) -> None:
+        """Adjust the window when a request for `count` bytes ends. All requests got `total_bytes` in its time."""
 
 
 class LedbatWindow(Window):
@@ -170,16 +170,20 @@ class PullWindow(Window):
         self._path.record(now - sent_at, wall_ms)
         self._period = self._path.period
 
-    def on_finished(self, count: int, bytes_per_second: float, now: float) -> None:
+    def on_finished(self, count: int, total_bytes: int, sent_at: float, now: float) -> None:
         """Fit the window to a full link, or else let it grow."""
         self._used_at = now
-        self._rates.append(bytes_per_second)
+        self._rates.append(total_bytes / (now - sent_at))
         rate = max(self._rates)
         queueing_delay = self._path.queueing_seconds
         self._is_link_full = queueing_delay > FULL_LINK_SECONDS
 
-        extra_seconds = PULL_TARGET_SECONDS if self._is_link_full else self._path.base_seconds + _BURST_SECONDS
-        wanted_bytes = round(rate * (self._path.base_seconds + extra_seconds))
+        # Without a queue, a request takes one round trip, or two on a connection that is still in slow start.
+        base_seconds = self._path.base_seconds
+        request_seconds = max(base_seconds, min(now - sent_at - queueing_delay, 2 * base_seconds))
+        queue_seconds = PULL_TARGET_SECONDS if self._is_link_full else base_seconds + _BURST_SECONDS
+        wanted_bytes = round(rate * (request_seconds + queue_seconds))
+
         is_mostly_used = 2 * self.in_flight_bytes > self.size_bytes
         if wanted_bytes > self.size_bytes:
             self.size_bytes = min(wanted_bytes, self.size_bytes + count, MAX_PULL_WINDOW_BYTES)
@@ -201,13 +205,12 @@ class LedbatQueue:
         self._waiting: list[_WaitingRequest] = []
         self._request_count = 0  # Waiting or in flight.
 
-    def slice_bytes(self, stripe_count: int = 1) -> int:
-        """Return the size for a request that uses `stripe_count` connections. All current requests get a share."""
+    def share_bytes(self, own_requests: int, stripe_count: int = 1) -> int:
+        """Return the size for one of a transfer's `own_requests`, so that all requests together fill the window."""
         self.window.on_request(clock.monotonic())
         if stripe_count > 1:
             return max(MIN_SLICE_BYTES, self.window.size_bytes * stripe_count // STRIPES_PER_WINDOW)
-        share_bytes = self.window.size_bytes // (self._request_count + 1)
-        return max(MIN_SLICE_BYTES, min(share_bytes, self.window.slice_bytes))
+        return max(MIN_SLICE_BYTES, self.window.size_bytes // max(own_requests, self._request_count + 1))
 
     def must_wait(self, count: int) -> bool:
         """Return whether a request for `count` bytes would have to wait."""
@@ -255,7 +258,7 @@ class LedbatQueue:
         now = clock.monotonic()
         self.window.finished_bytes += count
         if now > sent_at:
-            self.window.on_finished(count, (self.window.finished_bytes - finished_before) / (now - sent_at), now)
+            self.window.on_finished(count, self.window.finished_bytes - finished_before, sent_at, now)
 
     def admit(self, *, everything: bool = False) -> None:
         """Admit the oldest requests for which the window has room, and all that have become urgent."""

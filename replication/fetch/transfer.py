@@ -345,18 +345,15 @@ class Transfer(TransferProgress):
     async def _receive_span(self, download: Download, scheduler: RangeScheduler, request: RangeRequest) -> None:
         """Receive the request's span, one slice at a time if a bandwidth limit or a window applies."""
         span_stop = download.spans.stop(request.piece)
-        stripe_count = self._take_stripes(request, span_stop)
+        may_stripe = request.piece not in self._striped_spans  # The stripes may have caused the failure.
+        stripe_count = 1
         while request.position < span_stop and not request.invalidated:
+            if may_stripe and 0 < self.stripe_bytes < span_stop - request.position:
+                self._striped_spans.add(request.piece)
+                stripe_count = max(stripe_count, math.ceil((span_stop - request.position) / self.stripe_bytes))
             async with self._reserve_slice(scheduler, request, span_stop, stripe_count) as next_slice:
                 scheduler.resume(request, clock.monotonic())
                 await self._receive_slice(download, scheduler, request, next_slice)
-
-    def _take_stripes(self, request: RangeRequest, span_stop: int) -> int:
-        """Return the number of connections for the span. A second attempt gets one, in case they caused the failure."""
-        if not self.stripe_bytes or request.piece in self._striped_spans:
-            return 1
-        self._striped_spans.add(request.piece)
-        return math.ceil((span_stop - request.position) / self.stripe_bytes)
 
     @asynccontextmanager
     async def _reserve_slice(
@@ -373,7 +370,8 @@ class Transfer(TransferProgress):
             yield _Slice(request.position + count, self.stripe_bytes if stripe_count > 1 else 0)
             return
 
-        count = min(missing_bytes, queue.slice_bytes(stripe_count))
+        slice_bytes = queue.window.slice_bytes if background else queue.share_bytes(len(self._requests), stripe_count)
+        count = min(missing_bytes, slice_bytes)
         if queue.must_wait(count):  # Otherwise the timeouts keep running, so that a slow source is detected.
             scheduler.pause(request)
         async with queue.reserve(count, is_urgent=lambda: bool(background and self.subscriptions)) as on_response:

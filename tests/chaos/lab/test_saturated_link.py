@@ -74,6 +74,7 @@ async def pull_in_turn(lab: Lab, region: str, layers: Sequence[bytes]) -> None:
 async def assert_ap_works_during(lab: Lab, transfers: Sequence[Awaitable[object]]) -> None:
     """Push to ap, probe its health and run `doctor` there while the transfers run."""
     broken_links = {region: len(node.events("raft_link_ended")) for region, node in lab.nodes.items()}
+    before = lab.counters()["eu", "ap"]
     load = asyncio.gather(*transfers)
 
     async def keep_pushing() -> None:
@@ -99,6 +100,10 @@ async def assert_ap_works_during(lab: Lab, transfers: Sequence[Awaitable[object]
     results = await asyncio.gather(load, keep_pushing(), keep_probing(), ask_doctor(), return_exceptions=True)
     assert [result for result in results if isinstance(result, BaseException)] == []
     assert {region: len(node.events("raft_link_ended")) for region, node in lab.nodes.items()} == broken_links
+
+    # Without a window, pulls with BBR lose a fifth of the packets. The log often survives that, but only by chance.
+    after = lab.counters()["eu", "ap"]
+    assert after.dropped - before.dropped < 0.1 * (after.packets - before.packets)
 
 
 async def test_pulls_of_large_layers(lab: Lab) -> None:

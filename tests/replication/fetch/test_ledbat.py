@@ -150,7 +150,7 @@ async def simulate_pulls(mbit: float, round_trip: float, seconds: float) -> tupl
     async def keep_requesting() -> None:
         nonlocal free_at, max_delay
         while True:
-            count = queue.slice_bytes()
+            count = queue.share_bytes(48)
             async with queue.reserve(count) as on_response:
                 delay = max(0.0, free_at - clock.monotonic() - round_trip)
                 free_at = clock.monotonic() + round_trip + delay + count / rate
@@ -258,7 +258,7 @@ async def test_unlimited_traffic_uses_the_window_of_its_class(tmp_path: Path, ca
     elif case == "limited":
         assert set(source.requests) == {MIB}
     else:
-        assert source.requests[0] == PullWindow().slice_bytes
+        assert source.requests[0] == PullWindow().size_bytes // 8  # The blob has eight spans.
 
 
 @on_virtual_time_with_threads

@@ -113,7 +113,7 @@ async def test_only_small_distant_blobs_are_striped(
     source = DistantSource(rtt=rtt)
     async with striping_fetcher(store, source) as fetcher:
         fetcher.prefetch([replace(source.add(noise(size_bytes, "blob")), priority=priority, is_for_cache=True)])
-        await until(lambda: source.requested_bytes >= size_bytes)
+        await until(lambda: source.requested_bytes >= min(size_bytes, ledbat.FIRST_PULL_WINDOW_BYTES))
         assert len(source.ranges) == requests
 
 

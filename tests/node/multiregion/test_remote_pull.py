@@ -332,7 +332,7 @@ async def test_head_request_does_not_fetch_blob(cluster: InProcessCluster) -> No
         answer = await us.client.head(blob_url(digest))
         assert (answer.status_code, answer.headers["content-length"]) == (200, "1000")
         assert not await us.has_blob(digest)
-        assert "peer_blob" not in peer_routes(eu)
+        assert not any(record.bytes_out for record in eu.peer_recorder.finished if record.route == "peer_blob")
 
 
 @on_uvloop

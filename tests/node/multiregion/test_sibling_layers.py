@@ -49,12 +49,13 @@ async def test_pulling_one_layer_prefetches_its_siblings(cluster: InProcessClust
         config, *layers = await push_image(eu, us, *contents)
         await us.client.head(blob_url(layers[0]))
         await asyncio.sleep(0.2)
-        assert "peer_blob" not in peer_routes(eu)
+        await until(lambda: "peer_blob" in peer_routes(eu))
+        assert [record.method for record in eu.peer_recorder.finished if record.route == "peer_blob"] == ["HEAD"]
         assert (await us.client.get(blob_url(layers[0]))).content == contents[0]
         await until(lambda: has_blobs(us, config, *layers))
-        await until(lambda: peer_routes(eu).count("peer_blob") >= 7)  # eu counts a request after its last byte.
+        await until(lambda: peer_routes(eu).count("peer_blob") >= 8)  # eu counts a request after its last byte.
         request_count = peer_routes(eu).count("peer_blob")
-        assert request_count == 7
+        assert request_count == 8
         for digest, content in zip(layers, contents, strict=True):
             assert (await us.client.get(blob_url(digest))).content == content
         assert peer_routes(eu).count("peer_blob") == request_count

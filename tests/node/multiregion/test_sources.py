@@ -17,7 +17,7 @@ import pytest
 
 from consensus.model import parts
 from replication.fetch import scheduler
-from tests.support.content import noise
+from tests.support.content import noise, typed_digest
 from tests.support.gateway.cluster import ClusterNode, InProcessCluster, two_regions
 from tests.support.gateway.fake_peer import RangeRequest, fake_peer
 from tests.support.gateway.node import error_code
@@ -307,4 +307,4 @@ async def test_failure_of_only_source_returns_503_with_digest(
         assert (answer.status_code, error_code(answer)) == (503, "UNAVAILABLE")
         assert answer.json()["errors"][0]["detail"]["digest"] == digest
         assert int(answer.headers["retry-after"]) > 0
-        assert (await us.client.head(blob_url(digest))).status_code == 200
+        assert us.state_reader.read_local(lambda txn: txn.blob_locations(typed_digest(content))) == [ap.store]

@@ -103,7 +103,8 @@ async def assert_ap_works_during(lab: Lab, transfers: Sequence[Awaitable[object]
 
     # Without a window, pulls with BBR lose a fifth of the packets. The log often survives that, but only by chance.
     after = lab.counters()["eu", "ap"]
-    assert after.dropped - before.dropped < 0.1 * (after.packets - before.packets)
+    dropped = (after.dropped or 0) - (before.dropped or 0)
+    assert dropped < 0.1 * ((after.packets or 0) - (before.packets or 0))
 
 
 async def test_pulls_of_large_layers(lab: Lab) -> None:

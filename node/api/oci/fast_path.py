@@ -24,12 +24,12 @@ from node.api.oci.manifests import manifest_headers
 from node.api.oci.pagination import PageRequest, parse_page
 from node.api.oci.ranges import parse_ranges
 from node.api.oci.tags import try_get_tags
-from node.api.oci.upstreams import is_own_host, skips_existing_images
+from node.api.oci.upstreams import is_oras, is_own_host, skips_existing_images
 from node.http.batch import Batch
 from node.http.errors import MalformedRequest, RangeUnsatisfiable, RouteUnknown, TooManyParameters
 from node.http.head import RequestHead
 from node.http.request import MIN_SENDFILE_BYTES, Observer, Query, get_base_url, get_request_id, public_url
-from node.http.response import COMMON_HEADERS, Header, as_private
+from node.http.response import COMMON_HEADERS, Header, with_cache_control
 from node.http.writer import SocketWriter
 from node.storage.reader import FileReader
 from node.telemetry.audit import AuditType
@@ -117,7 +117,7 @@ class PullFastPath:
             target is None
             or self._refusal()
             or not _SLOW_PATH_HEADERS.isdisjoint(headers)
-            or (method == b"HEAD" and skips_existing_images(headers))
+            or (method == b"HEAD" and (skips_existing_images(headers) or is_oras(headers)))
             or (target.host and b"cache-control" in headers)  # The header can turn off the upstream for that host.
         ):
             return False
@@ -351,5 +351,5 @@ def _blob_lines(repository: RepositoryName, digest: Digest, is_private: bool) ->
 
 
 def _lines(*headers: Header, is_private: bool) -> bytes:
-    marked = as_private(headers) if is_private else headers
+    marked = with_cache_control(headers, is_private=is_private)
     return b"".join([b"%b: %b\r\n" % header for header in (*marked, *COMMON_HEADERS)])

@@ -1,4 +1,4 @@
-"""What a member has learned about its cluster, which is stored in `<data>/contacts`.
+"""A member's cluster id and the addresses of its peers, which are stored in `<data>/contacts`.
 
 Creating or joining a cluster writes this file last, so a node is a member exactly if the file exists. The file outlives
 the log and the state, so a member that has set those aside can still find the others.

@@ -9,7 +9,6 @@ from typing import Any
 import msgspec
 import pytest
 
-from consensus.model.members import Member, Membership
 from node.config.schema import Config
 from node.features.operations.members import diagnosis
 from node.features.operations.members.diagnosis import DiskFacts, Finding
@@ -19,15 +18,6 @@ from node.features.placement.copies.api import BlobSafety
 from node.features.security.advisories.api import AdvisoryStatus, FeedStatus
 from node.runtime.alarm import Alarm
 from node.schemas.status import CheckResult
-
-EU, US = "node-1=10.0.0.1:5200", "us=10.0.0.2:5200"
-MEMBERSHIP = Membership(
-    "id",
-    1,
-    tuple(
-        Member(name, name, "", f"10.0.0.{n}:5200", f"10.0.0.{n}:5300", True) for n, name in ((1, "node-1"), (2, "us"))
-    ),
-)
 
 
 def config(**sections: Any) -> Config:
@@ -52,11 +42,11 @@ def test_disk_findings() -> None:
 
 def test_risky_settings() -> None:
     expect(diagnosis.check_settings(config()))
-    expect(diagnosis.check_settings(config(cluster={"members": ["node-1=127.0.0.1:5200"]})))
+    expect(diagnosis.check_settings(config(cluster={"address": "10.0.0.1:5200"})))
     risky = config(
-        cluster={"members": [EU]},
+        cluster={"address": "10.0.0.1:5200"},
         auth={"mode": "none"},
-        listen={"raft": "0.0.0.0:5200", "address": "0.0.0.0:5000"},
+        listen={"peer_api": "127.0.0.1:5300", "address": "0.0.0.0:5000"},
         storage={"scrub_bytes_per_second": 0},
     )
     expect(

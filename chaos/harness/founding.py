@@ -1,6 +1,6 @@
 """Forms the clusters of tests without the round trips of a join, by preparing their data directories.
 
-The first entry in the founder's log names all initial members, so they start at the same time and need no snapshot.
+The first membership in the founder's log names all initial members, so they start at the same time and need no snapshot.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from consensus.model.members import EtcdTarget, Member, Membership
 from consensus.raft.identity import RaftIdentity, load_identity
 from consensus.raft.membership import new_member
 from consensus.raft.messages import Hello
-from consensus.raft.storage import MEMBERSHIP, RaftStorage
+from consensus.raft.storage import MEMBERSHIP, NO_OP, RaftStorage
 from consensus.system import clock, entropy
 
 
@@ -31,7 +31,9 @@ def first_membership(
 
 def append_membership(storage: RaftStorage, membership: Membership) -> None:
     """Durably append the first membership to an empty log."""
-    storage.add(MEMBERSHIP + membership.encode(), storage.last_index + 1, 0)
+    if storage.last_index == 0:
+        storage.add(NO_OP, 1, 0)  # Every log starts with this entry.
+    storage.add(MEMBERSHIP + membership.encode(), 2, 0)
     storage.flush()
 
 

@@ -107,7 +107,7 @@ def test_standalone_region_keeps_its_identity_as_the_first_member(tmp_path: Path
     assert members.standalone_region == members.cluster.region("eu")
     prepare(members, "eu")
     after = NodeIdentity.from_config(load(tmp_path / "eu/meridian.toml", {}))
-    assert (after.store_id, after.member, members.standalone_region) == (before.store_id, "eu-1", None)
+    assert (after.store_id, after.member, local(tmp_path).standalone_region) == (before.store_id, "eu-1", None)
 
 
 def test_removed_region_loses_its_log_and_waits_to_join(tmp_path: Path) -> None:

@@ -10,9 +10,10 @@ import pytest
 
 from consensus.model.members import Membership
 from node.config.schema import ClusterConfig, Config, NodeConfig
+from node.pki.ca import CertificateAuthority
 from node.pki.peer_tls import PeerVerifier, client_context, server_context
 from tests.support.credentials import store_certificate
-from tests.support.membership.member_certificates import CLUSTER_ID, CertificateAuthority
+from tests.support.membership.member_certificates import CLUSTER_ID
 
 MEMBERS = ("eu=127.0.0.1:1", "us=127.0.0.1:2")
 

@@ -21,6 +21,8 @@ PACKAGES = ("consensus", "replication", "node", "chaos", "bench", "deploy", "doc
 # Commands import these modules when they run. Each belongs to a command that is documented to need the extra.
 MODULES_THAT_NEED_THE_EXTRA = {
     "node.features.operations.dns.check",
+    "node.features.operations.enrollment.new_node",
+    "node.features.operations.enrollment.waiting",
     "node.features.external.imports.run",
     "node.supervisor.supervisor",
 }

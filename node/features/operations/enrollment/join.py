@@ -128,6 +128,7 @@ async def _respond(services: Services, request: Request) -> Response:
             raise TooLarge(f"a join request may have at most {MAX_REQUEST_BYTES} bytes")
     proven = _decode(body, Proven)
 
+    await require_authority(services)  # A new cluster stores its first token before its CA.
     tokens = await services.read(read_tokens)
     if proven.token_id not in tokens:
         raise InvalidRequest(_UNKNOWN_TOKEN)

@@ -1,6 +1,6 @@
 """Forms the clusters of tests without the round trips of a join, by preparing their data directories.
 
-The first membership in the founder's log names all initial members, so they start at the same time and need no snapshot.
+The founder's first membership names all initial members, so they start at the same time and need no snapshot.
 """
 
 from __future__ import annotations

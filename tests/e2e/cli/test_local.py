@@ -298,7 +298,8 @@ def test_wiped_copied_and_removed_regions_join_again(three_regions: Machine) -> 
 
     shutil.rmtree(eu.data)
     assert machine.local("start", "eu").startswith("region eu: running, but waiting for a majority")
-    assert "this node is waiting to join the cluster" in machine.cli("status", code=3)
+    machine.cli("status", code=3)
+    assert "this node is waiting to join the cluster" in eu.probe()[1]["cluster"]
     read_until(machine.up(), "ready")
     assert machine.voters() == {"eu": True, "us": True, "ap": True}
 

@@ -16,7 +16,6 @@ import sys
 import tempfile
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import partial
 from pathlib import Path
 from typing import Any, Literal
 from urllib.parse import urlsplit
@@ -317,7 +316,10 @@ class LabTarget(Target):
         both: bool = False,
     ) -> None:
         """Change the links, and let `undo` restore the previous values on all links. The change does not expire."""
-        send = partial(asyncio.to_thread, send_command, self._directory)
+
+        async def send(command: dict[str, Any]) -> dict[str, Any]:
+            return await asyncio.to_thread(send_command, self._directory, command)
+
         for link in (await send({"command": "status"}))["links"]:
             previous = {name: link[name] for name in changes}
             restore = {"command": "set", "from": link["from"], "to": link["to"], "both": False, "changes": previous}

@@ -53,7 +53,7 @@ def read_files(config: Config) -> list[bytes]:
     except OSError as error:
         raise TlsConfigError(
             f"member {config.node.name} has no usable certificate: {error.filename}: {error.strerror}. Get one with "
-            f"`meridian cluster join TOKEN`. `meridian node replace {config.node.name}` prints a token"
+            "`meridian cluster join TOKEN`: see docs/how-to/manage-members.md#replace-a-member"
         ) from error
 
 

@@ -73,8 +73,7 @@ def test_edge_that_is_switched_off_blocks_nothing(cluster: ProcessCluster) -> No
     eu, branch = cluster["eu"], cluster["branch"]
     branch.kill()
     push_tag(eu, "v1", b"without the edge")
-    ca = {"certificate": cluster.ca_files["ca.crt"].decode(), "key": cluster.ca_files["ca.key"].decode()}
-    eu.api("/cluster/ca", ca, method="PUT").raise_for_status()
+    cluster.store_ca()
     assert eu.api("/cluster/ca").json()["waiting"] == {}
     for command in (("doctor",), ("node", "list")):
         result = meridian(*command, cwd=eu.directory)

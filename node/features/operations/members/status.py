@@ -354,7 +354,7 @@ async def _inspect_through_others(
     services: Services, replies: Mapping[str, MemberInspection | UnreachableMember]
 ) -> dict[str, MemberInspection]:
     """Return the inspections of the members that this one cannot reach, but another one can."""
-    relay_of = {}
+    relay_of: dict[str, str] = {}
     for name, reply in replies.items():
         if isinstance(reply, MemberInspection) and name in services.cluster.others:
             reached = [link.target for link in reply.links if link.port == "peer_api" and not link.problem]

@@ -143,7 +143,7 @@ def test_region_moves_from_a_disk_to_a_bucket_while_it_serves(tmp_path: Path, bu
 
         new = cluster.add("eu-2")
         new.configure(node_settings(buckets["eu"]))
-        new.start()
+        new.start_and_wait()
         wait_for_voters(cluster, "eu-1", "eu-2")
         wait_until_ready(new)
         with (

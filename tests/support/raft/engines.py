@@ -53,7 +53,7 @@ async def lengthen_election_timeouts(network: InMemoryNetwork, logs: Collection[
 
     On a busy machine a member can stall for a second, which would otherwise start an election.
     """
-    network.rtt_seconds = 0.3
+    network.rtt_seconds = 0.5
     for log in logs:
         log._next_timing_update = 0.0
     await until(lambda: all(log._node.core._timing.election_min >= 3 for log in logs))

@@ -145,7 +145,9 @@ def test_cli_reference_has_every_command() -> None:
 
 def test_configuration_reference_has_every_key() -> None:
     documented = re.findall(r"^### `(.+)`", _reference("configuration"), re.MULTILINE)
-    assert documented == [f"{name}.{key}" for name, keys in msgspec.to_builtins(Config()).items() for key in keys]
+    fields = [f"{name}.{key}" for name, keys in msgspec.to_builtins(Config()).items() for key in keys]
+    learned = ("cluster.id", "cluster.members")  # These come from the data directory.
+    assert documented == [field for field in fields if field not in learned]
 
 
 def test_metrics_reference_has_every_metric() -> None:

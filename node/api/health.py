@@ -12,13 +12,13 @@ from consensus.errors import StateRejected
 from consensus.state.read.view import ReadTxn, StateReader
 from consensus.system import clock
 from node.api.node_health import OK, Health
-from node.cluster.drains import active_drains
 from node.cluster.roles import edge_names
 from node.cluster.stores import is_leaving
 from node.errors import StateUnconfirmed
 from node.health.checks import Check
 from node.health.effects import failures, public_reason
 from node.metadata.consistency import Consistency
+from node.metadata.drains import active_drains
 from node.metadata.lease_reads import ReadOptions, read_options
 
 READ_WAIT_SECONDS = 0.5  # Probes commonly time out after one or two seconds.

@@ -8,9 +8,9 @@ from contextlib import suppress
 
 from consensus.errors import StateRejected
 from consensus.leases.service import LeaseService
-from node.cluster.drains import active_drains
 from node.health.effects import NEEDED_FOR_LEADERSHIP
 from node.metadata.background_reads import background_reader
+from node.metadata.drains import active_drains
 from node.runtime.launch import ProcessSpec
 
 CHECK_SECONDS = 1.0

@@ -17,9 +17,9 @@ from consensus.state.commands.blobs import BlobDescriptor
 from consensus.system import tracing
 from node.cluster.candidates import recipients
 from node.cluster.client import ClusterClient
-from node.cluster.drains import active_drains
 from node.cluster.roles import limited_roles
 from node.cluster.this_member import ThisMember
+from node.metadata.drains import active_drains
 from node.registry.durability import replica
 from node.schemas.replication import CompletedUpload, UploadPrefetchRequest
 

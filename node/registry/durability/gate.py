@@ -27,12 +27,12 @@ from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.cluster.candidates import candidates
 from node.cluster.client import ClusterClient, UnreachableMember
-from node.cluster.drains import active_drains
 from node.cluster.roles import limited_roles
 from node.cluster.this_member import BlobRecord, ThisMember
 from node.config.schema import LimitsConfig
 from node.errors import WriteQuorumNotMet
 from node.http.errors import ClientLimitExceeded, Overloaded
+from node.metadata.drains import active_drains
 from node.registry.durability import replica
 from node.registry.durability.replica import CopyHolder
 from node.registry.manifest_push import ManifestPush

@@ -19,10 +19,10 @@ from consensus.state.read.intents import intents_of, intents_on
 from consensus.state.read.view import ReadTxn
 from consensus.system.tasks import run_all
 from node.cluster.calls import PeerCall, peer_call
-from node.cluster.drains import active_drains
 from node.cluster.roles import limited_roles
 from node.cluster.stores import is_leaving
 from node.metadata.background_reads import LocalReader
+from node.metadata.drains import active_drains
 from node.registry.intents.pending import PendingRecord, PendingRecords
 from node.schemas.base import Schema
 from node.schemas.replication import MAX_DIGESTS, DigestText

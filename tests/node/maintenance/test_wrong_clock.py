@@ -17,13 +17,13 @@ from consensus.state.commands.resources import ResourceWrite, WriteResources
 from consensus.state.read.gc_queries import START, is_marked, linked_blobs
 from consensus.system import clock
 from node.auth import signing_keys
-from node.cluster import drains
 from node.config.schema import Config, NodeConfig
 from node.features.identity.access import signing
 from node.features.operations.backup import schedule
 from node.features.placement.gc.controller import _expire_manifests, _mark, _sweep_marked
 from node.maintenance import clock_skew, upload_purge
 from node.management.member_health import read_activity
+from node.metadata import drains
 from node.storage.upload_session import discard
 from tests.support.access import advance_wall_clock, secured_node
 from tests.support.gateway.controllers import controller_context

@@ -18,6 +18,7 @@ from node.config.schema import ClusterConfig, Config, ListenConfig, NodeConfig
 from node.metadata import engines
 from node.metadata.engines import next_incarnation
 from node.pki.ca import CertificateAuthority
+from node.pki.credentials import credential_paths
 from node.runtime.identity import NodeIdentity
 from tests.support.credentials import store_certificate
 
@@ -61,11 +62,12 @@ async def test_member_without_reachable_peers_shuts_down(tmp_path: Path) -> None
 async def test_invalid_or_missing_key_file_is_rejected(tmp_path: Path) -> None:
     config = member_config(tmp_path)
     identity = NodeIdentity.from_config(config)
-    (tmp_path / "node.key").write_text("no key")
+    key_file = credential_paths(config).key
+    key_file.write_text("no key")
     with pytest.raises(OSError, match="cannot listen on"):
         async with engines.open_engine(config, identity):
             pass
-    (tmp_path / "node.key").unlink()
+    key_file.unlink()
     with pytest.raises(OSError, match="No such file"):
         async with engines.open_engine(config, identity):
             pass

@@ -100,8 +100,8 @@ def test_configuration_selects_standalone_or_member_identity(tmp_path: Path) -> 
 @pytest.mark.parametrize(
     ("before", "now", "advice"),
     [
-        (("", ""), (CLUSTER, "eu-1"), r"belongs to a standalone node.*remove cluster\.members"),
-        ((CLUSTER, "eu-1"), ("", ""), r"restore cluster\.members"),
+        (("", ""), (CLUSTER, "eu-1"), r"belongs to a standalone node.*remove \[cluster\]"),
+        ((CLUSTER, "eu-1"), ("", ""), r"has no \[cluster\] section: restore it"),
         ((CLUSTER, "eu-1"), (OTHER, "eu-1"), "its own data directory"),
         ((CLUSTER, "eu-1"), (CLUSTER, "us-1"), "belongs to member eu-1 of cluster c.*its own data directory"),
     ],

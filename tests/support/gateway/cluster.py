@@ -45,6 +45,7 @@ from node.management.services import Services
 from node.metadata.consistency import StandaloneConsistency
 from node.metadata.rpc import MetadataClient, serve_metadata
 from node.metadata.service import MetadataService
+from node.pki.credentials import MEMBER_FILE, TLS_DIRECTORY, TRUSTED_FILE
 from node.registry.service import Registry
 from node.replicator.process import run_replicator
 from node.runtime.identity import NodeIdentity
@@ -190,18 +191,11 @@ class InProcessCluster:
         return endpoint
 
     def config(self, name: str) -> Config:
-        files = self.endpoints[name].files
         members = [
             f"{endpoint.name}=127.0.0.1:{1 + position}/{endpoint.port}"
             for position, endpoint in enumerate(self.endpoints.values())
         ]
-        cluster = {
-            "id": CLUSTER_ID,
-            "members": members,
-            "ca": str(files.ca),
-            "certificate": str(files.certificate),
-            "key": str(files.key),
-        }
+        cluster = {"id": CLUSTER_ID, "members": members}
         node = {"name": name, "region": self.regions.get(name, name), "data_dir": str(self.directory / name)}
         return msgspec.convert({"auth": {"mode": "none"}, **self.sections, "node": node, "cluster": cluster}, Config)
 
@@ -216,6 +210,11 @@ class InProcessCluster:
             FilesystemStore.at(shared / "blobs", store_id=identity.store_id, min_free_bytes=0).close()
         shutil.copy(shared / "identity", data_dir / "identity")
         (data_dir / "blobs").symlink_to(shared / "blobs")
+
+        files = self.endpoints[name].files
+        (data_dir / TLS_DIRECTORY).mkdir()
+        shutil.copy(files.ca, data_dir / TLS_DIRECTORY / TRUSTED_FILE)
+        (data_dir / TLS_DIRECTORY / MEMBER_FILE).write_bytes(files.certificate.read_bytes() + files.key.read_bytes())
         return data_dir
 
     @asynccontextmanager

@@ -23,13 +23,7 @@ if TYPE_CHECKING:
 WATCH_INTERVAL_SECONDS = 0.002
 
 # The section `cluster` of a node that acts as a member. Its files and the other member do not exist.
-MEMBER_SETTINGS = {
-    "id": "c" * 32,
-    "members": ["eu-1=127.0.0.1:1", "us-1=127.0.0.1:2"],
-    "ca": "ca.pem",
-    "certificate": "node.pem",
-    "key": "node.key",
-}
+MEMBER_SETTINGS = {"id": "c" * 32, "members": ["eu-1=127.0.0.1:1", "us-1=127.0.0.1:2"]}
 
 
 class CaughtUpService(MetadataService):

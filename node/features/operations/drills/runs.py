@@ -15,10 +15,10 @@ from consensus.state.commands.resources import ResourceWrite, WriteResources
 from consensus.state.read.resources import get_resource, list_resources
 from consensus.state.read.view import ReadTxn
 from consensus.system import clock, entropy
-from node.cluster.drains import DRAIN_KIND, Drain
 from node.errors import Conflict, NotFound
 from node.features.operations.drills.schemas import DrillProgress, DrillRun, DrillState
 from node.metadata.background_reads import LocalReader
+from node.metadata.drains import DRAIN_KIND, Drain
 from node.telemetry.logs import timestamp
 
 RUN_KIND = "DrillRun"

@@ -11,11 +11,11 @@ from msgspec import Meta
 from node.access import Action
 from node.cluster.calls import PeerCall, Q
 from node.cluster.client import UnreachableMember
-from node.cluster.drains import active_drains
 from node.errors import Conflict, InvalidRequest, MemberUnreachable, NotFound, Problem
 from node.features.operations.faults.member import FaultChange, MemberFault, change_fault, describe, fault_state
 from node.management.operation import operation
 from node.management.services import Services
+from node.metadata.drains import active_drains
 from node.runtime.faults import Fault, ProcessName
 from node.runtime.faults import FaultType as FaultType  # noqa: PLC0414  # Part of the API.
 from node.schemas.api import ApiRequest

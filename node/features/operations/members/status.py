@@ -22,7 +22,6 @@ from consensus.system.tasks import task_group
 from node.access import ALL_REPOSITORIES, Action
 from node.cluster import calls
 from node.cluster.client import REQUEST_TIMEOUT_SECONDS, UnreachableMember
-from node.cluster.drains import active_drains
 from node.features.operations.members import upgrade
 from node.features.operations.members.links import (
     MAX_PROBE_SECONDS,
@@ -34,6 +33,7 @@ from node.features.operations.members.links import (
 from node.features.operations.members.members import voter_warnings
 from node.management.operation import operation
 from node.management.services import Services
+from node.metadata.drains import active_drains
 from node.pki.credentials import certificate_expiry
 from node.pki.tls import TlsConfigError
 from node.runtime.alarm import read_alarm

@@ -21,7 +21,6 @@ from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.access import Action
 from node.cluster.client import UnreachableMember
-from node.cluster.drains import DRAIN_KIND, Drain, active_drains, stored_drains
 from node.cluster.roles import limited_roles
 from node.config.addresses import parse_ip, split_address
 from node.errors import Conflict, NotFound
@@ -34,6 +33,7 @@ from node.management.member_health import HealthRequest, MemberHealth, member_he
 from node.management.operation import operation
 from node.management.services import Services
 from node.metadata.background_reads import LocalReader
+from node.metadata.drains import DRAIN_KIND, Drain, active_drains, stored_drains
 from node.schemas.api import ApiRequest
 from node.schemas.base import Schema
 from node.schemas.replication import MAX_DIGESTS

@@ -13,9 +13,9 @@ from consensus.state.read.cluster import get_membership
 from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.cluster.client import ClusterClient
-from node.cluster.drains import DRAIN_KIND, Drain, active_drains, stored_drains
 from node.management.controllers import Controller, ControllerContext
 from node.management.member_health import HealthRequest, MemberHealth, member_health
+from node.metadata.drains import DRAIN_KIND, Drain, active_drains, stored_drains
 from node.metadata.rpc import MetadataClient
 from node.metadata.watch import MEMBERSHIP
 

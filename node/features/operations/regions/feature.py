@@ -4,9 +4,9 @@ from node.features.declaration import CliCommand, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
-    from node.cluster.drains import DRAIN_KIND
     from node.features.operations.regions import api, controller, peer_api_check, withdrawal
     from node.management.member_health import member_health
+    from node.metadata.drains import DRAIN_KIND
     from node.resources.kinds import InternalKind
 
     return ServerParts(

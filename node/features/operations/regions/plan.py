@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
-from node.cluster.drains import Drain
 from node.errors import Conflict
 from node.management.member_health import MemberHealth
+from node.metadata.drains import Drain
 
 QUIET_SECONDS = 5.0  # The time without a client request after which DNS caches are assumed to have expired.
 

@@ -16,7 +16,6 @@ from consensus.state.read.cluster import get_membership
 from consensus.state.read.events import EventType, latest_cursor
 from consensus.system import clock
 from consensus.system.tasks import run_all
-from node.cluster.drains import DRAIN_KIND
 from node.cluster.roles import edge_names
 from node.cluster.settings import SETTINGS_KIND
 from node.cluster.stores import STORES_KIND
@@ -29,6 +28,7 @@ from node.features.placement.copies.queries import BlobGroup, blob_ids_in_projec
 from node.features.placement.copies.survey import Replies, read_layout, record_stores, survey
 from node.features.placement.copies.unrecorded import without_copied_blobs
 from node.management.controllers import Controller, ControllerContext
+from node.metadata.drains import DRAIN_KIND
 from node.metadata.watch import MEMBERSHIP
 from node.telemetry import metrics
 

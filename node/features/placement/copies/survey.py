@@ -13,11 +13,11 @@ from consensus.state.read.cluster import get_membership
 from consensus.state.read.view import ReadTxn
 from node.cluster import calls
 from node.cluster.client import ClusterClient
-from node.cluster.drains import active_drains
 from node.cluster.settings import current_settings
 from node.cluster.stores import STORES_KIND, MemberStore, member_stores
 from node.features.placement.copies.plan import Holder, Layout
 from node.metadata.background_reads import LocalReader
+from node.metadata.drains import active_drains
 from node.schemas.replication import BlobPresence, DigestsRequest
 
 Replies = Mapping[str, BlobPresence | None]  # By member name. None stands for a member that did not respond.

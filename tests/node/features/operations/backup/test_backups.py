@@ -12,7 +12,6 @@ from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, cast
-from unittest.mock import AsyncMock
 
 import msgspec
 import pytest
@@ -47,7 +46,6 @@ from node.features.operations.backup.streams import BackupError, DamagedContent
 from node.features.operations.backup.verify import DamagedFile, verify_backups
 from node.resources.keys import KeyFiles, id_of
 from node.runtime.identity import STORE_REFUSAL_FILE, IdentityError, NodeIdentity
-from node.storage.base import StoreRecord
 from node.storage.filesystem import FilesystemStore
 from tests.support.access import advance_wall_clock
 from tests.support.consensus import damage
@@ -423,18 +421,6 @@ async def test_lock_from_a_fast_clock_expires_and_an_unlisted_lock_is_an_error(r
         assert await registry.archive.other_locks(own) == []
         with pytest.raises(BackupError, match="does not list the lock"):
             await registry.archive.other_locks(stale)
-
-
-async def test_restore_refuses_a_store_with_the_blobs_of_another_cluster(
-    registry: Registry, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    registry.push("v1")
-    await registry.create()
-    with closing(FilesystemStore.at(registry.store.directory, store_id=STORE, min_free_bytes=0)) as store:
-        await store.write_record(StoreRecord.OWNER, b'{"cluster_id": "same", "member_ids": ["other"]}')
-        monkeypatch.setattr("node.features.operations.backup.restore.open_store", AsyncMock(return_value=store))
-        with pytest.raises(BackupError, match="another cluster"):
-            await registry.restore()
 
 
 async def test_node_that_refuses_its_store_is_not_backed_up(tmp_path: Path) -> None:

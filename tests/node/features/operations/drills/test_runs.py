@@ -18,7 +18,6 @@ from consensus.state.commands.resources import ResourceWrite, WriteResources
 from consensus.system import clock
 from node.access import SystemCaller
 from node.auth.principal import Principal
-from node.cluster.drains import DRAIN_KIND, Drain, stored_drains
 from node.errors import Conflict
 from node.features.operations.drills import runs
 from node.features.operations.drills.api import DrillProgressRequest, put_drill_progress
@@ -26,6 +25,7 @@ from node.features.operations.drills.forwarding import ForwardedDrillRequest, fo
 from node.features.operations.drills.interruption import CONTROLLER
 from node.features.operations.drills.schemas import DrillProgress
 from node.features.operations.drills.start import why_unusable
+from node.metadata.drains import DRAIN_KIND, Drain, stored_drains
 from node.runtime.faults import Fault, FaultFile
 from node.supervisor.handles import runtime_directory
 from tests.support.access import SecuredNode, headers_of

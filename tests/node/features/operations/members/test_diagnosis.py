@@ -106,7 +106,7 @@ def test_cluster_findings() -> None:
         "warning: 4 voters",
         "error: the certificate of ap has expired",
         "warning: the certificate of eu expires in 3.0 days",
-        "error: us has halted: it is a copy Stop the node*admin rejoin",
+        "error: us has halted: it is a copy It rejoins by itself*admin clear-alarm",
         "error: eu, us cannot reach the Raft port of ap at host:1: refused",
     )
     removed = msgspec.structs.replace(status, reported_by="us", removed=True)

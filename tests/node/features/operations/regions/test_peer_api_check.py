@@ -7,6 +7,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from consensus.model.members import Member, Membership
 from consensus.system.tasks import in_background
 from node.cluster.client import UnreachableMember
 from node.features.operations.regions.peer_api_check import SILENCE_SECONDS, PeerApiCheck, judge
@@ -59,7 +60,9 @@ async def test_member_asks_for_calls_only_after_a_silence_and_recovers() -> None
             seen.add(table.has_reported_fault(Check.PEER_API))
         return seen
 
-    check = PeerApiCheck(Mock(cluster=Mock(others=["eu"], call=call)), table)
+    witness = Member("third", "", voter=True, lease=False)
+    members = Mock(membership=Membership("", 1, (Member("eu", ""), witness)))
+    check = PeerApiCheck(Mock(cluster=Mock(others=["eu", "third"], call=call), members=members), table)
     async with in_background(check.watch()):
         for _ in range(30):
             check.on_request("eu")

@@ -15,12 +15,12 @@ from msgspec.structs import replace as changed
 
 from consensus.model.policy import DurabilityRule, ReplicationPolicy
 from node.api.activity import ClientActivity
-from node.cluster import drains
 from node.cluster.candidates import recipients
-from node.cluster.drains import Drain
 from node.errors import Conflict
 from node.features.operations.regions.plan import DrainProgress, next_drain
 from node.management.member_health import MemberHealth, read_activity
+from node.metadata import drains
+from node.metadata.drains import Drain
 from replication.reports import MemberReport
 from tests.support.management import managed_node, problems
 from tests.support.virtual_time import on_virtual_time

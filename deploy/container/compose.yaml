@@ -1,5 +1,6 @@
 # A trial of three regions on one machine, without TLS. See docs/how-to/run-a-node.md.
-#   docker compose -f deploy/container/compose.yaml up
+#   docker compose -f deploy/container/compose.yaml up --detach
+#   docker compose -f deploy/container/compose.yaml exec eu meridian cluster create
 name: meridian
 
 x-container: &container
@@ -19,34 +20,32 @@ x-settings: &settings
   MERIDIAN_LISTEN_ALLOW_PLAINTEXT: "true"
   MERIDIAN_ALLOW_PLAINTEXT: "1"  # A drill from the console sends its token to the other regions.
   MERIDIAN_AUTH_INITIAL_ADMIN_PASSWORD_FILE: /secrets/admin-password
-  MERIDIAN_CLUSTER_ID: "00000000000000000000000000000001"
-  MERIDIAN_CLUSTER_CA_KEY: /secrets/ca.key
-  MERIDIAN_CLUSTER_MEMBERS: ap-1=ap:5200,eu-1=eu:5200,us-1=us:5200
-  MERIDIAN_CLUSTER_BOOTSTRAP: ap-1
+  MERIDIAN_CLUSTER_JOIN: ap,eu,us
+  MERIDIAN_CLUSTER_TOKEN_FILE: /secrets/join-token
 
 services:
-  secrets:  # Generates the CA key and the administrator's password on the first start.
+  secrets:  # Generates the join token and the administrator's password on the first start.
     <<: *container
     volumes: ["secrets:/var/lib/meridian"]
     entrypoint: [sh, -ec]
     command:
       - |
         umask 077
-        test -s ca.key || openssl genpkey -algorithm EC -pkeyopt ec_paramgen_curve:P-256 -out ca.key
+        test -s join-token || openssl rand -hex -out join-token 32
         test -s admin-password || openssl rand -hex -out admin-password 16
   eu:
     <<: *node
-    environment: {<<: *settings, MERIDIAN_NODE_REGION: eu, MERIDIAN_NODE_NAME: eu-1}
+    environment: {<<: *settings, MERIDIAN_NODE_REGION: eu, MERIDIAN_NODE_NAME: eu-1, MERIDIAN_CLUSTER_ADDRESS: eu}
     ports: ["127.0.0.1:5101:5000"]
     volumes: ["eu:/var/lib/meridian", "secrets:/secrets:ro"]
   us:
     <<: *node
-    environment: {<<: *settings, MERIDIAN_NODE_REGION: us, MERIDIAN_NODE_NAME: us-1}
+    environment: {<<: *settings, MERIDIAN_NODE_REGION: us, MERIDIAN_NODE_NAME: us-1, MERIDIAN_CLUSTER_ADDRESS: us}
     ports: ["127.0.0.1:5102:5000"]
     volumes: ["us:/var/lib/meridian", "secrets:/secrets:ro"]
   ap:
     <<: *node
-    environment: {<<: *settings, MERIDIAN_NODE_REGION: ap, MERIDIAN_NODE_NAME: ap-1}
+    environment: {<<: *settings, MERIDIAN_NODE_REGION: ap, MERIDIAN_NODE_NAME: ap-1, MERIDIAN_CLUSTER_ADDRESS: ap}
     ports: ["127.0.0.1:5103:5000"]
     volumes: ["ap:/var/lib/meridian", "secrets:/secrets:ro"]
 

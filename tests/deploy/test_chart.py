@@ -34,7 +34,6 @@ REGIONS = topology(eu="voter learner", us="voter", ap="learner voter")
 VALUES: dict[str, Any] = {
     "region": "eu",
     "regions": REGIONS,
-    "cluster": {"name": "test"},
     "image": {"repository": "meridian"},
     "peerService": {"type": "LoadBalancer", "loadBalancerSourceRanges": ["10.0.0.0/8"]},
 }
@@ -83,8 +82,10 @@ def test_releases_agree_on_the_cluster_and_are_secure_by_default(tmp_path: Path)
     configs = load_configs(eu, tmp_path) + load_configs(render(region="us"), tmp_path, "us")
     roles = {each.node.name: each.cluster.role for each in configs}
     assert roles == {"eu-1": "voter", "eu-2": "learner", "us-1": "voter"}
-    assert len({(each.cluster.id, each.cluster.members) for each in configs}) == 1
-    assert {each.cluster.bootstrap for each in configs} == {"ap-2"}
+    assert all(config.cluster.address == config.node.name.replace("-", "") + ".test:5200/5300" for config in configs)
+    addresses = ("ap1.test", "ap2.test", "eu1.test", "eu2.test", "us1.test")
+    token_file = str(tmp_path / "join-token")
+    assert {(config.cluster.join, config.cluster.token_file) for config in configs} == {(addresses, token_file)}
     assert all(each.auth.mode == "rbac" and each.listen.tls_certificate for each in configs)
     assert eu["StatefulSet/meridian-eu"]["spec"]["replicas"] == 2
     assert eu["Service/meridian-eu-2"]["spec"]["selector"] == {"statefulset.kubernetes.io/pod-name": "meridian-eu-2"}
@@ -93,6 +94,22 @@ def test_releases_agree_on_the_cluster_and_are_secure_by_default(tmp_path: Path)
     (peers,) = (rule for rule in eu["NetworkPolicy/meridian"]["spec"]["ingress"] if {"port": 5200} in rule["ports"])
     own_pods = {"podSelector": eu["NetworkPolicy/meridian"]["spec"]["podSelector"]}
     assert peers["from"] == [own_pods, {"ipBlock": {"cidr": "10.0.0.0/8"}}]
+
+
+def test_notes_print_the_command_that_creates_the_cluster_and_no_object_runs_it() -> None:
+    output = helm("install", "meridian", "--dry-run=client", "--namespace=registry", region="ap").stdout
+    objects, notes = output.split("\nNOTES:\n")
+    assert notes.count("cluster create") == 1
+    assert "kubectl exec --namespace registry meridian-ap-2 -- meridian cluster create" in notes
+    assert "cluster create" not in objects
+
+
+def test_witness_counts_as_a_voter_and_an_edge_does_not() -> None:
+    objects = render(region="ap", regions=topology(eu="voter", us="voter", ap="witness", sa="edge"))
+    assert tomllib.loads(objects["ConfigMap/meridian-ap"]["data"]["meridian-ap-1.toml"])["cluster"]["role"] == "witness"
+    assert pod_of(objects["StatefulSet/meridian-ap"])["containers"][0]["readinessProbe"]["httpGet"]["path"] == "/livez"
+    arguments = pod_of(objects["Job/meridian-ap-check"])["containers"][0]["args"]
+    assert {"--voter=ap-1=meridian-ap-1.meridian-admin:5100", "--learner=sa-1"} <= set(arguments)
 
 
 def test_unsafe_choices_can_be_written_out() -> None:
@@ -120,7 +137,7 @@ def test_overrides_reach_the_configuration_and_the_pods(tmp_path: Path) -> None:
     pod = objects["StatefulSet/meridian-eu"]["spec"]["template"]["spec"]
     assert pod["containers"][0]["envFrom"] == [{"secretRef": {"name": "s3"}}]
     assert pod["containers"][0]["readinessProbe"]["httpGet"]["scheme"] == "HTTP"
-    assert [each["secret"]["name"] for each in pod["volumes"][0]["projected"]["sources"][1:]] == ["meridian-ca"]
+    assert [each["secret"]["name"] for each in pod["volumes"][0]["projected"]["sources"][1:]] == ["meridian-join"]
     assert "5100" not in str(objects["NetworkPolicy/meridian"])
 
 
@@ -315,7 +332,8 @@ def test_upgrade_check_may_query_the_voters_but_gets_no_client_requests(customiz
         ({"regions": topology(eu="voter", us="voter voter", ap="learner")}, "region us has a majority of the voters"),
         ({"regions": REGIONS | {"us": REGIONS["eu"]}}, "two members have the address eu1.test"),
         ({"regions": topology(eu="leader")}, "role"),
-        ({"cluster": {}}, "cluster.name is required"),
+        ({"regions": topology(eu="witness", us="learner")}, "regions lists no voter"),
+        ({"regions": topology(eu="voter voter witness")}, "region eu has a witness and another role"),
         ({"ingress": INGRESS, **TRUSTED}, "ingress.tls does not cover registry.test"),
         ({"ingress": INGRESS | {"tls": [{"hosts": ["other.test"]}]}, **TRUSTED}, "does not cover registry.test"),
         ({"ingress": INGRESS | {"tls": [{}]}}, "trusted_proxies is required"),
@@ -362,5 +380,5 @@ def test_empty_maps_and_lists_may_be_null() -> None:
     values = nulls(yaml.safe_load((CHART / "values.yaml").read_text()))
     values["image"]["repository"] = "meridian"
     values["peerService"] |= VALUES["peerService"]
-    del values["regions"], values["cluster"]
+    del values["regions"]
     assert render(**values).keys() == render().keys()

@@ -5,12 +5,15 @@ from __future__ import annotations
 import itertools
 import json
 import os
+import re
 import subprocess
 import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import contextmanager, suppress
+from functools import partial
+from pathlib import Path
 from typing import Any
 
 import httpx
@@ -22,14 +25,15 @@ from tests.support.deploy.chart import EVERY_VALUE
 from tests.support.deploy.containers import Podman, private_podman
 from tests.support.deploy.image import IMAGE, PASSWORD, admin_client, build_image, can_log_in
 from tests.support.deploy.kubernetes import CHART, NODE, Kubernetes, build_program_image, running_kubernetes
-from tests.support.deploy.tools import DEPLOY_TOOLS, run, tool
+from tests.support.deploy.tools import DEPLOY_TOOLS, run, run_unchecked, tool
 from tests.support.oci_client import push_layers, retry_on_503
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.timeout(1500)
 
-REGIONS = ("ap", "eu", "us")  # ap-1 creates the cluster.
+REGIONS = ("ap", "eu", "us")
 WAIT_SECONDS = 300
+BACKUP = "/var/lib/meridian/backup"
 MEMBER_PODS = "app.kubernetes.io/name=meridian"
 DURABILITY = "{kind: DurabilityRule, name: all, spec: {repositories: ['**'], copies: 2, wait_on_push: true}}"
 
@@ -40,7 +44,6 @@ def members(region: str, *roles: str) -> dict[str, Any]:
 
 
 VALUES: dict[str, Any] = {
-    "cluster": {"name": "test"},
     "regions": {region: members(region, "voter") for region in REGIONS},
     "image": dict(zip(("repository", "tag"), IMAGE.split(":"), strict=True)),
     "config": {"node": {"gateways": 1}},
@@ -57,19 +60,32 @@ ARBITRARY_USER = {"podSecurityContext": ARBITRARY_IDS | {"fsGroupChangePolicy": 
 REGION_VALUES = {"ap": VALUES, "eu": VALUES | ARBITRARY_USER, "us": VALUES | ARBITRARY_USER}
 
 
-def install(cluster: Kubernetes, region: str, values: dict[str, Any]) -> None:
-    """Follow docs/how-to/deploy-on-kubernetes.md."""
+def install(cluster: Kubernetes, region: str, values: dict[str, Any]) -> str:
+    """Follow docs/how-to/deploy-on-kubernetes.md, and return the chart's notes."""
     files = cluster.directory
     cluster.kubectl("", "create", "namespace", region)
     cluster.kubectl("", "label", "namespace", region, "pod-security.kubernetes.io/enforce=restricted")
-    cluster.kubectl(region, "create", "secret", "generic", "meridian-ca", f"--from-file={files}/ca.key")
+    cluster.kubectl(region, "create", "secret", "generic", "meridian-join", f"--from-file={files}/token")
     cluster.kubectl(region, "create", "secret", "generic", "meridian-admin", f"--from-literal=password={PASSWORD}")
     cluster.kubectl(
         region, "create", "secret", "tls", "meridian-tls", f"--cert={files}/tls.crt", f"--key={files}/tls.key"
     )
     for _ in values["regions"][region]["members"]:
         cluster.add_volume()
-    cluster.helm(region, "install", "meridian", CHART, "--values=-", f"--set=region={region}", stdin=json.dumps(values))
+    arguments = ("--values=-", f"--set=region={region}")
+    return cluster.helm(region, "install", "meridian", CHART, *arguments, stdin=json.dumps(values))
+
+
+def create_cluster(cluster: Kubernetes, notes: str) -> None:
+    """Run the command in the chart's notes, which is refused until all pods are waiting."""
+    (command,) = re.findall(r"kubectl exec .* cluster create", notes)
+
+    def is_created() -> bool:
+        result = run_unchecked(*command.split(), variables=cluster.variables)
+        print(result.stderr)
+        return result.returncode == 0
+
+    eventually(is_created, WAIT_SECONDS, poll_seconds=3)
 
 
 def upgrade(cluster: Kubernetes, region: str, values: dict[str, Any], *options: str) -> None:
@@ -126,11 +142,10 @@ def podman() -> Iterator[Podman]:
 @pytest.fixture(scope="module")
 def cluster(podman: Podman, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Kubernetes]:
     with running_kubernetes(tmp_path_factory.mktemp("kubernetes"), podman, [IMAGE]) as cluster:
-        key = run("openssl", "genpkey", "-algorithm", "EC", "-pkeyopt", "ec_paramgen_curve:P-256")
-        (cluster.directory / "ca.key").write_text(key)
+        run("openssl", "rand", "-hex", "-out", cluster.directory / "token", "32")
         cluster.kubectl("", "create", f"--filename={DEPLOY_TOOLS}/gateway-api")
-        for region in REGIONS:
-            install(cluster, region, REGION_VALUES[region])
+        notes = [install(cluster, region, REGION_VALUES[region]) for region in REGIONS]
+        create_cluster(cluster, notes[0])
         for region in REGIONS:
             wait_for_members(cluster, region)
         meridian(cluster, "apply", "-f", "-", stdin=DURABILITY)
@@ -309,6 +324,52 @@ def test_deleting_each_pod_with_its_volume_loses_nothing(cluster: Kubernetes) ->
         wait_for_members(cluster, region)
 
 
+def test_replacing_every_volume_creates_no_cluster_and_a_backup_is_restored(cluster: Kubernetes) -> None:
+    with connect(cluster, "us") as client:
+        digests = push_layers(client, "backed-up", b"config", os.urandom(50_000))
+        old_id = client.get("/api/v1/cluster/status").json()["cluster_id"]
+    passphrase = ("--passphrase-file", "-")
+    meridian(cluster, "backup", "create", BACKUP, *passphrase, stdin=PASSWORD)
+    old_volume = volume_path(cluster, "eu")
+
+    for region in REGIONS:
+        cluster.add_volume()
+        cluster.kubectl(region, "scale", f"statefulset/meridian-{region}", "--replicas=0")
+    for region in REGIONS:
+        cluster.kubectl(region, "delete", f"pvc/data-meridian-{region}-1")
+    for region in REGIONS:
+        cluster.kubectl(region, "scale", f"statefulset/meridian-{region}", "--replicas=1")
+    eventually(lambda: all(is_waiting(cluster, region) for region in REGIONS), WAIT_SECONDS, poll_seconds=1)
+    deadline = time.monotonic() + 15  # Each pod tries to join several times meanwhile.
+    while time.monotonic() < deadline:
+        assert all(is_waiting(cluster, region) for region in REGIONS)
+
+    # These are the guide's commands, with a directory in place of its bucket.
+    (old_volume / "backup").rename(volume_path(cluster, "eu") / "backup")
+    meridian(cluster, "backup", "restore", BACKUP, *passphrase, stdin=PASSWORD)
+    meridian(cluster, "cluster", "create")
+    for region in REGIONS:
+        wait_for_members(cluster, region)
+    with connect(cluster, "ap") as client:
+        assert client.get("/api/v1/cluster/status").json()["cluster_id"] != old_id
+        for path in ("manifests/backed-up", *(f"blobs/{digest}" for digest in digests)):
+            retry_on_503(partial(client.get, f"/v2/team/app/{path}")).raise_for_status()
+
+
+def volume_path(cluster: Kubernetes, region: str) -> Path:
+    volume = cluster.get(region, f"pvc/data-meridian-{region}-1")["spec"]["volumeName"]
+    return cluster.directory / str(volume)
+
+
+def is_waiting(cluster: Kubernetes, region: str) -> bool:
+    """Return whether the region's pod reports that it is not a member of any cluster."""
+    with suppress(httpx.HTTPError, AssertionError, KeyError):  # The pod is being replaced.
+        pod = cluster.get(region, f"pod/meridian-{region}-1")
+        response = httpx.get(f"http://{pod['status']['podIP']}:5100/readyz", trust_env=False)
+        return response.status_code == 503 and "waiting" in response.text
+    return False
+
+
 def wait_for_second_copies(cluster: Kubernetes, region: str) -> None:
     """Wait until every blob that exists now has two copies. Pushes in progress always have newer blobs with one."""
     start = time.monotonic()
@@ -355,8 +416,8 @@ def is_running_without_a_leader(cluster: Kubernetes, namespace: str, name: str) 
 
 
 def test_rollout_of_three_voters_keeps_the_quorum_and_stops_at_a_member_that_cannot_rejoin(cluster: Kubernetes) -> None:
-    values = VALUES | ARBITRARY_USER | {"cluster": {"name": "one"}, "regions": {"one": members("one", *["voter"] * 3)}}
-    install(cluster, "one", values)
+    values = VALUES | ARBITRARY_USER | {"regions": {"one": members("one", *["voter"] * 3)}}
+    create_cluster(cluster, install(cluster, "one", values))
     cluster.kubectl("one", "rollout", "status", "statefulset/meridian-one", f"--timeout={WAIT_SECONDS}s")
     before = [pod_id(cluster, "one", number) for number in (1, 2)]
 

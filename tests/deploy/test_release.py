@@ -1,4 +1,4 @@
-"""The files that `make release` builds. `test_packages.py` and `test_aws.py` run clusters from the wheel and bundle."""
+"""The files that `make release` builds. Other tests run clusters from the wheel and from the bundle."""
 
 from __future__ import annotations
 
@@ -122,7 +122,6 @@ def test_chart_has_the_version_and_deploys_the_image(release: Path) -> None:
     values = {
         "region": "eu",
         "regions": {"eu": {"members": [{"address": "eu.test", "role": "voter"}]}},
-        "cluster": {"name": "test"},
         "image": {"repository": "localhost/meridian"},
     }
     packaged = run("helm", "template", release / CHART, "--values=-", stdin=json.dumps(values))

@@ -5,15 +5,14 @@ region: ""
 #   eu:
 #     members:
 #       - address: eu-1.peers.example.com  # The host at which all other members reach its ports 5200 and 5300.
-#         role: voter                      # Or learner. This applies when the member first joins.
+#         role: voter                      # Or learner, witness or edge. This applies when the member first joins.
 #         annotations: {}                  # For its peer Service, such as a fixed IP address or a DNS name.
 #     config:                              # Like `config` below, for this region only.
 #       s3: {bucket: registry-eu, region: eu-central-1}
 regions: {}
 
-cluster:
-  name: ""  # Required. cluster.id is derived from it, so it must never change.
-  caKeySecret: meridian-ca  # An existing Secret whose key ca.key is the same EC private key in all regions.
+# An existing Secret whose key token is the same random secret in all regions. Pods with an empty volume join with it.
+joinTokenSecret: meridian-join
 
 # Your own etcd cluster, which a new cluster then uses instead of the embedded Raft. The chart does not create one.
 # An existing cluster stays on Raft until you run `meridian admin migrate`.

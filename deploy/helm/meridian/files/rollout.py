@@ -66,7 +66,7 @@ def check_quorum(voters: Mapping[str, str], learners: Collection[str]) -> str:
 
     Args:
         voters: The admin address of each voter of this region, in the order in which they will be restarted.
-        learners: The names of the learners of all regions.
+        learners: The names of the learners and edges of all regions.
     """
     rejoined: set[str] = set()  # The rollout reaches a voter only after the earlier ones have rejoined.
     for name, address in voters.items():
@@ -117,7 +117,7 @@ def main() -> str:
     started.add_argument("record", type=Path)
     quorum = commands.add_parser("check-quorum")
     quorum.add_argument("--voter", action="append", default=[], help="A voter of this region, as NAME=ADDRESS.")
-    quorum.add_argument("--learner", action="append", default=[], help="The name of a learner of any region.")
+    quorum.add_argument("--learner", action="append", default=[], help="A learner or an edge of any region.")
     quorum.add_argument("--seconds", type=float, default=0)
     arguments = parser.parse_args()
 

@@ -6,15 +6,21 @@
 {{- end }}
 {{- $voters := list }}{{/* The region of each voter. */}}
 {{- $addresses := list }}
+{{- $roles := list }}
 {{- range $name, $region := $regions }}
   {{- range $region.members }}
     {{- if has .address $addresses }}{{ fail (printf "two members have the address %s: give each its own" .address) }}{{ end }}
     {{- $addresses = append $addresses .address }}
-    {{- if eq .role "voter" }}{{ $voters = append $voters $name }}{{ end }}
+    {{- if ne (eq .role "witness") (eq (first $region.members).role "witness") }}
+      {{- fail (printf "region %s has a witness and another role, but a witness serves no clients: give it its own region" $name) }}
+    {{- end }}
+    {{- $roles = append $roles .role }}
+    {{- if has .role (list "voter" "witness") }}{{ $voters = append $voters $name }}{{ end }}
   {{- end }}
 {{- end }}
+{{- if not (has "voter" $roles) }}{{ fail "regions lists no voter: give a member the role voter" }}{{ end }}
 {{- if not (has (len $voters) (list 1 3 5 7)) }}
-  {{- fail (printf "regions lists %d voters, but a cluster needs 1, 3, 5 or 7: change the role of a member" (len $voters)) }}
+  {{- fail (printf "regions lists %d voters and witnesses, but a cluster needs 1, 3, 5 or 7: change the role of a member" (len $voters)) }}
 {{- end }}
 {{- range $voters }}
   {{- if and (ge (len $regions) 3) (lt (mul 2 (len (without $voters .))) (len $voters)) }}
@@ -89,17 +95,11 @@
 {{/* The data of the ConfigMap: one meridian.toml for each pod, named after the pod. */}}
 {{- define "meridian.configFiles" -}}
 {{- $region := include "meridian.region" . | fromJson }}
-{{- $members := list }}
-{{- $voters := list }}
-{{- range $name, $each := .Values.regions }}
-  {{- range $index, $member := $each.members }}
-    {{- $memberName := printf "%s-%d" $name (add1 $index) }}
-    {{- $members = append $members (printf "%s=%s:5200" $memberName $member.address) }}
-    {{- if eq $member.role "voter" }}{{ $voters = append $voters $memberName }}{{ end }}
-  {{- end }}
+{{- $addresses := list }}
+{{- range .Values.regions }}
+  {{- range .members }}{{ $addresses = append $addresses .address }}{{ end }}
 {{- end }}
-{{- $id := required "cluster.name is required, and must be the same in all regions" .Values.cluster.name | sha256sum | trunc 32 }}
-{{- $listen := dict "address" "0.0.0.0:5000" "admin" "0.0.0.0:5100" "raft" "0.0.0.0:5200" "peer_api" "0.0.0.0:5300" "allow_remote_admin" true }}
+{{- $listen := dict "address" "0.0.0.0:5000" "admin" "0.0.0.0:5100" "allow_remote_admin" true }}
 {{- if .Values.tls.allowPlaintext }}
   {{- $_ := set $listen "allow_plaintext" true }}
 {{- else }}
@@ -108,7 +108,7 @@
 {{- range $index, $member := $region.members }}
   {{- $config := dict "listen" (deepCopy $listen) "auth" (dict "mode" "rbac") }}
   {{- $_ := set $config "node" (dict "region" $.Values.region "name" (printf "%s-%d" $.Values.region (add1 $index)) "data_dir" "/var/lib/meridian/data") }}
-  {{- $_ := set $config "cluster" (dict "id" $id "members" $members "bootstrap" (sortAlpha $voters | first) "role" $member.role "ca_key" "ca.key") }}
+  {{- $_ := set $config "cluster" (dict "join" $addresses "token_file" "join-token" "address" $member.address "role" $member.role) }}
   {{- if $.Values.initialAdminSecret }}{{ $_ := set $config.auth "initial_admin_password_file" "admin-password" }}{{ end }}
   {{- with include "meridian.etcd" $ | fromJson }}{{ $_ := set $config "etcd" . }}{{ end }}
   {{- with include "meridian.outbound" $ | fromJson }}{{ $_ := set $config "outbound" . }}{{ end }}

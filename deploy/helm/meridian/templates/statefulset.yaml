@@ -19,7 +19,7 @@ spec:
   serviceName: {{ include "meridian.fullname" . }}-admin
   replicas: {{ len (include "meridian.region" . | fromJson).members }}
   ordinals: {start: 1}
-  podManagementPolicy: Parallel  # No member of a new cluster is ready until all of them run.
+  podManagementPolicy: Parallel  # A cluster is created only when all of its pods run.
   minReadySeconds: 10  # Clients return to a pod during this time.
   updateStrategy: {{ toJson .Values.updateStrategy }}
   selector:
@@ -83,7 +83,11 @@ spec:
             httpGet: {port: admin, path: /livez}
             {{- toYaml .Values.livenessProbe | nindent 12 }}
           readinessProbe:  # It passes without a quorum, so that a partitioned region keeps serving pulls.
+            {{- if eq (first (include "meridian.region" . | fromJson).members).role "witness" }}
+            httpGet: {port: admin, path: /livez}  # A witness serves no pulls.
+            {{- else }}
             httpGet: {port: registry, path: "/healthz?scope=local", scheme: {{ ternary "HTTP" "HTTPS" .Values.tls.allowPlaintext }}}
+            {{- end }}
             {{- toYaml .Values.readinessProbe | nindent 12 }}
           lifecycle:
             preStop: {sleep: {seconds: {{ .Values.preStopSeconds }}}}
@@ -105,7 +109,7 @@ spec:
             defaultMode: 288  # 0440. The group is fsGroup, or else group 0.
             sources:
               - configMap: {name: {{ $name }}}
-              - secret: {name: {{ quote .Values.cluster.caKeySecret }}, items: [{key: ca.key, path: ca.key}]}
+              - secret: {name: {{ quote .Values.joinTokenSecret }}, items: [{key: token, path: join-token}]}
               {{- with .Values.initialAdminSecret }}
               - secret: {name: {{ quote . }}, items: [{key: password, path: admin-password}]}
               {{- end }}

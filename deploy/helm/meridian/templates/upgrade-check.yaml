@@ -7,7 +7,7 @@
 {{- $arguments := list (printf "--seconds=%d" (int .Values.upgradeCheck.waitSeconds)) }}
 {{- range $regionName, $region := .Values.regions }}
   {{- range $index, $member := $region.members }}
-    {{- if eq $member.role "learner" }}
+    {{- if has $member.role (list "learner" "edge") }}
       {{- $arguments = append $arguments (printf "--learner=%s-%d" $regionName (add1 $index)) }}
     {{- else if eq $regionName $.Values.region }}
       {{- $pod := printf "%s-%d" (include "meridian.name" $) (add1 $index) }}

@@ -1,15 +1,11 @@
 # Each node's meridian.toml is a parameter that the node fetches whenever it starts. It is not part of the user data,
 # so adding a region or changing a setting affects no instance.
 
-resource "random_id" "cluster" {
-  byte_length = 16
-}
-
 locals {
   members = merge([
     for name, region in var.regions : {
       for index in range(region.nodes) :
-      "${name}-${index + 1}" => { region = name, role = index < region.voters ? "voter" : "learner" }
+      "${name}-${index + 1}" => { region = name, role = coalesce(region.role, index < region.voters ? "voter" : "learner") }
     }
   ]...)
 
@@ -22,8 +18,6 @@ locals {
       listen = {
         address            = "0.0.0.0:5000"
         admin              = "0.0.0.0:5100"
-        raft               = "0.0.0.0:5200"
-        peer_api           = "0.0.0.0:5300"
         allow_remote_admin = true
         tls_certificate    = "/etc/meridian/registry.crt"
         tls_key            = "/etc/meridian/registry.key"
@@ -39,12 +33,10 @@ locals {
         cloudfront_key    = local.uses_cloudfront ? "/etc/meridian/secrets/cloudfront-key" : ""
       }
       cluster = {
-        id      = random_id.cluster.hex
-        members = [for peer_name, peer in local.nodes : "${peer_name}=${peer.private_ip}:5200"]
-        role    = node.role
-        ca_key  = "/etc/meridian/secrets/ca-key"
-        # This node creates a cluster only while all members are reachable and have no data.
-        bootstrap = [for peer_name, peer in local.members : peer_name if peer.role == "voter"][0]
+        join       = values(local.nodes)[*].private_ip
+        token_file = "/etc/meridian/secrets/join-token"
+        address    = node.private_ip
+        role       = node.role
       }
     })
   }

@@ -19,6 +19,7 @@ module "region" {
   vpc                = each.value.vpc
 
   nodes           = each.value.nodes
+  serves_pulls    = each.value.role != "witness"
   instance_type   = each.value.instance_type
   volume_size_gib = each.value.volume_size_gib
   ami_id          = each.value.ami_id
@@ -81,6 +82,7 @@ module "global_dns" {
       dns_name   = module.region[name].load_balancer.dns_name
       zone_id    = module.region[name].load_balancer.zone_id
       primary    = module.region[name].primary_load_balancer
+      is_full    = region.role == null
     }
   }
 }
@@ -101,7 +103,7 @@ resource "terraform_data" "deletion_protection" {
     module.global_dns,
     aws_route.peer,
     aws_ssm_parameter.config,
-    aws_secretsmanager_secret_version.ca_key,
+    aws_secretsmanager_secret_version.join_token,
     aws_secretsmanager_secret_version.admin_password,
     aws_secretsmanager_secret_version.cloudfront_key,
     aws_secretsmanager_secret_version.etcd_ca,

@@ -24,6 +24,15 @@ output "nodes" {
   value       = local.nodes
 }
 
+output "create_command" {
+  description = "The command that creates the cluster. Run it once, when all nodes have started."
+  value = [
+    for node in local.nodes :
+    "aws ssm start-session --region ${var.regions[node.region].aws_region} --target ${node.instance_id} --document-name AWS-StartInteractiveCommand --parameters 'command=sudo -u meridian meridian cluster create --config /etc/meridian/meridian.toml'"
+    if node.role == "voter"
+  ][0]
+}
+
 output "admin_password_command" {
   description = "The command that prints the first password of the user `admin`."
   value       = "aws secretsmanager get-secret-value --region ${local.primary_aws_region} --secret-id ${aws_secretsmanager_secret.this["admin-password"].name} --query SecretString --output text"

@@ -1,9 +1,9 @@
 # The secrets are ephemeral values that go into write-only attributes, so neither the state nor a plan contains them.
 # Each is written once, and Secrets Manager replicates it to the other regions.
 
-ephemeral "tls_private_key" "ca" {
-  algorithm   = "ECDSA"
-  ecdsa_curve = "P256"
+ephemeral "random_password" "join_token" {
+  length  = 43
+  special = false
 }
 
 ephemeral "random_password" "admin" {
@@ -16,7 +16,7 @@ locals {
 
   secrets = merge(
     {
-      ca-key         = "The key of the certificate authority with which Meridian's members authenticate each other"
+      join-token     = "The reusable token with which a node that has an empty volume joins Meridian's cluster"
       admin-password = "The first password of Meridian's user admin"
     },
     local.uses_cloudfront ? { cloudfront-key = "The key with which Meridian signs CloudFront URLs" } : {},
@@ -27,7 +27,7 @@ locals {
 }
 
 resource "aws_secretsmanager_secret" "this" {
-  #checkov:skip=CKV2_AWS_57:The CA key is rotated in steps that involve every node, and the password is used only once.
+  #checkov:skip=CKV2_AWS_57:The cluster must register a new join token, and the password is used only once.
   for_each = local.secrets
   region   = local.primary_aws_region
 
@@ -47,14 +47,14 @@ resource "aws_secretsmanager_secret" "this" {
   }
 }
 
-resource "aws_secretsmanager_secret_version" "ca_key" {
+resource "aws_secretsmanager_secret_version" "join_token" {
   region = local.primary_aws_region
 
-  secret_id                = aws_secretsmanager_secret.this["ca-key"].id
-  secret_string_wo         = ephemeral.tls_private_key.ca.private_key_pem
+  secret_id                = aws_secretsmanager_secret.this["join-token"].id
+  secret_string_wo         = ephemeral.random_password.join_token.result
   secret_string_wo_version = 1
 
-  # After a rotation, the second label keeps this version from being deleted and then written again with a new key.
+  # After a rotation, the second label keeps this version from being deleted and then written again with a new token.
   version_stages = ["AWSCURRENT", "terraform"]
 
   lifecycle {

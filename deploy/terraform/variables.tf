@@ -93,6 +93,7 @@ variable "regions" {
     cidr               = string
     nodes              = optional(number, 1)
     voters             = optional(number, 0)
+    role               = optional(string)
     instance_type      = optional(string, "m7i.large")
     volume_size_gib    = optional(number, 100)
     ami_id             = optional(string)
@@ -127,6 +128,14 @@ variable "regions" {
   validation {
     condition     = contains([1, 3, 5, 7], sum(concat([0], values(var.regions)[*].voters)))
     error_message = "The regions must have 1, 3, 5 or 7 voters in total. Set voters = 1 in three regions, and leave it out in the others."
+  }
+
+  validation {
+    condition = alltrue([
+      for region in var.regions :
+      region.role == null || (region.role == "witness" && region.voters == region.nodes) || (region.role == "edge" && region.voters == 0)
+    ]) && anytrue([for region in var.regions : region.role == null && region.voters > 0])
+    error_message = "A region's role must be witness, with as many voters as nodes, or edge, without voters. At least one voter must be in a region without a role."
   }
 
   validation {

@@ -11,9 +11,5 @@ terraform {
       source  = "hashicorp/random"
       version = ">= 3.7"
     }
-    tls = {
-      source  = "hashicorp/tls"
-      version = ">= 4.1"
-    }
   }
 }

@@ -6,6 +6,7 @@ import base64
 import hashlib
 import json
 import os
+import re
 import sys
 import tarfile
 import time
@@ -20,7 +21,8 @@ import pytest
 
 from node.config import loader
 from tests.support.deploy.aws import BUNDLE, Moto, Tofu, running_moto
-from tests.support.deploy.instances import CONFIG, Instance, instances
+from tests.support.deploy.hosts import CONFIG
+from tests.support.deploy.instances import Instance, instances
 from tests.support.deploy.tools import run, run_unchecked, tool
 from tests.support.waiting import eventually
 
@@ -171,6 +173,14 @@ def small(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Deployment]:
 def cluster(small: Deployment) -> Iterator[Cluster]:
     with instances(small.moto, small.tofu.output("nodes"), REGIONS) as nodes, ThreadPoolExecutor() as pool:
         list(pool.map(Instance.boot, nodes.values()))
+        # Session Manager would run the command on its target, and the image has no sudo.
+        target, command = re.findall(
+            r"--target (\S+) .*'command=sudo -u meridian (.*)'", small.tofu.output("create_command")
+        )[0]
+        assert target == small.tofu.output("nodes")["ap-1"]["instance_id"]
+        create = ("runuser", "-u", "meridian", "--", *command.split())
+        eventually(lambda: nodes["ap-1"].succeeds(*create), JOIN_SECONDS, poll_seconds=3)
+
         cluster = Cluster(small.moto, nodes)
         cluster.wait_for_three_voters("eu-1")
         eventually(lambda: nodes["eu-1"].meridian("user", "list"))
@@ -184,9 +194,9 @@ class TestSmallExample:
     """These tests share one deployment, which the last of them destroys."""
 
     def test_secrets_are_neither_in_the_state_nor_in_the_user_data(self, small: Deployment, cluster: Cluster) -> None:
-        key = small.moto.secret("meridian/ca-key", REGIONS["eu"])
-        assert key == small.moto.secret("meridian/ca-key", REGIONS["ap"])
-        secrets = (key.splitlines()[1], small.moto.secret("meridian/admin-password", REGIONS["us"]), "PRIVATE KEY")
+        token = small.moto.secret("meridian/join-token", REGIONS["eu"])
+        assert token == small.moto.secret("meridian/join-token", REGIONS["ap"])
+        secrets = (token, small.moto.secret("meridian/admin-password", REGIONS["us"]), "PRIVATE KEY")
         for text in (small.tofu.state, *(node.user_data for node in cluster.nodes.values())):
             assert not [secret for secret in secrets if secret in text]
 
@@ -215,24 +225,19 @@ class TestSmallExample:
         assert cluster.removals("us-1") == removals + 1
         assert cluster.pull("us-1", "before-loss") == cluster.pull("ap-1", "before-loss") == digest
 
-    def test_node_that_bootstrapped_waits_for_its_peers_and_never_bootstraps_again(self, cluster: Cluster) -> None:
+    def test_first_member_with_an_empty_volume_waits_for_its_peers(self, cluster: Cluster) -> None:
         node, peers = cluster.nodes["ap-1"], [cluster.nodes["eu-1"], cluster.nodes["us-1"]]
-        assert len(node.events("cluster_created")) == 1
         cluster_id, digest = cluster.wait_for_three_voters("eu-1")["cluster_id"], cluster.push("ap-1", "history")
         node.terminate(lose_volume=True)
         for peer in peers:
             peer.isolate(True)
         node.boot()
-        eventually(lambda: node.events("metadata_serving"), JOIN_SECONDS)
-        deadline = time.monotonic() + 20  # Many election timeouts. A bootstrap would take under a second.
-        while time.monotonic() < deadline:
-            assert not node.events("cluster_created")
-            assert not node.succeeds("meridian", "admin", "node-status", CONFIG)
-            assert not node.succeeds("systemctl", "is-active", "meridian")
+        eventually(lambda: node.events("node_waiting"), JOIN_SECONDS)
+        assert not node.succeeds("runuser", "-u", "meridian", "--", "meridian", "cluster", "create", CONFIG)
+        assert not node.succeeds("meridian", "admin", "node-status", CONFIG)
         for peer in peers:
             peer.isolate(False)
         assert cluster.wait_for_three_voters("ap-1")["cluster_id"] == cluster_id
-        assert not node.events("cluster_created")
         assert cluster.pull("ap-1", "history") == digest
 
     def test_service_reloads_and_restarts_even_without_aws(self, cluster: Cluster) -> None:
@@ -366,7 +371,7 @@ def test_production_example_applies_and_is_destroyed(tmp_path: Path) -> None:
             query = ("ssm", "get-parameter", f"--name={node['config_parameter']}")
             (tmp_path / "node.toml").write_text(moto(*query, region=REGIONS[node["region"]])["Parameter"]["Value"])
             config = loader.load(tmp_path / "node.toml", {})
-            assert (config.node.name, len(config.cluster.members), config.audit.max_bytes) == (name, 6, 20 * 1024**3)
+            assert (config.node.name, len(config.cluster.join), config.audit.max_bytes) == (name, 6, 20 * 1024**3)
             assert config.s3.public_endpoint.endswith(".cloudfront.net")
             assert config.storage.backup_destinations == (tofu.output("backups")["destination"],)
             roles[name] = config.cluster.role

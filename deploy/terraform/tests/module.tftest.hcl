@@ -35,11 +35,6 @@ mock_provider "aws" {
   }
 }
 
-override_resource {
-  target = random_id.cluster
-  values = { hex = "0123456789abcdef0123456789abcdef" }
-}
-
 variables {
   domain_name    = "registry.example.com"
   zone_id        = "Z1"
@@ -72,7 +67,7 @@ run "three_regions" {
 
   assert {
     condition = alltrue([
-      for line in ["idle_seconds = 60", "token_seconds = 300", "mode = \"rbac\"", "bootstrap = \"ap-1\""] :
+      for line in ["idle_seconds = 60", "token_seconds = 300", "mode = \"rbac\"", "token_file = \"/etc/meridian/secrets/join-token\""] :
       strcontains(aws_ssm_parameter.config["eu-2"].insecure_value, line)
     ])
     error_message = "The settings must be merged with the module's own keys."
@@ -128,6 +123,46 @@ run "internal_without_peering" {
   assert {
     condition     = length(module.global_dns.health_check_ids) == 0 && length(aws_route.peer) == 0
     error_message = "Route 53 cannot check private addresses, and no peering was requested."
+  }
+}
+
+run "witness_and_edge" {
+  command = plan
+
+  variables {
+    regions = {
+      ap = { aws_region = "ap-southeast-1", cidr = "10.3.0.0/16", voters = 1, role = "witness" }
+      eu = { aws_region = "eu-central-1", cidr = "10.1.0.0/16", voters = 1 }
+      sa = { aws_region = "sa-east-1", cidr = "10.4.0.0/16", role = "edge" }
+      us = { aws_region = "us-east-2", cidr = "10.2.0.0/16", voters = 1 }
+    }
+  }
+
+  assert {
+    condition     = [for node in output.nodes : node.role] == ["witness", "voter", "edge", "voter"]
+    error_message = "A region's role must apply to its nodes."
+  }
+
+  assert {
+    condition     = keys(module.global_dns.health_check_ids) == ["eu", "us"] && output.regions.sa.url == "https://sa.registry.example.com"
+    error_message = "A witness and an edge must stay out of the global name, but an edge needs a name of its own."
+  }
+
+  assert {
+    condition     = strcontains(output.create_command, "--region eu-central-1 ")
+    error_message = "A voter that stores blobs must create the cluster."
+  }
+}
+
+run "edge_that_votes" {
+  command         = plan
+  expect_failures = [var.regions]
+
+  variables {
+    regions = {
+      eu = { aws_region = "eu-central-1", cidr = "10.1.0.0/16", voters = 2, nodes = 2 }
+      us = { aws_region = "us-east-2", cidr = "10.2.0.0/16", voters = 1, role = "edge" }
+    }
   }
 }
 

@@ -15,12 +15,12 @@ from typing import Any
 import pytest
 
 from chaos.harness.node import KILL_ON_PARENT_EXIT
+from tests.support.deploy.hosts import BRIDGE
 from tests.support.deploy.tools import DEPLOY_TOOLS, ROOT, require_root, run, tool
 from tests.support.waiting import eventually
 
 BUNDLE = ROOT / "dist/meridian-linux-x86_64.tar.gz"
 AWS_CLI = DEPLOY_TOOLS / "awscli"
-BRIDGE = "aws0"  # It has the address 10.0.0.1/8, so it reaches the networks of all regions.
 AWS_VARIABLES = {
     "AWS_ACCESS_KEY_ID": "test",
     "AWS_SECRET_ACCESS_KEY": "test",

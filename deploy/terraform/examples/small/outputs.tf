@@ -13,6 +13,11 @@ output "nodes" {
   value       = module.meridian.nodes
 }
 
+output "create_command" {
+  description = "The command that creates the cluster. Run it once, when all nodes have started."
+  value       = module.meridian.create_command
+}
+
 output "admin_password_command" {
   description = "The command that prints the first password of the user `admin`."
   value       = module.meridian.admin_password_command

@@ -1,6 +1,10 @@
+locals {
+  full_regions = { for name, region in var.regions : name => region if region.is_full }
+}
+
 # /healthz fails in a region that is drained, has no quorum, or has a partial failure while another region is well.
 resource "aws_route53_health_check" "this" {
-  for_each = { for name, region in var.regions : name => region if var.create_health_checks }
+  for_each = { for name, region in local.full_regions : name => region if var.create_health_checks }
 
   type              = "HTTPS"
   fqdn              = each.value.dns_name
@@ -35,7 +39,7 @@ resource "aws_route53_record" "failover" {
 # The primary set: the nearest region that passes /healthz. Either a health check or the load balancer `primary` tests that.
 resource "aws_route53_record" "latency" {
   #checkov:skip=CKV2_AWS_23:The alias points to a load balancer in another module.
-  for_each = var.regions
+  for_each = local.full_regions
 
   zone_id         = var.zone_id
   name            = "primary.failover.${var.domain_name}"
@@ -57,7 +61,7 @@ resource "aws_route53_record" "latency" {
 # The secondary set: the nearest region whose load balancer has a node that passes /healthz?scope=local.
 resource "aws_route53_record" "fallback" {
   #checkov:skip=CKV2_AWS_23:The alias points to a load balancer in another module.
-  for_each = var.regions
+  for_each = local.full_regions
 
   zone_id        = var.zone_id
   name           = "secondary.failover.${var.domain_name}"

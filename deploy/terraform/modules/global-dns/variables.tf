@@ -9,12 +9,13 @@ variable "domain_name" {
 }
 
 variable "regions" {
-  description = "Each region's AWS region, and the DNS name and hosted zone id of its load balancer. `primary` is a second load balancer, which checks `/healthz` itself."
+  description = "Each region's AWS region, and the DNS name and hosted zone id of its load balancer. `primary` is a second load balancer, which checks `/healthz` itself. A witness or an edge is not `is_full`, and gets only its own name."
   type = map(object({
     aws_region = string
     dns_name   = string
     zone_id    = string
     primary    = optional(object({ dns_name = string, zone_id = string }))
+    is_full    = optional(bool, true)
   }))
 }
 

@@ -73,7 +73,7 @@ locals {
 }
 
 resource "aws_cloudwatch_metric_alarm" "this" {
-  for_each = { for name, alarm in local.alarms : name => alarm if var.alarms != null }
+  for_each = { for name, alarm in local.alarms : name => alarm if var.alarms != null && (var.serves_pulls || name != "node-down") }
   region   = var.aws_region
 
   alarm_name          = "${local.name}-${each.key}"

@@ -51,6 +51,12 @@ variable "nodes" {
   default     = 1
 }
 
+variable "serves_pulls" {
+  description = "Whether an alarm fires if a node serves no pulls. A witness never serves any."
+  type        = bool
+  default     = true
+}
+
 variable "instance_type" {
   description = "The instance type, which must be built on the Nitro System."
   type        = string

@@ -1,4 +1,4 @@
-"""The systemd unit and the wheel. `test_aws.py` runs the unit and the bundle."""
+"""The systemd unit and the wheel. `test_installer.py` runs the unit and the bundle."""
 
 from __future__ import annotations
 

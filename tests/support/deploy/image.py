@@ -54,12 +54,15 @@ def configure_node(directory: Path) -> tuple[str, list[str]]:
 class _AdminLogin(httpx.Auth):
     """The Docker token flow: after a 401, it gets a token with the first administrator's password."""
 
-    _token = "none"
+    def __init__(self, password: str) -> None:
+        self._password = password
+        self._token = "none"
 
     def auth_flow(self, request: httpx.Request) -> Generator[httpx.Request, httpx.Response, None]:
         request.headers["authorization"] = f"Bearer {self._token}"
         if (yield request).status_code == 401:
-            form = {"grant_type": "password", "username": "admin", "password": PASSWORD, "scope": "registry:api:*"}
+            form = {"grant_type": "password", "username": "admin", "password": self._password}
+            form["scope"] = "registry:api:*"
             url = request.url.join("/token")
             response = yield httpx.Request("POST", url, data=form, extensions=request.extensions)
             if response.is_success:
@@ -69,9 +72,10 @@ class _AdminLogin(httpx.Auth):
                 yield request
 
 
-def admin_client(address: str, certificate: Path) -> httpx.Client:
+def admin_client(address: str, certificate: Path, password: str = PASSWORD) -> httpx.Client:
     context = verifying_context(cafile=certificate)
-    return httpx.Client(base_url=f"https://{address}", auth=_AdminLogin(), verify=context, timeout=30, trust_env=False)
+    login = _AdminLogin(password)
+    return httpx.Client(base_url=f"https://{address}", auth=login, verify=context, timeout=30, trust_env=False)
 
 
 def can_log_in(client: httpx.Client) -> bool:

@@ -22,13 +22,15 @@ from consensus.state.read.cluster import get_membership
 from consensus.system.backoff import Backoff
 from node.cluster.calls import peer_call
 from node.cluster.client import ClusterClient
-from node.config.addresses import member_addresses, parse_ip, split_address
+from node.config.addresses import parse_ip, split_address
+from node.config.schema import Config
 from node.errors import Conflict
 from node.features.operations.members.links import MAX_PROBE_SECONDS, PORT_NAMES, PortProbe, probe_members
 from node.features.operations.members.members import change_membership
 from node.features.operations.members.status import confirm_quorum
 from node.management.controllers import Controller, ControllerContext
 from node.management.services import Services
+from node.metadata.watch import MEMBERSHIP
 from node.runtime.alarm import read_alarm
 from node.schemas.base import Schema
 
@@ -107,10 +109,15 @@ async def ask_for_location(cluster: ClusterClient, request: LocateRequest) -> li
 
 async def record_new_address(context: ControllerContext) -> None:
     """Record this member's address whenever it has changed."""
+    if not context.config.cluster.members:
+        return
+
+    changes = context.watch(MEMBERSHIP)
+    membership = await context.read_local(get_membership)
     backoff = Backoff(WATCH_SECONDS, MAX_RETRY_SECONDS)
     reported = ""
-    while context.config.cluster.members:
-        candidates = await _candidates(context)
+    while True:
+        candidates = await _candidates(context.config, membership)
         if not candidates:
             backoff.reset()
 
@@ -119,14 +126,16 @@ async def record_new_address(context: ControllerContext) -> None:
             if problem and problem != reported:
                 log.warning("address_not_recorded", extra={"address": addresses[0], "reason": problem})
                 reported = problem
-        await asyncio.sleep(backoff.next_delay())
+
+        seen = changes.seen
+        await changes.wait(backoff.next_delay())
+        if changes.seen != seen:
+            membership = await context.read_local(get_membership)
 
 
-async def _candidates(context: ControllerContext) -> list[Addresses]:
+async def _candidates(config: Config, membership: Membership | None) -> list[Addresses]:
     """Return the addresses that this member may have moved to, the configured one first."""
-    config = context.config
-    configured = member_addresses(config.cluster.address)
-    membership = await context.read_local(get_membership)
+    configured = config.cluster.addresses[config.node.name], config.cluster.peer_api_addresses[config.node.name]
     member = membership.get(config.node.name) if membership else None
     recorded = (member.raft_address, member.peer_address) if member else configured
 

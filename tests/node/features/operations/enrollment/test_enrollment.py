@@ -210,7 +210,9 @@ async def test_token_works_for_one_key_until_its_member_is_removed(cluster: Clus
 async def test_reusable_token_is_listed_and_revoked_with_the_person_who_created_it(cluster: Cluster) -> None:
     services = cluster.services
     request = TokenRequest(reusable=True)
-    created = await create_tokens.handler(replace_fields(services, caller=SystemCaller("user:ada")), request)
+    person = SystemCaller("")
+    person.name = "user:ada"
+    created = await create_tokens.handler(replace_fields(services, caller=person), request)
     token = Token.decode(created.tokens[0])
     for name in ("us-1", "us-2"):
         await cluster.redeem(token, request_for(name))

@@ -94,17 +94,21 @@ def show(path: Path | None, as_json: bool) -> None:
       meridian config show
       MERIDIAN_NODE_REGION=us meridian config show --json
     """
-    values = _load_for_display(find_config(path)).config
+    loaded = _load_for_display(find_config(path)).config
+    sections = {
+        name: {key: getattr(getattr(loaded, name), key) for key in key_types(section_type)}
+        for name, section_type in section_types().items()
+    }
+    if not loaded.cluster.address:  # A file with this section would not be that of a standalone node.
+        del sections["cluster"]
+
     if as_json:
-        show_json(msgspec.to_builtins(values))
+        show_json(sections)
         return
-    for name, section_type in section_types().items():
-        if name == "cluster" and not values.cluster.address:
-            continue
+    for name, values in sections.items():
         click.echo(f"[{name}]")
-        section = getattr(values, name)
-        for key in key_types(section_type):
-            click.echo(f"{key} = {format_toml(getattr(section, key))}")
+        for key, value in values.items():
+            click.echo(f"{key} = {format_toml(value)}")
         click.echo()
 
 

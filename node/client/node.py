@@ -12,7 +12,6 @@ import click
 
 from node.config.loader import environment, load
 from node.config.schema import Config
-from node.runtime.alarm import read_alarm
 
 
 @contextmanager
@@ -47,6 +46,7 @@ def run_node(config_file: Path | None) -> NoReturn:
 
 def _set_log_aside(config: Config) -> None:
     from node.metadata import offline
+    from node.runtime.alarm import read_alarm
 
     with stopped_node(config):
         if read_alarm(config.data):

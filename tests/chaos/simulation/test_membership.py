@@ -55,7 +55,7 @@ def test_idle_leader_does_not_miss_heartbeats_after_the_faults() -> None:
     timing = RaftTiming(0.1, 0.4, 0.8)
     plan = draw(1, None, leases=False, membership=True)
     plan = replace(plan, timing=timing, idle_intervals=(0.3,) * len(plan.names))
-    leader = Mock(is_leader=True)
+    leader = Mock(is_leader=True, timing=timing)
 
     with open_world(plan) as world:
 

@@ -124,12 +124,12 @@ def test_config_init_requires_logins_and_writes_every_other_key_commented_out(tm
     assert "user create NAME --role admin" in succeeds(tmp_path, "config", "init", "meridian.toml")
     assert file.read_text() == succeeds(tmp_path, "config", "init")
     assert [key for key, origin in load_with_origins(file, {}).origins.items() if origin != "default"] == ["auth.mode"]
-    uncommented = re.sub(r"^#([a-z0-9_]+ = )", r"\1", file.read_text(), flags=re.MULTILINE)
+    uncommented = re.sub(r"^#([a-z0-9_]+ = |\[cluster\])", r"\1", file.read_text(), flags=re.MULTILINE)
     document = tomllib.loads(uncommented)
     assert {section: set(keys) for section, keys in document.items()} == {
         name: set(key_types(kind)) for name, kind in section_types().items()
     }
-    file.write_text(uncommented)
+    file.write_text(uncommented.replace('\naddress = ""', '\naddress = "10.0.0.1"'))  # [cluster] needs this key.
     load(file, {})
 
 

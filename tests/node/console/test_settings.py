@@ -160,7 +160,7 @@ async def test_a_secret_is_kept_replaced_and_removed(api: ManagedNode, browser: 
 
 
 async def test_kinds_are_grouped_and_the_replication_kinds_share_a_page(browser: Browser) -> None:
-    for group, count in (("replication", 5), ("other", 2)):
+    for group, count in (("replication", 4), ("other", 2)):
         assert (await browser.get(f"/ui/settings/groups/{group}")).text.count('/new"') == count
 
 

@@ -24,6 +24,7 @@ WITHOUT_CONTENT = """
     abort_migration anomalies apply_resources audit-checkpoints audit-event-export audit-expiry
     audit-file-export audit_chain audit_requests blob-report
     store-gc residency scrub get_cluster_settings configured_settings get_choices
+    address call_back locate rejoin
     check_outbound member-removal contacts blob_presence ca-rotation cancel_removal
     change_fault check_permission clear_fault create_checkpoint create_personal_token create_robot_key
     create_tokens delete_blob delete_image delete_manifest delete_personal_token delete_resource
@@ -74,6 +75,8 @@ CONTENT_USES: dict[str, tuple[int, str]] = {
     "features/security/advisories/feeds.py": (1, "Purpose.OWN_ARTIFACT"),
     "features/security/advisories/matching.py": (1, "Purpose.SCAN"),
     "features/security/advisories/sources.py": (1, "Purpose.OWN_ARTIFACT"),
+    "features/operations/backup/images.py": (1, "reads the files of a backup, which a client then pushes"),
+    "features/operations/enrollment/new_node.py": (1, "opens the bucket to check its owner"),
     "features/operations/backup/restore.py": (2, "Purpose.RESTORE"),
     "features/operations/backup/source.py": (3, "Purpose.BACKUP"),
     "features/operations/backup/queries.py": (1, "verifies the files of a backup"),
@@ -82,7 +85,7 @@ CONTENT_USES: dict[str, tuple[int, str]] = {
     "features/content/catalog/images.py": (1, "Purpose.DESCRIPTION"),
     "features/content/catalog/queries.py": (1, "Purpose.DESCRIPTION"),
     "features/reports/diff.py": (1, "Purpose.DESCRIPTION"),
-    "features/operations/divergence/salvage.py": (2, "exports from the files of a halted member"),
+    "features/operations/divergence/salvage.py": (1, "exports from the files of a halted member"),
     "features/content/history/rollback.py": (1, "Purpose.ROLLBACK"),
     "features/external/mirrors/transfer.py": (2, "Purpose.MIRROR"),
     "features/lifecycle/promotion/plan.py": (1, "Purpose.PROMOTION"),

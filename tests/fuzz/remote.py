@@ -81,6 +81,6 @@ def join_seeds() -> Iterator[bytes]:
     """Yield a signing request in DER, a token, and join requests."""
     yield base64.b64decode(b"".join(signing_request(_KEY).splitlines()[1:-1]))
     yield msgspec.msgpack.encode(Token(bytes(16), ("eu:2",)))
-    for name in ("us", "eu"):
+    for name in ("us", "eu", "us-1.example"):
         for address in ("us:1", "[::1]:1/2", "eu:1"):
             yield msgspec.json.encode(JoinRequest(name=name, region="us", address=address, csr=b"", auth_mode="rbac"))

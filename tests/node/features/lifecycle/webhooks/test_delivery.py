@@ -228,13 +228,13 @@ async def test_idle_cursor_is_saved_eventually(
         await wait_for_status(api, "idle", cursor=str(await latest(api)))
 
 
-async def test_test_event_is_logged_but_changes_no_state(api: ManagedNode, receiver: WebhookReceiver) -> None:
+async def test_test_event_is_logged_and_changes_only_the_reported_error(api: ManagedNode, receiver: WebhookReceiver) -> None:
     await api.apply(webhook(receiver.url, paused=True, timeout="0.1s"))
     before = await status(api)
     receiver.gate.clear()
     failed = await api.post("/webhooks/deploy/test")
     assert (failed["status"], failed["error"]) == (0, "the receiver did not respond within 0.1 s")
-    assert await status(api) == before
+    assert await status(api) == {**before, "error": failed["error"], "failing_since": failed["time"]}
     await api.apply(webhook(receiver.url))
     receiver.gate.set()
     receiver.status, receiver.has_endless_body = 200, True

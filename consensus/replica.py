@@ -139,6 +139,10 @@ class Replica:
         """The shares' use of the event history, as of a recently applied entry."""
         return self._queue.history
 
+    def set_wan_seconds(self, seconds: float) -> None:
+        """Set `ProposalQueue.wan_seconds`."""
+        self._queue.wan_seconds = seconds
+
     @property
     def status(self) -> LogStatus:
         """The current status of the log."""

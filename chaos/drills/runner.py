@@ -16,7 +16,14 @@ from chaos.drills.analysis import FaultRecord, Missing, RunRecord
 from chaos.drills.diagnosis import DOCTOR_SECONDS, ask_doctor, find_doctor_mistakes, watch_diagnosis
 from chaos.drills.faults import longest_seconds, prepare_fault
 from chaos.drills.plan import DrillPlan, Step, failed_checks
-from chaos.drills.probes import CANARY_TYPE, INTERVAL_SECONDS, ProbeFailed, Prober, verification_seconds
+from chaos.drills.probes import (
+    CANARY_TYPE,
+    INTERVAL_SECONDS,
+    PARALLEL_REQUESTS,
+    ProbeFailed,
+    Prober,
+    verification_seconds,
+)
 from chaos.drills.routing import ClientSite, open_clients
 from chaos.drills.spec import ClusterNotReady, DrillAborted, DrillError
 from chaos.drills.targets import Target
@@ -190,6 +197,7 @@ class DrillRunner:
         is_restore = step.fault.action == "restore"
         pushes = len(prober.images) + longest_seconds(step) * len(prober.clients) / INTERVAL_SECONDS["push"]
         verify_seconds = verification_seconds(pushes, self._plan.drill.layer_bytes)
+        verify_seconds += 2 * pushes * step.fault.delay_ms / 1000 / PARALLEL_REQUESTS  # Each read may cross the link.
 
         undo = AsyncExitStack()
         fault = None
@@ -238,7 +246,7 @@ class DrillRunner:
         """Return the regions whose copy of an image does not count during the fault."""
         if step.fault.action == "restore":
             return self._homes
-        return () if step.fault.action in ("delay", "distance") else step.regions
+        return () if step.fault.action in ("delay", "distance", "cut-one-way") else step.regions
 
     async def _verify(self, seconds: float, avoid: Collection[str]) -> Missing:
         self._announce(f"pulling all {len(self._prober.images)} acknowledged pushes, for up to {seconds:.0f} s")

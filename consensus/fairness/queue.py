@@ -79,10 +79,15 @@ class _Line:
 
 
 class ProposalQueue:
-    """The queue of one replica. Use it from one event loop. See `OverloadDetector` for `is_overloaded`."""
+    """The queue of one replica. Use it from one event loop. See `OverloadDetector` for `is_overloaded`.
+
+    Attributes:
+        wan_seconds: The time that each proposal needs because this member is distant, which is no sign of overload.
+    """
 
     def __init__(self, is_overloaded: Callable[[float], bool] = lambda _: False) -> None:
         self.history = HistoryUsage()
+        self.wan_seconds = 0.0
         self._is_overloaded = is_overloaded
         self._proposals = FairQueue(MAX_PROPOSALS)
         self._units = FairQueue(MAX_UNITS)
@@ -135,7 +140,10 @@ class ProposalQueue:
     def _adjust_concurrency(self, admitted_at: float, concurrency: int) -> None:
         now = clock.monotonic()
         concurrency = max(concurrency, self._in_flight.used)
-        self._concurrency.record(admitted_at, now, concurrency, is_overloaded=self._is_overloaded(now))
+        is_overloaded = self._is_overloaded(now)
+        self._concurrency.record(
+            admitted_at, now, concurrency, is_overloaded=is_overloaded, wan_seconds=self.wan_seconds
+        )
         self._in_flight.resize(self._concurrency.value)
 
     def _refuse_if_overloaded(self, share: str) -> None:

@@ -255,7 +255,14 @@ class LeaseService:
     def _tick(self) -> float:
         due = self._ticker.tick()
         self._wake_stable_waiters()
+        self._replica.set_wan_seconds(self._wan_seconds())
         return due
+
+    def _wan_seconds(self) -> float:
+        """Return the two round trips that a write needs at a distant member, and 0 at any other member."""
+        leader = self._log.status.leader if self._holder.distance.is_distant else None
+        round_trip_seconds = self._round_trips(leader) if leader else None
+        return 2 * (round_trip_seconds or 0.0)
 
     # The I/O of a tick
 

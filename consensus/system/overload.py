@@ -84,13 +84,15 @@ class ConcurrencyLimit:
         """The number of operations that may be in progress."""
         return int(self._limit)
 
-    def record(self, started_at: float, now: float, concurrency: int, *, is_overloaded: bool = False) -> None:
+    def record(
+        self, started_at: float, now: float, concurrency: int, *, is_overloaded: bool = False, wan_seconds: float = 0.0
+    ) -> None:
         """Record an operation that has ended. `concurrency` is the number in progress at its start or its end.
 
         If the process lacks CPU time (`is_overloaded`), even a single operation is delayed by those of other members.
-        Its latency then does not count as that without load.
+        Its latency then does not count as that without load. `wan_seconds` of the latency are known to be distance.
         """
-        seconds = now - started_at
+        seconds = max(0.0, now - started_at - wan_seconds)
         if concurrency <= MIN_CONCURRENCY and not is_overloaded:
             self._unloaded_seconds.append(seconds)
 

@@ -38,6 +38,8 @@ from consensus.transport.outbound import REMOVED_STATUS, SERVICE, STREAM
 from consensus.transport.port import Message, ReceiveCallback
 
 MAX_STREAMS_PER_PEER = 8  # Concurrent streams. All but the newest are closing.
+ALIVE_SECONDS = 1.5  # An open stream with a frame this recent, which is three heartbeats, has a running process.
+ABANDONED_SECONDS = 10.0  # No stream of a process that has ended is delayed for this long.
 
 _MAX_PEERS = 4 * MAX_MEMBERS
 _MAX_ORDER_KEY = (2**64, 0)  # Newer than any real stream.
@@ -176,18 +178,29 @@ class PeerStream:
             StreamRejected: the stream is not newer than the last one, or the peer has too many open streams.
         """
         with self._state_lock:
-            if handshake.order_key <= self._newest:
-                raise StreamRejected(RejectReason.OUTDATED, "this peer has already opened a newer stream")
+            self._check_order(handshake)
             if self._stream_count >= MAX_STREAMS_PER_PEER:
                 raise StreamRejected(RejectReason.TOO_MANY_STREAMS, "this peer has too many open streams")
             self._stream_count += 1
             self._newest = handshake.order_key
+            self.last_frame_at = clock.monotonic()
             previous = self._owner
             self._owner = context
 
         if previous is not None:
             cancel: Callable[[], object] = previous.cancel
             cancel()
+
+    def _check_order(self, handshake: Handshake) -> None:
+        """Refuse an older stream, and any stream of a second process, such as a clone, while the first one sends."""
+        silent_seconds = clock.monotonic() - self.last_frame_at
+        is_other_process = handshake.incarnation != self._newest[0]
+        # The original of a clone that has gone is the older process.
+        is_successor = is_other_process and self._newest != _MAX_ORDER_KEY and silent_seconds > ABANDONED_SECONDS
+        if handshake.order_key <= self._newest and not is_successor:
+            raise StreamRejected(RejectReason.OUTDATED, "this peer has already opened a newer stream")
+        if is_other_process and self._owner is not None and silent_seconds < ALIVE_SECONDS:
+            raise StreamRejected(RejectReason.OUTDATED, "another process is running as this member")
 
     def detach(self, context: grpc.ServicerContext) -> None:
         """Record that the stream has ended."""

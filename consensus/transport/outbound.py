@@ -195,6 +195,7 @@ class OutboundLink:
         self._throttled_log = ThrottledLogger(log)
         self._lock = threading.RLock()  # Reentrant, because `on_link_change` may call `send`.
         self._reported_up = False
+        self._logged_code = ""  # The status with which the link last ended, unless it has been up since.
         self._generation = 0
         self._attempt = _Attempt(0.0)
         self._closed = threading.Event()
@@ -302,6 +303,7 @@ class OutboundLink:
                 return
             attempt.last_reply_at = clock.monotonic()
             attempt.up = self._reported_up = True
+            self._logged_code = ""
             self._last_ping_at = attempt.last_reply_at
             attempt.ping()
             self._on_link_change(self._config.peer, True)
@@ -333,5 +335,7 @@ class OutboundLink:
         if attempt.timed_out:
             code = "TIMEOUT"
             detail = "the peer did not reply in time"
-        if not self._closed.is_set():
+        is_repeat = code == self._logged_code  # A peer that stays down, such as an edge at night, is logged once.
+        self._logged_code = code
+        if not self._closed.is_set() and not is_repeat:
             self._throttled_log.warning("raft_link_ended", code, peer=self._config.peer, status=code, detail=detail)

@@ -81,10 +81,18 @@ class ListenConfig(ConfigSection, frozen=True):
         Meta(description="The read-only address that serves /livez, /readyz, /status and /metrics."),
     ] = "127.0.0.1:5100"
     raft: Annotated[
-        HostPort, Meta(description="The address on which a member accepts Raft connections from the other members.")
+        HostPort,
+        Meta(
+            description="The address on which a member accepts Raft connections. By default, it has the port of "
+            "cluster.address."
+        ),
     ] = "0.0.0.0:5200"
     peer_api: Annotated[
-        HostPort, Meta(description="The address of the peer API, from which the other members fetch blobs.")
+        HostPort,
+        Meta(
+            description="The address of the peer API, which carries blobs. By default, it has the port of "
+            "cluster.address."
+        ),
     ] = "0.0.0.0:5300"
     allow_unauthenticated: Annotated[
         bool,

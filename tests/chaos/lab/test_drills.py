@@ -8,7 +8,7 @@ import re
 import subprocess
 import tempfile
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -83,8 +83,10 @@ def _doctor(target: LabTarget, region: str) -> str:
 def test_either_data_center_can_be_lost_beside_a_witness(tmp_path: Path) -> None:
     topology = tmp_path / "topology.toml"
     topology.write_text(f'roles = {{ ap = "witness" }}\n{DEFAULT_TOPOLOGY.read_text()}')
-    with running_lab(tmp_path, f"--topology={topology}"):
-        target = LabTarget(LabDirectory(tmp_path / DEFAULT_LAB_DIR))
+    with (
+        running_lab(tmp_path, f"--topology={topology}"),
+        closing(LabTarget(LabDirectory(tmp_path / DEFAULT_LAB_DIR))) as target,
+    ):
         for lost, survivor in (("eu", "us"), ("us", "eu")):
             run_drill(tmp_path, WITNESS_DRILL, f"--region={lost}")
 

@@ -69,3 +69,12 @@ def test_limit_that_is_not_in_use_does_not_change(seconds: float) -> None:
     limit = ConcurrencyLimit(maximum=100)
     limit.record(started_at=0.0, now=seconds, concurrency=1)
     assert limit.value == INITIAL_CONCURRENCY
+
+
+def test_distance_to_the_leader_does_not_shrink_the_limit() -> None:
+    limit = ConcurrencyLimit(maximum=100)
+    limit.record(started_at=0.0, now=2.0, concurrency=limit.value, is_overloaded=True, wan_seconds=1.8)
+    assert limit.value >= INITIAL_CONCURRENCY
+
+    limit.record(started_at=10.0, now=14.0, concurrency=limit.value, is_overloaded=True, wan_seconds=1.8)
+    assert limit.value < INITIAL_CONCURRENCY

@@ -25,6 +25,7 @@ import msgpack
 import pytest
 
 from consensus.raft.inbox import RaftInbox
+from consensus.transport import inbound
 from consensus.transport.frames import heartbeat_frame
 from consensus.transport.grpc import TlsCredentials
 from consensus.transport.handshake import PROTOCOL, RejectReason
@@ -187,6 +188,23 @@ def test_replayed_or_older_stream_is_rejected_and_the_newest_continues(
         newest.send(msgpack.packb({"n": 2}))
         recorder.wait(lambda: recorder.values_from("c") == [1, 2])
     assert rejection_reasons(caplog) == [RejectReason.OUTDATED]
+
+
+def test_clone_displaces_no_running_process_and_locks_none_out(
+    cluster: TransportCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(inbound, "ALIVE_SECONDS", 3600.0)
+    with raw_stream(target_address(cluster), MEMBER, hello_metadata(1)) as original:
+        assert original.accepted()
+        with raw_stream(target_address(cluster), MEMBER, hello_metadata(1, incarnation=10**7)) as clone:
+            assert clone.wait_for_status() is grpc.StatusCode.ALREADY_EXISTS
+
+    monkeypatch.setattr(inbound, "ALIVE_SECONDS", 0.0)
+    with raw_stream(target_address(cluster), MEMBER, hello_metadata(2, incarnation=10**7)) as clone:
+        assert clone.accepted()
+    monkeypatch.setattr(inbound, "ABANDONED_SECONDS", 0.0)
+    with raw_stream(target_address(cluster), MEMBER, hello_metadata(2)) as original:
+        assert original.accepted()
 
 
 def test_replay_of_a_closed_stream_is_rejected(cluster: TransportCluster) -> None:

@@ -103,11 +103,11 @@ def test_cluster_is_recovered_and_then_restored_into_a_waiting_node(cluster: Pro
     eventually(lambda: list(us.data_dir.glob("keys/*")))
 
     cluster.kill(cluster.nodes)
-    ap.wipe()
+    eu.wipe()
     succeeds(us.directory, "cluster", "recover", "--yes")
     us.start()
     wait_until_ready(us)
-    succeeds(eu.directory, "cluster", "join", "--no-start")
+    succeeds(ap.directory, "cluster", "join", "--no-start")  # It has joined with the same token before.
     for node in (eu, ap):
         node.start()
     wait_until_ready(eu, ap)

@@ -10,7 +10,7 @@ import msgspec
 
 from consensus.model.projects import qualified_name
 from node.cluster.store_owner import FOREIGN
-from node.config.addresses import is_loopback
+from node.config.addresses import is_loopback, member_addresses, split_address
 from node.config.loader import unreachable_listeners
 from node.config.schema import Config
 from node.features.identity.access.key_status import KeyStatus
@@ -107,6 +107,7 @@ def check_settings(config: Config) -> Iterator[Finding]:
     listen = config.listen
     for problem, fix in unreachable_listeners(config):
         yield Finding("error", "settings", problem, fix)
+    yield from _check_member_ports(config)
     if config.auth.mode == "none" and not is_loopback(listen.address):
         problem = f"any client that can reach {listen.address} can push and delete images"
         fix = 'Set auth.mode = "rbac", and create an administrator with `meridian user create NAME --role admin`.'
@@ -114,6 +115,17 @@ def check_settings(config: Config) -> Iterator[Finding]:
     if not config.storage.scrub_bytes_per_second and not config.bucket:
         problem = "scrubbing is off, so corrupt blobs are not found and repaired in the background"
         yield Finding("warning", "settings", problem, "Remove storage.scrub_bytes_per_second = 0.")
+
+
+def _check_member_ports(config: Config) -> Iterator[Finding]:
+    if not config.cluster.address:
+        return
+    for key, public in zip(("raft", "peer_api"), member_addresses(config.cluster.address), strict=True):
+        _, public_port = split_address(public)
+        _, listening_port = split_address(getattr(config.listen, key))
+        if public_port != listening_port:
+            problem = f"cluster.address has the port {public_port}, but listen.{key} has {listening_port}"
+            yield Finding("hint", "settings", problem, "Use the same port in both, unless it is forwarded.")
 
 
 def check_member_health(member: str, results: Sequence[CheckResult]) -> Iterator[Finding]:
@@ -205,6 +217,9 @@ def check_cluster(status: ClusterStatus, now_ms: int) -> Iterator[Finding]:
         yield Finding("error", "members", f"{status.reported_by}: {status.joining_reason}", fix)
     elif not status.has_quorum:
         yield _quorum_finding(status)
+    elif not status.tolerated_failures and (down := [row.member for row in status.members if row.voter and not row.up]):
+        problem = f"without {', '.join(down)}, the failure of one more voter would stop all writes"
+        yield Finding("warning", "voters", problem, "Correct the errors in this list first.")
 
     for warning in status.warnings:
         fix = "Use 3 or 5 voters in different regions: see docs/how-to/manage-members.md."

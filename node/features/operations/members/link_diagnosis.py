@@ -31,7 +31,7 @@ def check_links(links: Sequence[PortProbe], regions: Mapping[str, str]) -> Itera
 
     explained = {frozenset(pair) for pair in one_way}
     failed = [link for link in failed if frozenset((link.source, link.target)) not in explained]
-    unanswered = {(link.source, link.target, link.port): link for link in failed if not link.responded}
+    unanswered = {(link.source, link.target, link.port): link for link in failed if _is_unanswered(link)}
     mutual = [link for (source, target, port), link in unanswered.items() if (target, source, port) in unanswered]
     by_pair = {(link.source, link.target): link for link in mutual if link.source < link.target}
     for (one, other), link in sorted(by_pair.items()):
@@ -41,6 +41,10 @@ def check_links(links: Sequence[PortProbe], regions: Mapping[str, str]) -> Itera
 
     yield from _check_ports([link for link in failed if link not in mutual], links)
     yield from _check_round_trips(round_trips_ms(links))
+
+
+def _is_unanswered(link: PortProbe) -> bool:
+    return not (link.responded or link.is_certificate_problem)
 
 
 def _check_ports(failed: Sequence[PortProbe], links: Sequence[PortProbe]) -> Iterator[Finding]:
@@ -63,6 +67,11 @@ def _port_fix(failure: PortProbe, sources: Sequence[str], links: Sequence[PortPr
             f"Run `meridian status` here and on {target}. If the cluster ids differ, see "
             "docs/how-to/recover-a-node.md#a-node-is-in-another-cluster."
         )
+    if failure.is_certificate_problem:
+        return (
+            "Run `meridian doctor` on both nodes. A member that was switched off while the CA was rotated must join "
+            "again: see docs/how-to/manage-members.md#replace-a-member."
+        )
     if others := sorted(link.source for link in working if link.target == target):
         return (
             f"That port works from {', '.join(others)}. Check the address, the routes and the firewalls from "
@@ -82,7 +91,7 @@ def _port_fix(failure: PortProbe, sources: Sequence[str], links: Sequence[PortPr
         return f"Check that {target} is running, and that its listen.{failure.port} serves this address. Read its log."
     return (
         f"Check that {target} is running, that its listen.{failure.port} serves this address, and that no firewall "
-        "blocks it. For a TLS or certificate problem, run `meridian doctor` on both nodes."
+        "blocks it."
     )
 
 

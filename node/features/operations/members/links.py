@@ -46,6 +46,8 @@ ONE_WAY = "its packets arrive, but packets to it are lost"
 _NO_CONNECTION = f"no response within {PROBE_SECONDS:g} s"
 _SYN_RECEIVED = "03"  # A state in /proc/net/tcp.
 NOT_LISTENING = "connection refused"
+_INVALID_CERTIFICATE = "its certificate is not valid"
+_TLS_FAILED = "TLS failed"
 _REFUSED = "the member closed the connection, so it does not accept this certificate or is not listening"
 
 
@@ -68,6 +70,16 @@ class PortProbe(Schema, frozen=True):
     skew_seconds: float = 0.0
     responded: bool = False
     round_trip_ms: int | None = None
+
+    @property
+    def is_certificate_problem(self) -> bool:
+        """Whether a server responded, but one side did not trust the other's certificate."""
+        return self.problem.startswith((_INVALID_CERTIFICATE, _TLS_FAILED))
+
+    @property
+    def is_refusal(self) -> bool:
+        """Whether a node responded, but does not regard the source as a member of its cluster."""
+        return self.is_certificate_problem or self.problem in (_REFUSED, WRONG_RECIPIENT)
 
 
 @dataclass(slots=True)
@@ -197,9 +209,9 @@ def _problem_in(response: bytes, port: Port) -> str:
 
 def _describe_error(error: OSError | ValueError) -> str:
     if isinstance(error, ssl.SSLCertVerificationError):
-        return f"its certificate is not valid: {error.verify_message}"
+        return f"{_INVALID_CERTIFICATE}: {error.verify_message}"
     if isinstance(error, ssl.SSLError):
-        return f"TLS failed: {(error.reason or str(error)).replace('_', ' ').lower()}"
+        return f"{_TLS_FAILED}: {(error.reason or str(error)).replace('_', ' ').lower()}"
     if isinstance(error, ConnectionResetError):
         return _REFUSED
     if isinstance(error, ConnectionError) and error.errno:

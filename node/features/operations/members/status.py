@@ -302,7 +302,8 @@ async def get_cluster_status(services: Services, _: ApiRequest) -> ClusterStatus
 
 def _expected_links(links: Sequence[PortProbe], rows: Sequence[MemberRow]) -> tuple[PortProbe, ...]:
     switched_off = {row.member for row in rows if row.is_switched_off}
-    return tuple(link for link in links if link.responded or link.target not in switched_off)
+    running = {link.target for link in links if link.responded or link.is_certificate_problem}
+    return tuple(link for link in links if link.target in running or link.target not in switched_off)
 
 
 @operation("GET", "/cluster/summary", Action.CONNECT)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import nullcontext
+from contextlib import closing, nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -21,6 +21,7 @@ from node.config.schema import Config
 from node.schemas.api import ApiRequest, ErrorResponse
 
 if TYPE_CHECKING:
+    from node.features.operations.enrollment.protocol import Token
     from node.features.operations.enrollment.waiting import Command
 
 _no_start_option = click.option(
@@ -197,17 +198,15 @@ def join(text: str | None, path: Path | None, no_start: bool) -> None:
     cluster.token_file. The configuration needs a [cluster] section. The cluster first checks that it reaches both ports
     at cluster.address, and then issues the node's certificate. A removed member can join again, and keeps its blobs.
 
-    A node that is waiting continues as a member. A stopped node is started in the foreground, also if it has joined
-    with TOKEN already.
+    A node that is waiting continues as a member. A stopped node is started in the foreground, also if it is a
+    member already.
 
     \b
     Example:
       meridian cluster join TOKEN --config /etc/meridian/meridian.toml
     """
-    from node.features.operations.enrollment.data_directory import has_joined_with
     from node.features.operations.enrollment.protocol import EnrollmentFailed, Token
     from node.features.operations.enrollment.waiting import Command
-    from node.runtime.alarm import read_alarm
 
     path, config = _load(path)
     if not (text or config.cluster.token_file):
@@ -221,14 +220,33 @@ def join(text: str | None, path: Path | None, no_start: bool) -> None:
     is_running = _send_to_waiting_node(config, command)
     if not is_running:
         with stopped_node(config):
-            alarm = read_alarm(config.data)
-            is_removed = alarm is not None and alarm.kind == "removed"
-            if is_removed or not has_joined_with(with_contacts(config), parsed):
+            if _must_join(with_contacts(config), parsed):
                 _run_on_stopped_node(config, command)
 
     click.echo(f"{config.node.name} has its certificate for cluster {with_contacts(config).cluster.id}")
     if not is_running:
         _start(path, no_start)
+
+
+def _must_join(config: Config, token: Token) -> bool:
+    """Return whether a stopped node needs a new certificate. A member that the others accept does not."""
+    from node.cluster.membership import MemberView
+    from node.features.operations.enrollment.data_directory import has_joined_with
+    from node.features.operations.members.links import probe_members
+    from node.pki.credentials import check_credentials
+    from node.runtime.alarm import read_alarm
+
+    alarm = read_alarm(config.data)
+    if not config.cluster.members or (alarm and alarm.kind == "removed") or check_credentials(config):
+        return True
+
+    with closing(MemberView(config)) as members:
+        membership = members.membership
+    probes = asyncio.run(probe_members(config, membership)) if membership else ()  # Others refuse a new node anyway.
+    probes = tuple(probe for probe in probes if probe.port == "peer_api")
+    if any(not probe.problem for probe in probes):
+        return False
+    return any(probe.is_refusal for probe in probes) or not has_joined_with(config, token)
 
 
 def _load(path: Path | None) -> tuple[Path | None, Config]:

@@ -159,7 +159,10 @@ def _check_unresponsive_node(config: Config, reason: str) -> Iterator[Finding]:
         report = get_status_from_admin_address(config)
     except (RequestFailed, ApiError):
         problem = f"the node does not respond, so connections to it were not checked ({reason})"
-        yield Finding("warning", "node", problem, "Start it with `meridian serve`. If that fails, read its log.")
+        fix = "Start it with `meridian serve`. If that fails, read its log."
+        if config.cluster.address and not config.cluster.members:
+            fix = "It is not a member yet: run `meridian cluster join`, or `meridian cluster create` on the first node."
+        yield Finding("warning", "node", problem, fix)
         with suppress(OSError):
             yield from _check_data_format(config)
             free_bytes = disk.free_bytes(_existing_directory(config.data))

@@ -39,7 +39,7 @@ def update(client: ApiClient, *, member: str, address: str | None, role: Role | 
     have caught up with the log. A voter that becomes a learner keeps serving clients, and first hands over the
     leadership if it has it. That change is refused if the remaining voters would not have a quorum.
 
-    To move MEMBER, stop it, change its address with this command, and start it at the new address.
+    A member that moves records its new address by itself. --address replaces an address that still works.
 
     An edge does not vote, caches only what is pulled there, and may be switched off. No write waits for it, but each of
     its reads needs a round trip to the leader. A witness only votes, so a member that stores blobs cannot become one.

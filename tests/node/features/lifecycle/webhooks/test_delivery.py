@@ -228,7 +228,9 @@ async def test_idle_cursor_is_saved_eventually(
         await wait_for_status(api, "idle", cursor=str(await latest(api)))
 
 
-async def test_test_event_is_logged_and_changes_only_the_reported_error(api: ManagedNode, receiver: WebhookReceiver) -> None:
+async def test_test_event_is_logged_and_changes_only_the_reported_error(
+    api: ManagedNode, receiver: WebhookReceiver
+) -> None:
     await api.apply(webhook(receiver.url, paused=True, timeout="0.1s"))
     before = await status(api)
     receiver.gate.clear()

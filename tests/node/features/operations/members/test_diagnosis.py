@@ -45,6 +45,10 @@ def test_disk_findings() -> None:
 def test_risky_settings() -> None:
     expect(diagnosis.check_settings(config()))
     expect(diagnosis.check_settings(config(cluster={"address": "10.0.0.1:5200"})))
+    other_port = config(cluster={"address": "10.0.0.1:5200/5301"})
+    expect(
+        diagnosis.check_settings(other_port), "hint: cluster.address has the port 5301, but listen.peer_api has 5300"
+    )
     risky = config(
         cluster={"address": "10.0.0.1:5200"},
         auth={"mode": "none"},

@@ -16,6 +16,7 @@ import pytest
 from chaos.harness.cluster import ProcessCluster
 from chaos.harness.images import digest_of
 from chaos.harness.node import NodeProcess
+from node.schemas.scrub import read_scrub_report, scrub_file
 from tests.support.cli import meridian
 from tests.support.content import MIB
 from tests.support.nodes import blob_file, blobs_at, replication_status, running_cluster, wait_until_ready
@@ -33,7 +34,8 @@ def cluster(tmp_path: Path) -> Iterator[ProcessCluster]:
 @pytest.mark.slow
 def test_corrupt_bytes_from_another_member_reach_no_client(cluster: ProcessCluster) -> None:
     eu, us = cluster.nodes.values()
-    eu.wait_for("scrub_ended")  # The first pass would otherwise quarantine the blob before it is sent.
+    # The first pass of the scrub would otherwise quarantine the blob before it is sent.
+    eventually(lambda: read_scrub_report(scrub_file(eu.data_dir / "state")).ended_ms)
     content = os.urandom(2 * MIB)
     digest = push_blob_to(eu, content)
     flip_bit(blob_file(eu, digest), MIB)

@@ -120,7 +120,6 @@ class Scrub:
         directories = self._report.directories + 1
         if directories == SHARDS:
             self._report = msgspec.structs.replace(self._report, directories=0, ended_ms=clock.wall_ms())
-            log.info("scrub_ended", extra={"blobs": self._report.blobs, "size_bytes": self._report.size_bytes})
         else:
             self._report = msgspec.structs.replace(self._report, directories=directories)
         if directories == SHARDS or clock.monotonic() - self._saved_at >= SAVE_INTERVAL_SECONDS:

@@ -77,6 +77,10 @@ def token() -> None:
     """Manage the tokens with which new nodes join the cluster.
 
     Without a subcommand, `meridian cluster token` creates tokens.
+
+    \b
+    Example:
+      meridian cluster token --count 2
     """
 
 
@@ -237,8 +241,10 @@ def _must_join(config: Config, token: Token) -> bool:
     from node.runtime.alarm import read_alarm
 
     alarm = read_alarm(config.data)
-    if not config.cluster.members or (alarm and alarm.kind == "removed") or check_credentials(config):
+    if not config.cluster.members or (alarm and alarm.kind == "removed"):
         return True
+    if check_credentials(config):  # A member renews an expired certificate when it starts.
+        return not has_joined_with(config, token)
 
     with closing(MemberView(config)) as members:
         membership = members.membership

@@ -255,7 +255,11 @@ class Machine:
             stored = load_identity(self.volume.root / "log")
         except OSError as error:
             raise LogUnavailable(str(error)) from error
+
         role = plan.roles[plan.names.index(self.name)]
+        committed = self._world.checker.members.committed
+        if role == "witness" and committed and committed.etcd:  # A cluster on etcd refuses a witness.
+            role = "auto"
         return RaftIdentity(Member(self.name, stored.id), role)
 
     def _start_member(self, storage: MonitoredStorage, identity: RaftIdentity | None) -> None:

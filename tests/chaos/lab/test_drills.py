@@ -20,6 +20,7 @@ from chaos.drills.targets import LabTarget
 from chaos.lab.directory import DEFAULT_LAB_DIR, LabDirectory
 from chaos.lab.topology import DEFAULT_TOPOLOGY
 from node.features.operations.members.status import get_cluster_status
+from node.features.placement.copies.api import get_blob_safety
 from node.schemas.api import ApiRequest
 from tests.support.cli import MERIDIAN, clean_environment, meridian
 from tests.support.waiting import eventually
@@ -88,8 +89,11 @@ def test_either_data_center_can_be_lost_beside_a_witness(tmp_path: Path) -> None
         closing(LabTarget(LabDirectory(tmp_path / DEFAULT_LAB_DIR))) as target,
     ):
         for lost, survivor in (("eu", "us"), ("us", "eu")):
+            # New layers are copied after those that were pushed during the last outage.
+            eventually(partial(_has_copied_every_blob, target), 120, poll_seconds=1)
             run_drill(tmp_path, WITNESS_DRILL, f"--region={lost}")
 
+            target.avoid = [lost]
             asyncio.run(target.take_down(lost, "kill", 0))
             eventually(partial(_is_leader, target, survivor))
             for output in (_doctor(target, survivor), _doctor(target, "ap")):
@@ -99,6 +103,10 @@ def test_either_data_center_can_be_lost_beside_a_witness(tmp_path: Path) -> None
                 assert "no quorum" not in output
                 assert "cluster recover" not in output
             asyncio.run(target.bring_back(lost))
+
+
+def _has_copied_every_blob(target: LabTarget) -> bool:
+    return not asyncio.run(target.call(get_blob_safety, ApiRequest())).single_copy_blobs
 
 
 def _is_leader(target: LabTarget, region: str) -> bool:

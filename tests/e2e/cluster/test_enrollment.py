@@ -189,6 +189,7 @@ def test_new_cluster_takes_back_a_removed_member_and_one_whose_certificate_has_e
     launch(us, setup, "cluster join", eu.api("/cluster/tokens", {"role": "learner"}).json()["tokens"][0])
     wait_ready(us)
     push(us, "v1")
+    eventually(lambda: list(us.data_dir.glob("keys/*")))  # Otherwise its replacement does not replace the keys.
     us.kill()
     (token,) = eu.api("/cluster/replacements", {"member": "us-1"}).json()["tokens"]
     launch(us, read_runbook("manage-members.md", "Replace a member"), "cluster join", token)

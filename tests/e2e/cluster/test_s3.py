@@ -16,7 +16,7 @@ from chaos.harness.cluster import ProcessCluster
 from chaos.harness.images import digest_of
 from consensus.system import entropy
 from node.config.schema import S3Config
-from tests.support.cli import succeeds
+from tests.support.cli import meridian
 from tests.support.membership.checks import wait_for_voters
 from tests.support.nodes import replication_status, running_cluster, wait_until_ready
 from tests.support.oci_client import push_blob, push_blob_to, push_image, push_layers, stream_blob
@@ -150,11 +150,11 @@ def test_region_moves_from_a_disk_to_a_bucket_while_it_serves(tmp_path: Path, bu
             runbook("store-blobs-in-a-bucket.md", "Move from a disk to a bucket") as book,
             ThreadPoolExecutor() as pool,
         ):
-            removal = pool.submit(succeeds, new.directory, *book.arguments("node remove"))
+            removal = pool.submit(meridian, *book.arguments("node remove"), cwd=new.directory)
             while not removal.done():
                 with new.client() as client:
                     layers |= push_layers(client, "v2", b"{}", os.urandom(100))
-            removal.result()
+            assert removal.result().returncode == 0
 
         old.kill()
         assert layers <= digests_in(buckets["eu"])

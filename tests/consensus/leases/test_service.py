@@ -68,7 +68,9 @@ async def cluster(
     async with nodes(tmp_path) as cluster:
         await cluster.wait_for_leases()
         lease_clock.advance(OLD_LEASE_WAIT_SECONDS)  # Skip the new leader's wait for older leases.
-        await cluster["a"].propose(999)
+        result = await cluster["a"].propose(999)
+        # A node that saw the roster change only after the next step would wait for old leases once it leads.
+        await until(lambda: all(node.status.applied >= result.index for node in cluster.running.values()))
         lease_clock.advance(60)  # End the suspension of any node that was slow during startup.
         await cluster.wait_for_leases()
         yield cluster

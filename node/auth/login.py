@@ -111,6 +111,8 @@ class Logins:
             has_directory = any(stored.kind == LDAP_PROVIDER.name for stored in state.providers.values())
             if not has_directory and not accepts_local_passwords(state, address):  # This is not a guess either.
                 raise InvalidCredentials(LOCAL_PASSWORDS_REFUSED)
+            if not has_directory and not any(state.accounts):  # A script may be waiting for the first administrator.
+                raise InvalidCredentials("this registry has no users yet")
             verify = partial(self._check_password, state, username, secret, address)
             return await self.passwords.check(username, secret, address, verify), "password"
 

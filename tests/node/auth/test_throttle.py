@@ -112,6 +112,11 @@ async def test_limits_per_address(secured: SecuredNode) -> None:
         assert await status(secured, sender, address, MANIFEST) == expected, (sender, address)
 
 
+async def test_logins_before_the_first_user_exists_do_not_lock_that_user_out(secured: SecuredNode) -> None:
+    assert await in_parallel(secured, [("admin", "the password of admin")] * 10) == {401: 10}
+    assert await status(secured, await secured.user("admin")) == 200
+
+
 async def test_guesses_at_one_user_lock_out_nobody_else(secured: SecuredNode, monkeypatch: pytest.MonkeyPatch) -> None:
     alice, bob, robot = await secured.user("alice"), await secured.user("bob"), await secured.robot("ci")
     assert await in_parallel(secured, [alice] * 70) == {200: 70}

@@ -24,11 +24,12 @@ output "nodes" {
   value       = local.nodes
 }
 
+# Without --no-start, the command would run the node in place of a service that is still starting.
 output "create_command" {
   description = "The command that creates the cluster. Run it once, when all nodes have started."
   value = [
     for node in local.nodes :
-    "aws ssm start-session --region ${var.regions[node.region].aws_region} --target ${node.instance_id} --document-name AWS-StartInteractiveCommand --parameters 'command=sudo -u meridian meridian cluster create --config /etc/meridian/meridian.toml'"
+    "aws ssm start-session --region ${var.regions[node.region].aws_region} --target ${node.instance_id} --document-name AWS-StartInteractiveCommand --parameters 'command=sudo -u meridian meridian cluster create --no-start --config /etc/meridian/meridian.toml'"
     if node.role == "voter"
   ][0]
 }

@@ -200,6 +200,7 @@ def check_cluster_operations(call: ValidatingClient) -> None:
         return all_ok(content) and sum(each["leases"]["leadership"] is not None for each in content["members"]) == 1
 
     assert call("GET /status", 200)["region"] == "us"
+    assert call("GET /cluster/summary", 200)["has_quorum"]
     assert len(call("GET /cluster/version", 200)["members"]) == 2
     assert "reader" in call("GET /choices", 200)["roles"]
     assert call("GET /cluster/settings", 200)["unchecked_members"] == []

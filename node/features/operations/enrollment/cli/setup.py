@@ -80,7 +80,7 @@ def token() -> None:
 
     \b
     Example:
-      meridian cluster token --count 2
+      meridian cluster token create --count 2
     """
 
 

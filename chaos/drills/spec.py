@@ -66,7 +66,9 @@ class SteadyState(_Section, frozen=True):
 
 
 class DoctorCheck(_Section, frozen=True):
-    """What `meridian doctor` must print at the end of a fault. In a phrase, `{region}` stands for the fault's region.
+    """The expected output of `meridian doctor` at the end of a fault.
+
+    In a phrase, `{region}` stands for the fault's region.
 
     Attributes:
         says: The phrases that it must print in every region without the fault.

@@ -10,7 +10,7 @@ from chaos.powercut.scenario import Ack, RecordAck
 from consensus.model.names import Digest, RepositoryName, StoreId
 from consensus.state.commands.base import SYSTEM
 from consensus.state.commands.blobs import BlobDescriptor
-from consensus.state.commands.intents import RecordPendingBlob
+from consensus.state.commands.intents import PendingBlob
 from node.registry.intents.pending import PendingRecords
 
 
@@ -45,7 +45,7 @@ class PendingRecordScenario:
 
         (first,) = records.find(intents[:1])
         ack(("committed", intents[0]))
-        records.remove(first)
+        records.remove([first])
         for intent in records.close_intents(intents):
             ack(("closed", intent))
 
@@ -66,10 +66,10 @@ class PendingRecordScenario:
             if event == "closed":
                 assert intent not in records.intents(), f"the closed intent {intent} has returned"
             elif event == "acknowledged" and ("committed", intent) not in acks:
-                commands = [record.command for record in records.find([intent])]
+                commands = [record.pending for record in records.find([intent])]
                 assert commands == [_command(intent)], f"the record of intent {intent} is lost"
 
 
-def _command(intent: str) -> RecordPendingBlob:
+def _command(intent: str) -> PendingBlob:
     blob = BlobDescriptor(Digest("sha256", intent * 2), 1)
-    return RecordPendingBlob(intent, 1, RepositoryName("team/app"), StoreId("1" * 32), blob)
+    return PendingBlob(intent, 1, RepositoryName("team/app"), StoreId("1" * 32), blob)

@@ -66,6 +66,7 @@ from consensus.state.commands.blobs import (
     MarkBlobs,
     MountBlob,
     RecordBlobs,
+    RecordCopies,
     SweepBlobs,
 )
 from consensus.state.commands.cluster import (
@@ -86,7 +87,7 @@ from consensus.state.commands.images import (
     RemoveImages,
     RestoreImages,
 )
-from consensus.state.commands.intents import EndIntents, OpenIntent, RecordPendingBlob
+from consensus.state.commands.intents import EndIntents, OpenIntent, RecordPendingBlobs
 from consensus.state.commands.manifests import (
     DeleteManifest,
     DeleteTag,
@@ -116,11 +117,12 @@ MAX_TIME_STEP_MS = 60_000  # Limit per command, so that one wrong clock cannot a
 # The handler of every command except `RegisterProposer`, which has no session yet.
 HANDLERS: dict[type[Command], Callable[[ApplyContext, Any], CommandResult]] = {
     RecordBlobs: blobs.record_blobs,
+    RecordCopies: blobs.record_copies,
     MountBlob: blobs.mount_blob,
     DeleteBlob: blobs.delete_blob,
     OpenIntent: intents.open_intent,
     EndIntents: intents.end_intents,
-    RecordPendingBlob: intents.record_pending_blob,
+    RecordPendingBlobs: intents.record_pending_blobs,
     StageContent: manifests.stage,
     PutManifest: manifests.put_manifest,
     PutStagedManifest: manifests.put_staged_manifest,

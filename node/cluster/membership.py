@@ -34,7 +34,7 @@ class MemberView(Mapping[str, str]):
         if self._configured:
             with suppress(StateRejected, sqlite3.Error, OSError):
                 self._reader = self._reader or StateReader(self._config.data / "state")
-                self._membership = self._reader.read_local(get_membership)
+                self._membership = self._reader.read_resources(get_membership)
         return self._membership
 
     def without_edges(self) -> list[str]:

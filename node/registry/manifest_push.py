@@ -5,9 +5,9 @@ rejection is a read like any other, so it comes from a single read of sufficient
 all references and no tag needs to be read, the references are not read again and only the result of the proposal
 counts. If the replication policy requires copies in several regions, they are made before the manifest is proposed.
 
-A manifest does not wait for this member's pending records (`node.registry.intents`). They were proposed first, so the
-log nearly always has them first. If it does not, the manifest is proposed again once they have been committed. The
-same happens if the local state was outdated, because a deleted blob may be pending again at any member.
+The manifest's command carries this member's pending records of its blobs (`node.registry.intents`). If the log refuses
+one of them, the manifest is proposed again after they have been committed separately. The same happens if the local
+state was outdated, because a deleted blob may be pending again at any member.
 """
 
 from __future__ import annotations
@@ -31,6 +31,7 @@ from consensus.proposer import Proposer, current_actor
 from consensus.state.commands.base import Command, ResultReason, ResultStatus
 from consensus.state.commands.blobs import RecordBlobs
 from consensus.state.commands.codec import split_manifest
+from consensus.state.commands.intents import PendingBlob
 from consensus.state.commands.manifests import ABSENT, PutManifest
 from consensus.state.read.view import ReadTxn, StateReader
 from consensus.system import clock
@@ -194,13 +195,17 @@ class ManifestPusher:
             push.require_delete()
 
         is_plain = _is_small(parsed) and not (parsed.ambiguous or parsed.optional)
-        pending = await self._intents.own_pending(repository, parsed.facts.blobs) if is_plain else {}
+        blobs = parsed.facts.blobs if is_plain else ()
+        records = await self._intents.records_for_manifest(repository, blobs, len(push.content))
+        pending = tuple(record.pending for record in records)
         lookup = await self._look_up_all(repository, push, parsed, pending)
         if lookup.policy is None:
             with suppress(ManifestIncomplete):
-                return await self._commit(repository, push, digest, parsed, lookup)
+                result = await self._commit(repository, push, digest, parsed, lookup, pending=pending)
+                await self._intents.forget(records)
+                return result
         if pending or lookup.policy is None:  # The log lacked a blob, or the copies of a new rule need recorded blobs.
-            lookup = await self._look_up_all(repository, push, parsed, {})
+            lookup = await self._look_up_all(repository, push, parsed, ())
         return await self._commit(repository, push, digest, parsed, lookup)
 
     async def _is_destructive(
@@ -220,17 +225,25 @@ class ManifestPusher:
         )
 
     async def _look_up_all(
-        self, repository: RepositoryName, push: ManifestPush, parsed: ParsedManifest, pending: Mapping[Digest, int]
+        self, repository: RepositoryName, push: ManifestPush, parsed: ParsedManifest, pending: Sequence[PendingBlob]
     ) -> _Lookup:
-        """Check all references. The blobs in `pending`, which has their sizes, are assumed to reach the log first."""
+        """Check all references, on the assumption that the `pending` records will be applied first."""
         tag = _conditional_tag(push)
         sparse = self._sparse or push.sparse
         if _is_small(parsed):
-            return await self._look_up(repository, parsed, tag, sparse, pending)
+            sizes = {record.blob.digest: record.blob.size_bytes for record in pending}
+            return await self._look_up(repository, parsed, tag, sparse, sizes)
         return await self._look_up_in_batches(repository, parsed, tag, sparse)
 
     async def _commit(
-        self, repository: RepositoryName, push: ManifestPush, digest: Digest, parsed: ParsedManifest, lookup: _Lookup
+        self,
+        repository: RepositoryName,
+        push: ManifestPush,
+        digest: Digest,
+        parsed: ParsedManifest,
+        lookup: _Lookup,
+        *,
+        pending: tuple[PendingBlob, ...] = (),
     ) -> ManifestPushResult:
         """Wait for any required copies, and propose a manifest whose references have been checked."""
         location_commands: Sequence[RecordBlobs] = ()
@@ -257,6 +270,7 @@ class ManifestPusher:
             facts=lookup.facts,
             tags=push.tags,
             sparse=self._sparse or push.sparse,
+            pending=pending,
         )
         if _conditional_tag(push):
             put_operation = self._put(command, push.condition, lookup.current)

@@ -54,7 +54,8 @@ class BlobMounts:
         destination = ContentDestination(repository=repository)
         with suppress(BlobUnknown, *REFUSALS):
             require_access(requester, sources, Action.PULL, destination=destination, digest=str(digest))
-            size_bytes = (await self.intents.lookup.own_pending(repository, [digest])).get(digest)
+            own_intents = await self.intents.lookup.own_intents(repository)
+            size_bytes = await self.intents.lookup.pending_size(own_intents, digest)
             if size_bytes is None:
                 intent = await self.intents.writer.stable_intent(repository, digest)
                 plan = await self._plan(repository, digest, source, may_answer_early=intent is not None)

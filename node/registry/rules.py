@@ -17,7 +17,7 @@ from consensus.model.projects import PROJECT_KIND, project_of
 from consensus.model.rules import TagChange, Violation
 from consensus.state.read.resources import get_resource
 from consensus.state.read.rules import history_usage, quotas
-from consensus.state.read.rules.limits import LimitSource
+from consensus.state.read.rules.limits import QuotaState, limits_on
 from consensus.state.read.view import ReadTxn, StateReader
 from node.errors import RuleViolated, TooManyDeletedBlobs, TooManyPendingBlobs
 from node.registry import queries
@@ -54,10 +54,10 @@ class Addition(NamedTuple):
     copies: Sequence[tuple[RepositoryName, Digest]] = ()
 
 
-def limits_of(txn: ReadTxn, repository: str, account: str = "") -> dict[str, QuotaLimits]:
-    """Return the limits on what an account adds to a repository, by the name under which the usage is counted."""
+def limits_of(txn: ReadTxn, repository: str, account: str = "") -> list[QuotaState]:
+    """Return the limits on what an account adds to a repository, with their usage."""
     projects = txn.project_limits()
-    return txn.inspect(lambda connection: LimitSource(connection, projects, account).of(repository))
+    return txn.inspect(lambda connection: limits_on(connection, projects, repository, account))
 
 
 def require_project(txn: ReadTxn, repository: RepositoryName) -> None:
@@ -159,21 +159,19 @@ def allowed_blob_bytes(
             continue
         limits = limits_of(txn, addition.repository.value, account)
         _check_link(txn, addition.repository, addition.arriving, limits)
-        for name, quota in limits.items():
-            if quota.max_bytes is not None:
-                limit_bytes = _allowed_bytes(
-                    txn, addition.arriving, name, quota.max_bytes, expects_manifest=expects_manifest, reserved=reserved
-                )
-                allowed_bytes = min(allowed_bytes, limit_bytes)
+        for quota in limits:
+            limit_bytes = _allowed_bytes(
+                txn, addition.arriving, quota, expects_manifest=expects_manifest, reserved=reserved
+            )
+            allowed_bytes = min(allowed_bytes, limit_bytes)
     return allowed_bytes
 
 
-def _check_link(txn: ReadTxn, repository: RepositoryName, blob: ArrivingBlob, limits: dict[str, QuotaLimits]) -> None:
+def _check_link(txn: ReadTxn, repository: RepositoryName, blob: ArrivingBlob, limits: list[QuotaState]) -> None:
     """Raise RuleViolated if the limits on repositories or on metadata have no room for a blob in the repository."""
     is_used = queries.is_repository_used(txn, repository)
     new_bytes = LINK_BYTES + (REPOSITORY_BYTES if is_used is None else 0)
-    for name, quota in limits.items():
-        old = txn.inspect(partial(quotas.usage, name=name))
+    for name, quota, old in limits:
         new = old._replace(repositories=old.repositories + (not is_used), metadata_bytes=old.metadata_bytes + new_bytes)
         violation = quotas.excess(name, quota, old, new)
         if violation and not (blob.digest and txn.blob(repository, blob.digest)):
@@ -197,25 +195,19 @@ def _check_deleted(txn: ReadTxn, quota: str, max_bytes: int, blobs: Collection[D
 def _reserved_sizes(txn: ReadTxn, quota: str, reserved: Sequence[Addition]) -> dict[bytes, int]:
     """Return the sizes of the reserved blobs that are new to a quota, by packed digest."""
     blobs = [addition.arriving for addition in reserved if project_of(addition.repository.value) == quota]
-    return {
-        blob.digest.packed: blob.size_bytes
-        for blob in blobs
-        if blob and blob.digest and not txn.inspect(partial(quotas.is_counted, name=quota, blob=blob.digest))
-    }
+    sizes = {blob.digest: blob.size_bytes for blob in blobs if blob and blob.digest}
+    counted = txn.inspect(partial(quotas.counted_blobs, name=quota, blobs=sizes))
+    return {digest.packed: size_bytes for digest, size_bytes in sizes.items() if digest not in counted}
 
 
 def _allowed_bytes(
-    txn: ReadTxn,
-    blob: ArrivingBlob,
-    quota: str,
-    max_bytes: int,
-    *,
-    expects_manifest: bool,
-    reserved: Sequence[Addition],
+    txn: ReadTxn, blob: ArrivingBlob, state: QuotaState, *, expects_manifest: bool, reserved: Sequence[Addition]
 ) -> float:
-    if blob.digest and txn.inspect(partial(quotas.is_counted, name=quota, blob=blob.digest)):
+    quota = state.name
+    max_bytes = state.limits.max_bytes
+    if max_bytes is None or (blob.digest and txn.inspect(partial(quotas.is_counted, name=quota, blob=blob.digest))):
         return math.inf
-    used_bytes = txn.inspect(partial(quotas.usage, name=quota)).size_bytes
+    used_bytes = state.usage.size_bytes
 
     # A blob with an unknown digest may be one that the quota already counts, unless it is larger than all of them.
     allowed_bytes = max(max_bytes - used_bytes, 0 if blob.digest or blob.is_start else used_bytes)

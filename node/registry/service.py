@@ -59,7 +59,7 @@ from node.registry.intents.parts import create_intents
 from node.registry.manifest_cache import ManifestCache
 from node.registry.manifest_push import CopyWaiter, ManifestPush, ManifestPusher, ManifestPushResult
 from node.registry.mounts import BlobMounts
-from node.registry.policy import durability_policy
+from node.registry.policy import waiting_policy
 from node.registry.rules import check_tags_deletable
 from node.registry.upload_ids import UploadIds
 from node.registry.uploads import UploadLimits, UploadListener, UploadService
@@ -82,6 +82,13 @@ class UploadAnnouncements(Protocol):
 
     def listener_for(self, repository: RepositoryName, policy: ReplicationPolicy) -> UploadListener:
         """Return a listener that notifies the regions in which the policy may require the repository's blobs."""
+
+
+@dataclass(frozen=True, slots=True)
+class UnrecordedBlob:
+    """A blob that this member has acknowledged under a write intent, and that the log may not have yet."""
+
+    size_bytes: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -304,26 +311,29 @@ class Registry:
 
     # Blobs
 
-    async def pending_blob(self, repository: RepositoryName, digest: Digest) -> int | None:
-        """Return the size in bytes of a blob that this member has acknowledged and is still recording, or None."""
-        size_bytes = (await self.intents.lookup.own_pending(repository, [digest])).get(digest)
-        return size_bytes if size_bytes is not None and await self._access.is_available(digest, size_bytes) else None
-
-    async def blob(self, repository: RepositoryName, digest: Digest, *, will_read: bool = False) -> BlobView:
+    async def blob(
+        self, repository: RepositoryName, digest: Digest, *, will_read: bool = False
+    ) -> BlobView | UnrecordedBlob:
         """Look up a blob in the repository.
 
-        Set `will_read` if the blob is about to be read. If it is not local, this starts fetching it and the other blobs
-        of its image.
+        Set `will_read` if the blob is about to be read. The log then has its record on return. If the blob is not
+        local, this starts fetching it and the other blobs of its image.
 
         Raises:
             BlobUnknown: the repository has no such blob.
             IntentHolderUnreachable: with `will_read`, a member that cannot be asked may have the blob.
         """
+        lookup = self.intents.lookup
+        own_intents = [] if will_read else await lookup.own_intents(repository)
+        size_bytes = await lookup.pending_size(own_intents, digest)
+        if size_bytes is not None and await self._access.is_available(digest, size_bytes):
+            return UnrecordedBlob(size_bytes)
+
         find = partial(_find_blob, repository, digest)
         if will_read:
             await self._prefetch_image(repository, digest)
         try:
-            view = await self.intents.lookup.read(find, [repository], digest, is_optional=not will_read)
+            view = await lookup.read(find, [repository], digest, is_optional=not will_read, searched=own_intents)
         except StateUnconfirmed:
             options = read_options.get()
             if options is not None and options.never_stale:
@@ -392,7 +402,8 @@ class Registry:
         def is_decided(txn: ReadTxn) -> bool:
             return is_allowed(txn, region, digest) or is_denied(txn, region, digest)
 
-        if not self._views.read_local(lambda txn: is_allowed(txn, region, digest)):
+        is_restricted = region in self._views.read_resources(ReadTxn.policy).policy.restricted_regions
+        if is_restricted and not self._views.read_local(lambda txn: is_allowed(txn, region, digest)):
             with suppress(TimeoutError):
                 async with asyncio.timeout(LINK_WAIT_SECONDS):
                     await self._watch.until(reader_of(self._views), is_decided)
@@ -455,7 +466,7 @@ class Registry:
     def _upload_listener(self, repository: RepositoryName) -> UploadListener | None:
         if self._remote is None:
             return None
-        policy = self._views.read_local(lambda txn: durability_policy(txn, repository))
+        policy = waiting_policy(self._views.read_resources(ReadTxn.policy).policy, repository)
         return self._remote.announcements.listener_for(repository, policy) if policy else None
 
     def _content(self, txn: ReadTxn, repository: RepositoryName, digest: Digest) -> bytes:
@@ -492,8 +503,11 @@ class Registry:
             self._remote_blobs.prefetch(self._views.read_local(locate))
 
     def _check_accepting(self) -> None:
-        if self._remote and self._views.read_local(lambda txn: is_leaving(txn, self._name)):
+        if self._remote and self._views.read_resources(self._is_leaving):
             raise Overloaded(f"member {self._name} is being removed and accepts no uploads. Use another member.")
+
+    def _is_leaving(self, txn: ReadTxn) -> bool:
+        return is_leaving(txn, self._name)
 
     def _is_expiring(self, repository: RepositoryName, digest: Digest, txn: ReadTxn) -> bool:
         """Return whether the blob may be garbage collected before a push that relies on it completes.

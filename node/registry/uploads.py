@@ -88,7 +88,8 @@ class UploadListener(Protocol):
 class UploadService:
     """The upload sessions of one node. Besides the errors listed, methods propagate store and log errors.
 
-    Callers authorize each request with `authorize_add`. The service repeats that as the size and digest become known.
+    A method with a `requester` calls `authorize_add` before it reads any data, and again as the size and the digest
+    become known.
     """
 
     def __init__(  # noqa: PLR0913
@@ -123,8 +124,10 @@ class UploadService:
 
     async def begin(
         self,
+        requester: Requester,
         repository: RepositoryName,
         algorithm: str,
+        *,
         client: str = "",
         digest: Digest | None = None,
         authorization: bytes | None = None,
@@ -139,17 +142,19 @@ class UploadService:
             RegionDenied: a residency rule denies this region.
             StateUnconfirmed: this node is partitioned, so the upload could not be completed.
         """
-        await self._authorize(repository, ArrivingBlob(digest, 1, is_start=True))
+        await self._authorize(requester, repository, ArrivingBlob(digest, 1, is_start=True))
         upload = await self._begin(repository, algorithm, client, authorization)
         await upload.suspend()
         return self._progress(repository, upload)
 
     async def append(
         self,
+        requester: Requester,
         repository: RepositoryName,
         signed_id: str,
         chunks: Chunks,
         span: ChunkRange | None,
+        *,
         declared_bytes: int = 0,
     ) -> UploadProgress:
         """Append data to an upload, except for any that it already has from a failed attempt.
@@ -170,7 +175,10 @@ class UploadService:
 
             body = self._body_writer(repository, upload, signed_id, span)
             is_received = False
-            chunks = self._within_quotas(repository, None, chunks, _start(upload, signed_id, span), declared_bytes)
+            start = _start(upload, signed_id, span)
+            chunks = await self._authorized(
+                requester, repository, None, chunks, start=start, declared_bytes=declared_bytes
+            )
             try:
                 await self._receive(repository, upload, chunks, span, body=body)
                 is_received = True
@@ -183,6 +191,7 @@ class UploadService:
 
     async def finish(
         self,
+        requester: Requester,
         repository: RepositoryName,
         signed_id: str,
         chunks: Chunks,
@@ -199,6 +208,7 @@ class UploadService:
         try:
             async with self._locked(repository, signed_id, FINISH_WAIT_SECONDS) as upload:
                 if upload.is_committed:  # An earlier attempt committed the upload, and this is the same data again.
+                    await self._checks.authorize_add(requester, Addition(repository))
                     async with yield_if_stalled(upload, chunks) as watched_chunks:
                         await _discard(watched_chunks)
                     await self._commit(repository, upload, digest)
@@ -206,26 +216,30 @@ class UploadService:
 
                 body = self._body_writer(repository, upload, signed_id, span)
                 start = _start(upload, signed_id, span)
-                chunks = self._within_quotas(repository, digest, chunks, start, declared_bytes)
+                chunks = await self._authorized(
+                    requester, repository, digest, chunks, start=start, declared_bytes=declared_bytes
+                )
                 try:
                     await self._receive(repository, upload, chunks, span, body=body)
                 finally:
                     body.record(acknowledged=False)
                 await self._commit_as_intended(repository, upload, digest)
         except (UploadUnknown, UploadNotFound) as error:
+            await self._checks.authorize_add(requester, Addition(repository))
             self._upload_ids.verify(signed_id, repository)
             if not await self._mount(CONTINUATION, repository, digest, repository):
                 raise UploadUnknown from error
             await _discard(chunks)  # The upload was already completed, but the response was lost.
 
-    async def push(
+    async def push(  # noqa: PLR0913
         self,
+        requester: Requester,
         repository: RepositoryName,
         chunks: Chunks,
         digest: Digest,
         client: str = "",
-        declared_bytes: int = 0,
         *,
+        declared_bytes: int = 0,
         on_start: Callable[[str], None] | None = None,
         until_recorded: bool = False,
     ) -> None:
@@ -234,7 +248,7 @@ class UploadService:
         `on_start` is called with the signed ID of the upload. With `until_recorded`, the call uses no write intent, so
         the state has the blob when it returns.
         """
-        chunks = self._within_quotas(repository, digest, chunks, 0, declared_bytes)
+        chunks = await self._authorized(requester, repository, digest, chunks, start=0, declared_bytes=declared_bytes)
         upload = await self._begin(repository, digest.algorithm, client)
         if on_start:
             on_start(self._upload_ids.sign(upload.upload_id, repository))
@@ -358,22 +372,32 @@ class UploadService:
         offsets = [start] if span and start < upload.offset else resend_offsets(upload, start)
         return BodyWriter(upload, offsets, is_placed=span is not None, max_bytes=self._limits.blob_bytes)
 
-    async def _authorize(self, repository: RepositoryName, blob: ArrivingBlob) -> float:
+    async def _authorize(self, requester: Requester, repository: RepositoryName, blob: ArrivingBlob) -> float:
         """Check a blob, and return the size in bytes up to which it needs no further check."""
-        grant = await self._checks.authorize_add(CONTINUATION, Addition(repository, arriving=blob))
+        grant = await self._checks.authorize_add(requester, Addition(repository, arriving=blob))
         return grant.blob_bytes
 
-    async def _within_quotas(
-        self, repository: RepositoryName, digest: Digest | None, chunks: Chunks, start: int, declared_bytes: int
+    async def _authorized(
+        self,
+        requester: Requester,
+        repository: RepositoryName,
+        digest: Digest | None,
+        chunks: Chunks,
+        *,
+        start: int,
+        declared_bytes: int,
     ) -> Chunks:
-        """Yield the chunks that follow the first `start` bytes of a blob, and raise as soon as it cannot fit."""
-        size_bytes = start
-        allowed_bytes = await self._authorize(repository, ArrivingBlob(digest, start + declared_bytes))
-        async for chunk in chunks:
-            size_bytes += len(chunk)
-            if size_bytes > allowed_bytes:
-                allowed_bytes = await self._authorize(repository, ArrivingBlob(digest, size_bytes))
-            yield chunk
+        """Check the chunks that follow the first `start` bytes of a blob. The result raises once they cannot fit."""
+
+        async def within_quotas(allowed_bytes: float) -> Chunks:
+            size_bytes = start
+            async for chunk in chunks:
+                size_bytes += len(chunk)
+                if size_bytes > allowed_bytes:
+                    allowed_bytes = await self._authorize(requester, repository, ArrivingBlob(digest, size_bytes))
+                yield chunk
+
+        return within_quotas(await self._authorize(requester, repository, ArrivingBlob(digest, start + declared_bytes)))
 
     async def _receive(
         self, repository: RepositoryName, upload: Upload, chunks: Chunks, span: ChunkRange | None, *, body: BodyWriter

@@ -136,7 +136,7 @@ class Workload:
             yield self._contents[key.digest]
 
         addition = self._start_addition(gateway, key)
-        await gateway.registry.uploads.push(key.repository, chunks(), key.digest)
+        await gateway.registry.uploads.push(CONTINUATION, key.repository, chunks(), key.digest)
         self._acknowledge(addition, gateway, key)
 
     async def _mount(self, gateway: Gateway, key: BlobKey, started_at: float) -> bool:
@@ -168,8 +168,7 @@ class Workload:
     async def head(self, gateway: Gateway, key: BlobKey, started_at: float) -> bool:
         """Look up a blob as HEAD does, and return whether it was found."""
         try:
-            if await gateway.registry.pending_blob(*key) is None:
-                await gateway.registry.blob(*key)
+            await gateway.registry.blob(*key)
         except BlobUnknown:
             self._checker.check_missing(key, started_at, _unreachable(gateway, started_at))
             return False

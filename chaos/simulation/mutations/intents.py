@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 from chaos.simulation.mutations.patches import Patch, edited
 from consensus.state.apply import blobs, removal
 from consensus.state.apply import intents as handlers
-from consensus.state.commands.intents import RecordPendingBlob
+from consensus.state.commands.intents import PendingBlob
 from consensus.state.read import intents as queries
 from node.features.placement.gc.erasure import BlobEraser
 from node.features.placement.intents.controller import IntentController
@@ -35,13 +35,13 @@ def _without_fence(seed: int, module: ModuleType) -> IntentGuard:
     return IntentGuard(seed, lambda: [(module, "add_fence", lambda *_: None)])
 
 
-def _is_fenced(rows: Callable[..., list[Any]], record: RecordPendingBlob) -> bool:
+def _is_fenced(rows: Callable[..., list[Any]], record: PendingBlob) -> bool:
     """Replace `is_superseded`, without its check that the intent is open."""
     fences = rows(queries._FENCE, record.repository.value, record.blob.digest.packed)
     return any(entry > record.after_index for (entry,) in fences)
 
 
-_PROPOSE_RECORD = "result = await self.proposer.propose(command)"
+_PROPOSE_RECORD = "with acting_as(batch[0].actor):"
 _CLOSE_INTENTS = "await asyncio.to_thread(self.records.close_intents, intents)"
 _OWN_INTENTS = "intents = await self.read_local(lambda txn: self.own_intents(txn, None))"
 _EMPTY_INTENTS = "[intent for intent in intents if not await self.find([intent])]"
@@ -57,7 +57,7 @@ INTENT_GUARDS: dict[str, IntentGuard] = {
         3, pending.PendingRecords, "add", "atomic_file.put(path, ", "path.write_bytes("
     ),
     "intents 2: the record is removed only when its entry is stable": _edit(
-        3, IntentHolder, "commit", _PROPOSE_RECORD, f"self.records.remove(record); {_PROPOSE_RECORD}"
+        3, IntentHolder, "_commit_batch", _PROPOSE_RECORD, f"self.records.remove(batch)\n        {_PROPOSE_RECORD}"
     ),
     "intents 3: a lookup asks the holders": _edit(3, IntentLookup, "read", "result is None and holders", "False"),
     "intents 3: a lookup reads again after an answer": _edit(3, IntentLookup, "read", "read_again, is_opt", "is_opt"),
@@ -79,7 +79,7 @@ INTENT_GUARDS: dict[str, IntentGuard] = {
     "intents 4: a deletion leaves a fence": _without_fence(1, blobs),
     "intents 4: a purge leaves a fence": _without_fence(14, removal),
     "intents 4: the holder does not report a superseded record": _edit(
-        5, IntentLookup, "own_pending", " if is_current(txn, command)", ""
+        5, IntentLookup, "pending_size", " if is_current(txn, record.pending)", ""
     ),
     "intents 4: the records of an ended intent are refused": IntentGuard(
         5, lambda: [(handlers, "is_superseded", _is_fenced)]

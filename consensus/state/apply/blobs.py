@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Sequence
 from typing import NamedTuple
 
@@ -13,12 +14,16 @@ from consensus.state.apply import events, gc, resources, tombstones
 from consensus.state.apply.context import MAX_RESULT_DIGESTS, ApplyContext, find_repository, get_or_create_repository
 from consensus.state.apply.fences import add_fence
 from consensus.state.commands.base import CommandResult, ResultReason, ResultStatus
-from consensus.state.commands.blobs import BlobDescriptor, DeleteBlob, MountBlob, RecordBlobs
+from consensus.state.commands.blobs import BlobDescriptor, DeleteBlob, MountBlob, RecordBlobs, RecordCopies
 from consensus.state.read.events import EventType
 from consensus.state.read.repository_names import names_since
 from consensus.state.read.rows import select_in
 from consensus.state.read.tombstones import LINK, NO_REPOSITORY
 
+_UNCHANGED = (
+    "SELECT id FROM blobs b WHERE mod_index <= ?"
+    " AND EXISTS (SELECT 1 FROM links l WHERE l.blob = b.id AND l.mod_index <= ?) AND digest IN"
+)
 _ADD_DELETED = (
     "INSERT OR IGNORE INTO quota_items SELECT q.id, b.id, 0, b.size_bytes FROM blobs b CROSS JOIN quotas q"
     " WHERE b.id = ? AND q.name = ?"
@@ -73,7 +78,8 @@ def _record_blobs(ctx: ApplyContext, command: RecordBlobs) -> CommandResult:
 
     blobs = [known[digest].id if digest in known else _add_blob(ctx, digest, sizes[digest]) for digest in sizes]
     part_updates = [(blob.parts, ctx.index, blob.digest.packed) for blob in command.blobs if blob.parts]
-    ctx.write_many("UPDATE blobs SET parts = ?, mod_index = ? WHERE digest = ? AND parts = x''", part_updates)
+    if part_updates:
+        ctx.write_many("UPDATE blobs SET parts = ?, mod_index = ? WHERE digest = ? AND parts = x''", part_updates)
 
     known_ids = [blob.id for blob in known.values()]
     _add_location(ctx, command.store, blobs, known_ids)
@@ -82,7 +88,7 @@ def _record_blobs(ctx: ApplyContext, command: RecordBlobs) -> CommandResult:
     before = ctx.connection.total_changes
     ctx.write_in("INSERT OR IGNORE INTO links SELECT ?, id, ? FROM blobs WHERE id IN", (repository, ctx.index), blobs)
     is_new = ctx.connection.total_changes > before
-    gc.unmark(ctx, repository, blobs)
+    gc.unmark(ctx, repository, known_ids)
     if is_new:
         return ctx.done(ctx.index, created=True)
 
@@ -91,6 +97,19 @@ def _record_blobs(ctx: ApplyContext, command: RecordBlobs) -> CommandResult:
         " WHERE l.repository = ? AND l.blob IN"
     )
     return ctx.done(max(mod_index for (mod_index,) in select_in(ctx.connection, query, (repository,), blobs)))
+
+
+def record_copies(ctx: ApplyContext, command: RecordCopies) -> CommandResult:
+    """Add the locations of those copies that their stores must still have."""
+    digests = defaultdict[tuple[StoreId, int], list[bytes]](list)
+    for copy in command.copies:
+        digests[copy.store, copy.after_index].append(copy.digest.packed)
+
+    for (store, after_index), packed in digests.items():
+        unchanged = [blob for (blob,) in select_in(ctx.connection, _UNCHANGED, (after_index, after_index), packed)]
+        if unchanged:
+            _add_location(ctx, store, unchanged, unchanged)
+    return ctx.done(ctx.index)
 
 
 def record_refused_blobs(ctx: ApplyContext, command: RecordBlobs, quotas: Sequence[str]) -> None:

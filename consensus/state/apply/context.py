@@ -57,7 +57,7 @@ class ApplyContext:
 
     def __init__(self, connection: sqlite3.Connection, meta: StateMeta, cache: CompiledCache | None = None) -> None:
         self._cache = cache or CompiledCache()
-        self._mod_indexes: dict[tuple[str, ...], int] = {}  # By resource kinds. Every push needs several of them.
+        self._kind_changes: dict[str, int] = {}  # The mod index of each resource kind, once they have been read.
         self.connection = connection
         self.index = 0
         self.now_ms = self.proposed_ms = meta.log_time_ms
@@ -86,19 +86,15 @@ class ApplyContext:
 
     def _mod_index(self, kinds: tuple[str, ...]) -> int:
         self._cache.open_index = self.index
-        if kinds in self._mod_indexes:
-            return self._mod_indexes[kinds]
-
-        changes = select_in(self.connection, "SELECT mod_index FROM resource_kinds WHERE kind IN", (), kinds)
-        mod_index = max((index for (index,) in changes), default=0)
-        if mod_index != self.index:  # The current entry may still be rolled back.
-            self._mod_indexes[kinds] = mod_index
-        return mod_index
+        changes = self._kind_changes or dict(self.rows("SELECT kind, mod_index FROM resource_kinds"))
+        if self.index not in changes.values():  # The current entry may still be rolled back.
+            self._kind_changes = changes
+        return max(changes.get(kind, 0) for kind in kinds)
 
     def record_kind_change(self, kind: str, time_ms: int) -> None:
         """Record that the current entry changes resources of a kind, at a Unix time in milliseconds."""
         self.write("INSERT OR REPLACE INTO resource_kinds VALUES (?, ?, ?)", kind, self.index, time_ms)
-        self._mod_indexes.clear()
+        self._kind_changes = {}
 
     def project_limits(self) -> ProjectLimits:
         """Return the quotas and the other limits of all projects."""

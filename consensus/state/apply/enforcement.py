@@ -12,18 +12,19 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from consensus.model.project_limits import ProjectLimits, QuotaLimits
+from consensus.model.project_limits import ProjectLimits
 from consensus.model.projects import project_of
 from consensus.model.rules import Violation
 from consensus.state.apply import blobs
 from consensus.state.apply.context import ApplyContext
 from consensus.state.apply.intents import residency_violation
 from consensus.state.apply.tags import TagRuleBroken
-from consensus.state.commands.base import Command, CommandResult, Limit, ResultReason
+from consensus.state.commands.base import Command, CommandResult, Limit, ResultReason, ResultStatus
 from consensus.state.commands.blobs import RecordBlobs
-from consensus.state.commands.intents import RecordPendingBlob
+from consensus.state.commands.intents import RecordPendingBlobs
+from consensus.state.commands.manifests import PutManifest
 from consensus.state.read.rules import quotas
-from consensus.state.read.rules.limits import LimitSource, project_exists
+from consensus.state.read.rules.limits import QuotaState, limits_on, project_exists
 
 
 def apply_within_rules(
@@ -37,32 +38,27 @@ def apply_within_rules(
     if not targets and not ctx.rules().all:
         return handler(ctx, command)
 
-    source = LimitSource(ctx.connection, ctx.project_limits(), ctx.actor.name)
-    limits: list[tuple[str, QuotaLimits]] = []  # Two repositories of one project can have different limits.
-    for repository in targets:
-        limits += source.of(repository).items()
-    limits = list(dict.fromkeys(limits))
-
-    before = {name: quotas.usage(ctx.connection, name) for name, _ in limits}
+    projects = ctx.project_limits()
+    before = [quota for target in targets for quota in limits_on(ctx.connection, projects, target, ctx.actor.name)]
+    records = command.pending if isinstance(command, PutManifest | RecordPendingBlobs) else ()
     saved = ctx.last_event, ctx.catalog_mod_index
     ctx.write("SAVEPOINT command")
     ctx.enforces_tag_rules = True
     try:
         result = handler(ctx, command)
-        violation = _missing_project(ctx, source.projects, targets) or _first_excess(ctx, limits, before)
-        if isinstance(command, RecordPendingBlob):
-            violation = violation or residency_violation(ctx, command)
+        violation = _missing_project(ctx, projects, targets) or _first_excess(ctx, before)
+        violation = violation or residency_violation(ctx, records)
     except TagRuleBroken as error:
         violation = error.violation
 
     ctx.enforces_tag_rules = False
     if violation:
+        result = refusal(ctx, violation)
+    if violation or (records and result.status is not ResultStatus.DONE):
         ctx.write("ROLLBACK TO command")
         ctx.last_event, ctx.catalog_mod_index = saved
-        result = refusal(ctx, violation)
-        refused = command.ordinary_command() if isinstance(command, RecordPendingBlob) else command
-        if isinstance(refused, RecordBlobs):
-            blobs.record_refused_blobs(ctx, refused, list(before))
+    if violation and (upload := _final_upload(command)):
+        blobs.record_refused_blobs(ctx, upload, [quota.name for quota in before])
     ctx.write("RELEASE command")
     return result
 
@@ -72,12 +68,17 @@ def refusal(ctx: ApplyContext, violation: Violation) -> CommandResult:
     return replace(ctx.rejected(ResultReason.RULE_VIOLATED, mod_index=ctx.index), violation=violation)
 
 
-def _first_excess(
-    ctx: ApplyContext, limits: list[tuple[str, QuotaLimits]], before: dict[str, quotas.Usage]
-) -> Violation | None:
-    for name, quota in limits:
-        after = quotas.usage(ctx.connection, name)
-        if violation := quotas.excess(name, quota, before[name], after):
+def _final_upload(command: Command) -> RecordBlobs | None:
+    """Return the upload that a command records, unless the member proposes it again after a refusal."""
+    if isinstance(command, RecordPendingBlobs) and len(command.pending) == 1:
+        command = command.pending[0].ordinary_command()
+    return command if isinstance(command, RecordBlobs) else None
+
+
+def _first_excess(ctx: ApplyContext, before: list[QuotaState]) -> Violation | None:
+    for quota in dict.fromkeys(before):  # The repositories of one project usually have the same limits.
+        after = quotas.usage(ctx.connection, quota.name)
+        if violation := quotas.excess(quota.name, quota.limits, quota.usage, after):
             return violation
     return None
 

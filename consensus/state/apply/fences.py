@@ -1,4 +1,4 @@
-"""Fences, which keep a late or repeated `RecordPendingBlob` from undoing the deletion of its blob.
+"""Fences, which keep a late or repeated `PendingBlob` from undoing the deletion of its blob.
 
 A repository has fences only while it has intents.
 """

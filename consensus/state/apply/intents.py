@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
+from collections.abc import Sequence
+
 import msgspec
 
 from consensus.model import globs
+from consensus.model.names import RepositoryName, StoreId
 from consensus.model.policy import RESIDENCY_KIND, ResidencyRule
 from consensus.model.residency import NONE_DENIED, DeniedRegions
 from consensus.model.rules import Violation
 from consensus.state.apply import blobs
 from consensus.state.apply.context import ApplyContext
-from consensus.state.commands.base import CommandResult, ResultReason
-from consensus.state.commands.blobs import MountBlob
-from consensus.state.commands.intents import EndIntents, OpenIntent, RecordPendingBlob
+from consensus.state.commands.base import CommandResult, ResultReason, ResultStatus
+from consensus.state.commands.blobs import BlobDescriptor, MountBlob, RecordBlobs
+from consensus.state.commands.intents import EndIntents, OpenIntent, PendingBlob, RecordPendingBlobs
 from consensus.state.read import cluster
 from consensus.state.read.intents import is_superseded
 from consensus.state.read.rows import ResourceRows
@@ -36,33 +40,52 @@ def end_intents(ctx: ApplyContext, command: EndIntents) -> CommandResult:
     return ctx.done(ctx.index)
 
 
-def record_pending_blob(ctx: ApplyContext, command: RecordPendingBlob) -> CommandResult:
-    """Link the blob to its repository, unless the record has been superseded."""
-    if is_superseded(ctx.rows, command):
-        return ctx.rejected(ResultReason.SUPERSEDED, mod_index=ctx.index)
-
-    change = command.ordinary_command()
-    if isinstance(change, MountBlob):
-        return blobs.mount_blob(ctx, change)
-    return blobs.record_blobs(ctx, change)
+def record_pending_blobs(ctx: ApplyContext, command: RecordPendingBlobs) -> CommandResult:
+    """Link the blobs to their repositories."""
+    return apply_records(ctx, command.pending)
 
 
-def residency_violation(ctx: ApplyContext, command: RecordPendingBlob) -> Violation | None:
-    """Return the residency rule that forbids a pending record. It can be newer than the member's own check.
+def apply_records(ctx: ApplyContext, records: Sequence[PendingBlob]) -> CommandResult:
+    """Apply pending records. If one fails, return its result, and leave it to `enforcement` to undo the others."""
+    uploads = defaultdict[tuple[RepositoryName, StoreId], list[BlobDescriptor]](list)
+    results = []
+    for record in records:
+        if is_superseded(ctx.rows, record):
+            return ctx.rejected(ResultReason.SUPERSEDED, mod_index=ctx.index)
+        if record.source:
+            results.append(blobs.mount_blob(ctx, MountBlob(record.repository, record.blob.digest, record.source)))
+        else:
+            uploads[record.repository, record.store].append(record.blob)
+
+    for (repository, store), descriptors in uploads.items():
+        results.append(blobs.record_blobs(ctx, RecordBlobs(repository, store, tuple(descriptors))))
+    failures = [result for result in results if result.status is not ResultStatus.DONE]
+    return failures[0] if failures else ctx.done(ctx.index)
+
+
+def residency_violation(ctx: ApplyContext, records: Sequence[PendingBlob]) -> Violation | None:
+    """Return a residency rule that forbids one of the records. It can be newer than the member's own check.
 
     An upload must not be in a region that is denied to its repository. A mount must not let a blob into a region that
     is denied to its source.
     """
+    for record in records:
+        if violation := _violated_rule(ctx, record):
+            return violation
+    return None
+
+
+def _violated_rule(ctx: ApplyContext, record: PendingBlob) -> Violation | None:
     rules = ctx.compiled((RESIDENCY_KIND,), _residency_rules)
-    target = command.repository.value
+    target = record.repository.value
     target_rules = _denied_by_rule(rules, target)
-    if command.source is None:
+    if record.source is None:
         violated = [name for name, denied in target_rules.items() if ctx.region in denied]
     else:
         denied_to_target = NONE_DENIED
         for denied in target_rules.values():
             denied_to_target |= denied
-        source_rules = _denied_by_rule(rules, command.source.value)
+        source_rules = _denied_by_rule(rules, record.source.value)
         violated = [name for name, denied in source_rules.items() if denied - denied_to_target]
     return Violation("residency", violated[0], target) if violated else None
 

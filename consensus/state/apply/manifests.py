@@ -19,7 +19,7 @@ from consensus.errors import InvalidCommand
 from consensus.model.manifest import ManifestFacts, is_opaque
 from consensus.model.names import Digest, RepositoryName, Tag
 from consensus.model.projects import project_of
-from consensus.state.apply import events, gc, tags, tombstones
+from consensus.state.apply import events, gc, intents, tags, tombstones
 from consensus.state.apply.context import (
     ApplyContext,
     StoredContent,
@@ -28,7 +28,7 @@ from consensus.state.apply.context import (
     find_repository,
     get_or_create_repository,
 )
-from consensus.state.commands.base import CommandResult, ResultReason
+from consensus.state.commands.base import CommandResult, ResultReason, ResultStatus
 from consensus.state.commands.codec import decode_staged_put
 from consensus.state.commands.manifests import DeleteManifest, PutManifest, PutStagedManifest, StageContent
 from consensus.state.read import reachability
@@ -191,6 +191,10 @@ class _References(NamedTuple):
 
 def put_manifest(ctx: ApplyContext, command: PutManifest) -> CommandResult:
     """Atomically make the manifest visible and point its tags at it."""
+    if command.pending and intents.apply_records(ctx, command.pending).status is not ResultStatus.DONE:
+        digests = [record.blob.digest for record in command.pending]
+        return ctx.not_found(ResultReason.BLOB_UNKNOWN, digests, mod_index=ctx.index)
+
     stored = find_content(ctx, command.digest)
     content = command.content
     if content is None and stored is None:
@@ -229,6 +233,8 @@ def put_manifest(ctx: ApplyContext, command: PutManifest) -> CommandResult:
 
     if not created:
         record_repeated_push(ctx, repository, content_id, by_digest=not command.tags)
+    if command.pending:
+        mod_index = ctx.index  # The member deletes the records' files when this index is stable.
     if command.facts.artifact_type == _HELM_CHART:
         ctx.write(_SET_CHART_PUSHER, None if command.tags else ctx.actor.name, content_id, repository)
         mod_index = ctx.index  # Helm's next request can reach any member, and depends on this column.
@@ -249,7 +255,7 @@ def put_staged_manifest(ctx: ApplyContext, command: PutStagedManifest) -> Comman
         put = decode_staged_put(encoded) if hashlib.sha256(encoded).hexdigest() == command.command_digest.hex else None
     except InvalidCommand:
         put = None
-    if put is None or put.repository != command.repository:
+    if put is None or put.repository != command.repository or put.pending:
         return ctx.rejected(ResultReason.MALFORMED, mod_index=0)
     return put_manifest(ctx, put)
 

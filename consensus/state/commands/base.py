@@ -170,7 +170,7 @@ class ResultReason(StrEnum):
     STAGE_INCOMPLETE = "stage_incomplete"  # REJECTED: staged parts of the manifest are missing. Stage them again.
     PROPOSER_UNKNOWN = "proposer_unknown"  # REJECTED: the session does not exist or has expired. Register again.
     ALREADY_ACKNOWLEDGED = "already_acknowledged"  # REJECTED: the sequence is at or below the watermark.
-    SUPERSEDED = "superseded"  # REJECTED: see `consensus.state.commands.intents.RecordPendingBlob`.
+    SUPERSEDED = "superseded"  # REJECTED: see `consensus.state.commands.intents.PendingBlob`.
     UNFINISHED = "unfinished"  # DONE: only one batch of a large restore was applied. Repeat the command.
     MALFORMED = "malformed"  # REJECTED: the sequence is too far above the watermark, or a list repeats an item.
 

@@ -54,6 +54,31 @@ class RecordBlobs(Command, frozen=True):
         return Limit.QUOTAS | Limit.DISK_SPACE if self.create_links else Limit.NONE
 
 
+class BlobCopy(CommandItem, frozen=True):
+    """The fact that `store` had a blob after the entry `after_index` had been applied."""
+
+    digest: Digest
+    store: Store
+    after_index: Index
+
+
+class RecordCopies(Command, frozen=True):
+    """A command that adds locations to the blobs of any repositories.
+
+    It skips a blob that has changed since `after_index`, or that no repository has had since then. The store may have
+    deleted such a blob, so a late command never brings a location back.
+    """
+
+    limits = Limit.NONE
+
+    copies: tuple[BlobCopy, ...]
+
+    @property
+    def cost(self) -> Cost:
+        """One unit for each copy."""
+        return Cost(len(self.copies), is_cheap=True)
+
+
 class MountBlob(Command, frozen=True):
     """A command that links a known blob to the repository.
 

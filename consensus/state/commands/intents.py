@@ -7,7 +7,7 @@ from typing import Annotated
 from msgspec import Meta
 
 from consensus.model.names import RepositoryName
-from consensus.state.commands.base import CHEAP, COSTLY, Command, Index, Label, Limit, Store
+from consensus.state.commands.base import CHEAP, COSTLY, Command, CommandItem, Cost, Index, Label, Limit, Store
 from consensus.state.commands.blobs import BlobDescriptor, MountBlob, RecordBlobs
 
 MAX_ENDED_INTENTS = 500  # Per command.
@@ -39,15 +39,12 @@ class EndIntents(Command, frozen=True):
     intents: Annotated[tuple[IntentId, ...], Meta(max_length=MAX_ENDED_INTENTS)]
 
 
-class RecordPendingBlob(Command, frozen=True):
-    """A command that records an upload to `store`, or a mount from `source`, that has already been acknowledged.
+class PendingBlob(CommandItem, frozen=True):
+    """The record of an upload to `store`, or of a mount from `source`, that has already been acknowledged.
 
-    The member had applied the log up to `after_index` when it accepted the blob. The command is SUPERSEDED if the blob
+    The member had applied the log up to `after_index` when it accepted the blob. The record is superseded if the blob
     has been deleted from the repository since then, or if the intent has ended. It is therefore safe to repeat.
     """
-
-    cost = CHEAP
-    limits = Limit.QUOTAS
 
     intent: IntentId
     after_index: Index
@@ -61,3 +58,20 @@ class RecordPendingBlob(Command, frozen=True):
         if self.source:
             return MountBlob(self.repository, self.blob.digest, self.source)
         return RecordBlobs(self.repository, self.store, (self.blob,))
+
+
+class RecordPendingBlobs(Command, frozen=True):
+    """A command that applies all of the records, or none. After a failure, the member proposes each one by itself."""
+
+    limits = Limit.QUOTAS
+
+    pending: Annotated[tuple[PendingBlob, ...], Meta(min_length=1)]
+
+    @property
+    def cost(self) -> Cost:
+        """One unit for each record."""
+        return Cost(len(self.pending), is_cheap=True)
+
+    def charged_repositories(self) -> set[RepositoryName]:
+        """Return the repositories of the records."""
+        return {record.repository for record in self.pending}

@@ -28,6 +28,7 @@ from consensus.state.commands.base import (
     Limit,
     TimeMs,
 )
+from consensus.state.commands.intents import PendingBlob
 
 MAX_STAGED_PART_BYTES = 96 * 1024
 MAX_PARTS = 64  # Per staged manifest. The largest one, 4 MiB, needs 43 parts of 96 KiB.
@@ -74,6 +75,9 @@ class PutManifest(Command, frozen=True):
     `content` is None if the content was staged. Each tag must currently point at `expected` if that is given, and must
     not exist if `create_only` is true. A tag that already points at this manifest is never a conflict. `sparse` allows
     an index whose children are not all in the repository.
+
+    The `pending` records of the manifest's blobs are applied first. If one of them fails, the result is BLOB_UNKNOWN.
+    They are undone if the command fails for any reason.
     """
 
     limits = Limit.ALL
@@ -87,6 +91,11 @@ class PutManifest(Command, frozen=True):
     expected: Digest | None = None
     sparse: bool = False
     create_only: bool = False
+    pending: tuple[PendingBlob, ...] = ()
+
+    def __post_init__(self) -> None:
+        if any(record.repository != self.repository for record in self.pending):
+            raise InvalidCommand(f"a manifest in {self.repository} has a pending record of another repository")
 
     def expecting(self, precondition: TagPrecondition) -> PutManifest:
         """Return a copy of the command with the given precondition on its tags."""
@@ -95,10 +104,10 @@ class PutManifest(Command, frozen=True):
 
     @property
     def cost(self) -> Cost:
-        """The cost grows with the tags, the references and the size. A staged manifest is costly."""
+        """The cost grows with the tags, the references, the records and the size. A staged manifest is costly."""
         references = len(self.facts.blobs) + len(self.facts.manifests)
         units = 1 + len(self.tags) + references // _REFERENCES_PER_COST_UNIT + self.size_bytes // BYTES_PER_COST_UNIT
-        return Cost(units, is_cheap=self.content is not None)
+        return Cost(units + len(self.pending), is_cheap=self.content is not None)
 
 
 class PutStagedManifest(Command, frozen=True):

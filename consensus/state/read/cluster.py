@@ -6,6 +6,7 @@ import sqlite3
 from functools import lru_cache
 
 from consensus.model.members import Membership
+from consensus.state.read.rows import ResourceRows
 from consensus.state.read.view import ReadTxn
 
 MEMBERSHIP_KIND = "Membership"
@@ -22,6 +23,8 @@ def stored_membership(connection: sqlite3.Connection) -> Membership | None:
 
 def get_membership(txn: ReadTxn) -> Membership | None:
     """Return the membership, or None on a standalone node and on a node that has not joined yet."""
-    txn.kind_mod_index(MEMBERSHIP_KIND)
-    rows = txn.unobserved_rows(_SELECT, MEMBERSHIP_KIND)
-    return _decode(rows[0][0]) if rows else None
+    return txn.compiled((MEMBERSHIP_KIND,), _compile)
+
+
+def _compile(rows: ResourceRows) -> Membership | None:
+    return next((_decode(spec) for _, name, spec in rows if name == "cluster"), None)

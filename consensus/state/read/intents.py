@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from consensus.model.names import Digest, RepositoryName, StoreId
-from consensus.state.commands.intents import RecordPendingBlob
+from consensus.state.commands.intents import PendingBlob
 from consensus.state.read.view import ReadTxn
 
 _SELECT = "SELECT id, repository, member, mod_index FROM write_intents"
@@ -59,7 +59,7 @@ def fence_index(txn: ReadTxn, repository: RepositoryName, digest: Digest) -> int
     return int(rows[0][0]) if rows else 0
 
 
-def is_current(txn: ReadTxn, record: RecordPendingBlob) -> bool:
+def is_current(txn: ReadTxn, record: PendingBlob) -> bool:
     """Return whether nothing has superseded a pending record."""
     return not is_superseded(txn.unobserved_rows, record)
 
@@ -68,7 +68,7 @@ def _select(txn: ReadTxn, query: str, *values: str) -> list[Intent]:
     return list(map(Intent._make, txn.unobserved_rows(query, *values)))
 
 
-def is_superseded(rows: Callable[..., list[Any]], record: RecordPendingBlob) -> bool:
+def is_superseded(rows: Callable[..., list[Any]], record: PendingBlob) -> bool:
     """Return whether the record's intent has ended, or its blob has been deleted since it was accepted.
 
     `rows` is `ApplyContext.rows` or `ReadTxn.unobserved_rows`.

@@ -7,7 +7,10 @@ from typing import NamedTuple
 from consensus.model.names import Digest
 from consensus.state.read.tombstones import NO_REPOSITORY, RENAME
 
-META = "SELECT applied, catalog_mod_index, lease_holders_mod_index, compacted_index, cluster_version FROM meta"
+META = (
+    "SELECT applied, catalog_mod_index, lease_holders_mod_index, compacted_index, cluster_version,"
+    " (SELECT coalesce(max(mod_index), 0) FROM resource_kinds) FROM meta"
+)
 # The most frequent queries also select the applied index, so that such a read needs only one statement.
 BY_TAG = (
     "SELECT c.digest, m.media_type, c.size_bytes, max(m.mod_index, t.mod_index, r.mod_index),"

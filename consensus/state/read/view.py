@@ -124,6 +124,7 @@ class _Meta(NamedTuple):
     lease_holders_mod_index: int
     compacted_index: int
     cluster_version: int
+    resources_mod_index: int
 
 
 class ReadTxn:
@@ -182,6 +183,11 @@ class ReadTxn:
     def cluster_version(self) -> int:
         """The cluster version, which determines the tables that exist."""
         return self._read_meta().cluster_version
+
+    @property
+    def resources_mod_index(self) -> int:
+        """The index of the last change to any resource. Reading it does not observe it."""
+        return self._read_meta().resources_mod_index
 
     def resolve(self, repository: RepositoryName, reference: Reference) -> ManifestView | None:
         """Resolve a tag or digest to a manifest in the repository, or return None."""
@@ -507,10 +513,11 @@ class ReadTxn:
 
     def _read_kinds(self) -> dict[str, tuple[int, int]]:
         if self._kinds is None:
-            self._kinds = {
-                kind: (index, time_ms) for kind, index, time_ms in self.unobserved_rows(queries.RESOURCE_KINDS)
-            }
+            self._kinds = self._compiled.result("kinds", self.resources_mod_index, self._select_kinds)
         return self._kinds
+
+    def _select_kinds(self) -> dict[str, tuple[int, int]]:
+        return {kind: (index, time_ms) for kind, index, time_ms in self.unobserved_rows(queries.RESOURCE_KINDS)}
 
     def _read_meta(self) -> _Meta:
         if self._meta is None:
@@ -556,6 +563,9 @@ class StateReader:
         self._compiled = CompiledCache()
         self._compiled_from: sqlite3.Connection | None = None  # The connection that filled that cache.
         self.version = self._reader.version
+        self._results: dict[Callable[[ReadTxn], Any], Any] = {}  # Of `read_resources`.
+        self._results_read_at: tuple[object, int] = (None, 0)  # A database, and its `resources_mod_index`.
+        self._results_checked_at: tuple[object, int] = (None, 0)  # A result of `version`.
         self.cluster_id = files.read_meta(self._reader.connection()).cluster_id
 
     def snapshot(self) -> ReadTxn:
@@ -574,6 +584,25 @@ class StateReader:
         """Call a function in one read transaction and return its result. Its exceptions propagate."""
         with self.snapshot() as txn:
             return function(txn)
+
+    def read_resources(self, function: Callable[[ReadTxn], T]) -> T:
+        """Return the result of `read_local` for a function that depends only on resources, usually without a query.
+
+        The result is kept until a resource changes, so `function` must be the same object in every call.
+        """
+        version = self.version()  # Read this first, so that a commit during the read is detected next time.
+        if version != self._results_checked_at:
+            database, _ = version
+            read_at = database, self.read_local(lambda txn: txn.resources_mod_index)
+            if read_at != self._results_read_at:
+                self._results.clear()
+            self._results_read_at = read_at
+            self._results_checked_at = version
+
+        if function not in self._results:
+            self._results[function] = self.read_local(function)
+        result: T = self._results[function]
+        return result
 
     def applied(self) -> int:
         """Return the index of the last entry that reads can see."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from functools import partial
-from typing import NamedTuple
 from urllib.parse import urlsplit
 
 from consensus.model.names import Digest, RepositoryName
@@ -20,18 +19,12 @@ from node.http.request import Request
 from node.http.response import IMMUTABLE, Header, Response
 from node.registry.checks import record_read
 from node.registry.purposes import Exemption, Purpose
+from node.registry.service import UnrecordedBlob
 from node.registry.upstreams import UnstoredBlob
 from replication.peers.messages import REGION_HEADER
 from replication.stores import BlobReader
 
-
-class _PendingBlob(NamedTuple):
-    """A blob that this member has acknowledged and is still recording. Only HEAD is answered without waiting."""
-
-    size_bytes: int
-
-
-_FoundBlob = BlobView | UnstoredBlob | _PendingBlob
+_FoundBlob = BlobView | UnstoredBlob | UnrecordedBlob
 
 
 async def get_blob(context: Context, request: Request, repository: RepositoryName, text: str) -> Response:
@@ -41,7 +34,7 @@ async def get_blob(context: Context, request: Request, repository: RepositoryNam
     requester = requester_of(context, request, Purpose.PULL)
     if isinstance(view, UnstoredBlob):
         requester = requester.exempt(Exemption.NOT_STORED_YET)
-    elif isinstance(view, _PendingBlob):
+    elif isinstance(view, UnrecordedBlob):
         requester = requester.exempt(Exemption.NOT_RECORDED_YET)
     grant = await context.registry.checks.authorize_read(requester, repository, blob=digest, dry_run=True)
     response = await _serve_blob(context, request, grant, view)
@@ -80,11 +73,6 @@ async def _serve_blob(context: Context, request: Request, grant: ReadGrant, view
 
 async def _find_blob(context: Context, request: Request, repository: RepositoryName, digest: Digest) -> _FoundBlob:
     """Look up a blob, and fetch it from the repository's upstream if it is missing."""
-    if request.method == "HEAD":
-        size_bytes = await context.registry.pending_blob(repository, digest)
-        if size_bytes is not None:
-            return _PendingBlob(size_bytes)
-
     find = partial(context.registry.blob, repository, digest)
     upstreams = upstreams_for(context, request)
     try:

@@ -39,13 +39,14 @@ async def post_upload(context: Context, request: Request, repository: Repository
     if mounted := await _mount(context, request, repository):
         return _created(repository, mounted)
 
-    await _authorize_data(context, request, repository, context.region)
+    uploads = context.registry.uploads
+    requester = requester_of(context, request, Purpose.PUSH_BLOB)
     text = request.parameter("digest")
     digest = Digest.parse(text) if text else None
     if digest and (request.has_body or digest in _EMPTY_DIGESTS):
         length = _check_size(context, request)
         try:
-            await context.registry.uploads.push(repository, request.chunks(), digest, request.sender, length)
+            await uploads.push(requester, repository, request.chunks(), digest, request.sender, declared_bytes=length)
         except DigestMismatch:
             if request.bytes_in:  # A chunked body can turn out to be empty.
                 raise
@@ -55,7 +56,9 @@ async def post_upload(context: Context, request: Request, repository: Repository
     with suppress(InvalidName):  # Like any mount that is impossible, a malformed one starts an upload.
         digest = digest or Digest.parse(_first(request, "mount"))
     header = request.headers.get(b"authorization")
-    progress = await context.registry.uploads.begin(repository, _algorithm(request), request.sender, digest, header)
+    progress = await uploads.begin(
+        requester, repository, _algorithm(request), client=request.sender, digest=digest, authorization=header
+    )
     return _accepted(progress)
 
 
@@ -71,19 +74,16 @@ def route_to_owner(handle: Handler) -> Handler:
         context: Context, request: Request, repository: RepositoryName, signed_id: str
     ) -> Response:
         proxy = context.upload_proxy
-        has_data = request.method in _DATA_METHODS
         if proxy and (owner := proxy.remote_owner(signed_id)):
-            if has_data:
-                await _authorize_data(context, request, repository, await proxy.region_of(owner))
+            if request.method in _DATA_METHODS:
+                await _authorize_forwarding(context, request, repository, await proxy.region_of(owner))
             return await proxy.forward(request, owner)
-        if has_data:
-            await _authorize_data(context, request, repository, context.region)
         return await handle(context, request, repository, signed_id)
 
     return handle_or_forward
 
 
-async def _authorize_data(context: Context, request: Request, repository: RepositoryName, region: str) -> None:
+async def _authorize_forwarding(context: Context, request: Request, repository: RepositoryName, region: str) -> None:
     """Authorize data for an upload in `region`. Another region may have been denied since the upload started."""
     await context.registry.checks.authorize_add(
         requester_of(context, request, Purpose.PUSH_BLOB),
@@ -97,7 +97,10 @@ async def patch_upload(context: Context, request: Request, repository: Repositor
     """Append a chunk (end-5). Without Content-Range, the body starts at the offset in the upload's URL."""
     length = _check_size(context, request)
     span = parse_content_range(request.header(b"content-range"), request.content_length)
-    progress = await context.registry.uploads.append(repository, signed_id, request.chunks(), span, length)
+    requester = requester_of(context, request, Purpose.PUSH_BLOB)
+    progress = await context.registry.uploads.append(
+        requester, repository, signed_id, request.chunks(), span, declared_bytes=length
+    )
     return _accepted(progress)
 
 
@@ -109,8 +112,9 @@ async def put_upload(context: Context, request: Request, repository: RepositoryN
     digest = Digest.parse(text)
     length = _check_size(context, request)
     span = parse_content_range(request.header(b"content-range"), request.content_length) if request.has_body else None
+    requester = requester_of(context, request, Purpose.PUSH_BLOB)
     await context.registry.uploads.finish(
-        repository, signed_id, request.chunks(), span=span, digest=digest, declared_bytes=length
+        requester, repository, signed_id, request.chunks(), span=span, digest=digest, declared_bytes=length
     )
     return _created(repository, digest)
 

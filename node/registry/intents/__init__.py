@@ -9,7 +9,8 @@ The docstrings in this package refer to these rules by number:
 
 1. A member records the first blob of a repository as usual, and opens an intent at the same time (`writer`).
 2. Once the intent is stable, the member acknowledges a blob when the blob and its pending record are on its disk. It
-   proposes the record at once, and removes the file when the entry is stable (`writer`, `holder`).
+   proposes the records together, with their manifest or after a second, and removes the files when the entry is
+   stable (`writer`, `holder`).
 3. A member that misses a blob in a repository first has the holders of its intents commit their pending records of that
    blob, and then reads again (`lookup`). A store does the same before it deletes a blob.
 4. A record can be repeated, for example after a crash. The state machine ignores it if the blob has been deleted since

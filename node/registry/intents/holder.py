@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Collection
+from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Annotated, Any
 
@@ -13,8 +13,8 @@ from msgspec import Meta
 from consensus.model.names import Digest, RepositoryName
 from consensus.model.rules import Violation
 from consensus.proposer import Proposer, acting_as
-from consensus.state.commands.base import ResultStatus
-from consensus.state.commands.intents import MAX_ENDED_INTENTS, EndIntents, IntentId
+from consensus.state.commands.base import MAX_COMMAND_BYTES, ResultStatus
+from consensus.state.commands.intents import MAX_ENDED_INTENTS, EndIntents, IntentId, RecordPendingBlobs
 from consensus.state.read.intents import intents_of, intents_on
 from consensus.state.read.view import ReadTxn
 from consensus.system.tasks import run_all
@@ -30,6 +30,7 @@ from node.storage.base import disk_errors
 from replication.stores import BlobNotFound, BlobStore
 
 COMMIT_SECONDS = 10.0  # The time that a holder gets for committing records when another member asks for them.
+MAX_BATCH_BYTES = MAX_COMMAND_BYTES // 2  # Of the records in one command, unless it has only one.
 
 log = logging.getLogger(__name__)
 
@@ -67,34 +68,33 @@ class IntentHolder:
         with disk_errors("reading the pending records"):
             return await asyncio.to_thread(self.records.find, intents, digests)
 
-    async def commit(self, record: PendingRecord, *, is_new: bool = False) -> None:
-        """Propose a record, and remove its file once every member's reads reflect the result (rule 2).
-
-        Unless the record `is_new`, the store may have lost its upload, for example while this member was down.
-        """
-        command = record.command
-        refusal = None
-        if is_new or command.source or await self._is_stored(command.blob.digest):
-            with acting_as(record.actor):
-                result = await self.proposer.propose(command)
-            refusal = result.violation
-            if result.status is not ResultStatus.DONE:
-                _report_dropped(record, result.reason)
-        else:
+    async def commit(self, records: Collection[PendingRecord]) -> None:
+        """Propose records, and remove their files once every member's reads reflect the results (rule 2)."""
+        are_stored = await run_all(map(self._is_stored, records))
+        lost = [record for record, is_stored in zip(records, are_stored, strict=True) if not is_stored]
+        for record in lost:
             _report_dropped(record, "the store does not have the blob")
+        await self.remove(lost)
 
-        with disk_errors("removing a pending record"):
-            await asyncio.to_thread(self.records.remove, record, refusal)
+        await run_all(map(self._commit_batch, _batches(record for record in records if record not in lost)))
+
+    async def remove(self, records: Collection[PendingRecord], refusal: Violation | None = None) -> None:
+        """Remove the files of records that the log has applied or refused."""
+        if records:
+            with disk_errors("removing a pending record"):
+                await asyncio.to_thread(self.records.remove, records, refusal)
 
     async def commit_blobs(self, intents: Collection[str] | None, digests: Collection[Digest]) -> list[Violation]:
         """Commit the pending records of some blobs, and return the reasons for which the log refused any of them.
 
+        The other records of the same intents are committed too, because they are usually needed next.
         None stands for all intents. This must not read the state, which can lack an intent after a power loss.
         """
         if intents is None:
             with disk_errors("listing the write intents"):
                 intents = list(await asyncio.to_thread(self.records.intents))
-        await run_all(self.commit(record) for record in await self.find(intents, digests))
+        if wanted := await self.find(intents, digests):
+            await self.commit(await self.find({record.pending.intent for record in wanted}))
         with disk_errors("reading the pending records"):
             return await asyncio.to_thread(self.records.refusals, intents, digests)
 
@@ -105,16 +105,43 @@ class IntentHolder:
         for start in range(0, len(closed), MAX_ENDED_INTENTS):
             await self.proposer.propose(EndIntents(tuple(closed[start : start + MAX_ENDED_INTENTS])))
 
-    async def _is_stored(self, digest: Digest) -> bool:
+    async def _commit_batch(self, batch: list[PendingRecord]) -> None:
+        with acting_as(batch[0].actor):
+            result = await self.proposer.propose(RecordPendingBlobs(tuple(record.pending for record in batch)))
+        is_done = result.status is ResultStatus.DONE
+        if not is_done and len(batch) > 1:  # One record must not take the others with it.
+            await run_all(self._commit_batch([record]) for record in batch)
+            return
+
+        if not is_done:
+            _report_dropped(batch[0], result.reason)
+        await self.remove(batch, result.violation)
+
+    async def _is_stored(self, record: PendingRecord) -> bool:
+        if record.is_new or record.pending.source:
+            return True
         try:
-            await self.blobs.stat(digest)
+            await self.blobs.stat(record.pending.blob.digest)
         except BlobNotFound:
             return False
         return True
 
 
+def _batches(records: Iterable[PendingRecord]) -> Iterator[list[PendingRecord]]:
+    """Divide records into commands. Each has one intent, and so belongs to one project."""
+    batch: list[PendingRecord] = []
+    for record in sorted(records, key=lambda record: (record.pending.intent, record.added_ms)):
+        is_full = sum(other.size_bytes for other in (*batch, record)) > MAX_BATCH_BYTES
+        if batch and (is_full or record.pending.intent != batch[0].pending.intent):
+            yield batch
+            batch = []
+        batch.append(record)
+    if batch:
+        yield batch
+
+
 def _report_dropped(record: PendingRecord, reason: str) -> None:
-    fields = {"repository": record.command.repository.value, "digest": str(record.command.blob.digest)}
+    fields = {"repository": record.pending.repository.value, "digest": str(record.pending.blob.digest)}
     log.warning("pending_record_dropped", extra={**fields, "reason": reason})
 
 

@@ -17,8 +17,10 @@ from consensus.system.tasks import run_all
 from node.cluster.client import ClusterClient, UnreachableMember
 from node.errors import IntentHolderUnreachable
 from node.metadata.background_reads import LocalReader
-from node.registry.intents.holder import CommitRequest, IntentHolder, commit_pending
+from node.registry.intents.holder import MAX_BATCH_BYTES, CommitRequest, IntentHolder, commit_pending
+from node.registry.intents.pending import PendingRecord
 from node.schemas.replication import MAX_DIGESTS
+from replication.stores import StoreError
 
 OPTIONAL_SECONDS = 4.0  # How long an optional lookup waits for a holder.
 PROBE_SECONDS = 1.0  # The pause between attempts to reach a holder that did not answer in that time.
@@ -33,11 +35,12 @@ class AskedMember(NamedTuple):
     intents: tuple[str, ...] | None
 
 
-def holders_of(txn: ReadTxn, repository: RepositoryName | None) -> list[AskedMember]:
-    """Return the holders of intents on a repository, or on any repository for None."""
+def holders_of(txn: ReadTxn, repository: RepositoryName | None, searched: Collection[str] = ()) -> list[AskedMember]:
+    """Return the holders of intents on a repository, or on any repository for None, except for the `searched` ones."""
     ids_by_member = defaultdict[str, list[str]](list)
     for intent in intents_on(txn, repository):
-        ids_by_member[intent.member].append(intent.id)
+        if intent.id not in searched:
+            ids_by_member[intent.member].append(intent.id)
     return [AskedMember(member, tuple(ids) if repository else None) for member, ids in sorted(ids_by_member.items())]
 
 
@@ -65,15 +68,19 @@ class IntentLookup:
         digest: Digest,
         *,
         is_optional: bool = False,
+        searched: Collection[str] = (),
     ) -> T | None:
-        """Run a linearizable query that returns None if the repositories lack a blob, including a pending one."""
+        """Run a linearizable query that returns None if the repositories lack a blob, including a pending one.
+
+        `searched` has the intents under which `pending_size` has just found no record. They are not searched again.
+        """
         holders: list[AskedMember] = []
         result: T | None
 
         def query_with_holders(txn: ReadTxn) -> T | None:
             found = query(txn)
             if found is None:
-                holders[:] = [holder for repository in repositories for holder in holders_of(txn, repository)]
+                holders[:] = [holder for repository in repositories for holder in holders_of(txn, repository, searched)]
             return found
 
         async def read_again() -> bool:
@@ -142,19 +149,38 @@ class IntentLookup:
         await self.commit([AskedMember(member, None) for member in members], digests)
         return bool(members)
 
-    async def own_pending(self, repository: RepositoryName, digests: Collection[Digest]) -> dict[Digest, int]:
-        """Return the sizes in bytes of those blobs that are pending at this member. This never waits for the log."""
-        intents = await self._holder.read_local(partial(self._holder.own_intents, repository=repository))
-        commands = [record.command for record in await self._holder.find(intents, digests)]
-        if not commands:
-            return {}
+    async def own_intents(self, repository: RepositoryName) -> list[str]:
+        """Return the ids of this member's intents on a repository, as far as the local state has them."""
+        return await self._holder.read_local(partial(self._holder.own_intents, repository=repository))
 
-        def sizes(txn: ReadTxn) -> dict[Digest, int]:
+    async def pending_size(self, intents: Collection[str], digest: Digest) -> int | None:
+        """Return the size in bytes of a blob that is pending under this member's intents, without the log's help."""
+        records = await self._holder.find(intents, [digest])
+        if not records:
+            return None
+
+        def current_sizes(txn: ReadTxn) -> list[int]:
             txn.policy()  # The read also confirms the residency rules, which the caller is about to check.
-            current = [command for command in commands if is_current(txn, command)]
-            return {command.blob.digest: command.blob.size_bytes for command in current}
+            return [record.pending.blob.size_bytes for record in records if is_current(txn, record.pending)]
 
-        return await self._confirm(sizes)
+        return next(iter(await self._confirm(current_sizes)), None)
+
+    async def records_for_manifest(
+        self, repository: RepositoryName, digests: Collection[Digest], manifest_bytes: int
+    ) -> list[PendingRecord]:
+        """Return this member's records of some blobs, if the command of their manifest can carry all of them.
+
+        The caller passes them to `forget` when that command has succeeded.
+        """
+        records = await self._holder.find(await self.own_intents(repository), digests)
+        size_bytes = manifest_bytes + sum(record.size_bytes for record in records)
+        can_carry = size_bytes <= MAX_BATCH_BYTES and all(record.is_new for record in records)
+        return records if can_carry else []
+
+    async def forget(self, records: Collection[PendingRecord]) -> None:
+        """Remove records that the log has applied. If that fails, they are only proposed again."""
+        with suppress(StoreError):
+            await self._holder.remove(records)
 
     async def close(self) -> None:
         """Stop trying to reach the holders that did not answer."""

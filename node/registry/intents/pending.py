@@ -21,26 +21,40 @@ from consensus.model.names import Digest
 from consensus.model.rules import Violation
 from consensus.state.commands.base import Actor
 from consensus.state.commands.codec import decode_command, encode_command
-from consensus.state.commands.intents import RecordPendingBlob
-from consensus.system import atomic_file, directories, disk, entropy
+from consensus.state.commands.intents import PendingBlob, RecordPendingBlobs
+from consensus.system import atomic_file, clock, directories, disk, entropy
 
 DIRECTORY = "intents"
 
 _PENDING = ".pending"
 _REFUSED = ".refused"
+_NEW_MS = 2000
+_MAX_FIELD_BYTES = 768
 
 
 class PendingRecord(NamedTuple):
-    """A command that must reach the log, the client on whose behalf it is proposed, and its file."""
+    """A blob that must reach the log, the client that added it at the Unix time `added_ms`, and its file."""
 
-    command: RecordPendingBlob
+    pending: PendingBlob
     actor: Actor
+    added_ms: int
     path: Path
+
+    @property
+    def is_new(self) -> bool:
+        """Whether the store had the blob a moment ago. It may have lost an older one, such as during an outage."""
+        return 0 <= clock.wall_ms() - self.added_ms < _NEW_MS
+
+    @property
+    def size_bytes(self) -> int:
+        """An upper bound on the size of the record in a command."""
+        return _MAX_FIELD_BYTES + len(self.pending.blob.parts)
 
 
 class _StoredRecord(msgspec.Struct, frozen=True):
     command: bytes
     actor: Actor
+    added_ms: int
 
 
 class PendingRecords:
@@ -67,11 +81,12 @@ class PendingRecords:
         """Mark an intent as being in use. Raises FileNotFoundError if it has been closed."""
         os.utime(self._root / intent)
 
-    def add(self, command: RecordPendingBlob, actor: Actor) -> PendingRecord:
+    def add(self, pending: PendingBlob, actor: Actor) -> PendingRecord:
         """Durably store a record. Raises FileNotFoundError if its intent has been closed."""
-        path = self._new_path(command, _PENDING)
-        atomic_file.put(path, msgspec.msgpack.encode(_StoredRecord(encode_command(command), actor)))
-        return PendingRecord(command, actor, path)
+        path = self._new_path(pending, _PENDING)
+        stored = _StoredRecord(encode_command(RecordPendingBlobs((pending,))), actor, clock.wall_ms())
+        atomic_file.put(path, msgspec.msgpack.encode(stored))
+        return PendingRecord(pending, actor, stored.added_ms, path)
 
     def find(self, intents: Collection[str], digests: Collection[Digest] | None = None) -> list[PendingRecord]:
         """Return the records that the intents have of the given blobs, or of all blobs for None."""
@@ -85,16 +100,17 @@ class PendingRecords:
             except (InvalidCommand, *DECODE_ERRORS):
                 path.unlink(missing_ok=True)  # A damaged record is lost, and must not keep its intent open.
                 continue
-            assert isinstance(command, RecordPendingBlob)
-            records.append(PendingRecord(command, stored.actor, path))
+            assert isinstance(command, RecordPendingBlobs)
+            records.append(PendingRecord(command.pending[0], stored.actor, stored.added_ms, path))
         return records
 
-    def remove(self, record: PendingRecord, refusal: Violation | None = None) -> None:
-        """Remove a record, and keep the reason if the log has refused it. A power loss can bring the record back."""
-        if refusal:
-            with suppress(OSError):  # The manifest then fails only because the blob is missing.
-                self._new_path(record.command, _REFUSED).write_bytes(msgspec.msgpack.encode(refusal))
-        record.path.unlink(missing_ok=True)
+    def remove(self, records: Collection[PendingRecord], refusal: Violation | None = None) -> None:
+        """Remove records, and keep the reason if the log has refused them. A power loss can bring them back."""
+        for record in records:
+            if refusal:
+                with suppress(OSError):  # The manifest then fails only because the blob is missing.
+                    self._new_path(record.pending, _REFUSED).write_bytes(msgspec.msgpack.encode(refusal))
+            record.path.unlink(missing_ok=True)
 
     def refusals(self, intents: Collection[str], digests: Collection[Digest]) -> list[Violation]:
         """Return the reasons for which the log has refused records of the given blobs."""
@@ -111,8 +127,8 @@ class PendingRecords:
             disk.sync_directory(self._root)
         return closed
 
-    def _new_path(self, command: RecordPendingBlob, suffix: str) -> Path:
-        return self._root / command.intent / f"{command.blob.digest.hex}.{entropy.token_bytes(8).hex()}{suffix}"
+    def _new_path(self, pending: PendingBlob, suffix: str) -> Path:
+        return self._root / pending.intent / f"{pending.blob.digest.hex}.{entropy.token_bytes(8).hex()}{suffix}"
 
     def _files(self, intents: Collection[str], digests: Collection[Digest] | None, suffix: str) -> Iterator[Path]:
         wanted = None if digests is None else {digest.hex for digest in digests}

@@ -5,40 +5,43 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from contextvars import Context
 from functools import partial
-from typing import NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 from consensus.errors import LogError
 from consensus.model.names import Digest, RepositoryName
 from consensus.proposer import current_actor
 from consensus.state.commands.base import Actor, Command
 from consensus.state.commands.blobs import BlobDescriptor
-from consensus.state.commands.intents import OpenIntent, RecordPendingBlob
+from consensus.state.commands.intents import OpenIntent, PendingBlob
 from consensus.state.read.cluster import get_membership
 from consensus.state.read.intents import fence_index, intents_on
 from consensus.state.read.view import ReadTxn
 from consensus.system.backoff import Backoff
-from consensus.system.tasks import run_all
 from node.errors import StateUnconfirmed
 from node.metadata.background_reads import LocalReader
 from node.metadata.outcomes import propose
-from node.registry.checks import ContentChecks
+from node.registry.checks import REFUSALS, ContentChecks
 from node.registry.intents.holder import IntentHolder
 from node.registry.intents.metrics import EARLY_BLOBS
 from node.registry.intents.pending import PendingRecord
 from node.registry.policy import durability_policy
+from node.registry.purposes import CONTINUATION
 from node.registry.rules import Addition, ArrivingBlob
 from replication.stores import StoreError
 
+BATCH_SECONDS = 1.0  # How long a record waits for its manifest, and for other records.
 MAX_PENDING = 1024  # Per gateway. Further blobs wait for the log.
 MAX_PENDING_PER_SHARE = 256
 CLOSE_SECONDS = 3.0  # The time that a stopping gateway spends on its records and its member's intents.
 
 _MIN_RETRY_SECONDS = 0.1
 _MAX_RETRY_SECONDS = 2.0
+
+T = TypeVar("T")
 
 log = logging.getLogger(__name__)
 
@@ -67,12 +70,25 @@ class IntentWriter:
         self._checks = checks
         self._confirm = confirm
         self._require_space = require_space
-        self._opening: set[RepositoryName] = set()
-        self._committing: set[asyncio.Task[None]] = set()
+        self._openings: dict[RepositoryName, asyncio.Task[LogError | None]] = {}
+        self._batches: dict[str, list[PendingRecord]] = {}  # By intent, until they are proposed.
+        self._tasks: set[asyncio.Task[Any]] = set()
+        self._closing = asyncio.Event()
         self._pending_by_share = Counter[str]()
 
     async def stable_intent(self, repository: RepositoryName, digest: Digest) -> StableIntent | None:
-        """Return an intent under which a blob can be acknowledged. Call this before checking the blob's rules."""
+        """Return an intent under which a blob can be acknowledged. Call this before checking the blob's rules.
+
+        If another blob is opening an intent, this waits for it, which is no slower than a proposal of its own.
+
+        Raises:
+            LogError: the log did not accept that intent.
+        """
+        opening = self._openings.get(repository)
+        error = await asyncio.shield(opening) if opening else None
+        if error:
+            raise error
+
         if not await self._holder.read_local(partial(self._holder.own_intents, repository=repository)):
             return None
         with suppress(StateUnconfirmed):  # The blob then waits for the log, which reports the problem.
@@ -93,21 +109,21 @@ class IntentWriter:
             RegistryError: the state machine rejected the command.
             LogError: the log is full, busy or unavailable.
         """
+        if intent is None and source is None:
+            intent = await self._intent_opened_meanwhile(repository, blob.digest)
         if intent:
-            store = self._holder.blobs.store_id
-            pending = RecordPendingBlob(intent.id, intent.read_index, repository, store, blob, source)
+            pending = PendingBlob(intent.id, intent.read_index, repository, self._holder.blobs.store_id, blob, source)
             if await self._record_later(pending):
                 return
 
-        if repository in self._opening or not await self._holder.read_local(partial(self._needs_intent, repository)):
+        needs_intent = await self._holder.read_local(partial(self._needs_intent, repository))
+        if not needs_intent or repository in self._openings:
             await self.record_now(command)
             return
 
-        self._opening.add(repository)
-        try:
-            await run_all((self.record_now(command), self._open_intent(repository)))
-        finally:
-            self._opening.discard(repository)
+        opening = self._openings[repository] = self._start(self._open_intent(repository))
+        await self.record_now(command)
+        await asyncio.shield(opening)
 
     async def record_now(self, command: Command) -> None:
         """Wait until the log has a command, without using or opening an intent. The errors are as for `record`."""
@@ -121,18 +137,35 @@ class IntentWriter:
 
     async def close(self) -> None:
         """Try to commit this gateway's records and to end the member's intents. A restart finishes what remains."""
+        self._closing.set()
         try:
             async with asyncio.timeout(CLOSE_SECONDS):
-                while self._committing:
-                    await asyncio.wait(self._committing)
+                while self._tasks:
+                    await asyncio.wait(self._tasks)
                 if intents := await self._holder.read_local(partial(self._holder.own_intents, repository=None)):
                     await self._holder.end(intents)
         except Exception as error:  # noqa: BLE001
             log.warning("intents_left_open", extra={"reason": str(error) or "the log did not respond in time"})
 
-        for task in self._committing:
+        for task in self._tasks:
             task.cancel()
-        await asyncio.gather(*self._committing, return_exceptions=True)
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    def _start(self, work: Coroutine[Any, Any, T], context: Context | None = None) -> asyncio.Task[T]:
+        task = asyncio.create_task(work, name="write intent", context=context)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task
+
+    async def _intent_opened_meanwhile(self, repository: RepositoryName, digest: Digest) -> StableIntent | None:
+        """Return the intent that another blob of a push has opened while this upload was being stored."""
+        intent = await self.stable_intent(repository, digest)
+        if intent:
+            try:  # Only now is the local state known to have all acknowledged rules.
+                await self._checks.authorize_add(CONTINUATION, Addition(repository))
+            except REFUSALS:  # The store has the blob already, so the log must learn about it.
+                return None
+        return intent
 
     def _may_hold_intent(self, repository: RepositoryName, txn: ReadTxn) -> bool:
         """Return whether the repository's blobs may be acknowledged early. Durable copies need recorded blobs."""
@@ -155,48 +188,68 @@ class IntentWriter:
     def _needs_intent(self, repository: RepositoryName, txn: ReadTxn) -> bool:
         return self._may_hold_intent(repository, txn) and not self._holder.own_intents(txn, repository)
 
-    async def _open_intent(self, repository: RepositoryName) -> None:
-        with suppress(OSError, LogError):  # The next blob then waits for the log too.
-            intent = await asyncio.to_thread(self._holder.records.create_intent)
-            command = OpenIntent(intent, repository, self._holder.member, self._holder.blobs.store_id)
-            await self._holder.proposer.propose(command)
+    async def _open_intent(self, repository: RepositoryName) -> LogError | None:
+        """Try to open an intent, and return the error of the log if there is one. The next blob then tries again."""
+        try:
+            with suppress(OSError):
+                intent = await asyncio.to_thread(self._holder.records.create_intent)
+                command = OpenIntent(intent, repository, self._holder.member, self._holder.blobs.store_id)
+                await self._holder.proposer.propose(command)
+        except LogError as error:
+            return error
+        finally:
+            del self._openings[repository]
+        return None
 
-    async def _record_later(self, command: RecordPendingBlob) -> bool:
-        """Store a pending record and start to commit it. Return False if the caller must wait for the log instead."""
+    async def _record_later(self, pending: PendingBlob) -> bool:
+        """Store a pending record and add it to a batch. Return False if the caller must wait for the log instead."""
         actor = current_actor.get()
-        if len(self._committing) >= MAX_PENDING or self._pending_by_share[actor.share] >= MAX_PENDING_PER_SHARE:
+        pending_by_share = self._pending_by_share
+        if pending_by_share.total() >= MAX_PENDING or pending_by_share[actor.share] >= MAX_PENDING_PER_SHARE:
             return False
         try:
-            record = await asyncio.to_thread(self._store, command, actor)
+            record = await asyncio.to_thread(self._store, pending, actor)
         except OSError:  # Usually the intent has just been closed.
             return False
 
-        blob = ArrivingBlob(command.blob.digest, command.blob.size_bytes)
-        reservation = Addition(command.repository, arriving=blob)
-        self._checks.reserved.append(reservation)
+        self._checks.reserved.append(_reservation(record))
         self._pending_by_share[actor.share] += 1
-
-        def release(task: asyncio.Task[None]) -> None:
-            self._committing.discard(task)
-            self._checks.reserved.remove(reservation)
-            self._pending_by_share -= Counter([actor.share])
-
-        task = asyncio.create_task(self._commit(record), name="pending record", context=Context())
-        self._committing.add(task)
-        task.add_done_callback(release)
+        if pending.intent not in self._batches:
+            self._batches[pending.intent] = []
+            self._start(self._commit_batch(pending.intent), Context())
+        self._batches[pending.intent].append(record)
         EARLY_BLOBS.inc()
         return True
 
-    def _store(self, command: RecordPendingBlob, actor: Actor) -> PendingRecord:
-        self._require_space(command.ordinary_command())  # The log never refuses an acknowledged blob for lack of space.
-        return self._holder.records.add(command, actor)
+    def _store(self, pending: PendingBlob, actor: Actor) -> PendingRecord:
+        self._require_space(pending.ordinary_command())  # The log never refuses an acknowledged blob for lack of space.
+        return self._holder.records.add(pending, actor)
 
-    async def _commit(self, record: PendingRecord) -> None:
-        """Commit a record, however long that takes. Until then it uses quota, and counts against the limits."""
+    async def _commit_batch(self, intent: str) -> None:
+        """Commit those records of the next BATCH_SECONDS that no manifest has carried to the log by then.
+
+        That can take any time. Until it is done, the records use quota and count against the limits.
+        """
+        with suppress(TimeoutError):
+            async with asyncio.timeout(BATCH_SECONDS):
+                await self._closing.wait()
+        batch = self._batches.pop(intent)
+
+        try:
+            await self._commit_remaining(intent, [record.pending.blob.digest for record in batch])
+        finally:
+            for record in batch:
+                self._checks.reserved.remove(_reservation(record))
+            self._pending_by_share -= Counter(record.actor.share for record in batch)
+
+    async def _commit_remaining(self, intent: str, digests: list[Digest]) -> None:
         backoff = Backoff(_MIN_RETRY_SECONDS, _MAX_RETRY_SECONDS)
-        is_new = True
         while True:
             with suppress(LogError, StoreError):
-                return await self._holder.commit(record, is_new=is_new)
-            is_new = False
+                return await self._holder.commit(await self._holder.find([intent], digests))
             await asyncio.sleep(backoff.next_delay())
+
+
+def _reservation(record: PendingRecord) -> Addition:
+    blob = record.pending.blob
+    return Addition(record.pending.repository, arriving=ArrivingBlob(blob.digest, blob.size_bytes))

@@ -121,7 +121,7 @@ CONTENT_USES: dict[str, tuple[int, str]] = {
 BELOW_THE_CHECKS = ("storage/", "replicator/", "features/external/client/")
 
 _ADDING_COMMANDS = (
-    "RecordBlobs|PutManifest|RecordPendingBlob|MountBlob\\w*|PromoteImages|MoveTags|RestoreImages"
+    "RecordBlobs|PutManifest|RecordPendingBlobs|MountBlob\\w*|PromoteImages|MoveTags|RestoreImages"
     "|RenameRepository|RestoreRepository"
 )
 _CONTENT_CALL = re.compile(

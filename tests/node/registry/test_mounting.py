@@ -23,7 +23,7 @@ async def test_mount_unmarks_blob_marked_for_collection(tmp_path: Path) -> None:
     digest = typed_digest(b"content")
     async with standalone_replica(tmp_path) as (replica, views):
         registry = make_registry(replica, views)
-        await registry.uploads.push(APP, single_chunk(b"content"), digest)
+        await registry.uploads.push(CONTINUATION, APP, single_chunk(b"content"), digest)
         await Proposer(replica, "collector").propose(MarkBlobs(APP, (digest,), views.applied()))
         assert await registry.mount_blob(CONTINUATION, APP, digest, None)
         assert not views.read_local(lambda txn: is_marked(txn, APP, digest))
@@ -46,7 +46,7 @@ class UnreadableStore(MemoryStore):
 async def test_mount_fails_if_blob_data_is_lost_or_unreadable(tmp_path: Path) -> None:
     digest, other = typed_digest(b"content"), RepositoryName("other")
     async with standalone_replica(tmp_path) as (replica, views):
-        await make_registry(replica, views).uploads.push(APP, single_chunk(b"content"), digest)
+        await make_registry(replica, views).uploads.push(CONTINUATION, APP, single_chunk(b"content"), digest)
         without_data = make_registry(replica, views)  # This store has the same ID, but has lost the data.
         for repository in (other, APP):
             assert not await without_data.mount_blob(CONTINUATION, repository, digest, APP)
@@ -56,7 +56,7 @@ async def test_mount_fails_if_blob_data_is_lost_or_unreadable(tmp_path: Path) ->
         assert not await make_registry(replica, views, blobs=UnreadableStore(STORE_ID)).mount_blob(
             CONTINUATION, other, digest, APP
         )
-        await without_data.uploads.push(other, single_chunk(b"content"), digest)
+        await without_data.uploads.push(CONTINUATION, other, single_chunk(b"content"), digest)
         assert await without_data.mount_blob(CONTINUATION, APP, digest, other)
 
 
@@ -64,11 +64,11 @@ async def test_repeated_upload_commit_unmarks_blob_and_requires_its_data(tmp_pat
     digest = typed_digest(b"content")
 
     async def finish(registry: Registry, token: str) -> None:
-        await registry.uploads.finish(APP, token, single_chunk(b"content"), span=None, digest=digest)
+        await registry.uploads.finish(CONTINUATION, APP, token, single_chunk(b"content"), span=None, digest=digest)
 
     async with standalone_replica(tmp_path) as (replica, views):
         registry = make_registry(replica, views)
-        token = (await registry.uploads.begin(APP, "sha256")).signed_id
+        token = (await registry.uploads.begin(CONTINUATION, APP, "sha256")).signed_id
         await finish(registry, token)
         await Proposer(replica, "collector").propose(MarkBlobs(APP, (digest,), views.applied()))
         await finish(registry, token)

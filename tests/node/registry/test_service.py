@@ -27,6 +27,7 @@ from node.config.schema import Config
 from node.errors import BlobUnknown, ManifestUnknown, OutcomeUnknown, RegionDenied, StateUnconfirmed, TagConflict
 from node.registry.conditions import ANYTHING, UNCONDITIONAL, Condition
 from node.registry.manifest_push import ManifestPush
+from node.registry.purposes import CONTINUATION
 from replication.stores import BlobReader
 from tests.support.content import single_chunk, typed_digest
 from tests.support.gateway.controllers import watching
@@ -94,7 +95,7 @@ async def test_peer_request_waits_for_blob_that_is_about_to_be_recorded(
         await Proposer(replica, "operator").propose(replace_policy(views, policy))
         for content in (b"free", b"denied"):
             repository = APP if content == b"free" else RepositoryName("hr/payroll")
-            await registry.uploads.push(repository, single_chunk(content), typed_digest(content))
+            await registry.uploads.push(CONTINUATION, repository, single_chunk(content), typed_digest(content))
         free, denied = open_tasks
         assert await (await free).read(0, 4) == b"free"
         with pytest.raises(RegionDenied):
@@ -112,7 +113,7 @@ async def test_rejected_upload_does_not_count_against_limit(tmp_path: Path) -> N
         registry = make_registry(replica, views, Unconfirmed(), config)
         for _ in range(config.limits.uploads + 1):
             with pytest.raises(StateUnconfirmed):
-                await registry.uploads.begin(APP, "sha256")
+                await registry.uploads.begin(CONTINUATION, APP, "sha256")
 
 
 async def test_condition_is_rechecked_when_tag_moves_concurrently(tmp_path: Path) -> None:
@@ -151,13 +152,13 @@ async def test_optional_references_are_protected_from_collection_once_pushed(tmp
     manifest = {"schemaVersion": 2, "config": make_descriptor(config, "application/x"), "layers": layers}
     async with standalone_replica(tmp_path) as (replica, views):
         registry = make_registry(replica, views)
-        await registry.uploads.push(APP, single_chunk(b"configs"), config)
-        await registry.uploads.push(APP, single_chunk(b"content"), layer)
+        await registry.uploads.push(CONTINUATION, APP, single_chunk(b"configs"), config)
+        await registry.uploads.push(CONTINUATION, APP, single_chunk(b"content"), layer)
         pushed = ManifestPush(json.dumps(manifest).encode(), media_type, None, ())
         await registry.push_manifest(APP, pushed)
         collector = Proposer(replica, "collector")
         await collector.propose(MarkBlobs(APP, (config, layer), views.applied()))
-        await registry.uploads.push(APP, single_chunk(b"distant"), absent)
+        await registry.uploads.push(CONTINUATION, APP, single_chunk(b"distant"), absent)
         await collector.propose(MarkBlobs(APP, (absent,), views.applied()))
         await registry.push_manifest(APP, pushed)
         await collector.propose(SweepBlobs(APP, (config, layer, absent), clock.wall_ms()))
@@ -171,7 +172,7 @@ async def test_marked_blob_is_available_for_half_of_grace_period(
     monkeypatch.setattr(clock, "wall_ms", lambda: now_ms)
     async with standalone_replica(tmp_path) as (replica, views):
         registry = make_registry(replica, views)
-        await registry.uploads.push(APP, single_chunk(b"content"), digest)
+        await registry.uploads.push(CONTINUATION, APP, single_chunk(b"content"), digest)
         await Proposer(replica, "collector").propose(MarkBlobs(APP, (digest,), views.applied()))
         half_ms = int(500 * ClusterSettings().gc_grace_seconds)
         monkeypatch.setattr(clock, "wall_ms", lambda: now_ms + half_ms - 1)
@@ -192,7 +193,7 @@ async def test_marked_blob_is_unavailable_if_durability_wait_could_outlast_it(
     async with standalone_replica(tmp_path) as (replica, views):
         registry = make_registry(replica, views)
         await Proposer(replica, "operator").propose(write_grace_period(1000))
-        await registry.uploads.push(APP, single_chunk(b"content"), digest)
+        await registry.uploads.push(CONTINUATION, APP, single_chunk(b"content"), digest)
         collector = Proposer(replica, "collector")
         await collector.propose(MarkBlobs(APP, (digest,), views.applied()))
         await collector.propose(replace_policy(views, durable_policy))

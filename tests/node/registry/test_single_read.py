@@ -61,9 +61,9 @@ async def chunks() -> AsyncIterator[bytes]:
 
 
 async def finish_twice(registry: Registry) -> None:
-    progress = await registry.uploads.begin(APP, "sha256")
+    progress = await registry.uploads.begin(CONTINUATION, APP, "sha256")
     for _ in range(2):
-        await registry.uploads.finish(APP, progress.signed_id, chunks(), span=None, digest=LAYER_DIGEST)
+        await registry.uploads.finish(CONTINUATION, APP, progress.signed_id, chunks(), span=None, digest=LAYER_DIGEST)
 
 
 TAG_EXISTS = Condition(match=ANYTHING)
@@ -89,7 +89,7 @@ USE_CASES: dict[str, tuple[int, UseCase]] = {
     "tags": (1, lambda registry: registry.tags(APP, None, 10)),
     "repositories": (1, lambda registry: registry.repositories(None, 10)),
     "referrers": (1, lambda registry: registry.referrers(APP, ONE, None, None, 10)),
-    "begin upload": (1, lambda registry: registry.uploads.begin(APP, "sha256")),
+    "begin upload": (1, lambda registry: registry.uploads.begin(CONTINUATION, APP, "sha256")),
     "finish upload": (2, finish_twice),  # One read to begin and one for the retry. The first finish needs none.
 }
 

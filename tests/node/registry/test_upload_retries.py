@@ -23,6 +23,7 @@ from node.http.errors import ClientClosedRequest
 from node.registry import upload_retries, uploads
 from node.registry.checks import AddGrant
 from node.registry.intents import writer
+from node.registry.purposes import CONTINUATION
 from node.registry.upload_ids import UploadIds, with_offset
 from node.registry.uploads import ChunkRange, UploadLimits, UploadService
 from replication.stores import (
@@ -83,14 +84,16 @@ class ModelClient:
         self.url, self.position = "", 0
 
     async def begin(self) -> ModelClient:
-        self.url = (await self.service.begin(APP, "sha256")).signed_id
+        self.url = (await self.service.begin(CONTINUATION, APP, "sha256")).signed_id
         return self
 
     async def patch(self, *bodies: bytes, fault: Fault | None = None) -> None:
         """Send each body once. With a fault, the client learns nothing about the outcome."""
         for body in bodies:
             with suppress(ClientClosedRequest):
-                progress = await self.service.append(APP, self.url, arriving(body, fault), self._span(body))
+                progress = await self.service.append(
+                    CONTINUATION, APP, self.url, arriving(body, fault), self._span(body)
+                )
                 if fault is None:
                     self._follow(progress)
                     self.position += len(body)
@@ -99,7 +102,9 @@ class ModelClient:
         """Send the closing PUT, and check the stored blob."""
         digest = typed_digest(blob, algorithm)
         with suppress(ClientClosedRequest):
-            await self.service.finish(APP, self.url, arriving(body, fault), span=self._span(body), digest=digest)
+            await self.service.finish(
+                CONTINUATION, APP, self.url, arriving(body, fault), span=self._span(body), digest=digest
+            )
             assert await pull(self.blobs, digest) == blob
             return
         assert isinstance(fault, int)
@@ -210,7 +215,7 @@ async def test_delayed_first_attempt_is_ignored(node: InProcessNode) -> None:
     await client.patch(A)
     early_url = client.url
     await client.patch(B, C)
-    assert (await client.service.append(APP, early_url, arriving(B), None)).offset == 300
+    assert (await client.service.append(CONTINUATION, APP, early_url, arriving(B), None)).offset == 300
     await client.put(A + B + C)
 
 
@@ -258,7 +263,9 @@ async def test_stalled_retry_of_final_put_releases_committed_upload(
         has_started.set()
         yield await asyncio.Future[bytes]()
 
-    stalled = asyncio.create_task(client.service.finish(APP, client.url, stalling(), span=None, digest=typed_digest(A)))
+    stalled = asyncio.create_task(
+        client.service.finish(CONTINUATION, APP, client.url, stalling(), span=None, digest=typed_digest(A))
+    )
     await has_started.wait()
     await client.put(A, A)
     with pytest.raises(UploadBusy):
@@ -284,7 +291,7 @@ async def test_active_writer_is_not_interrupted(monkeypatch: pytest.MonkeyPatch)
         yield B
 
     monkeypatch.setattr(MemoryUpload, "write", slow_write)
-    assert (await client.service.append(APP, client.url, pausing(), None)).offset == 200
+    assert (await client.service.append(CONTINUATION, APP, client.url, pausing(), None)).offset == 200
 
 
 @pytest.mark.parametrize("style", [FIRST_URL, FOLLOWER, Style(sends_range=True)], ids=str)

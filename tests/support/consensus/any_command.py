@@ -26,12 +26,14 @@ from consensus.state.commands.base import (
 )
 from consensus.state.commands.blobs import (
     MAX_BLOB_BYTES,
+    BlobCopy,
     BlobDescriptor,
     DeleteBlob,
     DropBlobLocations,
     MarkBlobs,
     MountBlob,
     RecordBlobs,
+    RecordCopies,
     SweepBlobs,
 )
 from consensus.state.commands.cluster import (
@@ -55,7 +57,7 @@ from consensus.state.commands.images import (
     RestoreImages,
     TaggedImage,
 )
-from consensus.state.commands.intents import EndIntents, OpenIntent, RecordPendingBlob
+from consensus.state.commands.intents import EndIntents, OpenIntent, PendingBlob, RecordPendingBlobs
 from consensus.state.commands.manifests import (
     MAX_PARTS,
     DeleteManifest,
@@ -189,13 +191,15 @@ NOTICES = short_tuples(
     )
 )
 INTENTS = st.sampled_from(["1" * 32, "2" * 32])
+PENDING_BLOBS = st.builds(PendingBlob, INTENTS, COUNTS, REPOSITORIES, STORES, BLOBS, st.none() | REPOSITORIES)
 _FIELDS: dict[type[Command], tuple[st.SearchStrategy[Any], ...]] = {
     RegisterProposer: (LABELS,),
     RecordBlobs: (REPOSITORIES, STORES, short_tuples(BLOBS, min_size=1), st.booleans()),
     MountBlob: (REPOSITORIES, DIGESTS, st.none() | REPOSITORIES, st.none() | COUNTS),
     OpenIntent: (INTENTS, REPOSITORIES, LABELS, STORES),
     EndIntents: (short_tuples(INTENTS),),
-    RecordPendingBlob: (INTENTS, COUNTS, REPOSITORIES, STORES, BLOBS, st.none() | REPOSITORIES),
+    RecordPendingBlobs: (short_tuples(PENDING_BLOBS, min_size=1),),
+    RecordCopies: (short_tuples(st.builds(BlobCopy, DIGESTS, STORES, COUNTS)),),
     PutStagedManifest: (REPOSITORIES, DIGESTS),
     DeleteTag: (REPOSITORIES, TAGS, st.none() | DIGESTS),
     DeleteManifest: (REPOSITORIES, DIGESTS),

@@ -17,12 +17,14 @@ from consensus.model.parts import PART_DIGEST_BYTES, part_count
 from consensus.model.policy import POLICY_KINDS
 from consensus.state.commands.base import MAX_TIME_MS, Actor, Command, CommandResult, Envelope, ResultStatus, SourceTime
 from consensus.state.commands.blobs import (
+    BlobCopy,
     BlobDescriptor,
     DeleteBlob,
     DropBlobLocations,
     MarkBlobs,
     MountBlob,
     RecordBlobs,
+    RecordCopies,
     SweepBlobs,
 )
 from consensus.state.commands.cluster import (
@@ -47,7 +49,7 @@ from consensus.state.commands.images import (
     RestoreImages,
     TaggedImage,
 )
-from consensus.state.commands.intents import EndIntents, OpenIntent, RecordPendingBlob
+from consensus.state.commands.intents import EndIntents, OpenIntent, PendingBlob, RecordPendingBlobs
 from consensus.state.commands.manifests import (
     ABSENT,
     DeleteManifest,
@@ -273,15 +275,19 @@ def _write_intents(log: LogWriter) -> None:
     for intent, member in ((ended, "eu-1"), (removed, "ap-1"), (kept, "eu-1")):
         log.propose(OpenIntent(intent, CI, member, EU))
 
-    upload = RecordPendingBlob(ended, log.last_index, CI, EU, blob("pending"))
-    log.propose(upload)
+    upload = PendingBlob(ended, log.last_index, CI, EU, blob("pending"))
+    log.propose(RecordPendingBlobs((upload,)))
+    log.propose(RecordCopies((BlobCopy(upload.blob.digest, US, log.last_index),)))
+    log.propose(replace(put(b'{"manifests":[]}', media_type=OCI_INDEX), repository=CI, pending=(upload,)))
     log.propose(DeleteBlob(CI, upload.blob.digest))
-    log.propose(upload, ResultStatus.REJECTED)
-    log.propose(replace(upload, blob=blob("unknown"), source=CI), ResultStatus.NOT_FOUND)
+    log.propose(RecordPendingBlobs((upload,)), ResultStatus.REJECTED)
+    mount = replace(upload, blob=blob("unknown"), source=CI)
+    log.propose(RecordPendingBlobs((mount,)), ResultStatus.NOT_FOUND)
     resident = RepositoryName(f"resident/{APP}")
     log.propose(_rule("ResidencyRule", repositories=[resident.value], allowed_regions=["us"]))
     log.propose(OpenIntent("4" * 32, resident, "ap-1", EU))
-    log.refuse(RecordPendingBlob("4" * 32, log.last_index, resident, EU, blob("resident")), "residency")
+    denied = PendingBlob("4" * 32, log.last_index, resident, EU, blob("resident"))
+    log.refuse(RecordPendingBlobs((denied,)), "residency")
     log.propose(EndIntents((ended,)))
     log.change_members(membership.without("ap-1"))
 

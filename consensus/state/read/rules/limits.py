@@ -7,27 +7,35 @@ from typing import NamedTuple
 
 from consensus.model.project_limits import ProjectLimits, QuotaLimits, creator_quota
 from consensus.model.projects import PROJECT_KIND, project_of
+from consensus.state.read.rules import quotas
 
-_CREATOR = "SELECT creator_quota FROM quotas WHERE name = ?"
+
+class QuotaState(NamedTuple):
+    """The limits of a project or of its creator, with the name under which the usage is counted, and that usage."""
+
+    name: str
+    limits: QuotaLimits
+    usage: quotas.Usage
 
 
-class LimitSource(NamedTuple):
-    """The state from which limits derive. `account` adds the content, and is charged for a project that it starts."""
+def limits_on(
+    connection: sqlite3.Connection, projects: ProjectLimits, repository: str, account: str
+) -> list[QuotaState]:
+    """Return the limits of a repository's project and of that project's creator.
 
-    connection: sqlite3.Connection
-    projects: ProjectLimits
-    account: str = ""
+    `account` adds the content, and is charged for a project that it starts.
+    """
+    project = project_of(repository)
+    usages = quotas.usage_with_creator(connection, project)
+    if not usages:
+        usages[project] = quotas.Usage()
+        if creator := creator_of_new_project(connection, projects, project, account):
+            usages[creator] = quotas.usage(connection, creator)
 
-    def of(self, repository: str) -> dict[str, QuotaLimits]:
-        """Return the limits of a repository's project and of that project's creator, by the name of their usage."""
-        project = project_of(repository)
-        row = self.connection.execute(_CREATOR, (project,)).fetchone()
-        creator = row[0] if row else creator_of_new_project(self.connection, self.projects, project, self.account)
-
-        limits = {project: self.projects.of(repository)}
-        if creator:
-            limits[creator] = self.projects.of_creator()
-        return limits
+    return [
+        QuotaState(name, projects.of(repository) if name == project else projects.of_creator(), usage)
+        for name, usage in usages.items()
+    ]
 
 
 def project_exists(connection: sqlite3.Connection, project: str) -> bool:

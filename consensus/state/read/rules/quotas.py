@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import sqlite3
+from collections.abc import Collection
 from typing import NamedTuple
 
 from consensus.model.names import Digest
 from consensus.model.project_limits import QuotaLimits
 from consensus.model.rules import Violation
+from consensus.state.read.rows import select_in
 
 
 class Usage(NamedTuple):
@@ -25,14 +27,32 @@ class Usage(NamedTuple):
     deleted_bytes: int = 0
 
 
+_USAGE = "SELECT name, size_bytes, logical_bytes, tags, used_repositories, metadata_bytes, deleted_bytes FROM quotas"
+_WITH_CREATOR = (
+    f"{_USAGE} WHERE name = ?1"  # noqa: S608
+    f" UNION ALL {_USAGE} WHERE name = (SELECT creator_quota FROM quotas WHERE name = ?1)"
+)
+
+
 def usage(connection: sqlite3.Connection, name: str) -> Usage:
     """Return the usage of a project or of a `creator_quota`. It is zero if there is no repository."""
+    row = connection.execute(f"{_USAGE} WHERE name = ?", (name,)).fetchone()
+    return Usage(*row[1:]) if row else Usage()
+
+
+def usage_with_creator(connection: sqlite3.Connection, project: str) -> dict[str, Usage]:
+    """Return the usage of a project and of its `creator_quota`, by name. It is empty if there is no repository."""
+    return {name: Usage(*counts) for name, *counts in connection.execute(_WITH_CREATOR, (project,))}
+
+
+def counted_blobs(connection: sqlite3.Connection, name: str, blobs: Collection[Digest]) -> set[Digest]:
+    """Return the blobs for which `is_counted` is true."""
     query = (
-        "SELECT size_bytes, logical_bytes, tags, used_repositories, metadata_bytes, deleted_bytes FROM quotas"
-        " WHERE name = ?"
+        "SELECT b.digest FROM quotas q CROSS JOIN blobs b CROSS JOIN quota_items i ON i.quota = q.id AND i.item = b.id"
+        " WHERE q.name = ? AND i.uses > 0 AND b.digest IN"
     )
-    row = connection.execute(query, (name,)).fetchone()
-    return Usage(*row) if row else Usage()
+    rows = select_in(connection, query, (name,), [blob.packed for blob in blobs])
+    return {Digest.from_bytes(packed) for (packed,) in rows}
 
 
 def is_counted(connection: sqlite3.Connection, name: str, blob: Digest) -> bool:

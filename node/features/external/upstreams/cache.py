@@ -82,8 +82,6 @@ class UpstreamCache(UpstreamAccess):
         self._fresh_until: dict[_Key, float] = {}
         self._calls: dict[_Key, asyncio.Task[JobReply]] = {}
         self._unreachable_until: dict[str, float] = {}
-        self._has_default = False
-        self._default_checked_at: object = None  # The version of the state from which `_has_default` was read.
 
     @property
     def _services(self) -> Services:
@@ -105,12 +103,7 @@ class UpstreamCache(UpstreamAccess):
 
     def has_default(self) -> bool:
         """See `UpstreamAccess.has_default`."""
-        version = self._state.version()  # Read this first, so that a commit during the lookup is detected next time.
-        if version != self._default_checked_at:
-            routes = self._state.read_local(upstream_routes)
-            self._has_default = any(route.spec.default or route.is_docker_hub for route in routes)
-            self._default_checked_at = version
-        return self._has_default
+        return any(route.spec.default or route.is_docker_hub for route in self._state.read_resources(upstream_routes))
 
     def by_default(self, txn: ReadTxn, repository: RepositoryName) -> RepositoryName:
         """See `UpstreamAccess.by_default`."""
@@ -223,6 +216,8 @@ class UpstreamCache(UpstreamAccess):
         await self.jobs.close()
 
     def _route(self, repository: RepositoryName) -> UpstreamRoute | None:
+        if not self._state.read_resources(upstream_routes):
+            return None
         return self._state.read_local(lambda txn: route_of(txn, repository))
 
     async def _refresh(self, route: UpstreamRoute, key: _Key, *, may_be_early: bool) -> JobReply | None:

@@ -34,7 +34,7 @@ from node.features.security.admission.kinds import admission_policies
 from node.management.services import Services
 from node.registry.conditions import ANYTHING, Condition
 from node.registry.manifest_push import ManifestPush
-from node.registry.purposes import Purpose, Requester
+from node.registry.purposes import CONTINUATION, Purpose, Requester
 from node.registry.rules import Addition, ArrivingBlob, limits_of
 from node.telemetry.audit import AuditType
 
@@ -176,7 +176,7 @@ class UpstreamTransfers:
         async with AsyncExitStack() as stack:
             if self._size_in_manifest(repository, digest) is None:
                 limits = self.services.state.read_local(lambda txn: limits_of(txn, repository.value))
-                for quota in sorted(name for name, limit in limits.items() if limit.max_bytes is not None):
+                for quota in sorted(state.name for state in limits if state.limits.max_bytes is not None):
                     await stack.enter_async_context(self._quota_locks.setdefault(quota, asyncio.Lock()))
             yield
 
@@ -218,7 +218,16 @@ class UpstreamTransfers:
             client_key = f"{ACTOR}/{self.route.name}"
             body = counted(await authorize(size_bytes))
             listener = on_start if size_bytes else None
-            await uploads.push(repository, body, digest, client_key, size_bytes, on_start=listener, until_recorded=True)
+            await uploads.push(
+                CONTINUATION,
+                repository,
+                body,
+                digest,
+                client_key,
+                declared_bytes=size_bytes,
+                on_start=listener,
+                until_recorded=True,
+            )
 
         detail = f"from upstream {self.route.name}"
         self.services.audit(AuditType.BLOB_PUSHED, ACTOR, "", repository.value, digest=str(digest), detail=detail)

@@ -306,7 +306,7 @@ async def _dependent_blobs(read_local: LocalReader, layout: Layout, region: str)
                 sample += group.ids[: MAX_DIGESTS - len(sample)]
 
     for blob in await read_local(partial(load_blobs, ids=sample)):
-        targets = (holder for holder, _ in layout.targets(blob) if holder.region not in layout.drained)
+        targets = (holder for holder in layout.targets(blob) if holder.region not in layout.drained)
         if layout.drained_sources(blob.stores) and not any(targets):
             return _DependentBlobs(blobs, size_bytes, stuck_blob=f"{blob.repositories[0]}@{blob.digest}")
     return _DependentBlobs(blobs, size_bytes)

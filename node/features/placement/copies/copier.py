@@ -6,19 +6,18 @@ import asyncio
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
-from functools import partial
 from typing import Annotated, NamedTuple
 
 from msgspec import Meta
 
-from consensus.model.names import Digest, RepositoryName, StoreId
-from consensus.state.commands.blobs import BlobDescriptor, RecordBlobs
+from consensus.model.names import Digest, StoreId
+from consensus.state.commands.blobs import BlobCopy, RecordCopies
 from consensus.system import clock
-from consensus.system.tasks import run_all, task_group
+from consensus.system.tasks import run_all
 from consensus.system.turns import in_turns
 from node.cluster.calls import MemberContext, peer_call
 from node.features.placement.copies.metrics import COPY_TIMEOUTS
-from node.features.placement.copies.plan import Blob, CopyTarget, Holder, Layout
+from node.features.placement.copies.plan import Blob, Holder, Layout
 from node.features.placement.copies.queries import load_blobs
 from node.management.controllers import ControllerContext
 from node.schemas.base import Schema
@@ -28,7 +27,7 @@ from replication.stores import StoreError
 BATCH_SIZE = 256  # The number of blobs in one request to a member.
 STEP_SIZE = 8 * BATCH_SIZE  # The number of blobs that are handled in one step, whose requests are concurrent.
 MAX_UNRECORDED = 2 * STEP_SIZE  # No step starts while the records of this many copies are on their way to the log.
-MAX_PROPOSALS = 256  # The number of records, each for one repository, that are proposed at a time.
+RECORD_SECONDS = 1.0  # The interval at which copies are recorded, unless they fill a command.
 REQUEUE_SECONDS = 2.0  # In a step of several requests, a member is asked to fetch a blob only this often.
 MAX_POLL_SECONDS = 2.0  # The longest interval between two requests about the same blob.
 STALL_SECONDS = 30.0  # Other members are preferred to one that has received nothing for this long.
@@ -82,9 +81,6 @@ class _Progress(NamedTuple):
     since: float
 
 
-_Batch = dict[Blob, str]  # Blobs, with the repository for which each is copied.
-
-
 class Copier:
     """The blobs that may need a copy. `has_skipped` is set when one is dropped although it still needs a copy.
 
@@ -93,9 +89,9 @@ class Copier:
 
     def __init__(self, context: ControllerContext) -> None:
         self._context = context
-        self._records = asyncio.Queue[RecordBlobs]()
-        self._proposals = asyncio.Semaphore(MAX_PROPOSALS)
-        self._unrecorded: set[Digest] = set()  # The blobs of those records, and of the ones that are being proposed.
+        self._confirmed = asyncio.Queue[BlobCopy]()
+        self._unrecorded: set[Digest] = set()  # The blobs of those copies, and of the ones that are being proposed.
+        self._read_index = 0  # An index that had been applied before the current step asked any member.
         self.pending: dict[int, _Pending] = {}  # By row id.
         self.has_skipped = False
         self._progress: dict[str, _Progress] = {}  # By member.
@@ -129,11 +125,13 @@ class Copier:
         now = clock.monotonic()
         due = self._take_due(now)
         unrecorded = set(self._unrecorded)  # A record that is applied during the read may be missing from its result.
-        blobs = await self._context.read_local(partial(load_blobs, ids=list(due), is_wanted=layout.may_need_copy))
+        self._read_index, blobs = await self._context.read_local(
+            lambda txn: (txn.applied, load_blobs(txn, list(due), layout.may_need_copy))
+        )
 
-        batches = defaultdict[tuple[Holder, bool], _Batch](dict)  # By member, and by whether it is asked to fetch.
-        unreadable: _Batch = {}
-        targets_by_placement: dict[tuple[frozenset[str], tuple[str, ...]], list[CopyTarget]] = {}
+        batches = defaultdict[tuple[Holder, bool], list[Blob]](list)  # By member, and by whether it is asked to fetch.
+        unreadable: list[Blob] = []
+        targets_by_placement: dict[tuple[frozenset[str], tuple[str, ...]], list[Holder]] = {}
         turns = {blob_id: turn for turn, blob_id in enumerate(due)}
         for blob in sorted(blobs, key=lambda blob: turns[blob.id]):
             placement = (blob.stores, blob.repositories)
@@ -146,18 +144,18 @@ class Copier:
                 self.pending[blob.id] = pending
             elif not layout.is_readable(blob.stores):
                 if targets or layout.is_lost(blob.stores):
-                    unreadable[blob] = blob.repositories[0]
+                    unreadable.append(blob)
             elif targets and now - pending.added_at > GIVE_UP_SECONDS:
                 self.has_skipped = True
                 COPY_TIMEOUTS.inc()
             elif targets:
-                target = min(targets, key=lambda target: self._stalled_at.get(target.holder.name, 0.0))
-                is_queued = pending.target == target.holder.name and now - pending.queued_at < REQUEUE_SECONDS
+                target = min(targets, key=lambda target: self._stalled_at.get(target.name, 0.0))
+                is_queued = pending.target == target.name and now - pending.queued_at < REQUEUE_SECONDS
                 fetch = not is_queued or len(due) <= BATCH_SIZE  # The member may not have known a new blob yet.
-                batches[target.holder, fetch][blob] = target.repository
+                batches[target, fetch].append(blob)
                 self.pending[blob.id] = pending._replace(
                     due_at=now + min(MAX_POLL_SECONDS, (now - pending.added_at) / 8),
-                    target=target.holder.name,
+                    target=target.name,
                     queued_at=now if fetch else pending.queued_at,
                 )
 
@@ -167,28 +165,29 @@ class Copier:
             self._progress.clear()
 
     async def record_copies(self) -> None:
-        """Propose the records of the confirmed copies, without waiting for earlier ones, until cancelled.
+        """Propose the confirmed copies until cancelled. The first one after a pause is proposed at once.
 
         Raises:
             RegistryError, LogFull, LogUnavailable: a proposal failed.
         """
-        async with task_group() as group:
-            while True:
-                command = await self._records.get()
-                await self._proposals.acquire()
-                group.create_task(self._record(command))
+        while True:
+            copies = [await self._confirmed.get()]
+            while not self._confirmed.empty():
+                copies.append(self._confirmed.get_nowait())
 
-    async def _record(self, command: RecordBlobs) -> None:
-        await self._context.propose(command)
-        self._proposals.release()
-        self._unrecorded.difference_update(blob.digest for blob in command.blobs)
+            next_at = clock.monotonic() + RECORD_SECONDS
+            batches = [copies[start : start + BATCH_SIZE] for start in range(0, len(copies), BATCH_SIZE)]
+            await run_all(self._context.propose(RecordCopies(tuple(batch))) for batch in batches)
+            self._unrecorded.difference_update(copy.digest for copy in copies)
+            if len(copies) < BATCH_SIZE:
+                await asyncio.sleep(next_at - clock.monotonic())
 
     def _take_due(self, now: float) -> dict[int, _Pending]:
         due_ids = [blob_id for blob_id, pending in self.pending.items() if pending.due_at <= now]
         due_ids.sort(key=lambda blob_id: (self.pending[blob_id].due_at, blob_id))
         return {blob_id: self.pending.pop(blob_id) for blob_id in self._in_turns(due_ids)[:STEP_SIZE]}
 
-    async def _record_cached_copies(self, layout: Layout, unreadable: _Batch) -> None:
+    async def _record_cached_copies(self, layout: Layout, unreadable: list[Blob]) -> None:
         """Record a cached copy of each blob, which may be all that is left of it. It is then never evicted."""
         for holder in layout.available:
             if unreadable:
@@ -196,7 +195,7 @@ class Copier:
         if unreadable:
             self.has_skipped = True
 
-    async def _request(self, holder: Holder, batch: _Batch, *, fetch: bool) -> _Batch:
+    async def _request(self, holder: Holder, batch: list[Blob], *, fetch: bool) -> list[Blob]:
         """Ask a member about the blobs, queue the records of those that it has confirmed, and return the others."""
         sizes = [(str(blob.digest), blob.size_bytes) for blob in batch]
         parts = (tuple(sizes[start : start + BATCH_SIZE]) for start in range(0, len(sizes), BATCH_SIZE))
@@ -206,21 +205,13 @@ class Copier:
             received_bytes = sum(reply.received_bytes for reply in replies)
             self._track_progress(holder.name, received_bytes, has_stored=bool(stored))
 
-        by_repository = defaultdict[str, list[BlobDescriptor]](list)
-        unconfirmed = {}
-        for blob, repository in batch.items():
+        unconfirmed = []
+        for blob in batch:
             if str(blob.digest) in stored:
-                by_repository[repository].append(BlobDescriptor(blob.digest, blob.size_bytes))
+                self._confirmed.put_nowait(BlobCopy(blob.digest, StoreId(holder.store), self._read_index))
                 self._unrecorded.add(blob.digest)
             else:
-                unconfirmed[blob] = repository
-
-        for name, blobs in by_repository.items():
-            for start in range(0, len(blobs), BATCH_SIZE):
-                part = tuple(blobs[start : start + BATCH_SIZE])
-                self._records.put_nowait(
-                    RecordBlobs(RepositoryName(name), StoreId(holder.store), part, create_links=False)
-                )
+                unconfirmed.append(blob)
         return unconfirmed
 
     async def _call(self, holder: Holder, request: KeepRequest) -> StoreCopiesResponse:

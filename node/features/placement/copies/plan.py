@@ -39,13 +39,6 @@ class Holder(NamedTuple):
     is_full_region: bool = True
 
 
-class CopyTarget(NamedTuple):
-    """A member that could store a copy of a blob, and a repository of the blob that allows the copy."""
-
-    holder: Holder
-    repository: str
-
-
 @dataclass(frozen=True)
 class Layout:
     """The members with their stores, and the rules.
@@ -117,7 +110,7 @@ class Layout:
         by_project = self.policy.durability_by_project
         return [project for project, rules in by_project.items() if any(rule.copies > len(regions) for rule in rules)]
 
-    def targets(self, blob: Blob) -> list[CopyTarget]:
+    def targets(self, blob: Blob) -> list[Holder]:
         """Return the members that could store the blob's next copy, best first, or nothing if it needs none.
 
         Drained regions come last, and regions in which the policy places the repository first. Regions that want
@@ -129,7 +122,7 @@ class Layout:
             candidates = self._candidates(blob.stores, copies_of(self.policy, repository, self.default_copies))
             allowed = [holder for holder in candidates if holder.region not in excluded]
             if allowed:
-                return [CopyTarget(holder, repository) for holder in self._best_first(allowed, repository)]
+                return self._best_first(allowed, repository)
         return []
 
     def with_leaving(self, name: str) -> Layout:

@@ -13,7 +13,6 @@ from typing import NamedTuple
 
 from consensus.state.read.intents import newest_intent_index
 from consensus.system import clock
-from consensus.system.tasks import run_all
 from node.management.controllers import Controller, ControllerContext
 from node.registry.intents.holder import IntentHolder
 
@@ -64,7 +63,7 @@ class IntentController:
         old = [record for record in records if self._known_records is None or record.path in self._known_records]
         self._known_records = {record.path for record in records}
         for start in range(0, len(old), MAX_COMMITS):
-            await run_all(self._holder.commit(record) for record in old[start : start + MAX_COMMITS])
+            await self._holder.commit(old[start : start + MAX_COMMITS])
 
 
 async def keep_intents(context: ControllerContext) -> None:

@@ -16,7 +16,6 @@ from consensus.errors import ConsensusError
 from consensus.model.projects import project_of
 from consensus.state.commands.scans import FinishJob, Job, JobKind, JobPriority
 from consensus.state.read.cluster import get_membership
-from consensus.state.read.rules import quotas
 from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from consensus.system.tasks import task_group
@@ -201,9 +200,8 @@ def _project_of_job(job: Job) -> str:
 def _is_far_above_limit(job: Job, txn: ReadTxn) -> bool:
     """Return whether results have taken the job's project to RESULTS_FACTOR times its limit on metadata."""
     repository = job.repository.value
-    for name, limits in limits_of(txn, repository).items():
-        used_bytes = txn.inspect(partial(quotas.usage, name=name)).metadata_bytes
-        if limits.max_metadata_bytes is not None and used_bytes > RESULTS_FACTOR * limits.max_metadata_bytes:
+    for _, limits, usage in limits_of(txn, repository):
+        if limits.max_metadata_bytes is not None and usage.metadata_bytes > RESULTS_FACTOR * limits.max_metadata_bytes:
             return True
     return False
 

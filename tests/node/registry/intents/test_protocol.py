@@ -17,13 +17,14 @@ from consensus.model.policy import RESIDENCY_KIND
 from consensus.model.rules import QUOTA_KIND
 from consensus.state.commands.blobs import DeleteBlob
 from consensus.state.commands.images import PurgeImages
+from consensus.state.commands.intents import RecordPendingBlobs
 from consensus.state.commands.manifests import PutManifest
 from consensus.state.read.intents import intents_on
 from node.features.placement.gc.erasure import BlobEraser
 from node.features.placement.intents import controller
 from node.features.placement.intents.controller import IntentController
 from node.registry.checks import reader_of
-from node.registry.intents import lookup, writer
+from node.registry.intents import lookup, pending, writer
 from node.registry.intents.holder import IntentHolder
 from node.storage.base import NodeStore
 from replication.stores import StoreUnavailable
@@ -37,7 +38,8 @@ UNKNOWN = "sha256:" + "0" * 64
 
 
 @pytest.fixture
-async def cluster(tmp_path: Path) -> AsyncIterator[SharedLogCluster]:
+async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[SharedLogCluster]:
+    monkeypatch.setattr(writer, "BATCH_SECONDS", 0.0)
     async with shared_log_cluster(tmp_path) as running:
         yield running
 
@@ -115,11 +117,38 @@ async def test_pending_blob_is_in_no_other_repository(cluster: SharedLogCluster,
     assert [await member.head("team/other", layer) for member in cluster.members.values()] == [404] * 3
 
 
-async def test_manifest_that_overtakes_its_blobs_is_proposed_again(
+async def test_manifest_may_overtake_the_record_of_its_blob(
     cluster: SharedLogCluster, ap: SharedLogMember, layer: str
 ) -> None:
     cluster.log.overtakes = lambda command: isinstance(command, PutManifest)
     assert (await put_image(ap, layer)).status_code == 201
+
+
+async def test_parallel_uploads_and_their_manifest_take_three_entries(
+    cluster: SharedLogCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """They are the first blob, the intent, and the manifest with the other blobs."""
+    monkeypatch.setattr(writer, "BATCH_SECONDS", 3600.0)
+    ap = cluster.members["ap"]
+    await ap.upload("team/other", b"registers the member with the log")
+    applied_before = cluster.state.applied()
+
+    _, *layers = await asyncio.gather(*(ap.upload(APP, content) for content in (b"{}", b"1", b"2", b"3", b"4", b"5")))
+    assert (await put_image(ap, *layers)).status_code == 201
+    assert cluster.state.applied() - applied_before == 3
+    holder = ap.registry.intents.holder
+    assert not await holder.find(list(holder.records.intents()))
+
+
+async def test_one_request_commits_the_whole_batch_except_for_a_superseded_record(
+    cluster: SharedLogCluster, ap: SharedLogMember, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(writer, "BATCH_SECONDS", 3600.0)
+    wanted, purged, other = [await ap.upload(APP, content) for content in (b"wanted", b"purged", b"other")]
+    await cluster.direct.propose(PurgeImages(RepositoryName(APP), (), (Digest.parse(purged),)))
+
+    assert await cluster.members["us"].head(APP, wanted) == 200
+    assert [is_linked(cluster, digest) for digest in (purged, other)] == [False, True]
 
 
 async def test_size_of_a_pending_blob_is_checked(ap: SharedLogMember, layer: str) -> None:
@@ -193,12 +222,13 @@ async def test_late_record_does_not_undo_a_deletion(
 ) -> None:
     holder = restarted_holder(cluster, ap)
     (record,) = await holder.find(list(holder.records.intents()))
-    await holder.proposer.propose(record.command)  # The file stays, as after a crash.
+    await holder.proposer.propose(RecordPendingBlobs((record.pending,)))  # The file stays, as after a crash.
     digest = Digest.parse(layer)
     repository = RepositoryName(APP)
     await cluster.direct.propose(PurgeImages(repository, (), (digest,)) if by_purge else DeleteBlob(repository, digest))
 
     assert await ap.head(APP, layer) == 404
+    assert (await ap.send(oci.get_blob(APP, layer))).status_code == 404
     assert not await holder.find(list(holder.records.intents()))
     assert not is_linked(cluster, layer)
 
@@ -293,7 +323,10 @@ async def test_restarted_member_commits_its_records_and_then_ends_its_intent(
     assert not await intents_controller.run_round()
 
 
-async def test_record_of_a_lost_upload_is_dropped(cluster: SharedLogCluster, ap: SharedLogMember, layer: str) -> None:
+async def test_record_of_a_lost_upload_is_dropped(
+    cluster: SharedLogCluster, ap: SharedLogMember, layer: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(pending, "_NEW_MS", 0)
     await ap.blobs.delete(Digest.parse(layer))
     await IntentController(restarted_holder(cluster, ap)).run_round()
     assert not is_linked(cluster, layer)

@@ -11,7 +11,7 @@ from prometheus_client import REGISTRY
 
 from consensus.model.names import Digest
 from consensus.model.policy import DurabilityRule, ReplicationPolicy
-from consensus.state.commands.blobs import RecordBlobs
+from consensus.state.commands.blobs import RecordCopies
 from consensus.system.tasks import in_background
 from node.features.placement.copies import copier
 from node.features.placement.copies.plan import Blob, Holder, Layout
@@ -25,7 +25,7 @@ async def test_only_a_blob_that_needs_a_copy_counts_as_timed_out(monkeypatch: py
     blobs = [Blob(1, digest, 1, stores, ("team/app",)), Blob(2, digest, 1, stores, ("scratch/app",))]
     holders = (Holder("eu-1", "eu", "a"), Holder("us-1", "us", "b"))
     before = REGISTRY.get_sample_value("meridian_copy_timeouts_total") or 0
-    subject = copier.Copier(AsyncMock(read_local=AsyncMock(return_value=blobs)))
+    subject = copier.Copier(AsyncMock(read_local=AsyncMock(return_value=(1, blobs))))
     subject.add([1, 2])
     policy = ReplicationPolicy(durability=(DurabilityRule(repositories=("scratch/**",), copies=1),))
     await subject.step(Layout(holders, policy=policy))
@@ -49,7 +49,7 @@ async def test_backlog_takes_one_round_of_requests_and_few_records(monkeypatch: 
         for number in range(1485)
     ]
     requests: list[copier.KeepRequest] = []
-    records: list[RecordBlobs] = []
+    records: list[RecordCopies] = []
     all_requested = asyncio.Event()
 
     async def keep(members: object, call: object, request: copier.KeepRequest) -> list[StoreCopiesResponse]:
@@ -60,17 +60,17 @@ async def test_backlog_takes_one_round_of_requests_and_few_records(monkeypatch: 
         stored = () if request.fetch else tuple(digest for digest, _ in request.blobs)
         return [StoreCopiesResponse(target.name, target.region, target.store, stored)]
 
-    async def propose(command: RecordBlobs) -> None:
+    async def propose(command: RecordCopies) -> None:
         records.append(command)
         await asyncio.Event().wait()  # Neither a step nor another record waits for the log.
 
-    context = AsyncMock(read_local=AsyncMock(return_value=blobs), propose=propose)
+    context = AsyncMock(read_local=AsyncMock(return_value=(1, blobs)), propose=propose)
     context.cluster.call_each = keep
     subject = copier.Copier(context)
     subject.add(range(len(blobs)))
     async with asyncio.timeout(20), in_background(subject.record_copies()):
         for _ in range(3):  # The blobs are queued, then confirmed, and then left alone while they are recorded.
             await subject.step(Layout((source, target)))
-        await until(lambda: sum(len(record.blobs) for record in records) == len(blobs))
+        await until(lambda: sum(len(record.copies) for record in records) == len(blobs))
     assert [request.fetch for request in requests] == [True] * 6 + [False] * 6
     assert len(records) == 6

@@ -22,7 +22,7 @@ def blob(*stores: str, repositories: tuple[str, ...] = ("team/app",)) -> Blob:
 
 
 def targets(layout: Layout, item: Blob) -> list[str]:
-    names = [holder.name for holder, _ in layout.targets(item)]
+    names = [holder.name for holder in layout.targets(item)]
     assert not names or layout.may_need_copy(item.stores)
     return names
 
@@ -76,7 +76,7 @@ def test_region_that_wants_some_platforms_takes_a_second_copy_if_no_other_can(re
 
 def test_shared_blob_is_copied_for_the_repository_that_allows_it() -> None:
     shared = blob("eu", repositories=("team/app", "public/app"))
-    assert {repository for _, repository in denying("us", "ap").targets(shared)} == {"public/app"}
+    assert {holder.region for holder in denying("us", "ap").targets(shared)} == {"us", "ap"}
 
 
 def test_blob_that_only_drained_regions_have_is_copied_out_once() -> None:

@@ -1,0 +1,63 @@
+"""Counts the log entries, SQL calls and fsyncs of real nodes. Unlike times, they do not depend on the machine."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import NamedTuple
+
+from chaos.harness.node import NodeProcess
+from consensus.state.read.view import StateReader
+
+_SOURCE_ROOT = Path(__file__).parents[3]
+
+
+class Call(NamedTuple):
+    """An SQL call or an fsync by a kind of process, such as "gateway". `detail` is the statement or the file."""
+
+    process: str
+    kind: str
+    detail: str
+
+
+@dataclass
+class Work:
+    """The number of log entries that a node applied during a block, and the calls that it made."""
+
+    entries: int = 0
+    calls: list[Call] = field(default_factory=list)
+
+    def of(self, process: str, kind: str) -> Counter[str]:
+        """Count the calls of one kind of process, by their details."""
+        return Counter(call.detail for call in self.calls if (call.process, call.kind) == (process, kind))
+
+
+def record_work(node: NodeProcess) -> None:
+    """Make a node record its work from its next start on."""
+    node.environment["PYTHONPATH"] = f"{Path(__file__).parent}:{_SOURCE_ROOT}"
+    node.environment["WORK_FILE"] = str(node.directory / "work")
+
+
+@contextmanager
+def counting(node: NodeProcess) -> Iterator[Work]:
+    """Yield an object that has the node's work once the block has ended."""
+    work = Work()
+    applied_before = _applied(node)
+    with (node.directory / "work").open() as records:
+        records.seek(0, 2)
+        yield work
+        lines = [line for line in records if line.endswith("\n")]
+
+    work.entries = _applied(node) - applied_before
+    for line in lines:
+        title, kind, detail = line.rstrip("\n").split("\t")
+        process = title.removeprefix("meridian: ").partition(" ")[0].partition("-")[0]
+        work.calls.append(Call(process, kind, detail))
+
+
+def _applied(node: NodeProcess) -> int:
+    with closing(StateReader(node.data_dir / "state")) as reader:
+        return reader.applied()

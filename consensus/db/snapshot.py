@@ -21,8 +21,8 @@ from consensus.db import files
 from consensus.db.damage import find_damage
 from consensus.errors import SnapshotDamaged, SnapshotRejected, StateRejected, VersionUnsupported
 
-CHUNK_BYTES = 1024 * 1024
-MAX_CHUNKS = 30_000  # Keeps the encoded metadata below 1 MiB.
+CHUNK_BYTES = 1024 * 1024  # The smallest size of a chunk.
+MAX_CHUNKS = 30_000  # Keeps the encoded metadata below 1 MiB. A larger file has larger chunks.
 MAX_META_BYTES = 1024 * 1024
 
 _VERSION = 3
@@ -35,7 +35,7 @@ class SnapshotMeta:
     """The metadata of a snapshot.
 
     `applied` is the index of the last entry in the snapshot, and `term` is the term of that entry. `chunks` is the
-    concatenation of the SHA-256 hashes of the file's chunks, which are `CHUNK_BYTES` long.
+    concatenation of the SHA-256 hashes of the file's chunks, which are `chunk_bytes` long.
     """
 
     cluster_id: str
@@ -48,6 +48,11 @@ class SnapshotMeta:
     def name(self) -> str:
         """The name that identifies this snapshot on every node. It starts with the applied index."""
         return _name(self.applied, self.encode())
+
+    @property
+    def chunk_bytes(self) -> int:
+        """The size of every chunk but the last."""
+        return _chunk_bytes(self.size_bytes)
 
     def encode(self) -> bytes:
         """Encode the metadata for storage or transfer."""
@@ -78,9 +83,9 @@ class SnapshotMeta:
         Raises:
             SnapshotDamaged: the offset, length or hash does not match the metadata.
         """
-        number, misalignment = divmod(offset, CHUNK_BYTES)
+        number, misalignment = divmod(offset, self.chunk_bytes)
         expected = self.chunks[number * _HASH_BYTES :][:_HASH_BYTES]
-        length = min(CHUNK_BYTES, self.size_bytes - offset)
+        length = min(self.chunk_bytes, self.size_bytes - offset)
         if misalignment or len(chunk) != length or hashlib.sha256(chunk).digest() != expected:
             raise SnapshotDamaged(f"the chunk at offset {offset} of snapshot {self.name} does not match its metadata")
 
@@ -102,20 +107,15 @@ def describe(path: Path, term: int) -> SnapshotMeta:
     """Compute the snapshot metadata for a copy of the state. This reads the whole file.
 
     Raises:
-        SnapshotRejected: the file is too large to be sent as a snapshot.
         StateRejected: the file is not a usable state database.
         OSError, sqlite3.Error: the file cannot be read.
     """
     with closing(files.open_immutable(path)) as connection:
         meta = files.read_meta(connection)
-    size_bytes = 0
-    chunks = []
-    for chunk in _chunks(path):
-        size_bytes += len(chunk)
-        chunks.append(hashlib.sha256(chunk).digest())
-    if len(chunks) > MAX_CHUNKS:
-        raise SnapshotRejected(f"the state is {size_bytes} bytes, which exceeds the maximum snapshot size")
-    return SnapshotMeta(meta.cluster_id, meta.applied, term, size_bytes, b"".join(chunks))
+
+    size_bytes = path.stat().st_size
+    hashes = [hashlib.sha256(chunk).digest() for chunk in _chunks(path, _chunk_bytes(size_bytes))]
+    return SnapshotMeta(meta.cluster_id, meta.applied, term, size_bytes, b"".join(hashes))
 
 
 def verify(path: Path, metadata: SnapshotMeta, cluster_id: str) -> VerifiedSnapshot:
@@ -135,7 +135,7 @@ def verify(path: Path, metadata: SnapshotMeta, cluster_id: str) -> VerifiedSnaps
         )
 
     size_bytes = 0
-    for chunk in _chunks(path):
+    for chunk in _chunks(path, metadata.chunk_bytes):
         metadata.verify_chunk(size_bytes, chunk)
         size_bytes += len(chunk)
     if size_bytes != metadata.size_bytes:
@@ -163,22 +163,30 @@ def _name(applied: int, encoded: bytes) -> str:
     return f"{applied}-{hashlib.sha256(encoded).hexdigest()[:32]}"
 
 
-def _chunks(path: Path) -> Iterator[bytes]:
+def _chunk_bytes(size_bytes: int) -> int:
+    """Return the smallest power of two, from CHUNK_BYTES on, that divides a file into at most MAX_CHUNKS chunks."""
+    chunk_bytes = CHUNK_BYTES
+    while chunk_bytes * MAX_CHUNKS < size_bytes:
+        chunk_bytes *= 2
+    return chunk_bytes
+
+
+def _chunks(path: Path, chunk_bytes: int) -> Iterator[bytes]:
     with path.open("rb") as file:
-        while chunk := file.read(CHUNK_BYTES):
+        while chunk := file.read(chunk_bytes):
             yield chunk
 
 
 def _is_valid_meta(fields: Any) -> bool:
     match fields:
         case [int(version), str(cluster_id), int(applied), int(term), int(size), bytes(chunks)]:
-            count = -(-size // CHUNK_BYTES)
+            count = -(-size // _chunk_bytes(size))
             return (
                 version == _VERSION
                 and len(cluster_id) <= 255
                 and 0 <= applied < 2**63
                 and 0 <= term < 2**63
-                and 0 < count <= MAX_CHUNKS
+                and size > 0
                 and len(chunks) == count * _HASH_BYTES
             )
     return False

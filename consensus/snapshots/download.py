@@ -10,7 +10,7 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
-from consensus.db.snapshot import CHUNK_BYTES, SnapshotMeta, VerifiedSnapshot, is_name, verify
+from consensus.db.snapshot import SnapshotMeta, VerifiedSnapshot, is_name, verify
 from consensus.errors import SnapshotDamaged, SnapshotFull, SnapshotUnavailable
 from consensus.snapshots.store import DATABASE_SUFFIX, DISK_FULL_ERRNOS, META_SUFFIX, check_free_space
 from consensus.system import disk
@@ -150,7 +150,7 @@ class PartialSnapshot:
         self._offset = 0
         with suppress(SnapshotDamaged):
             while self._offset < metadata.size_bytes:
-                chunk = os.pread(self._descriptor, CHUNK_BYTES, self._offset)
+                chunk = os.pread(self._descriptor, metadata.chunk_bytes, self._offset)
                 metadata.verify_chunk(self._offset, chunk)
                 self._offset += len(chunk)
         os.ftruncate(self._descriptor, self._offset)

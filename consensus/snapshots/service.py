@@ -10,8 +10,9 @@ that follow. If the requested snapshot is no longer stored, they belong to anoth
 A node whose state is damaged refuses every request. An empty request therefore shows whether a node could send a
 snapshot, without making it take one: such a node responds with "invalid".
 
-Messages are at most 1 MiB. Headers are msgpack, and chunks are raw bytes. Each stream occupies one of the gRPC
-server's threads, so the number of streams is limited and each must have a deadline.
+Messages are at most 1 MiB. Headers are msgpack, and chunks are raw bytes. A larger chunk takes several messages.
+Each stream occupies one of the gRPC server's threads, so the number of streams is limited and each must have a
+deadline.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from typing import Any, Literal
 import grpc
 import msgpack
 
-from consensus.db.snapshot import SnapshotMeta, is_name
+from consensus.db.snapshot import CHUNK_BYTES, SnapshotMeta, is_name
 from consensus.errors import SnapshotDamaged, SnapshotRejected, SnapshotUnavailable
 from consensus.snapshots.download import PartialSnapshot
 from consensus.snapshots.store import SnapshotReader, SnapshotStore
@@ -131,18 +132,32 @@ class SnapshotService:
 
         with closing(reader):
             yield _header("ok", reader.metadata.encode(), start)
-            yield from _chunks(reader, start)
+            yield from _split_chunks(reader, start)
 
 
-def _chunks(reader: SnapshotReader, start: int) -> Iterator[bytes]:
+def _split_chunks(reader: SnapshotReader, start: int) -> Iterator[bytes]:
+    """Yield the snapshot from `start` on, as messages."""
     offset = start
     try:
         while chunk := reader.chunk(offset):
-            yield chunk
+            for position in range(0, len(chunk), CHUNK_BYTES):
+                yield chunk[position : position + CHUNK_BYTES]
             offset += len(chunk)
     except (SnapshotDamaged, OSError):
         # The receiver detects that the stream ended early.
         _logger.exception("snapshot_unreadable", extra={"snapshot": reader.metadata.name})
+
+
+def _join_chunks(messages: Iterator[bytes], metadata: SnapshotMeta, start: int) -> Iterator[bytes]:
+    """Yield the unverified chunks in the messages from `_split_chunks`."""
+    offset = start
+    chunk = bytearray()
+    for message in messages:
+        chunk += message
+        if len(chunk) >= min(metadata.chunk_bytes, metadata.size_bytes - offset):
+            yield bytes(chunk)
+            offset += len(chunk)
+            chunk.clear()
 
 
 def probe_sender(sender: grpc.Channel, seconds: float, own_ids: MemberIds = NO_IDS) -> str:
@@ -245,8 +260,8 @@ class SnapshotFetcher:
             self._call = call
 
         try:
-            self._begin(next(iter(call), b""))
-            for chunk in call:
+            metadata = self._begin(next(iter(call), b""))
+            for chunk in _join_chunks(call, metadata, self._partial.offset):
                 self._raise_if_cancelled()
                 self._partial.add(chunk)
             if not self._partial.complete:
@@ -258,7 +273,7 @@ class SnapshotFetcher:
             with self._lock:
                 self._call = None
 
-    def _begin(self, header: bytes) -> None:
+    def _begin(self, header: bytes) -> SnapshotMeta:
         match _unpack(header):
             case ["ok", bytes(encoded), int(offset)]:
                 metadata = SnapshotMeta.decode(encoded)
@@ -276,6 +291,7 @@ class SnapshotFetcher:
         self._partial.begin(metadata)
         if offset != self._partial.offset:
             raise SnapshotUnavailable(f"the sender resumed at offset {offset} instead of {self._partial.offset}")
+        return metadata
 
     def _raise_if_cancelled(self) -> None:
         if self._cancelled.is_set() or self._is_cut():

@@ -18,7 +18,7 @@ from pathlib import Path
 from consensus.db import files
 from consensus.db.backup import STEP_SECONDS
 from consensus.db.damage import find_damage, report_damage
-from consensus.db.snapshot import CHUNK_BYTES, SnapshotMeta, describe, is_name
+from consensus.db.snapshot import SnapshotMeta, describe, is_name
 from consensus.errors import SnapshotDamaged, SnapshotFull, SnapshotUnavailable, StateRejected
 from consensus.state.machine import StateMachine
 from consensus.system import disk
@@ -94,7 +94,7 @@ class SnapshotStore:
             newest = self._newest
             if newest is None:
                 raise SnapshotUnavailable("this node has no snapshot")
-            resumed = newest.name == name and 0 <= offset <= newest.size_bytes and offset % CHUNK_BYTES == 0
+            resumed = newest.name == name and 0 <= offset <= newest.size_bytes and offset % newest.chunk_bytes == 0
             try:
                 reader = SnapshotReader(newest, self._directory / f"{newest.name}{DATABASE_SUFFIX}", self._drop)
             except OSError as error:
@@ -199,7 +199,6 @@ class SnapshotWriter:
 
         Raises:
             SnapshotFull: the disk is full.
-            SnapshotRejected: the snapshot is too large to be sent.
             SnapshotUnavailable: the snapshot cannot be written, or is damaged. The state is then reported as damaged.
         """
         if self._applied is None or self._ended:
@@ -250,7 +249,7 @@ class SnapshotReader:
         """
         if offset >= self.metadata.size_bytes:
             return b""
-        chunk = os.pread(self._descriptor, CHUNK_BYTES, offset)
+        chunk = os.pread(self._descriptor, self.metadata.chunk_bytes, offset)
         try:
             self.metadata.verify_chunk(offset, chunk)
         except SnapshotDamaged:

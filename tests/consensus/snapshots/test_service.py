@@ -143,6 +143,28 @@ def test_concurrent_receivers_fetch_the_same_snapshot(tmp_path: Path, node: Send
         assert set(pool.map(receive, range(8))) == {metadata.name}  # Twice as many receivers as MAX_STREAMS.
 
 
+def test_state_with_too_many_chunks_is_sent_in_larger_ones(
+    tmp_path: Path, node: Sender, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("consensus.db.snapshot.MAX_CHUNKS", 2)
+    metadata = node.take(2000)
+    content = content_of(node)
+    assert CHUNK_BYTES < metadata.chunk_bytes < len(content)
+
+    with closing(PartialSnapshot.open(tmp_path / "incoming")) as interrupted:
+        interrupted.begin(metadata)
+        interrupted.add(content[: metadata.chunk_bytes])
+
+    with closing(PartialSnapshot.open(tmp_path / "incoming")) as resumed, serve(real_service(node)) as (channel, _):
+        assert resumed.offset == metadata.chunk_bytes
+        fetch(resumed, channel)
+        assert resumed.verify(CLUSTER).path.read_bytes() == content
+
+        resumed.discard()
+        fetch(resumed, channel)
+        assert resumed.verify(CLUSTER).path.read_bytes() == content
+
+
 # Interrupted streams
 
 

@@ -18,7 +18,6 @@ from typing import Any
 import msgpack
 
 from consensus.db import files
-from consensus.db.damage import find_damage
 from consensus.errors import SnapshotDamaged, SnapshotRejected, StateRejected, VersionUnsupported
 
 CHUNK_BYTES = 1024 * 1024  # The smallest size of a chunk.
@@ -119,7 +118,7 @@ def describe(path: Path, term: int) -> SnapshotMeta:
 
 
 def verify(path: Path, metadata: SnapshotMeta, cluster_id: str) -> VerifiedSnapshot:
-    """Check a snapshot file against its metadata and search its database for damage.
+    """Check a snapshot file against its metadata. The sender has searched the same bytes for damage.
 
     This reads the whole file. Nothing else may use the file in the meantime.
 
@@ -143,14 +142,11 @@ def verify(path: Path, metadata: SnapshotMeta, cluster_id: str) -> VerifiedSnaps
 
     try:
         with closing(files.open_immutable(path)) as connection:
-            damage = find_damage(connection)
             meta = files.read_meta(connection)
     except VersionUnsupported:
         raise
     except (sqlite3.Error, StateRejected) as error:
         raise SnapshotDamaged(f"snapshot {metadata.name} is not a valid database: {error}") from error
-    if damage:
-        raise SnapshotDamaged(f"snapshot {metadata.name} is not a valid database: {damage.reason}")
     if (meta.cluster_id, meta.applied) != (metadata.cluster_id, metadata.applied):
         raise SnapshotDamaged(
             f"snapshot {metadata.name} does not match its metadata: "

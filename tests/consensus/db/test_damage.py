@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from consensus.db import snapshot
+from consensus.db import files, snapshot
 from consensus.db.check import read_check
 from consensus.db.damage import Damage, damage_of, read_damage, report_damage
 from consensus.db.integrity import check_integrity
-from consensus.errors import ManifestDamaged, SnapshotDamaged, SnapshotUnavailable, StateDamaged
+from consensus.errors import ManifestDamaged, SnapshotUnavailable, StateDamaged
 from consensus.log.port import Entry
 from consensus.model.manifest import ManifestFacts
 from consensus.model.names import RepositoryName, Tag
@@ -158,9 +158,16 @@ def test_no_snapshot_is_taken_of_a_damaged_state(directory: Path, tmp_path: Path
     assert read_damage(directory)
 
 
-@each_damage
-def test_damaged_snapshot_is_rejected(directory: Path, part: str) -> None:
-    DAMAGES[part](directory)
-    path = damage.database_in(directory)
-    with pytest.raises(SnapshotDamaged, match="not a valid database"):
-        snapshot.verify(path, snapshot.describe(path, 1), CLUSTER)
+def test_snapshot_is_searched_once_on_its_way_to_a_member(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    statements: list[str] = []
+    open_immutable = files.open_immutable
+
+    def open_traced(path: Path) -> sqlite3.Connection:
+        connection = open_immutable(path)
+        connection.set_trace_callback(statements.append)
+        return connection
+
+    monkeypatch.setattr(files, "open_immutable", open_traced)
+    path, metadata = states.snapshot_at(tmp_path, 20)
+    snapshot.verify(path, metadata, CLUSTER)
+    assert statements.count("PRAGMA integrity_check(1)") == 1

@@ -149,14 +149,15 @@ async def _open_context(
 def _node_controllers(launch: ProcessSpec, clocks: ClockSkewCheck) -> list[Controller]:
     """Return the controllers that belong to no feature."""
     config = launch.config
+    is_member = bool(config.cluster.members)
     always = partial(Controller, on_every_member=True, needs_store=False)
     controllers = [
         always("upload-purge", lambda context: run_upload_purge(context.uploads, config)),
-        always("state-integrity", lambda _: check_state_periodically(config.data / "state")),
+        always("state-integrity", lambda _: check_state_periodically(config.data / "state", is_member=is_member)),
         always("certificate-expiry", lambda _: report_certificate_expiry(config.listen)),
         always("jobs-check", lambda _: _report_jobs(launch)),
     ]
-    if config.cluster.members:
+    if is_member:
         time_file = MajorityTimeFile(Path(launch.runtime))
         controllers.append(always("clock-comparison", lambda _: clocks.publish_majority_time(time_file)))
     if config.bucket:

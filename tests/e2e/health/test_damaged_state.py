@@ -11,6 +11,7 @@ from pathlib import Path
 import httpx
 import pytest
 
+from chaos.harness.access import call
 from chaos.harness.cluster import ProcessCluster
 from chaos.harness.node import NodeProcess
 from node.runtime.alarm import read_alarm
@@ -41,6 +42,11 @@ def kept_copies(node: NodeProcess) -> list[Path]:
 
 def state_check(node: NodeProcess) -> dict[str, str]:
     return next(check for check in node.admin("/status").json()["health"] if check["name"] == "state")
+
+
+def start_check(node: NodeProcess) -> None:
+    """Start the check that a cluster runs every six hours, which finds the damage that no read touches."""
+    call(node, "POST", "/cluster/check")
 
 
 def push(node: NodeProcess, tag: str) -> bytes:
@@ -94,6 +100,7 @@ def survive_zeroed_page(monitored: MonitoredCluster, intact: Image) -> None:
     ap.stop()
     database = damage.database_in(state_of(us))
     damage.zero_root_page(state_of(us), "tags")
+    start_check(monitored["eu"])
     us.wait_for("member_halted")
     monitored.wait_for_healthz("us", 503)
     monitored.wait_for_healthz("us", 503, "local")
@@ -215,6 +222,7 @@ def test_learner_repairs_itself_until_it_reaches_the_limit(cluster: ProcessClust
         wait_until_ready(learner)
 
     damage.change_manifest(state_of(learner), manifest)
+    start_check(cluster["eu"])
     assert "3 repairs within a day" in learner.wait_for("state_repair_delayed")["reason"]
     assert len(kept_copies(learner)) == MAX_COPIES
     assert push(learner, "v2") == pull(learner, "v2")
@@ -253,6 +261,7 @@ def test_repair_survives_a_crash(cluster: ProcessCluster, event: str) -> None:
     eu, us, _ = cluster.nodes.values()
     manifest = push(us, "v1")
     damage.zero_root_page(state_of(us), "tags")
+    start_check(eu)
     us.wait_for(event)
     us.kill()
     later = push(eu, "v2")

@@ -1,6 +1,6 @@
 """Checks of the whole state, which the leader starts every few hours and an operator can start at any time.
 
-A check only makes the members hash their states. They act on the results in
+A check only makes the members search their states for damage and hash them. They act on the hashes in
 `node.features.operations.divergence.compare`.
 """
 

@@ -13,7 +13,7 @@ import os
 import shutil
 import signal
 from collections.abc import Sequence
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -78,6 +78,8 @@ async def serve(launch: ProcessSpec) -> None:
         return
 
     await asyncio.to_thread(shutil.rmtree, config.data / SCRATCH_DIRECTORY, ignore_errors=True)  # Left by a crash.
+    with suppress(OSError):  # Otherwise a backup that runs as root could create it, and would own it.
+        (config.data / SCRATCH_DIRECTORY).mkdir()
     async with AsyncExitStack() as stack:
         stack.enter_context(export_spans(launch.name, config))
         blobs = await open_store(config, identity, stack, launch.open_fault_file())

@@ -15,7 +15,6 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import re
-import tempfile
 from collections.abc import AsyncIterator, Iterable
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from pathlib import Path
@@ -32,6 +31,7 @@ from node.config.buckets import bucket_type
 from node.features.operations.backup import state
 from node.features.operations.backup.destination import Destination, DirectoryDestination
 from node.features.operations.backup.encryption import SALT_BYTES, BackupCipher, encrypted_size
+from node.features.operations.backup.scratch import FileTable, scratch_directory
 from node.features.operations.backup.streams import (
     BackupError,
     Chunks,
@@ -181,9 +181,9 @@ class BackupArchive:
         Raises:
             DamagedContent, UnsupportedBackup: the state is unusable. The message starts with the name of its file.
         """
-        with tempfile.TemporaryDirectory(prefix="meridian-backup-", dir=parent) as directory:
+        with scratch_directory(parent) as directory:
             name = STATES + manifest.id
-            path = Path(directory, "state")
+            path = directory / "state"
             try:
                 digest = Digest("sha256", manifest.state_digest)
                 await write_file(path, verified(self._read(name), digest, manifest.state_bytes))
@@ -194,10 +194,11 @@ class BackupArchive:
                 raise UnsupportedBackup(f"{name}: {error}") from error
             yield path
 
-    async def blobs_of_unlisted(self, backup_id: str) -> set[Digest]:
-        """Return the blobs of a state that has no manifest. Raises the errors of `fetch_state`."""
-        with tempfile.TemporaryDirectory(prefix="meridian-backup-") as directory:
-            path = Path(directory, "state")
+    @asynccontextmanager
+    async def fetch_unlisted_state(self, backup_id: str, parent: Path) -> AsyncIterator[Path]:
+        """Yield a temporary copy of a state that has no manifest. Raises the errors of `fetch_state`."""
+        with scratch_directory(parent) as directory:
+            path = directory / "state"
             try:
                 await write_file(path, self._read(STATES + backup_id))
                 await asyncio.to_thread(state.validate, path, None)
@@ -205,7 +206,15 @@ class BackupArchive:
                 raise DamagedContent(f"{STATES}{backup_id}: {error}") from error
             except VersionUnsupported as error:
                 raise UnsupportedBackup(f"{STATES}{backup_id}: {error}") from error
-            return set(await asyncio.to_thread(state.stored_blob_sizes, path))
+            yield path
+
+    async def list_files(self, directory: Path, *prefixes: str) -> FileTable:
+        """List the files below some prefixes into a new table in a scratch directory."""
+        table = FileTable(directory)
+        for prefix in prefixes:
+            async for page in self.destination.pages(prefix):
+                await table.add({name: file.size_bytes for name, file in page.items()})
+        return table
 
     @asynccontextmanager
     async def lock(self, kind: Literal["create", "prune"]) -> AsyncIterator[str]:
@@ -288,9 +297,10 @@ async def _initialize(destination: Destination, passphrase: str) -> None:
         await _read_small(destination.read(HEADER_FILE))
         return
 
-    listings = [await destination.files(prefix) for prefix in (MANIFESTS, STATES, OBJECTS, DAMAGED, LOCKS)]
-    if any(listings):
-        return
+    for prefix in (MANIFESTS, STATES, OBJECTS, DAMAGED, LOCKS):
+        async for page in destination.pages(prefix):
+            if page:
+                return
 
     header = _Header(FORMAT)
     if passphrase:

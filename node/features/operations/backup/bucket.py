@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Coroutine, Iterable
+from collections.abc import AsyncIterator, Coroutine, Iterable
 from contextlib import suppress
 from typing import Any, TypeVar
 from urllib.parse import parse_qsl, urlsplit
@@ -11,11 +11,11 @@ import msgspec
 
 from node.config.buckets import AzureConfig, BucketConfig, S3Config, bucket_type
 from node.config.unit_fields import convert_with_units
-from node.features.operations.backup.destination import PARTIAL_PREFIX, ListedFile
+from node.features.operations.backup.destination import PARTIAL_PREFIX, Destination, ListedFile
 from node.features.operations.backup.streams import BackupError, Chunks, DamagedContent, regroup
 from node.runtime import threads
 from node.storage.bucket import MAX_OBJECT_PARTS
-from node.storage.bucket.client import BucketClient, BucketErrorResponse, PartTag
+from node.storage.bucket.client import BucketClient, BucketErrorResponse, ListingPage, PartTag
 from replication.stores import StoreError
 
 T = TypeVar("T")
@@ -44,7 +44,7 @@ def bucket_settings(location: str) -> BucketConfig:
     return settings
 
 
-class BucketDestination:
+class BucketDestination(Destination):
     """A `Destination` below a prefix of a bucket."""
 
     def __init__(self, client: BucketClient) -> None:
@@ -91,20 +91,21 @@ class BucketDestination:
             if replace or not already_exists:
                 raise
 
-    async def files(self, prefix: str) -> dict[str, ListedFile]:
-        """See `Destination.files`. Where the parts of uploads are objects, they are the partial files."""
-        if prefix == PARTIAL_PREFIX and self._client.parts_prefix:
-            candidates = await self._run(self._list(self._client.parts_prefix))
-            return {name: file for name, file in candidates.items() if self._client.is_part(name)}
-        return await self._run(self._list(prefix))
+    async def pages(self, prefix: str) -> AsyncIterator[dict[str, ListedFile]]:
+        """See `Destination.pages`. Where the parts of uploads are objects, they are the partial files."""
+        parts_prefix = self._client.parts_prefix if prefix == PARTIAL_PREFIX else ""
+        pages = self._client.pages(parts_prefix or prefix)
+
+        async def next_page() -> ListingPage | None:
+            return await anext(pages, None)
+
+        while page := await self._run(next_page()):
+            objects = [listed for listed in page.objects if not parts_prefix or self._client.is_part(listed.key)]
+            yield {listed.key: ListedFile(listed.size_bytes, listed.written_at) for listed in objects}
 
     async def delete(self, names: Iterable[str]) -> None:
         """See `Destination.delete`."""
         await self._run(self._client.delete(list(names)))
-
-    async def _list(self, prefix: str) -> dict[str, ListedFile]:
-        objects = self._client.objects(prefix)
-        return {listed.key: ListedFile(listed.size_bytes, listed.written_at) async for listed in objects}
 
     async def _run(self, work: Coroutine[Any, Any, T]) -> T:
         return await threads.wait_for_result(self._client.submit(work))

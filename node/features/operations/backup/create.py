@@ -8,42 +8,35 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-import tempfile
-from collections.abc import Awaitable, Callable, Mapping
-from contextlib import suppress
 from datetime import UTC, datetime
 from functools import partial
-from itertools import chain
 from pathlib import Path
 from typing import NamedTuple
 
-from consensus.model.names import Digest, RepositoryName
-from consensus.system import clock, entropy
-from node.access import ReadGrant
-from node.errors import RegionDenied
+from consensus.db import files
+from consensus.system import clock, disk, entropy
+from node.config.schema import Config
 from node.features.operations.backup import state
 from node.features.operations.backup.archive import (
-    DAMAGED,
-    OBJECTS,
     STATES,
     BackupArchive,
     BackupManifest,
-    damage_marker,
 )
+from node.features.operations.backup.blobs import BlobCopier
+from node.features.operations.backup.scratch import scratch_directory
 from node.features.operations.backup.source import BackupSource
 from node.features.operations.backup.streams import (
     BackupError,
-    Chunks,
     DamagedContent,
     ShowProgress,
-    for_each_blob,
     read_file,
-    verified,
 )
 from node.resources.kinds import KindCatalog
+from node.runtime.disk_space import SpaceLimit
+from node.runtime.launch import SCRATCH_DIRECTORY
+from node.units import format_size
 
 LOCK_POLL_SECONDS = 0.5
-PASSES = 2  # The second pass retries the blobs whose members were restarting, for example.
 
 
 class CreatedBackup(NamedTuple):
@@ -53,15 +46,6 @@ class CreatedBackup(NamedTuple):
     copied_bytes: int
     unavailable_images: list[str]
     denied_images: list[str]
-
-
-class _BlobResults(NamedTuple):
-    """The sizes of the blobs that a backup holds, the blobs that it lacks, and the bytes that had to be copied."""
-
-    stored: dict[Digest, int]
-    unavailable: set[Digest]
-    denied: set[Digest]
-    copied_bytes: int
 
 
 class _StateFile(NamedTuple):
@@ -87,26 +71,22 @@ async def create_backup(
     """
     region = region or source.config.node.region
     earlier, _ = await archive.manifests()
+    await asyncio.to_thread(_require_space, source.config)
 
-    with tempfile.TemporaryDirectory(prefix="meridian-backup-") as directory:
-        path = Path(directory, "state")
+    with scratch_directory(source.config.data / SCRATCH_DIRECTORY) as directory:
+        path = directory / "state"
         backup_id = _new_backup_id()
         cluster_id, index = await asyncio.to_thread(state.copy_state, source.config.data / "state", path)
-
-        linked = await asyncio.to_thread(state.linked_blob_sizes, path)
-        repositories = await asyncio.to_thread(state.repositories_by_blob, path)
-        denied = await state.denied_blobs(repositories, partial(source.authorize, region))
-        grant_for = partial(_grant_for, source, region, repositories)
+        allowed = await state.allowed_repositories(path, partial(source.authorize, region))
+        blobs = BlobCopier(source, archive, path, region, allowed)
 
         key_ids = await asyncio.to_thread(state.secret_key_ids, path, kinds)
         keys = await _fetch_keys(source, set(key_ids.values())) if archive.cipher else {}
 
         async with archive.lock("create") as lock:
             await _wait_for_pruning(archive, lock)
-            blobs = await _store_blobs(source, archive, linked, grant_for, show, denied=denied)
-            unavailable = await asyncio.to_thread(state.images_of, path, blobs.unavailable)
-            excluded = await asyncio.to_thread(state.images_of, path, blobs.denied)
-            state_file = await _store_state(archive, backup_id, path, kinds, blobs.stored)
+            await blobs.run(show)
+            state_file = await _store_state(archive, backup_id, path, kinds, blobs)
 
             manifest = BackupManifest(
                 id=backup_id,
@@ -118,21 +98,30 @@ async def create_backup(
                 index=index,
                 state_digest=state_file.sha256,
                 state_bytes=state_file.size_bytes,
-                blobs=len(blobs.stored),
-                size_bytes=sum(blobs.stored.values()),
-                unavailable_blobs=len(unavailable),
-                denied_blobs=len(excluded),
+                blobs=blobs.stored.blobs,
+                size_bytes=blobs.stored.size_bytes,
+                unavailable_blobs=blobs.unavailable.blobs,
+                denied_blobs=blobs.denied.blobs,
                 lost_secrets=tuple(sorted(name for name, key_id in key_ids.items() if key_id not in keys)),
                 keys=tuple(keys.values()),
             )
             await archive.write_manifest(manifest)
 
-    return CreatedBackup(manifest, blobs.copied_bytes, all_images(unavailable), all_images(excluded))
+    unavailable_images = sorted(blobs.unavailable.images)
+    denied_images = sorted(blobs.denied.images)
+    return CreatedBackup(manifest, blobs.copied.size_bytes, unavailable_images, denied_images)
 
 
-def all_images(images_by_blob: Mapping[Digest, list[str]]) -> list[str]:
-    """Return the distinct images in a result of `state.images_of`."""
-    return sorted({*chain.from_iterable(images_by_blob.values())})
+def _require_space(config: Config) -> None:
+    """Raise BackupError if a copy of the state would leave too little space for the node to accept uploads."""
+    database = files.current(config.data / "state")
+    state_bytes = database.stat().st_size if database else 0
+    lacking_bytes = state_bytes + SpaceLimit.UPLOADS.bytes_for(config) - disk.free_bytes(config.data)
+    if lacking_bytes > 0:
+        raise BackupError(
+            f"no backup was made, because a temporary copy of the state needs {format_size(lacking_bytes)} more free "
+            f"space in {config.data}. Free some space, or back up on another member"
+        )
 
 
 def _new_backup_id() -> str:
@@ -154,38 +143,15 @@ async def _wait_for_pruning(archive: BackupArchive, own_lock: str) -> None:
         await asyncio.sleep(LOCK_POLL_SECONDS)
 
 
-async def _store_blobs(
-    source: BackupSource,
-    archive: BackupArchive,
-    sizes: Mapping[Digest, int],
-    grant_for: Callable[[Digest], Awaitable[ReadGrant | None]],
-    show: ShowProgress,
-    *,
-    denied: set[Digest],
-) -> _BlobResults:
-    """Copy the blobs that are neither `denied` nor in the destination already."""
-    wanted = {digest: size for digest, size in sizes.items() if digest not in denied}
-    new = await _absent(archive, wanted)
-    failed = await _copy_blobs(source, archive, new, grant_for, show)
-    newly_denied = {digest for digest in failed if not await grant_for(digest)}
-
-    return _BlobResults(
-        stored={digest: size for digest, size in wanted.items() if digest not in failed},
-        unavailable=failed.keys() - newly_denied,
-        denied=denied | newly_denied,
-        copied_bytes=sum(size for digest, size in new.items() if digest not in failed),
-    )
-
-
 async def _store_state(
-    archive: BackupArchive, backup_id: str, path: Path, kinds: KindCatalog, blobs: Mapping[Digest, int]
+    archive: BackupArchive, backup_id: str, path: Path, kinds: KindCatalog, blobs: BlobCopier
 ) -> _StateFile:
-    """Write a state that lists `blobs`.
+    """Write the state, once its blobs are stored.
 
     Raises:
         BackupError: a restore would refuse the state, or the destination no longer has all of the blobs.
     """
-    await asyncio.to_thread(state.detach, path, kinds, blobs)
+    await asyncio.to_thread(state.detach, path, kinds)
     try:
         await asyncio.to_thread(state.validate, path, None)
     except DamagedContent as error:
@@ -197,7 +163,7 @@ async def _store_state(
     state_file = await asyncio.to_thread(_describe, path)
     await archive.write(STATES + backup_id, read_file(path), state_file.size_bytes)
 
-    if await _absent(archive, blobs):  # For example, this process was suspended until its lock expired.
+    if not await blobs.are_all_intact():  # For example, this process was suspended until its lock expired.
         await archive.destination.delete([STATES + backup_id])
         raise BackupError("files in the destination were deleted or found damaged meanwhile: back up again")
     return state_file
@@ -210,63 +176,6 @@ def _generation(earlier: list[BackupManifest], cluster_id: str, index: int) -> i
         return 0
     newest = own[-1]
     return newest.generation + 1 if index < newest.index else newest.generation
-
-
-async def _absent(archive: BackupArchive, sizes: Mapping[Digest, int]) -> dict[Digest, int]:
-    """Return the blobs whose file is missing, has the wrong size, or is marked as damaged."""
-    files = await archive.destination.files(OBJECTS)
-    markers = await archive.destination.files(DAMAGED)
-
-    def is_intact(name: str, size_bytes: int) -> bool:
-        has_size = name in files and files[name].size_bytes == archive.stored_size(size_bytes)
-        return has_size and damage_marker(name) not in markers
-
-    return await asyncio.to_thread(
-        lambda: {digest: size for digest, size in sizes.items() if not is_intact(archive.object_name(digest), size)}
-    )
-
-
-async def _grant_for(
-    source: BackupSource, region: str, repositories: Mapping[Digest, list[RepositoryName]], digest: Digest
-) -> ReadGrant | None:
-    """Return a grant from any repository that has the blob, or None if the current rules deny all of them."""
-    for repository in repositories[digest]:
-        with suppress(RegionDenied):
-            return await source.authorize(region, repository, digest)
-    return None
-
-
-async def _copy_blobs(
-    source: BackupSource,
-    archive: BackupArchive,
-    sizes: dict[Digest, int],
-    grant_for: Callable[[Digest], Awaitable[ReadGrant | None]],
-    show: ShowProgress,
-) -> dict[Digest, int]:
-    """Copy the blobs, and return those that no store supplied or that a new residency rule denies."""
-    markers = await archive.destination.files(DAMAGED)
-
-    async def copy(digest: Digest, counted: Callable[[Chunks], Chunks]) -> None:
-        name = archive.object_name(digest)
-        size_bytes = sizes[digest]
-        grant = await grant_for(digest)
-        copies = source.copies(grant, size_bytes) if grant else ()
-        for chunks in copies:
-            with suppress(DamagedContent):
-                await archive.write(name, counted(verified(chunks, digest, size_bytes)), size_bytes)
-                if damage_marker(name) in markers:
-                    await archive.destination.delete([damage_marker(name)])
-                return
-        raise DamagedContent("no reachable member has the blob")
-
-    remaining = sizes
-    for _ in range(PASSES):
-        if not remaining:
-            break
-        await source.find_stores()
-        failures = await for_each_blob(remaining, copy, show)
-        remaining = {digest: sizes[digest] for digest in failures}
-    return remaining
 
 
 def _describe(path: Path) -> _StateFile:

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Iterable
+from collections.abc import AsyncIterator, Iterable, Iterator
 from contextlib import suppress
+from itertools import islice
 from pathlib import Path
 from typing import NamedTuple, Protocol
 
 from consensus.system import disk, entropy
 from consensus.system.directories import make_directory
+from node.features.operations.backup import streams
 from node.features.operations.backup.streams import Chunks, read_file, write_file
 
 PARTIAL_PREFIX = "meridian-partial/"  # The files that are being written to a directory.
@@ -32,14 +34,18 @@ class Destination(Protocol):
     async def write(self, name: str, chunks: Chunks, size_bytes: int = 0, *, replace: bool = True) -> None:
         """Write a file of about `size_bytes` atomically and durably. Without `replace`, an existing file is kept."""
 
+    def pages(self, prefix: str) -> AsyncIterator[dict[str, ListedFile]]:
+        """Yield the files below a directory, whose name ends with a slash, in pages of a bounded size."""
+
     async def files(self, prefix: str) -> dict[str, ListedFile]:
-        """Return the files below a directory, whose name ends with a slash."""
+        """Return all `pages` together. Do not use this for blobs."""
+        return {name: file async for page in self.pages(prefix) for name, file in page.items()}
 
     async def delete(self, names: Iterable[str]) -> None:
         """Delete those of the files that exist."""
 
 
-class DirectoryDestination:
+class DirectoryDestination(Destination):
     """A `Destination` in a local or mounted directory."""
 
     def __init__(self, root: Path) -> None:
@@ -65,28 +71,29 @@ class DirectoryDestination:
         finally:
             partial.unlink(missing_ok=True)
 
-    async def files(self, prefix: str) -> dict[str, ListedFile]:
-        """See `Destination.files`."""
-        return await asyncio.to_thread(self._list, prefix)
+    async def pages(self, prefix: str) -> AsyncIterator[dict[str, ListedFile]]:
+        """See `Destination.pages`."""
+        listing = self._list(prefix)
+        while page := await asyncio.to_thread(lambda: dict(islice(listing, streams.BATCH_SIZE))):
+            yield page
 
     async def delete(self, names: Iterable[str]) -> None:
         """See `Destination.delete`."""
         await asyncio.to_thread(_delete, [self._root / name for name in names])
 
-    def _list(self, prefix: str) -> dict[str, ListedFile]:
+    def _list(self, prefix: str) -> Iterator[tuple[str, ListedFile]]:
         """List a directory without following links. An unreadable directory is an error, and is not taken as empty."""
         directory = self._root / prefix
         if not directory.exists() or directory.is_symlink():
-            return {}
+            return
 
-        found: dict[str, ListedFile] = {}
-        for entry in list(os.scandir(directory)):
-            if entry.is_dir(follow_symlinks=False):
-                found |= self._list(f"{prefix}{entry.name}/")
-            else:
-                with suppress(FileNotFoundError):
-                    found[prefix + entry.name] = ListedFile(entry.stat().st_size, entry.stat().st_mtime)
-        return found
+        with os.scandir(directory) as entries:
+            for entry in entries:
+                if entry.is_dir(follow_symlinks=False):
+                    yield from self._list(f"{prefix}{entry.name}/")
+                else:
+                    with suppress(FileNotFoundError):
+                        yield prefix + entry.name, ListedFile(entry.stat().st_size, entry.stat().st_mtime)
 
 
 def _publish(partial: Path, path: Path, *, replace: bool) -> None:

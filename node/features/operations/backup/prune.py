@@ -6,9 +6,10 @@ an operator runs `meridian admin clean-backups`.
 
 from __future__ import annotations
 
-import asyncio
 import logging
+from collections.abc import AsyncIterator
 from contextlib import suppress
+from pathlib import Path
 
 from node.features.operations.backup import state
 from node.features.operations.backup.archive import (
@@ -21,59 +22,61 @@ from node.features.operations.backup.archive import (
     damage_marker,
 )
 from node.features.operations.backup.destination import PARTIAL_PREFIX
+from node.features.operations.backup.queries import Blobs
+from node.features.operations.backup.scratch import FileTable, scratch_directory
 from node.features.operations.backup.streams import BackupError, DamagedContent
 
 log = logging.getLogger(__name__)
 
 
-async def prune_backups(archive: BackupArchive, cluster_id: str, schedule: str, keep: int) -> list[str]:
+async def prune_backups(archive: BackupArchive, cluster_id: str, schedule: str, keep: int, scratch: Path) -> list[str]:
     """Keep the last `keep` backups of one cluster's schedule in log order, and return the ids of the removed ones.
 
     The newest backup without unavailable blobs is always kept. Nothing is removed while another process writes to the
-    destination, because a running backup relies on the blobs that it found there.
+    destination, because a running backup relies on the blobs that it found there. The states of the backups are
+    downloaded into `scratch`, one at a time.
 
     Raises:
         DamagedContent: a backup cannot be read, so the blobs that it needs are unknown. Nothing was removed.
-        BackupError, OSError, StoreError: the destination failed.
+        BackupError, OSError, StoreError, sqlite3.Error: the destination or the local disk failed.
     """
-    destination = archive.destination
-    async with archive.lock("prune") as lock:
-        if await archive.other_locks(lock):
-            return []
-        # These are listed first, so that files which appear after the lock has expired are never candidates.
-        objects = set(await destination.files(OBJECTS))
-        markers = set(await destination.files(DAMAGED))
-        partial_files = await destination.files(PARTIAL_PREFIX)
-        state_ids = await archive.ids(STATES)
+    with scratch_directory(scratch) as directory:
+        async with archive.lock("prune") as lock:
+            if await archive.other_locks(lock):
+                return []
+            # These are listed first, so that files which appear after the lock has expired are never candidates.
+            unneeded = await archive.list_files(directory, OBJECTS, DAMAGED)
+            deletable = await archive.list_files(directory, PARTIAL_PREFIX)
+            state_ids = await archive.ids(STATES)
 
-        manifests, damaged = await archive.manifests()
-        if damaged:
-            raise damaged[min(damaged)]
-        removed = _superseded(manifests, cluster_id, schedule, keep)
-        if not removed:
-            return []
+            manifests, damaged = await archive.manifests()
+            if damaged:
+                raise damaged[min(damaged)]
+            removed = _superseded(manifests, cluster_id, schedule, keep)
+            if not removed:
+                return []
 
-        listed_ids = sorted(manifest.id for manifest in manifests)
-        unlisted_ids = sorted(set(state_ids).difference(listed_ids))
-        kept = [manifest for manifest in manifests if manifest not in removed]
-        unneeded = objects - await _needed_objects(archive, kept, unlisted_ids)
-        released = set[str]()
-        for manifest in removed:
-            with suppress(DamagedContent):  # Its blobs are unknown, so they stay.
-                released |= unneeded & await _objects_of(archive, manifest)
+            listed_ids = sorted(manifest.id for manifest in manifests)
+            unlisted_ids = sorted(set(state_ids).difference(listed_ids))
+            kept = [manifest for manifest in manifests if manifest not in removed]
+            await _discard_needed(archive, unneeded, kept, unlisted_ids, directory)
+            for manifest in removed:
+                with suppress(DamagedContent):  # Its blobs are unknown, so they stay.
+                    async with archive.fetch_state(manifest, directory) as path:
+                        async for names in _files_of(archive, path):
+                            await deletable.add(await unneeded.find(names))
+                            await unneeded.discard(names)
 
-        has_changed = await archive.ids() != listed_ids or await archive.ids(STATES) != state_ids
-        if has_changed or await archive.other_locks(lock):
-            return []
+            has_changed = await archive.ids() != listed_ids or await archive.ids(STATES) != state_ids
+            if has_changed or await archive.other_locks(lock):
+                return []
 
-        for prefix in (MANIFESTS, STATES):
-            await destination.delete(prefix + manifest.id for manifest in removed)
-        released_markers = markers.intersection(map(damage_marker, released))
-        await destination.delete([*released, *released_markers, *partial_files])
+            for prefix in (MANIFESTS, STATES):
+                await archive.destination.delete(prefix + manifest.id for manifest in removed)
+            async for names in deletable.batches():
+                await archive.destination.delete(names)
 
-    unknown = [*(STATES + backup_id for backup_id in unlisted_ids), *sorted(unneeded - released)]
-    if unknown:
-        log.warning("backup_files_unknown", extra={"schedule": schedule, "files": len(unknown), "first": unknown[0]})
+        await _report_unknown(schedule, unlisted_ids, unneeded)
     return [manifest.id for manifest in removed]
 
 
@@ -84,22 +87,20 @@ async def clean_destination(archive: BackupArchive, *, delete: bool) -> list[str
         BackupError: a backup cannot be read, or another process writes to the destination. Nothing was deleted.
         OSError, StoreError: the destination failed.
     """
-    async with archive.lock("prune") as lock:
-        files = set[str]()
-        for prefix in (STATES, OBJECTS, DAMAGED, PARTIAL_PREFIX):
-            files.update(await archive.destination.files(prefix))
+    with scratch_directory(None) as directory:
+        async with archive.lock("prune") as lock:
+            unneeded = await archive.list_files(directory, STATES, OBJECTS, DAMAGED, PARTIAL_PREFIX)
+            ids = await archive.ids()
+            await unneeded.discard(STATES + backup_id for backup_id in ids)
+            manifests = [await archive.manifest(backup_id) for backup_id in ids]
+            await _discard_needed(archive, unneeded, manifests, [], directory)
+            if await archive.other_locks(lock) or await archive.ids() != ids:
+                raise BackupError("a backup is being written to the destination: try again when it has finished")
 
-        ids = await archive.ids()
-        manifests = [await archive.manifest(backup_id) for backup_id in ids]
-        objects = await _needed_objects(archive, manifests, unlisted_ids=[])
-        needed = {*objects, *map(damage_marker, objects), *(STATES + backup_id for backup_id in ids)}
-        if await archive.other_locks(lock) or await archive.ids() != ids:
-            raise BackupError("a backup is being written to the destination: try again when it has finished")
-
-        unneeded = sorted(files - needed)
-        if delete:
-            await archive.destination.delete(unneeded)
-        return unneeded
+            names = [name async for batch in unneeded.batches() for name in batch]
+            if delete:
+                await archive.destination.delete(names)
+            return names
 
 
 def _superseded(manifests: list[BackupManifest], cluster_id: str, schedule: str, keep: int) -> list[BackupManifest]:
@@ -115,17 +116,30 @@ def _superseded(manifests: list[BackupManifest], cluster_id: str, schedule: str,
     return [manifest for manifest in current[:-keep] if manifest not in protected]
 
 
-async def _needed_objects(archive: BackupArchive, kept: list[BackupManifest], unlisted_ids: list[str]) -> set[str]:
-    """Return the blob files of the kept backups, and of the states whose manifest is missing from the listing."""
-    needed = set[str]()
-    for manifest in kept:
-        needed |= await _objects_of(archive, manifest)
-    for backup_id in unlisted_ids:
-        needed.update(map(archive.object_name, await archive.blobs_of_unlisted(backup_id)))
-    return needed
+async def _discard_needed(
+    archive: BackupArchive, files: FileTable, kept: list[BackupManifest], unlisted_ids: list[str], directory: Path
+) -> None:
+    """Remove from a table the files of the kept backups, and of the states whose manifest is not listed."""
+    downloads = [archive.fetch_state(manifest, directory) for manifest in kept]
+    downloads += [archive.fetch_unlisted_state(backup_id, directory) for backup_id in unlisted_ids]
+    for download in downloads:
+        async with download as path:
+            async for names in _files_of(archive, path):
+                await files.discard(names)
 
 
-async def _objects_of(archive: BackupArchive, manifest: BackupManifest) -> set[str]:
-    async with archive.fetch_state(manifest) as path:
-        blobs = await asyncio.to_thread(state.stored_blob_sizes, path)
-    return {archive.object_name(digest) for digest in blobs}
+async def _files_of(archive: BackupArchive, path: Path) -> AsyncIterator[list[str]]:
+    """Yield the names of the blob files of a state, and of the markers that those files may have."""
+    async for sizes in state.blob_batches(path, Blobs.STORED):
+        names = [archive.object_name(digest) for digest in sizes]
+        yield [*names, *map(damage_marker, names)]
+
+
+async def _report_unknown(schedule: str, unlisted_ids: list[str], unneeded: FileTable) -> None:
+    count = len(unlisted_ids)
+    first = STATES + unlisted_ids[0] if unlisted_ids else ""
+    async for names in unneeded.batches():
+        count += len(names)
+        first = first or names[0]
+    if count:
+        log.warning("backup_files_unknown", extra={"schedule": schedule, "files": count, "first": first})

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Collection, Iterable, Iterator
+from enum import Enum
 from typing import NamedTuple
 
 import msgspec
@@ -25,6 +26,21 @@ _UNLINK = """
 DELETE FROM {0} WHERE blob NOT IN (SELECT blob FROM blob_locations)
 AND NOT EXISTS (SELECT 1 FROM manifest_blobs m WHERE m.repository = {0}.repository AND m.blob = {0}.blob)
 """
+
+
+class Blobs(Enum):
+    """A selection of a state's blobs, as a condition on the row `b` of `blobs`."""
+
+    STORED = "EXISTS (SELECT 1 FROM blob_locations WHERE blob = b.id)"
+    MISSING = f"EXISTS (SELECT 1 FROM links WHERE blob = b.id) AND NOT {STORED}"  # noqa: S608
+
+
+class BlobRow(NamedTuple):
+    """A row of `blobs`."""
+
+    id: int
+    digest: Digest
+    size_bytes: int
 
 
 class SchemaObject(NamedTuple):
@@ -52,6 +68,11 @@ def disable_write_ahead_log(connection: sqlite3.Connection) -> None:
     connection.execute("PRAGMA journal_mode = DELETE")
 
 
+def disable_syncing(connection: sqlite3.Connection) -> None:
+    """Commit without fsync. A restore syncs the file when it installs it."""
+    connection.execute("PRAGMA synchronous = OFF")
+
+
 def has_virtual_rows(connection: sqlite3.Connection) -> bool:
     """Return whether the schema has a view or a virtual table. Reading one may never end."""
     return any(table_type != "table" for _, _, table_type, *_ in connection.execute("PRAGMA table_list"))
@@ -77,28 +98,30 @@ def manifest_contents(connection: sqlite3.Connection) -> Iterator[ManifestConten
         yield ManifestContent(Digest.from_bytes(packed), body)
 
 
-def linked_blob_sizes(connection: sqlite3.Connection) -> dict[Digest, int]:
-    """Return the size in bytes of each blob that is in a repository."""
-    rows = connection.execute("SELECT digest, size_bytes FROM blobs WHERE id IN (SELECT blob FROM links)")
-    return {Digest.from_bytes(packed): size_bytes for packed, size_bytes in rows}
+def next_blobs(connection: sqlite3.Connection, selection: Blobs, after_id: int, limit: int) -> list[BlobRow]:
+    """Return the first of the selected blobs that follow an id."""
+    query = f"SELECT id, digest, size_bytes FROM blobs b WHERE id > ? AND {selection.value} ORDER BY id LIMIT ?"  # noqa: S608
+    rows = connection.execute(query, (after_id, limit))
+    return [BlobRow(blob_id, Digest.from_bytes(packed), size_bytes) for blob_id, packed, size_bytes in rows]
 
 
-def stored_blob_sizes(connection: sqlite3.Connection) -> dict[Digest, int]:
-    """Return the size in bytes of each blob that is in a store."""
-    rows = connection.execute("SELECT digest, size_bytes FROM blobs WHERE id IN (SELECT blob FROM blob_locations)")
-    return {Digest.from_bytes(packed): size_bytes for packed, size_bytes in rows}
+def repositories_with_blobs(connection: sqlite3.Connection) -> dict[int, RepositoryName]:
+    """Return the name of each repository that has a blob, by its id."""
+    query = "SELECT id, name FROM repositories WHERE EXISTS (SELECT 1 FROM links WHERE repository = id)"
+    return {repository_id: RepositoryName(name) for repository_id, name in connection.execute(query)}
 
 
-def repository_names(connection: sqlite3.Connection) -> dict[int, RepositoryName]:
-    """Return the name of each repository by its id."""
-    rows = connection.execute("SELECT id, name FROM repositories")
-    return {repository_id: RepositoryName(name) for repository_id, name in rows}
+def repository_ids(connection: sqlite3.Connection, blob: Digest) -> Iterator[int]:
+    """Yield the ids of the repositories that have a blob."""
+    query = "SELECT l.repository FROM blobs b CROSS JOIN links l ON l.blob = b.id WHERE b.digest = ?"
+    for (repository_id,) in connection.execute(query, (blob.packed,)):
+        yield repository_id
 
 
-def repository_blobs(connection: sqlite3.Connection, repository_id: int) -> list[Digest]:
-    """Return the blobs that are linked to a repository."""
-    query = "SELECT b.digest FROM links l CROSS JOIN blobs b ON b.id = l.blob WHERE l.repository = ?"
-    return [Digest.from_bytes(packed) for (packed,) in connection.execute(query, (repository_id,))]
+def is_stored(connection: sqlite3.Connection, blob: Digest) -> bool:
+    """Return whether a blob has a location."""
+    query = f"SELECT 1 FROM blobs b WHERE digest = ? AND {Blobs.STORED.value}"  # noqa: S608
+    return bool(connection.execute(query, (blob.packed,)).fetchone())
 
 
 def images_with_blob(connection: sqlite3.Connection, blob: Digest) -> list[str]:
@@ -107,6 +130,11 @@ def images_with_blob(connection: sqlite3.Connection, blob: Digest) -> list[str]:
         f"{repository}:{tag}" if tag else f"{repository}@{Digest.from_bytes(packed)}"
         for repository, tag, packed in connection.execute(_IMAGES, (blob.packed,))
     )
+
+
+def begin(connection: sqlite3.Connection) -> None:
+    """Begin a transaction."""
+    connection.execute("BEGIN")
 
 
 def begin_secure_deletion(connection: sqlite3.Connection) -> None:
@@ -124,7 +152,7 @@ def delete_resources_except(connection: sqlite3.Connection, kinds: Collection[st
 
 def replace_cluster(connection: sqlite3.Connection, cluster_id: str) -> None:
     """Delete the leases, write intents, proposals and stores of the old cluster, and set the cluster id."""
-    for table in ("lease_holders", "proposers", "results", "staged", "stores", "blob_locations"):
+    for table in ("lease_holders", "proposers", "results", "staged", "stores"):
         connection.execute(f"DELETE FROM {table}")  # noqa: S608
     if connection.execute("SELECT 1 FROM sqlite_schema WHERE name = 'write_intents'").fetchone():
         connection.execute("DELETE FROM write_intents")
@@ -136,11 +164,27 @@ def restart_pull_tracking(connection: sqlite3.Connection, now_ms: int) -> None:
     connection.execute("UPDATE meta SET tracked_since_ms = ?", (now_ms,))
 
 
-def add_first_store(connection: sqlite3.Connection, store_id: str, blobs: Iterable[Digest]) -> None:
-    """Record a store and its blobs in a state that has no stores."""
+def add_only_store(connection: sqlite3.Connection, store_id: str) -> None:
+    """Record a store in a state that has no stores, and make it the location of every blob that has one."""
     connection.execute("INSERT INTO stores SELECT 1, ?, applied FROM meta", (store_id,))
+    connection.execute("UPDATE OR REPLACE blob_locations SET store = 1 WHERE store <> 1")
+
+
+def delete_all_locations(connection: sqlite3.Connection) -> None:
+    """Record that no store has any blob."""
+    connection.execute("DELETE FROM blob_locations")
+
+
+def add_locations(connection: sqlite3.Connection, blobs: Iterable[Digest]) -> None:
+    """Record that the only store has these blobs."""
     insert = "INSERT INTO blob_locations SELECT id, 1 FROM blobs WHERE digest = ?"
     connection.executemany(insert, ((digest.packed,) for digest in blobs))
+
+
+def delete_locations(connection: sqlite3.Connection, blobs: Iterable[Digest]) -> None:
+    """Record that no store has these blobs."""
+    delete = "DELETE FROM blob_locations WHERE blob = (SELECT id FROM blobs WHERE digest = ?)"
+    connection.executemany(delete, ((digest.packed,) for digest in blobs))
 
 
 def unlink_absent_blobs(connection: sqlite3.Connection) -> None:

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import asyncio
 import shutil
-from collections.abc import Callable, Mapping
 from contextlib import AsyncExitStack, closing
 from pathlib import Path
 from typing import NamedTuple
@@ -25,11 +24,12 @@ from node.config.contacts import CONTACTS_FILE
 from node.config.schema import Config
 from node.features.operations.backup import state
 from node.features.operations.backup.archive import BackupArchive, BackupManifest
-from node.features.operations.backup.create import all_images
+from node.features.operations.backup.queries import Blobs
+from node.features.operations.backup.scratch import SCRATCH_PREFIX
 from node.features.operations.backup.streams import (
     BackupError,
-    Chunks,
     DamagedContent,
+    Progress,
     ShowProgress,
     for_each_blob,
     write_file,
@@ -69,7 +69,7 @@ def begin_restore(config: Config) -> NodeIdentity:
         raise BackupError(f"{config.data} already holds a node's data: restore into an empty data directory")
 
     make_directory(marker)
-    for leftover in marker.glob("meridian-backup-*"):
+    for leftover in marker.glob(f"{SCRATCH_PREFIX}*"):
         shutil.rmtree(leftover)
 
     return NodeIdentity.load_or_create(marker)
@@ -106,11 +106,9 @@ async def restore_backup(
 
     async with AsyncExitStack() as stack:
         path = await stack.enter_async_context(archive.fetch_state(manifest, marker))
-        linked = state.linked_blob_sizes(path)
-        sizes = state.stored_blob_sizes(path)
 
-        def check_missing_images(reason: str) -> list[str]:
-            images = all_images(state.images_of(path, linked.keys() - sizes.keys()))
+        async def check_missing_images(reason: str) -> list[str]:
+            images = await state.missing_images(path)
             if images and not allow_missing:
                 names = ", ".join(images[:MAX_NAMED_IMAGES])
                 if len(images) > MAX_NAMED_IMAGES:
@@ -121,53 +119,53 @@ async def restore_backup(
                 )
             return images
 
-        check_missing_images(f"backup {manifest.id} is incomplete")
+        await check_missing_images(f"backup {manifest.id} is incomplete")
 
-        denied = await _denied_blobs(path, config.node.region)
-        for digest in sizes.keys() & denied:
-            del sizes[digest]
-        check_missing_images(f"a residency rule denies them in this node's region, {config.node.region}")
+        await _drop_denied_blobs(path, config.node.region)
+        await check_missing_images(f"a residency rule denies them in this node's region, {config.node.region}")
 
         store = await open_store(config, identity, stack)
-        damaged = await _restore_blobs(archive, store, sizes, show)
-        for digest in damaged:
-            del sizes[digest]
-        images = check_missing_images("their files are damaged or missing, as `meridian backup verify` shows")
+        await _restore_blobs(archive, store, path, Progress(show, manifest.size_bytes))
+        images = await check_missing_images("their files are damaged or missing, as `meridian backup verify` shows")
 
-        state.detach(path, kinds, sizes, store.store_id, identity.cluster_id)
+        state.detach(path, kinds, store.store_id, identity.cluster_id)
         _install(config.data, identity, manifest, path)
 
     shutil.rmtree(marker)
     return RestoredBackup(manifest, identity.cluster_id, images)
 
 
-async def _denied_blobs(path: Path, region: str) -> set[Digest]:
+async def _drop_denied_blobs(path: Path, region: str) -> None:
     requester = Requester(Purpose.RESTORE, SystemCaller("restore"), no_audit)
-    repositories = state.repositories_by_blob(path)
     with state.open_checks(path, region) as checks:
-        return await state.denied_blobs(repositories, lambda name: checks.authorize_add(requester, Addition(name)))
+        allowed = await state.allowed_repositories(path, lambda name: checks.authorize_add(requester, Addition(name)))
+
+    async for sizes in state.blob_batches(path, Blobs.STORED):
+        repositories = state.repositories_by_blob(path, sizes, allowed)
+        state.mark_missing(path, sizes.keys() - repositories.keys())
 
 
-async def _restore_blobs(
-    archive: BackupArchive, store: NodeStore, sizes: Mapping[Digest, int], show: ShowProgress
-) -> Mapping[Digest, str]:
+async def _restore_blobs(archive: BackupArchive, store: NodeStore, path: Path, progress: Progress) -> None:
+    """Copy the stored blobs of a state into the node's store, and record the damaged ones as missing."""
     staging = store.directory / "restored-blobs"  # A rename into the store must stay within one file system.
 
-    async def restore(digest: Digest, counted: Callable[[Chunks], Chunks]) -> None:
-        size_bytes = sizes[digest]
+    async def restore(digest: Digest, size_bytes: int) -> None:
         is_restored = await asyncio.to_thread(store.confirm, digest, size_bytes)
         if is_restored:
+            progress.advance(size_bytes)
             return
 
         file = staging / entropy.new_uuid() / "data"  # A store in a bucket expects this name.
         file.parent.mkdir(parents=True)
-        await write_file(file, counted(archive.read_blob(digest, size_bytes)))
+        await write_file(file, progress.counted(archive.read_blob(digest, size_bytes)))
         await asyncio.to_thread(store.adopt, file, digest, size_bytes)
         shutil.rmtree(file.parent)
 
     shutil.rmtree(staging, ignore_errors=True)
     try:
-        return await for_each_blob(sizes, restore, show)
+        async for sizes in state.blob_batches(path, Blobs.STORED):
+            damaged = await for_each_blob(sizes, restore)
+            state.mark_missing(path, damaged)
     finally:
         shutil.rmtree(staging, ignore_errors=True)
 

@@ -34,6 +34,7 @@ from node.management.controllers import Controller, ControllerContext
 from node.management.operation import operation
 from node.management.services import Services
 from node.resources.kinds import KindGroup, ResourceKind, Secret
+from node.runtime.launch import SCRATCH_DIRECTORY
 from node.schemas.api import ApiRequest
 from node.schemas.base import Schema
 from node.schemas.resources import StateSource
@@ -177,7 +178,8 @@ async def _run(context: ControllerContext, stored: StoredResource, previous: Sch
             if images := created.unavailable_images:
                 reason = f"no reachable member has the blobs of {len(images)} images, such as {images[0]}"
                 status = replace(status, error=reason)
-            await prune_backups(archive, created.manifest.cluster_id, name, spec.keep)
+            scratch = context.config.data / SCRATCH_DIRECTORY
+            await prune_backups(archive, created.manifest.cluster_id, name, spec.keep, scratch)
     except (BackupError, SecretUnavailable, ConsensusError, StoreError, sqlite3.Error, OSError) as error:
         if isinstance(error, LogUnavailable) and not status.backup:
             raise  # Usually the leader has changed. The schedule stays due, so the next leader runs it at once.

@@ -1,4 +1,4 @@
-"""A backup's copy of the state database. Every function blocks, and opens its own connection.
+"""A backup's copy of the state database. Every function opens its own connection, and blocks unless it is async.
 
 The copy belongs to no cluster. Of the internal resources, it has only those whose `InternalKind` sets `is_restored`.
 Its only store is the backup, so `blob_locations` lists exactly the blobs that the backup holds.
@@ -8,10 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import sqlite3
-from collections import defaultdict
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping
 from contextlib import closing, contextmanager, suppress
-from itertools import chain
 from pathlib import Path
 from typing import TypeVar
 
@@ -30,7 +28,8 @@ from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from consensus.version import INITIAL_CLUSTER_VERSION
 from node.errors import RegionDenied
-from node.features.operations.backup import queries
+from node.features.operations.backup import queries, streams
+from node.features.operations.backup.queries import Blobs
 from node.features.operations.backup.streams import BackupError, DamagedContent
 from node.registry.checks import ContentChecks
 from node.resources.kinds import KindCatalog
@@ -96,39 +95,74 @@ def validate(path: Path, index: int | None) -> None:
         raise DamagedContent("the file is not a state database") from error
 
 
-def linked_blob_sizes(path: Path) -> dict[Digest, int]:
-    """Return the size in bytes of each blob that is in a repository."""
+async def blob_batches(path: Path, selection: Blobs) -> AsyncIterator[dict[Digest, int]]:
+    """Yield the sizes in bytes of the selected blobs. The caller may change the state between two batches."""
+
+    def read(after_id: int) -> list[queries.BlobRow]:
+        with _open(path) as connection:
+            return queries.next_blobs(connection, selection, after_id, streams.BATCH_SIZE)
+
+    last_id = 0
+    while blobs := await asyncio.to_thread(read, last_id):
+        last_id = blobs[-1].id
+        yield {blob.digest: blob.size_bytes for blob in blobs}
+
+
+def stored_among(path: Path, blobs: Iterable[Digest]) -> list[Digest]:
+    """Return those of the blobs that the backup holds."""
     with _open(path) as connection:
-        return queries.linked_blob_sizes(connection)
+        return [digest for digest in blobs if queries.is_stored(connection, digest)]
 
 
-def stored_blob_sizes(path: Path) -> dict[Digest, int]:
-    """Return the size in bytes of each blob that the backup holds."""
+def mark_all_missing(path: Path) -> None:
+    """Record that the backup holds no blob yet."""
     with _open(path) as connection:
-        return queries.stored_blob_sizes(connection)
+        queries.delete_all_locations(connection)
 
 
-def repositories_by_blob(path: Path) -> dict[Digest, list[RepositoryName]]:
-    """Return the repositories that have each blob."""
-    found = defaultdict[Digest, list[RepositoryName]](list)
-    with _open(path) as connection:
-        for repository_id, repository in queries.repository_names(connection).items():
-            for digest in queries.repository_blobs(connection, repository_id):
-                found[digest].append(repository)
-    return dict(found)
+def mark_stored(path: Path, blobs: Iterable[Digest]) -> None:
+    """Record that the backup holds these blobs, which were missing."""
+    with _open(path) as connection, connection:
+        queries.begin(connection)
+        queries.add_locations(connection, blobs)
 
 
-async def denied_blobs(
-    repositories: Mapping[Digest, list[RepositoryName]], authorize: Callable[[RepositoryName], Awaitable[object]]
-) -> set[Digest]:
-    """Authorize each repository in a result of `repositories_by_blob`. Return the blobs that no allowed one has."""
-    allowed = set()
-    for repository in {*chain.from_iterable(repositories.values())}:
+def mark_missing(path: Path, blobs: Iterable[Digest]) -> None:
+    """Record that these blobs are not restored."""
+    with _open(path) as connection, connection:
+        queries.begin(connection)
+        queries.delete_locations(connection, blobs)
+
+
+async def allowed_repositories(
+    path: Path, authorize: Callable[[RepositoryName], Awaitable[object]]
+) -> dict[int, RepositoryName]:
+    """Authorize each repository that has blobs, and return those that no residency rule denies, by id."""
+
+    def read() -> dict[int, RepositoryName]:
+        with _open(path) as connection:
+            return queries.repositories_with_blobs(connection)
+
+    allowed = {}
+    for repository_id, repository in (await asyncio.to_thread(read)).items():
         with suppress(RegionDenied):
             await authorize(repository)
-            allowed.add(repository)
+            allowed[repository_id] = repository
         await asyncio.sleep(0)
-    return {digest for digest, names in repositories.items() if allowed.isdisjoint(names)}
+    return allowed
+
+
+def repositories_by_blob(
+    path: Path, blobs: Iterable[Digest], allowed: Mapping[int, RepositoryName]
+) -> dict[Digest, list[RepositoryName]]:
+    """Return the `allowed_repositories` that have each blob. A blob that is in none of them is left out."""
+    found: dict[Digest, list[RepositoryName]] = {}
+    with _open(path) as connection:
+        for digest in blobs:
+            for repository_id in queries.repository_ids(connection, digest):
+                if repository_id in allowed:
+                    found.setdefault(digest, []).append(allowed[repository_id])
+    return found
 
 
 @contextmanager
@@ -156,6 +190,15 @@ def images_of(path: Path, digests: Iterable[Digest]) -> dict[Digest, list[str]]:
     return {digest: images for digest, images in images_by_blob.items() if images}
 
 
+async def missing_images(path: Path) -> list[str]:
+    """Return the sorted images that need a blob which is not stored."""
+    missing = set[str]()
+    async for sizes in blob_batches(path, Blobs.MISSING):
+        images_by_blob = await asyncio.to_thread(images_of, path, sizes)
+        missing.update(*images_by_blob.values())
+    return sorted(missing)
+
+
 def secret_key_ids(path: Path, kinds: KindCatalog) -> dict[str, str]:
     """Return the id of the key that encrypts each secret field of a resource, by the field's description."""
     kinds_with_secrets = [kind for kind in kinds.public if kind.secret_fields]
@@ -170,8 +213,8 @@ def secret_key_ids(path: Path, kinds: KindCatalog) -> dict[str, str]:
     return key_ids
 
 
-def detach(path: Path, kinds: KindCatalog, blobs: Iterable[Digest], store_id: str = "", cluster_id: str = "") -> None:
-    """Remove everything that describes the old cluster, and record one store that has exactly `blobs`."""
+def detach(path: Path, kinds: KindCatalog, store_id: str = "", cluster_id: str = "") -> None:
+    """Remove everything that describes the old cluster, and record one store that has all stored blobs."""
     with _open(path) as connection:
         queries.begin_secure_deletion(connection)
         queries.delete_resources_except(connection, kinds.restored_names)
@@ -179,7 +222,7 @@ def detach(path: Path, kinds: KindCatalog, blobs: Iterable[Digest], store_id: st
         if cluster_id:  # The pulls between the backup and this restore are unknown.
             queries.restart_pull_tracking(connection, clock.cluster_ms())
 
-        queries.add_first_store(connection, store_id, blobs)
+        queries.add_only_store(connection, store_id)
         # Without this, a client would skip the upload of a blob that the backup lacks.
         queries.unlink_absent_blobs(connection)
         connection.commit()
@@ -189,4 +232,5 @@ def detach(path: Path, kinds: KindCatalog, blobs: Iterable[Digest], store_id: st
 def _open(path: Path) -> Iterator[sqlite3.Connection]:
     with closing(sqlite3.connect(path, isolation_level=None)) as connection:
         queries.distrust_schema(connection)
+        queries.disable_syncing(connection)
         yield connection

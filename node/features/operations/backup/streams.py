@@ -18,6 +18,7 @@ from node.runtime import threads
 
 CHUNK_BYTES = 1024 * 1024
 CONCURRENCY = 6
+BATCH_SIZE = 2000  # The blobs or file names that are in memory at a time.
 
 Chunks = AsyncIterator[bytes]
 ShowProgress = Callable[[int, int], None]  # Receives the bytes done and the total.
@@ -99,36 +100,44 @@ async def verified(chunks: Chunks, digest: Digest, size_bytes: int) -> Chunks:
         raise DamagedContent("the content does not match its digest")
 
 
+class Progress:
+    """A count of the bytes that have been read, which is shown whenever it changes."""
+
+    def __init__(self, show: ShowProgress, total_bytes: int) -> None:
+        self._show = show
+        self._total_bytes = total_bytes
+        self._done_bytes = 0
+
+    def advance(self, size_bytes: int) -> None:
+        """Count some bytes as done."""
+        self._done_bytes = min(self._done_bytes + size_bytes, self._total_bytes)
+        self._show(self._done_bytes, self._total_bytes)
+
+    async def counted(self, chunks: Chunks) -> Chunks:
+        """Yield the chunks, and count them as done."""
+        async for chunk in chunks:
+            self.advance(len(chunk))
+            yield chunk
+
+
 async def for_each_blob(
-    sizes: Mapping[Digest, int],
-    job: Callable[[Digest, Callable[[Chunks], Chunks]], Awaitable[None]],
-    show: ShowProgress,
+    sizes: Mapping[Digest, int], job: Callable[[Digest, int], Awaitable[None]]
 ) -> dict[Digest, str]:
     """Run a job for several blobs at a time, and return the reason for each job that raised DamagedContent.
 
-    A job reports its progress by passing its chunks through the function that it receives. Any other error is raised.
+    A job receives the digest and the size in bytes of its blob. Any other error is raised.
     """
-    pending = iter(sizes)
+    pending = iter(sizes.items())
     failures = dict[Digest, str]()
-    total = sum(sizes.values())
-    done = 0
-
-    async def counted(chunks: Chunks) -> Chunks:
-        nonlocal done
-        async for chunk in chunks:
-            done += len(chunk)
-            show(min(done, total), total)
-            yield chunk
 
     async def work() -> None:
-        for digest in pending:
+        for digest, size_bytes in pending:
             try:
-                await job(digest, counted)
+                await job(digest, size_bytes)
             except DamagedContent as error:
                 failures[digest] = str(error)
 
     async with task_group() as group:
         for _ in range(CONCURRENCY):
             group.create_task(work())
-    show(total, total)
     return failures

@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
+from pathlib import Path
 
 import msgspec
 
 from consensus.model.names import Digest
 from node.features.operations.backup import state
 from node.features.operations.backup.archive import OBJECTS, BackupArchive, damage_marker
+from node.features.operations.backup.queries import Blobs
+from node.features.operations.backup.scratch import FileTable, scratch_directory
 from node.features.operations.backup.streams import (
-    Chunks,
     DamagedContent,
+    Progress,
     ShowProgress,
     UnsupportedBackup,
     for_each_blob,
@@ -51,35 +54,49 @@ def remedy_for(damaged: Sequence[DamagedFile]) -> str:
 async def verify_backups(archive: BackupArchive, ids: Sequence[str], show: ShowProgress) -> list[DamagedFile]:
     """Read every file of these backups once, and return the damaged ones. Raises if the destination fails."""
     damaged: dict[str, DamagedFile] = {}
-    results: dict[Digest, str] = {}  # The reason why each blob that was read is damaged, or "".
-    sizes: dict[Digest, int] = {}
+    reasons: dict[Digest, str] = {}  # For each damaged blob.
 
-    async def read(digest: Digest, counted: Callable[[Chunks], Chunks]) -> None:
-        async for _ in counted(archive.read_blob(digest, sizes[digest])):
+    with scratch_directory(None) as directory:
+        read_files = FileTable(directory)
+        for backup_id in reversed(ids):
+            try:
+                manifest = await archive.manifest(backup_id)
+                async with archive.fetch_state(manifest, directory) as path:
+                    reasons |= await _read_new_blobs(archive, path, read_files, Progress(show, manifest.size_bytes))
+                    failed = await asyncio.to_thread(state.stored_among, path, reasons)
+                    images = await asyncio.to_thread(state.images_of, path, failed)
+            except (DamagedContent, UnsupportedBackup) as error:
+                name, _, reason = str(error).partition(": ")
+                damaged[name] = DamagedFile(name, reason, [backup_id])
+                continue
+
+            for digest in failed:
+                name = archive.object_name(digest)
+                file = damaged.setdefault(name, DamagedFile(name, reasons[digest]))
+                file.backups.append(backup_id)
+                file.images = sorted({*file.images, *images.get(digest, ())})
+                with suppress(OSError, StoreError):  # The destination may be read-only.
+                    await archive.destination.write(damage_marker(name), stream_of(b""))
+                    file.marked = True
+    return list(damaged.values())
+
+
+async def _read_new_blobs(
+    archive: BackupArchive, path: Path, read_files: FileTable, progress: Progress
+) -> dict[Digest, str]:
+    """Read the blobs of a state that are not in `read_files`, and add them. Return the reason for each damaged one."""
+
+    async def read(digest: Digest, size_bytes: int) -> None:
+        async for _ in progress.counted(archive.read_blob(digest, size_bytes)):
             pass
 
-    for backup_id in reversed(ids):
-        try:
-            manifest = await archive.manifest(backup_id)
-            async with archive.fetch_state(manifest) as path:
-                sizes = await asyncio.to_thread(state.stored_blob_sizes, path)
-                unread = {digest: size for digest, size in sizes.items() if digest not in results}
-                failures = await for_each_blob(unread, read, show)
-                results |= {digest: failures.get(digest, "") for digest in unread}
+    reasons: dict[Digest, str] = {}
+    async for sizes in state.blob_batches(path, Blobs.STORED):
+        names = {digest: archive.object_name(digest) for digest in sizes}
+        known = await read_files.find(names.values())
+        progress.advance(sum(known.values()))
 
-                failed = [digest for digest in sizes if results[digest]]
-                images = await asyncio.to_thread(state.images_of, path, failed)
-        except (DamagedContent, UnsupportedBackup) as error:
-            name, _, reason = str(error).partition(": ")
-            damaged[name] = DamagedFile(name, reason, [backup_id])
-            continue
-
-        for digest in failed:
-            name = archive.object_name(digest)
-            file = damaged.setdefault(name, DamagedFile(name, results[digest]))
-            file.backups.append(backup_id)
-            file.images = sorted({*file.images, *images.get(digest, ())})
-            with suppress(OSError, StoreError):  # The destination may be read-only.
-                await archive.destination.write(damage_marker(name), stream_of(b""))
-                file.marked = True
-    return list(damaged.values())
+        unread = {digest: size_bytes for digest, size_bytes in sizes.items() if names[digest] not in known}
+        reasons |= await for_each_blob(unread, read)
+        await read_files.add({names[digest]: size_bytes for digest, size_bytes in unread.items()})
+    return reasons

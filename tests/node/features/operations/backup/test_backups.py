@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import hashlib
 import json
 import os
@@ -95,6 +96,9 @@ class Registry:
 
     async def verify(self) -> list[DamagedFile]:
         return await verify_backups(self.archive, await self.archive.ids(), lambda *_: None)
+
+    async def prune(self, keep: int, cluster_id: str = "cluster") -> list[str]:
+        return await prune_backups(self.archive, cluster_id, "daily", keep, self.root / "scratch")
 
     async def restore(self, region: str = "eu", *, allow_missing: bool = False) -> RestoredBackup:
         config, manifest = _config(self.root / "new", region), await choose_backup(self.archive)
@@ -252,18 +256,18 @@ async def test_pruning_removes_only_what_the_schedule_no_longer_needs(registry: 
     manual, old, complete = [await create_with(b"%d" % n, name) for n, name in enumerate(("", "daily", "daily"))]
     registry.store.path(registry.push("v1")).unlink()
     incomplete = await create_with(b"3", "daily")
-    assert await prune_backups(registry.archive, "another cluster", "daily", 1) == []
+    assert await registry.prune(keep=1, cluster_id="another cluster") == []
     async with registry.archive.lock("create") as lock:
-        assert await prune_backups(registry.archive, "cluster", "daily", 1) == []
+        assert await registry.prune(keep=1) == []
         os.utime(registry.root / "backup" / lock, (0, 0))  # The lock has expired.
-        assert await prune_backups(registry.archive, "cluster", "daily", 1) == [old[0]]
+        assert await registry.prune(keep=1) == [old[0]]
     assert await registry.archive.ids() == [manual[0], complete[0], incomplete[0]]
     assert (old[1].exists(), await registry.verify()) == (False, [])
 
     await create_with(b"4", "daily")
     (registry.root / "backup" / "states" / manual[0]).unlink()
     with pytest.raises(DamagedContent):
-        await prune_backups(registry.archive, "cluster", "daily", 1)
+        await registry.prune(keep=1)
     assert manual[1].exists()
 
 
@@ -366,7 +370,7 @@ async def test_backups_are_ordered_by_the_log_and_not_by_the_clock(registry: Reg
             ids.append((await registry.create(schedule="daily")).manifest.id)
         assert (await choose_backup(registry.archive)).id == ids[-1]
     assert await registry.archive.select("") == ids
-    assert await prune_backups(registry.archive, "cluster", "daily", 2) == ids[:2]
+    assert await registry.prune(keep=2) == ids[:2]
 
 
 async def test_backups_from_before_the_log_went_back_are_older_and_are_kept(registry: Registry) -> None:
@@ -374,7 +378,7 @@ async def test_backups_from_before_the_log_went_back_are_older_and_are_kept(regi
     await registry.archive.write_manifest(msgspec.structs.replace(first, index=first.index + 1000))
     latest = (await registry.create(schedule="daily")).manifest
     assert await choose_backup(registry.archive) == latest
-    assert await prune_backups(registry.archive, "cluster", "daily", 1) == []
+    assert await registry.prune(keep=1) == []
 
 
 @pytest.mark.e2e
@@ -389,7 +393,7 @@ async def test_pruning_keeps_files_that_no_listed_backup_accounts_for(registry: 
     unknown = registry.root / "backup/objects/unknown"
     unknown.touch()
 
-    assert await prune_backups(registry.archive, "cluster", "daily", 1) == [old.id]
+    assert await registry.prune(keep=1) == [old.id]
     await registry.archive.write_manifest(unlisted)
     assert await registry.verify() == []
     assert unknown.exists()
@@ -447,7 +451,7 @@ async def test_backup_of_an_unsupported_version_is_named_and_hides_no_damage(reg
     blob = registry.push("v1")
     await registry.create(schedule="daily")
     with pytest.raises(BackupError, match=refusal):
-        await prune_backups(registry.archive, "cluster", "daily", 1)
+        await registry.prune(keep=1)
 
     registry.file_of(blob).unlink()
     assert [damaged.file for damaged in await registry.verify()] == [registry.archive.object_name(blob), name]
@@ -473,4 +477,47 @@ async def test_a_device_is_not_read_as_a_state(registry: Registry) -> None:
     path.unlink()
     path.symlink_to(os.devnull)  # With /dev/zero, pruning would fill the disk.
     with pytest.raises(DamagedContent, match="not a regular file"):
-        await registry.archive.blobs_of_unlisted(backup_id)
+        async with registry.archive.fetch_unlisted_state(backup_id, registry.root):
+            pass
+
+
+async def test_copy_of_the_state_is_in_the_data_directory_and_leaves_its_reserve(registry: Registry) -> None:
+    async with registry.archive.lock("prune"):
+        creation = asyncio.create_task(registry.create())
+        await until(lambda: list(registry.root.glob("scratch/*/state")))
+    await creation
+    assert list(registry.root.glob("scratch/*")) == []
+
+    config = msgspec.structs.replace(_config(registry.root), storage=StorageConfig(min_free_bytes=2**60))
+    source = BackupSource(config, registry.node.views, registry.store, cast("Any", None))
+    with pytest.raises(BackupError, match="more free space"):
+        await create_backup(source, registry.archive, lambda *_: None, kinds=KIND_CATALOG)
+
+
+@pytest.mark.e2e
+async def test_blobs_in_memory_do_not_grow_with_the_state(registry: Registry, monkeypatch: pytest.MonkeyPatch) -> None:
+    def count_digests() -> int:
+        return sum(type(value) is Digest for value in gc.get_objects())
+
+    counts: list[int] = []
+    object_name = registry.archive.object_name
+
+    def name_and_count(digest: Digest) -> str:
+        if digest == last:
+            counts.append(count_digests())
+        return object_name(digest)
+
+    monkeypatch.setattr("node.features.operations.backup.streams.BATCH_SIZE", 4)
+    monkeypatch.setattr(registry.archive, "object_name", name_and_count)
+    for number in range(60):
+        last = registry.upload(b"%d" % number)
+    gc.collect()
+    before = count_digests()
+
+    first = await registry.create(schedule="daily")
+    second = await registry.create(schedule="daily")
+    assert (first.manifest.blobs, second.manifest.blobs, second.copied_bytes) == (60, 60, 0)
+    assert await registry.prune(keep=1) == [first.manifest.id]
+    assert await registry.verify() == []
+    await registry.restore()
+    assert 0 < max(counts) - before < 30

@@ -102,6 +102,6 @@ async def test_a_denied_region_stores_no_part(node: ManagedNode) -> None:
 async def test_a_restored_state_keeps_the_feeds(node: ManagedNode, data_dir: Path) -> None:
     name = await import_records(node, FIRST)
     await node.services.read(lambda txn: (data_dir / "copy").write_bytes(txn.inspect(sqlite3.Connection.serialize)))
-    detach(data_dir / "copy", KIND_CATALOG, ())
+    detach(data_dir / "copy", KIND_CATALOG)
     with closing(sqlite3.connect(data_dir / "copy")) as copy:
         assert copy.execute("SELECT name FROM resources WHERE kind = ?", (FEED_KIND,)).fetchall() == [(name,)]

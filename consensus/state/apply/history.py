@@ -47,9 +47,8 @@ _RESTORE_TAG_ORDER = (
     "UPDATE tags SET set_index = r.set_index, source_ms = r.source_ms FROM removed_tags r"
     " WHERE r.repository = ?1 AND r.name = ?2 AND r.digest = ?3 AND tags.repository = ?1 AND tags.name = ?2"
 )
-_EXPIRE_REMOVED_TAGS = (
-    "DELETE FROM removed_tags WHERE (repository, name) IN (SELECT repository, name FROM removed_tags"
-    " WHERE removed_ms <= ? ORDER BY removed_ms, repository, name LIMIT ?)"
+_EXPIRED_TAGS = (
+    "SELECT repository, name FROM removed_tags WHERE removed_ms <= ? ORDER BY removed_ms, repository, name LIMIT ?"
 )
 _EXPIRE_DELETIONS = (
     "DELETE FROM repository_deletions WHERE id IN"
@@ -375,7 +374,8 @@ def expire_manifests(ctx: ApplyContext, command: ExpireManifests) -> CommandResu
         "SELECT content, repository FROM deleted_manifests WHERE time_ms <= ? ORDER BY time_ms, content, repository"
         " LIMIT ?"
     )
-    ctx.write(_EXPIRE_REMOVED_TAGS, command.before_ms, EXPIRE_TAGS_BATCH_SIZE)
+    expired_tags = ctx.rows(_EXPIRED_TAGS, command.before_ms, EXPIRE_TAGS_BATCH_SIZE)
+    ctx.write_many("DELETE FROM removed_tags WHERE repository = ? AND name = ?", expired_tags)
     ctx.write(_EXPIRE_DELETIONS, command.before_ms, EXPIRE_BATCH_SIZE)
     gc.forget_unlinked(ctx, command.before_ms)
     changes_before = ctx.connection.total_changes

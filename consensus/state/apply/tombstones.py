@@ -17,11 +17,8 @@ from consensus.state.apply.context import ApplyContext
 _BATCH_SIZE = 500  # Tombstones compacted per call, which takes a few milliseconds.
 
 _ADD_BLOBS = "INSERT OR REPLACE INTO tombstones SELECT ?, ?, digest, ? FROM blobs WHERE id IN"
-_COMPACT = (
-    "DELETE FROM tombstones WHERE (repository, kind, name) IN"
-    " (SELECT repository, kind, name FROM tombstones WHERE mod_index <= ? ORDER BY mod_index LIMIT ?)"
-    " RETURNING mod_index"
-)
+_OLDEST = "SELECT mod_index, repository, kind, name FROM tombstones WHERE mod_index <= ? ORDER BY mod_index LIMIT ?"
+_DELETE = "DELETE FROM tombstones WHERE mod_index = ? AND repository = ? AND kind = ? AND name = ?"
 
 
 def add(ctx: ApplyContext, repository: int, kind: int, name: str | bytes) -> None:
@@ -39,7 +36,9 @@ def compact(connection: sqlite3.Connection, upto: int) -> bool:
 
     The caller must have an open transaction.
     """
-    deleted: Sequence[tuple[int]] = connection.execute(_COMPACT, (upto, _BATCH_SIZE)).fetchall()
-    if deleted:
-        connection.execute("UPDATE meta SET compacted_index = max(compacted_index, ?)", max(deleted))
-    return len(deleted) == _BATCH_SIZE
+    oldest = connection.execute(_OLDEST, (upto, _BATCH_SIZE)).fetchall()
+    if oldest:
+        connection.executemany(_DELETE, oldest)
+        last_index, *_ = oldest[-1]
+        connection.execute("UPDATE meta SET compacted_index = max(compacted_index, ?)", (last_index,))
+    return len(oldest) == _BATCH_SIZE

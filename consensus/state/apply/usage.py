@@ -23,10 +23,8 @@ _ADD = (
     f"INSERT INTO usage_counts ({_KEY}, amount) VALUES (?, ?, ?, ?, ?, ?) ON CONFLICT DO UPDATE SET"  # noqa: S608
     f" amount = iif(kind = {_STORED_BYTES}, excluded.amount, min(amount + excluded.amount, {MAX_AMOUNT}))"
 )
-_TRIM = (
-    f"DELETE FROM usage_counts WHERE ({_KEY}) IN"  # noqa: S608
-    f" (SELECT {_KEY} FROM usage_counts WHERE day < ? ORDER BY {_KEY} LIMIT {MAX_TRIMMED_ROWS})"
-)
+_OLDEST = f"SELECT {_KEY} FROM usage_counts WHERE day < ? ORDER BY {_KEY} LIMIT ?"  # noqa: S608
+_DELETE = "DELETE FROM usage_counts WHERE day = ? AND kind = ? AND project = ? AND subject = ? AND detail = ?"
 _ADVANCE_SOURCE = (
     "INSERT INTO usage_sources VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, NULL) ON CONFLICT DO UPDATE SET"
     " sequence = ?2, member = ?3, region = ?4, store = ?5, until_ms = ?7, last_index = ?9, ended_ms = NULL"
@@ -66,7 +64,8 @@ def record_usage(ctx: ApplyContext, command: RecordUsage) -> CommandResult:
 
 def trim_usage(ctx: ApplyContext, command: TrimUsage) -> CommandResult:
     """Delete up to MAX_TRIMMED_ROWS old counts, mark the sources that have ended, and forget those that are old."""
-    ctx.write(_TRIM, command.first_day)
+    oldest = ctx.rows(_OLDEST, command.first_day, MAX_TRIMMED_ROWS)
+    ctx.write_many(_DELETE, oldest)
     ended = [(ctx.proposed_ms, source) for source in command.ended_sources]
     ctx.write_many("UPDATE usage_sources SET ended_ms = ? WHERE id = ? AND ended_ms IS NULL", ended)
     ctx.write("DELETE FROM usage_sources WHERE ended_ms < ?", command.first_day * DAY_MS)

@@ -293,7 +293,7 @@ async def test_days_before_the_first_count_are_unknown_and_not_zero(api: Managed
 async def test_history_outlives_its_member_until_it_is_too_old(
     api: ManagedNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(handlers, "_TRIM", handlers._TRIM.replace(str(handlers.MAX_TRIMMED_ROWS), "1"))
+    monkeypatch.setattr(handlers, "MAX_TRIMMED_ROWS", 1)
     counts = [project_pulls(TODAY - age, 1) for age in (101, 100, 99, 5)]
     await record(api, "old-disk", *counts, member="eu-0", until_day=TODAY - 5)
     await history.trim_once(controller_context(api))

@@ -20,7 +20,6 @@ from msgspec.structs import replace
 from consensus.model.manifest import MAX_INTEGER, ManifestFacts
 from consensus.model.names import Digest, RepositoryName, Tag
 from consensus.model.rules import HISTORY_SETTINGS, attachment_subject
-from consensus.model.shares import is_limited
 from consensus.state.apply import events, gc, manifests, removal, resources, tags
 from consensus.state.apply.context import ApplyContext, StoredRepository, find_repository, repository_by_id
 from consensus.state.commands.base import CommandResult, ResultReason
@@ -252,7 +251,7 @@ def _finish_attachments(ctx: ApplyContext, command: MoveTags | RestoreImages, at
 
 
 def move_tags(ctx: ApplyContext, command: MoveTags) -> CommandResult:
-    """Move all of the tags or none of them. An administrator's rollback always takes one command."""
+    """Move all of the tags or none of them."""
     if len({(move.repository, move.tag) for move in command.moves}) < len(command.moves):
         return ctx.rejected(ResultReason.MALFORMED, mod_index=0)
 
@@ -269,10 +268,8 @@ def move_tags(ctx: ApplyContext, command: MoveTags) -> CommandResult:
         checked.append((repository, tag, move.target))
 
     images = [_Image(repository, target) for repository, _, target in checked if target]
-    if is_limited(ctx.actor.share):
-        batch_result = _restore_batch_if_large(ctx, command, images)
-        if batch_result:
-            return batch_result
+    if batch_result := _restore_batch_if_large(ctx, command, images):
+        return batch_result
 
     for image in images:
         plan = plan_restore(ctx.connection, *image, visited, sparse=command.sparse)

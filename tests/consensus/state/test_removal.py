@@ -134,6 +134,19 @@ def check_restore_of_broken_trees(images: ImageNode) -> None:
     assert images.tags() == {"v1": "app"}
 
 
+def test_rollback_of_an_administrator_restores_in_batches_and_then_moves_all_tags(
+    images: ImageNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(history, "RESTORE_BATCH_COST", 40)
+    images.run(*map(manifest, "abc"), *map(delete, "abc"))
+    rollback = MoveTags(tuple(TagMove(REPOSITORY, Tag(name), None, digest(name)) for name in "abc"), "rollback")
+
+    assert images.propose(rollback).reason is ResultReason.UNFINISHED
+    assert (images.manifests(), images.tags()) == ({"a", "b"}, {})
+    images.run(rollback)
+    assert images.tags() == {name: name for name in "abc"}
+
+
 def test_rollback_restores_the_attachments_that_were_removed_with_the_image(images: ImageNode) -> None:
     images.run(*SIGNED, manifest("revoked", subject="app"), delete("revoked"))
     images.run(images.removal(*SIGNED_STEPS), ROLLBACK)

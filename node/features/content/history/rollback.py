@@ -31,6 +31,7 @@ from node.errors import Conflict, Gone, InvalidRequest, NotFound, Problem, RuleV
 from node.features.content.catalog.api import require_repository
 from node.features.content.history.changes import tag_changes
 from node.management.operation import operation
+from node.management.reads import read_in_background
 from node.management.services import Services
 from node.registry.checks import ROLLBACK_ACTIONS, require_access
 from node.registry.purposes import Purpose
@@ -40,14 +41,14 @@ from node.schemas.base import Schema
 from node.schemas.replication import DigestText
 from node.telemetry.logs import timestamp
 
-MAX_MOVES = 10_000
-# The limits for anyone but an administrator, because all other writes wait for a rollback.
+MAX_MOVES = 2000  # All other writes wait while the tags move.
+# The limits for anyone but an administrator.
 MAX_DELEGATED_MOVES = 1000
 MAX_DELEGATED_REFERENCES = 120_000
 REASON = "rollback"
 
 _EPOCH = datetime.fromtimestamp(0, UTC)
-_TOO_LARGE = "the rollback has too many manifests; use a narrower glob, or ask an administrator"
+_TOO_LARGE = "the rollback has too many manifests; use a narrower glob"
 _CHANGED = "the tags have changed since the preview, so nothing was rolled back; preview the rollback again"
 
 
@@ -122,8 +123,7 @@ async def move_tags_back(
 ) -> RollbackResult:
     """Check some moves and make them atomically. The caller must have checked the access to their repositories."""
     requester = services.requester(Purpose.ROLLBACK)
-    await services.read(events.latest_cursor)  # From now on, this member's state has every acknowledged change.
-    moves, changes = await services.this_member.read_local(partial(_plan, find_moves, services))
+    moves, changes = await read_in_background(services, partial(_plan, find_moves, services))
     checksum = hashlib.sha256(msgspec.json.encode(changes)).hexdigest()
     if plan and plan != checksum:
         raise Conflict(_CHANGED)

@@ -131,7 +131,7 @@ class ThisMember:
     ) -> None:
         self._others = others
         self._readers = ReaderPool(state)
-        self._read_turns = FairQueue(MAX_REQUEST_READS, share_limit=1)
+        self._read_turns = defaultdict[Executor | None, FairQueue](lambda: FairQueue(MAX_REQUEST_READS, share_limit=1))
         self._close_readers: asyncio.TimerHandle | None = None
         self.member = member
         self.region = region
@@ -420,15 +420,17 @@ class ThisMember:
     ) -> T:
         """Run a query against the local state. It may be slow, so it runs on `executor` or in a default thread.
 
-        Shares take turns, unless `take_turns` is false because the caller divides its executor between projects.
+        Shares take turns, unless `take_turns` is false because the caller divides its executor between projects. Each
+        executor has its own turns, so that the queries of pulls and pushes do not wait for those of reports.
 
         Raises:
             StateRejected, sqlite3.Error: the state cannot be read.
         """
         loop = asyncio.get_running_loop()
         share = current_actor.get().share
+        turns = self._read_turns[executor]
         try:
-            async with self._read_turns.turn(share) if take_turns and is_limited(share) else nullcontext():
+            async with turns.turn(share) if take_turns and is_limited(share) else nullcontext():
                 return await loop.run_in_executor(executor, copy_context().run, self._readers.read_local, query)
         finally:
             if self._close_readers:

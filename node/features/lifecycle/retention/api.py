@@ -189,7 +189,7 @@ async def undo_retention_run(services: Services, request: UndoRequest) -> UndoRe
     cursor = request.run - 1
     found = 0
     attempted = 0
-    while removals := await services.this_member.read_local(partial(read_removals, after=cursor)):
+    while removals := await read_in_background(services, partial(read_removals, after=cursor)):
         cursor = removals[-1].cursor
         found += len(removals)
         wanted = [removal async for removal in services.paced(removals) if is_wanted(removal.repository)]
@@ -270,9 +270,8 @@ async def _plan(
         show=show,
         limit=limit,
     )
-    plan = await runs.compute_plan(
-        services.this_member.state_dir, services.this_member.read_local, inputs, selection.size
-    )
+    read = partial(read_in_background, services)  # Even a small plan scans all events.
+    plan = await runs.compute_plan(services.this_member.state_dir, read, inputs, selection.size)
     return inputs, plan
 
 

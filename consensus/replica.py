@@ -70,6 +70,7 @@ class Replica:
         self._keep_bytes = keep_bytes
         self._executor = ThreadPoolExecutor(max_workers=1, thread_name_prefix="state")
         self._applied_state = _read_applied_state(state)
+        self._state_bytes = state.size_bytes
         self._apply_lock = asyncio.Lock()  # Held while entries are applied or a snapshot is installed.
         self._bytes_since_checkpoint = 0
         self._checkpoint_due = asyncio.Event()
@@ -133,6 +134,11 @@ class Replica:
     def applied_state(self) -> AppliedState:
         """The current progress of the state machine."""
         return self._applied_state
+
+    @property
+    def state_bytes(self) -> int:
+        """The size of the database, as of the last checkpoint or snapshot."""
+        return self._state_bytes
 
     @property
     def history_usage(self) -> HistoryUsage:
@@ -335,6 +341,7 @@ class Replica:
         await self._long_job("snapshot installation", partial(self._state.install, snapshot))
         applied_state = await self._in_thread(partial(_read_applied_state, self._state))
         self._applied_state = replace(applied_state, durable=applied_state.applied)
+        self._state_bytes = snapshot.metadata.size_bytes
         self._unclaimed.clear()
         for index, future in self._proposals.items():
             if index <= self.applied and not future.done():
@@ -377,6 +384,7 @@ class Replica:
             if self.applied > self._applied_state.durable:
                 durable = await self._long_job("checkpoint", self._state.checkpoint)
                 self._applied_state = replace(self._applied_state, durable=durable)
+                self._state_bytes = await self._in_thread(lambda: self._state.size_bytes)
                 await self._log.compact(durable, keep_bytes=self._keep_bytes)
 
     async def _compact_tombstones(self) -> None:

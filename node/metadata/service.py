@@ -340,6 +340,7 @@ class MetadataService:
         gauges.term.set(status.term)
         gauges.is_leader.set(status.is_leader)
         gauges.caught_up.set(caught_up)
+        gauges.state_bytes.set(self._replica.state_bytes)
         history = self._replica.history_usage
         gauges.history_usage.set(history.events / history.policy.max_events)
         gauges.slowed_shares.set(len(history.slowed))

@@ -193,6 +193,9 @@ class Metrics:
             "meridian_peer_reachable", "1 if another member answered this node's last peer API probe, else 0.", "member"
         )
         self.voters: Gauge = _gauge("meridian_voters", "Voters of the cluster, according to this node's log.")
+        self.state_bytes: Gauge = _gauge(
+            "meridian_state_bytes", "Size of this node's state database, as of its last checkpoint."
+        )
         self.history_usage: Gauge = _gauge(
             "meridian_history_usage_ratio", "Events in the rollback window, as a fraction of max_events."
         )

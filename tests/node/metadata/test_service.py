@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 from prometheus_client import REGISTRY
 
+from consensus.db import files
 from consensus.errors import LogBusy, LogPartitioned, LogUnavailable
 from consensus.log.port import LogStatus
 from consensus.log.standalone import StandaloneLog
@@ -89,6 +90,13 @@ async def test_caught_up_flag_expires_without_confirmation(tmp_path: Path, monke
             await until(lambda: not service.caught_up)
             log.leaderless = False
             await until(lambda: service.caught_up)
+
+
+async def test_size_of_the_state_is_published(tmp_path: Path) -> None:
+    async with open_replica(tmp_path) as (_, replica), MetadataService(replica).track_caught_up(lambda: None):
+        database = files.current(tmp_path / "state")
+        assert database
+        await until(lambda: REGISTRY.get_sample_value("meridian_state_bytes") == database.stat().st_size)
 
 
 async def test_sync_fails_at_its_deadline(tmp_path: Path) -> None:

@@ -30,7 +30,7 @@ class HistorySettings(ResourceSpec, frozen=True):
             description="The number of events above which those before the rollback window are trimmed. If the window "
             "itself nearly reaches it, the projects and accounts that make the most events are slowed down."
         ),
-    ] = 2_000_000
+    ] = 10_000_000
 
     def __post_init__(self) -> None:
         if self.event_retention_seconds < self.rollback_window_seconds:

@@ -183,7 +183,7 @@ async def test_shortening_the_history_is_warned_about(api: ManagedNode) -> None:
     (warning,) = (
         await api.apply(document("ClusterSettings", "default", {"history": {"max_events": 5}}), dry_run=True)
     )["warnings"]
-    assert warning.startswith("history.max_events falls from 2000000 to 5")
+    assert warning.startswith("history.max_events falls from 10000000 to 5")
 
 
 @pytest.mark.parametrize("field_type", [Secret | None, tuple[Secret, ...]])

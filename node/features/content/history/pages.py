@@ -12,7 +12,7 @@ from node.features.content.history.events import EventRecord, RecentEventQuery, 
 from node.schemas.api import Page
 
 EVENTS_PER_PAGE = 50
-MAX_EMPTY_PAGES = 40  # Together they cover the 2,000,000 events that a cluster keeps by default.
+MAX_EMPTY_PAGES = 40  # Together they cover 2,000,000 events. A link leads to the older ones.
 REFRESH_SECONDS = 2
 SLOW_REFRESH_SECONDS = 60  # For a page that had to search far back.
 

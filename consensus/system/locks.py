@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
@@ -18,6 +19,17 @@ def flock(descriptor: int, *, shared: bool = False, wait: bool = True) -> None:
 
     mode = fcntl.LOCK_SH if shared else fcntl.LOCK_EX
     fcntl.flock(descriptor, mode if wait else mode | fcntl.LOCK_NB)
+
+
+@contextmanager
+def locked_directory(directory: Path) -> Iterator[None]:
+    """Hold an exclusive lock on a directory. Raises BlockingIOError if it is taken, and OSError."""
+    descriptor = os.open(directory, os.O_RDONLY)
+    try:
+        flock(descriptor, wait=False)
+        yield
+    finally:
+        os.close(descriptor)
 
 
 def has_flock() -> bool:

@@ -2,7 +2,8 @@
 
 The inventory, repair, eviction, garbage collection and residency all take their candidates from here. The listing is
 divided into shards by the start of the digest. On a disk, a shard is listed again only if its directory or one of its
-blobs in the state has changed, so an idle store costs one `stat` per directory.
+blobs in the state has changed, and a pause follows in proportion to that work. For a bucket, this module makes no
+request: it reads the listing that `node.maintenance.bucket_cleanup` keeps for all processes.
 
 A listing is always somewhat out of date. Check the state and the file again before deleting or fetching a blob.
 """
@@ -11,14 +12,19 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections import defaultdict
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple
 
 from consensus.model.names import Digest
-from consensus.state.read.gc_queries import BlobCursor, BlobInStore, blobs_with_prefix, changed_prefixes
+from consensus.state.read.gc_queries import (
+    BlobCursor,
+    BlobInStore,
+    blobs_with_prefix,
+    changed_prefixes,
+    recent_blob_in_store,
+)
 from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.metadata.background_reads import LocalReader, throttle
@@ -27,9 +33,9 @@ from node.storage.base import NodeStore
 from node.storage.filesystem import SHARD_PREFIXES, SHARDS, FilesystemStore
 from replication.stores import StoreFailed, StoreUnavailable
 
-FULL_LISTING_SECONDS = 6 * 3600.0  # Even an unchanged store is listed this often, because damage changes no timestamp.
-BUCKET_SECONDS_PER_BLOB = 0.05  # A bucket shows no changes, so its listing is reused for longer the larger it is.
-MAX_BUCKET_SECONDS = 20 * 60.0  # This limits the time for which a blob that a bucket has lost counts as a copy.
+FULL_LISTING_SECONDS = 86400.0  # Even an unchanged disk is listed this often, because damage changes no timestamp.
+PAUSE_SECONDS_PER_BLOB = 0.012  # This keeps the listing of a busy disk below 0.2% of a core.
+LOSS_CHECK_BLOBS = 1000  # The newest blobs, from which a `LossCheck` chooses one.
 MAX_CHANGED_BLOBS = 10_000  # More changes affect nearly every shard, so they are not read one by one.
 BLOBS_PER_READ = 2000  # Shards are compared together until they have this many blobs.
 
@@ -94,36 +100,66 @@ class _Contents(NamedTuple):
     problem: str = ""
 
 
+class LossCheck:
+    """Watches one recorded blob, to notice without a listing that a store has been emptied or replaced."""
+
+    def __init__(self, blobs: NodeStore) -> None:
+        self._blobs = blobs
+        self._watched: Digest | None = None  # The store had this blob at the last check.
+
+    async def has_lost_blob(self, read_local: LocalReader) -> bool:
+        """Return whether that blob has vanished since the last call. Raises the errors of `StoreListing.shards`."""
+        store = self._blobs.store_id
+        watched = self._watched
+        digest = watched or await read_local(partial(recent_blob_in_store, store=store, among=LOSS_CHECK_BLOBS))
+        if digest is None:
+            return False
+        if await threads.run(self._blobs.readers, partial(self._blobs.contains, digest)):
+            self._watched = digest
+            return False
+
+        self._watched = None
+        # The location of a blob is removed before the blob is deleted on purpose.
+        return watched is not None and bool(await read_local(lambda txn: txn.blobs_in_store(store, [watched])))
+
+
 class StoreListing:
     """The listing of one store, which the jobs of a process share. Use it from one event loop.
 
     Attributes:
         checked_ms: The Unix time up to which the listing shows the changes to the store, or 0 before the first one.
-        finished_at: The monotonic time at which that listing ended.
+        on_renewed: Called when a bucket has a new listing, or a disk seems to have been emptied.
     """
 
     def __init__(self, blobs: NodeStore) -> None:
         self._blobs = blobs
         self._lock = asyncio.Lock()
         self._shards: dict[bytes, Shard] = {}
-        self._expires_at = float("-inf")  # The monotonic time from which the whole store must be listed again.
+        self._expires_at = float("-inf")  # The monotonic time from which the whole disk must be listed again.
+        self._paused_until = float("-inf")
+        self._loss_check = LossCheck(blobs)
         self._cursor: BlobCursor | None = None
         self._versions: list[int | None] = [None] * SHARDS
         self.checked_ms = 0
-        self.finished_at = 0.0
+        self.on_renewed: Callable[[], None] = lambda: None
 
-    async def shards(self, read_local: LocalReader) -> list[Shard]:
-        """Bring the listing up to date, and return all of its shards.
+    async def shards(self, read_local: LocalReader, *, is_urgent: bool = False) -> list[Shard]:
+        """Return all shards, or none if this node has not listed its bucket. `is_urgent` ends a disk's pause.
 
         Raises:
             StoreError: the store is unavailable.
             StateRejected, sqlite3.Error: the state cannot be read.
         """
         async with self._lock:
-            if isinstance(self._blobs, FilesystemStore):
+            if not isinstance(self._blobs, FilesystemStore):
+                await self._compare_new_bucket_listing(read_local)
+                return list(self._shards.values())
+
+            is_emptied = await self._loss_check.has_lost_blob(read_local)
+            if is_emptied:
+                self.on_renewed()
+            if is_urgent or is_emptied or clock.monotonic() >= self._paused_until:
                 await self._list_changed_directories(self._blobs, read_local)
-            else:
-                await self._list_bucket_if_due(read_local)
             return list(self._shards.values())
 
     async def _list_changed_directories(self, disk: FilesystemStore, read_local: LocalReader) -> None:
@@ -142,34 +178,27 @@ class StoreListing:
                 outdated.append(shard)
 
         old_problems = self._problems()
-        await self._compare_all(read_local, (_list_directory(disk, shard) for shard in outdated))
+        blob_count = await self._compare_all(read_local, (_list_directory(disk, shard) for shard in outdated))
         self._versions = versions
         self._cursor = cursor
         self.checked_ms = started_ms
-        self.finished_at = clock.monotonic()
+        self._paused_until = min(self._expires_at, clock.monotonic() + PAUSE_SECONDS_PER_BLOB * blob_count)
         if new_problems := self._problems() - old_problems:
             log.warning("directory_unreadable", extra={"reason": min(new_problems)})
 
-    async def _list_bucket_if_due(self, read_local: LocalReader) -> None:
+    async def _compare_new_bucket_listing(self, read_local: LocalReader) -> None:
+        bucket = self._blobs
+        listed_ms = await threads.run(bucket.readers, bucket.listed_ms)
         cursor = await read_local(BlobCursor.at)
         is_state_replaced = self._cursor is None or cursor.generation != self._cursor.generation
-        if not is_state_replaced and clock.monotonic() < self._expires_at:
+        if not listed_ms or (listed_ms == self.checked_ms and not is_state_replaced):
             return
 
-        started_ms = clock.wall_ms()
-        stored = defaultdict[bytes, set[bytes]](set)
-        async for digest in self._blobs.digests():
-            packed = digest.packed
-            stored[packed[:PREFIX_BYTES]].add(packed)
-        await self._compare_all(read_local, (_Contents(prefix, stored[prefix]) for prefix in SHARD_PREFIXES))
-
-        # Unknown blobs do not count. They may only mean that this member was still replaying the log.
-        unknown_count = sum(len(shard.unknown) for shard in self._shards.values())
-        blob_count = sum(map(len, stored.values())) - unknown_count
-        self.finished_at = clock.monotonic()
-        self._expires_at = self.finished_at + min(MAX_BUCKET_SECONDS, BUCKET_SECONDS_PER_BLOB * blob_count)
+        contents = (_Contents(prefix, bucket.listed_with_prefix(prefix)) for prefix in SHARD_PREFIXES)
+        await self._compare_all(read_local, contents)
         self._cursor = cursor
-        self.checked_ms = started_ms
+        self.checked_ms = listed_ms
+        self.on_renewed()
 
     def _problems(self) -> set[str]:
         return {shard.problem for shard in self._shards.values() if shard.problem}
@@ -182,16 +211,18 @@ class StoreListing:
                 return BlobCursor.at(txn), changed
         return BlobCursor.at(txn), set(SHARD_PREFIXES)
 
-    async def _compare_all(self, read_local: LocalReader, remaining: Iterator[_Contents]) -> None:
-        """Replace the shards that `remaining` yields. It may block, so a thread advances it."""
+    async def _compare_all(self, read_local: LocalReader, remaining: Iterator[_Contents]) -> int:
+        """Replace the shards that `remaining` yields in a thread, and return the number of blobs stored in them."""
         batch: list[_Contents] = []
+        blob_count = 0
         while True:
             started_at = clock.monotonic()
             batch = batch or await threads.run(self._blobs.readers, partial(_next_batch, remaining))
             if not batch:
-                return
+                return blob_count
             compared = await read_local(partial(self._compare_first, batch))
             self._shards.update((shard.prefix, shard) for shard in compared)
+            blob_count += sum(len(contents.stored) for contents in batch[: len(compared)])
             batch = batch[len(compared) :]
             await throttle(started_at)
 

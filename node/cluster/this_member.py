@@ -281,20 +281,18 @@ class ThisMember:
         """
         if self.member in await self.read_local(limited_roles):
             policy = ReplicationPolicy()
-        scan = PolicyScan(policy, self.region, self._blobs.probably_contains)
+        scan = PolicyScan(policy, self.region, self._blobs.was_listed)
         sizes: dict[Digest, int] = {}
         sizes_by_repository: defaultdict[str, list[int]] = defaultdict(list)
         deadline = clock.monotonic() + PLAN_SECONDS
         max_index = await self.read_local(lambda txn: txn.applied)
-        with suppress(TimeoutError):  # After a timeout, each blob is checked individually.
-            async with asyncio.timeout(PLAN_SECONDS / 2):
-                await self._blobs.refresh_listing()
 
         while max_index and clock.monotonic() < deadline and len(sizes) < MAX_PLAN_BLOBS:
             started = clock.monotonic()
             fetches, max_index = await self.read_local(partial(_scan_batch, scan, max_index))
+            present = set(await self._present(list({fetch.digest for _, fetch in fetches} - sizes.keys())))
             for repository, fetch in fetches:
-                if fetch.digest not in sizes:
+                if fetch.digest not in sizes and fetch.digest not in present:
                     sizes[fetch.digest] = fetch.size_bytes
                     sizes_by_repository[repository].append(fetch.size_bytes)
             await asyncio.sleep(clock.monotonic() - started)

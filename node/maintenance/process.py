@@ -18,6 +18,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from consensus.system.locks import locked_directory
 from consensus.system.tasks import task_group
 from node import network
 from node.cluster.client import ClusterClient
@@ -77,9 +78,7 @@ async def serve(launch: ProcessSpec) -> None:
     if not await wait_until_initialized(config, stopping):
         return
 
-    await asyncio.to_thread(shutil.rmtree, config.data / SCRATCH_DIRECTORY, ignore_errors=True)  # Left by a crash.
-    with suppress(OSError):  # Otherwise a backup that runs as root could create it, and would own it.
-        (config.data / SCRATCH_DIRECTORY).mkdir()
+    await asyncio.to_thread(empty_scratch, config.data / SCRATCH_DIRECTORY)
     async with AsyncExitStack() as stack:
         stack.enter_context(export_spans(launch.name, config))
         blobs = await open_store(config, identity, stack, launch.open_fault_file())
@@ -93,6 +92,19 @@ async def serve(launch: ProcessSpec) -> None:
         launch.report_ready()
         await unless_stopped(_run_controllers(controllers, context), stopping)
     log.info("maintenance_stopped")
+
+
+def empty_scratch(scratch: Path) -> None:
+    """Remove what a crash has left in the scratch directory. A running command, such as a backup, locks its own."""
+    with suppress(OSError):
+        scratch.mkdir(exist_ok=True)  # Otherwise a backup that runs as root could create it, and would own it.
+        for path in scratch.iterdir():
+            with suppress(OSError):
+                if path.is_dir():
+                    with locked_directory(path):
+                        shutil.rmtree(path, ignore_errors=True)
+                else:
+                    path.unlink()
 
 
 def _open_peer_client(config: Config, others: MemberView, stack: AsyncExitStack) -> PeerClient | None:

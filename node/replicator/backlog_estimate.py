@@ -72,11 +72,16 @@ class BacklogEstimator:
             await run_with_restarts("backlog-estimate", partial(self._count_loop, read_local))
 
     async def _count_loop(self, read_local: LocalReader) -> None:
+        counted_listing_ms = 0
         while True:
             await self._count_needed.wait()
             started_at = clock.monotonic()
-            self._invalidated.clear()
-            await self._count(read_local)
+            listed_ms = await asyncio.to_thread(self._blobs.listed_ms)
+            # A bucket's listing lacks the blobs that have been fetched since, so it is counted only once.
+            if self._blobs.stores_locally or listed_ms != counted_listing_ms or self._eta.remaining_bytes is None:
+                self._invalidated.clear()
+                await self._count(read_local)
+                counted_listing_ms = listed_ms
 
             pause_seconds = max(COUNT_INTERVAL_SECONDS, COUNT_INTERVAL_FACTOR * (clock.monotonic() - started_at))
             with suppress(TimeoutError):
@@ -87,7 +92,6 @@ class BacklogEstimator:
         fetched_before = self._fetched_bytes
         missing_bytes = 0
         after: int | None = 0
-        await self._blobs.refresh_listing()
         while after is not None and self._count_needed.is_set() and not self._invalidated.is_set():
             started_at = clock.monotonic()
             after, size_bytes = await read_local(partial(self._count_batch, after))
@@ -99,8 +103,6 @@ class BacklogEstimator:
     def _count_batch(self, after: int, txn: ReadTxn) -> tuple[int | None, int]:
         """Return the cursor for the next batch (None at the end) and the missing bytes in this batch of blobs."""
         rows = recorded_blobs(txn, self._blobs.store_id, after, BATCH_SIZE)
-        scan = PolicyScan(txn.policy().policy, self._region, self._blobs.probably_contains)
-        missing = [
-            row for row in rows if not self._blobs.probably_contains(row.digest) and scan.requires(txn, row.digest)
-        ]
+        scan = PolicyScan(txn.policy().policy, self._region, self._blobs.was_listed)
+        missing = [row for row in rows if not self._blobs.was_listed(row.digest) and scan.requires(txn, row.digest)]
         return (rows[-1].blob_id if rows else None), sum(row.size_bytes for row in missing)

@@ -111,7 +111,7 @@ class CacheEvictor:
 
     async def _run_round(self, read_local: LocalReader) -> None:
         started_at = clock.monotonic()
-        shards = [shard for shard in await self._listing.shards(read_local) if shard.cached]
+        shards = [shard for shard in await self._listing.shards(read_local, is_urgent=True) if shard.cached]
         inputs = (shards, await read_local(self._requirements_version))
         needed_bytes = await self._missing_bytes()
         if inputs == self._measured and not self._is_over_limit and not needed_bytes:

@@ -185,7 +185,8 @@ class InventoryIndex:
 
     def record_stored(self, digest: Digest) -> None:
         """Queue a write that adds the blob to this node's inventory."""
-        self._reconciled.pop(digest.packed[:PREFIX_BYTES], None)
+        if self._blobs.stores_locally:  # In a bucket, each blob that is newer than the listing would cost a request.
+            self._reconciled.pop(digest.packed[:PREFIX_BYTES], None)
         self._write(partial(self._inventory.add_copy, digest.packed))
 
     def report_missing(self, store: StoreId, digest: Digest) -> None:
@@ -217,7 +218,6 @@ class InventoryIndex:
 
     async def scan_loop(self, listing: StoreListing, read_local: LocalReader) -> None:
         """Reconcile this node's inventory with its store periodically, until cancelled."""
-        min_pause_seconds = self._blobs.scan_interval_factor * SCAN_INTERVAL_SECONDS
         while True:
             started_at = clock.monotonic()
             try:
@@ -227,7 +227,8 @@ class InventoryIndex:
                 self._reconciled.clear()
                 await asyncio.sleep(MAX_BACKOFF_SECONDS)
             else:
-                await asyncio.sleep(max(min_pause_seconds, SCAN_INTERVAL_FACTOR * (clock.monotonic() - started_at)))
+                scan_seconds = clock.monotonic() - started_at
+                await asyncio.sleep(max(SCAN_INTERVAL_SECONDS, SCAN_INTERVAL_FACTOR * scan_seconds))
 
     async def _fetch_page(self, member: str, peers: GossipPeers) -> bool:
         if not self._blobs.stores_locally and await peers.directory.store_of(member) == self._blobs.store_id:
@@ -282,7 +283,8 @@ class InventoryIndex:
                 )
                 await self._run(partial(self._withdraw, unlisted, recorded))
             await throttle(started_at)
-        await self._run(self._inventory.mark_scanned)
+        if shards:
+            await self._run(self._inventory.mark_scanned)
 
     def _advertise(self, shards: list[Shard]) -> list[Digest]:
         """Advertise the stored blobs that the state does not record here. Return the shards' other advertised blobs."""

@@ -1,8 +1,8 @@
 """Fetches the blobs that the replication policy requires in this node's region, without waiting for a pull.
 
 The controller processes new pushes as they are applied, starting from the last policy change or from its own start. In
-parallel, it scans all older pushes, by priority and newest first. It repeats that scan every hour, because a store can
-lose blobs.
+parallel, it scans all older pushes, by priority and newest first. It repeats that scan every day, because a store can
+lose blobs. Neither waits for a listing of the store.
 
 No state has to survive a crash: stored blobs stay stored, and partial downloads are resumed. Without a policy, the
 controller only waits for one.
@@ -35,7 +35,7 @@ from node.metadata.jobs import run_with_restarts
 from node.metadata.watch import FALLBACK_SECONDS, MEMBERSHIP, StateWatch
 from node.replicator.backlog_estimate import BacklogEstimator
 from node.replicator.prefetch import PREFETCH_PRIORITY, Prefetcher
-from node.storage.base import LISTING_MAX_AGE_SECONDS, NodeStore
+from node.storage.base import NodeStore
 from node.telemetry import metrics
 from replication.fetch.ratelimit import BandwidthLimiter
 from replication.fetch.sources import BlobRequest, Priority
@@ -46,9 +46,8 @@ from replication.placement.slo import SloTracker
 from replication.reports import BacklogReport
 
 POLL_SECONDS = 1.0  # The time between steps under a policy, whose deadlines, retries and prefetches depend on the time.
-RESCAN_SECONDS = 3600.0  # The time between two full scans.
+RESCAN_SECONDS = 86400.0  # The time between two full scans.
 POLICY_CHANGE_RESCAN_SECONDS = 120.0  # Deletions that were in progress at a change of the policy have finished by then.
-MAX_LISTING_AGE_SECONDS = 60.0  # The maximum age of the cached store listing when a scan for a new policy starts.
 MIN_READY_BYTES = 16 * 1024 * 1024  # Small blobs are planned in larger numbers, to last until the next step.
 SCAN_SLEEP_FACTOR = 4.0  # After each step, sleep for this multiple of the time that it took.
 
@@ -99,7 +98,6 @@ class PlacementController:
         self._scanned_until_ms = 0  # Every push in the cluster up to this time has been scanned.
         self._rescan_requested = False  # A required blob was removed or was not planned.
         self._cursor = ScanCursor()
-        self._max_listing_age = LISTING_MAX_AGE_SECONDS  # The maximum age of the cached store listing.
         self._is_scanned = False  # Whether a full scan has finished under this policy version.
         self._rescan_at = 0.0
         self._has_rules = False
@@ -122,7 +120,7 @@ class PlacementController:
             self._slo_tracker.record_stored(digest, clock.cluster_ms())
 
     def request_rescan(self) -> None:
-        """Request a new full scan, because a blob that the policy requires here was removed or was not planned."""
+        """Request a new full scan, because a blob that the policy requires here may be gone or was not planned."""
         self._rescan_requested = True
 
     @property
@@ -186,9 +184,6 @@ class PlacementController:
         self._step_needed.clear()
         caught_up_ms = await self._caught_up_ms()
         is_maintainer = await self._blobs.is_maintainer()  # Only one of the nodes that share a store fetches blobs.
-        if is_maintainer and self._has_rules:
-            await self._blobs.refresh_listing(self._max_listing_age)
-            self._max_listing_age = LISTING_MAX_AGE_SECONDS
 
         started_at = clock.monotonic()
         new_limit = MAX_BACKLOG_ENTRIES if is_maintainer else 0
@@ -234,10 +229,10 @@ class PlacementController:
         self._backlog = Backlog()
         self._ready.clear()
         self._is_scanned = False
-        self._rescan_at = clock.monotonic() + POLICY_CHANGE_RESCAN_SECONDS
+        is_start = not self._scanned_until_ms
+        self._rescan_at = clock.monotonic() + (RESCAN_SECONDS if is_start else POLICY_CHANGE_RESCAN_SECONDS)
         self._slo_tracker.set_policy(policy)
         self._estimator.reset()
-        self._max_listing_age = MAX_LISTING_AGE_SECONDS  # Blobs that the old policy removed may be required again.
 
     async def _caught_up_ms(self) -> int:
         """Return the current time if the metadata is caught up, and 0 otherwise."""
@@ -279,7 +274,7 @@ class PlacementController:
     def _schedule_rescan(self) -> None:
         """Start another full scan if one is due.
 
-        A scan is due every hour, and whenever a blob is known to have been missed. One is also due soon after a policy
+        A scan is due every day, and whenever a blob is known to have been missed. One is also due soon after a policy
         change, because blobs that were being deleted at that moment may have appeared to be present.
         """
         now = clock.monotonic()
@@ -289,7 +284,6 @@ class PlacementController:
         self._is_scanned = (self._is_scanned or is_finished) and not needs_rescan
         if is_due:
             self._rescan_at = now + RESCAN_SECONDS
-            self._max_listing_age = MAX_LISTING_AGE_SECONDS
         if is_due or needs_rescan:
             self._rescan_requested = False
             self._cursor = ScanCursor(self._cursor.version, self._cursor.newest, self._cursor.newest)
@@ -310,10 +304,7 @@ class PlacementController:
         is_restarted = has_changed and self._needs_full_scan(cursor, active.version, txn)
         if is_restarted:  # Pushes since the last step still count as new.
             newest = cursor.newest or txn.applied
-            # Plan nothing until the store listing has been refreshed.
             cursor = ScanCursor(active.version, newest, newest)
-            new_limit = 0
-            old_limit = 0
         elif has_changed:
             projects = changed_projects(txn, [REPLICATION_KIND], cursor.version)
             cursor = cursor.with_changed_projects(active.version, projects)
@@ -322,14 +313,23 @@ class PlacementController:
         scan = PolicyScan(
             active.policy,
             self._region,
-            is_present=self._blobs.contains_now,
+            is_present=self._blobs.contains,
             on_push=lambda requirement, missing: pushes.append((requirement, missing)),
-            was_present=self._blobs.probably_contains,
+            was_present=self._blobs.was_listed,
             on_truncated=self.request_rescan,
         )
         cursor, fetches = scan.advance(txn, cursor, new_limit=new_limit, old_limit=old_limit)
+        fetches = self._without_present(fetches, pushes)
         has_more = bool(txn.pushed_manifests(cursor.newest, txn.applied, 1))
         return _ScanResult(active.policy, txn.applied, cursor, fetches, pushes, has_more, is_restarted)
+
+    def _without_present(
+        self, fetches: list[PlannedFetch], pushes: list[tuple[RegionRequirement, list[PlannedFetch]]]
+    ) -> list[PlannedFetch]:
+        """Leave out the blobs of old images that the store has, although its listing lacks them."""
+        checked = {fetch.digest for _, missing in pushes for fetch in missing}
+        present = self._blobs.sizes_of({fetch.digest for fetch in fetches} - checked)
+        return [fetch for fetch in fetches if fetch.digest not in present]
 
     def _needs_full_scan(self, cursor: ScanCursor, version: int, txn: ReadTxn) -> bool:
         """Return whether a new policy version has the first rules, or more changes than those of projects."""

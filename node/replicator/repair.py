@@ -16,7 +16,7 @@ from functools import partial
 from consensus.model.names import Digest
 from consensus.state.read.view import ReadTxn
 from consensus.system import clock
-from node.cluster.store_listing import StoreListing
+from node.cluster.store_listing import PackedDigests, Shard, StoreListing
 from node.metadata.background_reads import LocalReader, throttle
 from node.storage.base import NodeStore
 from node.telemetry import metrics
@@ -48,6 +48,7 @@ class Repairer:
         self._cache_index = cache_index
         self._queue: asyncio.Queue[BlobRequest] = asyncio.Queue(QUEUE_SIZE)
         self._in_flight: set[Digest] = set()
+        self._missing: dict[Shard, PackedDigests] = {}  # The blobs that were still missing at the last scan.
         self._repaired = 0
         self._delay = 0.0  # The delay before the next blob is queued.
         self.report = RepairReport()
@@ -71,36 +72,30 @@ class Repairer:
         """Scan for missing blobs until cancelled. `on_work` is called when there are blobs to fetch."""
         await asyncio.sleep(STARTUP_DELAY_SECONDS)
         while True:
-            if await self._blobs.is_maintainer():
-                pause_seconds = await self._scan(on_work, read_local)
-            else:
-                pause_seconds = self._interval_seconds
-            await asyncio.sleep(pause_seconds)
-
-    @property
-    def _interval_seconds(self) -> float:
-        return self._blobs.scan_interval_factor * SCAN_INTERVAL_SECONDS
+            is_maintainer = await self._blobs.is_maintainer()
+            working_seconds = await self._scan(on_work, read_local) if is_maintainer else 0.0
+            await asyncio.sleep(max(SCAN_INTERVAL_SECONDS, SCAN_INTERVAL_FACTOR * working_seconds))
 
     async def _scan(self, on_work: Callable[[], None], read_local: LocalReader) -> float:
-        """Queue the missing blobs, update the report, and return the seconds until the next scan.
+        """Queue the missing blobs, update the report, and return the working time in seconds.
 
-        The interval counts from the listing, which another job may have made earlier. The working time excludes the
-        wait for room in the queue, which can be days for a whole store.
+        That excludes the wait for room in the queue, which can be days for a whole store.
         """
         started_at = clock.monotonic()
         shards = await self._listing.shards(read_local)
         compared_ms = self._listing.checked_ms
-        listing_age_seconds = clock.monotonic() - self._listing.finished_at
         working_seconds = clock.monotonic() - started_at
 
         missing = 0
         lost = 0
         lost_digests: list[str] = []
-        for shard in shards:
-            if not shard.missing:
+        self._missing = {shard: self._missing.get(shard, shard.missing) for shard in shards}
+        for shard, digests in self._missing.items():
+            if not digests:
                 continue
             started_at = clock.monotonic()
-            requests = await read_local(partial(self._build_requests, list(shard.missing)))
+            requests = await read_local(partial(self._build_requests, list(digests)))
+            self._missing[shard] = PackedDigests.of([request.digest.packed for request in requests])
             await throttle(started_at)
             working_seconds += clock.monotonic() - started_at
 
@@ -126,7 +121,7 @@ class Repairer:
             lost=lost,
             lost_digests=tuple(lost_digests),
         )
-        return max(self._interval_seconds - listing_age_seconds, SCAN_INTERVAL_FACTOR * working_seconds)
+        return working_seconds
 
     def _build_requests(self, digests: list[Digest], txn: ReadTxn) -> list[BlobRequest]:
         """Return a request for each of the blobs that is still missing, and that still belongs in this store."""
@@ -135,6 +130,6 @@ class Repairer:
         for digest in sorted(txn.blobs_in_store(store, digests)):
             metadata = txn.blob_metadata(digest)
             belongs_here = bool(txn.repositories_with(digest, 1)) and is_allowed(txn, self._region, digest)
-            if metadata and belongs_here and not self._blobs.contains_now(digest):
+            if metadata and belongs_here and not self._blobs.contains(digest):
                 requests.append(build_blob_request(txn, digest, metadata.size_bytes, store, Priority.REPAIR))
         return requests

@@ -31,7 +31,6 @@ from replication.stores import (
 )
 
 CACHED_READ_MAX_BYTES = 1024 * 1024  # The longest read that is attempted on the event loop.
-LISTING_MAX_AGE_SECONDS = 3600.0
 ERASE_DELAY_SECONDS = 1.0  # The time in which a push that has just found its blob here records that in the log.
 THREADS = 8
 MAX_RECORD_BYTES = 1024 * 1024
@@ -109,8 +108,6 @@ class NodeStore(ABC):
     stores_locally = True  # A committed file stays on the local disk, so it must be synced before the commit.
     # Safety margin: a blob counts as old only if it predates the caller's cutoff by this much.
     age_margin_seconds = 0.0
-    # Multiplies the pause between full scans, because requests to a remote service cost money.
-    scan_interval_factor = 1.0
 
     def __init__(self, directory: Path, min_free_bytes: int, threads: int = THREADS) -> None:
         self.directory = directory
@@ -330,8 +327,8 @@ class NodeStore(ABC):
             StoreFailed: the disk or service failed.
         """
 
-    def contains_now(self, digest: Digest) -> bool:
-        """Return whether the blob is present right now, bypassing any cached listing. Blocks.
+    def contains(self, digest: Digest) -> bool:
+        """Return whether the blob is present. Blocks.
 
         A blob that the disk fails to stat counts as absent: it cannot be read, and it must not stop a scan of other
         blobs.
@@ -347,37 +344,23 @@ class NodeStore(ABC):
             return False
         return True
 
-    def contains(self, digest: Digest) -> bool:
-        """Return whether the blob is present, trusting the cached listing if the blob is in it. Blocks.
+    def was_listed(self, digest: Digest) -> bool:
+        """Return the result of `contains` for a scan of all blobs. Blocks, and raises StoreFailed.
 
-        Unlike `contains_now`, this may return True for a blob that another process has removed since `refresh_listing`.
-        It is meant for callers that repeatedly scan all blobs.
-
-        Raises:
-            StoreUnavailable: the storage service is unavailable.
-        """
-        return self.contains_now(digest)
-
-    def probably_contains(self, digest: Digest) -> bool:
-        """Return whether the blob is present, trusting the cached listing for either answer. Blocks.
-
-        Unlike `contains`, this may also return False for a blob that another process has added since `refresh_listing`.
-        That is good enough for planning, because a fetch checks again before it starts.
-
-        Raises:
-            StoreUnavailable: the storage service is unavailable.
+        A bucket answers from its last listing, which can be a day old or absent.
         """
         return self.contains(digest)
 
-    async def refresh_listing(self, max_age_seconds: float = LISTING_MAX_AGE_SECONDS) -> None:  # noqa: B027  # a disk needs no listing
-        """Cache a listing of all blobs, unless the cached one is newer than `max_age_seconds`.
+    async def renew_listing(self) -> None:  # noqa: B027  # a disk needs no listing
+        """List all blobs of a bucket again, for all of the node's processes. Raises StoreFailed."""
 
-        Call this before looking up very many blobs. It only has an effect on stores where one request per blob would
-        cost too much.
+    def listed_ms(self) -> int:
+        """Return the Unix time at which a bucket's last listing started, or 0. Blocks, and raises StoreFailed."""
+        return 0
 
-        Raises:
-            StoreFailed: the service failed.
-        """
+    def listed_with_prefix(self, prefix: bytes) -> set[bytes]:
+        """Return the packed digests in a bucket's last listing that have a prefix. Blocks, and raises StoreFailed."""
+        return set()
 
     def prepare_staging(self, directory: Path, purpose: str) -> None:
         """Create the directory for "uploads" or "downloads", unless the store's disk is down. Blocks.

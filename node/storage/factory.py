@@ -103,8 +103,7 @@ def url_presigner(config: Config, blobs: NodeStore) -> Callable[[Digest], Awaita
     from node.storage.bucket.store import BucketStore
 
     assert isinstance(blobs, BucketStore)
-    # A member can stream from another region, so it never sends a client to a bucket that has just stopped responding.
-    return partial(blobs.presign_url, check_object=bool(config.cluster.members))
+    return blobs.presign_url
 
 
 def is_initialized(config: Config) -> bool:

@@ -16,6 +16,7 @@ from consensus.model.names import Digest
 from node.storage.bucket.client import BucketClient, BucketErrorResponse
 from node.storage.bucket.key_set import KeySet
 from node.storage.bucket.links import UUID, Link, all_links, data_key
+from node.storage.bucket.listing import BucketListing
 
 MAX_CONCURRENT_WRITES = 16
 DELETION_SECONDS = 60.0  # How long after a deletion marker was written a push does not rely on its data object.
@@ -94,10 +95,12 @@ async def has_data(client: BucketClient, link: Link) -> bool:
     return stored.size_bytes == link.size_bytes
 
 
-async def unknown_objects(client: BucketClient, min_age_seconds: float, limit: int) -> dict[str, int]:
-    """Return the sizes in bytes of up to `limit` old data objects that have no link and no marker, by name."""
-    started_at = await client.now()
-    known = await _linked_names(client)
+async def unknown_objects(
+    client: BucketClient, listing: BucketListing, min_age_seconds: float, limit: int
+) -> dict[str, int]:
+    """Return the sizes in bytes of up to `limit` old data objects that have no marker and no listed link, by name."""
+    started_at = await asyncio.to_thread(lambda: listing.service_time)
+    known = await asyncio.to_thread(listing.linked_names)
     async for marker in list_objects(client, marker_key("")):
         known.add(marker.name)
     known.freeze()

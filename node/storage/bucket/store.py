@@ -17,15 +17,17 @@ import asyncio
 from collections import OrderedDict
 from collections.abc import AsyncIterator, Collection, Coroutine, Iterable, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, TypeVar
 
 from consensus.model.names import Digest, StoreId
 from consensus.system import clock, entropy
 from node.runtime import threads
+from node.runtime.launch import SCRATCH_DIRECTORY
 from node.storage.base import (
     ERASE_DELAY_SECONDS,
-    LISTING_MAX_AGE_SECONDS,
     MAX_RECORD_BYTES,
     MAX_UNKNOWN_OBJECTS,
     PROBE_CONTENT,
@@ -37,9 +39,9 @@ from node.storage.base import (
 from node.storage.bucket import objects
 from node.storage.bucket.client import BucketClient, BucketErrorResponse, describe_timeout
 from node.storage.bucket.identity import MARKER_KEY
-from node.storage.bucket.key_set import KeySet
 from node.storage.bucket.lease import MaintenanceLease
 from node.storage.bucket.links import Link, all_links, data_key, link_key, links_of
+from node.storage.bucket.listing import BucketListing
 from node.storage.bucket.multipart import MultipartUpload, PartMemoryBudget
 from node.storage.bucket.reader import BucketReader, ReadAheadBudget
 from node.storage.syscalls import check_write_back
@@ -48,6 +50,7 @@ from replication.stores import BlobNotFound, BlobReader, StoreFailed, StoreUnava
 AGE_MARGIN_SECONDS = 3600.0
 LINK_CACHE_SECONDS = 5.0  # How long a link stays cached. The data object outlives its link by at least this long.
 LINK_CACHE_SIZE = 4096
+LISTING_FILE = "bucket-listing"
 MAX_CONCURRENT_LOOKUPS = 16
 PRESIGNED_URL_SECONDS = 1200
 GC_CHECKPOINT_BYTES = 64  # Checkpoints are padded to this length, because a read needs the exact range.
@@ -56,11 +59,19 @@ THREADS = 40  # More than for a disk, because some threads wait for the service.
 T = TypeVar("T")
 
 
+@dataclass(slots=True)
+class _CachedLink:
+    """The lookup of a blob's link, which may still be running, and the URL that was signed for it, if any."""
+
+    lookup: Future[Link]
+    expires_at: float
+    url: str = ""
+
+
 class BucketStore(NodeStore):
     """A BlobStore in a bucket. `directory` holds the local staging files."""
 
     stores_locally = False
-    scan_interval_factor = 20.0
 
     def __init__(
         self,
@@ -84,12 +95,8 @@ class BucketStore(NodeStore):
         self.age_margin_seconds = age_margin_seconds
         self._part_budget = PartMemoryBudget(client.settings.part_bytes)
         self._read_ahead_budget = ReadAheadBudget()
-        self._listing: KeySet | None = None  # The digests in the last full listing.
-        self._listing_started_at = float("-inf")
-        self._refresh_lock = asyncio.Lock()
-        self._active_listings = 0  # The number of listings in progress.
-        self._changed: dict[Digest, float] = {}  # Times of this process's changes since the listing started.
-        self._link_cache: OrderedDict[Digest, tuple[Link, float]] = OrderedDict()
+        self.listing = BucketListing(client, directory / SCRATCH_DIRECTORY / LISTING_FILE)
+        self._link_cache: OrderedDict[Digest, _CachedLink] = OrderedDict()
 
     @property
     def store_id(self) -> StoreId:
@@ -126,48 +133,30 @@ class BucketStore(NodeStore):
     async def delete(self, digest: Digest) -> None:
         """Delete the links of a blob. Other processes may still find the blob for a few seconds."""
         self._link_cache.pop(digest, None)
-        try:
-            await self._run(self._delete(digest))
-        finally:
-            self._record_changed(digest)
+        await self._run(self._delete(digest))
 
     async def digests(self) -> AsyncIterator[Digest]:
-        """Yield the digest of every blob. A complete iteration also updates the cached listing."""
+        """Yield the digest of every blob. This lists the whole bucket."""
         link_pages = all_links(self.client)
         last = None
-        listing = KeySet()
-        started = clock.monotonic()
 
         async def next_page() -> list[Link] | None:
             return await anext(link_pages, None)
 
-        self._active_listings += 1
-        try:
-            while (links := await self._run(next_page())) is not None:
-                for link in links:
-                    if link.digest != last:
-                        last = link.digest
-                        listing.add(link.digest.hex)
-                        yield link.digest
-            self._install_listing(listing, started)
-        finally:
-            self._active_listings -= 1
+        while (links := await self._run(next_page())) is not None:
+            for link in links:
+                if link.digest != last:
+                    last = link.digest
+                    yield link.digest
 
-    def _install_listing(self, listing: KeySet, started: float) -> None:
-        listing.freeze()
-        if started > self._listing_started_at:  # Otherwise a listing that started later has already finished.
-            self._listing = listing
-            self._listing_started_at = started
-            for digest, changed_at in self._changed.copy().items():
-                if changed_at < started:
-                    self._changed.pop(digest, None)
+    async def renew_listing(self) -> None:
+        """List all blobs into `listing`. This costs one request per 1,000 blobs."""
+        await asyncio.wrap_future(self.client.submit(self.listing.renew()))
 
-    async def refresh_listing(self, max_age_seconds: float = LISTING_MAX_AGE_SECONDS) -> None:
-        """List all blobs unless the cached listing is recent enough. This costs one request per 1,000 blobs."""
-        async with self._refresh_lock:
-            if clock.monotonic() >= self._listing_started_at + max_age_seconds:
-                async for _ in self.digests():
-                    pass
+    def close(self) -> None:
+        """Wait for running jobs, shut down the thread pools, and close the listing. Idempotent."""
+        super().close()
+        self.listing.close()
 
     async def is_maintainer(self) -> bool:
         """Return whether this node holds the bucket's maintenance lease."""
@@ -216,7 +205,7 @@ class BucketStore(NodeStore):
             unused = candidates.intersection(await still_unused())
         finally:
             await self._run(self._restore_links([link for link in links if link.digest not in unused]))
-            self._record_changed(*digests)
+            await asyncio.to_thread(self.listing.forget, unused)
 
         await self._run(objects.delete_data(self.client, [name for name, digest in copies.items() if digest in unused]))
         return unused.intersection(copies.values())
@@ -226,8 +215,8 @@ class BucketStore(NodeStore):
         return await self._run(self.client.retained_copies(data_key("")))
 
     async def unknown_objects(self, min_age_seconds: float) -> dict[str, int]:
-        """Return the sizes of the old data objects that have neither a link nor a deletion marker, by name."""
-        return await self._run(objects.unknown_objects(self.client, min_age_seconds, MAX_UNKNOWN_OBJECTS))
+        """Return the sizes of the old data objects that have no listed link and no deletion marker, by name."""
+        return await self._run(objects.unknown_objects(self.client, self.listing, min_age_seconds, MAX_UNKNOWN_OBJECTS))
 
     async def delete_unknown_objects(self, names: Collection[str]) -> int:
         """Delete the data objects that a second scan still finds to be unknown.
@@ -235,6 +224,7 @@ class BucketStore(NodeStore):
         S3 dates a multipart object from the start of its upload, so one that is about to be linked can look old.
         """
         await asyncio.sleep(2 * LINK_CACHE_SECONDS)
+        await self.renew_listing()
         unknown = [name for name in await self.unknown_objects(float("-inf")) if name in names]
         await self._run(objects.delete_data(self.client, unknown))
         return len(unknown)
@@ -254,32 +244,32 @@ class BucketStore(NodeStore):
         content = text.ljust(GC_CHECKPOINT_BYTES).encode("ascii")
         await self._run(self.client.put(self._gc_checkpoint_key, content))
 
-    async def presign_url(self, digest: Digest, *, check_object: bool = False) -> str:
+    async def presign_url(self, digest: Digest) -> str:
         """Return a presigned URL that allows reading the blob without credentials for a limited time.
 
-        With `check_object`, the bucket must respond to a request for the object first, even if the link is cached.
+        The bucket has responded within the last LINK_CACHE_SECONDS.
 
         Raises:
             BlobNotFound: the blob is not in the store.
             StoreFailed: the service failed.
         """
-        link = await self._cached_link(digest)
-        key = data_key(link.name)
-        if check_object:
-            await self._run(self.client.head(key))
-        return await self._run(self.client.presign_url(key, PRESIGNED_URL_SECONDS))
+        cached = await self._look_up(digest)
+        if not cached.url:
+            key = data_key(cached.lookup.result().name)
+            cached.url = await self._run(self.client.presign_url(key, PRESIGNED_URL_SECONDS))
+        return cached.url
 
-    def contains(self, digest: Digest) -> bool:
-        """Return whether the blob is present, trusting a recent listing if the blob is in it.
+    def was_listed(self, digest: Digest) -> bool:
+        """Return whether the last listing has the blob. This makes no request."""
+        return self.listing.has(digest)
 
-        Without the listing, comparing the store with the log would take one request per blob.
-        """
-        return self._was_listed(digest) or self.contains_now(digest)
+    def listed_ms(self) -> int:
+        """Return the Unix time at which the last listing started, or 0."""
+        return self.listing.started_ms
 
-    def probably_contains(self, digest: Digest) -> bool:
-        """Return whether the blob is present, trusting a recent listing for either answer."""
-        listed = self._was_listed(digest)
-        return self.contains_now(digest) if listed is None else listed
+    def listed_with_prefix(self, prefix: bytes) -> set[bytes]:
+        """Return the packed digests in the last listing that have a prefix."""
+        return self.listing.with_prefix(prefix)
 
     def size_of(self, digest: Digest) -> int:
         """Return the size of a blob in bytes, bypassing the link cache. Blocks."""
@@ -310,7 +300,6 @@ class BucketStore(NodeStore):
 
         key = link_key(digest, name, size_bytes)
         self.client.wait(self.client.put(key, b""))
-        self._record_changed(digest)
         with disk_errors("removing a staged file after its upload to the bucket"):
             source.unlink()
 
@@ -325,10 +314,8 @@ class BucketStore(NodeStore):
         age_seconds = self.age_margin_seconds + clock.wall_ms() / 1000 - cutoff
         links_by_blob = self.client.wait(self._links_of_each(digests))
         old = [links for links in links_by_blob if links and links[0].age_seconds > age_seconds]
-        try:
-            self.client.wait(objects.unlink(self.client, [link for links in old for link in links]))
-        finally:
-            self._record_changed(*(links[0].digest for links in old))
+        self.client.wait(objects.unlink(self.client, [link for links in old for link in links]))
+        self.listing.forget([links[0].digest for links in old])
         return sum(links[0].size_bytes for links in old)
 
     async def stored_before(self, digests: Collection[Digest], cutoff: float) -> list[Digest]:
@@ -354,24 +341,6 @@ class BucketStore(NodeStore):
         """Return a new multipart upload for the file `data` in `directory`, with nothing sent yet."""
         return MultipartUpload(self.client, directory, self._part_budget)
 
-    @property
-    def _has_recent_listing(self) -> bool:
-        return clock.monotonic() < self._listing_started_at + LISTING_MAX_AGE_SECONDS
-
-    def _was_listed(self, digest: Digest) -> bool | None:
-        """Return whether the blob was in the last listing.
-
-        Returns None if there is no recent listing, or this process has changed the blob since.
-        """
-        listing = self._listing
-        if listing and self._has_recent_listing and digest not in self._changed:
-            return digest.hex in listing
-        return None
-
-    def _record_changed(self, *digests: Digest) -> None:
-        if self._active_listings or self._has_recent_listing:
-            self._changed.update(dict.fromkeys(digests, clock.monotonic()))
-
     async def _run(self, work: Coroutine[Any, Any, T]) -> T:
         return await threads.wait_for_result(self.client.submit(work))
 
@@ -390,13 +359,25 @@ class BucketStore(NodeStore):
             raise StoreFailed(f"the object {self._probe_key} does not contain the bytes that were just written")
 
     async def _cached_link(self, digest: Digest) -> Link:
-        link, expires_at = self._link_cache.get(digest, (None, 0.0))
-        if link is None or expires_at < clock.monotonic():
-            link = await self._run(self._newest_link(digest))
-            self._link_cache[digest] = link, clock.monotonic() + LINK_CACHE_SECONDS
-            if len(self._link_cache) > LINK_CACHE_SIZE:
-                self._link_cache.popitem(last=False)
-        return link
+        return (await self._look_up(digest)).lookup.result()
+
+    async def _look_up(self, digest: Digest) -> _CachedLink:
+        """Return a lookup that has found the blob. Callers share it for LINK_CACHE_SECONDS from its start."""
+        cached = self._link_cache.get(digest)
+        if cached and cached.expires_at > clock.monotonic():
+            if not cached.lookup.done():
+                with suppress(BlobNotFound):  # The blob may have been stored since that lookup started.
+                    await threads.wait_for_result(cached.lookup)
+            if cached.lookup.exception() is None:
+                return cached
+
+        cached = _CachedLink(self.client.submit(self._newest_link(digest)), clock.monotonic() + LINK_CACHE_SECONDS)
+        self._link_cache[digest] = cached
+        self._link_cache.move_to_end(digest)
+        if len(self._link_cache) > LINK_CACHE_SIZE:
+            self._link_cache.popitem(last=False)
+        await threads.wait_for_result(cached.lookup)
+        return cached
 
     async def _newest_link(self, digest: Digest) -> Link:
         links = await links_of(self.client, digest)

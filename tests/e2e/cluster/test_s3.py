@@ -16,9 +16,10 @@ from chaos.harness.cluster import ProcessCluster
 from chaos.harness.images import digest_of
 from consensus.system import entropy
 from node.config.schema import S3Config
+from node.features.placement.gc.unknown import COUNT_FILE
 from tests.support.cli import meridian
 from tests.support.membership.checks import wait_for_voters
-from tests.support.nodes import replication_status, running_cluster, wait_until_ready
+from tests.support.nodes import replication_status, running_cluster, set_policy, wait_until_ready
 from tests.support.oci_client import push_blob, push_blob_to, push_image, push_layers, stream_blob
 from tests.support.runbooks import runbook
 from tests.support.storage.buckets import PART_BYTES, connected, node_settings, settings
@@ -159,3 +160,23 @@ def test_region_moves_from_a_disk_to_a_bucket_while_it_serves(tmp_path: Path, bu
         old.kill()
         assert layers <= digests_in(buckets["eu"])
         assert all(digest_of(b"".join(stream_blob(new, layer))) == layer for layer in layers)
+
+
+@pytest.mark.slow
+def test_members_of_one_bucket_list_it_once_for_all_jobs(tmp_path: Path, s3_server: SeaweedServer) -> None:
+    """Every job that uses a listing runs soon after the start."""
+    with faulty_s3_proxy(s3_server.endpoint) as proxy:
+        bucket = settings(s3_server, f"{entropy.token_bytes(8).hex()}/", proxy.endpoint)
+        with_store = dict.fromkeys(("eu-1", "eu-2"), node_settings(bucket))
+        with running_cluster(tmp_path, "eu-1", "eu-2", "us", gateways=1, settings=with_store) as cluster:
+            members = cluster["eu-1"], cluster["eu-2"]
+            set_policy(cluster["us"], rules=[{"name": "all", "repositories": ["**"], "regions": ["eu"]}])
+            with cluster["us"].client() as client:
+                push_image(client, "v1")
+            eventually(lambda: any(member.count_events("bucket_cleanup_completed") for member in members))
+            eventually(lambda: any(replication_status(member)["repair"]["compared_ms"] for member in members))
+            eventually(lambda: any((member.data_dir / COUNT_FILE).exists() for member in members))
+            assert meridian("doctor", cwd=cluster["eu-1"].directory).stdout
+
+    full_listings = [prefix for prefix in proxy.listed_prefixes if prefix.endswith(("blobs/", "bytes/"))]
+    assert full_listings == [f"{bucket.prefix}blobs/"]

@@ -159,7 +159,7 @@ def test_bucket_is_very_slow_and_the_node_restarts(tmp_path: Path, s3_server: Se
             regions.wait_for_recovery("eu")
 
 
-def test_client_is_not_redirected_to_a_bucket_that_has_just_failed(tmp_path: Path, s3_server: SeaweedServer) -> None:
+def test_redirects_stop_within_five_seconds_of_a_failure(tmp_path: Path, s3_server: SeaweedServer) -> None:
     with faulty_s3_proxy(s3_server.endpoint) as proxy:
         config = settings(s3_server, f"{entropy.token_bytes(8).hex()}/", proxy.endpoint)
         redirecting = node_settings(msgspec.structs.replace(config, redirects=True))
@@ -171,6 +171,7 @@ def test_client_is_not_redirected_to_a_bucket_that_has_just_failed(tmp_path: Pat
             with regions.login("eu", image.repository) as client:
                 assert client.get(f"/v2/team/app/blobs/{digest}").status_code == 307
                 proxy.is_down = True
+                time.sleep(5)  # The promise is a time.
                 response = client.get(f"/v2/team/app/blobs/{digest}")
                 assert (response.status_code, response.content) == (200, content)
 

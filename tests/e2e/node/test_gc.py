@@ -197,9 +197,9 @@ async def test_blobs_are_kept_for_a_salvage_until_the_old_history_is_deleted(tmp
         os.utime(previous, (time.time() + 1,) * 2)  # The clock of the file system is coarse.
         async with fixture.collecting(0.05) as rounds:
             await until(lambda: rounds() > 10)
-            assert fixture.store.contains_now(digest)
+            assert fixture.store.contains(digest)
             shutil.rmtree(previous)
-            await until(lambda: not fixture.store.contains_now(digest))
+            await until(lambda: not fixture.store.contains(digest))
 
 
 def test_unreferenced_blobs_are_removed(node: NodeProcess) -> None:

@@ -28,6 +28,7 @@ pytestmark = pytest.mark.e2e
 @pytest.fixture
 def store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[FilesystemStore]:
     monkeypatch.setattr(filesystem, "_TIME_RESOLUTION_SECONDS", 0.03)
+    monkeypatch.setattr(store_listing, "PAUSE_SECONDS_PER_BLOB", 0.0)
     with closing(FilesystemStore.at(tmp_path / "blobs", store_id=STORES[0], min_free_bytes=0)) as opened:
         yield opened
 
@@ -48,7 +49,7 @@ async def test_random_histories(
                 store.path(random.choice(digests)).unlink(missing_ok=True)
             shards = await listing.shards(StandaloneConsistency(node.views).read)
 
-            stored = set(filter(store.contains_now, digests))
+            stored = set(filter(store.contains, digests))
             with node.views.snapshot() as txn:
                 known = set(filter(txn.blob_metadata, digests))
                 linked = {digest for digest in digests if txn.repositories_with(digest, 1)}
@@ -85,3 +86,22 @@ async def test_lost_file_is_found_by_listing_only_its_directory(
         monkeypatch.setattr(clock, "monotonic", lambda: later)
         await listing.shards(read)
         assert list_shard.call_count == 1 + SHARDS
+
+
+async def test_large_store_is_listed_rarely_unless_it_has_been_emptied(
+    tmp_path: Path, store: FilesystemStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(store_listing, "PAUSE_SECONDS_PER_BLOB", 3600.0)
+    listing = StoreListing(store)
+    listing.on_renewed = Mock()
+    digest = add_blob(store, b"blob-0")
+    with closing(StateNode(tmp_path / "state")) as node:
+        read = StandaloneConsistency(node.views).read
+        node.apply(record(count=1))
+        shards = await listing.shards(read)
+        add_blob(store, b"new")
+        assert await listing.shards(read) == shards
+
+        store.path(digest).unlink()
+        assert [lost for shard in await listing.shards(read) for lost in shard.missing] == [digest]
+        listing.on_renewed.assert_called_once()

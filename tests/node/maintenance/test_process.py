@@ -9,7 +9,9 @@ import pytest
 
 from consensus.model.names import StoreId
 from node.config.schema import Config, LimitsConfig, NodeConfig
+from node.features.operations.backup.scratch import scratch_directory
 from node.maintenance import upload_purge
+from node.maintenance.process import empty_scratch
 from node.maintenance.upload_purge import run_upload_purge
 from node.metadata import jobs
 from node.telemetry import metrics
@@ -80,3 +82,11 @@ async def test_background_task_is_restarted_until_it_returns(
 
     await jobs.run_with_restarts("test", work)
     assert caplog.text.count("controller_failed") == 2
+
+
+def test_start_empties_the_scratch_directory_except_for_a_running_backup(tmp_path: Path) -> None:
+    (tmp_path / "abandoned").mkdir()
+    (tmp_path / "file").touch()
+    with scratch_directory(tmp_path) as running:
+        empty_scratch(tmp_path)
+        assert list(tmp_path.iterdir()) == [running]

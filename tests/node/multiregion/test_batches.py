@@ -106,7 +106,7 @@ async def test_purged_blob_is_not_copied_from_a_member_that_has_yet_to_erase_it(
         us.fetcher.start_background()
         await us.wait_for_blob(str(kept))
         await until(lambda: not us.fetcher.status.transfers and not us.fetcher._batches._tasks)
-        assert not us.blobs.contains_now(purged)
+        assert not us.blobs.contains(purged)
 
 
 @on_uvloop
@@ -120,4 +120,4 @@ async def test_prefetch_of_a_purged_blob_stores_nothing(cluster: InProcessCluste
         us.fetcher.prefetch([request])
         assert us.fetcher.status.transfers == 1
         await us.wait_for_downloads()
-        assert not us.blobs.contains_now(digest)
+        assert not us.blobs.contains(digest)

@@ -44,7 +44,7 @@ async def test_pull_that_stalls_before_its_download_exists_stores_nothing(
         monkeypatch.setattr(us.fetcher._downloads, "open_download", open_after_purge)
         response = await us.client.get(blob_url(str(DIGEST)))
         await us.wait_for_downloads()
-        assert not us.blobs.contains_now(DIGEST)
+        assert not us.blobs.contains(DIGEST)
         assert response.content == SECRET  # The pull began before the purge, so the gateway passes the blob through.
         assert (await us.client.get(blob_url(str(DIGEST)))).status_code == 404
 
@@ -82,7 +82,7 @@ async def test_purge_stops_a_late_prefetch_of_a_push_that_never_reached_the_log(
         purge = BlobEraser.purge
 
         async def purge_with_late_prefetch(eraser: BlobEraser, digests: list[Digest]) -> int:
-            if eraser.blobs.store_id == eu.store_id and eu.blobs.contains_now(DIGEST):
+            if eraser.blobs.store_id == eu.store_id and eu.blobs.contains(DIGEST):
                 await us_has_erased.wait()
                 us.fetcher.prefetch([BlobRequest(DIGEST, len(SECRET), (eu.store_id,))])
                 await until(lambda: not us.fetcher.status.transfers)
@@ -94,7 +94,7 @@ async def test_purge_stops_a_late_prefetch_of_a_push_that_never_reached_the_log(
         async with management_client(eu) as client:
             response = await client.post("/api/v1/purges", json={"digest": str(DIGEST)})
         assert response.raise_for_status().json()["pending"] == []
-        assert (eu.blobs.contains_now(DIGEST), us.blobs.contains_now(DIGEST)) == (False, False)
+        assert (eu.blobs.contains(DIGEST), us.blobs.contains(DIGEST)) == (False, False)
 
 
 @on_uvloop
@@ -106,7 +106,7 @@ async def test_member_that_has_erased_a_blob_fetches_it_only_after_a_new_push(cl
         await BlobEraser.of(us.management).purge([DIGEST])
         us.fetcher.prefetch([request])
         await until(lambda: not us.fetcher.status.transfers)
-        assert not us.blobs.contains_now(DIGEST)
+        assert not us.blobs.contains(DIGEST)
 
         await us.record_blob(SECRET, eu.store_id)
         us.fetcher.prefetch([request])
@@ -122,7 +122,7 @@ async def test_purge_frees_a_disk_that_is_too_full_for_its_markers(
         eu.blobs.path(DIGEST).write_bytes(SECRET)
 
         def mark_if_there_is_room(data_dir: Path, digests: list[Digest]) -> None:
-            if eu.blobs.contains_now(DIGEST):
+            if eu.blobs.contains(DIGEST):
                 raise StoreFull("the disk is full")
             mark_purged(data_dir, digests)
 

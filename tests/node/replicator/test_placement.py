@@ -28,7 +28,6 @@ from node.metadata.watch import StateWatch
 from node.replicator import placement
 from node.replicator.placement import PlacementController
 from node.replicator.prefetch import Prefetcher
-from node.storage.base import LISTING_MAX_AGE_SECONDS
 from node.storage.filesystem import FilesystemStore
 from replication.fetch.ratelimit import PASSTHROUGH_CONSUMER, UNLIMITED, BandwidthLimiter
 from replication.placement import scan
@@ -274,30 +273,30 @@ async def test_planning_is_throttled_when_every_fetch_is_skipped(us: RegionNode)
     assert 0 < plans <= 2 / (3 * 0.02 * placement.SCAN_SLEEP_FACTOR)
 
 
-class CachedListingStore(FilesystemStore):
-    """A store with a cached listing, like a bucket from which another process can delete blobs."""
+class ListedStore(FilesystemStore):
+    """A store with an old listing, like a bucket whose next listing never ends."""
 
     listing: frozenset[Digest] = frozenset()
 
-    async def refresh_listing(self, max_age_seconds: float = LISTING_MAX_AGE_SECONDS) -> None:
-        if not self.listing or max_age_seconds < LISTING_MAX_AGE_SECONDS:
-            self.listing = frozenset([digest async for digest in self.digests()])
+    async def renew_listing(self) -> None:
+        await asyncio.Event().wait()
 
-    def contains(self, digest: Digest) -> bool:
-        return digest in self.listing or self.contains_now(digest)
+    def was_listed(self, digest: Digest) -> bool:
+        return digest in self.listing
 
 
-async def test_push_and_policy_change_refetch_externally_deleted_blobs(us: RegionNode) -> None:
-    with closing(CachedListingStore.at(us.directory / "listed", store_id=us.store.store_id, min_free_bytes=0)) as store:
+async def test_rules_neither_wait_for_a_listing_nor_trust_it_for_new_pushes(us: RegionNode) -> None:
+    with closing(ListedStore.at(us.directory / "listed", store_id=us.store.store_id, min_free_bytes=0)) as store:
         region = RegionNode(us.node, store, us.directory)
         apply_image(us.node, b"one", "v1")
         assert {*await region.fetch_planned(b"one", b"layer")} == {typed_digest(b"one"), typed_digest(b"layer")}
-        store.listing = frozenset()
-        await store.refresh_listing()
-        for content in (b"one", b"layer"):
-            store.path(typed_digest(content)).unlink()
+
+        store.listing = frozenset({typed_digest(b"layer")})
+        store.path(typed_digest(b"layer")).unlink()
         apply_image(us.node, b"two", "v2")  # This image has the same layer.
         assert {*await region.fetch_planned(b"two", b"layer")} == {typed_digest(b"two"), typed_digest(b"layer")}
+
+        store.path(typed_digest(b"one")).unlink()  # The listing lacks both images, but the store has the second.
         us.node.apply(replace_policy(us.node.views, ReplicationPolicy(rules=(URGENT,))))
         assert await region.fetch_planned(b"one") == [typed_digest(b"one")]
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
@@ -14,8 +14,6 @@ import pytest
 
 from consensus.model.names import Digest, StoreId
 from consensus.state.read.view import ReadTxn
-from consensus.system import clock
-from node.cluster import store_listing
 from node.cluster.store_listing import StoreListing
 from node.metadata.consistency import StandaloneConsistency
 from node.replicator import repair
@@ -109,67 +107,35 @@ async def test_unreadable_directory_does_not_prevent_report(us: RegionNode, capl
     assert us.repairer.report.compared_ms
 
 
-def repairer_of_bucket(us: RegionNode, monkeypatch: pytest.MonkeyPatch, stored: list[Digest]) -> Repairer:
-    """Return the repairer of a bucket with these blobs, whose listing is reused as long as that of a large one."""
+def bucket_with(us: RegionNode, listed: list[Digest], stored: list[Digest]) -> Mock:
+    """Return a bucket that had the `listed` blobs at the Unix time 1 ms, and that now has the `stored` ones."""
+    bucket = Mock(NodeStore, store_id=LOCAL, readers=us.store.readers)
+    bucket.listed_ms.return_value = 1
+    bucket.listed_with_prefix = lambda prefix: {blob.packed for blob in listed if blob.packed.startswith(prefix)}
+    bucket.contains.side_effect = stored.__contains__
+    return bucket
 
-    async def digests() -> AsyncIterator[Digest]:
-        for digest in stored:
-            yield digest
 
-    monkeypatch.setattr(store_listing, "BUCKET_SECONDS_PER_BLOB", store_listing.FULL_LISTING_SECONDS)
-    bucket = Mock(
-        NodeStore, store_id=LOCAL, readers=us.store.readers, digests=digests, contains_now=stored.__contains__
-    )
-    bucket.scan_interval_factor = 20.0
+def repairer_of(bucket: NodeStore) -> Repairer:
     return Repairer("us", bucket, StoreListing(bucket), EmptyCacheIndex())
 
 
-async def test_report_has_the_time_of_a_reused_listing(us: RegionNode, monkeypatch: pytest.MonkeyPatch) -> None:
-    repairer = repairer_of_bucket(us, monkeypatch, LOST)
-    await repairer._scan(Mock(), us.read)
-    listed_ms = repairer.report.compared_ms
-    assert listed_ms
-
-    monkeypatch.setattr(clock, "wall_ms", lambda: listed_ms + 3_600_000)
-    await repairer._scan(Mock(), us.read)
-    assert repairer.report.compared_ms == listed_ms
-
-
-async def test_largest_bucket_is_listed_again_after_twenty_minutes(
-    us: RegionNode, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    repairer = repairer_of_bucket(us, monkeypatch, LOST)
-    await repairer._scan(Mock(), us.read)
-
-    later = clock.monotonic() + 20 * 60
-    later_ms = clock.wall_ms() + 20 * 60_000
-    monkeypatch.setattr(clock, "monotonic", lambda: later)
-    monkeypatch.setattr(clock, "wall_ms", lambda: later_ms)
-    await repairer._scan(Mock(), us.read)
-    assert repairer.report.compared_ms == later_ms
-
-
-@on_virtual_time_with_threads
-async def test_reused_listing_does_not_delay_the_discovery_of_a_loss(
-    us: RegionNode, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_each_listing_of_a_bucket_is_checked_once(us: RegionNode) -> None:
     stored = list(LOST)
-    repairer = repairer_of_bucket(us, monkeypatch, stored)
-    await repairer._listing.shards(us.read)
-    stored.pop()
-    await asyncio.sleep(19 * 60)
+    bucket = bucket_with(us, LOST[1:], stored)
+    repairer = repairer_of(bucket)
+    for _ in range(2):
+        await repairer._scan(Mock(), us.read)
+    assert (repairer.report.compared_ms, repairer.report.missing, bucket.contains.call_count) == (1, 0, 1)
 
-    scans = asyncio.create_task(repairer.run(Mock(), us.read))
-    try:
-        await until(lambda: repairer.report.missing == 1, 2 * 60)
-    finally:
-        scans.cancel()
+    del stored[0]
+    bucket.listed_ms.return_value = 2
+    await repairer._scan(Mock(), us.read)
+    assert (repairer.report.compared_ms, repairer.report.missing) == (2, 1)
 
 
-async def test_bucket_is_compared_again_after_a_snapshot(
-    us: RegionNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    repairer = repairer_of_bucket(us, monkeypatch, LOST[1:])
+async def test_bucket_is_compared_again_after_a_snapshot(us: RegionNode, tmp_path: Path) -> None:
+    repairer = repairer_of(bucket_with(us, LOST[1:], LOST[1:]))
     with closing(StateNode(tmp_path / "lagging")) as lagging:
         read = StandaloneConsistency(lagging.views).read
         lagging.apply(record(STORES[0]))
@@ -177,19 +143,5 @@ async def test_bucket_is_compared_again_after_a_snapshot(
         assert (repairer.report.missing, repairer.report.unknown) == (0, 0)
 
         lagging.state.install(snapshot_of(us.node.state, tmp_path / "snapshot"))
-        await repairer._scan(Mock(), read)
-        assert (repairer.report.missing, repairer.report.unknown) == (1, 0)
-
-
-async def test_comparison_of_a_bucket_with_an_empty_state_is_not_reused(
-    us: RegionNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    repairer = repairer_of_bucket(us, monkeypatch, LOST[1:])
-    with closing(StateNode(tmp_path / "rejoined")) as rejoined:
-        read = StandaloneConsistency(rejoined.views).read
-        await repairer._scan(Mock(), read)
-        assert (repairer.report.missing, repairer.report.unknown) == (0, 3)
-
-        rejoined.apply(record(LOCAL))
         await repairer._scan(Mock(), read)
         assert (repairer.report.missing, repairer.report.unknown) == (1, 0)

@@ -132,7 +132,7 @@ async def check_is_unavailable(blobs: FilesystemStore, check: StoreProbe, cause:
     assert outcome.cause.startswith(f"the directory {blobs.directory} cannot be read")
     assert cause in outcome.cause
     with pytest.raises(StoreUnavailable):
-        blobs.contains_now(DIGEST)
+        blobs.contains(DIGEST)
     with pytest.raises(StoreUnavailable):
         blobs.accessible_blobs(0)
 

@@ -166,7 +166,7 @@ async def test_residency_rule_stops_a_batch(store: FilesystemStore, allowed_batc
         fetcher.prefetch([copy])
         await until(lambda: records)
     assert (records[0].outcome, len(source.batches)) == ("blob_denied", allowed_batches)
-    assert not store.contains_now(copy.digest)
+    assert not store.contains(copy.digest)
 
 
 async def test_blob_is_synced_before_it_is_visible(store: FilesystemStore, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -194,7 +194,7 @@ async def test_purge_stops_a_blob_that_is_on_its_way(store: FilesystemStore, sto
         discard_partial_copies(store.directory.parent, {purged.digest})
         source.open_batches.set()
         await until(lambda: source.requests)
-        assert (store.contains_now(purged.digest), store.contains_now(kept.digest)) == (False, True)
+        assert (store.contains(purged.digest), store.contains(kept.digest)) == (False, True)
 
 
 async def test_files_that_a_crash_has_left_expire(store: FilesystemStore) -> None:

@@ -275,7 +275,7 @@ async def test_copies_share_one_window_and_a_reader_does_not_wait_for_it(store: 
         fetcher.subscribe(second, 0, MIB)
         await until(lambda: (EU, second.digest) in source.requests)
         source.open.set()
-        await until(lambda: all(store.contains_now(request.digest) for request in (first, second)))
+        await until(lambda: all(store.contains(request.digest) for request in (first, second)))
 
 
 @on_virtual_time_with_threads
@@ -286,7 +286,7 @@ async def test_copy_finishes_while_a_reader_keeps_waiting(store: FilesystemStore
     async with running_fetcher(store, source) as (fetcher, _):
         pull = fetcher.subscribe(source.add(b"pulled", AP), 0, 6)
         fetcher.prefetch([copy])
-        await until(lambda: store.contains_now(copy.digest))
+        await until(lambda: store.contains(copy.digest))
         assert pull.transfer.failure is None
 
 

@@ -19,7 +19,7 @@ from node.config.buckets import AzureConfig, BucketConfig, GcsConfig
 from node.features.operations.backup.archive import open_archive
 from node.features.operations.backup.streams import DamagedContent
 from node.storage.bucket import uploads
-from node.storage.bucket.cleanup import BucketCleanup, CleanupResult
+from node.storage.bucket.cleanup import CleanupResult
 from node.storage.bucket.client import BucketErrorResponse
 from node.storage.bucket.identity import resolve_store_id
 from node.storage.bucket.lease import MaintenanceLease
@@ -128,8 +128,8 @@ class BucketSuite:
     async def test_cleanup_removes_only_old_parts_and_they_are_sent_again(self, bucket: StoresInBucket) -> None:
         content = noise(PART_BYTES + 3 * MIB)
         upload_id = await _suspended_upload(bucket, content)
-        assert bucket.client.wait(BucketCleanup(bucket.client).run_round()).multipart_uploads == 0
-        assert bucket.client.wait(BucketCleanup(bucket.client, -60).run_round()).multipart_uploads == 1
+        assert bucket.clean_up().multipart_uploads == 0
+        assert bucket.clean_up(min_age_seconds=-60).multipart_uploads == 1
         assert bucket.unfinished_uploads() == bucket.objects() == []
 
         upload = await bucket.uploads().resume(upload_id)
@@ -152,9 +152,7 @@ class BucketSuite:
         store.age_margin_seconds = -60
         assert store.confirm(kept, len(b"kept"))
         assert store.remove_older_than([gone], now) == len(b"gone")
-        cleanup = BucketCleanup(bucket.client, min_age_seconds=-60)
-        assert bucket.client.wait(cleanup.run_round()) == CleanupResult(multipart_uploads=0, links=1, objects=0)
-        assert bucket.client.wait(cleanup.run_round()) == CleanupResult(multipart_uploads=0, links=0, objects=1)
+        assert bucket.clean_up(min_age_seconds=-60) == CleanupResult(multipart_uploads=0, links=1, objects=1)
         assert len(bucket.objects("bytes/")) == 1
         assert await pull(store, kept) == b"kept"
 
@@ -176,7 +174,7 @@ class BucketSuite:
             resolve_store_id(bucket.client, tmp_path / "record", CLUSTER, "eu")
 
     async def test_signed_url_needs_no_credentials(self, bucket: StoresInBucket) -> None:
-        url = await bucket.store().presign_url(await push(bucket.stores(), b"content"), check_object=True)
+        url = await bucket.store().presign_url(await push(bucket.stores(), b"content"))
         with await asyncio.to_thread(urllib.request.urlopen, url, timeout=60) as response:
             assert response.read() == b"content"
 

@@ -14,6 +14,7 @@ from chaos.harness.node import Settings
 from chaos.harness.seaweed import WARM_UP_WRITES
 from consensus.system import entropy
 from node.config.buckets import BucketConfig, S3Config
+from node.storage.bucket.cleanup import MIN_AGE_SECONDS, BucketCleanup, CleanupResult
 from node.storage.bucket.s3 import S3Client
 from node.storage.bucket.services import connect
 from node.storage.bucket.store import BucketStore
@@ -109,6 +110,12 @@ class StoresInBucket:
         )
         self._stack.callback(store.close)
         return store
+
+    def clean_up(self, min_age_seconds: float = MIN_AGE_SECONDS) -> CleanupResult:
+        """List the bucket, and run one round of the cleanup."""
+        listing = self.store().listing
+        self.client.wait(listing.renew())
+        return self.client.wait(BucketCleanup(self.client, listing, min_age_seconds).run_round())
 
     def objects(self, prefix: str = "") -> list[str]:
         """Return the keys of all objects that start with `prefix`."""

@@ -27,7 +27,7 @@ class FaultyS3Proxy:
     Each request waits for `delay_seconds`. Response dates are `ahead_seconds` in the future.
 
     `sent_bytes` counts the bytes of request bodies, and `dropped_requests` counts the dropped requests. `ranges` has
-    the path and the Range header of each request that has one.
+    the path and the Range header of each request that has one. `listed_prefixes` has the prefix of each listing.
     """
 
     def __init__(self, server: str) -> None:
@@ -41,6 +41,7 @@ class FaultyS3Proxy:
         self.sent_bytes = 0
         self.dropped_requests = 0
         self.ranges: list[tuple[str, str]] = []
+        self.listed_prefixes: list[str] = []
         self._server = server
 
     async def forward(self, request: web.Request) -> web.StreamResponse:
@@ -54,6 +55,8 @@ class FaultyS3Proxy:
         self.sent_bytes += len(content)
         if "Range" in request.headers:
             self.ranges.append((request.path, request.headers["Range"]))
+        if "list-type" in request.query and "continuation-token" not in request.query:
+            self.listed_prefixes.append(request.query.get("prefix", ""))
         if self.busy_requests:
             self.busy_requests -= 1
             return web.Response(status=503, body=SLOW_DOWN_BODY, content_type="application/xml")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import sqlite3
 from collections.abc import AsyncIterator
 from concurrent.futures import ThreadPoolExecutor
@@ -32,6 +33,7 @@ from node.schemas.base import NoArguments, Schema
 
 FIRST_SEND_SECONDS = 60.0
 SEND_INTERVAL_SECONDS = 300.0
+MEASURE_INTERVAL_SECONDS = 6 * 3600.0  # The stored bytes are a daily figure.
 FLUSH_INTERVAL_MS = 1000  # However many reports are requested, they make a member send only this often.
 FLUSH_TIMEOUT_SECONDS = 3.0
 POLL_SECONDS = 0.1  # While another process is sending.
@@ -57,10 +59,11 @@ class UsageSender:
         self._member = member
         self._proposer = proposer
 
-    async def add_stored_bytes(self, inventory: Path | None) -> None:
-        """Measure the store, and add the figures that have changed to the file."""
+    async def add_stored_bytes(self, inventory: Path | None) -> bool:
+        """Measure the store, and add the figures that have changed to the file. Return False if that is too early."""
         counts = await measure_store(self._member, inventory)
-        await threads.run(self._worker, partial(self._file.add, counts))
+        await threads.run(self._worker, partial(self._file.add, counts or []))
+        return counts is not None
 
     async def send(self) -> None:
         """Send all counts that the file has now, in at least one batch.
@@ -148,14 +151,17 @@ def _find_inventory(services: Services) -> Path | None:
 
 
 async def send_usage(context: ControllerContext) -> None:
-    """Measure this member's store and send its counts every SEND_INTERVAL_SECONDS, until cancelled."""
+    """Send this member's counts every SEND_INTERVAL_SECONDS, and sometimes measure its store, until cancelled."""
     pause_seconds = FIRST_SEND_SECONDS
+    measured_at = -math.inf
     while True:
         await asyncio.sleep(pause_seconds)
         pause_seconds = SEND_INTERVAL_SECONDS
 
         async with open_sender(context.cluster.this_member, context.proposer) as sender:
-            await sender.add_stored_bytes(context.inventory)
+            is_due = clock.monotonic() >= measured_at + MEASURE_INTERVAL_SECONDS
+            if is_due and await sender.add_stored_bytes(context.inventory):
+                measured_at = clock.monotonic()
             await sender.send()
 
 

@@ -27,17 +27,17 @@ from node.registry.checks import is_region_allowed
 BLOBS_PER_STEP = 5000
 
 
-async def measure_store(member: ThisMember, inventory: Path | None) -> list[UsageCount]:
+async def measure_store(member: ThisMember, inventory: Path | None) -> list[UsageCount] | None:
     """Return today's stored bytes of the projects for which the state has another figure or none.
 
-    The result is empty while the inventory is incomplete. A standalone node has no inventory. The work is done in other
+    The result is None while the inventory is incomplete. A standalone node has no inventory. The work is done in other
     threads, in short transactions.
 
     Raises:
         StateRejected, sqlite3.Error: the state cannot be read.
     """
     if inventory and not await asyncio.to_thread(_is_complete, inventory):
-        return []
+        return None
 
     sizes = Counter[str]()
     after_blob: int | None = 0

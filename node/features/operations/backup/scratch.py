@@ -6,13 +6,14 @@ import asyncio
 import sqlite3
 import tempfile
 from collections.abc import AsyncIterator, Iterable, Iterator, Mapping
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, nullcontext
 from pathlib import Path
 from typing import Any
 
 import msgspec
 
 from consensus.system import entropy
+from consensus.system.locks import has_flock, locked_directory
 from node.features.operations.backup import streams
 
 SCRATCH_PREFIX = "meridian-backup-"
@@ -28,7 +29,12 @@ def scratch_directory(parent: Path | None) -> Iterator[Path]:
     """Yield a private directory in `parent`, or else in $TMPDIR, and remove it afterwards."""
     if parent:
         parent.mkdir(exist_ok=True)
-    with tempfile.TemporaryDirectory(prefix=SCRATCH_PREFIX, dir=parent) as directory:
+    with (
+        tempfile.TemporaryDirectory(prefix=SCRATCH_PREFIX, dir=parent) as directory,
+        locked_directory(Path(directory))
+        if has_flock()
+        else nullcontext(),  # A node that restarts then leaves it alone.
+    ):
         yield Path(directory)
 
 

@@ -12,7 +12,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator
+import math
+from collections.abc import AsyncIterator, Iterable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -38,6 +39,7 @@ from node.storage.base import age_cutoff
 from replication.stores import StoreError
 
 MIN_AGE_SECONDS = 3600.0  # Every newly stored blob is recorded in the log within this time.
+LISTING_POLL_SECONDS = 10.0
 PURGE_CURSOR_FILE = "purge-cursor"  # The cursor of the last event up to which purged blobs have been deleted.
 
 log = logging.getLogger(__name__)
@@ -77,15 +79,23 @@ class GarbageCollector:
         await protection.update_checkpoint(self._blobs, applied, self._context.started_ms)
 
     async def _count_unknown(self) -> None:
+        """Count after each round on a disk, and after each listing of a bucket."""
         settings = await self._read_local(current_settings)
         reported = 0
+        counted_ms = 0
         while True:
-            scan = UnknownContentScan(self._eraser, settings)
-            await scan.run(self._listing)
-            if scan.kept > reported:
-                log.warning("unknown_blobs_kept", extra={"blobs": scan.kept, "size_bytes": scan.size_bytes})
-            reported = scan.kept
-            settings = await wait_for_round(self._context, self._blobs.scan_interval_factor)
+            await self._listing.shards(self._read_local)
+            if self._listing.checked_ms != counted_ms:
+                scan = UnknownContentScan(self._eraser, settings)
+                # The data objects need a listing of their own, which a node that has just started leaves out.
+                await scan.run(self._listing, with_objects=bool(counted_ms))
+                if scan.kept > reported:
+                    log.warning("unknown_blobs_kept", extra={"blobs": scan.kept, "size_bytes": scan.size_bytes})
+                reported = scan.kept
+                counted_ms = self._listing.checked_ms
+            settings = await wait_for_round(
+                self._context, math.inf if self._blobs.stores_locally else LISTING_POLL_SECONDS
+            )
 
     async def _follow_purges(self) -> None:
         """Delete each purged blob without a grace period, including those that were purged while the node was down."""
@@ -139,8 +149,12 @@ class GarbageCollector:
     async def _unlinked_files(self) -> AsyncIterator[Digest]:
         """Yield the stored blobs that belong to no repository, including the cached ones."""
         for shard in await self._listing.shards(self._read_local):
-            for digest in shard.unlinked:
-                yield digest
+            if shard.unlinked:  # An earlier round may have deleted them since the listing.
+                for digest in await threads.run(self._blobs.readers, partial(self._still_listed, shard.unlinked)):
+                    yield digest
+
+    def _still_listed(self, digests: Iterable[Digest]) -> list[Digest]:
+        return [digest for digest in digests if self._blobs.was_listed(digest)]
 
     async def _orphans(self) -> AsyncIterator[Digest]:
         """Yield the blobs that the log locates in this store and that belong to no repository.

@@ -6,6 +6,7 @@ All of this depends on clocks, so a leader whose clock disagrees with the other 
 from __future__ import annotations
 
 import logging
+import math
 from collections import defaultdict
 from collections.abc import Iterable
 from functools import partial
@@ -22,7 +23,7 @@ from node.features.placement.gc.queries import unreferenced_links
 from node.management.controllers import Controller, ControllerContext
 from node.metadata.background_reads import throttle
 
-MAX_ROUND_SECONDS = 600.0  # The longest pause between two rounds.
+MAX_ROUND_SECONDS = 3600.0  # The longest pause between two rounds.
 PAGE_SIZE = 1000
 DIGESTS_PER_COMMAND = 100  # Applying more digests at once would delay pushes.
 UNCONFIRMED_CLOCK = "this node's clock is not confirmed by a majority of members, or has just jumped"
@@ -35,13 +36,14 @@ def round_seconds(keep_seconds: float) -> float:
     return min(MAX_ROUND_SECONDS, keep_seconds / 4) if keep_seconds else MAX_ROUND_SECONDS
 
 
-async def wait_for_round(context: ControllerContext, factor: float = 1.0) -> ClusterSettings:
-    """Wait for `factor` times the pause between rounds, and return the settings. A change to them adjusts the wait."""
+async def wait_for_round(context: ControllerContext, max_seconds: float = math.inf) -> ClusterSettings:
+    """Wait for the pause between rounds, or for `max_seconds`. Return the settings, which can change the pause."""
     started_at = clock.monotonic()
     changes = context.watch(SETTINGS_KIND)
     while True:
         settings = await context.read_local(current_settings)
-        remaining_seconds = started_at + factor * round_seconds(settings.gc_grace_seconds) - clock.monotonic()
+        pause_seconds = min(round_seconds(settings.gc_grace_seconds), max_seconds)
+        remaining_seconds = started_at + pause_seconds - clock.monotonic()
         if remaining_seconds <= 0:
             return settings
         await changes.wait(remaining_seconds)

@@ -92,7 +92,7 @@ class BlobEraser:
         erased = await self.blobs.erase(released, partial(self.release, released), sizes)
         await asyncio.to_thread(discard_partial_copies, self.data_dir, released)
 
-        present = await threads.run(self.blobs.readers, lambda: [*filter(self.blobs.contains_now, released)])
+        present = await threads.run(self.blobs.readers, lambda: [*filter(self.blobs.contains, released)])
         remaining = await self.release(present)
         if remaining:
             raise StoreFailed(f"{remaining[0]} was stored again during the purge")

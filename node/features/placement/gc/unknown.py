@@ -11,11 +11,13 @@ import asyncio
 import logging
 from contextlib import suppress
 from functools import partial
+from pathlib import Path
 from typing import Annotated
 
+import msgspec
 from msgspec import Meta
 
-from consensus.errors import LogError
+from consensus.errors import DECODE_ERRORS, LogError
 from consensus.model.names import Digest
 from consensus.state.read.gc_queries import grace_seconds, unlinked_and_unknown_blobs
 from consensus.system import clock
@@ -31,12 +33,14 @@ from node.management.operation import operation
 from node.management.services import Services
 from node.metadata.background_reads import throttle
 from node.runtime import threads
+from node.runtime.launch import SCRATCH_DIRECTORY
 from node.schemas.api import ApiRequest
 from node.schemas.base import Schema
 from node.storage.base import MAX_UNKNOWN_OBJECTS, time_for_ages
 from node.storage.protection import end_protection, protected_before_ms
 from replication.stores import BlobNotFound, StoreError
 
+COUNT_FILE = f"{SCRATCH_DIRECTORY}/unknown-blobs"
 BATCH_SIZE = 1000  # Shards are examined together until they have this many candidates.
 MAX_EXAMPLES = 100
 RECENT_SECONDS = 600.0  # A younger blob may belong to a push that is about to be recorded.
@@ -82,10 +86,12 @@ class UnknownContentQuery(ApiRequest, frozen=True):
     Attributes:
         member: The only member to scan. By default, all are scanned.
         timeout_seconds: The time after which a member returns an incomplete result.
+        saved: Scan nothing, and return the count of each member's last scan in `blobs`. Members scan regularly.
     """
 
     member: str = ""
     timeout_seconds: Annotated[float, Meta(gt=0, le=ERASE_SECONDS)] = 10.0
+    saved: bool = False
 
 
 class StoreScanRequest(Schema, frozen=True):
@@ -93,6 +99,12 @@ class StoreScanRequest(Schema, frozen=True):
 
     timeout_seconds: float
     delete: bool = False
+    saved: bool = False
+
+
+class _SavedCount(Schema, frozen=True):
+    kept: int = 0
+    problem: str = ""
 
 
 class UnknownContentScan:
@@ -112,8 +124,8 @@ class UnknownContentScan:
         """The number of unknown blobs and objects that remain, apart from those of pushes in progress."""
         return self.blobs - self.recent_blobs + self.objects - self.deleted
 
-    async def run(self, listing: StoreListing) -> None:
-        """Scan the whole store, and set the gauge. Raises LogError and StoreError."""
+    async def run(self, listing: StoreListing, *, with_objects: bool = True) -> None:
+        """Scan the whole store, and save the count. Raises LogError and StoreError."""
         protected_ms = await protected_before_ms(self._store, self._eraser.data_dir)
         batch: list[Digest] = []
         for shard in await listing.shards(self._eraser.read_local):
@@ -125,12 +137,15 @@ class UnknownContentScan:
                 await self._scan_blobs(batch, protected_ms)
                 batch = []
         await self._scan_blobs(batch, protected_ms)
-        await self._scan_objects()
+        if with_objects:
+            await self._scan_objects()
 
         # A directory that could not be listed may hold protected blobs that the operator has never seen.
         if self._delete and protected_ms and not self.problem:
             await end_protection(self._store)
         UNKNOWN_BLOBS.set(self.kept)
+        with suppress(OSError):
+            await asyncio.to_thread(_save_count, self._eraser.data_dir, _SavedCount(self.kept, self.problem))
 
     async def _scan_blobs(self, digests: list[Digest], protected_ms: int) -> None:
         started = clock.monotonic()
@@ -172,11 +187,17 @@ async def scan_store(services: Services, request: StoreScanRequest) -> UnknownCo
     if refusal := services.store_refusal():
         return UnknownContent(services.this_member.member, services.this_member.region, problem=refusal)
 
-    settings = await services.this_member.read_local(current_settings)
+    member = services.this_member
+    if request.saved:
+        count = await asyncio.to_thread(_read_count, services.config.data)
+        return UnknownContent(member.member, member.region, member.store_id, blobs=count.kept, problem=count.problem)
+
+    settings = await member.read_local(current_settings)
     scan = UnknownContentScan(BlobEraser.of(services), settings, delete=request.delete)
     try:
         async with asyncio.timeout(request.timeout_seconds):
-            await scan.run(StoreListing(services.this_member.store))  # An operator gets a new listing.
+            await member.store.renew_listing()  # An operator gets a new listing.
+            await scan.run(StoreListing(member.store))
         problem = scan.problem
     except TimeoutError:
         problem = f"the scan did not finish within {request.timeout_seconds:g} s"
@@ -186,9 +207,9 @@ async def scan_store(services: Services, request: StoreScanRequest) -> UnknownCo
     if scan.deleted:
         log.warning("unknown_blobs_deleted", extra={"blobs": scan.deleted})
     return UnknownContent(
-        member=services.this_member.member,
-        region=services.this_member.region,
-        store_id=services.this_member.store_id,
+        member=member.member,
+        region=member.region,
+        store_id=member.store_id,
         blobs=scan.blobs,
         recent_blobs=scan.recent_blobs,
         objects=scan.objects,
@@ -202,7 +223,7 @@ async def scan_store(services: Services, request: StoreScanRequest) -> UnknownCo
 @operation("GET", "/gc/unknown", Action.INSPECT, NotFound)
 async def get_unknown_blobs(services: Services, query: UnknownContentQuery) -> UnknownContentReport:
     """Count the stored blobs that the log does not know, and that garbage collection therefore keeps."""
-    request = StoreScanRequest(query.timeout_seconds)
+    request = StoreScanRequest(query.timeout_seconds, saved=query.saved)
     scans = [_scan_member(services, member, request) for member in _selected_members(services, query)]
     return UnknownContentReport(tuple(await asyncio.gather(*scans)))
 
@@ -214,6 +235,16 @@ async def delete_unknown_blobs(services: Services, query: UnknownContentQuery) -
     # The members take turns, because several may share a bucket.
     results = [await _scan_member(services, member, request) for member in _selected_members(services, query)]
     return UnknownContentReport(tuple(results))
+
+
+def _save_count(data_dir: Path, count: _SavedCount) -> None:
+    (data_dir / COUNT_FILE).write_bytes(msgspec.json.encode(count))
+
+
+def _read_count(data_dir: Path) -> _SavedCount:
+    with suppress(OSError, *DECODE_ERRORS):
+        return msgspec.json.decode((data_dir / COUNT_FILE).read_bytes(), type=_SavedCount)
+    return _SavedCount()
 
 
 def _selected_members(services: Services, query: UnknownContentQuery) -> list[str]:

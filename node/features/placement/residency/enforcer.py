@@ -40,6 +40,7 @@ from node.storage.base import age_cutoff
 from replication.placement.rules import cluster_durability_of, denied_regions
 from replication.placement.scan import MAX_REPOSITORIES, is_allowed
 
+ROUND_SECONDS = 600.0  # The longest pause between two rounds.
 MIN_AGE_SECONDS = 3600.0  # A blob younger than this may just have been reported as present here.
 
 log = logging.getLogger(__name__)
@@ -63,7 +64,7 @@ async def enforce_residency(context: ControllerContext) -> None:
 
 
 class ResidencyEnforcer:
-    """Enforces residency rules on the store of one node, as often as garbage collection runs."""
+    """Enforces residency rules on the store of one node."""
 
     def __init__(self, context: ControllerContext) -> None:
         self._context = context
@@ -78,7 +79,7 @@ class ResidencyEnforcer:
     async def run(self) -> None:
         """Run enforcement rounds until cancelled."""
         while True:
-            await wait_for_round(self._context)
+            await wait_for_round(self._context, ROUND_SECONDS)
             self._rounds += 1
             self._unresponsive.clear()
             repository_ids = await self._read_local(partial(denied_repository_ids, region=self._this_member.region))

@@ -253,7 +253,7 @@ class Scrub:
                 continue
             with suppress(InvalidName, OSError):
                 digest = Digest.parse(file.name.replace("-", ":", 1))
-                if self._blobs.contains_now(digest):
+                if self._blobs.contains(digest):
                     file.unlink()
                     continue
                 with open(_open(file), "rb") as opened:

@@ -11,8 +11,8 @@ from consensus.state.commands.blobs import (
     RecordBlobs,
     RecordCopies,
 )
-from tests.support.consensus.images import BLOB_BYTES, REPOSITORY, ImageNode, digest
-from tests.support.consensus.state_node import STORES
+from tests.support.consensus.images import BLOB_BYTES, ImageNode, digest
+from tests.support.consensus.state_node import REPOSITORY, STORES
 
 LAYER = digest("layer")
 OTHER = digest("other")

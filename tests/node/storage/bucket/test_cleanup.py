@@ -2,17 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
-import logging
 from email.utils import formatdate
 from typing import Any
-
-import pytest
+from unittest.mock import Mock
 
 from node.config.schema import S3Config
-from node.storage.bucket import cleanup
-from node.storage.bucket.cleanup import BucketCleanup, run_cleanup_loop
-from node.storage.bucket.lease import MaintenanceLease
+from node.storage.bucket.cleanup import BucketCleanup
+from node.storage.bucket.listing import BucketListing
 from node.storage.bucket.s3 import S3Client
 
 OLD_SECONDS = 1000.0
@@ -47,33 +43,11 @@ class FakeS3Service(S3Client):
 
 async def test_undated_uploads_age_from_when_they_were_first_listed() -> None:
     service = FakeS3Service(a="eu/bytes/1", b="us/bytes/2", c="eu/bytes/3")
-    bucket_cleanup = BucketCleanup(service, OLD_SECONDS)
-    assert (await bucket_cleanup.run_round()).multipart_uploads == 0
+    bucket_cleanup = BucketCleanup(service, Mock(BucketListing), OLD_SECONDS)
+    assert await bucket_cleanup._abort_stale_uploads() == 0
     service.time += OLD_SECONDS
     service.keys["d"] = "eu/bytes/4"
-    assert (await bucket_cleanup.run_round()).multipart_uploads == 0
+    assert await bucket_cleanup._abort_stale_uploads() == 0
     service.time += 1
-    assert (await bucket_cleanup.run_round()).multipart_uploads == 2
+    assert await bucket_cleanup._abort_stale_uploads() == 2
     assert service.keys == {"b": "us/bytes/2", "d": "eu/bytes/4"}
-
-
-class CrashingLease(MaintenanceLease):
-    """A lease that raises an unexpected error twice, and then cancels the loop."""
-
-    calls = 0
-
-    async def is_held(self) -> bool:
-        self.calls += 1
-        raise KeyError("LastModified") if self.calls < 3 else asyncio.CancelledError
-
-
-async def test_cleanup_loop_logs_unexpected_errors_and_continues(
-    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
-    for name in ("INITIAL_DELAY_SECONDS", "RETRY_SECONDS"):
-        monkeypatch.setattr(cleanup, name, 0.0)
-    service = FakeS3Service()
-    with pytest.raises(asyncio.CancelledError):
-        await run_cleanup_loop(BucketCleanup(service), CrashingLease(service, "node"))
-    records = [record for record in caplog.records if record.message == "bucket_cleanup_crashed"]
-    assert [record.levelno for record in records] == 2 * [logging.CRITICAL]

@@ -66,6 +66,7 @@ class TestImitation(BucketSuite):
         assert await pull(store, digest) == b"content"
         assert await store.is_maintainer()
         assert not await store.is_empty()
+        await store.renew_listing()
         assert await store.unknown_objects(-60) == {}
 
     @pytest.mark.parametrize("ahead_seconds", [-7200, 7200])

@@ -7,11 +7,13 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from bench.harness.s3_server import SeaweedServer
 from consensus.model.policy import ReplicationPolicy, ReplicationRule
+from consensus.system import clock
 from node.cluster.this_member import ThisMember
 from node.storage.bucket.identity import MAX_CLOCK_SKEW_SECONDS, resolve_store_id
 from node.storage.bucket.lease import MaintenanceLease
@@ -147,42 +149,57 @@ def list_requests(buckets: BucketStores, monkeypatch: pytest.MonkeyPatch) -> lis
     return list_requests
 
 
-async def test_replication_plan_lists_the_bucket_once(
+async def test_replication_plan_asks_only_about_unlisted_blobs(
     buckets: BucketStores, tmp_path: Path, list_requests: list[Any]
 ) -> None:
     async with in_process_node(tmp_path / "pushed") as rig:
         for tag in ("v1", "v2", "v3"):
             await rig.push_image("team/app", tag, tag)
+    await push(buckets.stores(), b"layer v1")
+    await buckets.store().renew_listing()
+    await push(buckets.stores(), b"layer v2")
+    list_requests.clear()
+
     member = ThisMember("eu-1", "eu", state=tmp_path / "pushed" / "state", blobs=buckets.store(), replicator=None)
     plan = await member.plan(
         ReplicationPolicy(rules=(ReplicationRule(name="all", repositories=("**",), regions=("eu",)),))
     )
-    assert (plan.blobs, plan.complete, len(list_requests)) == (4, True, 1)
+    assert (plan.blobs, plan.complete, len(list_requests)) == (2, True, 3)
 
 
-async def test_refreshed_listing_answers_lookups_without_requests(
+async def test_listing_of_one_process_answers_the_others_without_requests(
     buckets: BucketStores, list_requests: list[Any]
 ) -> None:
-    stores, store = buckets.stores(), buckets.store()
-    digests = [await push(stores, b"blob %d" % number) for number in range(9)]
-    await store.refresh_listing()
-    assert store.remove_older_than(digests[:1], 0.0) == 0  # No blob is that old.
+    digests = [await push(buckets.stores(), b"blob %d" % number) for number in range(3)]
+    other = buckets.store()
+    assert not other.was_listed(digests[0])
+    await buckets.store().renew_listing()
+
     list_requests.clear()
-    await store.refresh_listing()
-    assert all(store.contains(digest) and store.probably_contains(digest) for digest in digests)
-    absent = typed_digest(b"absent")
-    assert not store.probably_contains(absent)
+    assert all(map(other.was_listed, digests))
+    assert not other.was_listed(typed_digest(b"absent"))
     assert list_requests == []
-    assert not store.contains(absent)  # A blob is reported as missing only after a request has confirmed it.
-    assert len(list_requests) == 1
 
 
-async def test_deleted_blob_stays_listed_until_the_listing_is_too_old(buckets: BucketStores) -> None:
-    digest, store = await push(buckets.stores(), b"content"), buckets.store()
-    await store.refresh_listing()
-    await buckets.store().delete(digest)
-    await store.refresh_listing(60.0)
-    assert store.contains(digest)
-    assert not store.contains_now(digest)
-    await store.refresh_listing(0.0)
-    assert not store.contains(digest)
+async def test_blob_that_this_node_removes_leaves_the_listing(buckets: BucketStores) -> None:
+    digest = await push(buckets.stores(), b"content")
+    store = buckets.store()
+    await store.renew_listing()
+    store.age_margin_seconds = -60
+    assert store.remove_older_than([digest], clock.wall_ms() / 1000)
+    assert not buckets.store().was_listed(digest)
+
+
+async def test_redirects_of_one_blob_take_one_request_in_five_seconds(
+    buckets: BucketStores, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    digest = await push(buckets.stores(), b"content")
+    store = buckets.store()
+    call = AsyncMock(wraps=buckets.s3.call)
+    monkeypatch.setattr(buckets.s3, "call", call)
+    now = clock.monotonic()
+
+    for elapsed_seconds, requests in ((0.0, 1), (4.9, 1), (5.0, 2)):
+        monkeypatch.setattr(clock, "monotonic", Mock(return_value=now + elapsed_seconds))
+        await asyncio.gather(*(store.presign_url(digest) for _ in range(150)))
+        assert call.call_count == requests

@@ -13,7 +13,6 @@ from bench.harness.s3_server import SeaweedServer
 from consensus.model.names import Digest
 from consensus.system import clock, entropy
 from node.storage.bucket import store as store_module
-from node.storage.bucket.cleanup import BucketCleanup
 from node.storage.bucket.links import link_key
 from node.storage.protection import log_replaced_ms, protect_blobs
 from replication.stores import StoreFailed
@@ -31,9 +30,8 @@ def bucket(s3_server: SeaweedServer, tmp_path: Path, monkeypatch: pytest.MonkeyP
 
 
 def clean_up(bucket: BucketStores) -> None:
-    cleanup = BucketCleanup(bucket.s3, min_age_seconds=-60)
-    for _ in range(3):
-        bucket.s3.wait(cleanup.run_round())
+    for _ in range(2):
+        bucket.clean_up(min_age_seconds=-60)
 
 
 def put(bucket: BucketStores, key: str, content: bytes = b"") -> None:

@@ -19,7 +19,6 @@ from node.config.buckets import S3Config
 from node.storage.bucket import cleanup, client, s3, uploads
 from node.storage.bucket.cleanup import BucketCleanup, CleanupResult
 from node.storage.bucket.identity import resolve_store_id
-from node.storage.bucket.lease import MaintenanceLease
 from node.storage.bucket.multipart import MAX_IN_FLIGHT_BYTES
 from node.storage.bucket.reader import READ_AHEAD_BYTES
 from replication.stores import BlobNotFound, StoreFailed, UploadNotFound
@@ -30,7 +29,6 @@ from tests.support.storage.buckets import settings as s3_settings
 from tests.support.storage.faulty_s3 import FaultyS3Proxy, faulty_s3_proxy
 from tests.support.storage.parts_suite import PartsSuite
 from tests.support.storage.suite import StoreSuite, pull, push, stored_digests
-from tests.support.waiting import eventually
 
 # The budgets for sending and for reading ahead: 128 MiB, a third of the upload. About 100 MiB is usual.
 MEMORY_BYTES = MAX_IN_FLIGHT_BYTES + READ_AHEAD_BYTES
@@ -296,35 +294,32 @@ class TestRemoval:
             buckets.s3.wait(buckets.s3.delete(buckets.objects("bytes/")))
             assert not buckets.store().confirm(digest, len(b"content"))
 
-    async def test_unreferenced_objects_are_removed_in_two_rounds(
-        self, s3_server: SeaweedServer, tmp_path: Path
+    async def test_unreferenced_object_is_removed_only_long_after_its_link(
+        self, s3_server: SeaweedServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     ) -> None:
+        async def is_old(*_: object) -> bool:
+            return True
+
+        monkeypatch.setattr(BucketCleanup, "_is_old", is_old)
         with BucketStores(s3_server, tmp_path / "node", age_margin_seconds=-60) as buckets:
-            stores, bucket_cleanup = buckets.stores(), BucketCleanup(buckets.s3, min_age_seconds=-60)
+            stores = buckets.stores()
             kept, gone = await push(stores, b"kept"), await push(stores, b"gone")
             await push(stores, b"kept")
             await stores.blobs.delete(gone)
             assert len(buckets.objects("bytes/")) == 2
-            assert buckets.s3.wait(bucket_cleanup.run_round()) == CleanupResult(multipart_uploads=0, links=1, objects=0)
-            assert buckets.s3.wait(bucket_cleanup.run_round()) == CleanupResult(multipart_uploads=0, links=0, objects=1)
+            assert buckets.clean_up() == CleanupResult(multipart_uploads=0, links=1, objects=0)
+            monkeypatch.setattr(cleanup, "MIN_MARKER_SECONDS", -60.0)
+            assert buckets.clean_up() == CleanupResult(multipart_uploads=0, links=0, objects=1)
             assert len(buckets.objects("bytes/")) == 1
             assert await pull(stores.blobs, kept) == b"kept"
 
-    async def test_lease_holder_runs_the_cleanup_loop(
+    async def test_cleanup_keeps_recent_objects_and_uploads(
         self, buckets: BucketStores, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        monkeypatch.setattr(cleanup, "INITIAL_DELAY_SECONDS", 0.0)
-        monkeypatch.setattr(cleanup, "ROUND_SECONDS", 0.01)
-        await begin_multipart(buckets)
-        bucket_cleanup = BucketCleanup(buckets.s3, min_age_seconds=-60)
-        cleanup_task = buckets.s3.submit(cleanup.run_cleanup_loop(bucket_cleanup, MaintenanceLease(buckets.s3, "node")))
-        await asyncio.to_thread(eventually, lambda: not buckets.multipart_uploads())
-        cleanup_task.cancel()
-
-    async def test_cleanup_keeps_recent_objects_and_uploads(self, buckets: BucketStores) -> None:
-        stores, bucket_cleanup = buckets.stores(), BucketCleanup(buckets.s3)
+        monkeypatch.setattr(cleanup, "MIN_MARKER_SECONDS", -60.0)
+        stores = buckets.stores()
         digest = await push(stores, b"content")
         await stores.blobs.delete(digest)
         await begin_multipart(buckets)
         for _ in range(2):
-            assert buckets.s3.wait(bucket_cleanup.run_round()) == CleanupResult(multipart_uploads=0, links=0, objects=0)
+            assert buckets.clean_up() == CleanupResult(multipart_uploads=0, links=0, objects=0)

@@ -195,7 +195,7 @@ def _examine_stopped_member(config: Config) -> Examination:
 
 def _check_data(client: ApiClient) -> Iterator[Finding]:
     yield from diagnosis.check_blobs(client.call(get_blob_safety, ApiRequest()))
-    yield from diagnosis.check_unknown_blobs(client.call(get_unknown_blobs, UnknownContentQuery()))
+    yield from diagnosis.check_unknown_blobs(client.call(get_unknown_blobs, UnknownContentQuery(saved=True)))
     yield from diagnosis.check_cluster_settings(client.call(get_cluster_settings, ApiRequest()))
     yield from diagnosis.check_keys(client.call(list_key_warnings, ProjectRequest()).items)
 

@@ -32,4 +32,4 @@ async def test_round_stops_deleting_when_the_grace_period_changes(
         await node.log.propose(write_grace_period(GRACE_SECONDS))
         context = node._controller_context(change_during_clock_check)
         await GarbageCollector(context)._run_round(GRACE_SECONDS)
-        assert node.store.contains_now(digest) == is_kept
+        assert node.store.contains(digest) == is_kept

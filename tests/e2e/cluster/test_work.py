@@ -1,0 +1,102 @@
+"""The work of a push and of a pull, counted in real processes. `tests/consensus/state/test_work.py` counts rows."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from contextlib import closing
+
+import httpx
+import pytest
+
+from chaos.harness import access, oci
+from chaos.harness.cluster import ProcessCluster
+from chaos.harness.images import CONFIG, LAYER, build_manifest, descriptor_of, digest_of
+from consensus.model.names import Digest
+from consensus.state.read.view import StateReader
+from tests.support.nodes import running_cluster
+from tests.support.waiting import eventually
+from tests.support.work.counts import Work, counting, record_work
+
+REPOSITORY = "team/app"
+MEMBERS = ("eu", "us", "ap")
+BLOBS = 6  # Five layers and a config.
+COUNTED = 10
+UNCOUNTED = 30  # The pushes that make the state larger between two counts.
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ProcessCluster]:
+    def prepare(cluster: ProcessCluster) -> None:
+        cluster.default_copies = 2
+        record_work(cluster["eu"])
+
+    settings = dict.fromkeys(MEMBERS, access.RBAC)
+    directory = tmp_path_factory.mktemp("work")
+    with running_cluster(directory, *MEMBERS, gateways=1, settings=settings, relayed=(), prepare=prepare) as running:
+        yield running
+
+
+@pytest.fixture(scope="module")
+def client(cluster: ProcessCluster) -> Iterator[httpx.Client]:
+    account = access.create_robot(cluster["eu"], "ci", "writer")
+    with cluster["eu"].client() as client:
+        token = client.get(f"/token?scope=repository:{REPOSITORY}:pull,push", auth=account).json()["token"]
+        client.headers["authorization"] = f"Bearer {token}"
+        yield client
+
+
+def push(client: httpx.Client, tag: str) -> list[str]:
+    """Push an image with the requests of docker, and return the digests of its blobs."""
+    blobs = [os.urandom(1000) for _ in range(BLOBS)]
+    for blob in blobs:
+        assert oci.send(client, oci.get_blob(REPOSITORY, digest_of(blob)).as_head()).status_code == 404
+        started = oci.send(client, oci.start_upload(REPOSITORY))
+        patched = oci.send(client, oci.patch_upload(started.headers["location"], blob))
+        assert oci.send(client, oci.finish_upload(patched.headers["location"], digest_of(blob))).status_code == 201
+
+    config, *layers = blobs
+    manifest = build_manifest(descriptor_of(config, CONFIG), [descriptor_of(layer, LAYER) for layer in layers])
+    assert oci.send(client, oci.put_manifest(REPOSITORY, tag, manifest)).status_code == 201
+    return [digest_of(blob) for blob in blobs]
+
+
+def push_with_copies(cluster: ProcessCluster, client: httpx.Client, count: int) -> None:
+    digests = [Digest.parse(text) for number in range(count) for text in push(client, f"v{number}")]
+    with closing(StateReader(cluster["eu"].data_dir / "state")) as state:
+        eventually(lambda: state.read_local(lambda txn: all(len(txn.blob_locations(blob)) == 2 for blob in digests)))
+
+
+def assert_within_budget_of_pushes(work: Work) -> None:
+    gateway_sql = work.of("gateway", "sql")
+    gateway_fsyncs = [path for path in work.of("gateway", "fsync").elements() if "probe" not in path]
+    log_fsyncs = [path for path in work.of("metadata", "fsync").elements() if path.endswith(".log")]
+    assert COUNTED <= work.entries <= 7 * COUNTED
+    assert COUNTED < gateway_sql.total() <= 350 * COUNTED, gateway_sql.most_common(10)
+    assert COUNTED < work.of("metadata", "sql").total() <= 200 * COUNTED
+    assert len(gateway_fsyncs) <= 4 * BLOBS * COUNTED + 1  # Of each blob, its record and their directories.
+    assert COUNTED <= len(log_fsyncs) <= 7 * COUNTED
+
+
+def test_work_of_a_push_stays_within_its_budget_as_the_state_grows(
+    cluster: ProcessCluster, client: httpx.Client
+) -> None:
+    for earlier_pushes in (1, UNCOUNTED):
+        push_with_copies(cluster, client, earlier_pushes)
+        with counting(cluster["eu"]) as work:
+            push_with_copies(cluster, client, COUNTED)
+        assert_within_budget_of_pushes(work)
+
+
+def test_pull_writes_nothing_and_takes_few_statements(cluster: ProcessCluster, client: httpx.Client) -> None:
+    images = {f"pulled-{number}": push(client, f"pulled-{number}") for number in range(COUNTED)}
+    with counting(cluster["eu"]) as work:
+        for tag, digests in images.items():
+            assert oci.send(client, oci.get_manifest(REPOSITORY, tag)).status_code == 200
+            for digest in digests:
+                assert oci.send(client, oci.get_blob(REPOSITORY, digest)).status_code == 200
+
+    gateway_sql = work.of("gateway", "sql")
+    assert work.entries < COUNTED  # The copies of the last pushes are still being recorded.
+    assert COUNTED < gateway_sql.total() <= 60 * COUNTED, gateway_sql.most_common(10)
+    assert [path for path in work.of("gateway", "fsync") if "probe" not in path] == []

@@ -142,11 +142,6 @@ class RecordingClient:
             self.history.writes[tag].remove(write)
         return result
 
-    async def push_image(self, tag: str) -> RecordedResponse:
-        """Push a new blob, then a manifest that references it."""
-        uploaded, self._config = await self.push_blob()
-        return await self.push(tag) if uploaded.is_ok else uploaded
-
     async def push_blob(self, size_bytes: int = 300) -> tuple[RecordedResponse, Descriptor]:
         """Open an upload session and PUT a new blob. Return the last response and the descriptor."""
         content = self._rng.randbytes(size_bytes)
@@ -294,13 +289,3 @@ async def wait_until_settled(cluster: ProcessCluster, region_clients: Mapping[st
             while not (await client.push(f"settled-{client.region}")).is_ok:  # noqa: ASYNC110
                 await asyncio.sleep(0.1)
     await asyncio.sleep(SETTLE_SECONDS)
-
-
-def push_loads(pushers: Sequence[RecordingClient], tags: Sequence[str], rate: float) -> list[tuple[float, Action]]:
-    """Return loads that push images under random `tags`, at `rate` per second across all clients."""
-    rng = Random(4)
-
-    def push_action(client: RecordingClient) -> Action:
-        return lambda: client.push_image(rng.choice(tags))
-
-    return [(rate / len(pushers), push_action(client)) for client in pushers] if rate else []

@@ -13,13 +13,12 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from bench.harness.load import MB, LoadFailed
+from bench.harness.load import LoadFailed
 from bench.transfers import region_client
 from chaos.lab.cluster import Lab, create_lab
 from chaos.lab.topology import CongestionControl, load_topology
 
 LINK_BYTES_PER_SECOND = 200e6 / 8  # The bandwidth of each WAN link.
-CLIENTS = 16
 
 
 class RegionClientProcess:
@@ -70,10 +69,3 @@ def lab_cluster(
         for client in clients.values():
             stack.callback(client.close)
         yield running_lab, clients
-
-
-def warm_up(clients: dict[str, RegionClientProcess]) -> None:
-    """Pull a first layer across the WAN, because the time-to-first-byte goal assumes warm connections."""
-    layer = {"seed": "first", "size_bytes": 16 * MB}
-    clients["eu"].call("push", **layer)
-    clients["us"].call("pull_concurrently", **layer, clients=CLIENTS)

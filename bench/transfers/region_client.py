@@ -16,9 +16,8 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
 from http.client import HTTPConnection
 from itertools import pairwise
 from typing import Any
@@ -32,28 +31,8 @@ from consensus.system import clock
 REPOSITORY = "bench/far"
 BLOCK_BYTES = 1 << 20
 HEAD_BYTES = 4096
-PIECE_BYTES = 4 << 20
-THROTTLE_CHUNK_BYTES = 64 << 10
 
 JsonObject = dict[str, Any]
-
-
-@dataclass(frozen=True)
-class ThrottledBlob(SyntheticBlob):
-    """A synthetic blob whose content is produced at a limited rate, to emulate a slow link."""
-
-    bytes_per_second: float
-
-    def blocks(self) -> Iterator[memoryview]:
-        """Yield the content in small blocks, sleeping as needed to stay within the rate."""
-        started = clock.monotonic()
-        sent = 0
-        for block in super().blocks():
-            for start in range(0, len(block), THROTTLE_CHUNK_BYTES):
-                part = block[start : start + THROTTLE_CHUNK_BYTES]
-                sent += len(part)
-                time.sleep(max(0.0, started + sent / self.bytes_per_second - clock.monotonic()))
-                yield part
 
 
 def push_layers(seed: str, size_bytes: int, layers: int) -> JsonObject:
@@ -78,14 +57,6 @@ def _push_image(tag: str, layers: list[SyntheticBlob]) -> None:
         oci.call(connection, oci.put_manifest(REPOSITORY, tag, manifest))
 
 
-def upload(repository: str, seed: str, size_bytes: int, bytes_per_second: float) -> JsonObject:
-    """Upload one layer at a limited rate, without a manifest."""
-    digest = SyntheticBlob.create(seed, size_bytes).digest
-    with contextlib.closing(_connect()) as connection:
-        load.upload(connection, repository, ThrottledBlob(seed, size_bytes, digest, bytes_per_second))
-    return {}
-
-
 def pull(seed: str) -> JsonObject:
     """Pull and verify the image with the tag `seed`. Return the duration and the time of completion."""
     started = clock.monotonic()
@@ -93,7 +64,7 @@ def pull(seed: str) -> JsonObject:
         response = oci.open_response(connection, oci.get_manifest(REPOSITORY, seed))
         manifest = json.loads(oci.read_body(response, 200))
         for blob in (manifest["config"], *manifest["layers"]):
-            _read_blob(connection, blob["digest"])
+            read_blob(connection, blob["digest"])
     finished = clock.monotonic()
     return {"seconds": finished - started, "ended": finished}
 
@@ -129,65 +100,11 @@ def pull_concurrently(seed: str, size_bytes: int, clients: int) -> JsonObject:
     return {"first_byte": first_byte, "last_byte": last_byte, "longest_pause": longest_pause}
 
 
-def serve_tcp(port: int) -> JsonObject:
-    """Start a plain TCP server in the background, as a baseline for transfer speed.
-
-    Each line that a peer sends holds a number, and the server responds with that many bytes.
-    """
-    listener = socket.create_server(("", port), backlog=64)
-
-    def serve(connection: socket.socket) -> None:
-        block = load.RANDOM_BLOCK
-        with connection, connection.makefile("rb") as requests:
-            for line in requests:
-                remaining = int(line)
-                while remaining:
-                    remaining -= connection.send(block[: min(remaining, len(block))])
-
-    def accept() -> None:
-        while True:
-            threading.Thread(target=serve, args=listener.accept()[:1], daemon=True).start()
-
-    threading.Thread(target=accept, daemon=True).start()
-    return {}
-
-
-def copy_tcp(address: str, size_bytes: int, flows: int) -> JsonObject:
-    """Download `size_bytes` from a `serve_tcp` server and return the duration in seconds.
-
-    The `flows` connections are opened before timing starts. Each one requests one piece at a time.
-    """
-    host, _, port = address.partition(":")
-    connections = [socket.create_connection((host, int(port)), timeout=60) for _ in range(flows)]
-    pieces = [min(PIECE_BYTES, size_bytes - start) for start in range(0, size_bytes, PIECE_BYTES)]
-
-    def download(connection: socket.socket) -> None:
-        buffer = memoryview(bytearray(BLOCK_BYTES))
-        while pieces:
-            remaining = pieces.pop()
-            connection.sendall(b"%d\n" % remaining)
-            while remaining:
-                count = connection.recv_into(buffer[: min(remaining, BLOCK_BYTES)])
-                if not count:
-                    raise load.LoadFailed("the connection closed during the plain TCP copy")
-                remaining -= count
-
-    started = clock.monotonic()
-    with ThreadPoolExecutor(flows) as pool:
-        for future in [pool.submit(download, connection) for connection in connections]:
-            future.result()
-
-    finished = clock.monotonic()
-    for connection in connections:
-        connection.close()
-    return {"seconds": finished - started}
-
-
 def _connect() -> HTTPConnection:
     return load.connect(os.environ["REGISTRY"])
 
 
-def _read_blob(connection: HTTPConnection, digest: str) -> None:
+def read_blob(connection: HTTPConnection, digest: str) -> None:
     """Download and verify a blob.
 
     Raises:
@@ -207,7 +124,7 @@ def _read_blob(connection: HTTPConnection, digest: str) -> None:
 def _read_known_blob(connection: socket.socket, content: SyntheticBlob) -> list[float]:
     """Download a known blob, and return the arrival times of its first byte and of each block.
 
-    Unlike `_read_blob`, this compares the bytes with the expected content instead of hashing them. On a CPU without SHA
+    Unlike `read_blob`, this compares the bytes with the expected content instead of hashing them. On a CPU without SHA
     instructions, hashing for many clients would take longer than the transfer.
     """
     # With a timeout, the socket is non-blocking and MSG_WAITALL does not wait for whole blocks.
@@ -242,8 +159,7 @@ def _read_head(connection: socket.socket) -> bytes:
 
 
 COMMANDS: dict[str, Callable[..., JsonObject]] = {
-    command.__name__: command
-    for command in (push, push_layers, upload, pull, pull_with_crane, pull_concurrently, serve_tcp, copy_tcp)
+    command.__name__: command for command in (push, push_layers, pull, pull_with_crane, pull_concurrently)
 }
 
 

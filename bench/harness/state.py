@@ -8,12 +8,14 @@ import shutil
 from collections.abc import Iterable
 from contextlib import closing
 from pathlib import Path
+from typing import NamedTuple
 
 from chaos.harness.cluster import ProcessCluster
 from consensus.db import files
 from consensus.model.manifest import OCI_MANIFEST, ManifestFacts
 from consensus.model.names import Digest, RepositoryName, StoreId, Tag
 from consensus.state.apply.context import ApplyContext
+from consensus.state.apply.enforcement import apply_within_rules
 from consensus.state.commands.base import Command, ResultStatus
 from consensus.state.commands.blobs import BlobDescriptor, RecordBlobs
 from consensus.state.commands.manifests import PutManifest
@@ -21,6 +23,13 @@ from consensus.state.machine import HANDLERS
 from consensus.system import clock
 
 UNKNOWN_STORE = StoreId("0" * 32)
+
+
+class RegionCommand(NamedTuple):
+    """A command whose effect depends on the region that proposes it."""
+
+    region: str
+    command: Command
 
 
 def sha256(content: bytes) -> Digest:
@@ -46,7 +55,7 @@ def commands(image: int) -> tuple[RecordBlobs, PutManifest]:
     return RecordBlobs(repository, UNKNOWN_STORE, tuple(layers)), manifest
 
 
-async def stop_and_fill(cluster: ProcessCluster, pushes: Iterable[Command]) -> None:
+async def stop_and_fill(cluster: ProcessCluster, pushes: Iterable[Command | RegionCommand]) -> None:
     """Kill all members, and apply the commands to their state without the log. The caller starts them again."""
     await cluster.wait_converged()
     cluster.kill(cluster.nodes)
@@ -60,7 +69,7 @@ async def stop_and_fill(cluster: ProcessCluster, pushes: Iterable[Command]) -> N
         await asyncio.to_thread(shutil.copytree, first, other)
 
 
-def _fill_state(directory: Path, cluster_id: str, pushes: Iterable[Command]) -> None:
+def _fill_state(directory: Path, cluster_id: str, pushes: Iterable[Command | RegionCommand]) -> None:
     """Apply commands to the state of a stopped member, as if they were all in its last applied entry."""
     path = files.current(directory)
     assert path is not None
@@ -72,8 +81,9 @@ def _fill_state(directory: Path, cluster_id: str, pushes: Iterable[Command]) -> 
         ctx.proposed_ms = clock.wall_ms()
 
         connection.execute("BEGIN")
-        for command in pushes:
-            result = HANDLERS[type(command)](ctx, command)
+        for push in pushes:
+            ctx.region, command = push if isinstance(push, RegionCommand) else RegionCommand("", push)
+            result = apply_within_rules(ctx, HANDLERS[type(command)], command)
             assert result.status is ResultStatus.DONE, result
         connection.execute("COMMIT")
         connection.execute("PRAGMA journal_mode = WAL")

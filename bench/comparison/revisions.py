@@ -4,7 +4,9 @@ Both versions run at the same time, with the currently installed libraries, and 
 one speed ratio. The table shows the median ratio and its 95% confidence interval. A difference is significant only if
 the interval does not contain 1.
 
-The current harness starts both versions, so the base must understand the current configuration keys.
+The current harness starts both versions, so the base must understand the current configuration keys. With
+`--cluster`, each version instead starts three regions with its own `meridian local up`, and the only case is the rate
+of pushes with five new layers each.
 """
 
 from __future__ import annotations
@@ -21,7 +23,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from string import Template
 
-from bench.comparison import goals, rounds
+from bench.comparison import cluster_pushes, goals, rounds
 from bench.comparison.cases import BenchmarkCase, all_cases
 from bench.comparison.rounds import RoundResults
 from bench.harness.run import BenchmarkRun, InvalidOption, scratch_directory
@@ -81,6 +83,7 @@ def add_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--only", metavar="WORD", help="run the cases whose name contains WORD (default: the cases that have a goal)"
     )
+    parser.add_argument("--cluster", action="store_true", help="compare the pushes per second of three regions instead")
     parser.add_argument(
         "--rounds", type=int, default=ROUNDS, help=f"number of times to run each case (default {ROUNDS})"
     )
@@ -88,14 +91,18 @@ def add_options(parser: argparse.ArgumentParser) -> None:
 
 def main(run: BenchmarkRun) -> None:
     options = run.options
-    cases = select_cases(options.only)
+    cases = [cluster_pushes.CASE] if options.cluster else select_cases(options.only)
     if not cases:
         raise InvalidOption(f"no case without TLS has {options.only!r} in its name")
 
     with worktree(run.directory, options.base) as tree:
         base = meridian_from_tree("base", tree)
-        check_base(base, options.base, run.directory)
-        results = rounds.run(run.directory, [base, meridian_from_tree("change", ROOT)], cases, options.rounds)
+        products = [base, meridian_from_tree("change", ROOT)]
+        if options.cluster:
+            results = cluster_pushes.run(run.directory, products, options.rounds)
+        else:
+            check_base(base, options.base, run.directory)
+            results = rounds.run(run.directory, products, cases, options.rounds)
 
     print(format_table(results, cases))
     run.failures.extend(results.failures)
@@ -163,7 +170,7 @@ def format_table(results: RoundResults, cases: Sequence[BenchmarkCase]) -> str:
         comparison = Comparison.from_ratios([new.value / old.value for old, new in zip(base, change, strict=True)])
         cpu_ratio = goals.cost(change) / goals.cost(base)
         lines.append(
-            f"{case.name:40}{goals.median_speed(base):>10,.0f}{goals.median_speed(change):>10,.0f} {case.unit:7}"
+            f"{case.name:40}{goals.median_speed(base):>10,.1f}{goals.median_speed(change):>10,.1f} {case.unit:7}"
             f"{comparison.median:>6.2f}  {comparison.low:.2f} to "
             f"{comparison.high:.2f} {cpu_ratio:>8.2f}  {comparison.verdict}"
         )

@@ -65,17 +65,21 @@ class ServerSpec:
         return shutil.which(self.program, path=PATH) is not None
 
 
+# The data directory defaults to ./data. Fewer keys let `bench.comparison.revisions` start older revisions.
+MERIDIAN_LISTENERS = """
+[listen]
+address = "127.0.0.1:$port"
+admin = "127.0.0.1:$admin"
+"""
 MERIDIAN = ServerSpec(
     name="meridian",
     program="meridian",
     serve_args="serve --config $directory/config",
     version_arg="version",
     ready_url="http://127.0.0.1:$admin/readyz",
-    # The data directory defaults to ./data. Fewer keys let `bench.comparison.revisions` start older revisions.
-    config="""
-[listen]
-address = "127.0.0.1:$port"
-admin = "127.0.0.1:$admin"
+    config=f"""{MERIDIAN_LISTENERS}
+[auth]
+mode = "none"
 """,
 )
 DISTRIBUTION = """
@@ -160,7 +164,7 @@ MERIDIAN_TLS = replace(
     MERIDIAN,
     has_tls=True,
     log_in=lambda server: credentials.log_in_to_meridian(server.directory / "data", server.address),
-    config=f"""{MERIDIAN.config}
+    config=f"""{MERIDIAN_LISTENERS}
 tls_certificate = "$directory/tls.crt"
 tls_key = "$directory/tls.key"
 [auth]
@@ -295,7 +299,7 @@ def unverified_tls() -> ssl.SSLContext:
 
 @contextmanager
 def meridian(directory: Path) -> Iterator[RunningServer]:
-    """Run one Meridian node with its default settings, which include the access log."""
+    """Run one Meridian node without authentication. Its other settings are the defaults, such as the access log."""
     with start(MERIDIAN, directory) as server:
         yield server
 

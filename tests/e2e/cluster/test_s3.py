@@ -162,7 +162,6 @@ def test_region_moves_from_a_disk_to_a_bucket_while_it_serves(tmp_path: Path, bu
         assert all(digest_of(b"".join(stream_blob(new, layer))) == layer for layer in layers)
 
 
-@pytest.mark.slow
 def test_members_of_one_bucket_list_it_once_for_all_jobs(tmp_path: Path, s3_server: SeaweedServer) -> None:
     """Every job that uses a listing runs soon after the start."""
     with faulty_s3_proxy(s3_server.endpoint) as proxy:

@@ -278,7 +278,7 @@ def _write_intents(log: LogWriter) -> None:
     upload = PendingBlob(ended, log.last_index, CI, EU, blob("pending"))
     log.propose(RecordPendingBlobs((upload,)))
     log.propose(RecordCopies((BlobCopy(upload.blob.digest, US, log.last_index),)))
-    log.propose(replace(put(b'{"manifests":[]}', media_type=OCI_INDEX), repository=CI, pending=(upload,)))
+    log.propose(replace(put(build_index([]), media_type=OCI_INDEX), repository=CI, pending=(upload,)))
     log.propose(DeleteBlob(CI, upload.blob.digest))
     log.propose(RecordPendingBlobs((upload,)), ResultStatus.REJECTED)
     mount = replace(upload, blob=blob("unknown"), source=CI)

@@ -27,7 +27,7 @@ class FaultyS3Proxy:
     Each request waits for `delay_seconds`. Response dates are `ahead_seconds` in the future.
 
     `sent_bytes` counts the bytes of request bodies, and `dropped_requests` counts the dropped requests. `ranges` has
-    the path and the Range header of each request that has one. `listed_prefixes` has the prefix of each listing.
+    the path and the Range header of each request that has one. `listed_prefixes` has the prefix of each listing of more than one key.
     """
 
     def __init__(self, server: str) -> None:
@@ -55,7 +55,8 @@ class FaultyS3Proxy:
         self.sent_bytes += len(content)
         if "Range" in request.headers:
             self.ranges.append((request.path, request.headers["Range"]))
-        if "list-type" in request.query and "continuation-token" not in request.query:
+        is_first_page = "list-type" in request.query and "continuation-token" not in request.query
+        if is_first_page and request.query.get("max-keys") != "1":
             self.listed_prefixes.append(request.query.get("prefix", ""))
         if self.busy_requests:
             self.busy_requests -= 1

@@ -56,8 +56,7 @@ from node.telemetry.logs import configure_logging
 
 LOG_CREATED_FILE = "log-created"  # Exists in the data directory once a standalone node has had a log.
 METRICS_INTERVAL_SECONDS = 1.0
-WATCH_SECONDS = 0.25  # The interval between checks for an alarm, for damage and for a new certificate.
-STANDALONE_WATCH_SECONDS = 1.0
+WATCH_SECONDS = 1.0  # The interval between checks for an alarm, for damage and for a new certificate.
 
 log = logging.getLogger("node.metadata")
 
@@ -252,7 +251,7 @@ async def _watch_files(
 
     while not stopping.is_set():
         with suppress(TimeoutError):
-            async with asyncio.timeout(WATCH_SECONDS if member else STANDALONE_WATCH_SECONDS):
+            async with asyncio.timeout(WATCH_SECONDS):
                 await stopping.wait()
         damage = await asyncio.to_thread(check_files)
         if damage and not stopping.is_set() and await repair.must_stop(damage):

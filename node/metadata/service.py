@@ -28,7 +28,7 @@ from node.telemetry import metrics
 STARTUP_GRACE_SECONDS = 5.0  # Time allowed for the first connections to the other members.
 DISCONNECT_GRACE_SECONDS = 0.3  # A connection that is restored within this time does not count as lost.
 
-_POLL_SECONDS = 0.1
+_POLL_SECONDS = 0.25
 
 
 class QuorumGuard:

@@ -36,6 +36,7 @@ from replication.peers.messages import PeerRequest, PeerResponse
 from replication.stores import StoreError
 
 POLL_SECONDS = 1.0
+MAX_QUIET_FACTOR = 5  # Each poll that finds no change lengthens the interval, up to this multiple.
 POLLS_PER_INTERVAL = 2  # With more peers than this, each is polled less often, so a node's request rate stays the same.
 NEXT_PAGE_SECONDS = 0.02  # The delay before the next page, when more pages are available.
 MAX_BACKOFF_SECONDS = 8.0  # The longest backoff for a member that is unreachable or sends invalid pages.
@@ -198,15 +199,17 @@ class InventoryIndex:
         backoff = Backoff(2 * POLL_SECONDS, MAX_BACKOFF_SECONDS)
         gauge = metrics.metrics().peer_cached_blobs.labels(member)
         last_error = ""
+        quiet_polls = 0
         count = partial(self._inventory.count, member)
         with suppress(sqlite3.Error):  # Start with the entries that were received before this process started.
             gauge.set(await self._run(count))
         while True:
             try:
-                more = await self._fetch_page(member, peers)
+                page = await self._fetch_changes(member, peers)
                 gauge.set(await self._run(count))
-                interval = POLL_SECONDS * max(1, len(peers.directory.members) / POLLS_PER_INTERVAL)
-                delay = NEXT_PAGE_SECONDS if more else interval
+                quiet_polls = 0 if page else quiet_polls + 1
+                factor = max(1, len(peers.directory.members) / POLLS_PER_INTERVAL, min(quiet_polls, MAX_QUIET_FACTOR))
+                delay = NEXT_PAGE_SECONDS if page and page.more else POLL_SECONDS * factor
                 backoff.reset()
                 last_error = ""
             except (PeerError, sqlite3.Error) as error:
@@ -230,9 +233,10 @@ class InventoryIndex:
                 scan_seconds = clock.monotonic() - started_at
                 await asyncio.sleep(max(SCAN_INTERVAL_SECONDS, SCAN_INTERVAL_FACTOR * scan_seconds))
 
-    async def _fetch_page(self, member: str, peers: GossipPeers) -> bool:
+    async def _fetch_changes(self, member: str, peers: GossipPeers) -> InventoryPage | None:
+        """Apply and return the next page of a member's inventory, or return None if nothing has changed."""
         if not self._blobs.stores_locally and await peers.directory.store_of(member) == self._blobs.store_id:
-            return False  # The member shares this node's bucket, so it would advertise the same blobs.
+            return None  # The member shares this node's bucket, so it would advertise the same blobs.
 
         cursor = await self._run(partial(self._inventory.cursor, member))
         request = PeerRequest(
@@ -254,9 +258,10 @@ class InventoryIndex:
         page = InventoryPage.decode(response.body)
         await self._check_store_owner(member, StoreId(page.store_id), peers.directory)
         has_changes = page.added or page.removed or cursor.advance(page) != cursor
-        if has_changes:
-            await self._run(partial(self._inventory.apply_page, member, page))
-        return page.more
+        if not has_changes:
+            return None
+        await self._run(partial(self._inventory.apply_page, member, page))
+        return page
 
     async def _check_store_owner(self, member: str, store: StoreId, directory: PeerDirectory) -> None:
         """Check that an inventory page describes the member's own store.

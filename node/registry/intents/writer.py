@@ -84,10 +84,11 @@ class IntentWriter:
         Raises:
             LogError: the log did not accept that intent.
         """
-        opening = self._openings.get(repository)
-        error = await asyncio.shield(opening) if opening else None
-        if error:
-            raise error
+        if opening := self._openings.get(repository):
+            await asyncio.wait([opening])
+            error = None if opening.cancelled() else opening.result()  # `close` cancels it.
+            if error:
+                raise error
 
         if not await self._holder.read_local(partial(self._holder.own_intents, repository=repository)):
             return None
@@ -122,8 +123,9 @@ class IntentWriter:
             return
 
         opening = self._openings[repository] = self._start(self._open_intent(repository))
+        opening.add_done_callback(lambda _: self._openings.pop(repository))
         await self.record_now(command)
-        await asyncio.shield(opening)
+        await asyncio.wait([opening])
 
     async def record_now(self, command: Command) -> None:
         """Wait until the log has a command, without using or opening an intent. The errors are as for `record`."""
@@ -197,8 +199,6 @@ class IntentWriter:
                 await self._holder.proposer.propose(command)
         except LogError as error:
             return error
-        finally:
-            del self._openings[repository]
         return None
 
     async def _record_later(self, pending: PendingBlob) -> bool:

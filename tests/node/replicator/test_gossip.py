@@ -200,7 +200,7 @@ async def test_polling_rate_does_not_grow_with_the_cluster(
 ) -> None:
     async with scanning_index(tmp_path) as (index, _, _), no_peers() as peers:
         peers.directory.members = [str(number) for number in range(peer_count)]
-        monkeypatch.setattr(index, "_fetch_page", AsyncMock(return_value=False))
+        monkeypatch.setattr(index, "_fetch_changes", AsyncMock(return_value=None))
         polling, sleep = asyncio.current_task(), asyncio.sleep
 
         async def report_delay(delay: float) -> None:

@@ -4,7 +4,8 @@ There are three kinds: abandoned multipart uploads, links superseded by a later 
 whose links a node has deleted.
 
 A data object is removed only if it has a deletion marker (see `objects`). A client may still be reading it, and a
-concurrent push may link it again, so it must also be old, and have had no link in a listing long after the marker.
+concurrent push may link it again, so the object and its marker must be old, and its blob must have no link to it.
+That is looked up for each object, because a listing that a service cuts short must not delete anything.
 """
 
 from __future__ import annotations
@@ -12,14 +13,16 @@ from __future__ import annotations
 import asyncio
 from dataclasses import dataclass
 
+from consensus.errors import InvalidName
 from consensus.model.names import Digest
 from node.storage.bucket import objects
-from node.storage.bucket.client import BucketClient, BucketErrorResponse
+from node.storage.bucket.client import BucketClient, BucketErrorResponse, ObjectInfo
 from node.storage.bucket.links import UUID, data_key, links_of
 from node.storage.bucket.listing import BucketListing
 
 MIN_AGE_SECONDS = 2 * 86400.0
 MIN_MARKER_SECONDS = 7200.0
+MAX_MARKER_BYTES = 256
 MAX_TRACKED = 100_000  # The most multipart uploads, and the most blobs with several links, that one round handles.
 
 
@@ -45,10 +48,10 @@ class BucketCleanup:
         self._upload_start_times: dict[str, float] = {}  # Start times of multipart uploads, by upload id.
 
     async def run_round(self) -> CleanupResult:
-        """Remove the garbage that the last listing shows.
+        """Remove the garbage. The last listing shows which blobs have several links.
 
         Raises:
-            StoreFailed: a request to the service failed, or there is no listing.
+            StoreFailed: a request to the service failed.
         """
         data_objects = await self._remove_unlinked_objects()
         links = 0
@@ -95,30 +98,44 @@ class BucketCleanup:
         return len(older)
 
     async def _remove_unlinked_objects(self) -> int:
-        """Remove the data objects that were marked long before the listing, and had no link. Return their number."""
-        # The time is read first. If the listing is renewed in between, the names are still from after that time.
-        listed_at = await asyncio.to_thread(lambda: self._listing.service_time)
-        linked = await asyncio.to_thread(self._listing.linked_names)
-        linked.freeze()
-
+        """Remove the data objects that were marked long ago and have no link. Return their number."""
         removed = 0
-        marked_before = listed_at - min(MIN_MARKER_SECONDS, self._min_age_seconds)
+        min_marker_seconds = min(MIN_MARKER_SECONDS, self._min_age_seconds)
         async for page in self.client.pages(objects.marker_key("")):
             due = []
             obsolete_markers = []
             for marker in page.objects:
                 name = marker.key.removeprefix(objects.marker_key(""))
-                if not UUID.fullmatch(name) or marker.written_at > marked_before:
+                if not UUID.fullmatch(name) or marker.age_seconds < min_marker_seconds:
                     continue
-                if name not in linked and await self._is_old(name):
+                digest = await self._digest_in(marker)
+                if digest is None:
+                    continue
+
+                is_linked = any(link.name == name for link in await links_of(self.client, digest))
+                if not is_linked and await self._is_old(name):
                     due.append(name)
-                elif name in linked and marker.age_seconds > self._min_age_seconds:  # A push has linked it again.
+                elif is_linked and marker.age_seconds > self._min_age_seconds:  # A push has linked it again.
                     obsolete_markers.append(marker.key)
 
             await self.client.delete(obsolete_markers)
             await objects.delete_data(self.client, due)
             removed += len(due)
         return removed
+
+    async def _digest_in(self, marker: ObjectInfo) -> Digest | None:
+        """Return the digest that a marker contains, or None if it has none or has just been deleted."""
+        if not 0 < marker.size_bytes <= MAX_MARKER_BYTES:
+            return None
+        try:
+            content = await self.client.read(marker.key, 0, marker.size_bytes)
+            return Digest.parse(content.decode("ascii", "replace"))
+        except InvalidName:
+            return None
+        except BucketErrorResponse as error:
+            if error.status != 404:
+                raise
+            return None
 
     async def _is_old(self, name: str) -> bool:
         """Return whether a data object is gone already, or is too old for an upload to link it."""

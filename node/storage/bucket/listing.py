@@ -39,7 +39,7 @@ class BucketListing:
     def __init__(self, client: BucketClient, path: Path) -> None:
         self._client = client
         self._path = path
-        self._lock = threading.Lock()
+        self._lock = threading.RLock()
         self._connection: sqlite3.Connection | None = None
         self._inode = 0  # Of the file that the connection has open.
 
@@ -100,10 +100,11 @@ class BucketListing:
 
     def close(self) -> None:
         """Close the file. A later call opens it again."""
-        if self._connection:
-            self._connection.close()
-        self._connection = None
-        self._inode = 0
+        with self._lock:
+            if self._connection:
+                self._connection.close()
+            self._connection = None
+            self._inode = 0
 
     def _start(self, column: str) -> float:
         rows = self._rows(f"SELECT {column} FROM start")  # noqa: S608

@@ -1,8 +1,8 @@
 """Data objects that have no link. Every function runs in the connection's thread, and raises StoreFailed.
 
 A missing link does not show that a blob was deleted, because the link may have been lost. A node that deletes a link
-therefore first creates the empty deletion marker `deleted/<uuid>`. An object with neither a link nor a marker is
-unknown, and is kept.
+therefore first creates the deletion marker `deleted/<uuid>`, which contains the digest. An object with neither a link
+nor a marker is unknown, and is kept.
 """
 
 from __future__ import annotations
@@ -44,20 +44,29 @@ async def list_objects(client: BucketClient, prefix: str) -> AsyncIterator[Liste
             yield ListedObject(name, listed.size_bytes, listed.age_seconds)
 
 
-async def create_empty_objects(client: BucketClient, keys: Iterable[str]) -> None:
-    """Create links or markers. The keys do not include the configured prefix."""
+async def create_links(client: BucketClient, keys: Iterable[str]) -> None:
+    """Create links. The keys do not include the configured prefix."""
+    await _put_all(client, dict.fromkeys(keys, b""))
+
+
+async def mark_deleted(client: BucketClient, digests: Mapping[str, Digest]) -> None:
+    """Create the deletion markers of data objects, given their digests by name."""
+    await _put_all(client, {marker_key(name): str(digest).encode() for name, digest in digests.items()})
+
+
+async def _put_all(client: BucketClient, contents: Mapping[str, bytes]) -> None:
     slots = asyncio.Semaphore(MAX_CONCURRENT_WRITES)
 
-    async def create(key: str) -> None:
+    async def put(key: str) -> None:
         async with slots:
-            await client.put(key, b"")
+            await client.put(key, contents[key])
 
-    await asyncio.gather(*map(create, keys))
+    await asyncio.gather(*map(put, contents))
 
 
 async def unlink(client: BucketClient, links: Collection[Link]) -> None:
     """Mark the data objects of these links for deletion, and delete the links."""
-    await create_empty_objects(client, {marker_key(link.name) for link in links})
+    await mark_deleted(client, {link.name: link.digest for link in links})
     await client.delete([link.key for link in links])
 
 

@@ -111,6 +111,12 @@ class S3Client(BucketClient):
         next_token = response.get("NextContinuationToken", "") if response.get("IsTruncated") else ""
         if response.get("IsTruncated") and not next_token:
             raise StoreFailed("the S3 service returned an incomplete listing without a continuation token")
+
+        # SeaweedFS ends a listing early if it passes directories whose objects were deleted (its issue 10279). Its
+        # tokens are keys, so the listing continues after the last one until a page is empty.
+        is_seaweed = response["ResponseMetadata"]["HTTPHeaders"].get("server", "").startswith("SeaweedFS")
+        if is_seaweed and objects and not next_token and "/" in objects[-1].key.removeprefix(prefix):
+            next_token = self._name(objects[-1].key)
         return ListingPage(objects, now, next_token)
 
     async def head(self, key: str) -> ObjectInfo:

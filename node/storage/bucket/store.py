@@ -193,7 +193,7 @@ class BucketStore(NodeStore):
         if not copies:
             return set()
 
-        await self._run(objects.create_empty_objects(self.client, map(objects.marker_key, copies)))
+        await self._run(objects.mark_deleted(self.client, copies))
         await asyncio.sleep(ERASE_DELAY_SECONDS)
         candidates = {*await still_unused()}
         links = [link for link in links if link.digest in candidates]
@@ -401,7 +401,7 @@ class BucketStore(NodeStore):
         """Create deleted links again, unless the blob has a new copy or another process has erased the data object."""
         needed = [link for link in links if not await links_of(self.client, link.digest)]
         keys = [link.key for link in needed if await objects.has_data(self.client, link)]
-        await objects.create_empty_objects(self.client, keys)
+        await objects.create_links(self.client, keys)
 
     async def _confirm(self, digest: Digest, size_bytes: int) -> bool:
         """Confirm a blob. Objects cannot be touched, so a blob that may soon be removed gets a new link."""
@@ -417,7 +417,7 @@ class BucketStore(NodeStore):
             return True
 
         key = f"{link_key(digest, newest.name, size_bytes)}-{entropy.token_bytes(4).hex()}"
-        await objects.create_empty_objects(self.client, [key])
+        await objects.create_links(self.client, [key])
         return True
 
     async def _send(self, directory: Path, size_bytes: int) -> str:

@@ -27,7 +27,8 @@ class FaultyS3Proxy:
     Each request waits for `delay_seconds`. Response dates are `ahead_seconds` in the future.
 
     `sent_bytes` counts the bytes of request bodies, and `dropped_requests` counts the dropped requests. `ranges` has
-    the path and the Range header of each request that has one. `listed_prefixes` has the prefix of each listing of more than one key.
+    the path and the Range header of each request that has one. `listed_prefixes` has the prefix of each listing of
+    more than one key.
     """
 
     def __init__(self, server: str) -> None:

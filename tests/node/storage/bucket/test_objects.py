@@ -12,7 +12,9 @@ import pytest
 from bench.harness.s3_server import SeaweedServer
 from consensus.model.names import Digest
 from consensus.system import clock, entropy
+from node.storage.bucket import objects
 from node.storage.bucket import store as store_module
+from node.storage.bucket.cleanup import BucketCleanup
 from node.storage.bucket.links import link_key
 from node.storage.protection import log_replaced_ms, protect_blobs
 from replication.stores import StoreFailed
@@ -59,9 +61,9 @@ async def test_object_with_an_unreadable_link_is_kept_until_the_command(bucket: 
 async def test_link_without_data_does_not_supersede_the_intact_copy(bucket: BucketStores) -> None:
     digest = await push(bucket.stores(), b"content")
     put(bucket, link_key(digest, "00000000-0000-0000-0000-000000000000", len(b"content")))
-    objects = bucket.objects()
+    keys = bucket.objects()
     clean_up(bucket)
-    assert bucket.objects() == objects
+    assert bucket.objects() == keys
 
 
 async def test_erasure_finds_unlinked_copies_and_spares_a_blob_that_is_pushed_again(bucket: BucketStores) -> None:
@@ -124,3 +126,26 @@ async def test_rollback_of_the_log_under_a_slow_clock_protects_every_blob(bucket
 
     await protect_blobs(store, an_hour_ago_ms)
     assert await store.stored_before([digest], await log_replaced_ms(store) / 1000) == [digest]
+
+
+def test_listing_continues_past_the_directories_of_deleted_links(bucket: BucketStores) -> None:
+    keys = [f"blobs/sha256/{number:02}/link" for number in range(30)]
+    for key in keys:
+        put(bucket, key)
+    bucket.s3.wait(bucket.s3.delete(keys[1:5]))
+
+    async def list_keys() -> list[str]:
+        return [listed.key async for page in bucket.s3.pages("blobs/", limit=10) for listed in page.objects]
+
+    assert bucket.s3.wait(list_keys()) == [keys[0], *keys[5:]]
+
+
+async def test_object_that_was_linked_again_survives_an_incomplete_listing(bucket: BucketStores) -> None:
+    store = bucket.store()
+    await store.renew_listing()
+    digest = await push(bucket.stores(), b"content")
+    (data_key,) = bucket.objects("bytes/")
+    bucket.s3.wait(objects.mark_deleted(bucket.s3, {data_key.removeprefix("bytes/"): digest}))
+
+    bucket.s3.wait(BucketCleanup(bucket.s3, store.listing, min_age_seconds=-60).run_round())
+    assert await pull(store, digest) == b"content"

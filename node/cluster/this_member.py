@@ -290,7 +290,8 @@ class ThisMember:
         while max_index and clock.monotonic() < deadline and len(sizes) < MAX_PLAN_BLOBS:
             started = clock.monotonic()
             fetches, max_index = await self.read_local(partial(_scan_batch, scan, max_index))
-            present = set(await self._present(list({fetch.digest for _, fetch in fetches} - sizes.keys())))
+            unlisted = [] if self._blobs.stores_locally else list({fetch.digest for _, fetch in fetches} - sizes.keys())
+            present = set(await self._present(unlisted))
             for repository, fetch in fetches:
                 if fetch.digest not in sizes and fetch.digest not in present:
                     sizes[fetch.digest] = fetch.size_bytes

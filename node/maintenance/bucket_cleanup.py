@@ -5,23 +5,52 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from consensus.model.policy import RESIDENCY_KIND
 from consensus.system import clock
-from node.cluster.settings import SETTINGS_KIND, current_settings
+from node.cluster.settings import SETTINGS_KIND, ClusterSettings, current_settings
 from node.cluster.store_listing import LossCheck
 from node.management.controllers import ControllerContext
+from node.storage.base import NodeStore
 from replication.stores import StoreError
 
 if TYPE_CHECKING:
     from node.storage.bucket.cleanup import BucketCleanup
 
-LISTING_SECONDS = 86400.0  # The time between two listings, unless the grace period of garbage collection is shorter.
+LISTING_SECONDS = 86400.0  # The time between two listings. A shorter grace period of garbage collection shortens it.
+PAUSE_FACTOR = 20.0  # Even then, the pause is at least this multiple of the time that the last listing took.
 EARLY_LISTING_SECONDS = 600.0  # The delay of the listing that follows a failure, or a change to the residency rules.
 CHECK_SECONDS = 30.0
 
 log = logging.getLogger(__name__)
+
+
+class ListingSchedule:
+    """Decides when a bucket is listed. The first listing is due at once. All times are monotonic."""
+
+    def __init__(self) -> None:
+        self._ended_at = -math.inf
+        self._duration_seconds = 0.0
+        self._early_at = math.inf
+        self._rules_version = 0
+
+    def is_due(self, settings: ClusterSettings, rules_version: int) -> bool:
+        """Return whether to list now. New residency rules need a listing, to find the cached copies that they deny."""
+        now = clock.monotonic()
+        if rules_version != self._rules_version:
+            self._rules_version = rules_version
+            self._early_at = min(self._early_at, now + EARLY_LISTING_SECONDS)
+
+        pause_seconds = max(settings.capped_by_grace(LISTING_SECONDS), PAUSE_FACTOR * self._duration_seconds)
+        return now >= min(self._early_at, self._ended_at + min(pause_seconds, LISTING_SECONDS))
+
+    def record_listing(self, started_at: float, *, has_succeeded: bool) -> None:
+        """Record that a listing has just ended."""
+        self._ended_at = clock.monotonic()
+        self._duration_seconds = self._ended_at - started_at
+        self._early_at = math.inf if has_succeeded else self._ended_at + EARLY_LISTING_SECONDS
 
 
 async def clean_up_bucket(context: ControllerContext) -> None:
@@ -36,32 +65,25 @@ async def clean_up_bucket(context: ControllerContext) -> None:
     cleanup = BucketCleanup(store.client, store.listing, min_age_seconds)
     await context.state_watch.until_caught_up()  # Other jobs compare each listing with the state only once.
 
+    schedule = ListingSchedule()
     loss_check = LossCheck(store)
     changes = context.watch(RESIDENCY_KIND, SETTINGS_KIND)
-    listed_at = -math.inf
-    due_at = math.inf  # The time of an early listing.
-    listed_rules = 0  # The version of the residency rules at the last listing. They need the list of cached copies.
     while True:
         settings = await context.read_local(current_settings)
-        rules = await context.read_local(lambda txn: txn.kind_mod_index(RESIDENCY_KIND))
-        now = clock.monotonic()
-        if rules != listed_rules:
-            due_at = min(due_at, now + EARLY_LISTING_SECONDS)
-
-        is_due = now >= min(due_at, listed_at + settings.capped_by_grace(LISTING_SECONDS))
-        if await store.is_maintainer() and (await loss_check.has_lost_blob(context.read_local) or is_due):
-            is_listed = await _list_and_clean_up(context, cleanup)
-            listed_at = clock.monotonic()
-            listed_rules = rules
-            due_at = math.inf if is_listed else listed_at + EARLY_LISTING_SECONDS
+        rules_version = await context.read_local(lambda txn: txn.kind_mod_index(RESIDENCY_KIND))
+        is_due = schedule.is_due(settings, rules_version)
+        with suppress(StoreError):  # The health check reports a bucket that does not respond.
+            if await store.is_maintainer() and (await loss_check.has_lost_blob(context.read_local) or is_due):
+                await _list_and_clean_up(store, cleanup, schedule)
         await changes.wait(settings.capped_by_grace(CHECK_SECONDS))
 
 
-async def _list_and_clean_up(context: ControllerContext, cleanup: BucketCleanup) -> bool:
-    """Return whether the listing has succeeded. A cleanup that fails is repeated after the next one."""
+async def _list_and_clean_up(store: NodeStore, cleanup: BucketCleanup, schedule: ListingSchedule) -> None:
+    """List the bucket, and remove its garbage. A cleanup that fails is repeated after the next listing."""
+    started_at = clock.monotonic()
     is_listed = False
     try:
-        await context.blobs.renew_listing()
+        await store.renew_listing()
         is_listed = True
         result = await asyncio.wrap_future(cleanup.client.submit(cleanup.run_round()))
     except StoreError as error:
@@ -70,4 +92,4 @@ async def _list_and_clean_up(context: ControllerContext, cleanup: BucketCleanup)
         log.info(
             "bucket_cleanup_completed", extra={"multipart_uploads": result.multipart_uploads, "objects": result.objects}
         )
-    return is_listed
+    schedule.record_listing(started_at, has_succeeded=is_listed)

@@ -120,8 +120,12 @@ class PlacementController:
             self._slo_tracker.record_stored(digest, clock.cluster_ms())
 
     def request_rescan(self) -> None:
-        """Request a new full scan, because a blob that the policy requires here may be gone or was not planned."""
+        """Request a new full scan, because a blob that the policy requires here was removed or was not planned."""
         self._rescan_requested = True
+
+    def advance_rescan(self) -> None:
+        """Start the periodic scan as soon as the current one has finished, because the store has been listed."""
+        self._rescan_at = 0.0
 
     @property
     def report(self) -> BacklogReport:
@@ -326,7 +330,9 @@ class PlacementController:
     def _without_present(
         self, fetches: list[PlannedFetch], pushes: list[tuple[RegionRequirement, list[PlannedFetch]]]
     ) -> list[PlannedFetch]:
-        """Leave out the blobs of old images that the store has, although its listing lacks them."""
+        """Leave out the blobs of old images that a bucket has, although its listing lacks them."""
+        if self._blobs.stores_locally:
+            return fetches
         checked = {fetch.digest for _, missing in pushes for fetch in missing}
         present = self._blobs.sizes_of({fetch.digest for fetch in fetches} - checked)
         return [fetch for fetch in fetches if fetch.digest not in present]

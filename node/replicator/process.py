@@ -101,7 +101,7 @@ async def run_replicator(
         placement = PlacementController(
             region, state_dir, blobs, limiter, prefetcher, member=config.node.name, get_status=metadata.status
         )
-        listing.on_renewed = placement.request_rescan
+        listing.on_renewed = placement.advance_rescan
         await placement.load_limits()
         repairer = Repairer(region, blobs, listing, cache_index)
         evictor = _create_evictor(config, blobs, peers, metadata, placement, listing=listing)

@@ -276,6 +276,7 @@ async def test_planning_is_throttled_when_every_fetch_is_skipped(us: RegionNode)
 class ListedStore(FilesystemStore):
     """A store with an old listing, like a bucket whose next listing never ends."""
 
+    stores_locally = False
     listing: frozenset[Digest] = frozenset()
 
     async def renew_listing(self) -> None:

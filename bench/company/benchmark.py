@@ -42,7 +42,7 @@ from consensus.system import clock
 from node.config.buckets import S3Config
 
 NEW_MEMBER = "eu-3"
-DISK_BYTES_PER_IMAGE = 60_000
+DISK_BYTES_PER_IMAGE = 90_000
 METADATA_DISK_BYTES_PER_IMAGE = 20_000
 MAX_LOAD_SECONDS = 1500.0
 MEMORY_SAMPLE_SECONDS = 5.0

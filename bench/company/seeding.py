@@ -153,14 +153,12 @@ def _bucket_objects(company: Company) -> Iterator[tuple[str, bytes]]:
 
 
 def _write_files(company: Company, directories: Sequence[Path]) -> None:
-    """Write each blob to the first directory, and link it into the others."""
+    """Write each blob to every directory. Hard links would share the ctime, which garbage collection reads."""
     for directory in directories:
         for shard in range(256):
             (directory / f"{shard:02x}").mkdir(parents=True, exist_ok=True)
 
     for content in company.blobs():
         name = sha256(content).hex
-        first, *others = (f"{directory}/{name[:2]}/{name}" for directory in directories)
-        Path(first).write_bytes(content)
-        for other in others:
-            os.link(first, other)
+        for directory in directories:
+            Path(f"{directory}/{name[:2]}/{name}").write_bytes(content)

@@ -79,7 +79,7 @@ def test_whole_pulls_and_tag_lists_need_valid_credentials(tmp_path: Path, monkey
         for case in (whole_pull, page):
             case.prepare(server)
             assert case.run(server, 0).requests > 0
-        with pytest.raises(LoadFailed, match="POST /token returned status (401|429)"):
+        with pytest.raises(LoadFailed, match=r"POST /token returned status (401|429)"):
             whole_pull.run(replace(server, account=("robot+bench", "wrong")), 0)
 
 

@@ -10,6 +10,7 @@ import httpx
 
 from chaos.harness import oci
 from chaos.harness.node import NodeProcess
+from node.features.placement.gc.unknown import COUNT_FILE
 from node.runtime.launch import SCRATCH_DIRECTORY
 from tests.support.cli import meridian
 from tests.support.management import document
@@ -79,5 +80,6 @@ def finished_scans(node: NodeProcess) -> int:
 
 
 def scratch_files(node: NodeProcess) -> list[str]:
-    """Return the names of the files below the node's scratch directory."""
-    return [name for _, _, names in os.walk(node.data_dir / SCRATCH_DIRECTORY) for name in names]
+    """Return the names of the files that jobs have left in the node's scratch directory."""
+    files = [name for _, _, names in os.walk(node.data_dir / SCRATCH_DIRECTORY) for name in names]
+    return [name for name in files if name != os.path.basename(COUNT_FILE)]

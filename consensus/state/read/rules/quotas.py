@@ -27,16 +27,16 @@ class Usage(NamedTuple):
     deleted_bytes: int = 0
 
 
-_USAGE = "SELECT name, size_bytes, logical_bytes, tags, used_repositories, metadata_bytes, deleted_bytes FROM quotas"
+_SELECT = "SELECT name, size_bytes, logical_bytes, tags, used_repositories, metadata_bytes, deleted_bytes FROM quotas"
 _WITH_CREATOR = (
-    f"{_USAGE} WHERE name = ?1"  # noqa: S608
-    f" UNION ALL {_USAGE} WHERE name = (SELECT creator_quota FROM quotas WHERE name = ?1)"
+    f"{_SELECT} WHERE name = ?1"  # noqa: S608
+    f" UNION ALL {_SELECT} WHERE name = (SELECT creator_quota FROM quotas WHERE name = ?1)"
 )
 
 
 def usage(connection: sqlite3.Connection, name: str) -> Usage:
     """Return the usage of a project or of a `creator_quota`. It is zero if there is no repository."""
-    row = connection.execute(f"{_USAGE} WHERE name = ?", (name,)).fetchone()
+    row = connection.execute(f"{_SELECT} WHERE name = ?", (name,)).fetchone()
     return Usage(*row[1:]) if row else Usage()
 
 

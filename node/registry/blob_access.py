@@ -132,7 +132,7 @@ class BlobAccess:
                 raise
             raise HoldersUnreachable(
                 f"blob {digest} is stored on {', '.join(sorted(names))} and could not be fetched from there. "
-                "If that node is down, retry when it is back. If it is gone, push the image again.",
+                "If that node or its store is down, retry when it is back. If it is gone, push the image again.",
                 digest,
             ) from error
         return FailoverReader(reader, replicator, pass_through, stop)

@@ -165,6 +165,22 @@ def test_another_member_fetches_while_the_store_of_the_first_fails(regions: Isol
     eventually(lambda: ap.admin("/readyz").json()["store"] == "ok")
 
 
+def test_status_lists_the_images_that_only_a_failed_store_has(regions: IsolatedRegions, origin: Origin) -> None:
+    eu, ap = regions.nodes[EU], regions.nodes[AP]
+    origin.apply(eu, regions=["ap"])
+    origin.publish("v1")
+    pull(regions.clients[AP], origin.cached, "v1")
+
+    def states() -> list[str]:
+        images = eu.api("/cluster/blobs").raise_for_status().json()["images"]
+        return [image["state"] for image in images if image["repository"] == origin.cached]
+
+    with injected(ap, "store-outage"):
+        eventually(lambda: states() == ["unreachable"])
+    eventually(lambda: states() == [])
+    eventually(lambda: ap.admin("/readyz").json()["store"] == "ok")
+
+
 def test_member_without_a_quorum_gives_that_as_the_reason(regions: IsolatedRegions, origin: Origin) -> None:
     eu = regions.nodes[EU]
     origin.apply(eu, regions=["eu"])

@@ -282,7 +282,9 @@ def check_blobs(blobs: BlobSafety) -> Iterator[Finding]:
         problem = f"{blobs.single_copy_blobs} blobs ({blobs.single_copy_bytes >> 20} MiB) have only one copy"
         fix = "See `meridian status`. Add a region, or schedule backups."
         if unreachable := [member.member for member in blobs.members if not member.reachable]:
-            fix = f"Start or reconnect {', '.join(unreachable)}. Copies on unreachable members do not count."
+            fix = (
+                f"Bring back {', '.join(unreachable)}. Copies on unreachable members or in failed stores do not count."
+            )
         yield Finding("warning", "blobs", problem, fix)
 
 

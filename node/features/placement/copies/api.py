@@ -22,8 +22,11 @@ from node.cluster.inventory_db import advertised_anywhere
 from node.features.placement.copies.counts import BlobCounts, current_counts
 from node.features.placement.copies.plan import Blob, Layout
 from node.features.placement.copies.queries import blob_ids, load_blobs
-from node.features.placement.copies.survey import survey_layout
+from node.features.placement.copies.survey import read_layout, survey
 from node.features.placement.copies.unrecorded import without_copied_blobs
+from node.health.checks import Check
+from node.health.effects import failures
+from node.management.member_health import HealthRequest, MemberHealth, member_health
 from node.management.operation import operation
 from node.management.services import Services
 from node.metadata.background_reads import LocalReader
@@ -39,7 +42,8 @@ MAX_EXAMINED_BLOBS = 10_000  # Further blobs without a reachable store are count
 class MemberBlobs(Schema, frozen=True):
     """The blobs whose only usable copy is in one member's store. Members that share a store show the same blobs.
 
-    `oldest_seconds` is the time since the oldest of them was pushed, or null if there are none.
+    `oldest_seconds` is the time since the oldest of them was pushed, or null if there are none. A member whose store
+    has failed is not `reachable`.
     """
 
     member: str
@@ -92,9 +96,11 @@ class BlobSafety(Schema, frozen=True):
 @operation("GET", "/cluster/blobs", Action.INSPECT)
 async def get_blob_safety(services: Services, _: ApiRequest) -> BlobSafety:
     """Count the blobs that have only one copy, and list up to 1,000 images whose blobs are lost or unreachable."""
-    layout, repairs = await asyncio.gather(
-        survey_layout(services.cluster, services.read), _repair_reports(services.cluster)
+    replies, failing, repairs = await asyncio.gather(
+        survey(services.cluster), _members_with_failed_store(services), _repair_reports(services.cluster)
     )
+    usable_replies = {member: None if member in failing else reply for member, reply in replies.items()}
+    layout = await services.read(partial(read_layout, usable_replies))
     counts = await current_counts(services.config, services.this_member.read_local)
     counts = await without_copied_blobs(services.config, services.this_member.read_local, layout, counts)
     return await assess(services.this_member.read_local, services.cluster, layout, counts, repairs)
@@ -134,6 +140,13 @@ async def assess(
         truncated=missing.is_truncated or len(images) >= MAX_IMAGES,
         default_copies=layout.default_copies,
     )
+
+
+async def _members_with_failed_store(services: Services) -> set[str]:
+    replies = await services.cluster.call_others(member_health, HealthRequest())
+    checks = {reply.member: reply.checks for reply in replies if isinstance(reply, MemberHealth)}
+    checks[services.this_member.member] = tuple(services.reported_checks())
+    return {member for member, results in checks.items() if failures(results, [Check.STORE])}
 
 
 async def _repair_reports(cluster: ClusterClient) -> list[RepairReport]:

@@ -33,7 +33,7 @@ from node.registry.purposes import CONTINUATION
 from node.registry.rules import Addition, ArrivingBlob
 from replication.stores import StoreError
 
-BATCH_SECONDS = 1.0  # How long a record waits for its manifest, and for other records.
+BATCH_SECONDS = 1.0  # How long the record of an upload waits for its manifest, and for other records.
 MAX_PENDING = 1024  # Per gateway. Further blobs wait for the log.
 MAX_PENDING_PER_SHARE = 256
 CLOSE_SECONDS = 3.0  # The time that a stopping gateway spends on its records and its member's intents.
@@ -214,10 +214,13 @@ class IntentWriter:
 
         self._checks.reserved.append(_reservation(record))
         self._pending_by_share[actor.share] += 1
-        if pending.intent not in self._batches:
-            self._batches[pending.intent] = []
+        if pending.source:  # A mount does not wait, because it fails if its source is renamed or deleted first.
+            self._start(self._commit(pending.intent, [record]), Context())
+        elif pending.intent in self._batches:
+            self._batches[pending.intent].append(record)
+        else:
+            self._batches[pending.intent] = [record]
             self._start(self._commit_batch(pending.intent), Context())
-        self._batches[pending.intent].append(record)
         EARLY_BLOBS.inc()
         return True
 
@@ -226,15 +229,14 @@ class IntentWriter:
         return self._holder.records.add(pending, actor)
 
     async def _commit_batch(self, intent: str) -> None:
-        """Commit those records of the next BATCH_SECONDS that no manifest has carried to the log by then.
-
-        That can take any time. Until it is done, the records use quota and count against the limits.
-        """
+        """Commit those records of the next BATCH_SECONDS that no manifest has carried to the log by then."""
         with suppress(TimeoutError):
             async with asyncio.timeout(BATCH_SECONDS):
                 await self._closing.wait()
-        batch = self._batches.pop(intent)
+        await self._commit(intent, self._batches.pop(intent))
 
+    async def _commit(self, intent: str, batch: list[PendingRecord]) -> None:
+        """Commit records. That can take any time. Until it is done, they use quota and count against the limits."""
         try:
             await self._commit_remaining(intent, [record.pending.blob.digest for record in batch])
         finally:

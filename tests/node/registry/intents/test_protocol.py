@@ -263,6 +263,23 @@ async def test_pending_mount_does_not_escape_a_new_residency_rule(
     assert not is_linked(cluster, secret)
 
 
+async def test_mount_is_proposed_without_waiting_for_a_manifest(
+    cluster: SharedLogCluster, ap: SharedLogMember, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await ap.upload("team/base", b"{}")
+    base = await ap.upload("team/base", b"base")
+    assert (await put_image(ap, base, repository="team/base")).status_code == 201
+
+    monkeypatch.setattr(writer, "BATCH_SECONDS", 3600.0)
+    assert (await ap.send(oci.mount_blob(APP, base, "team/base"))).status_code == 201
+
+    def is_mounted() -> bool:
+        cluster.log.release()
+        return is_linked(cluster, base)
+
+    await until(is_mounted)
+
+
 async def test_mount_of_an_unreferenced_blob_waits_for_the_log(cluster: SharedLogCluster, ap: SharedLogMember) -> None:
     unreferenced = await ap.upload("team/other", b"unreferenced")
     assert (await ap.send(oci.mount_blob(APP, unreferenced, "team/other"))).status_code == 201

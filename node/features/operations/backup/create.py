@@ -23,7 +23,7 @@ from node.features.operations.backup.archive import (
     BackupManifest,
 )
 from node.features.operations.backup.blobs import BlobCopier
-from node.features.operations.backup.scratch import scratch_directory
+from node.features.operations.backup.scratch import remove_leftovers, scratch_directory
 from node.features.operations.backup.source import BackupSource
 from node.features.operations.backup.streams import (
     BackupError,
@@ -71,9 +71,11 @@ async def create_backup(
     """
     region = region or source.config.node.region
     earlier, _ = await archive.manifests()
+    scratch = source.config.data / SCRATCH_DIRECTORY
+    await asyncio.to_thread(remove_leftovers, scratch)
     await asyncio.to_thread(_require_space, source.config)
 
-    with scratch_directory(source.config.data / SCRATCH_DIRECTORY) as directory:
+    with scratch_directory(scratch) as directory:
         path = directory / "state"
         backup_id = _new_backup_id()
         cluster_id, index = await asyncio.to_thread(state.copy_state, source.config.data / "state", path)

@@ -25,7 +25,7 @@ from node.config.schema import Config
 from node.features.operations.backup import state
 from node.features.operations.backup.archive import BackupArchive, BackupManifest
 from node.features.operations.backup.queries import Blobs
-from node.features.operations.backup.scratch import SCRATCH_PREFIX
+from node.features.operations.backup.scratch import remove_leftovers
 from node.features.operations.backup.streams import (
     BackupError,
     DamagedContent,
@@ -69,8 +69,7 @@ def begin_restore(config: Config) -> NodeIdentity:
         raise BackupError(f"{config.data} already holds a node's data: restore into an empty data directory")
 
     make_directory(marker)
-    for leftover in marker.glob(f"{SCRATCH_PREFIX}*"):
-        shutil.rmtree(leftover)
+    remove_leftovers(marker)
 
     return NodeIdentity.load_or_create(marker)
 

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import shutil
 import sqlite3
 import tempfile
 from collections.abc import AsyncIterator, Iterable, Iterator, Mapping
-from contextlib import closing, contextmanager, nullcontext
+from contextlib import closing, contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import Any
 
@@ -36,6 +37,13 @@ def scratch_directory(parent: Path | None) -> Iterator[Path]:
         else nullcontext(),  # A node that restarts then leaves it alone.
     ):
         yield Path(directory)
+
+
+def remove_leftovers(parent: Path) -> None:
+    """Remove the directories of commands that were killed. A running command locks its own. This blocks."""
+    for leftover in parent.glob(f"{SCRATCH_PREFIX}*"):
+        with suppress(OSError), locked_directory(leftover):
+            shutil.rmtree(leftover, ignore_errors=True)
 
 
 class FileTable:

@@ -42,6 +42,7 @@ from node.features.operations.backup.archive import STATES, BackupArchive, open_
 from node.features.operations.backup.create import CreatedBackup, create_backup
 from node.features.operations.backup.prune import prune_backups
 from node.features.operations.backup.restore import RestoredBackup, choose_backup, restore_backup
+from node.features.operations.backup.scratch import SCRATCH_PREFIX, scratch_directory
 from node.features.operations.backup.source import BackupSource, open_source
 from node.features.operations.backup.streams import BackupError, DamagedContent
 from node.features.operations.backup.verify import DamagedFile, verify_backups
@@ -492,6 +493,13 @@ async def test_copy_of_the_state_is_in_the_data_directory_and_leaves_its_reserve
     source = BackupSource(config, registry.node.views, registry.store, cast("Any", None))
     with pytest.raises(BackupError, match="more free space"):
         await create_backup(source, registry.archive, lambda *_: None, kinds=KIND_CATALOG)
+
+
+async def test_backup_removes_the_copy_that_a_killed_one_has_left(registry: Registry) -> None:
+    (registry.root / "scratch" / f"{SCRATCH_PREFIX}killed").mkdir(parents=True)
+    with scratch_directory(registry.root / "scratch") as in_use:
+        await registry.create()
+        assert list(registry.root.glob("scratch/*")) == [in_use]
 
 
 @pytest.mark.e2e

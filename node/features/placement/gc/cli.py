@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import click
 
 from consensus.model.members import MAX_MEMBERS
@@ -14,6 +16,7 @@ from node.features.placement.gc.preview import get_gc_status
 from node.features.placement.gc.unknown import (
     UnknownContentQuery,
     UnknownContentReport,
+    UnknownCountQuery,
     delete_unknown_blobs,
     get_unknown_blobs,
 )
@@ -81,14 +84,14 @@ def unknown(client: ApiClient, member: str, delete: bool, yes: bool, as_json: bo
       meridian admin gc unknown --member eu-1 --delete
     """
     client.timeout = MAX_MEMBERS * ERASE_SECONDS
-    query = UnknownContentQuery(member, ERASE_SECONDS)
+    count = partial(client.call, get_unknown_blobs, UnknownCountQuery(member, ERASE_SECONDS))
     if delete and not yes:
         if as_json or not can_ask():
             raise click.UsageError("the deletion cannot be undone; check it without --delete, and then add --yes")
-        _show_unknown(client.call(get_unknown_blobs, query))
+        _show_unknown(count())
         click.confirm("Delete these blobs permanently?", abort=True)
 
-    report = client.call(delete_unknown_blobs if delete else get_unknown_blobs, query)
+    report = client.call(delete_unknown_blobs, UnknownContentQuery(member, ERASE_SECONDS)) if delete else count()
     if as_json:
         show_json(report)
     else:

@@ -86,11 +86,19 @@ class UnknownContentQuery(ApiRequest, frozen=True):
     Attributes:
         member: The only member to scan. By default, all are scanned.
         timeout_seconds: The time after which a member returns an incomplete result.
-        saved: Scan nothing, and return the count of each member's last scan in `blobs`. Members scan regularly.
     """
 
     member: str = ""
     timeout_seconds: Annotated[float, Meta(gt=0, le=ERASE_SECONDS)] = 10.0
+
+
+class UnknownCountQuery(UnknownContentQuery, frozen=True):
+    """A selection of stores whose unknown blobs are counted.
+
+    Attributes:
+        saved: Scan nothing, and return the count of each member's last scan in `blobs`. Members scan regularly.
+    """
+
     saved: bool = False
 
 
@@ -221,7 +229,7 @@ async def scan_store(services: Services, request: StoreScanRequest) -> UnknownCo
 
 
 @operation("GET", "/gc/unknown", Action.INSPECT, NotFound)
-async def get_unknown_blobs(services: Services, query: UnknownContentQuery) -> UnknownContentReport:
+async def get_unknown_blobs(services: Services, query: UnknownCountQuery) -> UnknownContentReport:
     """Count the stored blobs that the log does not know, and that garbage collection therefore keeps."""
     request = StoreScanRequest(query.timeout_seconds, saved=query.saved)
     scans = [_scan_member(services, member, request) for member in _selected_members(services, query)]

@@ -32,7 +32,7 @@ from node.features.operations.members.links import PortProbe, probe_members
 from node.features.operations.members.proxy_check import check_outbound, find_problems
 from node.features.operations.members.status import get_cluster_status
 from node.features.placement.copies.api import get_blob_safety
-from node.features.placement.gc.unknown import UnknownContentQuery, get_unknown_blobs
+from node.features.placement.gc.unknown import UnknownCountQuery, get_unknown_blobs
 from node.features.placement.settings.api import get_cluster_settings
 from node.features.security.advisories.api import get_advisory_status
 from node.features.security.scanning.members import get_scanners
@@ -195,7 +195,7 @@ def _examine_stopped_member(config: Config) -> Examination:
 
 def _check_data(client: ApiClient) -> Iterator[Finding]:
     yield from diagnosis.check_blobs(client.call(get_blob_safety, ApiRequest()))
-    yield from diagnosis.check_unknown_blobs(client.call(get_unknown_blobs, UnknownContentQuery(saved=True)))
+    yield from diagnosis.check_unknown_blobs(client.call(get_unknown_blobs, UnknownCountQuery(saved=True)))
     yield from diagnosis.check_cluster_settings(client.call(get_cluster_settings, ApiRequest()))
     yield from diagnosis.check_keys(client.call(list_key_warnings, ProjectRequest()).items)
 

@@ -23,7 +23,7 @@ from consensus.state.read.gc_queries import (
     BlobInStore,
     blobs_with_prefix,
     changed_prefixes,
-    recent_blob_in_store,
+    newest_blob_in_store,
 )
 from consensus.state.read.view import ReadTxn
 from consensus.system import clock
@@ -35,7 +35,7 @@ from replication.stores import StoreFailed, StoreUnavailable
 
 FULL_LISTING_SECONDS = 86400.0  # Even an unchanged disk is listed this often, because damage changes no timestamp.
 PAUSE_SECONDS_PER_BLOB = 0.012  # This keeps the listing of a busy disk below 0.2% of a core.
-LOSS_CHECK_BLOBS = 1000  # The newest blobs, from which a `LossCheck` chooses one.
+LOSS_CHECK_BLOBS = 1000  # The newest blobs, among which a `LossCheck` looks for one that its store has.
 MAX_CHANGED_BLOBS = 10_000  # More changes affect nearly every shard, so they are not read one by one.
 BLOBS_PER_READ = 2000  # Shards are compared together until they have this many blobs.
 
@@ -101,26 +101,32 @@ class _Contents(NamedTuple):
 
 
 class LossCheck:
-    """Watches one recorded blob, to notice without a listing that a store has been emptied or replaced."""
+    """Looks up a few blobs, to notice without a listing that a store has been emptied or restored from a backup.
+
+    A restore loses the newest blobs. A random blob of a bucket's last listing shows a deletion that takes a long time.
+    """
 
     def __init__(self, blobs: NodeStore) -> None:
         self._blobs = blobs
-        self._watched: Digest | None = None  # The store had this blob at the last check.
+        self._newest: Digest | None = None  # At the last check.
+        self._reported: set[Digest] = set()
 
     async def has_lost_blob(self, read_local: LocalReader) -> bool:
-        """Return whether that blob has vanished since the last call. Raises the errors of `StoreListing.shards`."""
+        """Return whether a blob is missing that the last call did not miss. Raises as `StoreListing.shards` does."""
         store = self._blobs.store_id
-        watched = self._watched
-        digest = watched or await read_local(partial(recent_blob_in_store, store=store, among=LOSS_CHECK_BLOBS))
-        if digest is None:
-            return False
-        if await threads.run(self._blobs.readers, partial(self._blobs.contains, digest)):
-            self._watched = digest
-            return False
+        newest = await read_local(partial(newest_blob_in_store, store=store, among=LOSS_CHECK_BLOBS))
+        absent = await threads.run(self._blobs.readers, partial(self._find_absent, [self._newest, newest]))
+        self._newest = newest or self._newest
 
-        self._watched = None
         # The location of a blob is removed before the blob is deleted on purpose.
-        return watched is not None and bool(await read_local(lambda txn: txn.blobs_in_store(store, [watched])))
+        lost = await read_local(lambda txn: txn.blobs_in_store(store, absent)) if absent else set()
+        has_new_loss = not lost <= self._reported
+        self._reported = lost
+        return has_new_loss
+
+    def _find_absent(self, watched: list[Digest | None]) -> list[Digest]:
+        digests = {*watched, self._blobs.random_listed_blob()}
+        return [digest for digest in digests if digest and not self._blobs.contains(digest)]
 
 
 class StoreListing:

@@ -362,6 +362,10 @@ class NodeStore(ABC):
         """Return the packed digests in a bucket's last listing that have a prefix. Blocks, and raises StoreFailed."""
         return set()
 
+    def random_listed_blob(self) -> Digest | None:
+        """Return a random blob of a bucket's last listing, or None. Blocks, and raises StoreFailed."""
+        return None
+
     def prepare_staging(self, directory: Path, purpose: str) -> None:
         """Create the directory for "uploads" or "downloads", unless the store's disk is down. Blocks.
 

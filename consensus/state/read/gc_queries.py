@@ -121,12 +121,12 @@ def recorded_blobs(txn: ReadTxn, store: StoreId, after: int, limit: int) -> list
     ]
 
 
-def recent_blob_in_store(txn: ReadTxn, store: StoreId, among: int) -> Digest | None:
-    """Return one of the `among` newest blobs that is recorded in a store and belongs to a repository."""
+def newest_blob_in_store(txn: ReadTxn, store: StoreId, among: int) -> Digest | None:
+    """Return the newest of the last `among` blobs that is recorded in a store and belongs to a repository."""
     query = (
         "SELECT digest FROM blobs b WHERE id > (SELECT max(id) FROM blobs) - ?"
         " AND EXISTS (SELECT 1 FROM links WHERE blob = b.id) AND EXISTS (SELECT 1 FROM blob_locations"
-        " WHERE blob = b.id AND store = (SELECT id FROM stores WHERE name = ?)) LIMIT 1"
+        " WHERE blob = b.id AND store = (SELECT id FROM stores WHERE name = ?)) ORDER BY id DESC LIMIT 1"
     )
     rows = txn.query(query, among, store)
     return Digest.from_bytes(rows[0][0]) if rows else None

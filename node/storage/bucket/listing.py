@@ -27,6 +27,7 @@ CREATE TABLE start (wall_ms INTEGER, service_seconds REAL);
 """
 _ADD = "INSERT INTO links (digest, name) VALUES (?, ?) ON CONFLICT DO UPDATE SET links = links + 1"
 _WITH_PREFIX = "SELECT digest FROM links WHERE digest >= ? AND digest <= ?"
+_FIRST_FROM = "SELECT digest FROM links WHERE digest >= ? ORDER BY digest LIMIT 1"
 _AFTER_PREFIX = b"\xff" * 64
 
 
@@ -75,6 +76,12 @@ class BucketListing:
     def with_prefix(self, prefix: bytes) -> set[bytes]:
         """Return the packed digests that start with `prefix`."""
         return {packed for (packed,) in self._rows(_WITH_PREFIX, prefix, prefix + _AFTER_PREFIX)}
+
+    def random_blob(self) -> Digest | None:
+        """Return the first blob at or after a random digest, or else the very first blob. None if there is none."""
+        start = Digest.parse(f"sha256:{entropy.token_bytes(32).hex()}").packed
+        rows = self._rows(_FIRST_FROM, start) or self._rows(_FIRST_FROM, b"")
+        return Digest.from_bytes(rows[0][0]) if rows else None
 
     def with_several_links(self, limit: int) -> list[Digest]:
         """Return up to `limit` blobs that had more than one link."""

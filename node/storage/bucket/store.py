@@ -271,6 +271,10 @@ class BucketStore(NodeStore):
         """Return the packed digests in the last listing that have a prefix."""
         return self.listing.with_prefix(prefix)
 
+    def random_listed_blob(self) -> Digest | None:
+        """Return a random blob of the last listing, or None if it is empty."""
+        return self.listing.random_blob()
+
     def size_of(self, digest: Digest) -> int:
         """Return the size of a blob in bytes, bypassing the link cache. Blocks."""
         return self.client.wait(self._newest_link(digest)).size_bytes

@@ -12,7 +12,7 @@ import pytest
 
 from consensus.system import clock
 from node.cluster import store_listing
-from node.cluster.store_listing import StoreListing
+from node.cluster.store_listing import LossCheck, StoreListing
 from node.metadata.consistency import StandaloneConsistency
 from node.storage import filesystem
 from node.storage.filesystem import SHARDS, FilesystemStore
@@ -105,3 +105,22 @@ async def test_large_store_is_listed_rarely_unless_it_has_been_emptied(
         store.path(digest).unlink()
         assert [lost for shard in await listing.shards(read) for lost in shard.missing] == [digest]
         listing.on_renewed.assert_called_once()
+
+
+@pytest.mark.parametrize("lost", [b"blob-0", b"blob-1", b"blob-2"], ids=["listed", "previous newest", "newest"])
+async def test_loss_of_a_checked_blob_is_reported_once(
+    tmp_path: Path, store: FilesystemStore, monkeypatch: pytest.MonkeyPatch, lost: bytes
+) -> None:
+    listed, _, _ = [add_blob(store, b"blob-%d" % number) for number in range(3)]
+    monkeypatch.setattr(store, "random_listed_blob", lambda: listed)
+    check = LossCheck(store)
+    with closing(StateNode(tmp_path / "state")) as node:
+        read = StandaloneConsistency(node.views).read
+        node.apply(record(count=1))
+        node.apply(record(count=2))
+        assert not await check.has_lost_blob(read)
+
+        node.apply(record(count=3))
+        store.path(typed_digest(lost)).unlink()
+        assert await check.has_lost_blob(read)
+        assert not await check.has_lost_blob(read)

@@ -149,3 +149,11 @@ async def test_object_that_was_linked_again_survives_an_incomplete_listing(bucke
 
     bucket.s3.wait(BucketCleanup(bucket.s3, store.listing, min_age_seconds=-60).run_round())
     assert await pull(store, digest) == b"content"
+
+
+async def test_random_blobs_come_from_the_whole_listing(bucket: BucketStores) -> None:
+    store = bucket.store()
+    assert store.random_listed_blob() is None
+    digests = {await push(bucket.stores(), content) for content in (b"a", b"b", b"c")}
+    await store.renew_listing()
+    assert {store.random_listed_blob() for _ in range(500)} == digests

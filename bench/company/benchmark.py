@@ -11,6 +11,9 @@ of that is done. The exit status is 1 if a request fails, a read is stale, an im
 The settings are the defaults, except that `gc_grace` and `rollback_window` are shortened while garbage is collected.
 The cluster has no advisories, so it does not scan new images. The backup's destination already has the seeded blobs.
 The logs of the nodes are kept in the work directory.
+
+A run takes about half an hour, 9 GB of disk space and 6 GB of memory. It needs SeaweedFS, which `.ci/install-clients`
+installs. The defaults are one push and 12 pulls a second for at least 360 s, and a rollout of 20,000 requests in 30 s.
 """
 
 from __future__ import annotations

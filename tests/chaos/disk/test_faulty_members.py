@@ -164,7 +164,9 @@ async def test_member_restarts_metadata_server_after_wal_fsync_failure(cluster: 
     await cluster.heal_and_verify()
 
 
-async def test_member_with_corrupt_wal_returns_503_while_others_continue(cluster: FaultyDiskCluster) -> None:
+async def test_member_with_corrupt_wal_serves_only_stale_reads_while_others_continue(
+    cluster: FaultyDiskCluster,
+) -> None:
     leader = await cluster.regions.leader()
     corrupt = next(name for name in REGION_NAMES if name != leader)
     for name in REGION_NAMES * 5:
@@ -184,7 +186,10 @@ async def test_member_with_corrupt_wal_returns_503_while_others_continue(cluster
         if name != corrupt:
             assert await cluster.push(name) == 201
     response = await cluster.request(corrupt, "GET", "manifests/t0")
-    assert response.status_code == 503
+    assert response.status_code == 200
+    assert "meridian-stale" in response.headers
+    assert (await cluster.request(corrupt, "GET", "manifests/unknown")).status_code == 503
+    assert await cluster.push(corrupt) == 503
     node.kill()
     segment.write_bytes(good)
     node.start()

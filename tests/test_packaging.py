@@ -23,6 +23,7 @@ MODULES_THAT_NEED_THE_EXTRA = {
     "node.features.operations.dns.check",
     "node.features.operations.enrollment.new_node",
     "node.features.operations.enrollment.waiting",
+    "node.features.external.imports.harbor.migration",
     "node.features.external.imports.run",
     "node.supervisor.supervisor",
 }

@@ -59,8 +59,8 @@ Origin = Annotated[
     str,
     Meta(
         max_length=200,
-        description="The object in another system from which it was imported. A document with an origin can replace "
-        "only a resource that has the same one. A document without one keeps it.",
+        description="The object in another system from which it was imported. Only an administrator can set it, and it "
+        "never changes. A document without an origin keeps the stored one.",
     ),
 ]
 

@@ -12,6 +12,8 @@ from consensus.state.commands.base import MAX_TIME_MS
 
 INCOMPLETE_HEADER = "Meridian-Incomplete"  # Marks a list that lacks the tags of an unavailable upstream.
 
+IMPORT_HEADER = "Meridian-Import"  # An import sends it when it checks which manifests the registry has.
+
 MIRROR_HEADER = "Meridian-Mirror"  # A mirror sends it, so that the target's mirrors do not pass its changes on.
 MIRROR_KIND = "Mirror"
 

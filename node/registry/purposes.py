@@ -64,6 +64,7 @@ class Purpose(Enum):
     OWN_ARTIFACT = "storing an artifact", Exemption.STAYS_IN_CLUSTER
     DESCRIPTION = "description", Exemption.INSPECTS_BLOCKED_IMAGES
     WEBHOOK = "webhook", Exemption.INSPECTS_BLOCKED_IMAGES
+    IMPORT_CHECK = "import", Exemption.INSPECTS_BLOCKED_IMAGES, Exemption.MOVES_NO_BLOB_DATA
     MIRROR = ("mirror",)
     BACKUP = "backup", Exemption.KEEPS_BLOCKED_IMAGES, Exemption.READS_A_SNAPSHOT
     SCAN = "scan", Exemption.INSPECTS_BLOCKED_IMAGES, Exemption.STAYS_IN_CLUSTER

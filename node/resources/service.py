@@ -221,8 +221,6 @@ class ResourceService:
         async for key, entry in paced(wanted.items(), current_actor.get().share):
             self._authorize_project(caller, key)  # A stranger must not make the gateway read many projects.
             sections |= {key.section, *self._dependencies(key, is_deletion=entry.spec is None)}
-            if entry.document.imported_from and key.project:
-                sections |= self._sections_of(key.project)
         plan = await self._read(partial(read_plan, sections))
 
         async for key, entry in paced(wanted.items(), current_actor.get().share):
@@ -233,8 +231,6 @@ class ResourceService:
             if stored and self.kinds[key.kind].singleton:
                 _check_nothing_is_omitted(entry, self.to_document(stored))
             origins.check_origin(entry, stored, caller)
-            if stored is None and entry.document.expected_repositories is not None:
-                await self._read(partial(origins.check_repositories, entry))
             spec, changed_secrets = await self._seal(entry, stored, dry_run=dry_run)
             if spec is not None:
                 spec = self.kinds[key.kind].with_credentials(caller, key.name, stored, spec, dry_run=dry_run)
@@ -576,7 +572,7 @@ def _review_problem(message: str, entries: list[Wanted]) -> Problem:
 
 
 def _result(plan: Plan, wanted: dict[Key, Wanted], reviews: list[Review], *, dry_run: bool) -> ApplyResult:
-    warnings = [*plan.warnings, *_ownership_warnings(plan, wanted), *origins.leftover_warnings(plan, wanted)]
+    warnings = [*plan.warnings, *_ownership_warnings(plan, wanted)]
     notes = []
     for review in reviews:
         warnings += review.warnings

@@ -46,8 +46,6 @@ def validate(
     if document.read_only:
         message = "this is a partial view of a cluster-wide rule, which only an administrator can change; leave it out"
         raise InvalidRequest(Problem(message, "read_only"))
-    if document.expected_repositories is not None and document.kind != PROJECT_KIND:
-        raise InvalidRequest(Problem(f"only a {PROJECT_KIND} can have this field", "expected_repositories"))
     if kind.singleton and document.name != SINGLETON_NAME:
         raise InvalidRequest(Problem(f"a cluster has one {kind.name}, which must be named {SINGLETON_NAME}", "name"))
 

@@ -40,8 +40,6 @@ class ResourceDocument(ApiRequest, frozen=True):
         updated_by: The actor of the last change. It is ignored in a request.
         project: The project to which the resource belongs. Without one, the resource is cluster-wide.
         read_only: Whether this is the part of a cluster-wide rule that concerns some projects. It cannot be applied.
-        expected_repositories: A condition in a request that creates a project: no other repository may exist in it.
-        imported_from: The import that wrote the document. It then cannot replace a resource that has another owner.
         state: The state that `meridian get` adds for some kinds. It is ignored in a request.
     """
 
@@ -54,8 +52,6 @@ class ResourceDocument(ApiRequest, frozen=True):
     updated_by: str = ""
     project: OptionalProject = ""
     read_only: bool = False
-    expected_repositories: tuple[str, ...] | None = None
-    imported_from: Owner = ""
     state: dict[str, Any] | None = None
 
     @property

@@ -16,7 +16,7 @@ from consensus.model.platforms import parse_platform, runnable_platforms
 from consensus.state.commands.base import MAX_TIME_MS
 from node.api.oci.ranges import parse_content_range, parse_ranges
 from node.errors import InvalidRequest
-from node.features.external.harbor.patterns import InexactPattern, repository_globs
+from node.features.external.imports.harbor.patterns import InexactPattern, repository_globs
 from node.features.identity.audit import query as audit
 from node.features.lifecycle.repositories.readme import render_readme
 from node.features.lifecycle.usage.periods import parse_month

@@ -20,18 +20,6 @@ _TAGS = (
     " CROSS JOIN manifests m ON m.content = t.content AND m.repository = t.repository"
     " CROSS JOIN contents c ON c.id = t.content WHERE t.repository = ? AND t.name > ? ORDER BY t.name LIMIT ?"
 )
-# The scanner stores only SBOMs, and their images are listed.
-_SCANNER = "system:scanner"
-_ADDED_LIVE = (
-    "SELECT r.name, m.content, c.digest FROM repositories r CROSS JOIN manifests m ON m.repository = r.id"
-    " CROSS JOIN contents c ON c.id = m.content WHERE r.name >= ?1 AND r.name < ?3 AND m.actor <> ?6"
-    " AND m.content > iif(r.name = ?1, ?2, 0) AND max(r.mod_index, m.mod_index) > ?4 ORDER BY 1, 2 LIMIT ?5"
-)
-_ADDED_DELETED = (
-    "SELECT r.name, d.content, c.digest FROM repositories r CROSS JOIN deleted_manifests d ON d.repository = r.id"
-    " CROSS JOIN contents c ON c.id = d.content WHERE r.name >= ?1 AND r.name < ?3 AND d.actor <> ?6"
-    " AND d.content > iif(r.name = ?1, ?2, 0) AND max(r.mod_index, d.written_index) > ?4 ORDER BY 1, 2 LIMIT ?5"
-)
 _MANIFESTS = (
     "SELECT m.content, c.digest, m.media_type, m.artifact_type, m.subject, m.image_bytes,"
     " coalesce(m.first_ms, m.time_ms), m.actor,"
@@ -64,14 +52,6 @@ class ListedTag(NamedTuple):
     actor: str
     set_index: int
     source_ms: int | None
-
-
-class AddedManifest(NamedTuple):
-    """A manifest of a project, with its packed digest."""
-
-    repository: str
-    position: int
-    digest: bytes
 
 
 class ListedManifest(NamedTuple):
@@ -112,28 +92,6 @@ def repositories_with_prefix(txn: ReadTxn, prefix: str) -> list[tuple[str, int]]
 def tags(txn: ReadTxn, repository: int, after: str, limit: int) -> list[ListedTag]:
     """Return up to `limit` tags of a repository whose names follow `after` in ASCII order."""
     return [ListedTag(*row) for row in txn.query(_TAGS, repository, after, limit)]
-
-
-def has_manifests_from(txn: ReadTxn, project: str, index: int) -> bool:
-    """Return whether a project still has any of the manifests that it had at a log index."""
-    query = (
-        "SELECT 1 FROM repositories r CROSS JOIN manifests m ON m.repository = r.id"
-        " WHERE r.name > ?1 AND r.name < ?2 AND r.mod_index <= ?3 AND +m.mod_index <= ?3 LIMIT 1"
-    )
-    return bool(txn.query(query, f"{project}/", f"{project}0", index))
-
-
-def manifests_added_since(
-    txn: ReadTxn, project: str, index: int, after: tuple[str, int] = ("", 0), limit: int = 1
-) -> list[AddedManifest]:
-    """Return the manifests, including restorable ones, that got their repository name after a log index.
-
-    They are ordered by repository name and position, and follow `after`. The SBOMs of scans are left out.
-    """
-    name, position = max(after, (f"{project}/", 0))
-    values = (name, position, f"{project}0", index, limit, _SCANNER)  # "0" follows "/".
-    rows = txn.query(_ADDED_LIVE, *values) + txn.query(_ADDED_DELETED, *values)
-    return [AddedManifest(*row) for row in sorted(rows)[:limit]]
 
 
 def manifests(txn: ReadTxn, repository: int, after: int, limit: int) -> list[ListedManifest]:

@@ -39,7 +39,9 @@ from replication.stores import StoreError
 MAX_FILE_BYTES = 1024 * 1024  # For larger blobs, the application's overhead is negligible.
 
 # Headers that the application evaluates in a pull but this module does not. Any of them disables the fast path.
-_SLOW_PATH_HEADERS = frozenset(b"if-match if-none-match if-range meridian-consistency meridian-explain origin".split())
+_SLOW_PATH_HEADERS = frozenset(
+    b"if-match if-none-match if-range meridian-consistency meridian-explain meridian-import origin".split()
+)
 _OK = b"HTTP/1.1 200 OK\r\n"
 _PARTIAL = b"HTTP/1.1 206 Partial Content\r\n"
 _UNAUTHORIZED = b"HTTP/1.1 401 Unauthorized\r\n"

@@ -26,7 +26,7 @@ from node.http.request import Request
 from node.http.response import IMMUTABLE, Header, Response
 from node.registry.chart_push import is_pushing_chart
 from node.registry.checks import record_read
-from node.registry.headers import TAG_TIME_HEADER, parse_time
+from node.registry.headers import IMPORT_HEADER, TAG_TIME_HEADER, parse_time
 from node.registry.manifest_push import ManifestPush
 from node.registry.purposes import Exemption, Purpose
 from node.registry.rules import Addition
@@ -34,6 +34,7 @@ from node.registry.rules import Addition
 MAX_TAGS = 100
 MANIFEST_TIMEOUT_SECONDS = 60.0  # Deadline for the body, which uses memory shared by all clients while it is received.
 _MAX_TAG_LINES = 20
+_IMPORT_HEADER = IMPORT_HEADER.lower().encode()
 _TAG_TIME_HEADER = TAG_TIME_HEADER.lower().encode()
 _NO_STORE: Header = (b"cache-control", b"no-store")  # A proxy must not serve a blocked manifest to other clients.
 # A manifest can have any media type. A browser that opens one must not run it as content of the registry's origin.
@@ -63,9 +64,7 @@ async def get_manifest(context: Context, request: Request, repository: Repositor
     if needs_check:
         await upstreams.attachments(repository, view.digest)
 
-    # Clients show the reason for a refused manifest, but not for a refused blob, and a response to HEAD has no body.
-    # A denied region therefore resolves the tag, and refuses the GET that follows.
-    requester = requester_of(context, request, Purpose.RESOLVE if request.method == "HEAD" else Purpose.PULL)
+    requester = requester_of(context, request, _purpose_of_read(request))
     if unstored:
         requester = requester.exempt(Exemption.NOT_STORED_YET)
     tag = reference.value if isinstance(reference, Tag) else ""
@@ -88,13 +87,24 @@ async def get_manifest(context: Context, request: Request, repository: Repositor
     require_match(request, view.digest)
     record_read(requester, repository, manifest=view.digest, tag=tag, warning=grant.warning)
 
-    headers = manifest_headers(view.digest, view.media_type, not tag and not is_read_back)
-    headers += (_NO_STORE,) if is_read_back else _warning_headers(grant.warning)
+    may_be_blocked = is_read_back or requester.purpose is Purpose.IMPORT_CHECK
+    headers = manifest_headers(view.digest, view.media_type, not tag and not may_be_blocked)
+    headers += (_NO_STORE,) if may_be_blocked else _warning_headers(grant.warning)
     if is_fresh(request, view.digest):
         return Response(304, headers)
     if request.method == "HEAD":
         return Response(200, headers, length=view.size_bytes)
     return Response(200, headers, content)
+
+
+def _purpose_of_read(request: Request) -> Purpose:
+    """Return why a client reads a manifest. Only an administrator's import can read one without pulling it."""
+    if request.header(_IMPORT_HEADER) and request.caller.allows(Action.MANAGE):
+        return Purpose.IMPORT_CHECK
+
+    # Clients show the reason for a refused manifest, but not for a refused blob, and a response to HEAD has no body.
+    # A denied region therefore resolves the tag, and refuses the GET that follows.
+    return Purpose.RESOLVE if request.method == "HEAD" else Purpose.PULL
 
 
 async def _is_read_back_by_helm(

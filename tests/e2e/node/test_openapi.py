@@ -302,8 +302,7 @@ def check_scan_operations(call: ValidatingClient, manifest: bytes) -> None:
     assert not call("GET /search/contents?package=missing", 200)["items"]
     call("GET /cluster/scanners", 200)
     call("GET /external-scanners", 200)
-    call("PUT /import-reservations/{project}", 200, {"origin": "harbor/1"}, project="imported")
-    call("GET /import-reservations/{project}", 200, project="imported")
+    call("POST /pull-times/{repository}", 200, {"pulls": [{"digest": f"sha256:{'0' * 64}"}]}, repository="team/app")
 
 
 def check_advisory_operations(call: ValidatingClient) -> None:
@@ -477,6 +476,7 @@ def test_every_operation_of_a_cluster_responds_as_documented(pair: ProcessCluste
         call = ValidatingClient(client)
         assert client.get("/openapi.json").json()["paths"] == strict_document()["paths"]
         check_cluster_operations(call)
+        eventually(lambda: client.get(BLOB.format(digest=layer)).is_success)  # A lone blob reaches the log later.
         check_image_operations(call, manifest, layer)
         check_policy_operations(call)
         check_audit_operations(call)

@@ -93,10 +93,10 @@ _OPERATION_GROUPS = {
     "start_migration abort_migration": ADMINS,
     "purge_digest delete_unknown_blobs": ADMINS,
     "get_unknown_blobs": INSPECTORS,
-    "reserve_project promote_images pin_images remove_pin": holders("writer maintainer admin", ALL, OWN, OTHER),
+    "promote_images pin_images remove_pin": holders("writer maintainer admin", ALL, OWN, OTHER),
     "delete_image delete_repository restore_repository": DELETERS,
     "rename_repository": MAINTAINERS,  # The handler refuses all but administrators, with advice.
-    "delete_tags restore_tags": MAINTAINERS,
+    "delete_tags restore_tags import_pull_times": MAINTAINERS,
     "get_repository_description list_deletions": PULLERS,
     "set_repository_description": PUSHERS,
     "list_faults list_drill_reports list_drill_runs get_drill_run get_drill_options": INSPECTORS,
@@ -116,7 +116,7 @@ _OPERATION_GROUPS = {
     "list_webhooks list_webhook_deliveries": MAINTAINERS | INSPECTORS,
     "send_webhook_test replay_webhook": MAINTAINERS,
     """list_users list_backup_schedules get_blob_safety get_removal get_status get_cluster_status get_leases
-       get_cluster_settings check_outbound get_scanners get_reservation
+       get_cluster_settings check_outbound get_scanners
        get_cluster_version get_check get_ca get_gc_status get_replication get_cluster_replication get_blob
        list_regions get_drain get_replication_policy""": INSPECTORS,
     """delete_user rotate_signing_key create_checkpoint remove_member cancel_removal move_leader update_member

@@ -153,6 +153,7 @@ def aimed_at(world: World, operation: Operation[Any, Any]) -> dict[str, list[Any
         "tags": ["v1"],
         "digest": [world.digest],
         "digests": [world.digest],
+        "pulls": [[{"digest": world.digest}]],
         "to": [world.digest],
         "text": [VICTIM],
         "package": ["flask"],

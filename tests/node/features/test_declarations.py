@@ -40,7 +40,6 @@ def test_restore_keeps_only_the_internal_kinds_that_outlive_a_cluster() -> None:
         "AuditCheckpoint",
         "AuditKey",
         "ExternalUser",
-        "ImportReservation",
         "ClusterSettings.history",
         "ClusterSettings.scan",
         "KeyUse",

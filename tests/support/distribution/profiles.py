@@ -72,7 +72,7 @@ PROFILES = {
     "ghcr": Profile(blobs_at="storage", location="path", refusals={"GET _catalog": 403, "GET referrers": 404}),
     "gitlab": Profile(reads_tag_as_digest=True, refusals={"GET _catalog": 401, "GET referrers": 404}),
     "quay": Profile(invalid_scopes=("registry:", "delete"), empty_config=400, blobs_at="storage", page_size=2),
-    "harbor": Profile(refusals={"GET healthz": 200}),
+    "harbor": Profile(refusals={"GET healthz": 200, "DELETE manifests": 400}),
     "nexus": Profile(challenge='BASIC realm="Nexus"', location="path", refusals={"GET referrers": 400}),
     "artifactory": Profile(
         base_path="/artifactory/api/docker/local", unauthorized=404, refusals={"GET referrers": 403, "POST mount": 400}

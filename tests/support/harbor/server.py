@@ -1,11 +1,15 @@
 """An imitation of Harbor: its API v2.0, its token service and its registry, on loopback.
 
+It keeps pull times, refuses manifests under content trust and `prevent_vul`, and stores DNs in lower case, as Harbor
+2.15 does. `tests.support.harbor.company` fills it with the responses that a real Harbor gave.
+
 If $MERIDIAN_TEST_HARBOR_API names a copy of Harbor's `api/v2.0/swagger.yaml`, every API request and response is checked
 against it.
 """
 
 from __future__ import annotations
 
+import asyncio
 import base64
 import os
 import re
@@ -13,11 +17,11 @@ from collections import defaultdict
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
-from functools import cache
+from functools import cache, partial
 from itertools import count
 from pathlib import Path
 from typing import Any
-from urllib.parse import unquote
+from urllib.parse import unquote, urlencode
 
 import jsonschema
 import yaml
@@ -27,6 +31,7 @@ from aiohttp.test_utils import RawTestServer
 from consensus.model.names import Digest, RepositoryName, Tag
 from consensus.system import clock
 from node.features.external.client.client import RemoteManifest
+from node.features.external.client.push import referrers_tag
 from node.telemetry.logs import timestamp
 from tests.support.distribution.memory import MemorySource
 
@@ -38,15 +43,23 @@ API = "/api/v2.0"
 NEVER = "0001-01-01T00:00:00.000Z"
 REPLICATION_AGENT = "harbor-registry-client"
 
+SIGNATURE = "signature.cosign"
+SBOM = "subject.accessory"
+UNSIGNED = "The image is not signed by cosign."
+UNSCANNED = "current image without vulnerability scanning cannot be pulled due to configured policy"
+
 _BASIC = "Basic " + base64.b64encode(f"{USERNAME}:{PASSWORD}".encode()).decode()
 _ids = count(2)
 
 
 def rule(template: str, amount: int | None = None, tags: str = "**", repositories: str = "**", **options: Any) -> Json:
-    """Return a retention rule, or an immutability rule. A pattern that starts with `!` excludes."""
+    """Return a retention rule, or an immutability rule. A pattern that starts with `!` excludes.
+
+    The rule selects untagged artifacts unless `extras` says otherwise, as one from Harbor's console does.
+    """
     is_immutable = template == "immutable_template"
     tag_selector = {"kind": "doublestar", "decoration": "excludes" if tags[:1] == "!" else "matches"}
-    tag_selector |= {"pattern": tags.removeprefix("!"), "extras": options.pop("extras", '{"untagged":false}')}
+    tag_selector |= {"pattern": tags.removeprefix("!"), "extras": options.pop("extras", '{"untagged":true}')}
     scope = {"kind": "doublestar", "decoration": "repoExcludes" if repositories[:1] == "!" else "repoMatches"}
     return {
         "id": next(_ids),
@@ -65,6 +78,10 @@ _entity_ids = defaultdict[tuple[str, str], int](lambda: next(_ids))
 def member(name: str, role_id: int, entity_type: str = "u", **fields: Any) -> Json:
     entity = {"entity_name": name, "entity_type": entity_type, "entity_id": _entity_ids[entity_type, name]}
     return {"id": next(_ids), "role_id": role_id, **entity, **fields}
+
+
+def ldap_group(number: int, name: str, dn: str) -> Json:
+    return {"id": number, "group_type": 1, "group_name": name, "ldap_group_dn": dn.lower()}
 
 
 def robot(name: str, permissions: dict[str, list[str]], **fields: Any) -> Json:
@@ -99,12 +116,13 @@ class FakeProject:
     cron: str = "0 0 0 * * *"
     storage: int = -1
     registry: Json | None = None
+    allowlist: Json = field(default_factory=lambda: {"items": []})
     id: int = field(default_factory=lambda: next(_ids))
 
     def listed(self) -> Json:
         retention = {"retention_id": str(self.id)} if self.retention else {}
         cache = {"registry_id": self.id} if self.registry else {}
-        allowlist = {"project_id": self.id, "items": []}
+        allowlist = {"project_id": self.id, **self.allowlist}
         return {"project_id": self.id, "name": self.name, "metadata": self.metadata | retention, **cache} | {
             "cve_allowlist": allowlist
         }
@@ -120,7 +138,11 @@ class FakeHarbor:
 
     Attributes:
         failing: The status for the API paths that match each regular expression.
-        after_request: Is called with the path of each API request, once its response is fixed.
+        after_request: Is called with the path of each request, once its response is fixed.
+        recorded: The bodies that replace the imitation's own, by the path and the query without its paging.
+        unscanned: The manifests that `prevent_vul` refuses.
+        is_behind_proxy: Whether a proxy replaces the User-Agent, so that every read counts as a pull.
+        flush_seconds: The delay after which a pull shows in the pull times.
     """
 
     def __init__(self) -> None:
@@ -132,11 +154,18 @@ class FakeHarbor:
         self.groups: list[Json] = []
         self.replication: list[Json] = []
         self.auth_mode = "db_auth"
-        self.auto_onboard = False
+        self.configuration: Json = {"oidc_auto_onboard": False, "oidc_admin_group": "", "ldap_group_admin_dn": ""}
+        self.allowlist: Json = {"items": []}
+        self.recorded: dict[str, Any] = {}
+        self.unscanned = set[Digest]()
+        self.is_behind_proxy = False
+        self.flush_seconds = 0.0
         self.failing: dict[str, int] = {}
         self.after_request: Callable[[str], object] = lambda _: None
         self.requests: list[str] = []
         self.violations: list[str] = []
+        self._push_times = set[int]()
+        self._accessories = defaultdict[Digest, list[Json]](list)
 
     def project(self, name: str, **fields: Any) -> FakeProject:
         self.projects.append(FakeProject(name, **fields))
@@ -145,20 +174,49 @@ class FakeHarbor:
     def push(self, repository: str, *tags: str, days: float = 1, image: RemoteManifest | None = None) -> RemoteManifest:
         """Push an image, by default a new one, with the given age."""
         image = image or self.images.image("", annotations={"number": str(next(_ids))})
-        pushed = timestamp(clock.wall_ms() - int(days * 86_400_000))
+        pushed_ms = next(ms for ms in count(clock.wall_ms() - int(days * 86_400_000)) if ms not in self._push_times)
+        self._push_times.add(pushed_ms)  # No real pushes are as fast as those of a test.
+        pushed = timestamp(pushed_ms)
         times = {"push_time": pushed, "pull_time": NEVER}
         new = {"id": next(_ids), "type": "IMAGE", "digest": str(image.digest), "tags": None, "accessories": None}
         artifact = self.artifacts[repository].setdefault(image.digest, new | times)
         for tag in tags:
+            self._untag(repository, tag)
             artifact["tags"] = [*(artifact["tags"] or ()), {"id": next(_ids), "name": tag, "immutable": False, **times}]
             self.images.tagged[RepositoryName(repository)][Tag(tag)] = image.digest
         return image
 
-    def attach(self, repository: str, subject: RemoteManifest, accessory: RemoteManifest) -> RemoteManifest:
-        artifact = self.artifacts[repository][subject.digest]
-        listed = {"id": next(_ids), "digest": str(accessory.digest), "type": "signature.cosign"}
-        artifact["accessories"] = [*(artifact["accessories"] or ()), listed]
+    def _untag(self, repository: str, name: str) -> None:
+        for artifact in self.artifacts[repository].values():
+            artifact["tags"] = [tag for tag in artifact["tags"] or () if tag["name"] != name] or None
+
+    def delete(self, repository: str, reference: str) -> None:
+        """Delete the artifact that has a tag or a digest."""
+        manifest = self.manifest(repository, reference)
+        assert manifest
+        for tag in self.artifacts[repository].pop(manifest.digest)["tags"] or ():
+            del self.images.tagged[RepositoryName(repository)][Tag(tag["name"])]
+        del self.images.manifests[manifest.digest]
+
+    def attach(
+        self, repository: str, subject: RemoteManifest, accessory: RemoteManifest, kind: str = SIGNATURE
+    ) -> RemoteManifest:
+        listed = {"id": next(_ids), "digest": str(accessory.digest), "type": kind}
+        self._accessories[subject.digest].append(listed)
+        if artifact := self.artifacts[repository].get(subject.digest):
+            artifact["accessories"] = self._accessories[subject.digest]
         return accessory
+
+    def sign(self, repository: str, subject: RemoteManifest) -> RemoteManifest:
+        """Attach a signature under cosign's tag, which Harbor's API does not list."""
+        name = f"{repository}:{referrers_tag(subject.digest)}.sig"
+        return self.attach(repository, subject, self.images.image(name, b"signature %d" % next(_ids)))
+
+    def pull(self, repository: str, reference: str, days: float = 0) -> None:
+        """Record a client's pull of this age."""
+        manifest = self.manifest(repository, reference)
+        assert manifest
+        self._record_pull(repository, reference, manifest.digest, days)
 
     def pull_times(self) -> dict[str, str]:
         """Return the pull times that are set, by REPOSITORY@DIGEST for artifacts and by REPOSITORY:TAG for tags."""
@@ -177,7 +235,9 @@ class FakeHarbor:
         if path == "/service/token":
             return web.json_response({"token": "issued"}) if is_logged_in else _error(401)
         if not path.startswith(API):
-            return await self._registry(request, path)
+            served = await self._registry(request, path)
+            self.after_request(path)
+            return served
 
         path = unquote(path.removeprefix(API))  # Harbor's router sees the decoded path.
         response, body = self._api_response(request, path, is_logged_in=is_logged_in)
@@ -189,8 +249,12 @@ class FakeHarbor:
         status = next((status for pattern, status in self.failing.items() if re.fullmatch(pattern, path)), 0)
         page = int(request.query.get("page", 1))
         size = int(request.query.get("page_size", 10))
-        body = self._api(path, dict(request.query))
-        if not is_logged_in:
+        query = {name: value for name, value in request.query.items() if name not in ("page", "page_size")}
+        key = recorded_key(path, query)
+        body = self.recorded[key] if key in self.recorded else self._api(path, query)
+        if not is_logged_in and path == "/projects":
+            body = [project for project in body if project["metadata"]["public"] == "true"]
+        elif not is_logged_in and path != "/systeminfo":
             status = 401
         elif size > 100:
             status = 422
@@ -244,30 +308,31 @@ class FakeHarbor:
             "/users": [],
             "/usergroups": self.groups,
             "/replication/policies": self.replication,
-            "/systeminfo": {"auth_mode": self.auth_mode, "harbor_version": "v2.16.0"},
-            "/configurations": {"oidc_auto_onboard": {"value": self.auto_onboard, "editable": True}},
+            "/systeminfo": {"auth_mode": self.auth_mode, "harbor_version": "v2.15.2"},
+            "/configurations": {name: {"value": value} for name, value in self.configuration.items()},
+            "/system/CVEAllowlist": self.allowlist,
         }.get(path)
 
     def _artifact(self, repository: str, reference: str) -> Json | None:
         """Return any artifact, including the accessories and the children of indexes, which the lists leave out."""
-        manifest = self._manifest(repository, reference)
+        manifest = self.manifest(repository, reference)
         if manifest is None:
             return None
         return self.artifacts[repository].get(manifest.digest, {"digest": str(manifest.digest)})
 
-    def _manifest(self, repository: str, reference: str) -> RemoteManifest | None:
+    def manifest(self, repository: str, reference: str) -> RemoteManifest | None:
         if repository not in self.artifacts:
             return None
         tags = self.images.tagged[RepositoryName(repository)]
         digest = Digest.parse(reference) if ":" in reference else tags.get(Tag(reference))
         return self.images.manifests.get(digest) if digest else None
 
-    def _record_pull(self, repository: str, reference: str, pulled: Digest) -> None:
+    def _record_pull(self, repository: str, reference: str, pulled: Digest, days: float = 0) -> None:
         """Set the pull time of an artifact, of the tag by which it was pulled, and of the indexes that contain it.
 
         See `syncFlushPullTime` in Harbor's src/controller/event/handler/internal/artifact.go.
         """
-        now = timestamp(clock.wall_ms())
+        now = timestamp(clock.wall_ms() - int(days * 86_400_000))
         for digest, artifact in self.artifacts[repository].items():
             manifest = self.images.manifests.get(digest)
             is_parent = manifest is not None and pulled in manifest.parsed.facts.manifests
@@ -276,6 +341,19 @@ class FakeHarbor:
             for tag in artifact["tags"] or ():
                 if digest == pulled and tag["name"] == reference:
                     tag["pull_time"] = now
+
+    def _refusal(self, repository: str, manifest: RemoteManifest) -> str:
+        """Return the message of a policy that refuses a manifest, or "". See Harbor's src/server/middleware."""
+        metadata = next(project.metadata for project in self.projects if repository.startswith(f"{project.name}/"))
+        signatures = {
+            subject: [accessory["digest"] for accessory in accessories if accessory["type"] == SIGNATURE]
+            for subject, accessories in self._accessories.items()
+        }
+        if any(str(manifest.digest) in digests for digests in signatures.values()):
+            return ""
+        if metadata.get("enable_content_trust_cosign") == "true" and not signatures.get(manifest.digest):
+            return UNSIGNED
+        return UNSCANNED if metadata.get("prevent_vul") == "true" and manifest.digest in self.unscanned else ""
 
     async def _registry(self, request: web.BaseRequest, path: str) -> web.Response:
         """Serve pulls as a release without the referrers API does. The catalog is closed."""
@@ -296,12 +374,20 @@ class FakeHarbor:
         if match[2] == "blobs":
             return web.Response(body=self.images.blobs[Digest.parse(match[3])])
 
-        manifest = self._manifest(match[1], match[3])
+        manifest = self.manifest(match[1], match[3])
         if manifest is None:
             return _error(404)
+        if refusal := self._refusal(match[1], manifest):
+            return web.json_response({"errors": [{"code": "PROJECTPOLICYVIOLATION", "message": refusal}]}, status=412)
+
         # This is the condition of `getManifest` in Harbor's src/server/registry/manifest.go.
-        if request.method != "HEAD" and request.headers.get("User-Agent") != REPLICATION_AGENT:
-            self._record_pull(match[1], match[3], manifest.digest)
+        is_replication = request.headers.get("User-Agent") == REPLICATION_AGENT and not self.is_behind_proxy
+        if request.method != "HEAD" and not is_replication:
+            record = partial(self._record_pull, match[1], match[3], manifest.digest)
+            if self.flush_seconds:
+                asyncio.get_running_loop().call_later(self.flush_seconds, record)
+            else:
+                record()
         headers = {"Content-Type": manifest.media_type, "Docker-Content-Digest": str(manifest.digest)}
         return web.Response(body=manifest.content, headers=headers)
 
@@ -313,6 +399,10 @@ async def fake_harbor() -> AsyncIterator[FakeHarbor]:
         harbor.url = str(server.make_url("")).rstrip("/")
         yield harbor
     assert not harbor.violations
+
+
+def recorded_key(path: str, query: dict[str, str]) -> str:
+    return f"{path}?{urlencode(sorted(query.items()))}"
 
 
 def _errors(status: int) -> Json:

@@ -42,7 +42,7 @@ IMPORTED_LATER = (
     "node.client.docker",
     "node.features.loaded",
     "node.features.operations.dns.check",
-    "node.features.external.harbor.migration",
+    "node.features.external.imports.harbor.migration",
     "node.features.security.inspection.advisories.feed",
 )
 MISSING_MODULES = ("fcntl", "grp", "pty", "pwd", "resource", "syslog", "termios", "tty")

@@ -9,7 +9,6 @@ from functools import partial
 from typing import Literal, NamedTuple, Protocol, runtime_checkable
 
 import msgspec
-from msgspec.structs import replace
 
 from consensus.errors import InvalidName
 from consensus.model import globs
@@ -17,10 +16,12 @@ from consensus.model.names import Digest, Reference, RepositoryName, Tag
 from consensus.model.rules import attachment_subject
 from consensus.system.tasks import run_all
 from node.features.external.client.copy import CopyError, ImageCopier, ImageCopy, TagCopy
-from node.features.external.client.dating import TagDating
+from node.features.external.client.dating import ResetTimes, TagDating
 from node.features.external.client.session import RemoteError
 
 MAX_CONSECUTIVE_OUTAGES = 32  # After this many transient failures without a success, the run stops.
+
+POLICY_REFUSAL = 412  # The status with which Harbor refuses unsigned, unscanned and vulnerable manifests.
 
 Phase = Literal["listing", "copying", "verifying"]
 
@@ -69,8 +70,8 @@ class CopyReport(msgspec.Struct, frozen=True):
 
     Attributes:
         tags: The number of tags for each action.
-        manifests: The number of manifests. It and the next three fields are None if the run compared only tags.
         not_attempted: The work that was left after an outage.
+        refused_attachments: The signatures and SBOMs that the source's policy refuses. Their images were copied.
         undated_tags: The tags without a usable time, as REPOSITORY:TAG. A dry run finds only those of earlier runs.
         empty_repositories: The repositories of the catalog for which the source has no tags, or no list of tags.
         unconfirmed_lists: The length of each list whose end the source could not confirm, by the path of its URL.
@@ -79,15 +80,16 @@ class CopyReport(msgspec.Struct, frozen=True):
     dry_run: bool
     repositories: int
     tags: dict[str, int]
-    manifests: int | None
-    copied_blobs: int | None
-    mounted_blobs: int | None
-    copied_bytes: int | None
+    manifests: int
+    copied_blobs: int
+    mounted_blobs: int
+    copied_bytes: int
     verified_tags: int
     verified_manifests: int
     not_attempted: int
     differences: list[TagDifference]
     failures: list[CopyFailure]
+    refused_attachments: list[CopyFailure]
     undated_tags: list[str]
     empty_repositories: list[str]
     unconfirmed_lists: dict[str, int] = msgspec.field(default_factory=dict)
@@ -97,8 +99,8 @@ class BulkCopy:
     """One run over many repositories, with `workers` images in progress at a time.
 
     `tags` are globs, and none means all tags. `progress` has the finished and total items of each phase so far.
-    With `reset_times`, the tags that the target already has get their source times too. `renamed` has the
-    target's names of projects, which are the first segments of the source's repositories.
+    `reset_times` is passed to `TagDating`. `renamed` has the target's names of projects, which are the first segments
+    of the source's repositories. The run sets the copier's `may_skip`.
     """
 
     def __init__(
@@ -108,10 +110,11 @@ class BulkCopy:
         prefix: str,
         tags: tuple[str, ...],
         workers: int,
-        reset_times: bool = False,
+        reset_times: ResetTimes = "none",
         renamed: Mapping[str, str] = {},
     ) -> None:
         self.copier = copier
+        copier.may_skip = self._skip_if_refused
         self.progress = dict[Phase, tuple[int, int]]()
         self._prefix = prefix
         self._renamed = renamed
@@ -122,11 +125,14 @@ class BulkCopy:
         self._manifests: set[tuple[RepositoryName, Digest]] = set()
         self._verified: dict[_Name, Digest] = {}
         self._failures: list[CopyFailure] = []
+        self._refused_attachments: dict[_Name, CopyFailure] = {}
         self._outages = 0
         self._empty: list[str] = []
         self._dating = TagDating(copier, reset=reset_times)
 
-    async def run(self, repositories: Collection[RepositoryName], required: Collection[RepositoryName]) -> CopyReport:
+    async def run(
+        self, repositories: Collection[RepositoryName], required: Collection[RepositoryName], *, verify: bool = True
+    ) -> CopyReport:
         """Copy and verify the repositories. Those in `required` must have tags. A failure does not stop the others."""
         names = [_Name(repository) for repository in repositories]
         await self._run_phase("listing", names, partial(self._list, required))
@@ -134,7 +140,7 @@ class BulkCopy:
         self._images.sort(key=_copy_order)
         await self._run_phase("copying", self._images, self._copy)
 
-        if not self.copier.dry_run:
+        if verify and not self.copier.dry_run:
             await self._verify_all()
         return self._report()
 
@@ -219,7 +225,14 @@ class BulkCopy:
         if _Name(target, reference) in self._tags:
             return
 
-        image = await self._copy_image(repository, reference, target)
+        try:
+            image = await self._copy_image(repository, reference, target)
+        except CopyError as error:
+            is_attachment = isinstance(reference, Tag) and attachment_subject(reference.value)
+            if is_attachment and self._skip_if_refused(repository, reference, error):
+                return
+            raise
+
         self._manifests.update((target, digest) for digest in image.manifests)
         for tag, result in image.tags.items():  # Images that share a digest also share their cosign tags.
             tag_name = _Name(target, tag)
@@ -239,6 +252,14 @@ class BulkCopy:
         await self._dating.finish(image, reference)
         return image
 
+    def _skip_if_refused(self, repository: RepositoryName, attachment: Reference, error: CopyError) -> bool:
+        """Record an attachment that a policy of the source refuses. Return False for any other failure."""
+        if (error.side, error.status) != ("source", POLICY_REFUSAL):
+            return False
+        name = _Name(repository, attachment)
+        self._refused_attachments[name] = CopyFailure(str(name), "copying", str(error), error.status)
+        return True
+
     async def _verify(self, expected: dict[_Name, Digest], name: _Name) -> None:
         repository, reference = name
         if reference is None:
@@ -254,7 +275,7 @@ class BulkCopy:
         undated = [_Name(repository, tag) for repository, tag in self._dating.undated_tags()]
         actions = Counter(str(result.action) for result in self._tags.values())
         totals = self.copier.totals
-        report = CopyReport(
+        return CopyReport(
             dry_run=self.copier.dry_run,
             repositories=len({image.repository for image in self._images}),
             tags={action: actions[action] for action in ("created", "moved", "unchanged", "kept")},
@@ -271,12 +292,10 @@ class BulkCopy:
                 if result.action in ("moved", "kept")
             ),
             failures=sorted(self._failures),
+            refused_attachments=sorted(self._refused_attachments.values()),
             undated_tags=sorted(str(name) for name in undated if name in self._tags),
             empty_repositories=sorted(self._empty),
         )
-        if self.copier.compare_only_tags:
-            return replace(report, manifests=None, copied_blobs=None, mounted_blobs=None, copied_bytes=None)
-        return report
 
 
 def _copy_order(image: _Name) -> tuple[bool, str, RepositoryName]:

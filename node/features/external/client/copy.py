@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Container, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass, field
 from functools import partial
@@ -18,6 +18,7 @@ from weakref import WeakValueDictionary
 from consensus.model.manifest import is_opaque
 from consensus.model.names import Digest, Reference, RepositoryName, Tag
 from consensus.model.rules import COSIGN_SUFFIXES
+from consensus.model.tag_order import UNDATED
 from consensus.system.backoff import Backoff, with_jitter
 from consensus.system.tasks import run_all
 from node.features.external.client.client import RemoteManifest
@@ -81,11 +82,12 @@ class ImageTarget(Protocol):
         manifest: RemoteManifest,
         tag: Tag | None = None,
         *,
-        replace: bool = True,
+        replace: bool | Digest = True,
         time_ms: int | None = None,
     ) -> None:
-        """Store a manifest, and set the tag. Without `replace`, an existing tag is an error with status 412.
+        """Store a manifest, and set the tag.
 
+        `replace` is True, False or the only digest that the tag may have now. A conflict is an error with status 412.
         `time_ms` is the source time of the tag (see `node.features.external.client.tag_times`).
         """
 
@@ -110,13 +112,6 @@ class TagCopy(NamedTuple):
     digest: Digest
     previous: Digest | None
     action: Literal["created", "moved", "unchanged", "kept"]
-
-
-class _Attachment(NamedTuple):
-    """A referrer, or the manifest of a cosign tag."""
-
-    digest: Digest
-    tag: Tag | None = None
 
 
 @dataclass
@@ -148,9 +143,9 @@ class ImageCopier:
 
     A copier remembers the source's tag lists and the target's blobs, so create a new one for each run or batch. It has
     at most `concurrency` operations in progress, and tries each up to `attempts` times. With `keep_tags`, it does not
-    move a tag that exists in the target. With `dry_run`, it reads no blobs and writes nothing. With
-    `compare_only_tags`, it reads no manifests either, and so finds no descendants or attachments. If the copy of an
-    attachment fails, `may_skip` decides whether the image is tagged without it, and must then report that.
+    move a tag that exists in the target, unless `earlier_copies` has it with its current digest. With `dry_run`, it
+    reads no blobs and writes nothing. If the copy of an attachment fails, `may_skip` gets the source repository and the
+    attachment, decides whether the image is tagged without it, and must then report that.
     """
 
     def __init__(
@@ -161,18 +156,18 @@ class ImageCopier:
         concurrency: int = 8,
         attempts: int = 1,
         keep_tags: bool = False,
+        earlier_copies: Container[tuple[RepositoryName, Tag, Digest]] | None = None,
         dry_run: bool = False,
-        compare_only_tags: bool = False,
-        may_skip: Callable[[Digest, CopyError], bool] | None = None,
+        may_skip: Callable[[RepositoryName, Reference, CopyError], bool] | None = None,
     ) -> None:
         self.source = source
         self.target = target
         self.totals = CopyTotals()
         self.keep_tags = keep_tags
         self.dry_run = dry_run
-        self.compare_only_tags = compare_only_tags
+        self._earlier_copies = earlier_copies
         self._attempts = attempts
-        self._may_skip = may_skip
+        self.may_skip = may_skip
         self._unlisted: set[RepositoryName] = set()
         self._slots = asyncio.Semaphore(concurrency)
         self._locks = WeakValueDictionary[object, asyncio.Lock]()
@@ -258,7 +253,7 @@ class ImageCopier:
         planned = await run_all(self._plan_tag(image, tag, digest) for tag in tags)
         image.tags.update(zip(tags, planned, strict=True))
         are_all_kept = bool(tags) and all(plan.action == "kept" for plan in planned)
-        if are_all_kept or self.compare_only_tags:
+        if are_all_kept:
             return
 
         changed = [tag for tag in tags if image.tags[tag].action in ("created", "moved")]
@@ -276,8 +271,24 @@ class ImageCopier:
             return
         for tag in changed:
             time_ms = await choose_time(image, tag) if choose_time else None
-            put = partial(self.target.put_manifest, image.target, image.manifests[digest], tag)
-            await self.call("target", partial(put, replace=not self.keep_tags, time_ms=time_ms))
+            await self._set_tag(image, tag, time_ms)
+
+    async def _set_tag(self, image: ImageCopy, tag: Tag, time_ms: int | None) -> None:
+        """Carry out the plan for a tag. With `keep_tags`, a client that has set the tag since the plan wins."""
+        plan = image.tags[tag]
+        if time_ms is None and self._earlier_copies is not None:
+            time_ms = UNDATED  # A later run recognizes a copied tag by its source time.
+
+        put = partial(self.target.put_manifest, image.target, image.manifests[plan.digest])
+        replace = (plan.previous or False) if self.keep_tags else True
+        try:
+            await self.call("target", partial(put, tag, replace=replace, time_ms=time_ms))
+        except CopyError as error:
+            if not (self.keep_tags and error.status == 412):
+                raise
+            await self.call("target", put)
+            current = await self.ask_target(partial(self.target.resolve, image.target, tag))
+            image.tags[tag] = TagCopy(plan.digest, current, "kept")
 
     async def _plan_tag(self, image: ImageCopy, tag: Tag, digest: Digest) -> TagCopy:
         previous = await self.ask_target(partial(self.target.resolve, image.target, tag))
@@ -285,10 +296,11 @@ class ImageCopier:
             return TagCopy(digest, previous, "created")
         if previous == digest:
             return TagCopy(digest, previous, "unchanged")
-        return TagCopy(digest, previous, "kept" if self.keep_tags else "moved")
+        is_earlier_copy = (image.target, tag, previous) in (self._earlier_copies or ())
+        return TagCopy(digest, previous, "kept" if self.keep_tags and not is_earlier_copy else "moved")
 
-    async def _attachments(self, image: ImageCopy, subject: Digest) -> list[_Attachment]:
-        """Return the referrers of a manifest, and the manifests and names of its cosign tags."""
+    async def _attachments(self, image: ImageCopy, subject: Digest) -> list[Reference]:
+        """Return the referrers of a manifest, and the cosign tags that it may have."""
         fallback = referrers_tag(subject)
         cosign_tags = [Tag(f"{fallback}{suffix}") for suffix in COSIGN_SUFFIXES]
         tags = {fallback, *cosign_tags} if image.source in self._unlisted else await self.source_tags(image.source)
@@ -298,23 +310,18 @@ class ImageCopier:
         index = await self._read(image, fallback) if fallback in tags else None
         if index and index.digest != subject:  # GitLab reads the tag as a digest.
             referrers = [*referrers, *index.parsed.facts.manifests]
-        attachments = [_Attachment(referrer) for referrer in dict.fromkeys(referrers)]
+        return [*dict.fromkeys(referrers), *(tag for tag in cosign_tags if tag in tags)]
 
-        for tag in cosign_tags:
-            digest = await self._resolve(image, tag) if tag in tags else None
-            if digest:
-                attachments.append(_Attachment(digest, tag))
-        return attachments
-
-    async def _copy_attachment(self, image: ImageCopy, attachment: _Attachment, depth: int) -> None:
-        digest, tag = attachment
-        if not tag and not await self._resolve(image, digest):  # A fallback tag can list deleted referrers.
-            return
+    async def _copy_attachment(self, image: ImageCopy, attachment: Reference, depth: int) -> None:
+        tags = [attachment] if isinstance(attachment, Tag) else []
         try:
-            await self._copy_image(image, digest, [tag] if tag else [], depth)
+            if digest := await self._resolve(image, attachment):  # A fallback tag can list deleted referrers.
+                await self._copy_image(image, digest, tags, depth)
         except CopyError as error:
-            if not (self._may_skip and self._may_skip(digest, error)):
+            if not (self.may_skip and self.may_skip(image.source, attachment, error)):
                 raise
+            for tag in tags:
+                image.tags.pop(tag, None)
 
     async def _copy_tree(self, image: ImageCopy, digest: Digest, depth: int, *, store: bool = True) -> list[Digest]:
         """Copy a manifest and its descendants, and return those that this copy has not visited before."""

@@ -6,7 +6,7 @@ from collections import defaultdict
 from collections.abc import AsyncGenerator
 from contextlib import suppress
 from functools import partial
-from typing import Protocol, runtime_checkable
+from typing import Literal, Protocol, runtime_checkable
 
 from consensus.model.names import Digest, RepositoryName, Tag
 from consensus.model.tag_order import UNDATED, TagAge, rank_tags
@@ -17,6 +17,8 @@ from node.features.external.client.layout import LayoutWriter
 from node.features.external.client.push import RegistryWriter
 from node.features.external.client.session import RemoteError
 from node.features.external.client.tag_times import RecordedTag
+
+ResetTimes = Literal["none", "outdated", "all"]
 
 
 @runtime_checkable
@@ -30,10 +32,11 @@ class TagRecords(Protocol):
 class TagDating:
     """The times of the tags that one copier writes. The coroutines raise CopyError.
 
-    A tag that the target already has keeps its time, unless `reset` is set or a pull-through cache has stored the tag.
+    A tag that the target already has keeps its time, unless a pull-through cache has stored it or `reset` selects it.
+    The time of a copied tag is outdated if the source has recorded a later one.
     """
 
-    def __init__(self, copier: ImageCopier, *, reset: bool) -> None:
+    def __init__(self, copier: ImageCopier, *, reset: ResetTimes) -> None:
         self._copier = copier
         self._reset = reset
         self._source_times: dict[RepositoryName, dict[tuple[str, bytes], int]] = {}
@@ -73,10 +76,16 @@ class TagDating:
         if image.tags[tag].action != "unchanged" or self._copier.dry_run or not isinstance(target, RegistryWriter):
             return
         known = self._target_tags[image.target].get(tag.value)
-        if self._reset or (known and known.is_cached):
+        if self._reset == "all" or (known and self._needs_new_time(image.source, known)):
             time_ms = await self.choose_time(image, tag)
             manifest = image.manifests[image.tags[tag].digest]
             await self._copier.call("target", partial(target.set_tag_time, image.target, manifest, tag, time_ms))
+
+    def _needs_new_time(self, source: RepositoryName, known: RecordedTag) -> bool:
+        if known.age.source_ms is None:
+            return known.is_cached
+        source_ms = self._source_times[source].get((known.age.name, known.age.digest), UNDATED)
+        return self._reset == "outdated" and known.age.source_ms < source_ms
 
     def undated_tags(self) -> set[tuple[RepositoryName, Tag]]:
         """Return the target's tags that have no usable time."""

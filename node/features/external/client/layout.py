@@ -366,7 +366,7 @@ class LayoutWriter(LayoutReader):
         manifest: RemoteManifest,
         tag: Tag | None = None,
         *,
-        replace: bool = True,
+        replace: bool | Digest = True,
         time_ms: int | None = None,
     ) -> None:
         """See `ImageTarget.put_manifest`. No other process can set tags, so `replace` needs no check."""

@@ -130,11 +130,14 @@ class RegistryWriter(RegistryClient):
         manifest: RemoteManifest,
         tag: Tag | None = None,
         *,
-        replace: bool = True,
+        replace: bool | Digest = True,
         time_ms: int | None = None,
     ) -> None:
         """See `ImageTarget.put_manifest`. Most registries other than Meridian ignore `replace`."""
-        conditions = {} if replace else {"If-None-Match": "*"}
+        if isinstance(replace, Digest):
+            conditions = {"If-Match": f'"{replace}"'}
+        else:
+            conditions = {} if replace else {"If-None-Match": "*"}
         await self._put_manifest(repository, manifest, tag, conditions, time_ms)
 
     async def set_tag_time(self, repository: RepositoryName, manifest: RemoteManifest, tag: Tag, time_ms: int) -> None:

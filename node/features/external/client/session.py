@@ -23,6 +23,7 @@ from yarl import URL
 
 from consensus.errors import DECODE_ERRORS
 from consensus.system import clock
+from consensus.system.backoff import Backoff, with_jitter
 from consensus.version import RELEASE
 from node.access import IDENTITY_TOKEN
 from node.config.schema import Config
@@ -35,6 +36,7 @@ if TYPE_CHECKING:
 MAX_REDIRECTS = 10  # As in Go's HTTP client, which Docker, skopeo and crane use.
 BLOB_TIMEOUT_FACTOR = 6  # A proxy such as Nexus downloads a whole layer before it sends the first byte.
 MAX_CONNECT_SECONDS = 10.0
+FIRST_RETRY_SECONDS = 0.25
 MAX_TOKENS = 1024
 MAX_SMALL_BODY_BYTES = 64 * 1024  # Of a token or an error.
 ECR_SECONDS = 3600.0  # ECR's passwords last for twelve hours.
@@ -101,7 +103,8 @@ def guarded_client(config: Config, spec: RemoteRegistry) -> aiohttp.ClientSessio
 class RegistrySession:
     """The connections and tokens for one registry. `http` must not decompress bodies, and the caller closes it.
 
-    `own_tls` replaces the CAs of `http` for the registry itself, but not for the hosts to which it redirects.
+    `own_tls` replaces the CAs of `http` for the registry itself, but not for the hosts to which it redirects. A request
+    without a body that gets 429 is repeated, with pauses of at most `rate_limit_seconds` in total.
     """
 
     def __init__(
@@ -110,7 +113,10 @@ class RegistrySession:
         spec: RemoteRegistry,
         headers: Mapping[str, str] = {},
         own_tls: ssl.SSLContext | None = None,
+        *,
+        rate_limit_seconds: float = 0.0,
     ) -> None:
+        self._rate_limit_seconds = rate_limit_seconds
         self._own_tls = own_tls
         self.spec = spec
         self.url = URL(spec.api_url)
@@ -207,6 +213,21 @@ class RegistrySession:
         raise error
 
     async def _send(self, method: str, url: URL, headers: Mapping[str, str], body: Any) -> aiohttp.ClientResponse:
+        remaining_seconds = self._rate_limit_seconds
+        backoff = Backoff(FIRST_RETRY_SECONDS, self._rate_limit_seconds)
+        while True:
+            response = await self._send_once(method, url, headers, body)
+            if response.status != 429 or body is not None or not remaining_seconds:
+                return response
+
+            pause_seconds = max(with_jitter(backoff.next_delay()), _retry_seconds(response))
+            if pause_seconds > remaining_seconds:
+                return response
+            response.release()
+            remaining_seconds -= pause_seconds
+            await asyncio.sleep(pause_seconds)
+
+    async def _send_once(self, method: str, url: URL, headers: Mapping[str, str], body: Any) -> aiohttp.ClientResponse:
         from aiohttp import ClientTimeout
 
         if url.scheme not in ("https", self.url.scheme):
@@ -446,10 +467,13 @@ def _status_error(verb: str, response: aiohttp.ClientResponse, message: str = ""
     if message:
         printable = "".join(character if character.isprintable() else " " for character in message[:300])
         reason += f" ({printable})"
+    return RemoteError(reason, response.status, _retry_seconds(response))
 
+
+def _retry_seconds(response: aiohttp.ClientResponse) -> int:
+    """Return the number in the header Retry-After, or 0."""
     retry = response.headers.get("Retry-After", "")
-    retry_seconds = int(retry) if re.fullmatch("[0-9]{1,6}", retry) else 0
-    return RemoteError(reason, response.status, retry_seconds)
+    return int(retry) if re.fullmatch("[0-9]{1,6}", retry) else 0
 
 
 async def _basic_credentials(spec: RemoteRegistry) -> str:

@@ -14,14 +14,17 @@ from consensus.model.globs import Glob, RepositoryGlob
 from consensus.model.projects import PROJECT_PATTERN
 from node.client.api import ApiClient
 from node.client.connection import pass_client
-from node.client.options import Command
+from node.client.options import Command, yes_option
 from node.client.output import json_option
 from node.client.references import parse_repositories
 
 if TYPE_CHECKING:
-    from node.features.external.harbor.migration import HarborImport
+    from node.features.external.client.spec import RemoteRegistry
+    from node.features.external.imports.run import CopyOptions
 
 CONCURRENCY = 16
+
+_HARBOR_FIELDS = ("step", "renamed", "provider", "resources_file", "copy_deleted")
 
 
 def _checked_globs(patterns: Sequence[str], kind: object) -> tuple[str, ...]:
@@ -80,9 +83,7 @@ def _harbor_options(command: Command) -> Command:
             "--from", "product", type=click.Choice(["harbor"]), help="Use this product's API, and convert its settings."
         ),
         click.option(
-            "--resources-file",
-            type=click.Path(dir_okay=False, path_type=Path),
-            help="The YAML file to write with --from, also in a dry run. The default is harbor.yaml.",
+            "--step", type=click.Choice(["projects", "images", "rules"]), help="With --from, the step to carry out."
         ),
         click.option(
             "--map-project",
@@ -90,7 +91,7 @@ def _harbor_options(command: Command) -> Command:
             metavar="OLD=NEW",
             multiple=True,
             callback=_project_names,
-            help="With --from, rename a project, or merge it into an existing one. Repeatable.",
+            help="With --from, rename a project in the first step. Repeatable.",
         ),
         click.option(
             "--identity-provider",
@@ -99,20 +100,35 @@ def _harbor_options(command: Command) -> Command:
             default="",
             help="With --from, the LdapProvider or OidcProvider that has the source's users and groups.",
         ),
+        click.option(
+            "--resources-file",
+            type=click.Path(dir_okay=False, path_type=Path),
+            help="With --from, also write the plan's resources to this new YAML file.",
+        ),
+        click.option("--copy-deleted", is_flag=True, help="With --from, also copy what was deleted in Meridian."),
+        yes_option,
     )
     for option in reversed(options):
         command = option(command)
     return command
 
 
-def _harbor_import(
-    client: ApiClient, repositories: tuple[str, ...], resources_file: Path | None, **fields: Any
-) -> HarborImport:
-    from node.features.external.harbor.migration import HarborImport, existing_resources
+def _import_from_harbor(client: ApiClient, source: RemoteRegistry, copy: CopyOptions, fields: dict[str, Any]) -> None:
+    from node.features.external.imports.harbor.migration import HarborOptions, Migration
 
-    path = resources_file or Path("harbor.yaml")
-    existing = existing_resources(client)
-    return HarborImport(repositories=repositories, resources_file=path, existing=existing, client=client, **fields)
+    Migration(client, source, copy, HarborOptions(**fields)).run()
+
+
+def _check_harbor_options(url: str, options: dict[str, Any], harbor_options: dict[str, Any]) -> None:
+    if options["prefix"] or url.startswith("oci:"):
+        raise click.UsageError("--from harbor takes neither a layout nor --prefix; rename projects with --map-project")
+    if options["reset_times"]:
+        raise click.UsageError("--from harbor does not need --reset-times, because copied tags follow Harbor's times")
+    if not (harbor_options["step"] or options["dry_run"]):
+        raise click.UsageError(
+            "--from harbor needs --dry-run, which shows the whole plan, or one step at a time: --step projects, "
+            "--step images, and at the end --step rules"
+        )
 
 
 @click.command("import")
@@ -150,6 +166,7 @@ def import_images(
     source_ca: Path | None,
     token_hosts: tuple[str, ...],
     product: str | None,
+    yes: bool,
     **options: Any,
 ) -> None:
     """Copy images from another registry or an OCI layout.
@@ -164,8 +181,10 @@ def import_images(
     of `docker login` is used, or your AWS credentials for Amazon ECR. If the source has no catalog, name each
     repository with --repository.
 
-    With --from harbor, the command also copies push times and untagged images, writes Harbor's projects, members,
-    robots and rules to a file for `meridian apply`, and lists what it could not convert.
+    With --from harbor, the move has three steps. `projects` creates the projects with their members, robots and
+    admission policies. `images` copies the images with their push and pull times, and never overwrites a tag that a
+    client has set in Meridian. `rules` turns on retention, tag rules, quotas and webhooks. Each step shows its plan
+    first, asks on a terminal, and is safe to repeat.
 
     \b
     Examples:
@@ -173,6 +192,7 @@ def import_images(
       meridian image import https://old.example.com --repository 'team/**' --tag 'v*'
       meridian image import docker.io --repository library/alpine --tag '3.*' --prefix hub
       meridian image import https://harbor.example.com --from harbor --dry-run
+      meridian image import https://harbor.example.com --from harbor --step projects
       meridian image import oci:/media/usb/images
     """
     from node.features.external.imports.run import CopyOptions, run_import
@@ -181,21 +201,23 @@ def import_images(
     if not re.fullmatch(r"([a-z0-9]+((\.|__?|-+|/)[a-z0-9]+)*/?)?", options["prefix"]):
         raise click.BadParameter("expected the start of a repository name, such as team/old", param_hint="'--prefix'")
     options["prefix"] = options["prefix"].rstrip("/")
-    conversion = {name: options.pop(name) for name in ("resources_file", "renamed", "provider")}
-    if not product and any(conversion.values()):
-        raise click.UsageError("--resources-file, --map-project and --identity-provider need --from harbor")
-    if product and (options["prefix"] or url.startswith("oci:")):
-        raise click.UsageError("--from harbor takes neither a layout nor --prefix; rename projects with --map-project")
+    harbor_options = {name: options.pop(name) for name in _HARBOR_FIELDS}
+    if product:
+        _check_harbor_options(url, options, harbor_options)
+    elif any(harbor_options.values()):
+        raise click.UsageError(
+            "--step, --map-project, --identity-provider, --resources-file and --copy-deleted need --from harbor"
+        )
 
     if url.startswith("oci:"):
         run_import(client, Path(url.removeprefix("oci:")), CopyOptions(**options))
         return
 
     source = source_registry(url, username, source_ca, token_hosts, has_stdin=has_stdin)
-    harbor = (
-        _harbor_import(client, options["repositories"], dry_run=options["dry_run"], **conversion) if product else None
-    )
-    run_import(client, source, CopyOptions(**options), harbor)
+    if product:
+        _import_from_harbor(client, source, CopyOptions(**options), harbor_options | {"yes": yes})
+    else:
+        run_import(client, source, CopyOptions(**options))
 
 
 @click.command("export")

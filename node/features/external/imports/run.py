@@ -6,20 +6,18 @@ import asyncio
 import sys
 from collections.abc import AsyncIterator, Coroutine, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, contextmanager, nullcontext
-from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import aiohttp
 import click
-import msgspec
 
 from consensus.model import globs
 from consensus.model.names import RepositoryName
 from consensus.system.tasks import task_group
 from node.client.api import NOT_READY, ApiClient, ApiUnavailable, RequestFailed
 from node.client.output import row_of, short_digest, show_json, show_table, warn
-from node.features.external.client.bulk import BulkCopy, CopyFailure, CopyReport
+from node.features.external.client.bulk import POLICY_REFUSAL, BulkCopy, CopyFailure, CopyReport
 from node.features.external.client.client import RegistryClient
 from node.features.external.client.copy import CopyError, ImageCopier, ImageTarget
 from node.features.external.client.layout import (
@@ -33,9 +31,8 @@ from node.features.external.client.push import RegistryWriter
 from node.features.external.client.session import REPLICATION_HEADERS, RegistrySession, RemoteError
 from node.features.external.client.spec import RemoteRegistry
 from node.features.external.client.state_images import StateImages
-from node.features.external.harbor.client import API_PATH, HarborApi, HarborImages
-from node.features.external.harbor.migration import HarborImport, HarborReport
 from node.outbound import client_context, socket_client, unguarded_client
+from node.registry.headers import IMPORT_HEADER
 from node.units import format_count, format_size
 
 ATTEMPTS = 6  # With the copier's backoff, these span 8 to 16 s unless the registry asks for more.
@@ -62,12 +59,6 @@ class CopyOptions(NamedTuple):
     trust_lists: bool = False
 
 
-class HarborCopyReport(CopyReport, frozen=True, kw_only=True):
-    """The result of an import from Harbor."""
-
-    harbor: HarborReport
-
-
 class _TryAgain(click.ClickException):
     exit_code = NOT_READY
 
@@ -75,11 +66,14 @@ class _TryAgain(click.ClickException):
 class _MeridianSession(RegistrySession):
     """A session with the CLI's login. A pull-through cache answers it only from stored content."""
 
-    def __init__(self, http: aiohttp.ClientSession, client: ApiClient) -> None:
+    def __init__(self, http: aiohttp.ClientSession, client: ApiClient, *, is_import: bool) -> None:
         username = "cli" if client.password or client.login else ""  # With a name, `ping` requires a valid login.
         url = "http://localhost" if client.socket_path else client.server
         spec = RemoteRegistry(url=url, username=username, timeout_seconds=TIMEOUT_SECONDS)
-        super().__init__(http, spec, {"Cache-Control": "only-if-cached"}, client.tls)
+        headers = {"Cache-Control": "only-if-cached"}
+        if is_import:
+            headers[IMPORT_HEADER] = "1"
+        super().__init__(http, spec, headers, client.tls)
         self._client = client
 
     async def _authorize(self, scope: str, rejected: str | None) -> str:
@@ -92,37 +86,35 @@ class _MeridianSession(RegistrySession):
             raise RemoteError(f"did not renew the login: {error.message}", is_transient=True) from None
 
 
-def run_import(
-    client: ApiClient, source: RemoteRegistry | Path, options: CopyOptions, harbor: HarborImport | None = None
-) -> None:
+def run_import(client: ApiClient, source: RemoteRegistry | Path, options: CopyOptions) -> None:
     """Copy from a registry or a layout to Meridian. Raises ClickException if anything failed."""
     if isinstance(source, RemoteRegistry):
         options = options._replace(repositories=full_names(source, options.repositories))
+        warn(
+            f"{source.url} may count the reads of an import or its dry run as pulls. If its retention keeps the most "
+            "recently pulled images, stop this command and pause that rule first"
+        )
 
     async def run() -> CopyReport:
         invalid_names: set[str] = set()
         unconfirmed: dict[str, int] = {}
         async with AsyncExitStack() as stack:
             reader: LayoutReader | RegistryClient
-            with _naming(str(source) if isinstance(source, Path) else source.url):
+            with naming(str(source) if isinstance(source, Path) else source.url):
                 if isinstance(source, Path):
                     reader = LayoutReader(source, trust_lists=options.trust_lists)
                 else:
                     http = await stack.enter_async_context(unguarded_client(client_context(source.ca_certificate)))
                     session = RegistrySession(http, source, REPLICATION_HEADERS)
-                    open_reader = partial(HarborImages, HarborApi(http, source)) if harbor else RegistryClient
-                    reader = open_reader(
+                    reader = RegistryClient(
                         session,
                         trust_lists=options.trust_lists,
                         on_invalid_name=invalid_names.add,
                         on_unconfirmed_list=unconfirmed.__setitem__,
                     )
-                    await _check_login(reader)
-            target = await stack.enter_async_context(_meridian(client))
-            if harbor and isinstance(reader, HarborImages):
-                report: CopyReport = await _copy_from_harbor(reader, target, options, harbor)
-            else:
-                report = await _copy(reader, target, options)
+                    await check_login(reader)
+            target = await stack.enter_async_context(open_meridian(client, is_import=True))
+            report = await _copy(reader, target, options)
 
         report.unconfirmed_lists.update(sorted(unconfirmed.items()))
         for name in sorted(invalid_names):
@@ -137,7 +129,7 @@ def run_state_import(client: ApiClient, state: AbstractAsyncContextManager[State
     """Copy from a state database to Meridian. Raises ClickException if anything failed."""
 
     async def run() -> CopyReport:
-        async with _meridian(client) as target, state as source:
+        async with open_meridian(client, is_import=True) as target, state as source:
             return await _copy(source, target, options)
 
     _finish(run(), options)
@@ -147,8 +139,8 @@ def run_export(client: ApiClient, directory: Path, options: CopyOptions) -> None
     """Copy from Meridian to a layout. Raises ClickException if anything failed."""
 
     async def run() -> CopyReport:
-        async with _meridian(client) as meridian:
-            with _naming(str(directory)):
+        async with open_meridian(client, is_import=False) as meridian:
+            with naming(str(directory)):
                 check_export_directory(directory)
                 opened = nullcontext(LayoutWriter(directory)) if options.dry_run else writing_layout(directory)
                 with opened as layout:
@@ -172,19 +164,20 @@ def _is_selected(name: str, options: CopyOptions) -> bool:
 
 
 @asynccontextmanager
-async def _meridian(client: ApiClient) -> AsyncIterator[RegistryWriter]:
+async def open_meridian(client: ApiClient, *, is_import: bool) -> AsyncIterator[RegistryWriter]:
+    """Yield a client of Meridian's OCI API with the CLI's login. Raises ClickException if that is refused."""
     if client.socket_path:
         http = socket_client(client.socket_path)
     else:
         http = unguarded_client(client.context_with_system_cas())
     async with http:
-        writer = RegistryWriter(_MeridianSession(http, client), single_post=True)
-        with _naming(client.server):
-            await _check_login(writer)
+        writer = RegistryWriter(_MeridianSession(http, client, is_import=is_import), single_post=True)
+        with naming(client.server):
+            await check_login(writer)
         yield writer
 
 
-async def _check_login(registry: RegistryClient) -> None:
+async def check_login(registry: RegistryClient) -> None:
     """Fail early if a registry is unreachable or refuses the login. A busy one is retried by the copier."""
     try:
         await registry.ping()
@@ -198,43 +191,21 @@ async def _check_login(registry: RegistryClient) -> None:
 
 
 @contextmanager
-def _naming(subject: str) -> Iterator[None]:
+def naming(subject: str) -> Iterator[None]:
+    """Turn a RemoteError into a ClickException whose message starts with the registry or directory."""
     try:
         yield
     except RemoteError as error:
-        raise _failure(f"{subject} {error}", [error.status]) from None
+        raise failure(f"{subject} {error}", [error.status]) from None
 
 
-def _failure(message: str, statuses: list[int]) -> click.ClickException:
+def failure(message: str, statuses: list[int]) -> click.ClickException:
+    """Return the exception for failures with these HTTP statuses. Its exit code is 3 if all are temporary."""
     is_temporary = all(status in (429, 503) for status in statuses)
     return _TryAgain(message) if is_temporary else click.ClickException(message)
 
 
-async def _copy_from_harbor(
-    source: HarborImages, target: RegistryWriter, options: CopyOptions, harbor: HarborImport
-) -> HarborCopyReport:
-    copier = ImageCopier(source, target, concurrency=options.concurrency, attempts=ATTEMPTS)
-    try:
-        converted, failures = await harbor.prepare(source, copier)
-    except CopyError as error:
-        if not error.is_transient and await source.api.is_missing():
-            raise click.ClickException(
-                f"{source.api.spec.url} does not seem to be Harbor 2, because it does not serve Harbor's API at "
-                f"{API_PATH}. To copy only the images, leave out --from harbor"
-            ) from None
-        raise _failure(f"cannot list the projects and repositories: {error}", [error.status]) from None
-    except OSError as error:
-        raise click.ClickException(f"cannot write {harbor.resources_file}: {error.strerror}") from None
-
-    report = await _copy(source, target, options, harbor.renamed)
-    failures += await harbor.finish(source, copier)
-    report.failures.extend(sorted(failures))
-    return HarborCopyReport(**msgspec.structs.asdict(report), harbor=converted)
-
-
-async def _copy(
-    source: _Source, target: ImageTarget, options: CopyOptions, renamed: Mapping[str, str] = {}
-) -> CopyReport:
+async def _copy(source: _Source, target: ImageTarget, options: CopyOptions) -> CopyReport:
     copier = ImageCopier(
         source,
         target,
@@ -242,7 +213,6 @@ async def _copy(
         attempts=ATTEMPTS,
         keep_tags=options.keep_existing_tags,
         dry_run=options.dry_run,
-        compare_only_tags=options.dry_run and isinstance(source, HarborImages),
     )
 
     patterns = options.repositories
@@ -260,14 +230,19 @@ async def _copy(
         prefix=options.prefix,
         tags=options.tags,
         workers=options.concurrency,
-        reset_times=options.reset_times,
-        renamed=renamed,
+        reset_times="all" if options.reset_times else "none",
     )
+    async with showing_progress(bulk):
+        return await bulk.run(sorted(selected), named)
+
+
+@asynccontextmanager
+async def showing_progress(bulk: BulkCopy) -> AsyncIterator[None]:
+    """Show the progress of a run on standard error while the block runs."""
     async with task_group() as group:
         display = group.create_task(_show_bars(bulk) if sys.stderr.isatty() else _show_lines(bulk))
-        report = await bulk.run(sorted(selected), named)
+        yield
         display.cancel()
-    return report
 
 
 async def _list_repositories(copier: ImageCopier, source: _Source) -> list[RepositoryName]:
@@ -275,7 +250,7 @@ async def _list_repositories(copier: ImageCopier, source: _Source) -> list[Repos
         return await copier.call("source", source.repositories) or []
     except CopyError as error:
         advice = "If the source has no catalog, name each repository with --repository."
-        raise _failure(f"cannot list the repositories: {error}. {advice}", [error.status]) from None
+        raise failure(f"cannot list the repositories: {error}. {advice}", [error.status]) from None
 
 
 async def _show_lines(bulk: BulkCopy) -> None:
@@ -309,15 +284,18 @@ def _finish(run: Coroutine[Any, Any, CopyReport], options: CopyOptions) -> None:
 
     if report.failures:
         stopped = ", and the run stopped early because a registry is unavailable" if report.not_attempted else ""
-        statuses = [failure.status for failure in report.failures]
+        statuses = [failed.status for failed in report.failures]
         advice = "check the logins and permissions, and " if 401 in statuses or 403 in statuses else ""
+        if POLICY_REFUSAL in statuses:
+            advice += "turn off the source's policy that refuses images, and "
         message = f"{format_count(len(statuses), 'failure')}{stopped}; {advice}run the command again to copy the rest"
-        raise _failure(message, statuses)
+        raise failure(message, statuses)
     if not report.repositories and (options.repositories or options.tags):
         raise click.ClickException("no image matches --repository and --tag")
 
 
-def _first_names(names: list[str]) -> str:
+def first_names(names: list[str]) -> str:
+    """Join the first few names, and count the others."""
     rest = f" and {len(names) - MAX_NAMES} more, which --json lists" if len(names) > MAX_NAMES else ""
     return ", ".join(names[:MAX_NAMES]) + rest
 
@@ -327,7 +305,7 @@ def _warn_of_unconfirmed_lists(lengths: dict[str, int]) -> None:
     paths = sorted(lengths, key=lambda path: -lengths[path])
     described = [f"{path} ({format_count(lengths[path], 'item')})" for path in paths]
     warn(
-        f"the source cannot confirm that these lists are complete: {_first_names(described)}. Compare the numbers "
+        f"the source cannot confirm that these lists are complete: {first_names(described)}. Compare the numbers "
         "with its own console. If they match, pass --trust-lists"
     )
 
@@ -341,48 +319,38 @@ def _show_first_rows(columns: Sequence[str], rows: Sequence[Mapping[str, object]
     click.echo()
 
 
-def _show_conversion(report: HarborReport) -> None:
-    click.echo("Not converted, or not exactly:")
-    for omission in report.not_converted:
-        click.echo(f"  {omission}")
-    resources = format_count(report.resources, "resource")
-    click.echo(f"\nWrote {resources} to {report.resources_file}. Review the file, and then use `meridian apply`.\n")
-
-
 def _show_report(report: CopyReport) -> None:
-    if isinstance(report, HarborCopyReport):
-        _show_conversion(report.harbor)
-
     differences = [
         row_of(tag, previous=short_digest(tag.previous), digest=short_digest(tag.digest)) for tag in report.differences
     ]
     _show_first_rows(["name", "action", "previous", "digest"], differences)
-    _show_first_rows(["name", "phase", "reason"], [row_of(failure) for failure in report.failures])
+    _show_first_rows(["name", "phase", "reason"], [row_of(failed) for failed in report.failures])
 
     tags = format_count(report.verified_tags, "tag")
     manifests = format_count(report.verified_manifests, "manifest")
-    if report.failures:
-        outcome = f"incomplete:   only {tags} and {manifests} are known to have the source's digests"
-    elif report.dry_run:
+    if report.dry_run:
         outcome = "verified:     nothing, because this dry run changed nothing"
+    elif report.failures:
+        outcome = f"incomplete:   only {tags} and {manifests} are known to have the source's digests"
     elif report.unconfirmed_lists:
         outcome = f"unconfirmed:  {tags} and {manifests} have the source's digests, but the source may have more"
     else:
         outcome = f"verified:     {tags} and {manifests} have the source's digests"
 
-    if report.copied_bytes is None:
-        blobs = "unknown, because this dry run read no manifests"
-    else:
-        blobs = f"{report.copied_blobs} copied ({format_size(report.copied_bytes)}), {report.mounted_blobs} mounted"
-
+    blobs = f"{report.copied_blobs} copied ({format_size(report.copied_bytes)}), {report.mounted_blobs} mounted"
     tag_actions = ", ".join(f"{count} {action}" for action, count in report.tags.items())
+    if report.dry_run:
+        click.echo("This is a dry run. An import would have these results:")
     click.echo(f"repositories: {report.repositories}\ntags:         {tag_actions}\nblobs:        {blobs}\n{outcome}")
     if report.unconfirmed_lists:
         _warn_of_unconfirmed_lists(report.unconfirmed_lists)
+    if report.refused_attachments:
+        names = [refused.name for refused in report.refused_attachments]
+        warn(f"a policy of the source refuses these attachments, so their images lack them: {first_names(names)}")
     if report.empty_repositories:
-        warn(f"the source lists no tags for these repositories: {_first_names(report.empty_repositories)}")
+        warn(f"the source lists no tags for these repositories: {first_names(report.empty_repositories)}")
     if report.undated_tags:
         warn(
             f"the source has no usable time for {format_count(len(report.undated_tags), 'tag')}: "
-            f"{_first_names(report.undated_tags)}. Retention keeps such tags until their policy sets undated_tags"
+            f"{first_names(report.undated_tags)}. Retention keeps such tags until their policy sets undated_tags"
         )

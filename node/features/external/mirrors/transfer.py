@@ -146,7 +146,7 @@ class MirrorTarget(RegistryWriter):
         manifest: RemoteManifest,
         tag: Tag | None = None,
         *,
-        replace: bool = True,
+        replace: bool | Digest = True,
         time_ms: int | None = None,
     ) -> None:
         """See `ImageTarget.put_manifest`. A tag that has changed meanwhile is left to the event of that change.
@@ -185,10 +185,11 @@ class MirrorTarget(RegistryWriter):
         except ImageRefused as error:  # If only an attachment is now blocked, the next plan leaves it out.
             raise ImageRefused(error.reason, is_pending=True) from error
 
-    def _skip_if_refused(self, plan: MirrorPlan, attachment: Digest, error: CopyError) -> bool:
+    def _skip_if_refused(self, plan: MirrorPlan, _: RepositoryName, reference: Reference, error: CopyError) -> bool:
         """Note in the plan that the target refuses an attachment. Return False for any other failure."""
         if error.side != "target":
             return False
+        attachment = plan.tags[reference] if isinstance(reference, Tag) else reference
         if error.status == 500:
             if len(self._attachment_errors) >= MAX_FAILED_ATTACHMENTS:
                 self._attachment_errors.clear()

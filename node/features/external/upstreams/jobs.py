@@ -312,13 +312,21 @@ def _size(job: _Job) -> int:
     return 10 + len(job.tags)
 
 
+def _status_for(error: RemoteError) -> int:
+    """Return the status for a client. Clients retry after 503, so a permanent refusal becomes 403."""
+    if error.status in (404, 429):
+        return error.status
+    is_refusal = 400 <= error.status < 500 and not error.is_transient
+    return 403 if is_refusal else 503
+
+
 def _describe(route: UpstreamRoute, request: JobRequest, error: Exception) -> JobFailure:
     status = 503
     reason = str(error)
     retry_seconds = 0
     match error:
         case RemoteError():
-            status = {401: 403, 403: 403, 404: 404, 429: 429}.get(error.status, 503)
+            status = _status_for(error)
             reason = f"upstream {route.name} {error}"
             retry_seconds = error.retry_seconds
         case LogBusy():

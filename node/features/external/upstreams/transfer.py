@@ -46,6 +46,7 @@ MAX_EARLY_BYTES = 128 * 1024  # A larger manifest does not fit in a reply, and i
 MAX_TAGS = 100_000
 MIN_BYTES_PER_SECOND = 10_000  # A slower download would keep its slot for too long.
 MAX_CHECKED_BLOBS = 1000
+RATE_LIMIT_SECONDS = 5.0  # How long a request waits for the end of a 429. Some clients, such as Trivy, never retry.
 MAX_DELIVERED = 20_000  # The number of downloads that other repositories can share.
 
 Publish = Callable[[EarlyContent], None]
@@ -90,7 +91,7 @@ class UpstreamTransfers:
             if self._client is None:
                 http = guarded_client(self.services.config, spec)
                 self._stack.push_async_callback(http.close)
-                self._client = RegistryClient(RegistrySession(http, spec))
+                self._client = RegistryClient(RegistrySession(http, spec, rate_limit_seconds=RATE_LIMIT_SECONDS))
         return self._client
 
     async def close(self) -> None:

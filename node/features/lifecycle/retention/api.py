@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from datetime import datetime
 from functools import partial
 from itertools import groupby
 from typing import Annotated, Any, Literal, NamedTuple, cast
@@ -11,7 +12,7 @@ from msgspec import Meta
 from consensus.model import globs
 from consensus.model.names import Digest, RepositoryName, Tag
 from consensus.state.commands.base import ResultReason, ResultStatus
-from consensus.state.commands.images import RemovalStep, RestoreImages
+from consensus.state.commands.images import LastPull, RecordPulls, RemovalStep, RestoreImages
 from consensus.state.read import events
 from consensus.state.read.view import ReadTxn
 from consensus.system import clock
@@ -25,7 +26,7 @@ from node.features.lifecycle.retention.planner import (
     RetentionPlan,
     RetentionRow,
 )
-from node.features.lifecycle.retention.pulls import ClusterPulls, collect_pulls
+from node.features.lifecycle.retention.pulls import BATCH_SIZE, ClusterPulls, collect_pulls
 from node.management.operation import operation
 from node.management.projects import allows_in_project, authorize_in_project
 from node.management.reads import read_in_background
@@ -35,7 +36,7 @@ from node.metadata.outcomes import error_for_result
 from node.registry.checks import ROLLBACK_ACTIONS
 from node.registry.purposes import Purpose
 from node.registry.rules import Addition
-from node.schemas.api import ApiRequest, Page
+from node.schemas.api import ApiRequest, Page, Repository
 from node.schemas.base import Schema
 from node.schemas.resources import ProjectRequest
 
@@ -51,6 +52,26 @@ class RetentionQuery(ApiRequest, frozen=True):
     repositories: _Repositories = ALL_REPOSITORIES
     show: Literal["all", "remove"] = "all"
     limit: Annotated[int, Meta(ge=0, le=MAX_ROWS)] = 1000
+
+
+class ImportedPull(ApiRequest, frozen=True):
+    """The last pull of a manifest from another registry. `time` is null if it was never pulled there."""
+
+    digest: Annotated[str, Meta(max_length=160)]
+    time: Annotated[datetime, Meta(tz=True)] | None = None
+
+
+class PullTimesRequest(ApiRequest, frozen=True):
+    """The last pulls of some of a repository's manifests from the registry from which they were imported."""
+
+    repository: Repository
+    pulls: Annotated[tuple[ImportedPull, ...], Meta(max_length=BATCH_SIZE)]
+
+
+class PullTimesResult(Schema, frozen=True):
+    """The log index at which the pull times were recorded."""
+
+    index: int
 
 
 class RetentionPreview(Schema, frozen=True):
@@ -283,3 +304,20 @@ def _is_wanted(services: Services, glob: str, actions: tuple[Action, ...], repos
 def _step(removal: queries.RemovalEvent) -> RemovalStep:
     tag = Tag(removal.tag) if removal.tag else None
     return RemovalStep(tag, Digest.from_bytes(removal.digest))
+
+
+@operation("POST", "/pull-times/{repository}", Action.DELETE)
+async def import_pull_times(services: Services, request: PullTimesRequest) -> PullTimesResult:
+    """Record when imported manifests were last pulled from their source. A later pull is never replaced.
+
+    Their tags then no longer count as pulled at the import, so retention can remove them sooner.
+    """
+    repository = RepositoryName.parse(request.repository)
+    now_ms = clock.cluster_ms()
+    pulls = []
+    for pull in request.pulls:
+        time_ms = round(1000 * pull.time.timestamp()) if pull.time else 0
+        pulls.append(LastPull(repository, Digest.parse(pull.digest), max(0, min(time_ms, now_ms))))
+
+    result = await services.proposer.propose(RecordPulls(tuple(pulls)))
+    return PullTimesResult(index=result.index)

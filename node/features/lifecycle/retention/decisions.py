@@ -196,6 +196,7 @@ class Decisions:
         for tag in tags:
             is_dated = tag.name in ranks
             set_ms = tag.source_ms if is_dated and tag.source_ms else tag.time_ms
+            arrived_ms = set_ms if self._knows_last_pull(tag) else tag.time_ms
             if not is_dated and policy.undated_tags == "keep":
                 self.undated.add(tag.name)
                 self._keep(tag.name, f"policy {name}: imported without a usable time (see undated_tags)")
@@ -203,9 +204,8 @@ class Decisions:
                 self._keep(tag.name, f"policy {name}: {newest[tag.name]}")
             elif policy.keep_younger_than_seconds and self._is_within(set_ms, policy.keep_younger_than_seconds):
                 self._keep(tag.name, f"policy {name}: set {self._ago(set_ms)}")
-            elif policy.keep_pulled_within_seconds and self._is_within(tag.time_ms, policy.keep_pulled_within_seconds):
-                # This counts from the import, because the pulls from the source are unknown.
-                self._keep(tag.name, f"policy {name}: set {self._ago(tag.time_ms)}")
+            elif policy.keep_pulled_within_seconds and self._is_within(arrived_ms, policy.keep_pulled_within_seconds):
+                self._keep(tag.name, f"policy {name}: set {self._ago(arrived_ms)}")
             elif tag.name in versions and is_kept_version(versions[tag.name]):
                 self._keep(tag.name, f"policy {name}: one of the highest versions")
             elif tag.name not in versions and not policy.has_recency_rule:
@@ -215,6 +215,13 @@ class Decisions:
                 self._pull_seconds[tag.name] = seconds
                 if name in self._given.active:
                     self._removal_reasons.setdefault(tag.name, removal)
+
+    def _knows_last_pull(self, tag: TagAge) -> bool:
+        """Return whether the last pull of a tag's image was recorded after the tag was set.
+
+        Until then, an imported tag counts as pulled at its import, because clients may have pulled it from its source.
+        """
+        return self._graph.manifests[tag.digest].pulled_index > tag.set_index
 
     def _decide_unreferenced(self, item: Item) -> None:
         """Decide about an untagged image, or about an attachment whose subject is not in the repository."""

@@ -16,6 +16,7 @@ def _server_parts() -> ServerParts:
             api.run_retention,
             api.list_retention_runs,
             api.undo_retention_run,
+            api.import_pull_times,
             pins.pin_images,
             pins.list_pins,
             pins.remove_pin,

@@ -32,12 +32,14 @@ class Notification(NamedTuple):
         cloud_event: The event in the default format.
         registry: The host by which clients reach the registry, with its port if it has one.
         is_public: Whether the event's repository belongs to a public project.
+        created_ms: The Unix time at which that repository was created, or 0 if it does not exist.
     """
 
     event: Event
     cloud_event: dict[str, Any]
     registry: str
     is_public: bool
+    created_ms: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,6 +116,7 @@ def _harbor_event(notification: Notification) -> dict[str, Any]:
         "resource_url": f"{notification.registry}/{event.repository}{reference}",
     }
     repository = {
+        "date_created": notification.created_ms // 1000,
         "name": name or namespace,
         "namespace": namespace if name else "",
         "repo_full_name": event.repository,
@@ -122,9 +125,19 @@ def _harbor_event(notification: Notification) -> dict[str, Any]:
     return {
         "type": _HARBOR_TYPES[event.type],
         "occur_at": event.time_ms // 1000,
-        "operator": event.actor,
+        "operator": _harbor_operator(event.actor),
         "event_data": {"resources": [resource], "repository": repository},
     }
+
+
+def _harbor_operator(actor: str) -> str:
+    """Return the name that Harbor has for a user or a robot, such as `carol` or `robot$payments+ci`."""
+    kind, _, name = actor.partition(":")
+    if kind == "robot":
+        return f"robot${name.replace('/', '+')}"
+    if kind == "user":
+        return name.split("/", 1)[-1]  # The name of an identity provider comes first.
+    return actor
 
 
 def _argo_event(notification: Notification) -> dict[str, Any]:

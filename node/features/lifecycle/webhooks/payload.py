@@ -140,7 +140,9 @@ async def build_notification(
     }
     cloud_event = {name: value for name, value in attributes.items() if value}
     project = await read_local(lambda txn: PROJECT.get(txn, project_of(event.repository)))
-    return Notification(event, cloud_event, registry, is_public=project is not None and project.public)
+    is_public = project is not None and project.public
+    created_ms = await read_local(partial(queries.repository_created_ms, event.repository))
+    return Notification(event, cloud_event, registry, is_public, created_ms)
 
 
 def _describe(event: Event, txn: ReadTxn) -> _Image | None:

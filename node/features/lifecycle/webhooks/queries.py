@@ -33,6 +33,12 @@ def events_after(txn: ReadTxn, cursor: int, limit: int) -> list[FilteredFields]:
     return [FilteredFields(*row) for row in txn.query(query, cursor, limit)]
 
 
+def repository_created_ms(name: str, txn: ReadTxn) -> int:
+    """Return the Unix time at which a repository was created, or 0 if it does not exist."""
+    rows = txn.unobserved_rows("SELECT created_ms FROM repositories WHERE name = ?", name)
+    return rows[0][0] if rows else 0
+
+
 def latest_generation(txn: ReadTxn) -> int:
     """Return the log index at which a webhook was last created or replayed, among those that exist."""
     ((generation,),) = txn.unobserved_rows("SELECT max(generation) FROM webhooks")

@@ -202,8 +202,12 @@ async def test_mirror_copies_and_deletes_tags(node: ManagedNode, mirror: Any, st
     assert copied.blobs[digest_of(SHARED)] == SHARED
 
     (await node.node.client.delete("/v2/team/app/manifests/v1")).raise_for_status()
-    await target.reconcile(APP_V1)
-    assert "v1" not in copied.tags
+    if "DELETE manifests" in registry.profile.refusals:
+        with pytest.raises(ImageSkipped, match="does not support deleting tags"):
+            await target.reconcile(APP_V1)
+    else:
+        await target.reconcile(APP_V1)
+        assert "v1" not in copied.tags
     assert not registry.leaked
 
 

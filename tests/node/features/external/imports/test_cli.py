@@ -120,6 +120,11 @@ async def test_failures_do_not_stop_other_images(terminal: Terminal, command: st
     assert "1 created" in await terminal.run(f"{command} --repository other")
 
 
+async def test_a_dry_run_with_a_failure_says_that_it_is_one(terminal: Terminal, command: str) -> None:
+    output = await terminal.run(f"{command} --dry-run --repository other --repository absent", code=1)
+    assert ("This is a dry run" in output, "incomplete:" in output) == (True, False)
+
+
 async def test_a_rate_limit_from_the_start_is_retried(
     terminal: Terminal, command: str, proxy: FaultyProxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -146,7 +146,7 @@ async def test_an_existing_tag_gets_its_time_if_it_was_cached_or_on_request(targ
 
     await copy(source, target.client)
     assert await target.kept_by(keep_last=2) == {"ci-8", "ci-11"}
-    await copy(source, target.client, reset_times=True)
+    await copy(source, target.client, reset_times="all")
     assert await target.kept_by(keep_last=2) == {"ci-10", "ci-11"}
 
 
@@ -157,7 +157,7 @@ async def test_a_writer_dates_only_the_tags_that_it_creates(tmp_path: Path) -> N
         assert not (await copy(source, target.client)).failures
         assert await target.kept_by(keep_younger_than="1h") == {"ci-8"}
 
-        assert (await copy(source, target.client, "ci-8", reset_times=True)).failures
+        assert (await copy(source, target.client, "ci-8", reset_times="all")).failures
         manifest = source.manifests[source.tagged[APP][Tag("ci-8")]]
         await target.client.put_manifest(APP, manifest, Tag("ci-8"), time_ms=1_500_000_000_000)
         await target.client.put_manifest(APP, manifest, Tag("future"), time_ms=2 * clock.wall_ms())

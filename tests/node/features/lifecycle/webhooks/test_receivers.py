@@ -106,11 +106,26 @@ async def test_receiver_for_harbor_gets_pushes_and_deletions(api: ManagedNode, r
     image = f"{api.services.config.listen.address}/team/web/app"
     assert receiver.requests[0].headers["authorization"] == TOKEN
     assert (push["type"], deletion["type"]) == ("PUSH_ARTIFACT", "DELETE_ARTIFACT")
+    assert abs(push["event_data"]["repository"].pop("date_created") - push["occur_at"]) < 60
     assert push["event_data"] == {
         "resources": [{"digest": digest, "tag": "v1", "resource_url": f"{image}:v1"}],
         "repository": {"name": "web/app", "namespace": "team", "repo_full_name": "team/web/app", "repo_type": "public"},
     }
     assert deletion["event_data"]["resources"][0]["resource_url"] == f"{image}@{digest}"
+
+
+@pytest.mark.parametrize(
+    ("actor", "operator"),
+    [
+        ("user:carol", "carol"),
+        ("user:corp/hana", "hana"),
+        ("robot:team/ci", "robot$team+ci"),
+        ("system:gc", "system:gc"),
+    ],
+)
+def test_receiver_for_harbor_gets_its_names_of_accounts(actor: str, operator: str) -> None:
+    event = Event._make([""] * len(Event._fields))._replace(type="tag.set", repository="app", time_ms=0, actor=actor)
+    assert FORMATS["harbor"].body(Notification(event, {}, "registry", is_public=False))["operator"] == operator
 
 
 @pytest.mark.parametrize("name", FORMATS)

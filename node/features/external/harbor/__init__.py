@@ -1,1 +1,0 @@
-"""Reading a Harbor registry through its own API, and converting its settings, for `image import --from harbor`."""

@@ -1,0 +1,1 @@
+"""The move from Harbor, in three steps: its projects and their access, its images, and its rules."""

@@ -1,0 +1,66 @@
+"""The cache waits for the end of a brief rate limit, and passes on a permanent refusal as one."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+from aiohttp import web
+from aiohttp.test_utils import RawTestServer
+
+from chaos.harness.images import digest_of
+from node.features.external.client import session
+from node.features.external.upstreams import transfer
+from tests.support.harbor.company import response
+from tests.support.management import ManagedNode, document, managed_node
+from tests.support.security.images import image_of
+
+IMAGE = image_of(b"layer")
+
+
+class Upstream:
+    """A registry with one image. It first sends the responses in `refusals` for a manifest or a blob."""
+
+    def __init__(self, node: ManagedNode) -> None:
+        self.client = node.node.client
+        self.refusals: dict[str, list[web.Response]] = {"manifests": [], "blobs": []}
+
+    async def handle(self, request: web.BaseRequest) -> web.Response:
+        *_, resource, reference = request.path.split("/")
+        bodies = {"v1": IMAGE.manifest} | {digest_of(blob): blob for blob in IMAGE.blobs}
+        if resource not in self.refusals or reference not in bodies:
+            return web.Response(status=404)
+        if self.refusals[resource]:
+            return self.refusals[resource].pop()
+        return web.Response(body=bodies[reference], content_type=IMAGE.media_type)
+
+
+@pytest.fixture
+async def upstream(data_dir: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Upstream]:
+    monkeypatch.setattr(session, "FIRST_RETRY_SECONDS", 0.001)
+    monkeypatch.setattr(transfer, "RATE_LIMIT_SECONDS", 0.1)
+    async with managed_node(data_dir, outbound={"allowed_networks": ["127.0.0.0/8"]}) as node:
+        scripted = Upstream(node)
+        async with RawTestServer(scripted.handle) as server:
+            await node.apply(document("Upstream", "up", {"url": f"http://127.0.0.1:{server.port}", "prefix": "up"}))
+            yield scripted
+
+
+async def test_a_brief_rate_limit_is_hidden_and_a_long_one_is_passed_on(upstream: Upstream) -> None:
+    for count, headers in ((100, {}), (1, {"Retry-After": "60"})):
+        upstream.refusals["manifests"] = [web.Response(status=429, headers=headers) for _ in range(count)]
+        assert (await upstream.client.get("/v2/up/app/manifests/v1")).status_code == 429
+
+    for resource in upstream.refusals:
+        upstream.refusals[resource] = [web.Response(status=429) for _ in range(2)]
+    assert (await upstream.client.get("/v2/up/app/manifests/v1")).content == IMAGE.manifest
+    assert (await upstream.client.get(f"/v2/up/app/blobs/{digest_of(b'layer')}")).content == b"layer"
+
+
+async def test_only_a_temporary_failure_becomes_503(upstream: Upstream) -> None:
+    body = response("114-v2-prod-shop-manifests-unsigned.json")
+    for status, expected in ((412, 403), (400, 403), (451, 403), (408, 503), (502, 503)):
+        upstream.refusals["manifests"] = [web.json_response(body, status=status)]
+        refusal = await upstream.client.get("/v2/up/app/manifests/v1")
+        assert (refusal.status_code, "not signed by cosign" in refusal.text) == (expected, True)

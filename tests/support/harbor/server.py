@@ -241,7 +241,8 @@ class FakeHarbor:
 
         path = unquote(path.removeprefix(API))  # Harbor's router sees the decoded path.
         response, body = self._api_response(request, path, is_logged_in=is_logged_in)
-        self.violations += _violations(path, set(request.query), response.status, body)
+        if not self.recorded:  # Harbor's real responses have fields that its description lacks.
+            self.violations += _violations(path, set(request.query), response.status, body)
         self.after_request(path)
         return response
 

@@ -306,7 +306,7 @@ def _step(removal: queries.RemovalEvent) -> RemovalStep:
     return RemovalStep(tag, Digest.from_bytes(removal.digest))
 
 
-@operation("POST", "/pull-times/{repository}", Action.DELETE)
+@operation("POST", "/pull-times/{repository}", Action.MANAGE)
 async def import_pull_times(services: Services, request: PullTimesRequest) -> PullTimesResult:
     """Record when imported manifests were last pulled from their source. A later pull is never replaced.
 

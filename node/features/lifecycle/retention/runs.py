@@ -34,6 +34,7 @@ from node.schemas.api import Time
 from node.schemas.base import Schema
 from node.telemetry.logs import timestamp
 
+RUN_REASON = "retention run"  # The start of the detail of a run's events.
 RUN_KIND = "RetentionRun"  # An internal kind. The name of a resource is the run's id, padded with zeros.
 # The owner of a record is the project against whose limit it counts.
 MAX_RUNS = 100
@@ -213,7 +214,7 @@ async def _apply_batches(
 
 def reason_of(run_id: int) -> str:
     """Return the detail of a run's events. None of them has a cursor below the run's id."""
-    return f"retention run {run_id}"
+    return f"{RUN_REASON} {run_id}"
 
 
 def recorded_runs(txn: ReadTxn) -> list[RetentionRun]:

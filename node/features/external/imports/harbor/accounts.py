@@ -79,18 +79,22 @@ class AccountConverter:
             names += [f"the group {group.value}"] if group.value else []
         for name in names:
             self._draft.ask(
-                "", "system administrator", f"{name} has this role in Harbor. Grant the role admin yourself"
+                "",
+                "system administrator",
+                f"{name} has this role in Harbor. If you want, give an account the role admin",
             )
 
     def _ask_about_credentials(self) -> None:
         draft = self._draft
-        new_kinds = {new.kind for new in draft.documents if not draft.stored(new.kind, new.name, new.project)}
-        if "User" in new_kinds:
-            draft.ask("", "passwords", "Harbor does not export them. Set each with `meridian user update`")
-        if "User" in new_kinds and any(document.kind == "LdapProvider" for document in draft.foreign):
+        created = [new for new in draft.documents if not draft.stored(new.kind, new.name, new.project)]
+        users = ", ".join(sorted(new.name for new in created if new.kind == "User"))
+        robots = ", ".join(sorted(new.qualified_name for new in created if new.kind == "Robot"))
+        if users:
+            draft.ask("", "passwords", f"Harbor does not export them. Run `meridian user update NAME` for {users}")
+        if users and any(document.kind == "LdapProvider" for document in draft.foreign):
             draft.ask("", "local users", "each would hide the LDAP user of the same name. Remove such users")
-        if "Robot" in new_kinds:
-            draft.ask("", "secrets of robots", "Harbor does not export them. Create each with `meridian robot rotate`")
+        if robots:
+            draft.ask("", "robot keys", f"Harbor does not export them. Run `meridian robot rotate NAME` for {robots}")
 
     def _convert_member(self, project: ProjectExport, member: HarborMember) -> None:
         if (member.entity_type, member.entity_id) == ("u", ADMIN_USER_ID):

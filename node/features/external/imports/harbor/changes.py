@@ -20,10 +20,12 @@ from consensus.model.projects import PROJECT_KIND
 from consensus.model.rules import QUOTA_KIND, RETENTION_KIND
 from node.auth.kinds import ROBOT, ROLE_BINDING, USER
 from node.client.api import ApiClient, ApiError, ApiUnavailable
+from node.config.unit_fields import parse_spec
 from node.features.content.resources import api
 from node.features.content.resources.documents import describe_values, to_mapping
 from node.features.external.imports.harbor.draft import Draft, Remark
 from node.features.external.imports.harbor.schemas import KINDS
+from node.features.lifecycle.retention.kinds import RetentionPolicy
 from node.resources.kinds import ORIGIN_FIELD
 from node.schemas.resources import ApplyRequest, ResourceDocument
 
@@ -47,12 +49,12 @@ class Change(NamedTuple):
 
 
 def plan_changes(draft: Draft, kinds: Collection[str], projects: Collection[str]) -> list[Change]:
-    """Return the changes for the draft's documents, and add a decision to it for each difference that remains.
+    """Return the changes for the draft's documents, and add a note to it for each difference that remains.
 
     The draft must have all resources of `kinds` that Harbor's settings give to `projects`, which are Meridian's names.
     """
     # A project's retention policies are correct only together, so none is added to those of an earlier run.
-    with_retention = {document.project for document in draft.imported if document.kind == RETENTION_KIND}
+    with_retention = draft.projects_with(RETENTION_KIND)
 
     changes = []
     for document in draft.documents:
@@ -64,7 +66,7 @@ def plan_changes(draft: Draft, kinds: Collection[str], projects: Collection[str]
             summary = _describe_update(stored.spec, document.spec)
             changes.append(Change("update", msgspec.structs.replace(document, version=stored.version), summary))
         elif stored or (document.kind == RETENTION_KIND and document.project in with_retention):
-            _ask_about_difference(draft, document)
+            _note_difference(draft, document)
         else:
             changes.append(Change("create", msgspec.structs.replace(document, version=0), _describe(document)))
 
@@ -73,11 +75,19 @@ def plan_changes(draft: Draft, kinds: Collection[str], projects: Collection[str]
             continue
         if document.kind == ROLE_BINDING.name:
             changes.append(Change("delete", document, _describe_update(document.spec, {})))
-        elif document.kind == RETENTION_KIND:
-            _ask_about_difference(draft, document)
         else:
-            draft.ask("", _reference(document), "Harbor's settings no longer have it. Delete it if you do not need it")
+            _note_difference(draft, document)
     return changes
+
+
+def new_retention_policies(changes: Sequence[Change]) -> dict[str, list[RetentionPolicy]]:
+    """Return the retention policies that the changes create, by project."""
+    policies = defaultdict[str, list[RetentionPolicy]](list)
+    for _, document, _ in changes:
+        if document.kind == RETENTION_KIND:
+            spec = parse_spec(document.spec, RetentionPolicy)
+            policies[document.project].append(msgspec.convert(spec, RetentionPolicy))
+    return policies
 
 
 def preview_consequences(client: ApiClient, changes: Sequence[Change]) -> list[Remark]:
@@ -150,13 +160,11 @@ def _project_of(document: ResourceDocument) -> str:
     return document.project or prefix
 
 
-def _ask_about_difference(draft: Draft, document: ResourceDocument) -> None:
+def _note_difference(draft: Draft, document: ResourceDocument) -> None:
     if document.kind == RETENTION_KIND:
-        text = "they differ from Harbor's rules, and stay as they are. To follow Harbor, delete all of them and repeat"
-        draft.ask(document.project, "imported retention policies", text)
+        draft.note(document.project, "retention policies", "they differ from Harbor's rules now, and stay as they are")
     else:
-        text = "it differs from Harbor's settings, and stays as it is. To follow Harbor, delete it and repeat"
-        draft.ask("", _reference(document), text)
+        draft.note("", _reference(document), "it differs from Harbor's settings now, and stays as it is")
 
 
 def _reference(document: ResourceDocument) -> str:

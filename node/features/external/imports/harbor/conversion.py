@@ -16,6 +16,7 @@ from node.features.external.imports.harbor.model import HarborWebhook, NamedObje
 from node.features.external.imports.harbor.patterns import InexactPattern, repository_globs
 from node.features.external.imports.harbor.settings import HarborExport, ProjectExport
 from node.features.external.imports.harbor.tag_rules import TagRuleConverter
+from node.resources.kinds import ORIGIN_FIELD
 
 # The kinds that `convert_projects` and `convert_rules` give to a project.
 PROJECT_KINDS = ("Robot", "RoleBinding", "AdmissionPolicy", "VulnerabilityException", "Upstream")
@@ -53,6 +54,12 @@ def convert_projects(draft: Draft, export: HarborExport, targets: Mapping[str, s
         except Unconvertible as error:
             refused[project.name] = f"{error}. Choose another name with --map-project"
     AccountConverter(draft, export, converted, provider).convert()
+
+    origins = {None, *map(draft.origin, export.project_ids.values())}
+    for document in draft.imported:
+        is_gone = document.kind == PROJECT_KIND and document.spec.get(ORIGIN_FIELD) not in origins
+        if is_gone:
+            draft.ask(document.name, "project", "Harbor no longer has it, but its images and members stay in Meridian")
 
     for rule in export.replication_rules:
         draft.ask("", f"replication rule {rule.name}", "use a ReplicationRule, a Mirror or an Upstream")

@@ -113,6 +113,10 @@ class Draft:
         """Return a resource from an earlier run."""
         return self._imported.get(_Key(kind, project, name))
 
+    def projects_with(self, kind: str) -> set[str]:
+        """Return the projects that have a resource of a kind from an earlier run."""
+        return {document.project for document in self.imported if document.kind == kind}
+
     def origin(self, harbor_id: int) -> str:
         """Return the text that identifies one of Harbor's projects, users or robots."""
         return f"{self.owner}/{harbor_id}"

@@ -15,6 +15,7 @@ import click
 from consensus.model import globs
 from consensus.model.names import Digest, Reference, RepositoryName, Tag
 from consensus.model.projects import can_match_project, project_of
+from consensus.model.rules import RETENTION_KIND
 from node.client.api import SLOW_TIMEOUT_SECONDS, ApiClient
 from node.client.output import show_json, spinner
 from node.client.previews import is_interactive
@@ -151,11 +152,13 @@ class Migration:
         return not patterns or any(can_match_project(glob, project) for glob in patterns)
 
     def _selects_repository(self, repository: str) -> bool:
+        if self._steps == ["rules"]:  # The rules cover the whole project, so they need all of its pull times.
+            return True
         return not self._copy.repositories or globs.matches(self._copy.repositories, repository)
 
     def _choose_names(self) -> None:
         projects = [project.project for project in self._export.projects]
-        if unknown := self._options.renamed.keys() - self._export.project_names:
+        if unknown := self._options.renamed.keys() - self._export.project_ids.keys():
             raise click.ClickException(f"Harbor has no project named {min(unknown)}, which --map-project renames")
         if not projects and self._copy.repositories:
             raise click.ClickException("no project of Harbor matches --repository")
@@ -171,6 +174,9 @@ class Migration:
             self._targets = names.created_names(self._draft, projects)
             reason = "this import has not created the project. Run --step projects, or leave it out with --repository"
             conflicts = {project.name: reason for project in projects if project.name not in self._targets}
+            for name in names.opened_projects(self._draft, projects, self._targets):
+                conflicts[name] = "the project is private in Harbor, but public in Meridian. Run --step projects"
+                del self._targets[name]
         self._add_failures(CopyFailure(name, "listing", reason, 0) for name, reason in conflicts.items())
 
     async def _read_images(self, source: HarborImages, copier: ImageCopier) -> None:
@@ -204,7 +210,7 @@ class Migration:
             for repository in self._meridian.values():
                 repository.copied_tags.clear()
         if not self._options.copy_deleted:
-            comparison.add_deletions(self._client, self._meridian)
+            comparison.add_deletions(self._client, self._meridian, self._draft.projects_with(RETENTION_KIND))
         self._states = {
             name: comparison.compare_repository(repository, self._meridian[self._target_of(name)], self._copy.tags)
             for name, repository in repositories.items()
@@ -227,9 +233,30 @@ class Migration:
         self._report.changes = [
             report.ResourceChange(change.action, change.resource, change.summary) for change in self._changes
         ]
+        if self._export.unread and any(change.action != "create" for change in self._changes):
+            reason = "some could not be read, so the plan may revoke access that Harbor grants. Use the account admin"
+            self._add_failures([CopyFailure("Harbor's settings", "listing", reason, 0)])
         if self._steps == ["rules"]:
+            self._check_counts()
             self._report.consequences = changes.preview_consequences(self._client, self._changes)
         self._collect_remarks()
+
+    def _check_counts(self) -> None:
+        """Refuse a new policy whose `keep_last` would count images that Harbor no longer has."""
+        policies = changes.new_retention_policies(self._changes)
+        for name, repository in self._harbor.items():
+            target = self._target_of(name)
+            tags = set[Tag]()
+            for policy in policies.get(project_of(target.value), ()):
+                if globs.matches(policy.repositories, target.value):
+                    tags.update(comparison.displacing_tags(repository, self._meridian[target], policy))
+            if tags:
+                arguments = " ".join(f"{target}:{tag}" for tag in sorted(tags))
+                reason = (
+                    "Harbor has deleted some of the newest tags since their copy, so retention would keep those in "
+                    f"place of older images that Harbor keeps. Run `meridian tag delete {arguments}`"
+                )
+                self._add_failures([CopyFailure(name.value, "listing", reason, 0)])
 
     def _collect_remarks(self) -> None:
         """Put the draft's remarks into the report, with those that follow from the latest comparison."""
@@ -238,8 +265,11 @@ class Migration:
         for found in self._report.comparison if self._steps != ["projects"] else ():
             incomplete = found.missing + found.outdated
             advice = self._advice_for_refusals(found.project)
-            if incomplete and (self._report.copied or self._steps == ["rules"]):
-                text = f"Meridian lacks {run.first_names(incomplete)}. Run --step images"
+            if incomplete and self._steps == ["rules"]:
+                text = f"Meridian lacks {run.first_names(incomplete)}. Run --step images first"
+                decisions.add(Remark(found.project, "images", text))
+            elif incomplete and self._report.copied:
+                text = f"Meridian still lacks {run.first_names(incomplete)}"
                 decisions.add(Remark(found.project, "images", text))
             elif incomplete and advice:
                 text = "Harbor can refuse to serve some images, SBOMs, and the provenance in an index"
@@ -258,7 +288,7 @@ class Migration:
         """Return the sentence to append to a refusal in a project or repository, or "" if Harbor refuses nothing."""
         for project in self._export.projects:
             if project.name == project_of(name) and (settings := refusing_settings(project.project)):
-                return f". To copy everything, turn off {settings} in Harbor for one run"
+                return f". To copy everything, turn off {settings} in Harbor during one run"
         return ""
 
     def _write_file(self) -> None:
@@ -278,9 +308,11 @@ class Migration:
 
     def _carry_out(self) -> None:
         if self._steps == ["images"]:
-            asyncio.run(self._copy_images())
+            planned = self._missing_names()
+            result = asyncio.run(self._copy_images())
             with spinner("Comparing Harbor and Meridian"):
                 self._compare()
+            self._add_result(result, planned & self._missing_names())
 
         if self._steps != ["projects"]:
             with spinner("Recording pull times"):
@@ -294,13 +326,17 @@ class Migration:
         self._draft.decisions.update(warnings)
         self._collect_remarks()
 
-    async def _copy_images(self) -> None:
+    def _missing_names(self) -> set[str]:
+        return {name for project in self._report.comparison for name in project.missing}
+
+    async def _copy_images(self) -> CopyReport:
         async with self._connect() as (source, copier):
             if self._report.count(State.MISSING) or self._report.count(State.OUTDATED):
                 await self._check_pulls(source, copier)
 
             for name, states in self._states.items():
                 source.selected[name] = {reference for reference, state in states.items() if state in COPIED_STATES}
+            source.is_left_out = self._was_deleted
             bulk = BulkCopy(
                 copier,
                 prefix="",
@@ -314,7 +350,10 @@ class Migration:
 
             if not result.not_attempted:  # Teams have kept pushing, pulling and deleting during the copy.
                 await self._read_again(source, copier)
-        self._add_result(result)
+        return result
+
+    def _was_deleted(self, repository: RepositoryName, reference: Reference, digest: Digest) -> bool:
+        return self._meridian[self._target_of(repository)].has_deleted(reference, digest)
 
     async def _check_pulls(self, source: HarborImages, copier: ImageCopier) -> None:
         projects = [project for project in self._export.projects if project.name in self._targets]
@@ -342,7 +381,7 @@ class Migration:
                 self._add_failures(await SettingsReader(source.api, copier).read_repositories(project))
         await self._read_images(source, copier)
 
-    def _add_result(self, result: CopyReport) -> None:
+    def _add_result(self, result: CopyReport, still_missing: set[str]) -> None:
         self._report.copied = report.CopiedImages(result.tags, result.copied_blobs, result.copied_bytes)
         in_harbor = set[str]()
         for name, repository in self._harbor.items():
@@ -351,6 +390,10 @@ class Migration:
 
         # An image that was deleted in Harbor during the copy is not missing.
         self._add_failures(failure for failure in result.failures if failure.status != 404 or failure.name in in_harbor)
+        unexplained = still_missing - {refused.name for refused in result.refused_attachments}
+        if not self._report.failures:
+            self._add_failures(CopyFailure(name, "verifying", "it has not arrived", 0) for name in sorted(unexplained))
+
         for refused in result.refused_attachments:
             text = "Harbor refuses to serve this attachment, so its image was copied without it"
             self._draft.ask("", refused.name, text + self._advice_for_refusals(refused.name))

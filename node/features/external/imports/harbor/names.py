@@ -17,6 +17,16 @@ def created_names(draft: Draft, projects: Sequence[HarborProject]) -> dict[str, 
     return {name: target for name, target in names.items() if target}
 
 
+def opened_projects(draft: Draft, projects: Sequence[HarborProject], names: Mapping[str, str]) -> list[str]:
+    """Return those of Harbor's private projects that are public in Meridian, where they have these names."""
+    opened = []
+    for project in projects:
+        stored = draft.stored(PROJECT_KIND, names.get(project.name, ""))
+        if stored and stored.spec.get("public") and not project.is_set("public"):
+            opened.append(project.name)
+    return opened
+
+
 def choose_names(
     draft: Draft, projects: Sequence[HarborProject], renamed: Mapping[str, str], has_repositories: Callable[[str], bool]
 ) -> tuple[dict[str, str], dict[str, str]]:

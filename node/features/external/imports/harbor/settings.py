@@ -73,7 +73,7 @@ class HarborExport:
     """
 
     projects: list[ProjectExport] = field(default_factory=list)
-    project_names: set[str] = field(default_factory=set)  # Including the projects that are not selected.
+    project_ids: dict[str, int] = field(default_factory=dict)  # By name, including the projects that are not selected.
     auth_mode: str = ""
     configuration: model.HarborConfiguration | None = None
     users: list[model.HarborUser] = field(default_factory=list)
@@ -97,7 +97,7 @@ class SettingsReader:
         """Read the installation and the selected projects. Raises CopyError if the projects cannot be listed."""
         export = self._export
         projects = await self._copier.call("source", partial(self._api.get_all, "/projects", model.HarborProject))
-        export.project_names = {project.name for project in projects or ()}
+        export.project_ids = {project.name: project.project_id for project in projects or ()}
         selected = [project for project in projects or () if is_selected(project.name)]
         selected.sort(key=lambda project: project.name)
         export.projects = await run_all(self._read_project(project) for project in selected)

@@ -81,6 +81,9 @@ class TagRuleConverter:
 
     def _keeps_more(self, setting: str, reason: str, advice: str = "") -> None:
         """Report that Meridian removes less than Harbor. That needs a decision if the project has a quota."""
+        if self._target in self._draft.projects_with(RETENTION_KIND):
+            return  # The run that created the policies has reported it, and they may have been edited since.
+
         limit_bytes = self._export.limit_bytes
         if limit_bytes is None:
             self._note(setting, f"{reason}. {advice}".removesuffix(". "))
@@ -135,7 +138,7 @@ class TagRuleConverter:
         scopes = self._scopes(rules)
         policies = []
         for number, rule in rules.items():
-            if keep := self._keep_fields(f"retention rule {number}", rule):
+            if keep := self._keep_fields(number, rule):
                 policies.append((f"harbor-rule-{number}", scopes[number], keep))
 
         rest: Spec = {"per_image": True, "keep_younger_than_seconds": DAY_SECONDS, "keep_tags": ATTESTATION_TAGS}
@@ -168,8 +171,9 @@ class TagRuleConverter:
         self._keeps_more("retention policy", reason)
         return scopes
 
-    def _keep_fields(self, setting: str, rule: HarborRule) -> Spec:
+    def _keep_fields(self, number: int, rule: HarborRule) -> Spec:
         """Return the fields of a policy that keeps at least the tagged images that a rule retains, or {} for none."""
+        setting = f"retention rule {number}"
         try:
             tags = _tag_fields(rule.tag_selectors)
             amount = _amount(rule)
@@ -188,8 +192,8 @@ class TagRuleConverter:
         if rule.template in COUNTS_BY_PULL:
             reason = "Meridian cannot count images by their last pull, so all of the rule's tags are kept"
             advice = (
-                "To keep only the images in use, rename `keep_tags` to `tags` in the rule's policy, and add the lines "
-                "`per_image: true` and `keep_pulled_within: 30d`"
+                f"To keep only the images in use, run {self._edit_command(f'harbor-rule-{number}')}, rename "
+                "`keep_tags` to `tags`, and add the lines `per_image: true` and `keep_pulled_within: 30d`"
             )
             self._keeps_more(setting, reason, advice)
         return {"keep_tags": tags["tags"], "except_tags": tags.get("except_tags", ())}
@@ -210,7 +214,8 @@ class TagRuleConverter:
             has_pull_rule = rule.template == PULLED_DAYS and bool(tags["tags"]) and amount > 0
             if rule.template != _PUSHED_DAYS and not has_pull_rule:
                 reason = "it retains some untagged images, so the project keeps all of them"
-                advice = "To remove them, add the line `remove_untagged_after: 7d` to the policy harbor-remove-the-rest"
+                command = self._edit_command("harbor-remove-the-rest")
+                advice = f"To remove them, run {command} and add the line `remove_untagged_after: 7d`"
                 self._keeps_more(f"retention rule {number}", reason, advice)
                 return None
             seconds = max(seconds, amount * DAY_SECONDS)
@@ -229,6 +234,9 @@ class TagRuleConverter:
                 return 7 * DAY_SECONDS
         self._keeps_more("retention schedule", "it has no fixed interval, so the policies run only on request")
         return 0
+
+    def _edit_command(self, policy: str) -> str:
+        return f"`meridian edit {RETENTION_KIND} {self._target}/{policy}`"
 
     def _qualified(self, names: list[str]) -> list[str]:
         return [f"{self._target}/{name}" for name in names]

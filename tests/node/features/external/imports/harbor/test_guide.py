@@ -89,7 +89,7 @@ async def require_no_more_access(terminal: Terminal, harbor: FakeHarbor) -> None
 
 
 async def test_the_whole_move(terminal: Terminal, harbor: FakeHarbor) -> None:
-    dry_run, projects, images, last_images, rules, preview = guide_commands(GUIDE, harbor)
+    dry_run, projects, images, last_projects, last_images, rules, preview = guide_commands(GUIDE, harbor)
     load_company(harbor)
     harbor.push("web/frontend", "in-use", days=200)
     harbor.pull("web/frontend", "in-use", days=2)
@@ -129,6 +129,7 @@ async def test_the_whole_move(terminal: Terminal, harbor: FakeHarbor) -> None:
     assert "payments/api:both" in lines(caught_up, "decisions")
 
     harbor.push("platform/late", "v1", days=0)
+    await terminal.run(last_projects)
     assert differences(await terminal.json(last_images)) == {
         "set_in_meridian": ["payments/api:both", "payments/api:latest"],
         "only_in_meridian": ["payments/api:build-2", "payments/api:new"],

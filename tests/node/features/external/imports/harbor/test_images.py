@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 import re
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
 from consensus.model.names import Digest, RepositoryName, Tag
 from node.features.external.client.push import referrers_tag
+from node.features.external.client.session import RemoteError
 from node.features.external.imports.harbor import client, pulls
 from node.features.external.imports.harbor.migration import Migration
 from tests.support.distribution.memory import registry_writer
@@ -137,7 +139,7 @@ async def test_retention_knows_what_was_in_use_in_harbor(terminal: Terminal, har
     assert "manifest.pulled" not in {record.type for record in terminal.node.audited}
 
     harbor.pull("team/app", "after-the-copy")
-    await step(terminal, harbor, "rules")
+    await step(terminal, harbor, "rules", "--repository team/other")
     await terminal.node.admin.apply(policy(keep_pulled_within="30d"))
     decisions = await Repo(terminal.node.admin, "team/app").decisions()
     kept = {tag for tag, decision in decisions.items() if ":" not in tag and decision.startswith("keep")}
@@ -253,7 +255,7 @@ async def test_what_was_deleted_in_meridian_is_copied_again_only_on_request(
     terminal: Terminal, harbor: FakeHarbor
 ) -> None:
     harbor.project("team")
-    harbor.push("team/app", "kept")
+    revoked = harbor.sign("team/app", harbor.push("team/app", "kept"))
     harbor.push("team/app", "untagged-here")
     signed = harbor.push("team/app", "deleted")
     harbor.sign("team/app", signed)
@@ -263,13 +265,72 @@ async def test_what_was_deleted_in_meridian_is_copied_again_only_on_request(
 
     await terminal.run("tag delete team/app:untagged-here --yes")
     await terminal.run("repo delete team/gone --yes")
-    for image in (signed, untagged):
+    for image in (signed, untagged, revoked):
         await terminal.run(f"image delete team/app@{image.digest} --yes")
-    deleted = ["team/app:deleted", "team/app:untagged-here", f"team/app@{untagged.digest}", "team/gone:v1"]
+    harbor.push("team/app", "retagged", image=signed)
+    deleted = ["team/app:deleted", "team/app:retagged", "team/app:untagged-here", "team/gone:v1"]
+    deleted = sorted([*deleted, f"team/app@{untagged.digest}", f"team/app@{revoked.digest}"])
     assert differences(await step(terminal, harbor, "images")) == {"deleted_in_meridian": deleted}
     assert list(await stored_tags(terminal)) == ["kept"]
 
     assert differences(await step(terminal, harbor, "images", "--copy-deleted")) == {}
+
+
+async def test_what_retention_removes_stays_deleted_only_after_the_last_step(
+    terminal: Terminal, harbor: FakeHarbor
+) -> None:
+    harbor.project("team", retention=[rule("latestPushedK", 1)])
+    for tag, days in (("old", 9), ("new", 2)):
+        harbor.push("team/app", tag, days=days)
+    await step(terminal, harbor, "projects images")
+    repo = Repo(terminal.node.admin, "team/app")
+
+    await terminal.node.admin.apply(policy("ours", keep_last=1))
+    await repo.run()
+    assert differences(await step(terminal, harbor, "images", "--dry-run")) == {"missing": ["team/app:old"]}
+
+    await step(terminal, harbor, "images rules")
+    await repo.run()
+    assert differences(await step(terminal, harbor, "images")) == {"deleted_in_meridian": ["team/app:old"]}
+
+
+async def test_images_that_harbor_has_deleted_cannot_displace_those_that_it_keeps(
+    terminal: Terminal, harbor: FakeHarbor
+) -> None:
+    harbor.project("team", retention=[rule("latestPushedK", 2)])
+    for tag, days in (("expired", 9), ("v1", 8), ("v2", 7), ("bad", 6)):
+        harbor.push("team/app", tag, days=days)
+    await step(terminal, harbor, "projects images")
+    for tag in ("expired", "bad"):
+        harbor.delete("team/app", tag)
+
+    assert "`meridian tag delete team/app:bad`" in lines(await step(terminal, harbor, "rules", code=1), "failures")
+    await terminal.run("tag delete team/app:bad --yes")
+    await step(terminal, harbor, "rules")
+    decisions = await Repo(terminal.node.admin, "team/app").decisions()
+    assert [decisions[tag][:4] for tag in ("expired", "v1", "v2")] == ["remo", "keep", "keep"]
+
+
+async def test_private_images_are_not_copied_into_a_public_project(terminal: Terminal, harbor: FakeHarbor) -> None:
+    project = harbor.project("team", metadata={"public": "true"})
+    await step(terminal, harbor, "projects")
+    project.metadata["public"] = "false"
+    harbor.push("team/app", "v1")
+
+    assert "private in Harbor" in lines(await step(terminal, harbor, "images", code=1), "failures")
+    assert not await terminal.node.admin.items("/repositories")
+    assert differences(await step(terminal, harbor, "projects images")) == {}
+
+
+async def test_an_image_that_does_not_arrive_is_a_failure_whatever_the_cause(
+    terminal: Terminal, harbor: FakeHarbor, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    harbor.project("team")
+    harbor.push("team/app", "v1")
+    monkeypatch.setattr(client.HarborImages, "tags", AsyncMock(side_effect=RemoteError("returned 404", 404)))
+    assert (
+        lines(await step(terminal, harbor, "projects images", code=1), "failures") == "team/app:v1: it has not arrived"
+    )
 
 
 async def test_changes_in_harbor_during_the_copy_are_no_failures(
@@ -287,7 +348,7 @@ async def test_changes_in_harbor_during_the_copy_are_no_failures(
     monkeypatch.setattr(Migration, "_confirm", change_harbor)
     report = await step(terminal, harbor, "images")
     assert differences(report) == {"missing": ["team/late:v1"]}
-    assert "Meridian lacks team/late:v1" in lines(report, "decisions")
+    assert "Meridian still lacks team/late:v1" in lines(report, "decisions")
 
 
 async def test_options_select_repositories_and_tags(terminal: Terminal, harbor: FakeHarbor) -> None:

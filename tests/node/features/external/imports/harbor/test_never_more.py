@@ -65,8 +65,9 @@ def export_of(project: FakeProject) -> ProjectExport:
 
 async def convert_and_apply(node: ManagedNode, projects: list[FakeProject], owner: str = OWNER, **fields: Any) -> Draft:
     existing = msgspec.convert(await node.items("/resources"), list[ResourceDocument])
-    draft = Draft(existing, owner)
+    draft = Draft([document for document in existing if document.kind != "RetentionPolicy"], owner)
     export = HarborExport([export_of(project) for project in projects], auth_mode="db_auth", **fields)
+    export.project_ids = {project.name: project.id for project in projects}
     targets = {project.name: project.name for project in projects}
     assert not convert_projects(draft, export, targets, "")
     convert_rules(draft, export, targets)

@@ -99,7 +99,7 @@ async def test_settings_become_resources(terminal: Terminal, harbor: FakeHarbor)
 
     repeated = await terminal.json(command(harbor, "--dry-run"))
     assert repeated["changes"] == []
-    assert "differ" not in lines(repeated, "decisions")
+    assert "differ" not in lines(repeated, "notes")
 
 
 async def test_a_step_shows_its_plan_and_asks_on_a_terminal(
@@ -141,7 +141,7 @@ async def test_access_follows_harbor_in_later_runs(terminal: Terminal, harbor: F
     project.metadata["public"] = "false"
     report = await step(terminal, harbor, "projects", "--repository 'team/**'")
     assert "adds: user:eve; removes: user:dan" in lines(report, "changes")
-    assert "Robot/team/ci: Harbor's settings no longer have it" in lines(report, "decisions")
+    assert "Robot/team/ci: it differs from Harbor's settings" in lines(report, "notes")
 
     specs = await imported(terminal, harbor)
     assert "public" not in specs["Project/team"]
@@ -151,9 +151,14 @@ async def test_access_follows_harbor_in_later_runs(terminal: Terminal, harbor: F
         "RoleBinding/team/harbor-reader": ["user:cem", "user:eve"],
     }
 
-    harbor.failing = {".*/members": 500}
-    await step(terminal, harbor, "projects", code=1)
-    assert await imported(terminal, harbor) == specs
+    for status in (403, 500):
+        harbor.failing = {".*/members": status}
+        await step(terminal, harbor, "projects", code=1)
+        assert await imported(terminal, harbor) == specs
+
+    harbor.failing = {}
+    harbor.projects.remove(project)
+    assert "team: project: Harbor no longer has it" in lines(await step(terminal, harbor, "projects"), "decisions")
 
 
 async def test_later_runs_undo_no_edit_and_no_restriction(terminal: Terminal, harbor: FakeHarbor) -> None:
@@ -176,9 +181,10 @@ async def test_later_runs_undo_no_edit_and_no_restriction(terminal: Terminal, ha
     before = await terminal.run("export")
 
     assert "REFUSES" not in lines(await step(terminal, harbor, "projects"), "decisions")
-    decisions = lines(await step(terminal, harbor, "rules"), "decisions")
-    assert "Quota/team: it differs from Harbor's settings" in decisions
-    assert "imported retention policies: they differ" in decisions
+    report = await step(terminal, harbor, "rules")
+    assert report["decisions"] == []
+    assert "Quota/team: it differs from Harbor's settings" in lines(report, "notes")
+    assert "retention policies: they differ" in lines(report, "notes")
     assert await terminal.run("export") == before
 
     await edit(terminal, "Robot/ci", disabled=False)
@@ -288,7 +294,7 @@ async def test_receivers_keep_their_names_in_any_order(terminal: Terminal, harbo
 
     hook["targets"].reverse()
     report = await step(terminal, harbor, "rules")
-    assert (report["changes"], report["decisions"]) == ([], [])
+    assert (report["changes"], report["notes"]) == ([], [])
 
 
 async def test_members_of_identity_providers(terminal: Terminal, harbor: FakeHarbor) -> None:

@@ -40,7 +40,7 @@ nav:
   - Evaluate:
       - tutorial.md
       - reference/status.md
-      - explanation/architecture.md
+      - contributing/internals/processes.md
       - explanation/consistency.md
       - explanation/capacity.md
   - Push and pull:
@@ -124,26 +124,26 @@ nav:
           - reference/compatibility.md
           - glossary.md
       - How it works:
-          - explanation/replication.md
-          - explanation/storage.md
-          - explanation/log-engines.md
-          - explanation/membership.md
-          - explanation/upgrades.md
-          - explanation/clocks.md
+          - contributing/internals/replication.md
+          - contributing/internals/storage.md
+          - contributing/internals/log-engines.md
+          - contributing/internals/membership.md
+          - contributing/internals/upgrades.md
+          - contributing/internals/clocks.md
           - explanation/access-control.md
-          - explanation/content-checks.md
-          - explanation/scanning.md
+          - contributing/internals/content-checks.md
+          - contributing/internals/scanning.md
           - explanation/encryption-at-rest.md
-          - explanation/dos-protection.md
+          - contributing/internals/dos-protection.md
       - Development:
-          - development/add-a-feature.md
-          - development/testing.md
-          - development/invariants.md
-          - development/wan-lab.md
-          - development/release.md
+          - contributing/add-a-feature.md
+          - contributing/testing.md
+          - contributing/invariants.md
+          - contributing/wan-lab.md
+          - contributing/release.md
       - Design decisions:
-          - decisions/index.md
-          - decisions/log.md
-          - decisions/blobs.md
-          - decisions/processes.md
-          - decisions/policies.md
+          - contributing/decisions/index.md
+          - contributing/decisions/log.md
+          - contributing/decisions/blobs.md
+          - contributing/decisions/processes.md
+          - contributing/decisions/policies.md

@@ -1,7 +1,7 @@
 """The release of this build, and the cluster versions that it supports.
 
 The cluster version is replicated, as in etcd. It determines which commands and resource kinds the log may carry and
-which schema the state has. See docs/explanation/upgrades.md.
+which schema the state has. See docs/contributing/internals/upgrades.md.
 """
 
 RELEASE = "1.0.0.dev0"  # In the normal form of PEP 440.

@@ -48,7 +48,7 @@ def test_pages_that_the_code_names_exist() -> None:
 
 
 def test_cited_decisions_exist() -> None:
-    text = "".join(page.read_text("utf-8") for page in (ROOT / "docs/decisions").glob("*.md"))
+    text = "".join(page.read_text("utf-8") for page in (ROOT / "docs/contributing/decisions").glob("*.md"))
     numbers = re.findall(r"^## (\d+)\. ", text, re.MULTILINE)
     assert len(numbers) == len(set(numbers))
 

@@ -35,7 +35,7 @@ from node.schemas.resources import ResourceDocument
 
 ROOT = Path(__file__).parent.parent
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
-FEATURE_GUIDE = ROOT / "docs/development/add-a-feature.md"  # It defines a kind of its own, and has its own test.
+FEATURE_GUIDE = ROOT / "docs/contributing/add-a-feature.md"  # It defines a kind of its own, and has its own test.
 CODE_BLOCK = re.compile(r"^( *)```(\w*)\n(.*?)^\1```$", re.MULTILINE | re.DOTALL)
 HERE_DOCUMENT = re.compile(r"\.yaml <<'EOF'\n(.*?)^EOF$", re.MULTILINE | re.DOTALL)
 SOURCE_SUFFIXES = {".py", ".html", ".md", ".yaml", ".yml", ".json", ".txt", ".sh", ".tf", ".tftpl", ".service"}

@@ -1,4 +1,4 @@
-"""Every invariant in docs/development/invariants.md names tests, and CI runs them."""
+"""Every invariant in docs/contributing/invariants.md names tests, and CI runs them."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def find_gaps(invariants: dict[str, list[str]], tests_in_ci: list[str]) -> list[
 @pytest.mark.e2e
 @pytest.mark.timeout(300)
 def test_ci_runs_the_tests_of_every_invariant() -> None:
-    invariants = named_tests((ROOT / "docs/development/invariants.md").read_text())
+    invariants = named_tests((ROOT / "docs/contributing/invariants.md").read_text())
     assert len(invariants) >= 30
 
     names = [name for names in invariants.values() for name in names]

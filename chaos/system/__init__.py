@@ -8,5 +8,5 @@ As in etcd's robustness tests, a run generates traffic, injects faults, records 
 - Validation: `validation` compares the history with the `model`. `monitor` watches the logs and the disks, `growth`
   detects leaks, `coverage` rejects a vacuous run, and `final` checks the healed cluster and its last backup.
 
-`run` ties these together. docs/development/testing.md shows how each invariant is observed.
+`run` ties these together. docs/contributing/testing.md shows how each invariant is observed.
 """

@@ -2,7 +2,7 @@
 
 This is the only module that imports pysyncobj or uses members of `SyncObj`. `SyncObjAdapter` reads, writes and
 overrides private members, and offers them under ordinary names. This module therefore checks the version and the
-SHA-256 of `syncobj.py` before anything uses the library. See docs/explanation/log-engines.md.
+SHA-256 of `syncobj.py` before anything uses the library. See docs/contributing/internals/log-engines.md.
 
 It also replaces three module globals of pysyncobj: `pickle` (nothing from disk or the network may be unpickled), the
 journal factory (Meridian passes in its own storage object), and the clock (`consensus.system.clock`, or a simulated

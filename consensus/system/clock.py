@@ -1,7 +1,7 @@
 """The only module that reads the system clocks.
 
-Other code calls it, or receives the time or a clock as an argument. docs/explanation/clocks.md has the reasons for
-these rules:
+Other code calls it, or receives the time or a clock as an argument. docs/contributing/internals/clocks.md has the
+reasons for these rules:
 
 - Take order from the log, and never from a time.
 - Use `monotonic` for a deadline that stays in memory.

@@ -10,7 +10,7 @@ from node.units import format_duration
 
 WARNING_SECONDS = 5.0
 FAILURE_SECONDS = clock.JUMP_SECONDS  # Garbage collection stops at this skew, and S3 rejects requests soon after.
-CURE = "Synchronize the clock of this machine with NTP. See docs/explanation/clocks.md."
+CURE = "Synchronize the clock of this machine with NTP. See docs/contributing/internals/clocks.md."
 
 
 class ClockCheck:

@@ -1,4 +1,4 @@
-"""The authorization of all content that enters or leaves a repository (docs/explanation/content-checks.md).
+"""The authorization of all content that enters or leaves a repository (docs/contributing/internals/content-checks.md).
 
 `ContentChecks.authorize_read` and `ContentChecks.authorize_add` apply access, residency, admission, quotas and audit.
 Opening a blob needs the `ReadGrant` that only the first of them returns.

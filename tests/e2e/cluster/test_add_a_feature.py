@@ -1,4 +1,4 @@
-"""Follows docs/development/add-a-feature.md on a copy of the source tree, and runs the result as a cluster."""
+"""Follows docs/contributing/add-a-feature.md on a copy of the source tree, and runs the result as a cluster."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.support.waiting import eventually
 pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).parents[3]
-PAGE = (ROOT / "docs/development/add-a-feature.md").read_text()
+PAGE = (ROOT / "docs/contributing/add-a-feature.md").read_text()
 NEW_PACKAGE = "node/features/lifecycle/announcements/"
 # A code block, with the path of its file if the sentence before it ends with one.
 CODE_BLOCK = re.compile(

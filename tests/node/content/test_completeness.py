@@ -1,7 +1,7 @@
 """Fails for a new route, operation, controller or use of the store until it has been classified.
 
 If the new code reads or adds manifests or blobs, make it call `node.registry.checks`, and give it a row in
-`tests.support.content_paths.table`. See docs/development/add-a-feature.md.
+`tests.support.content_paths.table`. See docs/contributing/add-a-feature.md.
 """
 
 from __future__ import annotations

@@ -44,7 +44,7 @@ async def test_way_meets_check(site: Site, way: Way, check: str) -> None:
 
 
 def test_documentation_has_the_table() -> None:
-    page = (Path(__file__).parents[3] / "docs/explanation/content-checks.md").read_text()
+    page = (Path(__file__).parents[3] / "docs/contributing/internals/content-checks.md").read_text()
     for way in WAYS:
         record = f"`{way.record}`" if way.record else "none"
         assert f"| {' | '.join((way.name, *way.outcomes, record))} |" in page

@@ -1,4 +1,7 @@
-"""The table of all ways in and out, with the outcome of each check. docs/explanation/content-checks.md shows it."""
+"""The table of all ways in and out, with the outcome of each check.
+
+docs/contributing/internals/content-checks.md shows it.
+"""
 
 from __future__ import annotations
 

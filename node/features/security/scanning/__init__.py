@@ -1,1 +1,1 @@
-"""Scans of images, and the verification of signatures. docs/explanation/scanning.md describes the design."""
+"""Scans of images, and the verification of signatures. docs/contributing/internals/scanning.md describes the design."""

@@ -1,4 +1,7 @@
-"""Attacks on a whole node that no other test covers. docs/explanation/dos-protection.md lists all tested attacks."""
+"""Attacks on a whole node that no other test covers.
+
+docs/contributing/internals/dos-protection.md lists all tested attacks.
+"""
 
 from __future__ import annotations
 

@@ -63,6 +63,7 @@ def every_page(repository: str, tags: tuple[str, str], drill: str) -> list[str]:
         "kind": ["AdmissionPolicy", "ReplicationRule", "RoleBinding"],
         "webhook": [f"main?project={project}"],
         "id": [drill],
+        "platform": ["github", "gitlab"],
     }
     queries = {
         "/images/-/check": f"?image={image}",
@@ -70,7 +71,7 @@ def every_page(repository: str, tags: tuple[str, str], drill: str) -> list[str]:
         "/images/-/diff": f"?image={image}&old={other_image}",
     }
 
-    paths = []
+    paths = [f"/images/{image}?tab={tab}" for tab in ("contents", "history", "manage")]
     for page in CONSOLE.pages:
         if page.method != "GET" or page.is_public:
             continue

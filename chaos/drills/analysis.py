@@ -128,7 +128,7 @@ class ObjectiveResult(msgspec.Struct, frozen=True):
 
 
 class DrillReport(msgspec.Struct, frozen=True, kw_only=True):
-    """The content of `report.json`. docs/reference/drills.md describes the fields."""
+    """The content of `report.json`. docs/reference/drills.md describes the main fields."""
 
     drill: str
     passed: bool

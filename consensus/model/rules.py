@@ -63,7 +63,9 @@ class TagRule(ScopedSpec, frozen=True):
     immutable: Annotated[
         TagGlobs, Meta(description="Globs of the tags that cannot be moved or deleted."), Meta(title="Immutable tags")
     ] = ()
-    except_tags: Annotated[TagGlobs, Meta(description="Globs of the tags to leave out of `immutable`.")] = ()
+    except_tags: Annotated[
+        TagGlobs, Meta(description="Globs of the tags to leave out of `immutable`.", examples=[["*-rc*"]])
+    ] = ()
     allow_move: Annotated[bool, Meta(description="Whether an immutable tag can be pointed at another image.")] = False
     allow_delete: Annotated[
         bool, Meta(description="Whether clients and retention policies can delete an immutable tag.")
@@ -77,7 +79,9 @@ class TagRule(ScopedSpec, frozen=True):
         Meta(title="Allow semantic versions"),
     ] = False
     deny: Annotated[
-        TagGlobs, Meta(description="Globs of the tags to refuse, even if they are allowed."), Meta(title="Refused tags")
+        TagGlobs,
+        Meta(description="Globs of the tags to refuse, even if they are allowed.", examples=[["latest"]]),
+        Meta(title="Refused tags"),
     ] = ()
 
     def __post_init__(self) -> None:

@@ -283,6 +283,7 @@ ROBOT = ResourceKind(
     is_account=True,
     is_independent=True,
     is_reviewed_per_project=True,
+    main_fields=("description", "expires", "disabled"),
 )
 GROUP = ResourceKind("Group", Group, group=KindGroup.ACCESS)
 ROLE = ResourceKind("Role", Role, group=KindGroup.ACCESS, max_count=1000, affects_projects=True, **_BINDINGS)
@@ -294,5 +295,6 @@ ROLE_BINDING = ResourceKind(
     is_independent=True,
     is_reviewed_per_project=True,
     **_BINDINGS,
+    main_fields=("subjects", "role", "repositories"),
 )
 RATE_LIMIT = ResourceKind("RateLimit", RateLimit, group=KindGroup.ACCESS, max_count=1000)

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Mapping
+from typing import Any
 from urllib.parse import quote, urlencode
 
 import msgspec
@@ -10,7 +12,7 @@ from starlette.types import ASGIApp, Message, Scope
 
 from consensus.model.names import RepositoryName
 from node.access import LoginTooOld
-from node.management.operation import Operation, Q, R
+from node.management.operation import PREFIX, Operation, Q, R
 from node.schemas.api import ErrorDetail, ErrorResponse
 
 # The browser's headers that identify the client. With them, the API treats the request as if the browser had sent it.
@@ -73,6 +75,11 @@ class ConsoleClient:
         else:
             content = await self._send(operation.method, path, query=urlencode(fields))
         return msgspec.json.decode(content, type=operation.response_type)
+
+    async def get(self, path: str, query: Mapping[str, str]) -> dict[str, Any]:
+        """Return the JSON object at a path below /api/v1/, for a caller that does not know the operation."""
+        content = await self._send("GET", f"{PREFIX}/{path}", query=urlencode(query))
+        return msgspec.json.decode(content, type=dict[str, Any])
 
     async def request_tokens(self, grant_type: str, **fields: str) -> SessionTokens:
         """Log in or renew a login, and use the new access token from now on."""

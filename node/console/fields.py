@@ -50,6 +50,13 @@ class FormField:
         return self.schema.get("default")
 
     @property
+    def examples(self) -> list[str]:
+        """Examples of the value, or of the items if it is a list."""
+        examples = self.keyword("examples") or []
+        as_lists = [example if isinstance(example, list) else [example] for example in examples]
+        return [str(item) for example in as_lists for item in example]
+
+    @property
     def unit_names(self) -> dict[str, str]:
         """The symbols and labels of a quantity's units."""
         return {symbol: _UNIT_NAMES.get(symbol, symbol) for symbol in _UNITS[self.schema["x-unit"]]}

@@ -96,4 +96,4 @@ class Navigation:
 
 def _section_of(path: str) -> str:
     segment = path.split("/")[1]
-    return {"": "projects", "images": "repositories"}.get(segment, segment)
+    return "repositories" if segment == "images" else segment

@@ -25,6 +25,12 @@ from node.units import format_count, format_size
 STATIC_FILES = {file.name: file.read_bytes() for file in sorted(Path(__file__).with_name("static").iterdir())}
 STATIC_VERSION = hashlib.sha256(b"".join(STATIC_FILES.values())).hexdigest()[:12]
 
+_MODEL_CLIENTS = (  # By the start of the artifact type. ORAS would write no file for these formats.
+    ("application/vnd.kitops.", "kit"),
+    ("application/vnd.cncf.model.", "modctl"),
+    ("application/vnd.docker.ai.", "docker model"),
+    ("application/vnd.docker.", "ollama"),
+)
 _TIME_UNITS = (("year", 365 * 86_400), ("month", 30 * 86_400), ("day", 86_400), ("hour", 3600), ("minute", 60))
 
 
@@ -55,8 +61,8 @@ def pull_command(image: Any, host: str, repository: str, reference: str) -> str:
     if image.kind == "chart":
         return f"helm pull oci://{name}{'@' if is_digest else ' --version '}{reference.replace('_', '+')}"
     client = "docker" if image.kind == "image" else "oras"
-    if image.kind == "model" and "vnd.docker." in image.artifact_type:
-        client = "docker model" if "vnd.docker.ai." in image.artifact_type else "ollama"
+    if image.kind == "model":
+        client = next((tool for prefix, tool in _MODEL_CLIENTS if image.artifact_type.startswith(prefix)), client)
     return f"{client} pull {name}{'@' if is_digest else ':'}{reference}"
 
 

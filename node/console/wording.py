@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 from node.units import format_count, format_duration, format_size
 
@@ -20,6 +20,13 @@ _COMPARISONS = {">=": "at least", "<=": "at most", ">": "more than", "<": "less 
 def uncapitalize(text: str) -> str:
     """Make the first letter lowercase, unless the text starts with an abbreviation."""
     return text if text[:2].isupper() else text[:1].lower() + text[1:]
+
+
+def join_words(words: Sequence[str], conjunction: str = "and") -> str:
+    """Join words as in "a, b and c"."""
+    if len(words) < 2:
+        return "".join(words)
+    return f"{', '.join(words[:-1])} {conjunction} {words[-1]}"
 
 
 def duration(seconds: float | None) -> str:

@@ -238,6 +238,7 @@ def _chart(version: str) -> BuiltManifest:
     chart = {"apiVersion": "v2", "name": "shop", "version": version, "appVersion": "2.0.0", "description": description}
     files = {
         "shop/Chart.yaml": "".join(f"{key}: {value}\n" for key, value in chart.items()).encode(),
+        "shop/README.md": b"# Shop\n\nThis sample chart creates a ConfigMap. Set `image` to choose a version.\n",
         "shop/values.yaml": b"image: demo/shop/web:2.0.0\n",
         "shop/templates/configmap.yaml": b"apiVersion: v1\nkind: ConfigMap\nmetadata:\n  name: {{ .Release.Name }}\n"
         b"data:\n  image: {{ .Values.image }}\n",

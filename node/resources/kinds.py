@@ -156,6 +156,8 @@ class ResourceKind(Generic[S]):
         state: The operation that reports the states of the resources, if they have any.
         title: The name for people, in the singular. By default it is `name` in separate words.
         group: The heading under which the console lists the kind.
+        main_fields: The fields that most people need, by their names in documents. The console's form shows these and
+            the required ones, and folds the rest. Without any, it folds nothing.
     """
 
     name: str
@@ -180,10 +182,13 @@ class ResourceKind(Generic[S]):
     state: StateSource | None = None
     title: str = ""
     group: KindGroup = KindGroup.OTHER
+    main_fields: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
         if repr(self.schema).count("'writeOnly': True") != len(self.secret_fields):
             raise TypeError(f"a secret of {self.name} would not be encrypted: declare it as a top-level `Secret` field")
+        if unknown := set(self.main_fields).difference(self.schema["properties"]):
+            raise TypeError(f"main_fields of {self.name} names the unknown field {min(unknown)}")
 
     @cached_property
     def schema(self) -> dict[str, Any]:

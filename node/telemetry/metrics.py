@@ -31,7 +31,7 @@ from replication.placement.slo import SloTracker
 from replication.reports import BacklogReport
 
 if TYPE_CHECKING:
-    from prometheus_client import Counter, Gauge, Histogram
+    from prometheus_client import Counter, Gauge, Histogram, Metric
 
     from node.schemas.leases import LeaseReport
     from replication.fetch.outcomes import TransferRecord
@@ -416,34 +416,42 @@ def child_ended(pid: int) -> None:
 def render_metrics() -> tuple[bytes, str]:
     """Return the metrics of the whole node as (body, content type). This blocks for a few milliseconds."""
     metrics()
-    from prometheus_client import CONTENT_TYPE_LATEST, REGISTRY, CollectorRegistry, generate_latest
+    from prometheus_client import CONTENT_TYPE_LATEST, CollectorRegistry, generate_latest
+
+    class NodeCollector:
+        def collect(self) -> list[Metric]:
+            return collect_metrics()
+
+    registry = CollectorRegistry()
+    registry.register(NodeCollector())
+    return generate_latest(registry), CONTENT_TYPE_LATEST
+
+
+def collect_metrics() -> list[Metric]:
+    """Return the metrics of the whole node. This blocks for a few milliseconds."""
+    metrics()
+    from prometheus_client import REGISTRY
     from prometheus_client.multiprocess import MultiProcessCollector
 
     name = loader.environment().get(_DIRECTORY_VARIABLE)
     if not name:
-        return generate_latest(REGISTRY), CONTENT_TYPE_LATEST
+        return list(REGISTRY.collect())
     directory = Path(name)
 
-    class SharedCollector:
-        def collect(self) -> Any:
-            # The lock only keeps a merge from being counted twice, so a stopped supervisor is not waited for.
-            with _try_lock(directory, _LOCK_SECONDS, shared=True):
-                files = [str(file) for file in _current_files(directory)]
-                merged = MultiProcessCollector.merge(files)  # type: ignore[no-untyped-call]
+    # The lock only keeps a merge from being counted twice, so a stopped supervisor is not waited for.
+    with _try_lock(directory, _LOCK_SECONDS, shared=True):
+        files = [str(file) for file in _current_files(directory)]
+        merged = MultiProcessCollector.merge(files)  # type: ignore[no-untyped-call]
 
-            families = {}
-            for collector in metrics().collectors():  # This includes the metrics that have no series yet.
-                for family in collector.describe():
-                    families[family.name] = family
-            for family in merged:
-                family.samples = [sample for sample in family.samples if not math.isnan(sample.value)]
-                families[family.name] = family
-            families.pop(_HEARTBEAT_GAUGE, None)
-            return families.values()
-
-    registry = CollectorRegistry()
-    registry.register(SharedCollector())
-    return generate_latest(registry), CONTENT_TYPE_LATEST
+    families = {}
+    for collector in metrics().collectors():  # This includes the metrics that have no series yet.
+        for family in collector.describe():
+            families[family.name] = family
+    for family in merged:
+        family.samples = [sample for sample in family.samples if not math.isnan(sample.value)]
+        families[family.name] = family
+    families.pop(_HEARTBEAT_GAUGE, None)
+    return list(families.values())
 
 
 def _allocate(directory: Path, pid: int) -> None:

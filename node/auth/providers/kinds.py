@@ -283,6 +283,7 @@ OIDC_PROVIDER = ResourceKind(
     group=KindGroup.ACCESS,
     max_count=16,
     secret_scope=("issuer", "client_id", "ca_certificate"),
+    main_fields=("issuer", "client_id", "client_secret"),
 )
 LDAP_PROVIDER = ResourceKind(
     "LdapProvider",
@@ -291,6 +292,7 @@ LDAP_PROVIDER = ResourceKind(
     group=KindGroup.ACCESS,
     max_count=16,
     secret_scope=("url", "bind_dn", "ca_certificate"),
+    main_fields=("url", "user_base_dn", "bind_dn", "bind_password"),
 )
 WORKLOAD_IDENTITY = ResourceKind(
     "WorkloadIdentity",
@@ -304,4 +306,5 @@ WORKLOAD_IDENTITY = ResourceKind(
     max_per_project=50,
     is_independent=True,
     is_account=True,
+    main_fields=("issuer", "audience", "claims"),
 )

@@ -1,4 +1,4 @@
-// The console's only script: live updates, copy buttons, lists in forms, the theme switch and one keyboard shortcut.
+// The script of every page: live updates, copy buttons, lists in forms, the theme switch and one keyboard shortcut.
 "use strict";
 
 const REQUEST_TIMEOUT_MS = 20000;
@@ -64,6 +64,7 @@ async function keepUpdated(element) {
         patchChildren(element, wanted);
         if (focused !== document.activeElement) focused.focus({ preventScroll: true }); // Its row has moved.
         isUpdated = true;
+        element.dispatchEvent(new Event("updated"));
       }
       if (wanted && isMain) {
         patchChildren(byId("staleness"), page.getElementById("staleness"));
@@ -73,8 +74,13 @@ async function keepUpdated(element) {
       // The region is down or unreachable. DNS may send the next request to another one.
     }
     if (isMain) byId("offline").hidden = isUpdated;
-    else if (!isUpdated) element.querySelectorAll("dd").forEach((each) => (each.textContent = "Unknown"));
+    else if (!isUpdated) showFailure(element);
   }
+}
+
+// Replaces the old content of a part of a page that could not be updated.
+function showFailure(element) {
+  for (const part of element.querySelectorAll("[data-failure]")) part.textContent = part.dataset.failure;
 }
 
 async function copy(button) {

@@ -7,6 +7,8 @@ def _server_parts() -> ServerParts:
     from node.features.reports import diff, image, packages, pulls, security_totals, tags, verdicts
     from node.features.reports.check import api, region
     from node.features.reports.pages import image_reports, images, operations, overview, repositories, security
+    from node.features.reports.start import pages as start
+    from node.features.reports.start import project_totals, traffic
 
     return ServerParts(
         operations=(
@@ -18,9 +20,20 @@ def _server_parts() -> ServerParts:
             packages.list_packages,
             diff.compare_images,
             api.check_pull,
+            project_totals.get_project_totals,
+            traffic.get_traffic,
         ),
-        peer_calls=(pulls.recent_pulls, region.check_member),
-        pages=(overview.PAGES, repositories.PAGES, images.PAGES, security.PAGES, operations.PAGES, image_reports.PAGES),
+        peer_calls=(pulls.recent_pulls, region.check_member, traffic.member_traffic),
+        gateway_hooks=traffic.gateway_hooks,
+        pages=(
+            start.PAGES,
+            overview.PAGES,
+            repositories.PAGES,
+            images.PAGES,
+            security.PAGES,
+            operations.PAGES,
+            image_reports.PAGES,
+        ),
     )
 
 

@@ -53,6 +53,12 @@ def unlogged_last_pulls_ms(
     return times_ms
 
 
+def last_push_ms(txn: ReadTxn, repository: int) -> int:
+    """Return the Unix time at which the newest manifest of a repository was pushed, or 0."""
+    rows = txn.query("SELECT coalesce(max(time_ms), 0) FROM manifests WHERE repository = ?", repository)
+    return int(rows[0][0])
+
+
 def push_region(txn: ReadTxn, repository: RepositoryName, digest: Digest) -> str | None:
     """Return the region that received the first push of an existing manifest, or None if its event is not found.
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from functools import partial
 
 from consensus.model.names import RepositoryName
@@ -11,6 +11,7 @@ from consensus.model.project_limits import ADVISORY_REPOSITORY
 from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.access import Action
+from node.features.content.catalog.queries import FoundRepository
 from node.features.content.catalog.search import visible_repositories
 from node.features.reports import queries
 from node.features.reports.verdicts import ImageVerdict, read_verdicts
@@ -62,11 +63,15 @@ async def get_security_totals(services: Services, request: ApiRequest) -> Securi
 
 def _add_up(services: Services, txn: ReadTxn) -> SecurityTotals:
     deadline = clock.monotonic() + MAX_SECONDS
+    policies = admission_policies(txn)
+    repositories = visible_repositories(txn, services.caller)
+    repositories.sort(key=lambda repository: not policies.of(repository.name))  # Only a policy can block an image.
+
     images = 0
     findings = Counter[Severity]()
     blocked = []
     is_complete = True
-    for repository, tag, verdict in _verdicts(services, txn):
+    for repository, tag, verdict in image_verdicts(services, txn, repositories):
         if images == MAX_IMAGES or clock.monotonic() > deadline:
             is_complete = False
             break
@@ -85,11 +90,10 @@ def _add_up(services: Services, txn: ReadTxn) -> SecurityTotals:
     )
 
 
-def _verdicts(services: Services, txn: ReadTxn) -> Iterator[tuple[str, str, ImageVerdict]]:
-    """Yield the repository, a tag and the verdict of each image. The repositories that have a policy come first."""
-    policies = admission_policies(txn)
-    repositories = visible_repositories(txn, services.caller)
-    repositories.sort(key=lambda repository: not policies.of(repository.name))
+def image_verdicts(
+    services: Services, txn: ReadTxn, repositories: Iterable[FoundRepository]
+) -> Iterator[tuple[str, str, ImageVerdict]]:
+    """Yield the repository, a tag and the verdict of up to MAX_IMAGES + 1 images of each repository, newest first."""
     for repository in repositories:
         if repository.name == ADVISORY_REPOSITORY:
             continue

@@ -38,7 +38,7 @@ _KINDS: tuple[tuple[str, ImageKind], ...] = (
     ("vnd.docker.container.image", "image"),
 )
 # For each label, the paths at which a configuration can have the value. The formats are the OCI image configuration,
-# Helm's Chart.yaml, and the model configurations of ModelPack, Docker and Ollama.
+# Helm's Chart.yaml, and the model configurations of ModelPack, KitOps, Docker and Ollama.
 _PROPERTIES: dict[str, dict[str, str]] = {
     "image": {
         "Created": "created",
@@ -64,15 +64,15 @@ _PROPERTIES: dict[str, dict[str, str]] = {
         "Keywords": "keywords",
     },
     "model": {
-        "Name": "descriptor.name",
-        "Description": "descriptor.description",
+        "Name": "model.name package.name descriptor.name",
+        "Description": "model.description package.description descriptor.description",
         "Family": "descriptor.family model_family",
         "Architecture": "config.architecture",
         "Parameters": "config.paramSize config.parameters model_type",
-        "Format": "config.format model_format",
+        "Format": "config.format model_format model.format",
         "Precision": "config.precision",
         "Quantization": "config.quantization file_type",
-        "Licenses": "descriptor.licenses",
+        "Licenses": "package.license model.license descriptor.licenses",
     },
 }
 _FILE_ANNOTATIONS = ("org.opencontainers.image.title", "org.cncf.model.filepath")
@@ -170,7 +170,8 @@ def is_attestation(entry: JsonValue) -> bool:
 
 def layers_of(manifest: JsonValue, config: JsonValue) -> tuple[ImageLayer, ...]:
     """Return the layers in order, merged with the build steps of the configuration (image-spec, config.md)."""
-    remaining_layers = map(_describe_layer, manifest["layers"] or manifest["blobs"])
+    layers = [_describe_layer(descriptor) for descriptor in manifest["layers"] or manifest["blobs"]]
+    remaining_layers = _with_modelkit_paths(layers, config)
 
     steps = []
     for step in config["history"]:
@@ -202,6 +203,21 @@ def _describe_layer(descriptor: JsonValue) -> ImageLayer:
         size_bytes=descriptor["size"].size,
         file=next(filter(None, file_names), ""),
     )
+
+
+def _with_modelkit_paths(layers: list[ImageLayer], kitfile: JsonValue) -> Iterator[ImageLayer]:
+    """Name the layers of a KitOps ModelKit. Its configuration lists the paths of each type of layer in their order."""
+    entries_by_type = {
+        "model": iter([kitfile["model"]]),
+        "modelpart": iter(kitfile["model"]["parts"]),
+        "dataset": iter(kitfile["datasets"]),
+        "code": iter(kitfile["code"]),
+        "docs": iter(kitfile["docs"]),
+    }
+    for layer in layers:
+        layer_type = layer.media_type.removeprefix("application/vnd.kitops.modelkit.").partition(".")[0]
+        entry = next(entries_by_type.get(layer_type, iter(())), JsonValue())
+        yield msgspec.structs.replace(layer, file=layer.file or entry["path"].text)
 
 
 def _format_property(value: JsonValue, separator: str) -> str:

@@ -1,16 +1,22 @@
-"""The file that `docker login` writes, as the pull secret of a real kubelet and kube-apiserver."""
+"""Pull secrets of a real kubelet and kube-apiserver: the one that Meridian prints, and the file of `docker login`."""
 
 from __future__ import annotations
 
+import re
+import shlex
+import sys
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
 from chaos.harness.access import create_robot, create_user
 from chaos.harness.node import NodeProcess
+from tests.support.deploy import tools
 from tests.support.deploy.containers import private_podman
 from tests.support.deploy.docker import REGISTRY, DockerUser, certificate_of
 from tests.support.deploy.kubernetes import Kubernetes, running_kubernetes
+from tests.support.runbooks import RUNBOOKS
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.timeout(600)
@@ -66,3 +72,33 @@ def test_login_file_works_as_pull_secret(
     source = ("--type=kubernetes.io/dockerconfigjson", f"--from-file=.dockerconfigjson={anonymous.login_file}")
     cluster.kubectl("default", "create", "secret", "generic", account, *source)
     assert run_pod(cluster, f"{account}-with-secret", image, account) == f"hello, {account}"
+
+
+def test_printed_secret_works_as_the_guide_describes(
+    cluster: Kubernetes, node: NodeProcess, ci: DockerUser, anonymous: DockerUser
+) -> None:
+    image = f"{REGISTRY}/team/app:1.0"
+    ci.import_program(image, "hello, guide")
+    ci.run("docker", "push", image)
+    username, password = create_user(node, "lead", "maintainer", ["team/**"])
+    node.apply({"kind": "Project", "name": "team", "spec": {}})
+
+    guide = (RUNBOOKS / "run-on-kubernetes.md").read_text("utf-8").replace("registry.example.com", REGISTRY)
+    create, run, rotate = re.findall(r"```sh\n(.*?)```", guide, re.DOTALL)
+    (pod,) = re.findall(r"```yml\n(.*?)```", guide, re.DOTALL)
+    (anonymous.home / "pod.yaml").write_text(pod)
+    variables = cluster.variables | anonymous.variables
+
+    def shell(command: str) -> str:
+        script = f"cd {anonymous.home} && PATH={Path(sys.executable).parent}:$PATH && {command}"
+        return tools.run("bash", "-o", "pipefail", "-ec", script, variables=variables)
+
+    login = f"meridian login {REGISTRY} --ca {certificate_of(node)} --username {username} --password-stdin"
+    shell(f"echo {shlex.quote(password)} | {login}")
+    assert shell(create).strip() == "secret/meridian-team-deploy created"
+    apply_pod, read_logs = run.splitlines()
+    shell(apply_pod)
+    eventually(lambda: "hello, guide" in shell(f"{read_logs} || true"), WAIT_SECONDS)
+
+    shell(rotate.replace("--format", "--overlap 0 --format"))
+    assert run_pod(cluster, "after-rotation", image, "meridian-team-deploy") == "hello, guide"

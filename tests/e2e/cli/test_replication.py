@@ -89,7 +89,7 @@ def test_wait_fetches_the_image_and_lag_is_recorded(regions: IsolatedRegions) ->
     assert "team/app@sha256:" in before.out
     rows = {line.split()[0]: line for line in before.out.splitlines() if line[:5] in {"eu-1 ", "us-1 ", "ap-1 "}}
     assert rows["eu-1"].split() == ["eu-1", "eu", "present", "yes", "present"]
-    assert "not requested at this member recently; present on eu-1" in rows["us-1"]
+    assert "to be fetched on the first pull; present on eu-1" in rows["us-1"]
     only = ReplicationCommand(
         regions, EU, "image", "replicate", "team/app:fetch", "--region", "us,eu", "--timeout", "30s"
     )
@@ -126,7 +126,7 @@ def test_wait_without_fetch_times_out_and_lists_missing_blobs(regions: IsolatedR
     lines = result.error.splitlines()
     assert "meridian: timed out after 5 s waiting for team/app:look to replicate" in lines
     assert "  ap-1 [ap]: missing 2 blobs" in lines
-    assert f"    {layer_of('look')} (400 B): not requested at this member recently; present on eu-1" in lines
+    assert f"    {layer_of('look')} (400 B): to be fetched on the first pull; present on eu-1" in lines
     assert "us-1" not in result.error
     (ap,) = ReplicationCommand(regions, EU, "region", "transfers", "--region", "ap", "--json").json["members"]
     assert ap["replication"]["transfers"] == []

@@ -126,12 +126,12 @@ def test_blocked_tag_is_explained_and_compared(page: Page, site: Site) -> None:
 
 def test_rollback_needs_a_confirmation_and_reaches_other_regions(page: Page, site: Site) -> None:
     good, bad = (site.push("shop/pay", image(text), "prod") for text in ("good", "bad"))
-    site.open(page, "/images/shop/pay:prod")
+    site.open(page, "/images/shop/pay:prod?tab=history")
     roll_back_to(page, good)
     expect(heading(page)).to_have_text("Roll back shop/pay:prod?")
     assert site.digest("us", "shop/pay", "prod") == bad.digest
     submit(page, "Roll back")
-    expect(page.get_by_text(good.digest, exact=True)).to_be_visible()
+    expect(page.get_by_role("row").nth(1)).to_contain_text(re.compile(f"{good.digest[:19]}.*Current", re.DOTALL))
     assert site.digest("us", "shop/pay", "prod") == good.digest
 
 
@@ -149,6 +149,17 @@ def test_secret_of_a_new_robot_works_and_is_shown_once(page: Page, site: Site, t
     assert response.request.method == "GET"
     expect(page.get_by_role("link", name="deploy", exact=True)).to_be_visible()
     assert secret not in page.content()
+
+
+def test_start_page_draws_the_traffic_of_all_regions(page: Page, site: Site) -> None:
+    site.push("start/app", image("start"), "1")
+    site.digest("us", "start/app", "1")
+    site.open(page, "/")
+    expect(heading(page)).to_have_text("All 3 regions respond")
+    expect(page.get_by_role("link", name="start/app:1")).to_be_visible()
+    expect(page.get_by_role("img", name=re.compile(r"Pushes by region: ap \d+, eu [1-9]\d*, us \d+"))).to_be_visible()
+    expect(page.locator("#traffic canvas")).to_have_count(4)
+    expect(page.get_by_role("meter")).to_have_count(3)
 
 
 def test_activity_feed_adds_pushes_at_the_top_and_keeps_the_focus(page: Page, site: Site) -> None:
@@ -205,7 +216,7 @@ def test_script_in_content_is_shown_as_text(page: Page, site: Site) -> None:
     layers = [build_layer({"file.txt": b"hostile"})]
     config = build_config(layers, config={"Labels": {"label": f"label {script}"}})
     site.push("hostile/app", image("harmless"), "1")
-    site.open(page, "/images/hostile/app:1")
+    site.open(page, "/images/hostile/app:1?tab=contents")
     site.push("hostile/app", build_manifest(config, layers, annotations={"note": f"annotation {script}"}), "1")
     site.cluster["eu"].apply({"kind": "Robot", "name": "hostile", "spec": {"description": f"description {script}"}})
 
@@ -241,7 +252,7 @@ def test_policy_blocks_scripts_without_the_nonce(page: Page, site: Site, inciden
 def test_form_on_another_origin_cannot_post(page: Page, site: Site) -> None:
     """Another port is the same site, so the browser sends the cookies. The form even has the right CSRF token."""
     manifest = site.push("forged/app", image("forged"), "1")
-    site.open(page, "/images/forged/app:1")
+    site.open(page, "/images/forged/app:1?tab=manage")
     submit(page, "Delete tag")
     form = page.get_by_role("main").locator("form").evaluate("(form) => (form.action = form.action, form.outerHTML)")
     with running_issuer() as other_server:

@@ -38,6 +38,9 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 WITHOUT_HTML = {"/static/{name}", "/login/sso", "/login/callback", "/login/callback/provider/{name}"}
 PATHS = {
     "start": "/",
+    "start-problems": "/start/problems",
+    "start-traffic": "/start/traffic",
+    "start-projects": "/start/projects",
     "overview": "/operations/overview",
     "single-copies": "/single-copies",
     "projects": "/projects",
@@ -46,6 +49,8 @@ PATHS = {
     "project-usage-tab": "/projects/demo/usage",
     "project-members": "/projects/demo/members",
     "project-robots": "/projects/demo/robots",
+    "project-github": "/projects/demo/ci/github",
+    "project-gitlab": "/projects/demo/ci/gitlab",
     "project-rules": "/projects/demo/rules",
     "project-webhooks": "/projects/demo/webhooks",
     "project-settings": "/projects/demo/settings",
@@ -58,11 +63,15 @@ PATHS = {
     "deleted": "/repositories/-/deleted/demo/shop/api",
     "untagged": "/repositories/demo/shop/worker?view=untagged",
     "image": "/images/demo/shop/web:latest",
+    "image-contents": "/images/demo/shop/api:latest?tab=contents",
+    "image-history": "/images/demo/shop/web:latest?tab=history",
+    "image-manage": "/images/demo/shop/web:latest?tab=manage",
     "index": "/images/demo/shop/api:latest",
     "packages": "/images/-/packages?image=demo/shop/api:latest",
     "comparison": "/images/-/diff?image=demo/shop/api:latest&old=demo/shop/web:latest",
     "pull-check": "/images/-/check?image=demo/shop/web:latest&region=ap",
     "chart": "/images/demo/charts/shop:0.3.0",
+    "chart-contents": "/images/demo/charts/shop:0.3.0?tab=contents",
     "model": "/images/demo/models/recommender:latest",
     "activity": "/activity",
     "usage": "/activity/usage",
@@ -86,8 +95,10 @@ PATHS = {
     "registries": "/policies/registries",
     "webhook": "/policies/webhooks/deploy",
     "vulnerabilities": "/security",
+    "security-totals": "/security/totals",
     "admission": "/security/admission?preview=1",
     "scan": "/security/images/demo/shop/web:latest",
+    "new-retention-policy": "/settings/RetentionPolicy/new?project=demo",
     "new-admission-policy": "/settings/AdmissionPolicy/new",
     "unusual-activity": "/security/activity",
     "advisories": "/security/advisories",
@@ -141,14 +152,19 @@ def test_every_page_is_accessible_at_both_widths_and_in_both_themes(page: Page, 
         response = page.goto(site.url(path.format(drill=drill)))
         assert response is not None
         assert response.status == (404 if name == "error" else 200), path
+        expect(page.locator("[data-waiting]")).to_have_count(0)
         check(name)
     for name, start, fields, action, proof in (
-        ("confirmation", "image", {}, "Delete tag", "Delete the tag"),
+        ("confirmation", "image-manage", {}, "Delete tag", "Delete the tag"),
         ("secret", "tokens", {"Name": "laptop"}, "Create token", "Store the secret now"),
+        ("robot-secret", "project-robots", {"Name": "cluster"}, "Create robot", "imagePullSecrets"),
+        ("pipeline", "project-github", {"Repository ID": "1234567"}, "Connect", "id-token: write"),
         ("preview", "editor", {"Priority": "5"}, "Preview the change", "priority: 5"),
         ("invalid-form", "editor", {"Priority": "high"}, "Preview the change", "priority:"),
     ):
         page.goto(site.url(PATHS[start]))
+        if start == "editor":
+            page.get_by_text("More settings").click()
         for label, value in fields.items():
             page.get_by_label(re.compile(f"^\\s*{label}")).fill(value)
         submit(page, action)
@@ -202,7 +218,7 @@ def test_region_is_drained_and_undrained(page: Page, site: Site) -> None:
 
 def test_deleted_tag_is_restored_from_its_history(page: Page, site: Site) -> None:
     manifest = site.push("restored/app", image("restored"), "1")
-    site.open(page, "/images/restored/app:1")
+    site.open(page, "/images/restored/app:1?tab=manage")
     submit(page, "Delete tag")
     submit(page, "Delete")
     assert site.digest("us", "restored/app", "1") is None

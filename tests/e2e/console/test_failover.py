@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import selectors
 import socket
 import threading
@@ -15,7 +16,7 @@ from playwright.sync_api import Page, expect
 
 from chaos.harness.access import RBAC, create_user
 from chaos.harness.cluster import REGION_NAMES
-from tests.e2e.console.conftest import HOST, log_in, submit
+from tests.e2e.console.conftest import HOST, NARROW, WIDE, accessibility_problems, heading, log_in, submit
 from tests.support.certificates import make_certificate
 from tests.support.nodes import running_cluster
 from tests.support.waiting import eventually
@@ -82,3 +83,22 @@ def test_session_and_form_survive_a_move_to_another_region(page: Page, relay: Re
         page.context.clear_cookies(name="__Host-meridian_access")  # The region must also accept the refresh token.
         page.get_by_role("link", name="Done").click()
         expect(page.get_by_role("cell", name="laptop", exact=True)).to_be_visible()
+
+
+def test_start_page_reports_a_region_that_is_down(page: Page, tmp_path: Path) -> None:
+    settings = dict.fromkeys(REGION_NAMES, RBAC)
+    with running_cluster(tmp_path, *REGION_NAMES, gateways=1, settings=settings, relayed=()) as cluster:
+        page.goto(f"http://{cluster['eu'].address}/ui/")
+        log_in(page, create_user(cluster["eu"], "ada", "admin"))
+        expect(heading(page)).to_have_text("All 3 regions respond")
+
+        cluster["eu"].apply({"kind": "BackupSchedule", "name": "daily", "spec": {"destination": "/nowhere"}})
+        page.reload()
+        expect(page.locator("#problems")).to_contain_text("Error: backup schedule daily does not work")
+
+        cluster.kill(["us"])
+        expect(heading(page)).to_have_text("Region us does not respond")
+        page.reload()
+        expect(page.locator("#problems")).to_contain_text(re.compile(r"Error: .*\bus\b"))
+        expect(page.locator("#traffic")).to_contain_text("which did not respond")
+        assert not accessibility_problems(page, [WIDE, NARROW])

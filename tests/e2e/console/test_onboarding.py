@@ -57,8 +57,9 @@ def shown_key(page: Page) -> Credentials:
 
 def create_resource(page: Page, link: str, fields: Mapping[str, str]) -> None:
     follow(page, link)
-    if link == "New CI identity":
+    if link == "new CI identity":
         page.get_by_role("button", name="Add to Required claims").click()
+    page.get_by_text("More settings").click()
     for name, value in fields.items():
         page.locator(f'[name="{name}"]').fill(value)
     submit(page, "Preview the change")
@@ -103,7 +104,7 @@ def create_robot_and_build(page: Page, company: Company) -> Credentials:
 def add_ci_identity(page: Page, company: Company) -> None:
     fields = {"spec.issuer": company.issuer.url, "spec.audience": HOST}
     fields |= {"spec.claims[0].name": "project_id", "spec.claims[0].value": "7654321"}
-    create_resource(page, "New CI identity", {"name": "gitlab", **fields})
+    create_resource(page, "new CI identity", {"name": "gitlab", **fields})
     add_member(page, "workload:payments/gitlab", "writer")
     assert company.can_pull(company.ci_job())
 
@@ -156,6 +157,8 @@ def test_lead_follows_the_guide_alone(page: Page, company: Company) -> None:
 
     page.goto(f"http://{company.node.address}/ui/")
     log_in(page, company.users["carol"])
+    expect(page.locator("#projects").get_by_role("link")).to_have_text(["payments"])
+    follow(page, "Projects")
     projects = page.get_by_role("list", name="Projects").get_by_role("link")
     expect(projects).to_have_text(["payments"])
     follow(page, "Show public projects too")

@@ -72,7 +72,7 @@ _OPERATION_GROUPS = {
     "create_project delete_project": ADMINS,
     "list_repositories": BOUND,
     "list_tags list_manifests list_tag_history get_image explain_replication_policy": PULLERS,
-    "list_images describe_image locate_images": PULLERS,
+    "list_images describe_image get_image_documents locate_images": PULLERS,
     "search_repositories search_tags": holders("reader writer maintainer admin", ALL, OWN, OTHER),
     "fetch_image": PUSHERS,
     "get_repository_rules": PULLERS,
@@ -80,7 +80,9 @@ _OPERATION_GROUPS = {
     "get_image_report list_tag_details list_verdicts count_pulls list_packages compare_images": PULLERS,
     "check_pull": LOGGED_IN,
     "request_scan": PUSHERS,
-    "search_contents get_security_totals": holders("reader writer maintainer admin", ALL, OWN, OTHER),
+    "search_contents get_security_totals get_project_totals": holders(
+        "reader writer maintainer admin", ALL, OWN, OTHER
+    ),
     "preview_admission": MAINTAINERS | INSPECTORS,
     "preview_admission_draft": MAINTAINERS,
     "list_quotas": holders("reader writer maintainer admin", ALL, OWN, OTHER) | INSPECTORS,
@@ -89,7 +91,7 @@ _OPERATION_GROUPS = {
     "list_pins": holders("reader writer maintainer admin", ALL, OWN, OTHER),
     "preview_retention run_retention undo_retention_run": holders("maintainer admin", ALL, OWN, OTHER),
     "list_retention_runs": MAINTAINERS | INSPECTORS,
-    "list_anomalies get_migration": INSPECTORS,
+    "list_anomalies get_migration get_traffic": INSPECTORS,
     "start_migration abort_migration": ADMINS,
     "purge_digest delete_unknown_blobs import_pull_times": ADMINS,
     "get_unknown_blobs": INSPECTORS,

@@ -16,7 +16,9 @@ from tests.support.management import document
 
 pytestmark = pytest.mark.e2e
 
-IMAGE, PASSWORD = "/ui/images/team/app:v1", "another long password"
+MANAGE = "/ui/images/team/app:v1?tab=manage"
+HISTORY = "/ui/images/team/app:v1?tab=history"
+PASSWORD = "another long password"
 
 
 def key_in(response: httpx.Response) -> Credentials:
@@ -100,31 +102,31 @@ async def test_deleting_keeps_a_tag_that_has_moved(secured: SecuredNode, admin: 
     push = secured.admin.node.push_image
     kept = await push("team/app", "v0")
     await push("team/app", "v1", "old")
-    question = await admin.submit(IMAGE, "Delete tag")
+    question = await admin.submit(MANAGE, "Delete tag")
     new = await push("team/app", "v1", "new")
     assert (await admin.submit(question, "Delete")).status_code == 409
     assert await tags(secured) == {"v0": kept, "v1": new}
-    await confirm(secured, admin, IMAGE, "Delete tag", "Delete")
+    await confirm(secured, admin, MANAGE, "Delete tag", "Delete")
     assert await tags(secured) == {"v0": kept}
-    await confirm(secured, admin, "/ui/images/team/app:v0", "Delete image", "Delete")
+    await confirm(secured, admin, "/ui/images/team/app:v0?tab=manage", "Delete image", "Delete")
     assert (await admin.get(f"/ui/images/team/app@{kept}")).status_code == 404
 
 
 async def test_a_rollback_makes_only_the_change_that_was_confirmed(secured: SecuredNode, admin: Browser) -> None:
     push = secured.admin.node.push_image
     _, second, _ = [await push("team/app", "v1", seed) for seed in "abc"]
-    question = await admin.submit(IMAGE, "Roll back", digest=second)
+    question = await admin.submit(HISTORY, "Roll back", digest=second)
     fourth = await push("team/app", "v1", "d")
     assert (await admin.submit(question, "Roll back")).status_code == 409
     assert await tags(secured) == {"v1": fourth}
     await secured.admin.node.client.delete(f"/v2/team/app/manifests/{fourth}")
-    await confirm(secured, admin, IMAGE, "Roll back")
+    await confirm(secured, admin, HISTORY, "Roll back")
     assert await tags(secured) == {"v1": fourth}
 
 
 async def test_the_last_manifest_of_a_repository_can_be_deleted(secured: SecuredNode, admin: Browser) -> None:
     await secured.admin.node.push_image("team/app", "v1")
-    response = await confirm(secured, admin, IMAGE, "Delete image", "Delete")
+    response = await confirm(secured, admin, MANAGE, "Delete image", "Delete")
     assert (await admin.get(response.headers["location"])).status_code == 200
 
 

@@ -111,9 +111,11 @@ async def test_stored_script_is_shown_as_text(data_dir: Path) -> None:
     image = build_manifest(config, [layer], annotations=pairs)
     chart = json_blob("application/vnd.cncf.helm.config.v1+json", {"name": SCRIPT, "home": "javascript:alert(1)"})
     file = json_blob("text/plain", "", {"org.opencontainers.image.title": SCRIPT})
+    documents = dict.fromkeys(("chart/README.md", "chart/values.yaml", "chart/LICENSE"), SCRIPT.encode())
+    archive = build_layer(documents, "application/vnd.cncf.helm.chart.content.v1.tar+gzip")
     index = build_index([(image, {"platform": {"os": SCRIPT, "architecture": SCRIPT}})])
     async with console_node(data_dir) as node:
-        for tag, each in {"v1": image, "index": index, "chart": build_manifest(chart, [file])}.items():
+        for tag, each in {"v1": image, "index": index, "chart": build_manifest(chart, [file, archive])}.items():
             await push_built(node.admin.node, "team/app", each, tag)
         await node.robot("ci", description=SCRIPT)
         texts = {"description": SCRIPT, "readme": f"{SCRIPT}\n\n[a](javascript:alert(1)) [b](//example.com)"}
@@ -137,7 +139,7 @@ async def test_stored_script_is_shown_as_text(data_dir: Path) -> None:
                 {path} if SCRIPT in Document(response).text or SCRIPT in str(Document(response).elements) else set()
             )
         assert shown >= {"/ui/access/robots", f"/ui/operations/drills/{drill['id']}", "/ui/images/team/app:chart"}
-        assert Document(await browser.get("/ui/images/team/app:v1")).text.count(SCRIPT) >= 8
+        assert Document(await browser.get("/ui/images/team/app:v1?tab=contents")).text.count(SCRIPT) >= 8
         users = await browser.get("/ui/access/users")
         assert Document(users).text.count("\"'><xss>") >= 3
         check(question := await browser.submit(users, "Delete"))

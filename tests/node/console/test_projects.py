@@ -44,11 +44,9 @@ async def test_reader_gets_no_members_and_no_forms(secured: SecuredNode) -> None
         assert ("carol" in response.text, [form.button for form in Document(response).forms]) == (False, ["Log out"])
 
 
-async def test_start_page_lists_own_projects_and_searches_the_visible_ones(
-    secured: SecuredNode, admin: Browser
-) -> None:
+async def test_list_has_own_projects_and_searches_the_visible_ones(secured: SecuredNode, admin: Browser) -> None:
     async def listed(browser: Browser, query: str = "") -> list[str]:
-        return re.findall(r'href="/ui/projects/([\w-]+)"', (await browser.get(f"/ui/?{query}")).text)
+        return re.findall(r'href="/ui/projects/([\w-]+)"', (await browser.get(f"/ui/projects?{query}")).text)
 
     public = [f"base-{number:02}" for number in range(30)]
     await secured.admin.apply(*(document("Project", name, {"public": True}) for name in public))

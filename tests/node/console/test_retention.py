@@ -15,7 +15,9 @@ async def test_pin_preview_run_undo_and_purge(data_dir: Path) -> None:
         repo, browser = Repo(api), Browser(api, "http://localhost")
         digests = await repo.images("ci-1", "ci-2", "ci-3")
         await api.apply(policy(keep_last=1))
-        await browser.submit(await browser.get("/ui/images/team/app:ci-1"), "Pin", days="2", reason="in production")
+        await browser.submit(
+            await browser.get("/ui/images/team/app:ci-1?tab=manage"), "Pin", days="2", reason="in production"
+        )
         assert "(in production)" in Document(await browser.get("/ui/images/team/app:ci-1")).text
         preview = await browser.get("/ui/policies/preview?show=all")
         assert "A run removes 1 tag and 1 manifest" in Document(preview).text

@@ -33,10 +33,10 @@ async def test_findings_verdicts_and_policies_are_shown(
     async with (node := ScanningNode(secured.admin)).controllers():
         await set_up_shop(node)
     pages = {
-        "/ui/security": (
+        "/ui/security": ("critical CVE-2024-2 in jinja 1.0 (fixed in 1.2)",),
+        "/ui/security/totals": (
             "Blocked images 1 of 2 Critical findings 1 High findings 0",
-            "team/app:bad AdmissionPolicy safe",
-            "critical CVE-2024-2 in jinja 1.0 (fixed in 1.2)",
+            "team/app:bad admission policy safe",
         ),
         "/ui/security?package=click": ("good click 8.0",),
         "/ui/security?severity=low": ("low CVE-2024-1",),
@@ -62,7 +62,8 @@ async def test_findings_verdicts_and_policies_are_shown(
     for path in ("/ui/security", "/ui/security/advisories", f"{REPORT}:good", f"{REPORT}:good?summary=1"):
         assert "advisories for PyPI are stale" in await text_of(admin, path)
     outsider = await Browser(secured).log_in(await secured.user("bob", "reader", "other/**"))
-    assert "team/app" not in await text_of(outsider, "/ui/security")
+    for path in ("/ui/security", "/ui/security/totals"):
+        assert "team/app" not in await text_of(outsider, path)
     assert (await outsider.get(f"{REPORT}:bad?summary=1")).status_code == 403
 
 

@@ -103,7 +103,7 @@ async def test_blob_report_explains_state_at_each_member(cluster: InProcessClust
         found = await explain_blob(client, digest)
         assert (found["eu"]["state"], found["eu"]["recorded"], found["eu"]["received_bytes"]) == ("present", True, 3)
         assert (found["us"]["state"], found["us"]["recorded"]) == ("missing", False)
-        assert found["us"]["reason"] == "not requested at this member recently; present on eu"
+        assert found["us"]["reason"] == "to be fetched on the first pull; present on eu"
         # Lose the blob. The log still lists eu as a location, so us tries to fetch it and reports the failure.
         await eu.blobs.delete(Digest.parse(digest))
         assert (await us.client.get(f"/v2/{REPOSITORY}/blobs/{digest}")).status_code == 503

@@ -106,9 +106,12 @@ def paths(method: str, **values: list[str]) -> list[str]:
     known.setdefault("webhook", ["deploy"])
     known.setdefault("group", ["replication"])
     known.setdefault("project", ["team"])
-    return [
+    known.setdefault("platform", ["github", "gitlab"])
+    found = [
         "/ui" + re.sub(r"\{.*?\}", "{}", each.path).format(*chosen)
         for each in CONSOLE.pages
         if each.method == method
         for chosen in itertools.product(*(known[name] for name in re.findall(r"\{(\w+)", each.path)))
     ]
+    images = [path for path in found if path.startswith("/ui/images/") and not path.startswith("/ui/images/-/")]
+    return found + [f"{path}?tab={tab}" for path in images for tab in ("contents", "history", "manage")]

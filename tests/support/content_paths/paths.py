@@ -28,6 +28,7 @@ from tests.support.console.client import Browser
 from tests.support.content_paths.site import Site
 from tests.support.lifecycle.receiver import SECRET, running_receiver
 from tests.support.management import document
+from tests.support.security.disguises import labeled
 from tests.support.security.images import image_of
 from tests.support.security.layers import layer, python_package
 from tests.support.security.node import ScanningNode
@@ -38,6 +39,8 @@ ELSEWHERE = "other/app"  # No restriction selects this repository.
 LAYER = layer(python_package("flask", "1.0"))
 IMAGE = image_of(LAYER, config=b'{"architecture":"riscv64","os":"linux"}')
 PLATFORM = "linux/riscv64"  # Only the configuration blob has this.
+CHART_LAYER = "application/vnd.cncf.helm.chart.content.v1.tar+gzip"
+CHART_CONFIG = "application/vnd.cncf.helm.config.v1+json"
 MANIFEST_URL = f"/v2/{APP}/manifests/v1"
 BLOB_URL = f"/v2/{APP}/blobs/{digest_of(LAYER)}"
 
@@ -268,6 +271,13 @@ async def describe_image(site: Site) -> bool:
     return PLATFORM in description.text
 
 
+async def read_readme(site: Site) -> bool:
+    archive = layer({"app/README.md": b"The text of the README"})
+    await site.push(APP, labeled(b"{}", [archive], CHART_LAYER, CHART_CONFIG))
+    await site.restrict()
+    return "The text of the README" in (await site.call("GET", f"/images/{APP}/documents/v1")).text
+
+
 async def compare_images(site: Site) -> bool:
     await site.push(APP, IMAGE)
     await site.restrict()
@@ -284,7 +294,7 @@ async def console(site: Site) -> bool:
     await site.push(APP, IMAGE)
     browser = await Browser(site.node).log_in(site.robot)
     await site.restrict()
-    return PLATFORM in (await browser.get(f"/ui/images/{APP}:v1")).text
+    return PLATFORM in (await browser.get(f"/ui/images/{APP}:v1?tab=contents")).text
 
 
 async def _pull(site: Site, method: str, url: str) -> bool:

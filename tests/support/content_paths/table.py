@@ -72,6 +72,7 @@ WAYS = (
     Way("Scan externally", paths.scan_externally, (R, P, S, R, P), "content.read", "request_scan scanner"),
     Way("Webhook", paths.webhook, (R, P, S, P, P), "content.read", "webhooks send_webhook_test replay_webhook"),
     Way("Describe an image", paths.describe_image, (R, P, S, P, P), "content.read", "describe_image get_image_report"),
+    Way("Read a README", paths.read_readme, (R, P, S, P, P), "content.read", "get_image_documents"),
     Way("Compare images", paths.compare_images, (R, P, S, P, P), "content.read", "compare_images"),
     Way("List images", paths.list_images, (R, P, S, P, P), "content.read", "list_images"),
     Way("Console", paths.console, (R, P, S, P, P), "content.read"),

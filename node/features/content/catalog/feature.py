@@ -4,7 +4,7 @@ from node.features.declaration import CliCommand, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
-    from node.features.content.catalog import api, images, search
+    from node.features.content.catalog import api, documents, images, search
 
     return ServerParts(
         operations=(
@@ -15,6 +15,7 @@ def _server_parts() -> ServerParts:
             search.search_tags,
             images.list_images,
             images.describe_image,
+            documents.get_image_documents,
         ),
     )
 

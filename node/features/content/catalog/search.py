@@ -65,7 +65,7 @@ async def search_repositories(services: Services, query: RepositorySearch) -> Pa
     """Find the repositories that the caller may pull and whose names contain a text."""
 
     def read(txn: ReadTxn) -> list[RepositorySummary]:
-        visible = _find_repositories(txn, services.caller, query)
+        visible = matching_repositories(txn, services.caller, query)
         page = islice(visible, query.offset, query.offset + query.limit + 1)
         return [repository_summary(queries.get_repository(txn, repository.id)) for repository in page]
 
@@ -95,7 +95,8 @@ def visible_repositories(
     return [repository for repository in rows if may_pull(repository.name) and text in repository.name]
 
 
-def _find_repositories(txn: ReadTxn, caller: Caller, query: RepositorySearch) -> list[queries.FoundRepository]:
+def matching_repositories(txn: ReadTxn, caller: Caller, query: RepositorySearch) -> list[queries.FoundRepository]:
+    """Return all repositories that the caller may pull and that match a search, in its order."""
     text = query.text.lower()
     if not query.project:
         return visible_repositories(txn, caller, text, query.sort, descending=query.descending)

@@ -57,6 +57,7 @@ class KindSummary(Schema, frozen=True):
         title: The name for people, such as "CI identity".
         group: The heading under which the console lists the kind.
         state: The operation that reports the states of the resources, or null.
+        main_fields: The fields that most people need, or none if the kind has only a few.
     """
 
     name: str
@@ -67,6 +68,7 @@ class KindSummary(Schema, frozen=True):
     title: str = ""
     group: str = ""
     state: StateSource | None = None
+    main_fields: tuple[str, ...] = ()
 
 
 class AllResourcesQuery(ApiRequest, frozen=True):
@@ -127,6 +129,7 @@ async def list_kinds(services: Services, _: ApiRequest) -> Page[KindSummary]:
             title=kind.title or re.sub("(?<=[a-z])(?=[A-Z])", " ", kind.name).capitalize(),
             group=kind.group,
             state=kind.state,
+            main_fields=kind.main_fields,
         )
         for kind in services.resources.kinds.values()
     )

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import difflib
+from collections.abc import Iterable
 from dataclasses import replace
+from functools import partial
 from typing import Any
 from urllib.parse import quote
 
@@ -86,7 +88,8 @@ async def show_editor(view: View, preview: ApplyResult | None = None) -> Respons
         current=current,
         project=project,
         back=_list_path(kind.name, project),
-        fields=fields,
+        fields=sorted(fields, key=partial(_position_in_form, kind)),
+        folded=_folded_fields(kind, fields, (current, shown)),
         form=view.form or forms.form_from(fields, current.spec if current else {}),
         choices=choices,
         own_projects=own_projects,
@@ -180,6 +183,22 @@ def _fields(kind: api.KindSummary, project: str, current: ResourceDocument | Non
             continue
         fields.append(_repositories_field(field, kind, project) if field.name == "repositories" else field)
     return fields
+
+
+def _position_in_form(kind: api.KindSummary, field: FormField) -> int:
+    """Put the repositories first, and then the main fields in their own order."""
+    first = ("repositories", *kind.main_fields) if kind.main_fields else ()
+    return first.index(field.name) if field.name in first else len(first)
+
+
+def _folded_fields(
+    kind: api.KindSummary, fields: list[FormField], documents: Iterable[ResourceDocument | None]
+) -> list[FormField]:
+    """Return the optional fields that are not among the kind's main ones, and that none of the documents sets."""
+    if not kind.main_fields:
+        return []
+    shown = set(kind.main_fields).union(*(document.spec for document in documents if document))
+    return [field for field in fields if not field.is_required and field.name not in shown]
 
 
 def _has_value(view: View, field: FormField, current: ResourceDocument | None) -> bool:

@@ -102,7 +102,7 @@ def _read_states(client: ApiClient, kind: api.KindSummary, project: str) -> list
         return None
 
     try:
-        states = fetch_states(client, kind.state, project)
+        states = _fetch_states(client, kind.state, project)
     except (ApiError, RequestFailed) as error:
         is_denied = isinstance(error, ApiError) and error.problems[0].code == "DENIED"
         if not is_denied:
@@ -114,7 +114,7 @@ def _read_states(client: ApiClient, kind: api.KindSummary, project: str) -> list
     return states.items
 
 
-def fetch_states(client: ApiClient, source: StateSource, project: str = "") -> States:
+def _fetch_states(client: ApiClient, source: StateSource, project: str) -> States:
     """Return all pages of the states of a kind. Raises ApiError and RequestFailed."""
     client.timeout = SLOW_TIMEOUT_SECONDS
     query = {"project": project} if project else {}

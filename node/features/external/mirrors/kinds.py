@@ -74,4 +74,5 @@ MIRROR: ResourceKind[Mirror] = ResourceKind(
     secret_scope=SECRET_SCOPE,
     review=_review,
     related=(MIRROR_KIND,),
+    main_fields=("url", "username", "password"),
 )

@@ -189,4 +189,5 @@ UPSTREAM: ResourceKind[Upstream] = ResourceKind(
     secret_scope=SECRET_SCOPE,
     review=_review,
     related=(UPSTREAM_KIND,),
+    main_fields=("url", "prefix", "username", "password"),
 )

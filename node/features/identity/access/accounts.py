@@ -97,8 +97,8 @@ def password_creators(account: Account) -> tuple[str, ...]:
 
 
 def binding_of(account: ResourceDocument, role: str, globs: Sequence[str]) -> ResourceDocument:
-    """Return the role binding that is created with a user or robot. Without globs, it covers its project or all."""
-    kind = account.kind.lower()
+    """Return the role binding that is created with an account. Without globs, it covers its project or all."""
+    kind = account.kind.removesuffix("Identity").lower()
     everything = repositories_of(account.project) if account.project else ALL_REPOSITORIES
     spec = {"subjects": [f"{kind}:{account.qualified_name}"], "role": role, "repositories": list(globs) or [everything]}
     return ResourceDocument(kind="RoleBinding", project=account.project, name=f"{kind}-{account.name}", spec=spec)

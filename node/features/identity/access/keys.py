@@ -104,12 +104,16 @@ class KeySummary(Schema, frozen=True):
 
 
 class NewKey(Schema, frozen=True):
-    """The user name and the secret with which to log in. The secret cannot be shown again."""
+    """The user name and the secret with which to log in. The secret cannot be shown again.
+
+    `registry` is the host in the node's `http.external_url`, or "".
+    """
 
     username: str
     secret: str
     id: str
     expires: Time | None
+    registry: str = ""
 
 
 @operation("POST", "/robots/{name}/keys", Action.MANAGE, NotFound, Conflict, delegated=Action.GRANT)
@@ -268,4 +272,5 @@ async def _list_keys(services: Services, account: Account) -> Page[KeySummary]:
 
 async def _new_key(services: Services, key: Key, secret: str) -> NewKey:
     state = await services.read(services.access.load)
-    return NewKey(username=key.account.login_name, secret=secret, id=key.credential.id, expires=expiry_of(state, key))
+    registry = services.config.http.external_url.rstrip("/").partition("://")[2]
+    return NewKey(key.account.login_name, secret, key.credential.id, expiry_of(state, key), registry)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import base64
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Any
 from urllib.parse import quote
 
@@ -24,6 +24,7 @@ from node.console.view import View
 from node.features.content.resources import api as resources
 from node.features.content.resources.pages import find_choices
 from node.features.identity.access import accounts, key_status, keys, offboarding
+from node.features.identity.access.pull_secret import pull_secret, secret_name
 from node.features.identity.access.sessions import PermissionQuery, check_permission
 from node.schemas.api import Page
 from node.schemas.resources import MANUAL_OWNER, ApplyRequest, ProjectRequest, ResourceDocument
@@ -114,8 +115,20 @@ async def create_robot(view: View) -> Response:
     robot = ResourceDocument("Robot", name, spec, project=project)
     warnings = await _create_account(view, robot)
     key = await view.api.call(keys.create_robot_key, keys.RobotKeyRequest(name, project=project))
-    title = f"Robot {robot.qualified_name}"
-    return view.render("secret", key=key, title=title, back=_robots_path(project), warnings=warnings)
+    return _show_robot_key(view, robot.qualified_name, key, warnings)
+
+
+def _show_robot_key(view: View, robot: str, key: keys.NewKey, warnings: Sequence[str] = ()) -> Response:
+    project, _ = split_name(robot)
+    return view.render(
+        "secret",
+        key=key,
+        title=f"Robot {robot}",
+        back=_robots_path(project),
+        warnings=warnings,
+        pull_secret=pull_secret(robot, key.username, key.secret, [view.host]),
+        secret_name=secret_name(robot),
+    )
 
 
 @PAGES.post("/access/robots/rotate")
@@ -128,7 +141,7 @@ async def rotate_robot(view: View) -> Response:
         return question
 
     key = await view.api.call(keys.create_robot_key, keys.RobotKeyRequest(name, project=project))
-    return view.render("secret", key=key, title=f"Robot {view['name']}", back=back, warnings=())
+    return _show_robot_key(view, view["name"], key)
 
 
 @PAGES.post("/access/robots/revoke")
@@ -243,7 +256,11 @@ async def _create_account(view: View, account: ResourceDocument) -> tuple[str, .
     documents = [account]
     if view["role"]:
         documents.append(accounts.binding_of(account, view["role"], _globs(view)))
+    return await create_together(view, documents)
 
+
+async def create_together(view: View, documents: Sequence[ResourceDocument]) -> tuple[str, ...]:
+    """Create resources in one change, and return its warnings. Raise Refusal if a name is in use."""
     only_if_new = tuple(replace(document, version=0) for document in documents)
     try:
         return (await view.api.call(resources.apply_resources, ApplyRequest(only_if_new, MANUAL_OWNER))).warnings

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from contextlib import suppress
 
 from msgspec.structs import replace
@@ -10,6 +11,7 @@ from starlette.responses import Response
 from consensus.model.projects import PROJECT_KIND
 from consensus.system.tasks import task_group
 from node.auth.kinds import ROBOT, ROLE_BINDING
+from node.auth.providers.kinds import WORKLOAD_IDENTITY
 from node.console.client import Refusal
 from node.console.fields import fields_of
 from node.console.navigation import Tab
@@ -18,9 +20,11 @@ from node.console.view import View
 from node.features.content.resources import api as resources
 from node.features.content.resources.pages import find_choices
 from node.features.identity.access import keys
-from node.features.identity.access.pages import create_robot, with_warnings
-from node.features.identity.projects import api
+from node.features.identity.access.accounts import binding_of
+from node.features.identity.access.pages import create_robot, create_together, with_warnings
+from node.features.identity.projects import api, ci_presets
 from node.features.identity.projects.members import parse_subject
+from node.features.identity.projects.rule_sentences import describe_rule
 from node.schemas.api import MAX_PAGE_SIZE, ApiRequest, Page
 from node.schemas.resources import ResourceDocument
 
@@ -33,7 +37,6 @@ _KINDS_WITH_OWN_PAGE = (PROJECT_KIND, ROLE_BINDING.name, ROBOT.name, "WorkloadId
 PAGES = PageGroup(__file__, Tab("Projects", "/projects", position=10))
 
 
-@PAGES.get("/")
 @PAGES.get("/projects")
 async def show_projects(view: View) -> Response:
     """List the user's projects. The other public ones are added on request, in a search, or if the user has none."""
@@ -113,10 +116,61 @@ async def show_robots(view: View) -> Response:
 
     query = resources.ResourcesQuery(limit=MAX_PAGE_SIZE, project=project.name, kind="WorkloadIdentity")
     workloads = await view.api.call(resources.list_resources, query)
-    return view.render("project_robots", project=project, robots=robots, keys=robot_keys, workloads=workloads.items)
+    pipelines = {workload.name: ci_presets.pipeline_of(workload, view.host) for workload in workloads.items}
+    return view.render(
+        "project_robots",
+        project=project,
+        robots=robots,
+        keys=robot_keys,
+        workloads=workloads.items,
+        pipelines=pipelines,
+    )
 
 
 PAGES.post(f"{_PROJECT}/robots")(create_robot)
+
+
+@PAGES.get(f"{_PROJECT}/ci/{{platform}}")
+async def show_ci_form(view: View) -> Response:
+    """Show the form that connects GitHub Actions or GitLab CI."""
+    _check_platform(view)
+    return view.render("project_ci", project=await find_project(view))
+
+
+@PAGES.post(f"{_PROJECT}/ci/{{platform}}")
+async def connect_ci(view: View) -> Response:
+    """Create a CI identity that can push to the project. For an administrator, this also registers its issuer."""
+    _check_platform(view)
+    project = await find_project(view)
+    if view["platform"] == "github":
+        spec = ci_presets.github_spec(view.host, view.number("id"), view["branch"].strip())
+    else:
+        spec = ci_presets.gitlab_spec(view.host, view.number("id"), view["url"].strip())
+
+    identity = ResourceDocument(WORKLOAD_IDENTITY.name, view["name"].strip(), spec, project=project.name)
+    documents = [identity, binding_of(identity, "writer", ())]
+    if view.can("manage") and spec["issuer"] not in await _cluster_wide_issuers(view):
+        name = "-".join(re.findall("[a-z0-9]+", spec["issuer"].lower().partition("://")[2]))
+        documents.append(ResourceDocument(WORKLOAD_IDENTITY.name, name, {"issuer": spec["issuer"]}))
+
+    warnings = await create_together(view, documents)
+    message = with_warnings(f"Created the CI identity {identity.name}. Copy its pipeline below.", warnings)
+    return view.redirect(f"/projects/{project.name}/robots?pipeline={identity.name}", message)
+
+
+def _check_platform(view: View) -> None:
+    if view["platform"] not in ("github", "gitlab"):
+        raise Refusal(404, "there is no such page")
+
+
+async def _cluster_wide_issuers(view: View) -> set[str]:
+    issuers = set()
+    page = Page[ResourceDocument](items=(), next="")
+    while page.next is not None:
+        query = resources.ResourcesQuery(page.next, MAX_PAGE_SIZE, kind=WORKLOAD_IDENTITY.name)
+        page = await view.api.call(resources.list_resources, query)
+        issuers |= {identity.spec["issuer"] for identity in page.items if not identity.project}
+    return issuers
 
 
 @PAGES.get(f"{_PROJECT}/rules")
@@ -126,6 +180,7 @@ async def show_rules(view: View) -> Response:
     kinds = (await view.api.call(resources.list_kinds, ApiRequest())).items
     documents = await _all_resources(view, project.name)
     rules = [document for document in documents if document.kind not in _KINDS_WITH_OWN_PAGE]
+    fields = {kind.name: fields_of(kind.schema) for kind in kinds}
     return view.render(
         "project_rules",
         project=project,
@@ -133,7 +188,7 @@ async def show_rules(view: View) -> Response:
         own=[rule for rule in rules if not rule.read_only],
         cluster_wide=[rule for rule in rules if rule.read_only],
         titles={kind.name: kind.title for kind in kinds},
-        fields={kind.name: fields_of(kind.schema) for kind in kinds},
+        describe=lambda rule: describe_rule(fields[rule.kind], rule, project.name),
     )
 
 

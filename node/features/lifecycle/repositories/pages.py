@@ -5,11 +5,6 @@ No repository's name starts with "-", so these paths cannot be that of a tag lis
 
 from __future__ import annotations
 
-import asyncio
-from concurrent.futures import ThreadPoolExecutor
-from functools import cache
-
-from markupsafe import Markup
 from starlette.responses import Response
 
 from consensus.model.names import RepositoryName
@@ -19,7 +14,7 @@ from node.console.view import View
 from node.features.content.catalog.api import TagQuery
 from node.features.identity.access.pages import has_permission
 from node.features.lifecycle.repositories import deletion, descriptions, rename, tags
-from node.features.lifecycle.repositories.readme import render_readme
+from node.features.lifecycle.repositories.readme import render_in_background
 from node.units import format_count
 
 PAGES = PageGroup(__file__)
@@ -50,8 +45,7 @@ async def repository_heading(view: View) -> dict[str, object]:
 async def show_readme(view: View) -> Response:
     """Show the rendered README."""
     about = await _about(view)
-    rendered = await asyncio.get_running_loop().run_in_executor(_renderer(), render_readme, about.readme)
-    readme = Markup(rendered)  # noqa: S704 (It has been sanitized.)
+    readme = await render_in_background(about.readme)
     return view.render("repository_readme", repository=about.repository, about=about, readme=readme)
 
 
@@ -164,9 +158,3 @@ def _selected_tags(view: View) -> tuple[tags.SelectedTag, ...]:
     if not selected:
         raise Refusal(400, "select at least one tag")
     return selected
-
-
-@cache
-def _renderer() -> ThreadPoolExecutor:
-    """One thread renders all READMEs, so that they cannot take the threads of pushes and pulls."""
-    return ThreadPoolExecutor(1, thread_name_prefix="readme")

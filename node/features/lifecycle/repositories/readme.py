@@ -5,11 +5,14 @@ Raw HTML is shown as text, a link must be an absolute HTTP or mailto URL, and an
 
 from __future__ import annotations
 
+import asyncio
 import html
-from functools import lru_cache
+from concurrent.futures import ThreadPoolExecutor
+from functools import cache, lru_cache
 
 from markdown_it import MarkdownIt
 from markdown_it.token import Token
+from markupsafe import Markup
 
 from consensus.system import clock
 
@@ -21,6 +24,18 @@ _SAFE_SCHEMES = ("https://", "http://", "mailto:")
 
 class _TooComplex(Exception):
     """A document has exceeded one of the limits."""
+
+
+async def render_in_background(source: str) -> Markup:
+    """Return the result of `render_readme` for a template, without blocking the event loop."""
+    rendered = await asyncio.get_running_loop().run_in_executor(_renderer(), render_readme, source)
+    return Markup(rendered)  # noqa: S704 (It has been sanitized.)
+
+
+@cache
+def _renderer() -> ThreadPoolExecutor:
+    """One thread renders all READMEs, so that they cannot take the threads of pushes and pulls."""
+    return ThreadPoolExecutor(1, thread_name_prefix="readme")
 
 
 @lru_cache(maxsize=32)

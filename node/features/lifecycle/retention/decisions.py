@@ -375,13 +375,14 @@ class Decisions:
 
 def _newest(tags: Sequence[TagAge], ranks: Mapping[str, Rank], count: int) -> dict[str, str]:
     """Return the reason to keep each of the first `count` tags, and the tags of other images that are equally new."""
-    reasons = {tag.name: f"number {position} of the {count} newest" for position, tag in enumerate(tags[:count], 1)}
+    reason = "the newest" if count == 1 else f"one of the {count} newest"
+    reasons = {tag.name: reason for tag in tags[:count]}
     if 0 < count < len(tags):
         last = tags[count - 1]
         for tag in tags[count:]:
             is_equally_new = tag.name in ranks and ranks[tag.name] == ranks.get(last.name)
             if is_equally_new and tag.digest != last.digest:
-                reasons[tag.name] = f"set together with {last.name}, which is one of the {count} newest"
+                reasons[tag.name] = f"set together with {last.name}, which is {reason}"
     return reasons
 
 

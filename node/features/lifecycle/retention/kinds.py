@@ -36,13 +36,18 @@ class RetentionPolicy(ScopedSpec, frozen=True):
     default.
     """
 
-    tags: Annotated[TagGlobs, Meta(description="Globs of the tags that the policy selects. It can be empty.")] = ("*",)
+    tags: Annotated[
+        TagGlobs, Meta(description="Globs of the tags that the policy selects. It can be empty.", examples=[["ci-*"]])
+    ] = ("*",)
     keep_tags: Annotated[
         TagGlobs, Meta(description="Globs of the tags that no policy may remove."), Meta(title="Always keep these tags")
     ] = ()
     except_tags: Annotated[
         TagGlobs,
-        Meta(description="Globs of the tags that are left out of this policy's `tags` and `keep_tags`."),
+        Meta(
+            description="Globs of the tags that are left out of this policy's `tags` and `keep_tags`.",
+            examples=[["*-rc*"]],
+        ),
     ] = ()
     per_image: Annotated[
         bool,
@@ -172,6 +177,7 @@ RETENTION_POLICY = ResourceKind(
     review=review_policies,
     related=(RETENTION_KIND,),
     is_reviewed_per_project=True,
+    main_fields=("keep_last", "keep_tags", "remove_untagged_after"),
 )
 PIN = ResourceKind(
     PIN_KIND, Pin, title="Pinned image", state=StateSource("pins", takes_project=True), group=KindGroup.LIFECYCLE

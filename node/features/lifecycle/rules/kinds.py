@@ -42,6 +42,7 @@ KINDS = (
     ResourceKind(
         TAG_RULE_KIND,
         TagRule,
+        main_fields=("immutable", "allow", "deny"),
         group=KindGroup.LIFECYCLE,
         max_count=MAX_RULES,
         review=review_globs,

@@ -181,4 +181,5 @@ WEBHOOK = ResourceKind(
     secret_scope=("url", "secret_path", "format", "ca_certificate"),
     review=review_webhooks,
     related=(WEBHOOK_KIND,),
+    main_fields=("url", "format", "events", "secret"),
 )

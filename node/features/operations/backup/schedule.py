@@ -81,6 +81,7 @@ BACKUP_SCHEDULE = ResourceKind(
     max_count=16,
     secret_scope=("destination",),
     state=StateSource("backup-schedules", items_field="schedules"),
+    main_fields=("destination", "interval", "keep", "passphrase"),
 )
 
 

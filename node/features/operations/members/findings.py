@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Literal
+from collections.abc import Iterable
+from typing import Literal, get_args
 
 import msgspec
 
@@ -19,3 +20,9 @@ class Finding(msgspec.Struct, frozen=True):
 
     def __str__(self) -> str:
         return f"{self.severity}: {self.check}: {self.problem}\n  {self.fix}"
+
+
+def by_severity(findings: Iterable[Finding]) -> list[Finding]:
+    """Return the errors, then the warnings and then the hints, without duplicates."""
+    order = get_args(Severity)
+    return sorted(dict.fromkeys(findings), key=lambda finding: order.index(finding.severity))

@@ -139,7 +139,7 @@ def _missing_reason(presence: BlobPresence, blob: BlobDetails, *, recorded: bool
     for failure in presence.failures:
         if failure.digest == blob.digest:
             return _describe_failure(failure)
-    return "not requested at this member recently"
+    return "to be fetched on the first pull"
 
 
 def _describe_failure(failure: FailureReport) -> str:

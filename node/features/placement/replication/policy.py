@@ -262,6 +262,7 @@ KINDS = tuple(
         review=review_policy,
         related=tuple(POLICY_KINDS),
         field_hints=_FIELD_HINTS.get(name, {}),
+        main_fields=("regions", "tags", "platforms") if name == REPLICATION_KIND else (),
     )
     for name, spec_type in POLICY_KINDS.items()
 )

@@ -69,4 +69,5 @@ CLUSTER_SETTINGS = ResourceKind(
     singleton=True,
     review=review_settings,
     related=(SETTINGS_KIND,),
+    main_fields=("default_copies", "default_quota", "require_project"),
 )

@@ -11,12 +11,14 @@ from node.console.rendering import image_path, short_digest
 from node.console.routing import PageGroup
 from node.console.view import View
 from node.features.content.catalog import images
+from node.features.content.catalog.documents import ImageDocuments, get_image_documents
 from node.features.content.history import events, rollback
 from node.features.identity.access.pages import has_permission
 from node.features.lifecycle.promotion.api import ImagePair, PromotionRequest, promote_images
 from node.features.lifecycle.repositories import images as deletion
+from node.features.lifecycle.repositories.readme import render_in_background
 from node.features.lifecycle.retention.pins import PinQuery, list_pins
-from node.features.lifecycle.rules.api import RulesQuery, get_repository_rules
+from node.features.lifecycle.rules.api import RepositoryRules, RulesQuery, get_repository_rules
 from node.features.placement.replication import api as replication
 from node.features.reports.pages.repositories import copies_by_region
 from node.features.reports.verdicts import list_verdicts
@@ -24,58 +26,121 @@ from node.schemas.api import DigestsQuery
 from node.schemas.images import ImageQuery
 from node.units import format_count
 
-HISTORY_LENGTH = 5
+HISTORY_LENGTH = 20
+MAX_PINS = 5
 
 PAGES = PageGroup(__file__)
 
 
 @PAGES.get("/images/{name:path}")
 async def show_image(view: View) -> Response:
-    """Show a tag or manifest. For an index, the layers are those of the selected platform."""
+    """Show one tab of a tag or manifest. A deleted tag has only its history, from which it can be restored."""
     repository, _, reference = view["name"].partition("@" if "@" in view["name"] else ":")
-    may_push, may_delete = await asyncio.gather(
-        has_permission(view, "push", repository), has_permission(view, "delete", repository)
-    )
-
-    history = None
-    rules = None
-    is_tag = ":" not in reference
-    if is_tag:
-        query = events.TagHistoryQuery(repository, reference, view["after"], HISTORY_LENGTH)
-        history = await view.api.call(events.list_tag_history, query)
-        rules = await view.api.call(get_repository_rules, RulesQuery(repository, reference))
-    values = {
-        "repository": repository,
-        "reference": reference,
-        "may_push": may_push,
-        "may_delete": may_delete,
-        "history": history,
-        "rules": rules,
-    }
-
+    query = ImageQuery(repository, reference)
     try:
-        image = await view.api.call(images.describe_image, ImageQuery(repository, reference))
+        image = await view.api.call(images.describe_image, query)
     except Refusal as refusal:
-        if refusal.status == 404 and is_tag:
-            return view.render("image", image=None, **values)  # A deleted tag can be restored.
+        if refusal.status == 404 and _is_tag(query):
+            return await _show_history(view, query, None)
         raise
 
+    tabs = {"": _show_overview, "contents": _show_contents, "history": _show_history, "manage": _show_actions}
+    if view["tab"] not in tabs:
+        raise Refusal(404, "there is no such tab")
+    return await tabs[view["tab"]](view, query, image)
+
+
+async def _show_overview(view: View, query: ImageQuery, image: images.ImageDetails) -> Response:
+    repository = query.repository
+    digest = image.summary.digest
+    verdicts, progress = await asyncio.gather(
+        view.soon(view.api.call(list_verdicts, DigestsQuery(repository, digest))),
+        view.soon(view.api.call(replication.get_image, replication.ImageProgressQuery(repository, digest))),
+    )
+    pins = await view.api.call(list_pins, PinQuery(repository))
+    documents = await _documents(view, query, image)
+
+    return view.render(
+        "image",
+        repository=repository,
+        reference=query.reference,
+        image=image,
+        status=verdicts.items[0] if verdicts and verdicts.items else None,
+        copies=copies_by_region(progress) if progress else None,
+        pins=[pin for pin in pins.items if pin.digest == digest][:MAX_PINS],
+        rules=await _tag_rules(view, query),
+        may_push=await has_permission(view, "push", repository),
+        documents=documents,
+        readme=await render_in_background(_without_front_matter(documents.readme)),
+    )
+
+
+async def _show_contents(view: View, query: ImageQuery, image: images.ImageDetails) -> Response:
+    """For an index, the layers are those of the selected platform."""
     shown = image
     if image.children:
         platforms = [child.digest for child in image.children]
         selected = view["platform"] if view["platform"] in platforms else platforms[0]
-        shown = await view.api.call(images.describe_image, ImageQuery(repository, selected))
+        shown = await view.api.call(images.describe_image, ImageQuery(query.repository, selected))
 
-    progress_query = replication.ImageProgressQuery(repository, image.summary.digest)
-    verdicts, status = await asyncio.gather(
-        view.soon(view.api.call(list_verdicts, DigestsQuery(repository, image.summary.digest))),
-        view.soon(view.api.call(replication.get_image, progress_query)),
+    return view.render(
+        "image_contents",
+        repository=query.repository,
+        reference=query.reference,
+        image=image,
+        shown=shown,
+        documents=await _documents(view, query, image),
     )
-    values["status"] = verdicts.items[0] if verdicts and verdicts.items else None
-    copies = copies_by_region(status) if status else None
-    repository_pins = await view.api.call(list_pins, PinQuery(repository))
-    pins = [pin for pin in repository_pins.items if pin.digest == image.summary.digest]
-    return view.render("image", image=image, shown=shown, copies=copies, pins=pins[:HISTORY_LENGTH], **values)
+
+
+async def _show_history(view: View, query: ImageQuery, image: images.ImageDetails | None) -> Response:
+    if not _is_tag(query):
+        raise Refusal(404, "only a tag has a history")
+
+    history_query = events.TagHistoryQuery(query.repository, query.reference, view["after"], HISTORY_LENGTH)
+    return view.render(
+        "image_history",
+        repository=query.repository,
+        reference=query.reference,
+        image=image,
+        history=await view.api.call(events.list_tag_history, history_query),
+        may_push=await has_permission(view, "push", query.repository),
+        may_delete=await has_permission(view, "delete", query.repository),
+    )
+
+
+async def _show_actions(view: View, query: ImageQuery, image: images.ImageDetails) -> Response:
+    return view.render(
+        "image_manage",
+        repository=query.repository,
+        reference=query.reference,
+        image=image,
+        rules=await _tag_rules(view, query),
+        may_delete=await has_permission(view, "delete", query.repository),
+    )
+
+
+def _is_tag(query: ImageQuery) -> bool:
+    return ":" not in query.reference
+
+
+async def _tag_rules(view: View, query: ImageQuery) -> RepositoryRules | None:
+    if not _is_tag(query):
+        return None
+    return await view.api.call(get_repository_rules, RulesQuery(query.repository, query.reference))
+
+
+async def _documents(view: View, query: ImageQuery, image: images.ImageDetails) -> ImageDocuments:
+    """Return the documents of a chart or model. Live updates leave them alone, and so do not read them."""
+    if view.is_live or image.summary.kind not in ("chart", "model"):
+        return ImageDocuments()
+    return await view.api.call(get_image_documents, ImageQuery(query.repository, image.summary.digest))
+
+
+def _without_front_matter(readme: str) -> str:
+    """Remove the YAML with which the model cards of Hugging Face start."""
+    _, separator, text = readme.partition("\n---\n")
+    return text if separator and readme.startswith("---\n") else readme
 
 
 @PAGES.post("/replicate")
@@ -146,7 +211,7 @@ async def roll_back(view: View) -> Response:
     request = rollback.RollbackRequest(repository, tag, view["digest"], dry_run=is_preview, plan=view["plan"])
     result = await view.api.call(rollback.roll_back_tags, request)
 
-    back = image_path(repository, tag)
+    back = image_path(repository, tag) + "?tab=history"
     target = short_digest(view["digest"])
     if not result.changes:
         return view.redirect(back, f"The tag already points to {target}.")

@@ -32,15 +32,19 @@ async def search_vulnerabilities(view: View) -> Response:
     # A search reads every image, so the section's first page shows its form at once and gets the list as a live update.
     is_deferred = not (is_search or view["after"] or view.is_live)
     images = await view.api.call(search.search_contents, query) if view.can("pull") and not is_deferred else None
-    totals = await view.api.call(get_security_totals, ApiRequest()) if images and not is_search else None
     return view.render(
         "vulnerabilities",
         images=images,
-        totals=totals,
         is_search=is_search,
         is_deferred=is_deferred,
         severities=SEVERITIES,
     )
+
+
+@PAGES.get("/security/totals")
+async def show_totals(view: View) -> Response:
+    """Show the totals and the blocked images, which the Security page inserts above its search."""
+    return view.render("security_totals", totals=await view.api.call(get_security_totals, ApiRequest()))
 
 
 @PAGES.get("/security/images/{name:path}")

@@ -184,4 +184,5 @@ ADMISSION_POLICY = ResourceKind(
     max_per_project=10,
     review=_review,
     related=(ADMISSION_KIND,),
+    main_fields=("mode", "vulnerabilities", "require_signature"),
 )

@@ -180,6 +180,7 @@ EXTERNAL_SCANNER = ResourceKind(
     max_count=8,
     secret_scope=("url", "registry_url"),
     state=StateSource("external-scanners"),
+    main_fields=("url", "registry_url", "registry_username", "registry_password"),
 )
 EXCEPTION = ResourceKind(
     _EXCEPTION_KIND,
@@ -188,5 +189,6 @@ EXCEPTION = ResourceKind(
     max_per_project=200,
     review=_review_exceptions,
     related=(_EXCEPTION_KIND,),
+    main_fields=("vulnerabilities", "reason", "expires"),
 )
 VEX_SOURCE = ResourceKind("VexSource", VexSource, title="VEX source", group=KindGroup.SECURITY, max_count=200)

@@ -1,6 +1,6 @@
 """Attacks on a whole node that no other test covers.
 
-docs/contributing/internals/dos-protection.md lists all tested attacks.
+docs/contributing/internals/dos-protection.md lists the main attacks.
 """
 
 from __future__ import annotations

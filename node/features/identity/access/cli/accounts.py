@@ -28,6 +28,7 @@ from node.features.content.resources.options import project_option, resolve_name
 from node.features.identity.access import accounts, keys, offboarding, sessions
 from node.features.identity.access.cli.login import password_stdin_option, read_password
 from node.features.identity.access.key_status import KeyStatus
+from node.features.identity.access.pull_secret import pull_secret, secret_name
 from node.schemas.api import ApiRequest
 from node.schemas.resources import MANUAL_OWNER, ApplyRequest, ResourceDocument
 from node.telemetry.logs import timestamp
@@ -52,6 +53,15 @@ revoke_keys_option = click.option(
     "--revoke-keys",
     is_flag=True,
     help="Revoke the robot keys, CI identities and reusable join tokens that the person created.",
+)
+
+
+_format_option = click.option(
+    "--format",
+    "key_format",
+    type=click.Choice(["text", "kubernetes"]),
+    default="text",
+    help="With kubernetes, print a Secret for imagePullSecrets, which `kubectl apply -f -` accepts.",
 )
 
 
@@ -140,6 +150,25 @@ def _show_key(key: keys.NewKey, as_json: bool) -> None:
     else:
         click.echo(f"username: {key.username}\nsecret:   {key.secret}\nexpires:  {key.expires or 'never'}")
         click.echo("Store the secret now, because it cannot be shown again.")
+
+
+def _check_format(client: ApiClient, key_format: str, as_json: bool) -> None:
+    if key_format != "kubernetes":
+        return
+    if as_json:
+        raise click.UsageError("--format kubernetes cannot be combined with --json")
+    if client.socket_path and not (client.config and client.config.http.external_url):
+        raise click.UsageError("a Secret needs the registry's name: set http.external_url, or give --server")
+
+
+def _show_pull_secret(client: ApiClient, robot_name: str, key: keys.NewKey) -> None:
+    """Print a Secret for the registry's public name, and for the address that this command has used."""
+    used_host = "" if client.socket_path else client.server.rstrip("/").partition("://")[2]
+    hosts = [host for host in dict.fromkeys((key.registry, used_host)) if host]
+    click.echo(pull_secret(robot_name, key.username, key.secret, hosts), nl=False)
+
+    usage = f"imagePullSecrets: [{{name: {secret_name(robot_name)}}}]"
+    click.echo(f"To pull from {' or '.join(hosts)}, apply this Secret and give each pod `{usage}`.", err=True)
 
 
 def _new_password(client: ApiClient, *, from_stdin: bool) -> str:
@@ -314,9 +343,10 @@ def robot() -> None:
     multiple=True,
     help="Accept the robot only from this address range, such as 10.1.0.0/16. Can be repeated.",
 )
+@_format_option
 @pass_client
 @json_option
-def create_robot(
+def create_robot(  # noqa: PLR0913
     client: ApiClient,
     name: str,
     role: str | None,
@@ -325,6 +355,7 @@ def create_robot(
     project: str,
     ttl: int | None,
     networks: Sequence[str],
+    key_format: str,
     as_json: bool,
 ) -> None:
     """Create a robot, and print its user name and secret.
@@ -339,8 +370,9 @@ def create_robot(
     Examples:
       meridian robot create ci --project payments --role writer
       meridian robot create ci --role writer --repository 'team/**' --ttl 90d
-      meridian robot create deploy --json
+      meridian robot create deploy --project payments --role reader --format kubernetes
     """
+    _check_format(client, key_format, as_json)
     repositories = tuple(parse_repositories(client, text) for text in repositories)
     project, name = resolve_name(name, project)
     if project and repositories and not role:
@@ -355,7 +387,11 @@ def create_robot(
     account = ResourceDocument(kind="Robot", project=project, name=name, spec=spec)
     with _new_account(client, account, role, repositories):
         key = client.call(keys.create_robot_key, keys.RobotKeyRequest(name=name, project=project))
-    _show_key(key, as_json)
+
+    if key_format == "kubernetes":
+        _show_pull_secret(client, account.qualified_name, key)
+    else:
+        _show_key(key, as_json)
 
 
 @robot.command("list")
@@ -383,19 +419,25 @@ def list_robots(client: ApiClient, project: str, as_json: bool) -> None:
     show_default=True,
     help="How long the other keys stay valid. With 0, they are refused at once.",
 )
+@_format_option
 @pass_client
 @json_option
-def rotate_robot(client: ApiClient, name: str, project: str, overlap: int, as_json: bool) -> None:
+def rotate_robot(client: ApiClient, name: str, project: str, overlap: int, *, key_format: str, as_json: bool) -> None:
     """Create a new key for the robot NAME, and let its other keys expire.
 
     \b
     Example:
       meridian robot rotate ci --overlap 7d
     """
+    _check_format(client, key_format, as_json)
     client.timeout = SLOW_TIMEOUT_SECONDS
     project, name = resolve_name(name, project)
     key = client.call(keys.create_robot_key, keys.RobotKeyRequest(name=name, project=project, overlap_seconds=overlap))
-    _show_key(key, as_json)
+
+    if key_format == "kubernetes":
+        _show_pull_secret(client, qualified_name(project, name), key)
+    else:
+        _show_key(key, as_json)
 
 
 @robot.command("show")

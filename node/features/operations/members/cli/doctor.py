@@ -6,10 +6,10 @@ import asyncio
 import statistics
 import sys
 import tempfile
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import click
 from cryptography import x509
@@ -20,32 +20,24 @@ from node.client.connection import pass_client
 from node.client.output import json_option, printable, show_json, show_table
 from node.cluster.membership import MemberView
 from node.config.schema import Config
-from node.features.content.resources.api import ResourcesQuery, list_kinds, list_resources
-from node.features.content.resources.states import fetch_states
-from node.features.identity.access.key_status import list_key_warnings
 from node.features.operations.members import diagnosis
 from node.features.operations.members.cli.node import get_status_from_admin_address
 from node.features.operations.members.diagnosis import DiskFacts
-from node.features.operations.members.findings import Finding
+from node.features.operations.members.examination import check_through_api
+from node.features.operations.members.findings import Finding, by_severity
 from node.features.operations.members.link_diagnosis import round_trips_ms
 from node.features.operations.members.links import PortProbe, probe_members
 from node.features.operations.members.proxy_check import check_outbound, find_problems
 from node.features.operations.members.status import get_cluster_status
-from node.features.placement.copies.api import get_blob_safety
-from node.features.placement.gc.unknown import UnknownCountQuery, get_unknown_blobs
-from node.features.placement.settings.api import get_cluster_settings
-from node.features.security.advisories.api import get_advisory_status
-from node.features.security.scanning.members import get_scanners
+from node.management.operation import Operation, Q, R
 from node.pki import credentials
 from node.pki.tls import TlsConfigError, load_tls_context
 from node.runtime.alarm import read_alarm
 from node.runtime.disk_space import fit_to_volume
 from node.runtime.identity import STORE_REFUSAL_FILE, IdentityError, check_data_format
 from node.schemas.api import ApiRequest
-from node.schemas.resources import ProjectRequest
 
 SYNC_SAMPLES = 5
-_SEVERITIES = ("error", "warning", "hint")
 _PROXY_FIX = "Check the proxy, [outbound], HTTP_PROXY and HTTPS_PROXY. Reload the node, or restart it for a variable."
 
 
@@ -54,6 +46,20 @@ class Examination(NamedTuple):
 
     findings: list[Finding]
     links: Sequence[PortProbe]
+
+
+class _BlockingApi:
+    """Gives an ApiClient the interface of `examination.Api`. Nothing else runs on the event loop that it blocks."""
+
+    def __init__(self, client: ApiClient) -> None:
+        self._client = client
+
+    async def call(self, operation: Operation[Q, R], request: Q) -> R:
+        return self._client.call(operation, request)
+
+    async def get(self, path: str, query: Mapping[str, str]) -> dict[str, Any]:
+        response = self._client.request("GET", path, list(query.items()), None)
+        return self._client.decode(response, dict[str, Any])
 
 
 @click.command("doctor")
@@ -82,8 +88,7 @@ def doctor(client: ApiClient, as_json: bool) -> None:
     client.timeout = SLOW_TIMEOUT_SECONDS
     findings = list(_check_node(client.config)) if client.config else []
     examination = examine_cluster(client)
-    findings += examination.findings
-    findings = sorted(dict.fromkeys(findings), key=lambda finding: _SEVERITIES.index(finding.severity))
+    findings = by_severity(findings + examination.findings)
 
     errors = sum(finding.severity == "error" for finding in findings)
     warnings = sum(finding.severity == "warning" for finding in findings)
@@ -122,23 +127,11 @@ def examine_cluster(client: ApiClient) -> Examination:
         stopped = _examine_stopped_member(client.config)
         return Examination(findings + stopped.findings, stopped.links)
 
-    findings = list(diagnosis.check_cluster(status, status.time_ms or clock.wall_ms()))
+    findings = asyncio.run(check_through_api(_BlockingApi(client), status, (RequestFailed, ApiError)))
     if client.config is None:
         findings.append(Finding("hint", "node", "no settings were checked", "Run this on each node, with --config."))
     findings += _check_proxy_of_node(client)
-    if any(row.member == status.reported_by and row.up for row in status.members) and status.has_quorum:
-        findings += _unless_unavailable("blobs", _check_data(client))
-        findings += _unless_unavailable("jobs", _check_jobs(client))
-    elif status.has_quorum:
-        findings.append(Finding("hint", "node", "blobs and jobs were not checked", "Run this on a member that is up."))
     return Examination(findings, status.links)
-
-
-def _unless_unavailable(check: str, findings: Iterator[Finding]) -> Iterator[Finding]:
-    try:
-        yield from findings
-    except (RequestFailed, ApiError) as error:
-        yield Finding("warning", check, f"the {check} were not checked completely ({error.message})", "Run this again.")
 
 
 def _check_proxy_of_node(client: ApiClient) -> Iterator[Finding]:
@@ -191,24 +184,6 @@ def _examine_stopped_member(config: Config) -> Examination:
         probes = asyncio.run(probe_members(config, members.membership))
         links = [probe for probe in probes if probe.target in members.without_edges()]
     return Examination([*findings, *diagnosis.check_connections(links)], links)
-
-
-def _check_data(client: ApiClient) -> Iterator[Finding]:
-    yield from diagnosis.check_blobs(client.call(get_blob_safety, ApiRequest()))
-    yield from diagnosis.check_unknown_blobs(client.call(get_unknown_blobs, UnknownCountQuery(saved=True)))
-    yield from diagnosis.check_cluster_settings(client.call(get_cluster_settings, ApiRequest()))
-    yield from diagnosis.check_keys(client.call(list_key_warnings, ProjectRequest()).items)
-
-
-def _check_jobs(client: ApiClient) -> Iterator[Finding]:
-    """Check the resources of every kind that has a state. The members' health checks cover their controllers."""
-    if not client.call(list_resources, ResourcesQuery(kind="BackupSchedule")).items:
-        yield Finding("hint", "backup", "no backups are scheduled", "Apply a BackupSchedule: see `meridian backup`.")
-    for kind in client.call(list_kinds, ApiRequest()).items:
-        if kind.state:
-            yield from diagnosis.check_states(kind.name, fetch_states(client, kind.state).items)
-    yield from diagnosis.check_scanners(client.call(get_scanners, ApiRequest()))
-    yield from diagnosis.check_advisories(client.call(get_advisory_status, ApiRequest()))
 
 
 def _check_node(config: Config) -> Iterator[Finding]:

@@ -1,4 +1,4 @@
-"""The selection of the records that affect a package. docs/reference/scanner-coverage.md lists the rules."""
+"""The selection of the records that affect a package. docs/reference/scanner-coverage.md has the main rules."""
 
 import re
 from collections.abc import Iterable

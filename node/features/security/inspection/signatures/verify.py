@@ -1,4 +1,4 @@
-"""The verification of an attachment's layers. docs/reference/signature-formats.md lists the checks."""
+"""The verification of an attachment's layers. docs/reference/signature-formats.md has the main checks."""
 
 from collections.abc import Callable, Iterator
 from functools import partial

@@ -181,10 +181,10 @@ async def test_replication_sees_all_images_of_one_promotion(
 async def test_console_asks_only_before_it_moves_a_tag(api: ManagedNode) -> None:
     browser = Browser(api, "http://localhost")
     first = await api.node.push_image("stage/app", "v1", "first")
-    response = await browser.submit("/ui/images/stage/app:v1", "Promote", target="prod/app")
+    response = await browser.submit("/ui/images/stage/app:v1?tab=manage", "Promote", target="prod/app")
     assert response.headers["location"] == "/ui/images/prod/app:v1"
     second = await api.node.push_image("stage/app", "*", "second")
-    question = await browser.submit(f"/ui/images/stage/app@{second}", "Promote", target="prod/app:v1")
+    question = await browser.submit(f"/ui/images/stage/app@{second}?tab=manage", "Promote", target="prod/app:v1")
     assert "The tag v1 now points to" in Document(question).text
     assert await digest_at(api, "prod/app", "v1") == first
     await browser.submit(question, "Promote")

@@ -58,8 +58,8 @@ async def test_keep_last_counts_selected_tags_by_the_time_at_which_they_were_set
         "ci-1": "remove: policy policy: not among the 2 newest",
         "ci-2": "remove: policy policy: not among the 2 newest",
         second: "remove: has the tag ci-2, which is removed",
-        "ci-3": "keep: policy policy: number 2 of the 2 newest",
-        "ci-promoted": "keep: policy policy: number 1 of the 2 newest",
+        "ci-3": "keep: policy policy: one of the 2 newest",
+        "ci-promoted": "keep: policy policy: one of the 2 newest",
         "other": "keep: no policy selects this tag",
     }
     run = await repo.run()

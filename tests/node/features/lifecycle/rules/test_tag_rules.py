@@ -118,6 +118,7 @@ async def test_console_lists_rules_and_marks_immutable_tags(api: ManagedNode) ->
     for tag, is_immutable in (("v1.0.0", True), ("ci-1", False)):
         await api.node.push_image("team/app", tag)
         text = Document(await browser.get(f"/ui/images/team/app:{tag}")).text
+        text += Document(await browser.get(f"/ui/images/team/app:{tag}?tab=manage")).text
         assert ("Immutable" in text, "Delete tag" in text) == (is_immutable, not is_immutable)
     text = Document(await browser.get("/ui/policies/tags")).text
     assert all(each in text for each in ("releases", "v*", "ci-*", "semantic versions"))

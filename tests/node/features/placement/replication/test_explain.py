@@ -53,7 +53,7 @@ IN_FLIGHT = TransferReport(
 def test_each_blob_state_has_its_own_reason() -> None:
     eu = presence_reply("eu", "sha256:1")
     assert explain(eu) == ("present", "present")
-    assert explain(presence_reply("us"), eu) == ("missing", "not requested at this member recently; present on eu")
+    assert explain(presence_reply("us"), eu) == ("missing", "to be fetched on the first pull; present on eu")
     assert explain(presence_reply("us", waiting=("sha256:1",)), eu)[1].startswith("queued for fetching; present on")
     assert explain(presence_reply("us", in_flight=(IN_FLIGHT,)), eu) == (
         "in_flight",
@@ -79,7 +79,7 @@ def test_each_blob_state_has_its_own_reason() -> None:
 
 def test_reason_names_unreachable_members_that_might_have_blob() -> None:
     us = presence_reply("us")
-    not_requested = "not requested at this member recently; "
+    not_requested = "to be fetched on the first pull; "
     lost = "no member has the blob: its data is lost, or is on a disk that no member uses"
     assert explain(us, presence_reply("eu")) == ("missing", not_requested + lost)
     assert explain(presence_reply("eu"), us) == (

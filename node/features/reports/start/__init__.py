@@ -1,0 +1,1 @@
+"""The console's start page, and the operations that only it uses."""

@@ -1,0 +1,64 @@
+"""The start page. Its slower parts are pages of their own, which the browser fetches and inserts."""
+
+from __future__ import annotations
+
+from starlette.responses import Response
+
+from consensus.system import clock
+from node.console.client import Refusal
+from node.console.routing import PageGroup
+from node.console.view import View
+from node.features.content.history.events import RecentEventQuery, list_recent_events
+from node.features.identity.projects.api import ProjectQuery, ProjectsQuery, list_projects
+from node.features.operations.members.examination import check_through_api
+from node.features.operations.members.findings import by_severity
+from node.features.operations.members.status import get_cluster_status, get_cluster_summary
+from node.features.reports.start.charts import build_charts
+from node.features.reports.start.project_totals import get_project_totals
+from node.features.reports.start.traffic import get_traffic
+from node.schemas.api import ApiRequest
+
+MAX_PUSHES = 6
+MAX_PROJECTS = 8
+
+PAGES = PageGroup(__file__)
+
+
+@PAGES.get("/")
+async def show_start(view: View) -> Response:
+    """Show the regions and the recent pushes."""
+    summary = await view.soon(view.api.call(get_cluster_summary, ApiRequest()))
+
+    pushes = []
+    if view.can("pull", "inspect"):
+        events = await view.api.call(list_recent_events, RecentEventQuery(types="tag.set", limit=5 * MAX_PUSHES))
+        pushes = [event for event in events.items if not event.tag.startswith("sha256-")]  # These are signatures.
+    return view.render("start", summary=summary, pushes=pushes[:MAX_PUSHES])
+
+
+@PAGES.get("/start/problems")
+async def show_problems(view: View) -> Response:
+    """Show the errors and warnings that `meridian doctor` finds in the cluster."""
+    status = await view.api.call(get_cluster_status, ApiRequest())
+    findings = await check_through_api(view.api, status, (Refusal,))
+    problems = [finding for finding in by_severity(findings) if finding.severity != "hint"]
+    return view.render("start_problems", problems=problems)
+
+
+@PAGES.get("/start/traffic")
+async def show_traffic(view: View) -> Response:
+    """Show the charts and the free space."""
+    traffic = await view.api.call(get_traffic, ApiRequest())
+    return view.render("start_traffic", traffic=traffic, charts=build_charts(traffic.members, clock.wall_ms()))
+
+
+@PAGES.get("/start/projects")
+async def show_own_projects(view: View) -> Response:
+    """Show the first of the user's projects with their totals."""
+    projects = await view.api.call(list_projects, ProjectsQuery(limit=MAX_PROJECTS, only_own=True))
+
+    totals = {}
+    if view.can("pull"):
+        for project in projects.items:
+            totals[project.name] = await view.api.call(get_project_totals, ProjectQuery(project.name))
+    return view.render("start_projects", projects=projects, totals=totals)

@@ -37,17 +37,17 @@ markdown_extensions:
 
 nav:
   - Home: index.md
-  - Evaluate:
-      - tutorial.md
-      - reference/status.md
-      - contributing/internals/processes.md
-      - explanation/consistency.md
-      - explanation/capacity.md
-  - Push and pull:
-      - how-to/log-in.md
+  - Build, push and run:
       - how-to/push-and-pull.md
+      - how-to/log-in.md
+      - how-to/run-on-kubernetes.md
       - how-to/scan-images.md
       - how-to/manage-repositories.md
+  - Evaluate:
+      - tutorial.md
+      - explanation/how-it-works.md
+      - reference/status.md
+      - explanation/capacity.md
   - Lead a team:
       - how-to/onboard-a-team.md
       - how-to/log-in-from-ci.md
@@ -123,24 +123,31 @@ nav:
           - reference/differences-from-distribution.md
           - reference/compatibility.md
           - glossary.md
-      - How it works:
+      - Background:
+          - explanation/consistency.md
+          - explanation/access-control.md
+          - explanation/encryption-at-rest.md
+  - For contributors:
+      - contributing/index.md
+      - Development:
+          - contributing/add-a-feature.md
+          - contributing/testing.md
+          - contributing/invariants.md
+          - contributing/terms.md
+          - contributing/wan-lab.md
+          - contributing/release.md
+      - Internals:
+          - contributing/internals/processes.md
+          - contributing/internals/consistency.md
           - contributing/internals/replication.md
           - contributing/internals/storage.md
           - contributing/internals/log-engines.md
           - contributing/internals/membership.md
           - contributing/internals/upgrades.md
           - contributing/internals/clocks.md
-          - explanation/access-control.md
           - contributing/internals/content-checks.md
           - contributing/internals/scanning.md
-          - explanation/encryption-at-rest.md
           - contributing/internals/dos-protection.md
-      - Development:
-          - contributing/add-a-feature.md
-          - contributing/testing.md
-          - contributing/invariants.md
-          - contributing/wan-lab.md
-          - contributing/release.md
       - Design decisions:
           - contributing/decisions/index.md
           - contributing/decisions/log.md

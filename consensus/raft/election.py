@@ -17,7 +17,7 @@ happen in about one election in ten.
 Each vote also reports how long the voter has been *silent*: the time since it last sent or accepted AppendEntries. A
 leadership confirmation needs a quorum, which overlaps the quorum of the votes. No earlier leader was therefore
 confirmed after the shortest of these silences began, and the wait for its read leases can count from that time. See
-"The wait after an election" in docs/explanation/consistency.md.
+"The wait after an election" in docs/contributing/internals/consistency.md.
 """
 
 from __future__ import annotations

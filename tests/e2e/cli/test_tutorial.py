@@ -20,8 +20,7 @@ ROOT = Path(__file__).parents[3]
 SHELL_BLOCK = re.compile(r"^```(sh|console)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 # A digest, or a number with its unit. These differ between runs.
 VARYING = re.compile(r"[0-9a-f]{8,}|\d+(?:[.,]\d+)*(?: (?:[KM]i)?B\b| blobs?| (?:s|min) ago)?")
-# The environment is already on the PATH, and the live view needs a terminal.
-NOT_RUN = {". .venv/bin/activate", ".venv/bin/meridian region transfers --watch"}
+NOT_RUN = {". .venv/bin/activate"}  # The environment is already on the PATH.
 
 
 def steps(markdown: str) -> Iterator[tuple[str, str]]:
@@ -79,14 +78,10 @@ class Terminal:
                 up.communicate()
 
     def run(self, command: str) -> subprocess.CompletedProcess[str]:
-        """Run a shell command. If it assigns a variable, later commands see that variable."""
+        """Run a shell command."""
         command = re.sub(r"^make ", "meridian local ", command)
         command = re.sub(r":510(\d)", lambda port: f":{self.base_port + int(port[1])}", command)
-        assignment = re.match(r"(\w+)=", command)
-        if assignment:
-            command += f'; printf %s "${assignment[1]}"'
-
-        result = subprocess.run(
+        return subprocess.run(
             ["sh", "-ec", command],
             cwd=self.directory,
             env=self.environment,
@@ -95,9 +90,6 @@ class Terminal:
             timeout=360,
             check=False,
         )
-        if assignment:
-            self.environment[assignment[1]] = result.stdout
-        return result
 
 
 @pytest.mark.slow
@@ -106,6 +98,9 @@ class Terminal:
 def test_tutorial_works_as_written(tmp_path: Path) -> None:
     (first_command, first_sample), *later_steps = steps((ROOT / "docs/tutorial.md").read_text("utf-8"))
     assert first_command == "make up"
+
+    for name in ("README.md", "LICENSE"):
+        shutil.copy(ROOT / name, tmp_path)
 
     terminal = Terminal(tmp_path)
     with terminal.cluster() as output:

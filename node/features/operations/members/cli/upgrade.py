@@ -80,7 +80,7 @@ def _parse_release(_context: click.Context, _parameter: click.Parameter, text: s
     release = text.removeprefix("v")
     if not _RELEASE.fullmatch(release):
         raise click.BadParameter(f"{text!r} is not a release, such as {RELEASE}")
-    return str(Version(release))  # Members report 1.0.0.dev0, which the chart spells 1.0.0-dev.0.
+    return str(Version(release))  # Members report 1.0.0rc2, which the chart spells 1.0.0-rc.2.
 
 
 @click.command("upgrade")
@@ -118,7 +118,7 @@ def upgrade(client: ApiClient, /, dry_run: bool, as_json: bool, **options: objec
 
     \b
     Example:
-      meridian cluster upgrade --release 1.0.0.dev0 --exec 'ssh "$MERIDIAN_MEMBER" sudo ./install-and-restart'
+      meridian cluster upgrade --release 1.0.0rc2 --exec 'ssh "$MERIDIAN_MEMBER" sudo ./install-and-restart'
     """
 
     client.timeout = SLOW_TIMEOUT_SECONDS

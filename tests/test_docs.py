@@ -42,7 +42,9 @@ SOURCE_SUFFIXES = {".py", ".html", ".md", ".yaml", ".yml", ".json", ".txt", ".sh
 # A command in inline code or after a path, up to the first quote, placeholder or shell operator.
 MENTIONED_COMMAND = re.compile(r"(?:`|<code>|\(BIN\)/)meridian\s+([a-z][\w\s:/@=.-]*)")
 # `meridian` at the start of a line or after a shell operator, up to the next operator or comment.
-COMMAND_LINE = re.compile(r"(?:^|[|;&(])\s*(?:\w+=\S+\s+|sudo\s+)*(?:\.venv/bin/)?meridian ([^|;&#<>)\n]*)")
+COMMAND_LINE = re.compile(
+    r"(?:^|[|;&(])\s*(?:\w+=\S+\s+|sudo\s+)*(?:\.venv/bin/)?meridian ((?:'[^'\n]*'|[^|;&#<>)\n])*)"
+)
 
 
 def _reference(name: str) -> str:

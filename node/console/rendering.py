@@ -31,6 +31,7 @@ _MODEL_CLIENTS = (  # By the start of the artifact type. ORAS would write no fil
     ("application/vnd.docker.ai.", "docker model"),
     ("application/vnd.docker.", "ollama"),
 )
+_PLAIN_HTTP_OPTIONS = dict.fromkeys(("helm", "oras", "kit", "modctl"), "--plain-http ") | {"ollama": "--insecure "}
 _TIME_UNITS = (("year", 365 * 86_400), ("month", 30 * 86_400), ("day", 86_400), ("hour", 3600), ("minute", 60))
 
 
@@ -54,16 +55,19 @@ def relative_time(time: str) -> str:
     return "just now" if seconds > -5 else "within a minute"
 
 
-def pull_command(image: Any, host: str, repository: str, reference: str) -> str:
+def pull_command(image: Any, registry_url: str, repository: str, reference: str) -> str:
     """Return the command that pulls an `ImageSummary` by a tag or digest, with the client that suits its kind."""
+    scheme, _, host = registry_url.partition("://")
     name = f"{host}/{repository}"
     is_digest = ":" in reference
     if image.kind == "chart":
-        return f"helm pull oci://{name}{'@' if is_digest else ' --version '}{reference.replace('_', '+')}"
+        option = _PLAIN_HTTP_OPTIONS["helm"] if scheme == "http" else ""
+        return f"helm pull {option}oci://{name}{'@' if is_digest else ' --version '}{reference.replace('_', '+')}"
     client = "docker" if image.kind == "image" else "oras"
     if image.kind == "model":
         client = next((tool for prefix, tool in _MODEL_CLIENTS if image.artifact_type.startswith(prefix)), client)
-    return f"{client} pull {name}{'@' if is_digest else ':'}{reference}"
+    option = _PLAIN_HTTP_OPTIONS.get(client, "") if scheme == "http" else ""
+    return f"{client} pull {option}{name}{'@' if is_digest else ':'}{reference}"
 
 
 def load_templates(directories: Iterable[Path], kind_titles: Mapping[str, str]) -> jinja2.Environment:

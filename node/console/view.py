@@ -69,9 +69,14 @@ class View:
         return "meridian-live" in self.request.headers
 
     @property
+    def registry_url(self) -> str:
+        """The scheme and host at which clients reach the registry."""
+        return self.config.http.external_url.rstrip("/") or self.origin
+
+    @property
     def host(self) -> str:
         """The registry's name in image references."""
-        return (self.config.http.external_url.rstrip("/") or self.origin).partition("://")[2]
+        return self.registry_url.partition("://")[2]
 
     @property
     def problems(self) -> list[ErrorDetail]:

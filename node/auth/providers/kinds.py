@@ -225,7 +225,8 @@ async def review_workloads(review: Review) -> None:
         if spec["issuer"] not in issuers:
             raise ValueError(
                 f"{kind} {name} uses the issuer {spec['issuer']}, which is not registered. An administrator registers "
-                f"it with one cluster-wide {kind} that has this issuer and no audience or claims."
+                f"it with one cluster-wide {kind} that has this issuer and no audience or claims, or by connecting "
+                "GitHub Actions or GitLab to any project in the console."
             )
 
 

@@ -89,12 +89,13 @@ def test_start_page_reports_a_region_that_is_down(page: Page, tmp_path: Path) ->
     settings = dict.fromkeys(REGION_NAMES, RBAC)
     with running_cluster(tmp_path, *REGION_NAMES, gateways=1, settings=settings, relayed=()) as cluster:
         page.goto(f"http://{cluster['eu'].address}/ui/")
-        log_in(page, create_user(cluster["eu"], "ada", "admin"))
+        log_in(page, create_user(cluster["eu"], "ada", "auditor"))
         expect(heading(page)).to_have_text("All 3 regions respond")
 
         cluster["eu"].apply({"kind": "BackupSchedule", "name": "daily", "spec": {"destination": "/nowhere"}})
         page.reload()
         expect(page.locator("#problems")).to_contain_text("Error: backup schedule daily does not work")
+        expect(page.locator("#problems")).not_to_contain_text("not checked completely")
 
         cluster.kill(["us"])
         expect(heading(page)).to_have_text("Region us does not respond")

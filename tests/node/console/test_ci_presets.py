@@ -6,6 +6,8 @@ import re
 
 import yaml
 
+from node.features.identity.projects.ci_presets import GITHUB_ISSUER, pipeline_of
+from node.schemas.resources import ResourceDocument
 from tests.support.access import SecuredNode
 from tests.support.console.client import Browser, Document
 from tests.support.identity.issuer import running_issuer
@@ -41,7 +43,20 @@ async def test_maintainer_can_connect_a_platform_once_an_administrator_has(
     refusal = await carol.submit("/ui/projects/pay/ci/github", "Connect", id="7")
     assert "which is not registered" in Document(refusal).text
     assert (await admin.submit("/ui/projects/first/ci/github", "Connect", id="6")).status_code == 303
-    assert (await carol.submit("/ui/projects/pay/ci/github", "Connect", id="7")).status_code == 303
+    assert (
+        await carol.submit("/ui/projects/pay/ci/github", "Connect", id="7", branch="refs/heads/main")
+    ).status_code == 303
 
     identity = await secured.admin.get("/resources/WorkloadIdentity/github", project="pay")
     assert identity["spec"]["claims"] == {"repository_id": ["7"], "ref": ["refs/heads/main"], "event_name": ["push"]}
+
+
+async def test_url_of_a_gitlab_project_is_not_registered_as_an_issuer(secured: SecuredNode, admin: Browser) -> None:
+    await secured.admin.post("/projects", name="pay")
+    refusal = await admin.submit("/ui/projects/pay/ci/gitlab", "Connect", id="7", url="https://gitlab.com/acme/app")
+    assert "without a path" in Document(refusal).text
+
+
+def test_audience_cannot_add_commands_to_a_pipeline() -> None:
+    spec = {"issuer": GITHUB_ISSUER, "audience": "x$(id)"}
+    assert pipeline_of(ResourceDocument("WorkloadIdentity", "ci", spec, project="pay"), "registry.example.com") is None

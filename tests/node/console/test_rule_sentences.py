@@ -55,8 +55,15 @@ def describe(kind: str, spec: dict[str, Any]) -> RuleText:
         (
             "DurabilityRule",
             {"copies": 3, "wait_on_push": True},
-            "Store each layer in 3 regions. A push waits for the copies.",
+            "Store each layer in at least 3 regions. A push waits for the copies.",
         ),
+        (
+            "RetentionPolicy",
+            {"keep_majors": 2, "except_tags": ["*-rc"]},
+            "Remove all version tags, but keep the highest versions (2 major). "
+            "The policy neither removes nor protects the tags that match `*-rc`.",
+        ),
+        ("ReplicationRule", {"types": ["*helm*"], "regions": ["eu"]}, "Copy every image of the type `*helm*` to `eu`."),
         ("ResidencyRule", {"denied_regions": ["us", "ap"]}, "Never store or serve the layers in `us` or `ap`."),
         ("Quota", {"max_bytes": "5GiB", "max_tags": 0}, "The project can have at most 5 GiB and 0 tags."),
     ],

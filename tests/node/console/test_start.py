@@ -2,9 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
+from typing import NoReturn
+from unittest.mock import Mock, patch
+
+from node.console.client import Refusal
+from node.features.operations.members.examination import check_through_api
+from node.features.operations.members.status import ClusterStatus, MemberRow
 from tests.support.access import SecuredNode
 from tests.support.console.client import Browser, Document
 from tests.support.management import document
+from tests.support.waiting import TIMEOUT_SECONDS
 
 
 async def text_of(browser: Browser, path: str) -> str:
@@ -34,4 +42,23 @@ async def test_totals_leave_out_the_repositories_that_the_user_cannot_pull(secur
     await secured.admin.post("/projects", name="pay")
     await secured.admin.node.push_image("pay/secret", "v1")
     developer = await Browser(secured).log_in(await secured.user("bob", "reader", "pay/app"))
-    assert "Blocked pay none none" in await text_of(developer, "/ui/start/projects")
+    assert "pay It has no images that you may pull." in await text_of(developer, "/ui/start/projects")
+
+
+async def test_checks_that_wait_for_a_frozen_region_run_at_the_same_time() -> None:
+    class WaitingApi:
+        """Fails each request once all seven checks have sent one."""
+
+        barrier = asyncio.Barrier(7)
+
+        async def call(self, *_: object) -> NoReturn:
+            await self.barrier.wait()
+            raise Refusal(503, "a member does not respond")
+
+        get = call
+
+    member = MemberRow("eu-1", "eu", "standalone", voter=True, up=True)
+    status = Mock(ClusterStatus, members=(member,), reported_by="eu-1", has_quorum=True, time_ms=1)
+    with patch("node.features.operations.members.diagnosis.check_cluster", return_value=()):
+        findings = await asyncio.wait_for(check_through_api(WaitingApi(), status, (Refusal,)), TIMEOUT_SECONDS)
+    assert [finding.severity for finding in findings] == ["warning"] * 7

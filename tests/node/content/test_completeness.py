@@ -81,6 +81,7 @@ CONTENT_USES: dict[str, tuple[int, str]] = {
     "features/operations/backup/source.py": (3, "Purpose.BACKUP"),
     "features/operations/backup/queries.py": (1, "verifies the files of a backup"),
     "features/operations/backup/verify.py": (1, "verifies the files of a backup"),
+    "features/content/catalog/documents.py": (1, "Purpose.DESCRIPTION"),
     "features/content/catalog/images.py": (1, "Purpose.DESCRIPTION"),
     "features/content/catalog/queries.py": (1, "Purpose.DESCRIPTION"),
     "features/reports/diff.py": (1, "Purpose.DESCRIPTION"),

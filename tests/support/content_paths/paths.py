@@ -294,7 +294,7 @@ async def console(site: Site) -> bool:
     await site.push(APP, IMAGE)
     browser = await Browser(site.node).log_in(site.robot)
     await site.restrict()
-    return PLATFORM in (await browser.get(f"/ui/images/{APP}:v1?tab=contents")).text
+    return PLATFORM in (await browser.get(f"/ui/images/{APP}:v1")).text
 
 
 async def _pull(site: Site, method: str, url: str) -> bool:

@@ -37,7 +37,6 @@ FETCH_SECONDS = 3.0
 
 _FIELDS_BY_FILE = {
     "readme.md": "readme",
-    "values.yaml": "values",
     "license": "license",
     "license.md": "license",
     "license.txt": "license",
@@ -84,7 +83,13 @@ def _field_of(layer: ImageLayer) -> str:
     """Return the field of `ImageDocuments` that a layer with a single file fills, or ""."""
     if layer.media_type.endswith(".license"):  # The layers of Docker's and Ollama's models have no file names.
         return "license"
-    return _FIELDS_BY_FILE.get(layer.file.lower(), "")
+    return _field_of_file(layer.file)
+
+
+def _field_of_file(name: str) -> str:
+    if name == "values.yaml":  # Helm ignores any other spelling.
+        return "values"
+    return _FIELDS_BY_FILE.get(name.lower(), "")
 
 
 async def _read_layer(services: Services, repository: RepositoryName, layer: ImageLayer) -> dict[str, str]:
@@ -94,7 +99,7 @@ async def _read_layer(services: Services, repository: RepositoryName, layer: Ima
 
     stored = await services.read(lambda txn: txn.blob(repository, digest))
     if stored is None or stored.size_bytes > MAX_LAYER_BYTES:  # The manifest may state another size.
-        return {}
+        return {"note": "The documents in a layer of more than 4 MiB are not shown."}
 
     await services.this_member.fetch([digest])
     content = await services.this_member.read_blob(grant, MAX_LAYER_BYTES)
@@ -111,17 +116,18 @@ def _is_archive(content: bytes) -> bool:
 def documents_in_archive(content: bytes) -> dict[str, str]:
     """Return the documents in a tar archive, which may be gzipped, by their fields in `ImageDocuments`.
 
-    A document must be at the top or in a directory at the top, which leaves out those of a chart's subcharts.
+    A document must be at the top or in a directory at the top, which leaves out those of a chart's subcharts. If a
+    file occurs twice, the last one counts, as it does in Helm.
     """
-    documents: dict[str, str] = {}
+    files = {}
     with suppress(zlib.error, tarfile.HeaderError):
         is_gzipped = content.startswith(b"\x1f\x8b")
         archive = zlib.decompressobj(wbits=31).decompress(content, MAX_ARCHIVE_BYTES) if is_gzipped else content
         for path, data in _files(archive):
-            field = _FIELDS_BY_FILE.get(path.name.lower())
+            field = _field_of_file(path.name)
             if field and len(path.parts) <= 2:
-                documents.setdefault(field, _as_text(data))
-    return documents
+                files[field] = data
+    return {field: _as_text(data) for field, data in files.items()}
 
 
 def _files(archive: bytes) -> Iterator[tuple[PurePosixPath, memoryview]]:

@@ -6,9 +6,11 @@ https://docs.gitlab.com/ci/secrets/id_token_authentication/
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
+from node.console.client import Refusal
 from node.schemas.resources import ResourceDocument
 
 GITHUB_ISSUER = "https://token.actions.githubusercontent.com"
@@ -53,22 +55,37 @@ def github_spec(host: str, repository_id: int, branch: str) -> dict[str, Any]:
 
     The event matters, because a `pull_request_target` workflow has the base branch's ref even if it builds a fork.
     """
-    claims = {"repository_id": [str(repository_id)], "ref": [f"refs/heads/{branch}"], "event_name": ["push"]}
+    ref = "refs/heads/" + branch.removeprefix("refs/heads/")
+    claims = {"repository_id": [str(repository_id)], "ref": [ref], "event_name": ["push"]}
     return {"issuer": GITHUB_ISSUER, "audience": host, "claims": claims}
 
 
 def gitlab_spec(host: str, project_id: int, url: str) -> dict[str, Any]:
-    """Return the spec that admits the jobs of the protected branches and tags of one project."""
+    """Return the spec that admits the jobs of the protected branches and tags of one project.
+
+    Raises:
+        Refusal: the URL has a path, as the URL of a project does.
+    """
+    issuer = url.lower().rstrip("/")
+    if issuer.count("/") > 2:
+        raise Refusal(400, f"enter the URL of GitLab itself, without a path, such as {GITLAB_ISSUER}")
+
     claims = {"project_id": [str(project_id)], "ref_protected": ["true"]}
-    return {"issuer": url.rstrip("/"), "audience": host, "claims": claims}
+    return {"issuer": issuer, "audience": host, "claims": claims}
 
 
 def pipeline_of(identity: ResourceDocument, host: str) -> Pipeline | None:
-    """Return the pipeline that logs in as a project's identity, or None if the platform is neither of the two."""
+    """Return the pipeline that logs in as a project's identity, or None if the platform is neither of the two.
+
+    It is also None for an audience with unusual characters, which could add commands to the lines that people copy.
+    """
     spec: Mapping[str, Any] = identity.spec
+    if not re.fullmatch(r"[A-Za-z0-9.:/_-]+", spec.get("audience", "")):
+        return None
+
     values = {
         "host": host,
-        "audience": spec.get("audience", ""),
+        "audience": spec["audience"],
         "project": identity.project,
         "username": f"workload+{identity.qualified_name}",
     }

@@ -64,17 +64,21 @@ def describe_rule(fields: Sequence[FormField], rule: ResourceDocument, project: 
 def _retention(settings: _Settings) -> str:
     scope = settings.scope()
     selects_tags = settings.remaining.get("tags", ["*"])
+    has_recency_rule = any(name in settings.remaining for name in _RECENCY_RULES)
     kept = _kept_tags(settings) if selects_tags else []
 
     sentences = []
     if kept:
         globs = settings.names("tags", "or")
-        tags = f"the tags that match {globs}" if globs else "all tags"
+        noun = "tags" if has_recency_rule else "version tags"  # Version rules alone leave other tags in place.
+        tags = f"the {noun} that match {globs}" if globs else f"all {noun}"
         sentences.append(f"Remove {tags}{scope}, but keep {join_words(kept)}.")
     if age := settings.text("remove_untagged_after"):
         sentences.append(f"Remove the images{scope} that have had no tag for {age}.")
     if protected := settings.names("keep_tags", "or"):
         sentences.append(f"Never remove the tags{scope} that match {protected}.")
+    if exceptions := settings.names("except_tags", "or"):
+        sentences.append(f"The policy neither removes nor protects the tags that match {exceptions}.")
     return " ".join(sentences)
 
 
@@ -147,13 +151,17 @@ def _replication(settings: _Settings) -> str:
 
     tags = settings.names("tags", "or")
     images = f"the images tagged {tags}" if tags else "every image"
+    if types := settings.names("types", "or"):
+        images += f" of the type {types}"
+    if platforms := settings.names("platforms"):
+        images += f" for {platforms}"
     if count := settings.value("min_regions"):
         regions = f"{count} of {regions}"
     return f"Copy {images}{scope} to {regions}."
 
 
 def _durability(settings: _Settings) -> str:
-    sentence = f"Store each layer{settings.scope()} in {format_count(settings.value('copies'), 'region')}."
+    sentence = f"Store each layer{settings.scope()} in at least {format_count(settings.value('copies'), 'region')}."
     return f"{sentence} A push waits for the copies." if settings.value("wait_on_push") else sentence
 
 
@@ -187,6 +195,7 @@ def _exception(settings: _Settings) -> str:
     return f"Accept {findings}{settings.scope()} until {settings.value('expires')}."
 
 
+_RECENCY_RULES = ("keep_last", "keep_younger_than", "keep_pulled_within")
 _TAG_CHANGES = {"allow_move": "moved", "allow_delete": "deleted"}
 _SENTENCES: dict[str, Callable[[_Settings], str]] = {
     "AdmissionPolicy": _admission,

@@ -37,7 +37,8 @@ class RetentionPolicy(ScopedSpec, frozen=True):
     """
 
     tags: Annotated[
-        TagGlobs, Meta(description="Globs of the tags that the policy selects. It can be empty.", examples=[["ci-*"]])
+        TagGlobs,
+        Meta(description="Globs of the tags that the policy may remove. It can be empty.", examples=[["ci-*"]]),
     ] = ("*",)
     keep_tags: Annotated[
         TagGlobs, Meta(description="Globs of the tags that no policy may remove."), Meta(title="Always keep these tags")
@@ -177,7 +178,7 @@ RETENTION_POLICY = ResourceKind(
     review=review_policies,
     related=(RETENTION_KIND,),
     is_reviewed_per_project=True,
-    main_fields=("keep_last", "keep_tags", "remove_untagged_after"),
+    main_fields=("tags", "keep_last", "remove_untagged_after"),
 )
 PIN = ResourceKind(
     PIN_KIND, Pin, title="Pinned image", state=StateSource("pins", takes_project=True), group=KindGroup.LIFECYCLE

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Mapping
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Any, Protocol
 
+from consensus.model.rules import PIN_KIND
 from consensus.system import clock
 from node.features.content.resources.api import ResourcesQuery, list_kinds, list_resources
 from node.features.identity.access.key_status import list_key_warnings
@@ -34,7 +36,7 @@ class Api(Protocol):
 async def check_through_api(api: Api, status: ClusterStatus, errors: tuple[type[Exception], ...]) -> list[Finding]:
     """Check the members in `status`, and then the blobs and the jobs if the node that has reported it is up.
 
-    `errors` are those that `api` raises. One of them ends a group of checks with a warning.
+    `errors` are those that `api` raises. A check that fails with one of them gives a warning.
     """
     findings = list(diagnosis.check_cluster(status, status.time_ms or clock.wall_ms()))
     if not status.has_quorum:
@@ -43,45 +45,44 @@ async def check_through_api(api: Api, status: ClusterStatus, errors: tuple[type[
         hint = Finding("hint", "node", "blobs and jobs were not checked", "Run this on a member that is up.")
         return [*findings, hint]
 
-    for subject, check in (("blobs", _check_data), ("jobs", _check_jobs)):
+    async def run(subject: str, check: Awaitable[Iterable[Finding]]) -> list[Finding]:
         try:
-            async for finding in check(api):
-                findings.append(finding)  # noqa: PERF401 - The findings before an error are kept.
+            return list(await check)
         except errors as error:
             problem = f"the {subject} were not checked completely ({error})"
-            findings.append(Finding("warning", subject, problem, "Check again in a minute."))
-    return findings
+            return [Finding("warning", subject, problem, "Check again in a minute.")]
+
+    async def check(
+        operation: Operation[Q, R], request: Q, diagnose: Callable[[R], Iterable[Finding]]
+    ) -> list[Finding]:
+        return list(diagnose(await api.call(operation, request)))
+
+    # Several of these wait for a member that hangs, so they run at the same time.
+    results = await asyncio.gather(
+        run("blobs", check(get_blob_safety, ApiRequest(), diagnosis.check_blobs)),
+        run("blobs", check(get_unknown_blobs, UnknownCountQuery(saved=True), diagnosis.check_unknown_blobs)),
+        run("settings", check(get_cluster_settings, ApiRequest(), diagnosis.check_cluster_settings)),
+        run("keys", check(list_key_warnings, ProjectRequest(), lambda keys: diagnosis.check_keys(keys.items))),
+        run("jobs", _check_jobs(api)),
+        run("scanners", check(get_scanners, ApiRequest(), diagnosis.check_scanners)),
+        run("advisories", check(get_advisory_status, ApiRequest(), diagnosis.check_advisories)),
+    )
+    return findings + [finding for result in results for finding in result]
 
 
-async def _check_data(api: Api) -> AsyncIterator[Finding]:
-    for finding in diagnosis.check_blobs(await api.call(get_blob_safety, ApiRequest())):
-        yield finding
-    for finding in diagnosis.check_unknown_blobs(await api.call(get_unknown_blobs, UnknownCountQuery(saved=True))):
-        yield finding
-    for finding in diagnosis.check_cluster_settings(await api.call(get_cluster_settings, ApiRequest())):
-        yield finding
-
-    keys = await api.call(list_key_warnings, ProjectRequest())
-    for finding in diagnosis.check_keys(keys.items):
-        yield finding
-
-
-async def _check_jobs(api: Api) -> AsyncIterator[Finding]:
+async def _check_jobs(api: Api) -> list[Finding]:
     """Check the resources of every kind that has a state. The members' health checks cover their controllers."""
+    findings = []
     schedules = await api.call(list_resources, ResourcesQuery(kind="BackupSchedule"))
     if not schedules.items:
-        yield Finding("hint", "backup", "no backups are scheduled", "Apply a BackupSchedule: see `meridian backup`.")
+        fix = "Apply a BackupSchedule: see `meridian backup`."
+        findings.append(Finding("hint", "backup", "no backups are scheduled", fix))
 
     kinds = await api.call(list_kinds, ApiRequest())
     for kind in kinds.items:
-        states = await _all_states(api, kind.state) if kind.state else []
-        for finding in diagnosis.check_states(kind.name, states):
-            yield finding
-
-    for finding in diagnosis.check_scanners(await api.call(get_scanners, ApiRequest())):
-        yield finding
-    for finding in diagnosis.check_advisories(await api.call(get_advisory_status, ApiRequest())):
-        yield finding
+        if kind.state and kind.name != PIN_KIND:  # A pin cannot fail, and an auditor may not list pins.
+            findings += diagnosis.check_states(kind.name, await _all_states(api, kind.state))
+    return findings
 
 
 async def _all_states(api: Api, source: StateSource) -> list[dict[str, Any]]:

@@ -67,7 +67,7 @@ def create(path: Path | None, ca_dir: Path | None, no_start: bool) -> None:
     if config.auth.mode == "none":
         click.echo('the registry has no authentication; to turn it on, set auth.mode = "rbac"')
     elif not config.auth.initial_admin_password_file:
-        click.echo("to create the first administrator, run `meridian user create NAME --role admin` on this node")
+        click.echo("if there is no administrator yet, run `meridian user create NAME --role admin` on this node")
     if not is_running:
         _start(path, no_start)
 

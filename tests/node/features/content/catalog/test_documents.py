@@ -29,6 +29,12 @@ def test_documents_of_subcharts_are_left_out() -> None:
     assert documents_in_archive(build_layer(files).content) == {"readme": "app", "values": "a: 1"}
 
 
+def test_values_are_those_that_helm_uses() -> None:
+    names = ("app/values.yaml", "app/values.yaml", "app/VALUES.yaml")
+    archive = b"".join(header(name, 1) + str(number).encode().ljust(512) for number, name in enumerate(names))
+    assert documents_in_archive(archive) == {"values": "1"}
+
+
 @pytest.mark.parametrize(
     "archive",
     [b"\x1f\x8bnot gzip", b"x" * 2048, header("a", -512), header("a", 1 << 60), header("a", 0, tarfile.XHDTYPE) * 5000],
@@ -64,7 +70,7 @@ async def test_modelkit_shows_its_card_license_files_and_client(data_dir: Path) 
         overview = await browser.get("/ui/images/team/tiny:1")
         contents = Document(await browser.get("/ui/images/team/tiny:1?tab=contents")).text
 
-    for expected in ("kit pull localhost/team/tiny:1", "<dd>tiny</dd>", "Apache-2.0", "<h2>The card</h2>"):
+    for expected in ("kit pull --plain-http localhost/team/tiny:1", "<dd>tiny</dd>", "Apache-2.0", "<h2>The card</h2>"):
         assert expected in overview.text
     assert "[hidden]" not in overview.text
     for expected in ("tiny.gguf", "README.md", "The terms"):

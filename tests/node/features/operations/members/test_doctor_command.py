@@ -30,9 +30,10 @@ def test_failed_checks_of_the_proxy_the_blobs_and_the_jobs_are_warnings(monkeypa
 
     report = json.loads(CliRunner().invoke(doctor, "--server unix:///node.sock --json", catch_exceptions=False).stdout)
 
-    assert report["warnings"] == 3
-    assert "running node were not checked (timed out)" in report["findings"][0]["problem"]
-    assert "not checked completely (timed out)" in report["findings"][1]["problem"]
+    warnings = {finding["check"]: finding for finding in report["findings"] if finding["severity"] == "warning"}
+    assert set(warnings) == {"proxy", "blobs", "settings", "keys", "jobs", "scanners", "advisories"}
+    assert "running node were not checked (timed out)" in warnings["proxy"]["problem"]
+    assert "not checked completely (timed out)" in warnings["blobs"]["problem"]
 
 
 @pytest.mark.usefixtures("direct_network")

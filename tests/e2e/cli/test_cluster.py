@@ -30,7 +30,7 @@ def test_create_uses_an_own_ca_leaves_the_file_alone_and_can_be_repeated(tmp_pat
     for name, content in authority.files.items():
         (tmp_path / name).write_bytes(content)
 
-    assert "first administrator" in succeeds(tmp_path, *CREATE, "--ca-dir", ".")
+    assert "no administrator yet" in succeeds(tmp_path, *CREATE, "--ca-dir", ".")
     config = load(path, {})
     assert (config.cluster.id, read_certificate(config).issuer) == (authority.cluster_id, authority.certificate)
     assert check_credentials(config) == []

@@ -52,6 +52,7 @@ FIELDS: dict[str, Any] = {
     "seconds": 1,
     "index": 1,
     "run": 1,
+    "pulls": [],
     "after": "latest",
     "id": "0" * 24,
     "user": "alice",

@@ -218,7 +218,7 @@ class Workload:
         request = api_request(f"/repository-renames/{old}", {"target": new})
         for _ in range(2):  # The second attempt finds the new name in use.
             await self.push(old, "latest")
-            await self._client.call(Call("rename", old, value=new), request)
+            await self._client.call(Call("rename", old, value=new, account=scenario.ADMIN), request)
             await self._client.list_tags(old)
             await self._client.list_tags(new)
 

@@ -33,7 +33,7 @@ _SMOKE_GUARDS = {"one membership change at a time", "learners do not count towar
     ("first_seed", "seed_count", "leases", "jobs"),
     [
         pytest.param(1, 5, False, 1, id="smoke", marks=pytest.mark.e2e),
-        pytest.param(3, 4, True, 1, id="leases"),
+        pytest.param(3, 10, True, 1, id="leases"),
         pytest.param(1_000 * (1 + SEED), 100, False, os.cpu_count() or 1, id="campaign"),
     ],
 )

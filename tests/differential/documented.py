@@ -63,6 +63,7 @@ RULES = (
     Rule("conflicting-values", r"Content-Type: \{type\} \| a/b", _MANIFEST + "mediaType does not match|whole a/b "),
     Rule("conflicting-values", r"Range: bytes=0-9 \| bytes=20-29", "bytes 20-29/1000 instead of bytes 0-9/1000"),
     # Reads
+    Rule("mirror-request", r"query ns=docker\.io", "404 NAME_UNKNOWN"),
     Rule("list-parameters", r"query n=(-1|%2B2|1\.5|all)", _BAD + "invalid query parameter 'n'"),
     Rule("list-parameters", "query last=%ff", _BAD + "invalid query parameter 'last'"),
     Rule("tag-pages", "query (n=0|last=.+)", r"names .* instead of names \['V1.0', 'docker', 'list', 'oci'\]"),

@@ -16,6 +16,7 @@ import httpx
 import pytest
 
 from chaos.harness.node import KILL_ON_PARENT_EXIT, SHORT_LOG, NodeProcess
+from consensus.version import MAX_CLUSTER_VERSION
 from node.supervisor.silence import HUNG_SECONDS
 from tests.support.nodes import running_node, wait_until_ready
 from tests.support.partial_failures import REGIONS, MonitoredCluster, RequestFailed, monitored_cluster
@@ -133,7 +134,8 @@ def test_overload_and_long_jobs_cause_no_restart(
         record_property("during_load", f"{pushes} pushes, {pulls.succeeded} pulls, {len(pulls.errors)} failed pulls")
         assert recovery_seconds < RECOVERY_SECONDS
 
-        migrating.wait_for("cluster_version_raised")
+        # The controller that proposed the migration is stopped while that runs, so its log line may be missing.
+        eventually(lambda: migrating.api("/cluster/version").json().get("cluster_version") == MAX_CLUSTER_VERSION + 1)
         for member in REGIONS:
             regions.pull(member, regions.push(member, "team/after"))
         for node in (*regions.cluster.nodes.values(), migrating):

@@ -158,7 +158,8 @@ def test_lead_follows_the_guide_alone(page: Page, company: Company) -> None:
     page.goto(f"http://{company.node.address}/ui/")
     log_in(page, company.users["carol"])
     expect(page.locator("#projects").get_by_role("link")).to_have_text(["payments"])
-    follow(page, "Projects")
+    with page.expect_event("load"):
+        page.get_by_role("navigation").get_by_role("link", name="Projects", exact=True).click()
     projects = page.get_by_role("list", name="Projects").get_by_role("link")
     expect(projects).to_have_text(["payments"])
     follow(page, "Show public projects too")

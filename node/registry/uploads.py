@@ -171,6 +171,7 @@ class UploadService:
         """
         async with self._locked(repository, signed_id) as upload:
             if upload.is_committed:
+                await self._checks.authorize_add(requester, Addition(repository))
                 raise UploadUnknown
 
             body = self._body_writer(repository, upload, signed_id, span)

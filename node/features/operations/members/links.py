@@ -77,6 +77,11 @@ class PortProbe(Schema, frozen=True):
         return self.problem.startswith((_INVALID_CERTIFICATE, _TLS_FAILED))
 
     @property
+    def target_answers_calls(self) -> bool:
+        """Whether the target's peer API responded. A member that a drill has isolated responds only to probes."""
+        return self.port == "peer_api" and self.responded and self.problem != ISOLATED
+
+    @property
     def is_refusal(self) -> bool:
         """Whether a node responded, but does not regard the source as a member of its cluster."""
         return self.is_certificate_problem or self.problem in (_REFUSED, WRONG_RECIPIENT)

@@ -332,7 +332,7 @@ async def _query_members(services: Services) -> dict[str, Replies]:
         )
 
         # An inspection may take much longer than these calls, so it is awaited only from a member that responds.
-        responding = {link.target for link in own_inspection.links if link.port == "peer_api" and link.responded}
+        responding = {link.target for link in own_inspection.links if link.target_answers_calls}
         inspection_of: dict[str, MemberInspection | UnreachableMember] = {own_inspection.member: own_inspection}
         for version in versions:
             task = pending.get(version.member)

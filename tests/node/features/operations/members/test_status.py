@@ -9,6 +9,7 @@ import pytest
 
 from consensus.model.members import Member, Membership
 from node.cluster.client import UnreachableMember
+from node.cluster.store_owner import FOREIGN
 from node.features.operations.members.links import NOT_LISTENING, SILENT, Port, PortProbe
 from node.features.operations.members.status import (
     ClusterStatus,
@@ -21,6 +22,7 @@ from node.features.operations.members.status import (
 )
 from node.features.operations.members.upgrade import MemberVersion
 from node.management.services import Services
+from node.runtime.faults import ISOLATED
 from node.schemas.leases import LeaseReport
 from node.schemas.replication import MemberLeases
 from replication.peers.messages import WRONG_RECIPIENT
@@ -128,6 +130,12 @@ def test_member_is_responding_if_any_probe_got_a_response(probe: PortProbe, is_r
 
     assert status.is_responding("ap") == is_responding
     assert status.is_responding("eu")
+
+
+@pytest.mark.parametrize(("problem", "answers_calls"), [("", True), (FOREIGN, True), (ISOLATED, False)])
+def test_isolated_member_is_not_expected_to_answer_calls(problem: str, answers_calls: bool) -> None:
+    probe = msgspec.structs.replace(link("eu", "ap", problem=problem), responded=True)
+    assert probe.target_answers_calls == answers_calls
 
 
 async def test_standalone_node_reports_itself(tmp_path: Path) -> None:

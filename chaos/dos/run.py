@@ -72,7 +72,11 @@ def run_attack(attack: Attack, work_dir: Path, hold_seconds: float) -> AttackRes
 def _attack_node(attack: Attack, node: NodeProcess, hold_seconds: float) -> AttackResult:
     if attack.prepare:
         attack.prepare(Attackers(node.address))
-    sleep(SETTLE_SECONDS)
+
+    # The files that a node opens when its last process starts, and for its first pull, are not leaks.
+    node.wait_for("maintenance_started")
+    with Bystander(node.address):
+        sleep(SETTLE_SECONDS)
     processes = node.pids()
     idle_bytes = memory_bytes(processes[0])
     idle_descriptors = count_descriptors(processes[0])

@@ -18,6 +18,9 @@ _ROOT = Path("/")
 @cache
 def usable_cpus(root: Path = _ROOT) -> int:
     """Return the number of CPUs on which this process may run, or its CPU quota rounded up if that is less."""
+    if not hasattr(os, "sched_getaffinity"):  # The CLI also runs on macOS and Windows.
+        return os.cpu_count() or 1
+
     limits = [len(os.sched_getaffinity(0))]
     for group in _control_groups(root, "cpu"):
         with suppress(OSError, ValueError):  # In version 2, the quota is "max" if there is none.

@@ -15,8 +15,6 @@ from tests.clients.layouts import Layout
 from tests.support.cli import MERIDIAN, clean_environment
 from tests.support.project import other_system
 
-pytestmark = pytest.mark.slow
-
 PASSWORD = "the password of alice"
 
 

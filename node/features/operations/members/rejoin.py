@@ -18,7 +18,6 @@ from node.features.operations.members.moves import LocateRequest, Location, ask_
 from node.management.controllers import Controller, ControllerContext
 from node.runtime.alarm import read_alarm
 from node.runtime.data_swap import PREVIOUS_DIRECTORY
-from node.runtime.signals import REJOIN_SIGNAL
 
 WATCH_SECONDS = 3.0
 # How long the others must have had a quorum, without any response from this member's recorded address.
@@ -60,6 +59,10 @@ async def rejoin_after_rollback(context: ControllerContext) -> None:
         return
 
     await wait_until_safe(context, SILENCE_SECONDS[alarm.kind])
+
+    # The CLI also loads this module on Windows, which lacks the signal.
+    from node.runtime.signals import REJOIN_SIGNAL
+
     os.kill(os.getppid(), REJOIN_SIGNAL)
 
 

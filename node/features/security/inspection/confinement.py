@@ -16,6 +16,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from consensus.system.linux import libc
+
 _LANDLOCK_CREATE_RULESET = 444
 _LANDLOCK_ADD_RULE = 445
 _LANDLOCK_RESTRICT_SELF = 446
@@ -53,8 +55,6 @@ _JUMP_IF_AT_LEAST = 0x35
 _RETURN = 0x06
 _CALL_OFFSET = 0
 _ARCHITECTURE_OFFSET = 4
-
-_libc = ctypes.CDLL(None, use_errno=True)
 
 
 class _Architecture(NamedTuple):
@@ -99,7 +99,7 @@ def _landlock_version() -> int:
 
 
 def _has_seccomp() -> bool:
-    return platform.machine() in _ARCHITECTURES and _libc.prctl(_PR_GET_SECCOMP, 0, 0, 0, 0) >= 0
+    return platform.machine() in _ARCHITECTURES and libc().prctl(_PR_GET_SECCOMP, 0, 0, 0, 0) >= 0
 
 
 def _restrict_files(rights_by_path: dict[Path, int]) -> None:
@@ -147,12 +147,12 @@ def _instruction(code: int, value: int, *, skip_if_true: int = 0, skip_if_false:
 
 def _prctl(option: int, first: int, second: int = 0) -> None:
     arguments = map(ctypes.c_ulong, (first, second, 0, 0))
-    _checked(_libc.prctl(option, *arguments))
+    _checked(libc().prctl(option, *arguments))
 
 
 def _system_call(*arguments: int | bytes | None) -> int:
     converted = [ctypes.c_long(argument) if isinstance(argument, int) else argument for argument in arguments]
-    return _checked(_libc.syscall(*converted))
+    return _checked(libc().syscall(*converted))
 
 
 def _checked(result: int) -> int:

@@ -21,6 +21,7 @@ import pytest
 from chaos.harness.images import digest_of
 from chaos.harness.node import NodeProcess
 from consensus.state.read.view import StateReader
+from node.features.content.history.rollback import MAX_MOVES
 from tests.support.oci_client import retry_on_503
 from tests.support.regions import AP, EU, US, IsolatedRegions, isolated_regions
 from tests.support.registries import PLAIN_MEDIA_TYPE
@@ -255,7 +256,8 @@ def test_events_name_the_actor_address_and_region(regions: IsolatedRegions) -> N
 
 
 def test_rollback_near_the_size_limit_reaches_every_region_as_one_entry(regions: IsolatedRegions) -> None:
-    names, client = [f"{number:0128}" for number in range(5000)], regions.clients[EU]
+    names = [f"{number:0128}" for number in range(MAX_MOVES)]
+    client = regions.clients[EU]
     digest = regions.push(EU, b"bulk", repository="bulk")
     for start in range(0, len(names), 50):
         path, headers = f"/v2/bulk/manifests/{digest}", {"content-type": PLAIN_MEDIA_TYPE}

@@ -13,6 +13,7 @@ import zstandard
 
 from chaos.harness import procfs
 from chaos.harness.node import NodeProcess
+from node.features.placement.gc.unknown import COUNT_FILE
 from node.runtime.launch import SCRATCH_DIRECTORY
 from tests.support.content import MIB
 from tests.support.nodes import running_node
@@ -86,7 +87,7 @@ def test_bombs_fail_with_a_reason_and_paths_stay_in_the_root(tmp_path: Path) -> 
         assert node.pids() == [*peaks]
         assert all(procfs.peak_bytes(pid) - peak < 32 * MIB for pid, peak in peaks.items())
         assert memory.peak_bytes - before < 1024 * MIB  # This includes syft.
-        assert not [*(node.data_dir / SCRATCH_DIRECTORY).iterdir()]
+        assert set((node.data_dir / SCRATCH_DIRECTORY).iterdir()) <= {node.data_dir / COUNT_FILE}
         assert files_outside(node) == files
         assert not [*tmp_path.rglob("escaped.jar")]
         assert max(path.lstat().st_size for path in tmp_path.rglob("*") if "wal" not in path.parts) < 64 * MIB

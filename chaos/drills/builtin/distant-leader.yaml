@@ -8,7 +8,7 @@ faults:
     seconds: 60
     doctor:
       says: ["{region} is slow to reach"]
-      never_says: [hung, no quorum, cannot reach]
+      never_says: [is hung, no quorum, cannot reach]
 objectives:
   pull_rto_seconds: 10
   push_rto_seconds: 20

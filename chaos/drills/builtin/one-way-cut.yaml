@@ -7,7 +7,7 @@ faults:
     seconds: 45
     doctor:
       says: ["to {region} are lost, while those from {region} arrive"]
-      never_says: [hung, no quorum, may have a quorum, cannot reach each other]
+      never_says: [is hung, no quorum, may have a quorum, cannot reach each other]
 objectives:
   pull_rto_seconds: 20
   push_rto_seconds: 40  # The region leaves DNS after 15 s without a leader, and the TTL is 10 s.

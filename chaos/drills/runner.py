@@ -195,9 +195,7 @@ class DrillRunner:
         target = self._target
         prober = self._prober
         is_restore = step.fault.action == "restore"
-        pushes = len(prober.images) + longest_seconds(step) * len(prober.clients) / INTERVAL_SECONDS["push"]
-        verify_seconds = verification_seconds(pushes, self._plan.drill.layer_bytes)
-        verify_seconds += 2 * pushes * step.fault.delay_ms / 1000 / PARALLEL_REQUESTS  # Each read may cross the link.
+        verify_seconds = self._verify_seconds(step)
 
         undo = AsyncExitStack()
         fault = None
@@ -225,6 +223,7 @@ class DrillRunner:
             if is_restore:  # The clients do not return to the cluster, which has never seen their latest pushes.
                 self._stop_probes()
                 await asyncio.sleep(RETRY_SECONDS)
+                verify_seconds = self._verify_seconds(step)  # The clients kept pushing during the backup.
             fault.missing = await self._verify(verify_seconds, self._regions_out_of_service(step))
         finally:
             self._is_reverting = True  # An abort must not interrupt the reversal.
@@ -241,6 +240,13 @@ class DrillRunner:
             await self._read_transitions(fault)
             if step.fault.is_partial_failure and not fault.diagnosis:
                 raise DrillAborted(f"the cluster never reported the fault ({step.title}), so it may have had no effect")
+
+    def _verify_seconds(self, step: Step) -> float:
+        """Return the time that is allowed for checking the pushes so far, and those that are expected during a step."""
+        prober = self._prober
+        pushes = len(prober.images) + longest_seconds(step) * len(prober.clients) / INTERVAL_SECONDS["push"]
+        delay_seconds = 2 * pushes * step.fault.delay_ms / 1000 / PARALLEL_REQUESTS  # Each read may cross the link.
+        return verification_seconds(pushes, self._plan.drill.layer_bytes) + delay_seconds
 
     def _regions_out_of_service(self, step: Step) -> Collection[str]:
         """Return the regions whose copy of an image does not count during the fault."""

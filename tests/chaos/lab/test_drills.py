@@ -7,7 +7,7 @@ import json
 import re
 import subprocess
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import closing, contextmanager
 from functools import partial
 from pathlib import Path
@@ -38,6 +38,9 @@ DIAGNOSES = {
 
 
 WITNESS_DRILL = "data-center-loss"  # It needs another topology.
+DISTANCE_DRILLS = ("distant-region", "distant-leader")
+# On etcd, these depend on the place of etcd's own leader, which Meridian cannot move.
+DELAY_OBJECTIVES = ("pull_rto_seconds", "push_rto_seconds", "error_rate")
 
 
 @contextmanager
@@ -51,25 +54,38 @@ def running_lab(path: Path, option: str) -> Iterator[Path]:
 
 
 @pytest.fixture(scope="module", params=["raft", "etcd"])
-def directory(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
-    with running_lab(tmp_path_factory.mktemp(request.param), f"--engine={request.param}") as path:
+def engine(request: pytest.FixtureRequest) -> str:
+    return str(request.param)
+
+
+@pytest.fixture(scope="module")
+def directory(engine: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
+    with running_lab(tmp_path_factory.mktemp(engine), f"--engine={engine}") as path:
         yield path
 
 
-def run_drill(directory: Path, name: str, *options: str) -> Any:
-    """Run a drill, which must pass, and return its report."""
+def run_drill(directory: Path, name: str, *options: str, may_miss: Collection[str] = ()) -> Any:
+    """Run a drill, which must meet all objectives other than `may_miss`, and return its report."""
     report_dir = Path(tempfile.mkdtemp(prefix=name, dir=directory))
     arguments = ("drill", "run", name, "--target=lab", f"--report-dir={report_dir}", *options)
     eventually(lambda: meridian(*arguments, "--dry-run", cwd=directory).returncode == 0, 90)
     command, environment = [*MERIDIAN, *arguments, "--yes"], clean_environment({})
     result = subprocess.run(command, cwd=directory, env=environment, capture_output=True, text=True, check=False)
-    assert result.returncode == 0, result.stderr + result.stdout
-    return json.loads((report_dir / "report.json").read_text())
+    output = result.stderr + result.stdout
+    assert (report_dir / "report.json").exists(), output
+
+    report = json.loads((report_dir / "report.json").read_text())
+    missed = {objective["name"] for objective in report["objectives"] if not objective["passed"]}
+    assert missed.issubset(may_miss), output
+    assert not report["errors"], output
+    assert result.returncode == (1 if missed else 0), output
+    return report
 
 
 @pytest.mark.parametrize("name", [name for name in built_in_files() if name != WITNESS_DRILL])
-def test_built_in_drill_passes(directory: Path, name: str) -> None:
-    report = run_drill(directory, name)
+def test_built_in_drill_passes(directory: Path, engine: str, name: str) -> None:
+    may_miss = DELAY_OBJECTIVES if engine == "etcd" and name in DISTANCE_DRILLS else ()
+    report = run_drill(directory, name, may_miss=may_miss)
     assert report["faults"]
     assert (report["rpo"]["lost_tags"] > 0) == (name == "restore")
     assert DIAGNOSES.get(name, "") in report["faults"][0]["diagnosis"]

@@ -86,6 +86,7 @@ async def test_change_causes_work_only_in_its_project(node: ScanningNode, monkey
     def verifications(repository: str) -> Any:
         return node.api.items("/events", types="signature.*", repositories=repository)
 
+    await until(lambda: verifications("other/app"))  # The result is recorded in the background.
     before = await verifications("other/app")
     await node.api.apply(in_project("team", "AdmissionPolicy", **signed_by(OTHER_KEY)))
 

@@ -319,7 +319,13 @@ class ManifestPusher:
             lookup = await self._consistency.read(find)
             return not lookup.absent
 
-        refusal = await self._intents.commit(lookup.holders, lookup.absent, read_again)
+        # Between two reads, garbage collection can unlink a blob that has been uploaded again and is still pending.
+        searched: set[Digest] = set()
+        refusal = None
+        while not searched.issuperset(lookup.absent):
+            searched.update(lookup.absent)
+            refusal = await self._intents.commit(lookup.holders, lookup.absent, read_again)
+
         if lookup.missing:
             raise RuleViolated(refusal) if refusal else ManifestIncomplete(lookup.missing)
         return lookup

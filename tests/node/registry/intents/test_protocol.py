@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path
-from typing import cast
+from typing import Any, cast
 
 import httpx
 import pytest
@@ -15,11 +15,12 @@ from chaos.harness.images import digest_of
 from consensus.model.names import Digest, RepositoryName
 from consensus.model.policy import RESIDENCY_KIND
 from consensus.model.rules import QUOTA_KIND
-from consensus.state.commands.blobs import DeleteBlob
+from consensus.state.commands.blobs import DeleteBlob, MarkBlobs, SweepBlobs
 from consensus.state.commands.images import PurgeImages
 from consensus.state.commands.intents import RecordPendingBlobs
 from consensus.state.commands.manifests import PutManifest
 from consensus.state.read.intents import intents_on
+from consensus.system import clock
 from node.features.placement.gc.erasure import BlobEraser
 from node.features.placement.intents import controller
 from node.features.placement.intents.controller import IntentController
@@ -149,6 +150,30 @@ async def test_one_request_commits_the_whole_batch_except_for_a_superseded_recor
 
     assert await cluster.members["us"].head(APP, wanted) == 200
     assert [is_linked(cluster, digest) for digest in (purged, other)] == [False, True]
+
+
+async def test_manifest_finds_a_pending_blob_whose_old_link_is_collected_during_the_push(
+    cluster: SharedLogCluster, ap: SharedLogMember, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(writer, "BATCH_SECONDS", 3600.0)
+    eu, us = cluster.members["eu"], cluster.members["us"]
+    repository = RepositoryName(APP)
+    config = Digest.parse(digest_of(b"{}"))
+    await eu.upload(APP, b"opens an intent")
+    applied = cluster.state.read_local(lambda txn: txn.applied)
+    await cluster.direct.propose(MarkBlobs(repository, (config,), applied))
+    await ap.upload(APP, b"{}")
+    layer = await eu.upload(APP, b"layer")
+    commit = lookup.IntentLookup.commit
+
+    async def sweep_and_commit(*arguments: Any) -> Any:
+        monkeypatch.setattr(lookup.IntentLookup, "commit", commit)
+        await cluster.direct.propose(SweepBlobs(repository, (config,), before_ms=clock.wall_ms() + 60_000))
+        assert not is_linked(cluster, str(config))
+        return await commit(*arguments)
+
+    monkeypatch.setattr(lookup.IntentLookup, "commit", sweep_and_commit)
+    assert (await put_image(us, layer)).status_code == 201
 
 
 async def test_size_of_a_pending_blob_is_checked(ap: SharedLogMember, layer: str) -> None:

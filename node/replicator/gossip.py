@@ -36,7 +36,6 @@ from replication.peers.messages import PeerRequest, PeerResponse
 from replication.stores import StoreError
 
 POLL_SECONDS = 1.0
-MAX_QUIET_FACTOR = 5  # Each poll that finds no change lengthens the interval, up to this multiple.
 POLLS_PER_INTERVAL = 2  # With more peers than this, each is polled less often, so a node's request rate stays the same.
 NEXT_PAGE_SECONDS = 0.02  # The delay before the next page, when more pages are available.
 MAX_BACKOFF_SECONDS = 8.0  # The longest backoff for a member that is unreachable or sends invalid pages.
@@ -199,7 +198,6 @@ class InventoryIndex:
         backoff = Backoff(2 * POLL_SECONDS, MAX_BACKOFF_SECONDS)
         gauge = metrics.metrics().peer_cached_blobs.labels(member)
         last_error = ""
-        quiet_polls = 0
         count = partial(self._inventory.count, member)
         with suppress(sqlite3.Error):  # Start with the entries that were received before this process started.
             gauge.set(await self._run(count))
@@ -207,8 +205,7 @@ class InventoryIndex:
             try:
                 page = await self._fetch_changes(member, peers)
                 gauge.set(await self._run(count))
-                quiet_polls = 0 if page else quiet_polls + 1
-                factor = max(1, len(peers.directory.members) / POLLS_PER_INTERVAL, min(quiet_polls, MAX_QUIET_FACTOR))
+                factor = max(1, len(peers.directory.members) / POLLS_PER_INTERVAL)
                 delay = NEXT_PAGE_SECONDS if page and page.more else POLL_SECONDS * factor
                 backoff.reset()
                 last_error = ""

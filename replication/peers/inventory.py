@@ -24,7 +24,7 @@ from consensus.model.names import Digest, StoreId
 from replication.peers.directory import PeerProtocolError
 
 PAGE_ENTRIES = 3072  # Fits in PeerClient's response size limit, even with the longest digests.
-PROPAGATION_SECONDS = 1.5  # The time in which every reachable node has advertised a newly cached blob.
+PROPAGATION_SECONDS = 1.5  # The time in which a cluster of up to three members learns of a newly cached blob.
 MAX_ADVERTISED_BLOBS = 1 << 22  # The maximum number of advertised blobs accepted from one node.
 
 INVENTORY_PATH = "/meridian/peer/v1/inventory"

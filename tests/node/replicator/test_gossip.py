@@ -195,23 +195,27 @@ async def test_failed_read_of_the_state_does_not_stop_the_replicator(
 
 
 @pytest.mark.parametrize(("peer_count", "seconds"), [(1, 1), (2, 1), (12, 6)])
-async def test_polling_rate_does_not_grow_with_the_cluster(
+async def test_polling_rate_is_steady_and_does_not_grow_with_the_cluster(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, peer_count: int, seconds: int
 ) -> None:
     async with scanning_index(tmp_path) as (index, _, _), no_peers() as peers:
         peers.directory.members = [str(number) for number in range(peer_count)]
         monkeypatch.setattr(index, "_fetch_changes", AsyncMock(return_value=None))
         polling, sleep = asyncio.current_task(), asyncio.sleep
+        delays: list[float] = []
 
-        async def report_delay(delay: float) -> None:
-            if asyncio.current_task() is polling:
-                raise TimeoutError(delay)
-            await sleep(delay)
+        async def record_delay(delay: float) -> None:
+            if asyncio.current_task() is not polling:
+                await sleep(delay)
+                return
+            delays.append(delay)
+            if len(delays) == 10:
+                raise TimeoutError
 
-        with monkeypatch.context() as patch, pytest.raises(TimeoutError) as raised:  # noqa: PT012
-            patch.setattr(asyncio, "sleep", report_delay)
+        with monkeypatch.context() as patch, pytest.raises(TimeoutError):  # noqa: PT012
+            patch.setattr(asyncio, "sleep", record_delay)
             await index.poll_member("0", peers)
-        assert raised.value.args == (seconds,)
+        assert delays == [seconds] * 10  # A fetch waits only PROPAGATION_SECONDS, also after a quiet period.
 
 
 @asynccontextmanager

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import base64
-import select
+import selectors
 import socket
 import ssl
 import threading
@@ -65,12 +65,16 @@ class _Handler(StreamRequestHandler):
 
 
 def _relay(client: socket.socket, origin: socket.socket) -> None:
-    while True:
-        (source, *_), _, _ = select.select([client, origin], [], [])
-        data = source.recv(65536)
-        if not data:
-            return
-        (origin if source is client else client).sendall(data)
+    with selectors.DefaultSelector() as selector:  # select.select fails for descriptors above 1023.
+        selector.register(client, selectors.EVENT_READ, data=(client, origin))
+        selector.register(origin, selectors.EVENT_READ, data=(origin, client))
+        while True:
+            for key, _ in selector.select():
+                source, destination = key.data
+                data = source.recv(65536)
+                if not data:
+                    return
+                destination.sendall(data)
 
 
 @contextmanager

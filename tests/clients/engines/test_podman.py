@@ -1,6 +1,7 @@
 """Runs podman against a single node and against three regions."""
 
 import json
+import re
 from pathlib import Path
 
 import pytest
@@ -22,6 +23,9 @@ pull_options = {{enable_partial_images = "true"}}
 [storage.options.overlay]
 skip_mount_home = "true"
 """
+# On a busy machine, Podman 4.3 ends a few percent of its partial pulls with this error, also when it pulls from
+# distribution. It then downloads the whole layer.
+PODMAN_RACE = re.compile("Failed to retrieve partial blob: chmod .*: bad file descriptor")
 
 
 @pytest.fixture
@@ -104,20 +108,36 @@ def chunked_images(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return directory / "zstd"
 
 
+def pull_old_and_new(workspace: Workspace, target: str, storage_root: Path) -> bool:
+    """Pull `old` and then `new` into an empty storage. Return False if Podman's own race ended a partial pull."""
+    storage = Path(workspace.environment["CONTAINERS_STORAGE_CONF"])
+    storage.write_text(PARTIAL_PULLS.format(root=storage_root))
+    for version in ("old", "new"):
+        pull = workspace.run_unchecked("podman", "--log-level=debug", "pull", "--quiet", f"{target}/{version}")
+        assert pull.returncode == 0, pull.stderr
+        if PODMAN_RACE.search(pull.stderr):
+            return False
+    return True
+
+
 @pytest.mark.slow
 def test_partial_pull_downloads_only_the_changed_files(
-    workspace: Workspace, chunked_images: Path, access_logs: list[Path], repository: str, target: str
+    workspace: Workspace, chunked_images: Path, access_logs: list[Path], repository: str
 ) -> None:
-    for version in ("old", "new"):
-        options = ("--dest-tls-verify=false", "--preserve-digests")
-        workspace.run("skopeo", "copy", *options, f"oci:{chunked_images}:{version}", f"docker://{target}/{version}")
+    for attempt in range(5):
+        name = f"{repository}/{attempt}"
+        target = f"{workspace.registry}/{name}"
+        for version in ("old", "new"):
+            options = ("--dest-tls-verify=false", "--preserve-digests")
+            workspace.run("skopeo", "copy", *options, f"oci:{chunked_images}:{version}", f"docker://{target}/{version}")
+        if pull_old_and_new(workspace, target, workspace.directory / f"overlay-{attempt}"):
+            break
+    else:
+        pytest.fail("Podman's race ended a partial pull in every attempt")
 
-    storage = Path(workspace.environment["CONTAINERS_STORAGE_CONF"])
-    storage.write_text(PARTIAL_PULLS.format(root=workspace.directory / "overlay"))
-    workspace.run("podman", "pull", "--quiet", f"{target}/old")
-    image = workspace.run("podman", "pull", "--quiet", f"{target}/new")
-    directory = Path(workspace.run("podman", "image", "inspect", "--format={{.GraphDriver.Data.UpperDir}}", image))
-    assert all((directory / name).read_bytes() == content for name, content in version_files("new").items())
+    inspect = ("podman", "image", "inspect", "--format={{.GraphDriver.Data.UpperDir}}", f"{target}/new")
+    directory = Path(workspace.run(*inspect))
+    assert all((directory / path).read_bytes() == content for path, content in version_files("new").items())
 
-    eventually(lambda: blob_bytes_served(access_logs, f"{repository}/new") >= 2_000_000)
-    assert blob_bytes_served(access_logs, f"{repository}/new") < 3_000_000
+    eventually(lambda: blob_bytes_served(access_logs, f"{name}/new") >= 2_000_000)
+    assert blob_bytes_served(access_logs, f"{name}/new") < 3_000_000

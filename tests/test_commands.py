@@ -195,7 +195,7 @@ def test_connection_options_work_in_any_position(line: str) -> None:
 
 def test_help_loads_only_declarations() -> None:
     loaded = _modules_loaded_by("from node.cli.main import cli; cli(['--help'], standalone_mode=False)")
-    assert not loaded & {*SERVER_LIBRARIES, "asyncio", "cryptography", "httpx", "rich", "sqlite3", "node.client"}
+    assert not loaded & {*SERVER_LIBRARIES, "asyncio", "cryptography", "httpx", "rich", "apsw", "node.client"}
 
     feature_modules = [name for name in loaded if name.startswith("node.features.") and name.count(".") > 3]
     assert {name.rpartition(".")[2] for name in feature_modules} == {"feature"}

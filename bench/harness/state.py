@@ -20,7 +20,7 @@ from consensus.state.commands.base import Command, ResultStatus
 from consensus.state.commands.blobs import BlobDescriptor, RecordBlobs
 from consensus.state.commands.manifests import PutManifest
 from consensus.state.machine import HANDLERS
-from consensus.system import clock
+from consensus.system import clock, sqlite
 
 UNKNOWN_STORE = StoreId("0" * 32)
 
@@ -74,7 +74,9 @@ def _fill_state(directory: Path, cluster_id: str, pushes: Iterable[Command | Reg
     path = files.current(directory)
     assert path is not None
     with closing(files.open_writer(path, cluster_id)) as connection:
-        connection.executescript("PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF; PRAGMA cache_size = -2000000")
+        sqlite.run_script(
+            connection, "PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF; PRAGMA cache_size = -2000000"
+        )
         meta = files.read_meta(connection)
         ctx = ApplyContext(connection, meta)
         ctx.index = meta.applied

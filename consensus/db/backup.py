@@ -3,22 +3,19 @@
 The connection keeps writing between steps. SQLite also applies those writes to the pages already copied, so the backup
 never restarts. The finished copy equals the database at the last step, which is a complete prefix of the log. No read
 transaction is held in between, so the backup does not make SQLite's WAL grow.
-
-Python exposes the backup API only as one blocking call with a progress callback between groups of pages. That call runs
-in a dedicated thread, which copies only while `step` is waiting for it. The connection is therefore never used by two
-threads at once.
 """
 
 from __future__ import annotations
 
 import os
-import sqlite3
-import threading
-from contextlib import closing
+from concurrent import futures
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 
+import apsw
+
 from consensus.errors import SnapshotError, SnapshotFull, SnapshotUnavailable
-from consensus.system import clock, disk
+from consensus.system import clock, disk, sqlite
 
 STEP_SECONDS = 0.01
 
@@ -29,21 +26,18 @@ _CACHE_KIB = 2048  # Kept small, because the last step has to flush the target's
 class OnlineBackup:
     """A backup in progress. Call `step` and `abandon` only from the thread that uses the source connection."""
 
-    def __init__(self, source: sqlite3.Connection, target: Path, step_seconds: float) -> None:
+    def __init__(self, source: sqlite.Connection, target: Path, step_seconds: float) -> None:
         self._source = source
         self._target = target
         self._step_seconds = step_seconds
-        self._step_deadline = 0.0
         self._flushed_bytes = 0
         self._page_bytes: int = source.execute("PRAGMA page_size").fetchone()[0]
         self._ended = False
-        self._abandoned = False
         self._failure: Exception | None = None
-        self._ready = threading.Semaphore(0)  # Released when the backup thread is ready for the next step.
-        self._step_started = threading.Semaphore(0)
-        self._step_finished = threading.Semaphore(0)  # Released when the backup thread has finished a step.
-        self._thread = threading.Thread(target=self._run, name="online-backup", daemon=True)
-        self._thread.start()
+        self._resources = ExitStack()
+        self._backup: apsw.Backup | None = None
+        self._flusher = futures.ThreadPoolExecutor(1, thread_name_prefix="online-backup")
+        self._flushing: futures.Future[None] | None = None
 
     def step(self) -> bool:
         """Copy for about `step_seconds`, and return whether more remains.
@@ -56,70 +50,70 @@ class OnlineBackup:
             SnapshotUnavailable: the backup failed for another reason, or was abandoned.
         """
         if not self._ended:
-            if not self._ready.acquire(timeout=self._step_seconds):
-                return True  # The thread is still flushing earlier pages, and the writer must not wait for that.
-            self._step_deadline = clock.monotonic() + self._step_seconds
-            self._step_started.release()
-            self._step_finished.acquire()
+            try:
+                if self._copy_pages():
+                    self._resources.close()
+                    self._end()
+            except (sqlite.Error, OSError) as error:
+                self._failure = error
+                self._end()
         if self._failure is not None:
             raise _to_snapshot_error(self._failure) from self._failure
         return not self._ended
 
     def abandon(self) -> None:
         """Stop the backup, finished or not. The caller must remove the target. Calling this again has no effect."""
-        self._abandoned = True
         if not self._ended:
-            self._ready.acquire()
-            self._step_started.release()
-        self._thread.join()
+            self._failure = SnapshotUnavailable("the backup was abandoned")
+            self._end()
 
-    def _run(self) -> None:
-        self._ready.release()
-        self._step_started.acquire()
-        try:
-            self._copy()
-        except Exception as error:
-            self._failure = error
-        self._ended = True
-        self._step_finished.release()
+    def _copy_pages(self) -> bool:
+        """Copy until the step's time is over, and return whether the copy is complete."""
+        if self._flushing is not None:
+            if not futures.wait([self._flushing], self._step_seconds).done:
+                return False  # Earlier pages are still being flushed, and the writer must not wait for that.
+            self._flushing.result()
 
-    def _copy(self) -> None:
+        deadline = clock.monotonic() + self._step_seconds
+        self._backup = self._backup or self._start()
+        while not self._backup.step(_PAGES_PER_BATCH):
+            if clock.monotonic() >= deadline:
+                self._start_flush(self._backup.page_count - self._backup.remaining)
+                return False
+        return True
+
+    def _start(self) -> apsw.Backup:
         # The target is not used until it is complete and fsynced, so it needs no journal.
-        self._raise_if_abandoned()
-        with closing(sqlite3.connect(self._target, isolation_level=None)) as target:
-            target.execute("PRAGMA journal_mode = OFF")
-            target.execute("PRAGMA synchronous = OFF")
-            target.execute(f"PRAGMA cache_size = -{_CACHE_KIB}")
-            self._source.backup(target, pages=_PAGES_PER_BATCH, progress=self._pause)
+        target = self._resources.enter_context(closing(sqlite.connect(self._target)))
+        target.execute("PRAGMA journal_mode = OFF")
+        target.execute("PRAGMA synchronous = OFF")
+        target.execute(f"PRAGMA cache_size = -{_CACHE_KIB}")
+        return self._resources.enter_context(target.backup("main", self._source, "main"))
 
-    def _pause(self, status: int, remaining: int, total: int) -> None:
-        # After the last page, the backup must finish in this step, because later writes would no longer be copied.
-        if status == sqlite3.SQLITE_DONE or clock.monotonic() < self._step_deadline:
-            return
-        self._step_finished.release()
-        self._flush((total - remaining) * self._page_bytes)
-        self._ready.release()
-        self._step_started.acquire()
-        self._raise_if_abandoned()
+    def _start_flush(self, copied_pages: int) -> None:
+        copied_bytes = copied_pages * self._page_bytes
+        if copied_bytes - self._flushed_bytes >= disk.WRITEBACK_CHUNK_BYTES:
+            self._flushed_bytes = copied_bytes
+            self._flushing = self._flusher.submit(_flush, self._target)
 
-    def _raise_if_abandoned(self) -> None:
-        if self._abandoned:
-            raise SnapshotUnavailable("the backup was abandoned")
+    def _end(self) -> None:
+        self._ended = True
+        self._flusher.shutdown()
+        with suppress(sqlite.Error):  # Closing a failed backup repeats its error.
+            self._resources.close()
 
-    def _flush(self, copied: int) -> None:
-        if copied - self._flushed_bytes < disk.WRITEBACK_CHUNK_BYTES:
-            return
-        descriptor = os.open(self._target, os.O_RDONLY | os.O_CLOEXEC)
-        try:
-            disk.writeback(descriptor)
-        finally:
-            os.close(descriptor)
-        self._flushed_bytes = copied
+
+def _flush(path: Path) -> None:
+    descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+    try:
+        disk.writeback(descriptor)
+    finally:
+        os.close(descriptor)
 
 
 def _to_snapshot_error(error: Exception) -> SnapshotError:
     if isinstance(error, SnapshotError):
         return error
-    if isinstance(error, sqlite3.Error) and getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_FULL:
+    if isinstance(error, apsw.FullError):
         return SnapshotFull("cannot copy the state database: the disk is full")
     return SnapshotUnavailable(f"cannot copy the state database: {error}")

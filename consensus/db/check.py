@@ -7,7 +7,6 @@ other processes read. It is not synced, and it is removed whenever the state is 
 from __future__ import annotations
 
 import logging
-import sqlite3
 import threading
 from contextlib import closing, suppress
 from pathlib import Path
@@ -19,7 +18,7 @@ from consensus.db.hash import state_hash
 from consensus.db.integrity import PAUSE_SECONDS, STEPS_PER_PAUSE
 from consensus.db.reader import open_reader
 from consensus.errors import DECODE_ERRORS, StateRejected
-from consensus.system import clock, entropy
+from consensus.system import clock, entropy, sqlite
 
 CHECK_FILE = "check"
 DAMAGED_PREFIX = "corrupt-"  # The start of the random hash that stands for a damaged database.
@@ -58,7 +57,7 @@ class StateChecker:
             connection = open_reader(self._directory)
             connection.execute("BEGIN")
             connection.execute("SELECT applied FROM meta").fetchall()  # The first read fixes what the transaction sees.
-        except (StateRejected, sqlite3.Error, OSError) as error:
+        except (StateRejected, sqlite.Error, OSError) as error:
             log.warning("state_check_failed", extra={"reason": str(error)})
             return
 
@@ -79,14 +78,14 @@ class StateChecker:
         self.stop()
         self._store(None)
 
-    def _run(self, connection: sqlite3.Connection, check: StateCheck) -> None:
+    def _run(self, connection: sqlite.Connection, check: StateCheck) -> None:
         # The pauses leave the GIL to the threads that serve clients. A true result interrupts the query.
         connection.set_progress_handler(lambda: self._stopping.wait(PAUSE_SECONDS), STEPS_PER_PAUSE)
         try:
             with closing(connection):
                 damage = find_damage(connection)
                 digest = "" if damage else state_hash(connection)
-        except sqlite3.Error as error:
+        except sqlite.Error as error:
             if not self._stopping.is_set():
                 log.warning("state_check_failed", extra={"reason": str(error)})
             damage = damage_of(error)

@@ -8,12 +8,11 @@ added in the meantime, which lets the WAL restart from its beginning.
 
 from __future__ import annotations
 
-import sqlite3
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing, suppress
 
-from consensus.system import heartbeats
+from consensus.system import heartbeats, sqlite
 
 _ROWS_PER_CHECKPOINT = 8192  # Rows changed between two checkpoints, which amounts to a few thousand pages.
 
@@ -28,18 +27,18 @@ class Checkpointer:
     `connect` opens another connection to the same database.
     """
 
-    def __init__(self, writer: sqlite3.Connection, connect: Callable[[], sqlite3.Connection]) -> None:
+    def __init__(self, writer: sqlite.Connection, connect: Callable[[], sqlite.Connection]) -> None:
         self._writer = writer
         self._connect = connect
         self._executor = ThreadPoolExecutor(1, thread_name_prefix="checkpointer")
-        self._checkpointed_changes = writer.total_changes
+        self._checkpointed_changes = writer.total_changes()
         self._running: Future[None] | None = None
 
     def step(self) -> None:
         """Start a checkpoint if one is due, or complete a finished one. Call this between transactions."""
         if self._running is None:
-            if self._writer.total_changes - self._checkpointed_changes >= _ROWS_PER_CHECKPOINT:
-                self._checkpointed_changes = self._writer.total_changes
+            if self._writer.total_changes() - self._checkpointed_changes >= _ROWS_PER_CHECKPOINT:
+                self._checkpointed_changes = self._writer.total_changes()
                 self._running = self._executor.submit(self._run_passes)
         elif self._running.done():
             self._running = None
@@ -50,13 +49,13 @@ class Checkpointer:
         self._executor.shutdown()
 
     def _run_passes(self) -> None:
-        with suppress(sqlite3.Error), closing(self._connect()) as connection:
+        with suppress(sqlite.Error), closing(self._connect()) as connection:
             for _ in range(_PASSES):
                 _checkpoint(connection)
 
 
 @heartbeats.long_job("checkpoint")
-def _checkpoint(connection: sqlite3.Connection) -> None:
+def _checkpoint(connection: sqlite.Connection) -> None:
     # Errors are safe to ignore: the pages stay in the WAL, where later commits and checkpoints find them.
-    with suppress(sqlite3.Error):
+    with suppress(sqlite.Error):
         connection.execute(_CHECKPOINT).fetchone()

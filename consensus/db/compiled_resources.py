@@ -7,11 +7,11 @@ projects that had a deletion.
 from __future__ import annotations
 
 import json
-import sqlite3
 from collections.abc import Callable, Hashable
 from typing import Any, NamedTuple, TypeVar
 
 from consensus.model.resource_index import ResourceIndex, StoredResource
+from consensus.system import sqlite
 
 _COLUMNS = "kind, name, spec, version, owner, time_ms, actor"
 _ALL = f"SELECT {_COLUMNS} FROM resources WHERE kind = ?"  # noqa: S608
@@ -52,7 +52,7 @@ class CompiledCache:
         result: T = cached.value
         return result
 
-    def index(self, connection: sqlite3.Connection, empty: Index, mod_index: int) -> Index:
+    def index(self, connection: sqlite.Connection, empty: Index, mod_index: int) -> Index:
         """Return an index filled with the resources that the connection sees."""
         cached = self._cached.get(empty)
         index: Index = cached.value if cached else empty
@@ -73,7 +73,7 @@ class CompiledCache:
         return cached
 
 
-def _follow(connection: sqlite3.Connection, index: Index, after: int) -> Index:
+def _follow(connection: sqlite.Connection, index: Index, after: int) -> Index:
     """Return an index with the changes that were made after a log index."""
     written = [StoredResource(*row) for row in connection.execute(_WRITTEN, (index.kind, after))]
     deleted: list[str] = []

@@ -7,16 +7,16 @@ moment at which a new generation becomes current, and a late report about an old
 from __future__ import annotations
 
 import logging
-import sqlite3
 from contextlib import suppress
 from pathlib import Path
 
+import apsw
 import msgspec
 
 from consensus.db import files
 from consensus.errors import DECODE_ERRORS, InvalidName, ManifestDamaged, StateDamaged, StateRejected
 from consensus.model.names import Digest
-from consensus.system import entropy
+from consensus.system import entropy, sqlite
 
 _MAX_DETAIL_CHARACTERS = 200
 _TEXT_COLUMNS = (
@@ -55,24 +55,18 @@ def damage_of(error: BaseException | None) -> Damage | None:
     """Return the damage that an error from a state database shows, or None if the error has another cause."""
     if isinstance(error, StateDamaged):
         return Damage(error.reason, is_contained=isinstance(error, ManifestDamaged))
-    if not isinstance(error, sqlite3.DatabaseError):
-        return None
-
-    is_corrupt = getattr(error, "sqlite_errorname", "").startswith(("SQLITE_CORRUPT", "SQLITE_NOTADB"))
-    if is_corrupt:
+    if isinstance(error, apsw.CorruptError | apsw.NotADBError):
         return Damage(f"SQLite reports: {_one_clause(str(error))}")
-    if str(error).startswith("Could not decode to UTF-8"):  # The message quotes the text, which may be confidential.
-        return Damage("a text is not valid UTF-8")
     return None
 
 
-def find_damage(connection: sqlite3.Connection) -> Damage | None:
+def find_damage(connection: sqlite.Connection) -> Damage | None:
     """Check the pages of a database, its indexes against their tables, its texts, and the digests of its manifests.
 
     The time taken is proportional to the size of the database.
 
     Raises:
-        sqlite3.Error: the check was interrupted, or failed for a reason other than damage.
+        sqlite.Error: the check was interrupted, or failed for a reason other than damage.
     """
     try:
         (result,) = connection.execute("PRAGMA integrity_check(1)").fetchone()
@@ -86,15 +80,15 @@ def find_damage(connection: sqlite3.Connection) -> Damage | None:
                 return Damage(f"the manifest {digest} does not have its recorded size")
     except InvalidName:
         return Damage("the digest of a manifest is malformed")
-    except (ManifestDamaged, sqlite3.DatabaseError) as error:
+    except (ManifestDamaged, sqlite.Error) as error:
         if damage := damage_of(error):
             return damage
         raise
     return None
 
 
-def _read_all_texts(connection: sqlite3.Connection) -> None:
-    """Raise sqlite3.OperationalError if a text is not valid UTF-8, which SQLite's own check accepts."""
+def _read_all_texts(connection: sqlite.Connection) -> None:
+    """Raise apsw.CorruptError if a text is not valid UTF-8, which SQLite's own check accepts."""
     for table, columns in connection.execute(_TEXT_COLUMNS).fetchall():
         for _ in connection.execute(f"SELECT {columns} FROM {table} NOT INDEXED"):  # noqa: S608
             pass

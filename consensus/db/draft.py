@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-import sqlite3
 from collections.abc import Iterable
+
+from consensus.system import sqlite
 
 # SQLite resolves a name in the connection's temporary schema first, so these views hide the stored tables.
 _SCHEMA = """
@@ -19,11 +20,11 @@ CREATE TEMP VIEW resource_kinds AS
 """
 
 
-def overlay_resources(connection: sqlite3.Connection, drafts: Iterable[tuple[str, str, bytes | None]]) -> None:
+def overlay_resources(connection: sqlite.Connection, drafts: Iterable[tuple[str, str, bytes | None]]) -> None:
     """Make a new read-only connection see each draft: a kind, a name, and a JSON spec or None for a deletion.
 
     Nothing is written to the disk. State that derives from resources, such as the usage of quotas, stays as it is.
     The connection can no longer run queries that name an index of `resources`.
     """
-    connection.executescript(_SCHEMA)
+    sqlite.run_script(connection, _SCHEMA)
     connection.executemany("INSERT INTO drafts SELECT ?, ?, ?, applied + 1 FROM meta", drafts)

@@ -9,19 +9,18 @@ from __future__ import annotations
 import errno
 import os
 import re
-import sqlite3
 from contextlib import closing, suppress
 from pathlib import Path
 from typing import NamedTuple
-from urllib.parse import quote
+
+import apsw
 
 from consensus.errors import StateDamaged, StateRejected, VersionUnsupported
-from consensus.system import disk, heartbeats
+from consensus.system import disk, heartbeats, sqlite
 from consensus.version import IMPORT_ADVICE, INITIAL_CLUSTER_VERSION, MAX_CLUSTER_VERSION, RELEASE
 
 # Read on import, so that it matches the code even if the files on disk are upgraded later.
 SCHEMA = Path(__file__).with_name("schema.sql").read_text(encoding="utf-8")
-CACHED_STATEMENTS = 512
 MAX_WAL_BYTES = 64 * 1024 * 1024  # The size at which the `-wal` file is checkpointed. A small volume allows 1/128.
 INDEX_ROOM_BYTES = 256 * 1024  # Enough for the `-shm` file, which the first connection builds again.
 
@@ -33,9 +32,6 @@ _INSERT_META = (
     "INSERT INTO meta (one, cluster_version, cluster_id, applied, log_time_ms, catalog_mod_index,"
     " lease_holders_mod_index, compacted_index) VALUES (1, ?, ?, 0, 0, 0, 0, 0)"
 )
-_PRIMARY_CODE_MASK = 0xFF  # Extracts the primary code from an extended SQLite result code.
-_CORRUPTION_CODES = (sqlite3.SQLITE_ERROR, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_CORRUPT)
-_MIN_SQLITE_VERSION = (3, 37, 0)  # The first version with STRICT tables.
 
 
 class StateMeta(NamedTuple):
@@ -93,7 +89,7 @@ def create(directory: Path, cluster_id: str) -> Path:
 
     Raises:
         StateRejected: the directory has a database with applied entries, but no CURRENT file.
-        OSError, sqlite3.Error: a disk operation failed.
+        OSError, sqlite.Error: a disk operation failed.
     """
     directory.mkdir(parents=True, exist_ok=True)
     disk.sync_directory(directory.parent)
@@ -173,7 +169,7 @@ def sync_commits(directory: Path) -> None:
             disk.sync_file(wal.fileno())
 
 
-def read_meta(connection: sqlite3.Connection) -> StateMeta:
+def read_meta(connection: sqlite.Connection) -> StateMeta:
     """Read the `meta` row.
 
     Raises:
@@ -182,13 +178,9 @@ def read_meta(connection: sqlite3.Connection) -> StateMeta:
     """
     try:
         meta = StateMeta(*connection.execute(_META).fetchone())
-    except (sqlite3.DatabaseError, TypeError) as error:
-        if getattr(error, "sqlite_errorcode", sqlite3.SQLITE_ERROR) & _PRIMARY_CODE_MASK in _CORRUPTION_CODES:
-            path = Path(connection.execute("PRAGMA database_list").fetchone()[2])
-            raise StateDamaged(
-                f"{path} is damaged, or not a state database: {error}", _repair_hint(path.parent)
-            ) from error
-        raise
+    except (apsw.SQLError, apsw.NotADBError, apsw.CorruptError, TypeError) as error:
+        path = Path(connection.filename)
+        raise StateDamaged(f"{path} is damaged, or not a state database: {error}", _repair_hint(path.parent)) from error
     if meta.cluster_version < INITIAL_CLUSTER_VERSION:
         raise VersionUnsupported(
             f"the state has cluster version {meta.cluster_version}, which is too old for Meridian {RELEASE}. "
@@ -207,12 +199,12 @@ def unsupported_cluster_version(version: int) -> VersionUnsupported:
     )
 
 
-def open_immutable(path: Path) -> sqlite3.Connection:
+def open_immutable(path: Path) -> sqlite.Connection:
     """Open a read-only connection to a database that has no writer and no `-wal` file. No files are created."""
     return _connect(path, "ro&immutable=1")
 
 
-def open_untouched(path: Path) -> sqlite3.Connection:
+def open_untouched(path: Path) -> sqlite.Connection:
     """Open a read-only connection that sees all commits. Unlike `open_reader`, it changes none of the files."""
     if not Path(f"{path}-wal").exists():
         return open_immutable(path)
@@ -230,14 +222,14 @@ def check_version(directory: Path) -> None:
         VersionUnsupported: this build does not support the state's cluster version.
         OSError: a file cannot be read.
     """
-    with suppress(StateDamaged, sqlite3.Error):
+    with suppress(StateDamaged, sqlite.Error):
         if path := current(directory):
             with closing(open_untouched(path)) as connection:
                 read_meta(connection)
 
 
 @heartbeats.long_job("recovery of the state")
-def open_writer(path: Path, cluster_id: str) -> sqlite3.Connection:
+def open_writer(path: Path, cluster_id: str) -> sqlite.Connection:
     """Open a read-write connection, for the writer or its `Checkpointer`.
 
     Commits become durable only at checkpoints. Commits lost in a crash are replayed from the replicated log.
@@ -261,7 +253,7 @@ def open_writer(path: Path, cluster_id: str) -> sqlite3.Connection:
     return connection
 
 
-def open_reader(path: Path) -> sqlite3.Connection:
+def open_reader(path: Path) -> sqlite.Connection:
     """Open a read-only connection for one thread at a time. It keeps working if the writer dies.
 
     If the disk has no room for the `-shm` file, the connection keeps that index in memory until a writer has built it.
@@ -295,7 +287,7 @@ def keep_wal_files(directory: Path) -> None:
 
     Readers need both, and could not create them once the volume is read-only or has no free inodes.
     """
-    with suppress(StateRejected, sqlite3.Error, OSError):
+    with suppress(StateRejected, sqlite.Error, OSError):
         if path := current(directory):
             open_reader(path).close()
 
@@ -319,18 +311,9 @@ def _volume_bytes(path: Path) -> int:
     return 0
 
 
-def _connect(path: Path, mode: str) -> sqlite3.Connection:
-    if sqlite3.sqlite_version_info < _MIN_SQLITE_VERSION:
-        raise StateRejected(f"SQLite {sqlite3.sqlite_version} is too old; 3.37 or newer is needed")
-
-    connection = sqlite3.connect(
-        f"file:{quote(str(path))}?mode={mode}",
-        uri=True,
-        isolation_level=None,
-        cached_statements=CACHED_STATEMENTS,
-        check_same_thread=False,
-    )
-    # Deleted rows must not stay in the file. This is the default of Debian's SQLite, but not of conda-forge's.
+def _connect(path: Path, mode: str) -> sqlite.Connection:
+    connection = sqlite.connect(path, mode)
+    # Deleted rows must not stay in the file.
     connection.execute("PRAGMA secure_delete = ON")
     return connection
 
@@ -349,9 +332,9 @@ def _write_empty(directory: Path, cluster_id: str) -> Path:
         leftover.unlink()
 
     path = directory / "new.sqlite"
-    with closing(sqlite3.connect(path, isolation_level=None)) as connection:
+    with closing(sqlite.connect(path)) as connection:
         connection.execute("PRAGMA synchronous = OFF")
-        connection.executescript(f"BEGIN; {SCHEMA}")
+        sqlite.run_script(connection, f"BEGIN; {SCHEMA}")
         connection.execute(_INSERT_META, (INITIAL_CLUSTER_VERSION, cluster_id))
         connection.execute("COMMIT")
     return path

@@ -10,10 +10,11 @@ compare it while they are at different indexes.
 from __future__ import annotations
 
 import hashlib
-import sqlite3
 import struct
 
 import msgpack
+
+from consensus.system import sqlite
 
 LOG_HASH_STRIDE = 64  # The distance between the indexes in `log_hashes`.
 LOG_HASHES_KEPT = 4096
@@ -27,7 +28,7 @@ _OMITTED_COLUMNS = {("meta", "compacted_index")}
 _TABLES = "SELECT name FROM sqlite_schema WHERE type = 'table' AND name NOT GLOB 'sqlite_*' ORDER BY name"
 
 
-def state_hash(connection: sqlite3.Connection) -> str:
+def state_hash(connection: sqlite.Connection) -> str:
     """Return the hex SHA-256 of all replicated rows. If a writer is active, the caller must hold a transaction."""
     hasher = hashlib.sha256()
     pack = msgpack.Packer().pack
@@ -46,7 +47,7 @@ def state_hash(connection: sqlite3.Connection) -> str:
 class LogHash:
     """The running hash during one write transaction. It is not touched unless `add` is called."""
 
-    def __init__(self, connection: sqlite3.Connection) -> None:
+    def __init__(self, connection: sqlite.Connection) -> None:
         self._connection = connection
         self._value = b""
 
@@ -65,7 +66,7 @@ class LogHash:
             self._connection.execute("UPDATE meta SET log_hash = ?", (self._value,))
 
 
-def log_hash_at(connection: sqlite3.Connection, index: int) -> str:
+def log_hash_at(connection: sqlite.Connection, index: int) -> str:
     """Return the running hash at `index` in hex, or "" if that is neither the applied index nor in `log_hashes`."""
     query = "SELECT log_hash FROM meta WHERE applied = ?1 UNION ALL SELECT hash FROM log_hashes WHERE entry = ?1"
     rows = connection.execute(query, (index,)).fetchall()

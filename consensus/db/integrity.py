@@ -23,7 +23,7 @@ def check_integrity(directory: Path, stopping: threading.Event) -> Damage | None
 
     Raises:
         StateRejected: the state does not exist or cannot be opened. If the cause is damage, it has been reported.
-        sqlite3.Error, OSError: the search was interrupted, or a disk operation failed.
+        sqlite.Error, OSError: the search was interrupted, or a disk operation failed.
     """
     known = read_damage(directory)
     with closing(DatabaseReader(directory)) as reader:  # A new connection has no pages in its cache.

@@ -8,14 +8,16 @@ connection's generation is still current after its first read, none of its files
 from __future__ import annotations
 
 import os
-import sqlite3
 from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple
 
+import apsw
+
 from consensus.db import files
 from consensus.db.damage import damage_of, report_damage
 from consensus.errors import StateRejected
+from consensus.system import sqlite
 
 _MAX_ATTEMPTS = 100  # A retry is needed only if another generation was installed, which takes several fsyncs.
 
@@ -41,14 +43,14 @@ class DatabaseReader:
         """The generation number of the connection that `connection` last returned."""
         return self._opened.generation
 
-    def connection(self) -> sqlite3.Connection:
+    def connection(self) -> sqlite.Connection:
         """Return a connection to the current generation. Call this once per read.
 
         A connection sees a single generation, which is never older than that of a connection returned earlier.
 
         Raises:
             StateRejected: the current generation cannot be opened.
-            sqlite3.Error: a disk operation failed.
+            sqlite.Error: a disk operation failed.
         """
         if not _is_current(self._current_file):
             current_file, opened = _open(self._directory)
@@ -67,7 +69,7 @@ class DatabaseReader:
             connection = self.connection()
             try:
                 self._version = connection, connection.execute("PRAGMA data_version").fetchone()[0]
-            except sqlite3.DatabaseError as error:
+            except sqlite.Error as error:
                 self.report_if_damaged(error)
                 raise
             self._count_at_version = count
@@ -84,7 +86,7 @@ class DatabaseReader:
         self._current_file.close()
 
 
-def open_reader(directory: Path) -> sqlite3.Connection:
+def open_reader(directory: Path) -> sqlite.Connection:
     """Open a connection to the current generation for one long read. Raises the same errors as `DatabaseReader`."""
     current_file, opened = _open(directory)
     current_file.close()
@@ -112,7 +114,7 @@ class _CurrentFile:
 
 
 class _Opened(NamedTuple):
-    connection: sqlite3.Connection
+    connection: sqlite.Connection
     generation: int
 
 
@@ -126,7 +128,7 @@ def _open(directory: Path) -> tuple[_CurrentFile, _Opened]:
             ) from error
         try:
             opened = _connect(directory)
-        except (StateRejected, sqlite3.DatabaseError) as error:
+        except (StateRejected, sqlite.Error) as error:
             replaced = not _is_current(current_file)
             current_file.close()
             if replaced:
@@ -157,5 +159,5 @@ def _is_current(current_file: _CurrentFile) -> bool:
     except FileNotFoundError:
         return True  # The directory was removed, so there can be no newer state. Keep serving reads.
     except OSError as error:
-        raise sqlite3.OperationalError(f"cannot determine the current state database: {error}") from error
+        raise apsw.IOError(f"cannot determine the current state database: {error}") from error
     return (stat.st_ino, stat.st_dev) == current_file.inode

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import hashlib
 import re
-import sqlite3
 from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import astuple, dataclass
@@ -19,6 +18,7 @@ import msgpack
 
 from consensus.db import files
 from consensus.errors import SnapshotDamaged, SnapshotRejected, StateRejected, VersionUnsupported
+from consensus.system import sqlite
 
 CHUNK_BYTES = 1024 * 1024  # The smallest size of a chunk.
 MAX_CHUNKS = 30_000  # Keeps the encoded metadata below 1 MiB. A larger file has larger chunks.
@@ -107,7 +107,7 @@ def describe(path: Path, term: int) -> SnapshotMeta:
 
     Raises:
         StateRejected: the file is not a usable state database.
-        OSError, sqlite3.Error: the file cannot be read.
+        OSError, sqlite.Error: the file cannot be read.
     """
     with closing(files.open_immutable(path)) as connection:
         meta = files.read_meta(connection)
@@ -145,7 +145,7 @@ def verify(path: Path, metadata: SnapshotMeta, cluster_id: str) -> VerifiedSnaps
             meta = files.read_meta(connection)
     except VersionUnsupported:
         raise
-    except (sqlite3.Error, StateRejected) as error:
+    except (sqlite.Error, StateRejected) as error:
         raise SnapshotDamaged(f"snapshot {metadata.name} is not a valid database: {error}") from error
     if (meta.cluster_id, meta.applied) != (metadata.cluster_id, metadata.applied):
         raise SnapshotDamaged(

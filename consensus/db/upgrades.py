@@ -10,16 +10,14 @@ version is raised, so code that needs an upgrade must check the cluster version 
 
 from __future__ import annotations
 
-import sqlite3
-
-from consensus.system import heartbeats
+from consensus.system import heartbeats, sqlite
 
 # The SQL statements that lead to each cluster version from the one before it.
 UPGRADES: dict[int, tuple[str, ...]] = {}
 
 
 @heartbeats.long_job("schema migration")
-def upgrade_schema(connection: sqlite3.Connection, current: int, target: int) -> None:
+def upgrade_schema(connection: sqlite.Connection, current: int, target: int) -> None:
     """Run the upgrades from version `current` to version `target` in the caller's transaction."""
     for version in range(current + 1, target + 1):
         for statement in UPGRADES[version]:

@@ -9,7 +9,6 @@ from __future__ import annotations
 import errno
 import logging
 import os
-import sqlite3
 import threading
 from collections.abc import Callable
 from contextlib import closing
@@ -21,7 +20,7 @@ from consensus.db.damage import find_damage, report_damage
 from consensus.db.snapshot import SnapshotMeta, describe, is_name
 from consensus.errors import SnapshotDamaged, SnapshotFull, SnapshotUnavailable, StateRejected
 from consensus.state.machine import StateMachine
-from consensus.system import disk
+from consensus.system import disk, sqlite
 
 DATABASE_SUFFIX = ".sqlite"
 META_SUFFIX = ".meta"
@@ -107,7 +106,7 @@ class SnapshotStore:
         except OSError as error:
             error_type = SnapshotFull if error.errno in DISK_FULL_ERRNOS else SnapshotUnavailable
             raise error_type(f"cannot write the snapshot: {error}") from error
-        except (sqlite3.Error, StateRejected) as error:
+        except (sqlite.Error, StateRejected) as error:
             raise SnapshotUnavailable(f"the copy of the state is not a valid database: {error}") from error
         finally:
             unfinished.unlink(missing_ok=True)
@@ -225,7 +224,7 @@ class SnapshotWriter:
         try:
             with closing(files.open_immutable(self._unfinished)) as connection:
                 damage = find_damage(connection)
-        except sqlite3.Error as error:
+        except sqlite.Error as error:
             raise SnapshotUnavailable(f"the copy of the state is not a valid database: {error}") from error
         if damage:
             report_damage(self._state.directory, damage, self._generation)

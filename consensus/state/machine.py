@@ -12,7 +12,7 @@ for rows of `blobs`, which are deleted weeks after their last use. For other rec
 entry, because they may have been deleted earlier.
 
 The content of a valid command never causes an exception. An entry that this build cannot apply is never skipped: it
-raises `VersionUnsupported`. That error and disk errors (`sqlite3.Error`, `OSError`) stop the process that owns the
+raises `VersionUnsupported`. That error and disk errors (`sqlite.Error`, `OSError`) stop the process that owns the
 state.
 """
 
@@ -199,7 +199,7 @@ class StateMachine:
 
         Raises:
             StateRejected: the state belongs to another cluster or has an unsupported version, or CURRENT is unusable.
-            sqlite3.Error, OSError: a disk operation failed.
+            sqlite.Error, OSError: a disk operation failed.
         """
         commit_counter = commit_counter or CommitCounter()
         with commit_counter.changing():  # This may be a different database from the one that readers last saw.
@@ -245,7 +245,7 @@ class StateMachine:
         Raises:
             ValueError: the indexes do not increase, or are not all greater than `applied`.
             VersionUnsupported: this build cannot apply one of the entries. Only those before it were applied.
-            sqlite3.Error: a disk operation failed. No entry of the transaction was applied.
+            sqlite.Error: a disk operation failed. No entry of the transaction was applied.
         """
         results: list[CommandResult] = []
         self.costs = []
@@ -270,7 +270,7 @@ class StateMachine:
         work run and then call again.
 
         Raises:
-            sqlite3.Error: a disk operation failed.
+            sqlite.Error: a disk operation failed.
         """
         with self._transaction():
             return tombstones.compact(self._connection, upto)
@@ -309,7 +309,7 @@ class StateMachine:
         """Make everything applied so far durable, and return the index up to which the log may be trimmed.
 
         Raises:
-            sqlite3.Error: a disk operation failed.
+            sqlite.Error: a disk operation failed.
         """
         # A commit with synchronous = FULL fsyncs SQLite's WAL, including all earlier commits, even while readers are
         # active. The checkpoint that follows moves what it can into the database, and truncates the WAL unless a reader
@@ -334,7 +334,7 @@ class StateMachine:
         `install` and `close` all abandon a backup in progress.
 
         Raises:
-            sqlite3.Error: a disk operation failed.
+            sqlite.Error: a disk operation failed.
         """
         self._abandon_backup()
         self._backup = OnlineBackup(self._connection, target, step_seconds)
@@ -348,7 +348,7 @@ class StateMachine:
 
         Raises:
             SnapshotRejected: the snapshot is not ahead of `applied`. Nothing has changed.
-            OSError, sqlite3.Error, StateRejected: installation failed. Either the old or the new state is current and
+            OSError, sqlite.Error, StateRejected: installation failed. Either the old or the new state is current and
                 intact, and the process must restart.
         """
         if snapshot.metadata.applied <= self.applied:

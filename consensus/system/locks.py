@@ -7,6 +7,8 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
 
+from consensus.system import sqlite
+
 
 def flock(descriptor: int, *, shared: bool = False, wait: bool = True) -> None:
     """Lock an open file or directory until it is closed (flock(2)).
@@ -45,17 +47,15 @@ def has_flock() -> bool:
 def portable_lock(file: Path, wait_seconds: float) -> Iterator[None]:
     """Hold an exclusive lock on an empty file, which is created if necessary. A crash releases the lock.
 
-    SQLite takes the lock, because it is the only part of the standard library that can do so on every system.
+    SQLite takes the lock, because it can do so on every system.
 
     Raises:
         OSError: the file cannot be opened, or is still locked after `wait_seconds`.
     """
-    import sqlite3
-
     try:
-        with closing(sqlite3.connect(file, timeout=wait_seconds, isolation_level=None)) as connection:
+        with closing(sqlite.connect(file, busy_seconds=wait_seconds)) as connection:
             connection.execute("PRAGMA journal_mode = OFF")
             connection.execute("BEGIN EXCLUSIVE")
             yield
-    except sqlite3.Error as error:
+    except sqlite.Error as error:
         raise OSError(f"cannot lock {file}: {error}") from error

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import math
-import sqlite3
 from collections.abc import Callable
 from contextvars import Context
 
 from consensus.errors import StateRejected
 from consensus.state.read.view import ReadTxn, StateReader
-from consensus.system import clock
+from consensus.system import clock, sqlite
 from node.api.node_health import OK, Health
 from node.cluster.roles import edge_names
 from node.cluster.stores import is_leaving
@@ -73,7 +72,7 @@ class HealthProbe:
                 return (
                     await self._check_quorum() or self._state.read_local(self._check_maintenance) or self._withdrawal()
                 )
-            except (StateRejected, sqlite3.Error, OSError):
+            except (StateRejected, sqlite.Error, OSError):
                 return _UNREADABLE
 
         # A read can wait for seconds during an election, as pulls do. The last result or the quorum decides meanwhile.
@@ -106,7 +105,7 @@ class HealthProbe:
         read_options.set(options)
         try:
             await self._consistency.read(self._check_maintenance)
-        except (StateUnconfirmed, StateRejected, sqlite3.Error, OSError):
+        except (StateUnconfirmed, StateRejected, sqlite.Error, OSError):
             self._has_read_failed = True
         else:
             self._has_read_failed = False

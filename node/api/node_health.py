@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import sqlite3
 from collections.abc import Awaitable, Callable, Container
 from contextlib import suppress
 from dataclasses import dataclass
@@ -17,7 +16,7 @@ from typing import Protocol
 
 from consensus.errors import LogUnavailable, StateRejected
 from consensus.state.read.view import StateReader
-from consensus.system import clock, disk
+from consensus.system import clock, disk, sqlite
 from consensus.version import RELEASE
 from node.cluster.store_owner import StoreGuard
 from node.health.checks import PASSED, Check, Outcome
@@ -199,7 +198,7 @@ class Health:
         """Return the highest log index that is visible to reads, or None if the state cannot be read."""
         try:
             return self.storage.reader.applied() if self.storage else None
-        except (sqlite3.Error, StateRejected, OSError):
+        except (sqlite.Error, StateRejected, OSError):
             return None
 
     def _free_bytes(self) -> int | None:

@@ -10,6 +10,7 @@ from typing import NoReturn
 
 import click
 
+from consensus.system import sqlite
 from node.config.loader import environment, load
 from node.config.schema import Config
 
@@ -17,7 +18,6 @@ from node.config.schema import Config
 @contextmanager
 def stopped_node(config: Config) -> Iterator[None]:
     """Lock the data directory of a stopped node, and report errors about its data as one line."""
-    import sqlite3
 
     from node.runtime.identity import IdentityError
     from node.supervisor.handles import HandleUnavailable, lock_data_directory
@@ -27,7 +27,7 @@ def stopped_node(config: Config) -> Iterator[None]:
             yield
     except HandleUnavailable as error:
         raise click.ClickException(f"{error}: stop the node first") from error
-    except (IdentityError, sqlite3.Error) as error:
+    except (IdentityError, sqlite.Error) as error:
         raise click.ClickException(str(error)) from error
 
 

@@ -133,7 +133,7 @@ class ClusterClient:
         """Request that `members` (all members if None) fetch the blobs that they are missing.
 
         Raises:
-            StoreError, StateRejected, sqlite3.Error: this member's own store or state failed.
+            StoreError, StateRejected, sqlite.Error: this member's own store or state failed.
         """
         batches = _in_batches(digests)
         chosen = [member for member in (self._this_member.member, *self.others) if members is None or member in members]

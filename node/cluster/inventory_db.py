@@ -6,18 +6,16 @@ survive a process restart but not a power loss, so it is never synced to disk.
 
 from __future__ import annotations
 
-import sqlite3
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from collections.abc import Set as AbstractSet
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, suppress
 from dataclasses import astuple
 from pathlib import Path
 from typing import Self
-from urllib.parse import quote
 
 from consensus.model.names import Digest, StoreId
 from consensus.state.read.gc_queries import last_with_prefix
-from consensus.system import entropy
+from consensus.system import entropy, sqlite
 from node.config.schema import Config
 from replication.peers.directory import PeerProtocolError
 from replication.peers.inventory import MAX_ADVERTISED_BLOBS, PAGE_ENTRIES, InventoryCursor, InventoryPage
@@ -61,7 +59,7 @@ def inventory_file(config: Config, incarnation: str) -> Path:
 class InventoryReader:
     """A read-only connection to the inventory, for use by one thread at a time.
 
-    The constructor and the methods raise sqlite3.Error on failure, including when the inventory does not exist yet.
+    The constructor and the methods raise sqlite.Error on failure, including when the inventory does not exist yet.
     """
 
     def __init__(self, file: Path) -> None:
@@ -77,7 +75,7 @@ class InventoryReader:
         `round_compacted` is the compaction point at the time when the peer began its current round of requests. The
         page restarts from 0 if the incarnation differs, or if changes that the peer needs have been compacted since.
         """
-        with _transaction(self._connection, "DEFERRED"):
+        with sqlite.transaction(self._connection, "DEFERRED"):
             store, current, last, compacted, scanned = self._connection.execute("SELECT * FROM meta").fetchone()
             has_needed_changes = after >= compacted or round_compacted == compacted
             can_resume = incarnation == current and after <= last and has_needed_changes
@@ -109,7 +107,7 @@ class InventoryReader:
 
     def advertised_by(self, stores: AbstractSet[str], digests: Sequence[Digest]) -> set[Digest]:
         """Return those of the blobs that one of `stores` advertises. This node's store can be among them."""
-        with _transaction(self._connection, "DEFERRED"):
+        with sqlite.transaction(self._connection, "DEFERRED"):
             (own_store,) = self._connection.execute("SELECT store FROM meta").fetchone()
             found = self.advertised(digests) if own_store in stores else set()
             return found | {digest for digest in digests if not stores.isdisjoint(self.locations(digest))}
@@ -124,7 +122,7 @@ def read_inventory_page(file: Path, incarnation: str, after: int, round_compacte
     """Open the inventory in `file` and read one page, as `InventoryReader.page` does. This function blocks.
 
     Raises:
-        sqlite3.Error: the inventory cannot be read.
+        sqlite.Error: the inventory cannot be read.
     """
     with closing(InventoryReader(file)) as reader:
         return reader.page(incarnation, after, round_compacted)
@@ -132,7 +130,7 @@ def read_inventory_page(file: Path, incarnation: str, after: int, round_compacte
 
 def advertised_locations(file: Path, digest: Digest) -> tuple[StoreId, ...]:
     """Return the stores that advertise a copy of the blob, or none if the inventory cannot be read."""
-    with suppress(sqlite3.Error), closing(InventoryReader(file)) as reader:
+    with suppress(sqlite.Error), closing(InventoryReader(file)) as reader:
         return reader.locations(digest)
     return ()
 
@@ -141,14 +139,14 @@ def advertised_by(config: Config, stores: AbstractSet[str], digests: Sequence[Di
     """Return the blobs that one of `stores` advertises, or none if the running node's inventory cannot be read."""
     pattern = inventory_file(config, "*")  # The replicator deletes the files of earlier starts.
     for file in pattern.parent.glob(pattern.name):
-        with suppress(sqlite3.Error), closing(InventoryReader(file)) as reader:
+        with suppress(sqlite.Error), closing(InventoryReader(file)) as reader:
             return reader.advertised_by(stores, digests)
     return set()
 
 
 def advertised_anywhere(file: Path, digests: Sequence[Digest]) -> set[Digest]:
     """Return the blobs that this node or another one advertises, or all of them if the inventory cannot be read."""
-    with suppress(sqlite3.Error), closing(InventoryReader(file)) as reader:
+    with suppress(sqlite.Error), closing(InventoryReader(file)) as reader:
         return reader.advertised(digests) | {digest for digest in digests if reader.locations(digest)}
     return set(digests)
 
@@ -161,7 +159,7 @@ class Inventory(InventoryReader):
         """Open or create the inventory for this start of the node, and delete those of earlier starts.
 
         Raises:
-            OSError, sqlite3.Error: the directory or the database cannot be accessed.
+            OSError, sqlite.Error: the directory or the database cannot be accessed.
         """
         file.parent.mkdir(mode=0o700, exist_ok=True)
         for other in file.parent.iterdir():
@@ -174,7 +172,7 @@ class Inventory(InventoryReader):
         try:
             self._connection.execute("PRAGMA journal_mode = WAL")
             self._connection.execute("PRAGMA synchronous = OFF")
-            with _transaction(self._connection):
+            with sqlite.transaction(self._connection):
                 self._create_schema(store)
         except BaseException:
             self.close()
@@ -182,11 +180,11 @@ class Inventory(InventoryReader):
 
     def set_present(self, digests: Iterable[bytes], *, present: bool) -> None:
         """Record that this node now has copies of these blobs, or no longer has them."""
-        with _transaction(self._connection) as connection:
+        with sqlite.transaction(self._connection) as connection:
             (last,) = connection.execute("SELECT last FROM meta").fetchone()
             for digest in digests:
                 if present or connection.execute("SELECT 1 FROM local_blobs WHERE digest = ?", (digest,)).fetchone():
-                    last += connection.execute(_UPSERT_CHANGE, (digest, last + 1, present)).rowcount
+                    last += sqlite.write(connection, _UPSERT_CHANGE, (digest, last + 1, present))
             connection.execute("UPDATE meta SET last = ?", (last,))
             if not present:
                 self._compact()
@@ -196,7 +194,7 @@ class Inventory(InventoryReader):
 
         Peers may have found the earlier entry to be stale and dropped it.
         """
-        with _transaction(self._connection) as connection:
+        with sqlite.transaction(self._connection) as connection:
             (last,) = connection.execute("UPDATE meta SET last = last + 1 RETURNING last").fetchall()[0]
             connection.execute("INSERT OR REPLACE INTO local_blobs VALUES (?, ?, 1)", (digest, last))
 
@@ -234,7 +232,7 @@ class Inventory(InventoryReader):
         if page.added and self.count(member) + len(page.added) > MAX_ADVERTISED_BLOBS:
             raise PeerProtocolError(f"{member} advertises more than {MAX_ADVERTISED_BLOBS} cached blobs")
 
-        with _transaction(self._connection) as connection:
+        with sqlite.transaction(self._connection) as connection:
             member_id = self._upsert_member(member, page.store_id, cursor)
             connection.executemany(_UPSERT_COPY, [(digest, member_id, cursor.round) for digest in page.added])
             removed = [(digest, member_id) for digest in page.removed]
@@ -275,23 +273,5 @@ class Inventory(InventoryReader):
             self._connection.execute("UPDATE meta SET compacted = ?", row)
 
 
-def _connect(file: Path, mode: str) -> sqlite3.Connection:
-    return sqlite3.connect(
-        f"file:{quote(str(file))}?mode={mode}",
-        uri=True,
-        isolation_level=None,
-        timeout=_BUSY_SECONDS,
-        check_same_thread=False,
-    )
-
-
-@contextmanager
-def _transaction(connection: sqlite3.Connection, kind: str = "IMMEDIATE") -> Iterator[sqlite3.Connection]:
-    connection.execute(f"BEGIN {kind}")
-    try:
-        yield connection
-    except BaseException:
-        if connection.in_transaction:
-            connection.execute("ROLLBACK")
-        raise
-    connection.execute("COMMIT")
+def _connect(file: Path, mode: str) -> sqlite.Connection:
+    return sqlite.connect(file, mode, busy_seconds=_BUSY_SECONDS)

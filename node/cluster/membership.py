@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sqlite3
 from collections.abc import Iterator, Mapping
 from contextlib import AsyncExitStack, suppress
 
@@ -10,6 +9,7 @@ from consensus.errors import StateRejected
 from consensus.model.members import Membership
 from consensus.state.read.cluster import get_membership
 from consensus.state.read.view import StateReader
+from consensus.system import sqlite
 from node.config.addresses import reachable_address
 from node.config.schema import Config
 
@@ -32,7 +32,7 @@ class MemberView(Mapping[str, str]):
     def membership(self) -> Membership | None:
         """The applied membership, or None if none is recorded. While the state is unreadable, the last one is kept."""
         if self._configured:
-            with suppress(StateRejected, sqlite3.Error, OSError):
+            with suppress(StateRejected, sqlite.Error, OSError):
                 self._reader = self._reader or StateReader(self._config.data / "state")
                 self._membership = self._reader.read_resources(get_membership)
         return self._membership

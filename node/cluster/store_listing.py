@@ -154,7 +154,7 @@ class StoreListing:
 
         Raises:
             StoreError: the store is unavailable.
-            StateRejected, sqlite3.Error: the state cannot be read.
+            StateRejected, sqlite.Error: the state cannot be read.
         """
         async with self._lock:
             if not isinstance(self._blobs, FilesystemStore):

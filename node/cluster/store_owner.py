@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import sqlite3
 from collections.abc import Callable
 from contextlib import closing, suppress
 
@@ -22,7 +21,7 @@ from consensus.errors import DECODE_ERRORS, StateRejected
 from consensus.model.names import StoreId
 from consensus.state.read.cluster import get_membership
 from consensus.state.read.view import ReadTxn, StateReader
-from consensus.system import clock
+from consensus.system import clock, sqlite
 from consensus.system.directories import remove_file
 from node.cluster.stores import member_stores
 from node.config.schema import Config
@@ -218,7 +217,7 @@ class StoreGuard:
 
     def _read_log(self) -> _LogFacts:
         directory = self._config.data / "state"
-        with suppress(StateRejected, sqlite3.Error, OSError):
+        with suppress(StateRejected, sqlite.Error, OSError):
             if files.current(directory):
                 with closing(StateReader(directory)) as reader:
                     return reader.read_local(lambda txn: _log_facts(txn, self._blobs.store_id))

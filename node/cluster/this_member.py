@@ -212,7 +212,7 @@ class ThisMember:
         queues nothing.
 
         Raises:
-            StoreError, StateRejected, sqlite3.Error: the store or the state failed.
+            StoreError, StateRejected, sqlite.Error: the store or the state failed.
         """
         present = set(await self._present(digests))
         missing = [digest for digest in digests if digest not in present]
@@ -277,7 +277,7 @@ class ThisMember:
         the same process also serves clients.
 
         Raises:
-            StoreError, StateRejected, sqlite3.Error: the store or the state failed.
+            StoreError, StateRejected, sqlite.Error: the store or the state failed.
         """
         if self.member in await self.read_local(limited_roles):
             policy = ReplicationPolicy()
@@ -316,7 +316,7 @@ class ThisMember:
         """Return fetch requests for the blobs that belong to a repository and are allowed in this region.
 
         Raises:
-            StateRejected, sqlite3.Error: the state cannot be read.
+            StateRejected, sqlite.Error: the state cannot be read.
         """
         unlinked, unknown = await self.read_local(lambda txn: unlinked_and_unknown_blobs(txn, digests))
         excluded = {*unlinked, *unknown}
@@ -344,7 +344,7 @@ class ThisMember:
         Residency is evaluated for this member's region and for `other_regions`.
 
         Raises:
-            StateRejected, sqlite3.Error: the state cannot be read.
+            StateRejected, sqlite.Error: the state cannot be read.
         """
         known_regions = {self.region, *other_regions}
 
@@ -423,7 +423,7 @@ class ThisMember:
         executor has its own turns, so that the queries of pulls and pushes do not wait for those of reports.
 
         Raises:
-            StateRejected, sqlite3.Error: the state cannot be read.
+            StateRejected, sqlite.Error: the state cannot be read.
         """
         loop = asyncio.get_running_loop()
         share = current_actor.get().share

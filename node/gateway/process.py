@@ -8,7 +8,6 @@ import logging
 import resource
 import signal
 import socket
-import sqlite3
 import ssl
 from contextlib import AsyncExitStack
 from dataclasses import replace
@@ -23,7 +22,7 @@ from consensus.errors import StateRejected
 from consensus.leases.shared_status import LeaseStatusReader, boot_id, open_shared_status
 from consensus.proposer import Proposer
 from consensus.state.read.view import ReadTxn, StateReader
-from consensus.system import disk
+from consensus.system import disk, sqlite
 from consensus.system.tasks import in_background
 from node import network
 from node.access import SOCKET_USER, NoAuthentication
@@ -81,7 +80,7 @@ async def serve(launch: ProcessSpec) -> None:
     """Serve until SIGTERM, or until SUPERSEDED_SIGNAL signals that new gateways have taken over. Then drain.
 
     Raises:
-        TlsConfigError, StoreError, StateRejected, IdentityError, OSError, sqlite3.Error: the gateway could not start.
+        TlsConfigError, StoreError, StateRejected, IdentityError, OSError, sqlite.Error: the gateway could not start.
     """
     config = apply_store_limits(launch.config)
     launch = msgspec.structs.replace(launch, config=config)
@@ -293,7 +292,7 @@ async def _until_not_damaged(directory: Path) -> None:
     while True:
         try:
             StateReader(directory).close()
-        except (StateRejected, sqlite3.Error) as error:
+        except (StateRejected, sqlite.Error) as error:
             if damage_of(error):
                 await asyncio.sleep(REPAIR_POLL_SECONDS)
                 continue
@@ -322,6 +321,6 @@ def main(launch: ProcessSpec) -> None:
     network.configure(launch.config.outbound)
     try:
         event_loop.run(serve(launch))
-    except (TlsConfigError, StoreError, StateRejected, IdentityError, OSError, sqlite3.Error) as error:
+    except (TlsConfigError, StoreError, StateRejected, IdentityError, OSError, sqlite.Error) as error:
         log.critical("gateway_start_failed", extra={"error": type(error).__name__, "reason": str(error)})
         raise SystemExit(1) from error

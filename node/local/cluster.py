@@ -18,7 +18,6 @@ import re
 import shlex
 import signal
 import socket
-import sqlite3
 import subprocess
 import sys
 import time
@@ -32,7 +31,7 @@ import msgspec
 from consensus.errors import ConsensusError, InvalidName
 from consensus.model.names import Region
 from consensus.state.read.view import ReadTxn, StateReader
-from consensus.system import clock
+from consensus.system import clock, sqlite
 from node.client.local_cluster import (
     POLL_SECONDS,
     ClusterDirectory,
@@ -115,7 +114,7 @@ class LocalRegion:
         try:
             with contextlib.closing(StateReader(self.data / "state")) as reader:
                 return reader.read_local(query)
-        except (ConsensusError, sqlite3.Error, OSError):
+        except (ConsensusError, sqlite.Error, OSError):
             return None
 
     def configure(self, membership: str) -> None:

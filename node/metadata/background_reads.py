@@ -44,7 +44,7 @@ class ReaderPool:
         """Run `query` in one read transaction. This blocks, and the query's exceptions propagate.
 
         Raises:
-            StateRejected, sqlite3.Error: the state does not exist yet, or cannot be read.
+            StateRejected, sqlite.Error: the state does not exist yet, or cannot be read.
         """
         try:
             reader = self._idle.popleft()

@@ -42,7 +42,7 @@ class Consistency(Protocol):
 
         Raises:
             StateUnconfirmed: the local state could not be confirmed to be up to date.
-            sqlite3.Error, StateRejected: the state could not be read from this node's disk.
+            sqlite.Error, StateRejected: the state could not be read from this node's disk.
         """
 
     def try_fast_read(self, lookup: Callable[[], CachedLookup[T]]) -> T | None:

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import sqlite3
 from contextlib import suppress
 
 from consensus.errors import StateRejected
 from consensus.leases.service import LeaseService
+from consensus.system import sqlite
 from node.health.effects import NEEDED_FOR_LEADERSHIP
 from node.metadata.background_reads import background_reader
 from node.metadata.drains import active_drains
@@ -21,7 +21,7 @@ async def report_fitness(spec: ProcessSpec, leases: LeaseService) -> None:
     health = spec.open_health_table()
     with background_reader(spec.config.data / "state") as read_local:
         while True:
-            with suppress(StateRejected, sqlite3.Error):  # The replica reports a state that cannot be read.
+            with suppress(StateRejected, sqlite.Error):  # The replica reports a state that cannot be read.
                 is_drained = spec.config.node.region in await read_local(active_drains)
                 has_fault = any(map(health.has_reported_fault, NEEDED_FOR_LEADERSHIP))
                 leases.set_fit_to_lead(is_fit=not (is_drained or has_fault))

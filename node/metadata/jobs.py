@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import sqlite3
 from collections.abc import Awaitable, Callable
 
 from consensus.errors import ConsensusError, LogUnavailable
-from consensus.system import clock, tracing
+from consensus.system import clock, sqlite, tracing
 from consensus.system.backoff import Backoff
 from consensus.system.tasks import cancellation_requests
 from node.errors import RegistryError
@@ -20,7 +19,7 @@ MIN_RESTART_SECONDS = 1.0
 MAX_RESTART_SECONDS = 60.0
 
 # Errors of the environment. Any other error is a bug, and is logged with its traceback.
-EXPECTED_ERRORS = (ConsensusError, RegistryError, StoreError, sqlite3.Error, OSError)
+EXPECTED_ERRORS = (ConsensusError, RegistryError, StoreError, sqlite.Error, OSError)
 
 log = logging.getLogger(__name__)
 

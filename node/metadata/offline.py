@@ -7,7 +7,6 @@ are kept (see `node.runtime.data_swap`).
 from __future__ import annotations
 
 import shutil
-import sqlite3
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
@@ -22,7 +21,7 @@ from consensus.model.members import Member, Membership
 from consensus.raft.identity import Fingerprint, load_identity
 from consensus.raft.storage import RaftStorage, to_entry
 from consensus.state.machine import StateMachine
-from consensus.system import atomic_file, clock, entropy
+from consensus.system import atomic_file, clock, entropy, sqlite
 from consensus.system.directories import make_directory, remove_file
 from node.config.schema import Config
 from node.metadata.engines import configured_member, initial_etcd_target
@@ -45,7 +44,7 @@ def new_cluster(config: Config, identity: NodeIdentity) -> Iterator[tuple[Path, 
     unless the block succeeds.
 
     Raises:
-        ConsensusError, OSError, sqlite3.Error: the old data cannot be read, or the new data cannot be written.
+        ConsensusError, OSError, sqlite.Error: the old data cannot be read, or the new data cannot be written.
     """
     files.check_version(config.data / "state")
     with swap_entries(config.data, _HISTORY) as staging:
@@ -91,7 +90,7 @@ def copy_history(source: Path, target: Path, identity: NodeIdentity) -> str:
     The state alone can lack acknowledged writes after a power loss. Returns the reason if the log is unusable, or "".
 
     Raises:
-        ConsensusError, OSError, sqlite3.Error: the state cannot be copied.
+        ConsensusError, OSError, sqlite.Error: the state cannot be copied.
     """
     files.check_version(source / "state")
     _copy_state(source / "state", target / "state")
@@ -110,8 +109,8 @@ def _copy_state(source: Path, target: Path) -> None:
         return
 
     make_directory(target)
-    with closing(files.open_reader(path)) as old, closing(sqlite3.connect(target / "copy")) as new:
-        old.backup(new)
+    with closing(files.open_reader(path)) as old, closing(sqlite.connect(target / "copy")) as new:
+        sqlite.copy(old, new)
     files.install(target, target / "copy")
 
 

@@ -16,13 +16,14 @@ from __future__ import annotations
 import asyncio
 import logging
 import signal
-import sqlite3
 import threading
 from collections.abc import AsyncIterator, Coroutine
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
+
+import apsw
 
 from consensus.db import files
 from consensus.db.damage import Damage, damage_of, read_damage, report_damage
@@ -34,7 +35,7 @@ from consensus.leases.shared_status import LeaseStatusWriter, boot_id, open_shar
 from consensus.log.port import Entry, Log, LogStatus
 from consensus.replica import Replica
 from consensus.state.machine import StateMachine
-from consensus.system import clock
+from consensus.system import clock, sqlite
 from consensus.system.tasks import in_background
 from node.config.schema import Config
 from node.metadata import engines, growth
@@ -103,7 +104,7 @@ async def open_replica(spec: ProcessSpec) -> AsyncIterator[tuple[Replica, engine
 
     Raises:
         IdentityError: the data directory's identity is unusable or belongs to another node, or its log is lost.
-        ConsensusError, OSError, sqlite3.Error: the log or the state could not be opened.
+        ConsensusError, OSError, sqlite.Error: the log or the state could not be opened.
     """
     config = spec.config
     identity = NodeIdentity.from_config(config)
@@ -188,7 +189,7 @@ async def _serve_and_repair(spec: ProcessSpec, stopping: asyncio.Event) -> None:
         metrics.metrics().alarm.labels("damaged").set(0)
         try:
             await _serve_replica(spec, status_writer, repair, stopping)
-        except (ConsensusError, sqlite3.Error) as error:
+        except (ConsensusError, sqlite.Error) as error:
             if not await asyncio.to_thread(_is_caused_by_damage, data_dir / "state", error):
                 raise
 
@@ -209,7 +210,7 @@ def _is_caused_by_damage(state_dir: Path, error: Exception) -> bool:
     """Report the damage behind an error of the replica, if there is any. Return whether such a report exists."""
     if damage := damage_of(error):
         report_damage(state_dir, damage)
-    elif isinstance(error, sqlite3.IntegrityError):  # An index may contradict its table.
+    elif isinstance(error, apsw.ConstraintError):  # An index may contradict its table.
         check_integrity(state_dir, threading.Event())
     else:
         return False
@@ -354,7 +355,7 @@ def main(spec: ProcessSpec) -> None:
     configure_logging(spec.name, spec.config.telemetry)
     try:
         event_loop.run(serve(spec))
-    except (ConsensusError, IdentityError, OSError, sqlite3.Error) as error:
+    except (ConsensusError, IdentityError, OSError, sqlite.Error) as error:
         log.critical("metadata_failed", extra={"error": type(error).__name__, "reason": str(error)})
         if isinstance(error, VersionUnsupported):  # A restart cannot help, so the readiness check reports the reason.
             with suppress(OSError):

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import shutil
-import sqlite3
 from collections.abc import Sequence
 from contextlib import closing, suppress
 from pathlib import Path
@@ -30,6 +29,7 @@ from consensus.snapshots.download import PartialSnapshot
 from consensus.snapshots.service import SnapshotFetcher, probe_sender
 from consensus.snapshots.sync import download, require_own_cluster
 from consensus.state.read.cluster import stored_membership
+from consensus.system import sqlite
 from consensus.transport.faults import CUT
 from consensus.transport.grpc import service_channel
 from consensus.transport.handshake import MemberIds
@@ -68,7 +68,7 @@ class StateReplacement:
         """Return the applied index and the membership of the damaged database, as far as they are readable."""
         applied = 0
         membership = None
-        unreadable = suppress(ConsensusError, sqlite3.Error, *DECODE_ERRORS)
+        unreadable = suppress(ConsensusError, sqlite.Error, *DECODE_ERRORS)
         with unreadable, closing(open_reader(self._state_dir)) as connection:
             applied = files.read_meta(connection).applied
             membership = stored_membership(connection)

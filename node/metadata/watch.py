@@ -82,7 +82,7 @@ class StateWatch:
         """Return a subscription to the changes from now on. Subscribe before reading the state, not after.
 
         Raises:
-            StateRejected, sqlite3.Error: the state cannot be read.
+            StateRejected, sqlite.Error: the state cannot be read.
         """
         return Subscription(self, topics)
 
@@ -219,7 +219,7 @@ class Subscription:
         The caller must check its condition again, because a return does not prove that anything has changed.
 
         Raises:
-            StateRejected, sqlite3.Error: the state cannot be read.
+            StateRejected, sqlite.Error: the state cannot be read.
         """
         with tracing.between_rounds(), self._watch.waking(self), suppress(TimeoutError):
             async with asyncio.timeout(min(seconds, FALLBACK_SECONDS)):

@@ -27,7 +27,7 @@ class FastPulls:
     `valid_until` returns the Unix time in milliseconds from which a manifest needs an admission check or a
     revalidation, or None if it never does. `is_cached` returns whether a repository caches an upstream.
 
-    Methods raise sqlite3.Error or StateRejected if the state database cannot be read.
+    Methods raise sqlite.Error or StateRejected if the state database cannot be read.
     """
 
     def __init__(

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import math
-import sqlite3
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
@@ -19,6 +18,7 @@ from consensus.state.read.resources import get_resource
 from consensus.state.read.rules import history_usage, quotas
 from consensus.state.read.rules.limits import QuotaState, limits_on
 from consensus.state.read.view import ReadTxn, StateReader
+from consensus.system import sqlite
 from node.errors import RuleViolated, TooManyDeletedBlobs, TooManyPendingBlobs
 from node.registry import queries
 
@@ -114,7 +114,7 @@ def _check_tags(txn: ReadTxn, addition: Addition) -> int:
 
 
 def _uncounted(
-    txn: ReadTxn, quota: str, sizes: Mapping[Digest, int], is_counted: Callable[[sqlite3.Connection, str, Digest], bool]
+    txn: ReadTxn, quota: str, sizes: Mapping[Digest, int], is_counted: Callable[[sqlite.Connection, str, Digest], bool]
 ) -> dict[Digest, int]:
     """Return the entries of `sizes` that the quota does not count yet."""
 

@@ -104,7 +104,7 @@ class Registry:
     """The registry operations of one node.
 
     Besides the errors that each method lists, reads can raise StateUnconfirmed, writes can raise RuleViolated,
-    LogFull and LogUnavailable, and blob access can raise StoreError. Any method can raise sqlite3.Error if the disk
+    LogFull and LogUnavailable, and blob access can raise StoreError. Any method can raise sqlite.Error if the disk
     that holds the state database fails.
 
     Reads see every write that was acknowledged in any region before the call. If that cannot be confirmed, blobs are

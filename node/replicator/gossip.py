@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import sqlite3
 from collections.abc import AsyncIterator, Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import asynccontextmanager, closing, suppress
@@ -18,7 +17,7 @@ from typing import Protocol, TypeVar
 from consensus.errors import StateRejected
 from consensus.model.names import Digest, StoreId
 from consensus.state.read.view import ReadTxn
-from consensus.system import clock
+from consensus.system import clock, sqlite
 from consensus.system.backoff import Backoff
 from node.cluster.inventory_db import Inventory, InventoryReader, inventory_file
 from node.cluster.store_listing import PREFIX_BYTES, Shard, StoreListing
@@ -137,7 +136,7 @@ class InventoryGossip:
         while True:
             try:
                 return await threads.acquire(self._blobs.writers, open_index, InventoryIndex.close)
-            except (sqlite3.Error, OSError) as error:
+            except (sqlite.Error, OSError) as error:
                 if not backoff.failures:
                     log.warning("inventory_failed", extra={"reason": str(error)})
             await asyncio.sleep(backoff.next_delay())
@@ -160,7 +159,7 @@ class InventoryIndex:
         """Open the inventory in `file`. This blocks. `worker` must have exactly one thread.
 
         Raises:
-            sqlite3.Error, OSError: the database could not be opened.
+            sqlite.Error, OSError: the database could not be opened.
         """
         inventory = Inventory.open(file, blobs.store_id)
         try:
@@ -179,7 +178,7 @@ class InventoryIndex:
         """Return the stores of other nodes that advertise the blob. This takes a few microseconds."""
         try:
             return self._reader.locations(digest)
-        except sqlite3.Error as error:
+        except sqlite.Error as error:
             log.warning("inventory_failed", extra={"reason": str(error)})
             return ()
 
@@ -199,7 +198,7 @@ class InventoryIndex:
         gauge = metrics.metrics().peer_cached_blobs.labels(member)
         last_error = ""
         count = partial(self._inventory.count, member)
-        with suppress(sqlite3.Error):  # Start with the entries that were received before this process started.
+        with suppress(sqlite.Error):  # Start with the entries that were received before this process started.
             gauge.set(await self._run(count))
         while True:
             try:
@@ -209,7 +208,7 @@ class InventoryIndex:
                 delay = NEXT_PAGE_SECONDS if page and page.more else POLL_SECONDS * factor
                 backoff.reset()
                 last_error = ""
-            except (PeerError, sqlite3.Error) as error:
+            except (PeerError, sqlite.Error) as error:
                 delay = backoff.next_delay()
                 if not isinstance(error, PeerUnreachable) and str(error) != last_error:
                     last_error = str(error)
@@ -222,7 +221,7 @@ class InventoryIndex:
             started_at = clock.monotonic()
             try:
                 await self._reconcile(await listing.shards(read_local), read_local)
-            except (StoreError, StateRejected, sqlite3.Error, OSError) as error:
+            except (StoreError, StateRejected, sqlite.Error, OSError) as error:
                 log.warning("inventory_scan_failed", extra={"reason": str(error)})
                 self._reconciled.clear()
                 await asyncio.sleep(MAX_BACKOFF_SECONDS)

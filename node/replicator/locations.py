@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sqlite3
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -12,6 +11,7 @@ from consensus.errors import ConsensusError
 from consensus.model.names import Digest, StoreId
 from consensus.state.read.gc_queries import unlinked_and_unknown_blobs
 from consensus.state.read.view import ReadTxn, StateReader
+from consensus.system import sqlite
 from node.storage.purge_markers import was_purged
 from replication.peers.inventory import CacheIndex
 from replication.placement.scan import is_denied
@@ -31,7 +31,7 @@ class BlobLocations:
         """Run `function` in one read transaction and return its result.
 
         Raises:
-            ConsensusError, sqlite3.Error: the metadata could not be read.
+            ConsensusError, sqlite.Error: the metadata could not be read.
         """
         if self._reader is None:  # Opened lazily, because the metadata server may create the database later.
             self._reader = StateReader(self._directory)
@@ -59,7 +59,7 @@ class CombinedCacheIndex:
     def locations(self, digest: Digest) -> Sequence[StoreId]:
         """Return the other stores that have the blob, with the recorded ones first."""
         recorded: list[StoreId] = []
-        with suppress(ConsensusError, sqlite3.Error):
+        with suppress(ConsensusError, sqlite.Error):
             recorded = self._metadata.read_local(lambda txn: txn.blob_locations(digest))
         return [store for store in (*recorded, *self._cache_index.locations(digest)) if store != self._local_store]
 
@@ -69,7 +69,7 @@ def may_be_needed(metadata: BlobLocations, data_dir: Path, digest: Digest) -> bo
 
     Any other unknown blob can be a durable push that is in progress.
     """
-    with suppress(ConsensusError, sqlite3.Error):
+    with suppress(ConsensusError, sqlite.Error):
         unlinked, unknown = metadata.read_local(lambda txn: unlinked_and_unknown_blobs(txn, [digest]))
         if not unknown:
             return not unlinked
@@ -88,7 +88,7 @@ def check_residency(region: str, metadata: BlobLocations, digest: Digest) -> Non
     """
     try:
         denied = metadata.read_local(lambda txn: is_denied(txn, region, digest))
-    except (ConsensusError, sqlite3.Error) as error:
+    except (ConsensusError, sqlite.Error) as error:
         raise StoreFailed(f"cannot read the residency rules for the blob: {error}") from error
     if denied:
         raise BlobDenied(f"a residency rule of the replication policy does not allow {digest} in region {region}")

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import asyncio
 import math
-import sqlite3
 from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import closing, suppress
@@ -27,7 +26,7 @@ from consensus.model.policy import POLICY_KINDS, REPLICATION_KIND, ReplicationPo
 from consensus.model.projects import NO_PROJECT
 from consensus.state.read.resources import changed_projects
 from consensus.state.read.view import ReadTxn, StateReader
-from consensus.system import clock
+from consensus.system import clock, sqlite
 from node.cluster.roles import placement_policy
 from node.metadata.background_reads import LocalReader, background_reader
 from node.metadata.consistency import CatchUpStatus
@@ -144,7 +143,7 @@ class PlacementController:
 
     async def load_limits(self) -> None:
         """Apply the bandwidth limits, if the metadata exists yet. Call this before any fetch starts."""
-        with suppress(ConsensusError, sqlite3.Error, OSError):
+        with suppress(ConsensusError, sqlite.Error, OSError):
             policy = await asyncio.to_thread(_read_policy, self._state_dir)
             self._limiter.configure(policy.limits, clock.cluster_ms())
 

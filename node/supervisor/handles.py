@@ -8,7 +8,6 @@ import hashlib
 import os
 import shutil
 import socket
-import sqlite3
 import stat
 import time
 from collections.abc import Iterator
@@ -18,7 +17,7 @@ from pathlib import Path
 from consensus.db import files
 from consensus.errors import StateRejected, VersionUnsupported
 from consensus.leases.shared_status import SHARED_STATUS_BYTES
-from consensus.system import clock, disk, linux
+from consensus.system import clock, disk, linux, sqlite
 from consensus.system.directories import make_directory
 from consensus.system.locks import flock
 from node.config.addresses import split_address
@@ -160,7 +159,7 @@ def _state_has_data(directory: Path) -> bool:
                 return files.read_meta(connection).applied > 0
     except VersionUnsupported:
         raise
-    except (StateRejected, sqlite3.Error, OSError):
+    except (StateRejected, sqlite.Error, OSError):
         pass
     return False
 

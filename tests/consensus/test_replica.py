@@ -1,7 +1,6 @@
 """Tests for `Replica`: exactly-once proposals, recovery after a restart, log compaction and fatal errors."""
 
 import asyncio
-import sqlite3
 import subprocess
 import sys
 from collections.abc import AsyncIterator, Callable
@@ -17,6 +16,7 @@ from consensus.state.commands.base import MAX_COMMAND_BYTES, Envelope, ResultRea
 from consensus.state.commands.codec import encode
 from consensus.state.commands.manifests import StageContent
 from consensus.state.machine import StateMachine
+from consensus.system import sqlite
 from tests.support.consensus.commands import REPOSITORY, mount, record
 from tests.support.consensus.wal_files import files, replace_open_file
 from tests.support.content import numbered_digest
@@ -294,14 +294,14 @@ async def test_state_machine_error_stops_the_replica_permanently(tmp_path: Path)
     async with open_replica(tmp_path) as replica:
         proposer = await replica.register("test")
         await replica.propose(proposer, 1, 0, record(1))
-        database = sqlite3.connect(next((tmp_path / "state").glob("db-*.sqlite")))
+        database = sqlite.connect(next((tmp_path / "state").glob("db-*.sqlite")))
         database.execute("DROP TABLE proposers")
         database.close()
         waiter = asyncio.create_task(replica.wait_applied(10**6))
         proposals = (replica.propose(proposer, number, 0, record(number)) for number in range(2, 30))
         results = await asyncio.gather(*proposals, return_exceptions=True)
         assert [type(result) for result in results] == [LogUnavailable] * 28
-        assert isinstance(await replica.failed, sqlite3.Error)
+        assert isinstance(await replica.failed, sqlite.Error)
         for call in (replica.propose(proposer, 30, 0, record(30)), replica.read_index(), waiter):
             with pytest.raises(LogUnavailable, match="stopped permanently"):
                 await call

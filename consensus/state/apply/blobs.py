@@ -85,9 +85,9 @@ def _record_blobs(ctx: ApplyContext, command: RecordBlobs) -> CommandResult:
     _add_location(ctx, command.store, blobs, known_ids)
     gc.prepare_relinking(ctx, known_ids)
     repository = get_or_create_repository(ctx, command.repository)
-    before = ctx.connection.total_changes
+    before = ctx.connection.total_changes()
     ctx.write_in("INSERT OR IGNORE INTO links SELECT ?, id, ? FROM blobs WHERE id IN", (repository, ctx.index), blobs)
-    is_new = ctx.connection.total_changes > before
+    is_new = ctx.connection.total_changes() > before
     gc.unmark(ctx, repository, known_ids)
     if is_new:
         return ctx.done(ctx.index, created=True)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sqlite3
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple, TypeVar
 
@@ -16,6 +15,7 @@ from consensus.model.rules import QUOTAS, SETTINGS_KIND, TAG_RULES, TagRules
 from consensus.state.commands.base import SYSTEM, CommandResult, ResultReason, ResultStatus
 from consensus.state.read.rows import ResourceRows, in_chunks, repository_id_of, select_in
 from consensus.state.read.rules.limits import creator_of_new_project
+from consensus.system import sqlite
 
 MAX_RESULT_DIGESTS = 100
 
@@ -55,7 +55,7 @@ class ApplyContext:
     release apply the same entry, and because old logs are replayed.
     """
 
-    def __init__(self, connection: sqlite3.Connection, meta: StateMeta, cache: CompiledCache | None = None) -> None:
+    def __init__(self, connection: sqlite.Connection, meta: StateMeta, cache: CompiledCache | None = None) -> None:
         self._cache = cache or CompiledCache()
         self._kind_changes: dict[str, int] = {}  # The mod index of each resource kind, once they have been read.
         self.connection = connection
@@ -111,17 +111,16 @@ class ApplyContext:
 
     def write(self, query: str, *values: object) -> int:
         """Run a statement and return the number of rows that it changed."""
-        return self.connection.execute(query, values).rowcount
+        return sqlite.write(self.connection, query, values)
 
     def insert(self, query: str, *values: object) -> int:
         """Insert one row and return its id."""
-        row_id = self.connection.execute(query, values).lastrowid
-        assert row_id is not None
-        return row_id
+        self.connection.execute(query, values)
+        return self.connection.last_insert_rowid()
 
-    def write_many(self, query: str, rows: Sequence[tuple[object, ...]]) -> int:
-        """Run a statement once for each row of parameters, and return the number of rows that it changed."""
-        return self.connection.executemany(query, rows).rowcount
+    def write_many(self, query: str, rows: Sequence[tuple[object, ...]]) -> None:
+        """Run a statement once for each row of parameters."""
+        self.connection.executemany(query, rows)
 
     def write_in(self, query: str, prefix: Sequence[Any], values: Sequence[Any]) -> int:
         """Run a statement that ends in `IN` for any number of values (see `in_chunks`), and return the rows changed.
@@ -130,7 +129,7 @@ class ApplyContext:
         saves every page that a statement changes in a journal, and does so again for the next statement.
         """
         chunks = in_chunks(query, prefix, values)
-        return sum(self.connection.execute(statement, parameters).rowcount for statement, parameters in chunks)
+        return sum(sqlite.write(self.connection, statement, parameters) for statement, parameters in chunks)
 
     def done(self, mod_index: int, *, created: bool = False) -> CommandResult:
         """Return a DONE result. Pass the current index as `mod_index` if the command changed anything."""

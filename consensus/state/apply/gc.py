@@ -149,10 +149,10 @@ def forget_unlinked(ctx: ApplyContext, before_ms: int) -> None:
 
 def _touch_unlinked(ctx: ApplyContext, blobs: Sequence[int]) -> bool:
     """Advance the mod index of those blobs that belong to no repository, and return whether there were any."""
-    changes_before = ctx.connection.total_changes
+    changes_before = ctx.connection.total_changes()
     query = "UPDATE blobs SET mod_index = ? WHERE NOT EXISTS (SELECT 1 FROM links WHERE blob = id) AND id IN"
     ctx.write_in(query, (ctx.index,), blobs)
-    return ctx.connection.total_changes > changes_before
+    return ctx.connection.total_changes() > changes_before
 
 
 def _select_blob_ids(ctx: ApplyContext, query: str, prefix: Sequence[int], digests: Sequence[Digest]) -> list[int]:

@@ -9,7 +9,6 @@ batch, the command restores only a batch of them, and its proposer repeats it. T
 
 from __future__ import annotations
 
-import sqlite3
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
@@ -29,6 +28,7 @@ from consensus.state.commands.manifests import ExpireManifests, MoveTags
 from consensus.state.read import reachability
 from consensus.state.read.events import EventType
 from consensus.state.read.rows import IN_CHUNK_SIZE, select_in
+from consensus.system import sqlite
 
 EXPIRE_BATCH_SIZE = 100
 MAX_EXPIRED_ROWS = 50_000  # A batch ends once it has deleted this many rows.
@@ -104,7 +104,7 @@ class RestoreBudget:
 
 
 def plan_restore(
-    connection: sqlite3.Connection,
+    connection: sqlite.Connection,
     repository: int,
     digest: Digest,
     visited: set[tuple[int, Digest]],
@@ -161,7 +161,7 @@ def plan_restore(
     return RestorePlan(restores, examined=examined)
 
 
-def _without_live_leaves(connection: sqlite3.Connection, repository: int, children: list[Digest]) -> list[Digest]:
+def _without_live_leaves(connection: sqlite.Connection, repository: int, children: list[Digest]) -> list[Digest]:
     """Drop the children of a large index that need no work. This is much faster than a lookup for each of them."""
     if len(children) < IN_CHUNK_SIZE:
         return children
@@ -375,10 +375,10 @@ def expire_manifests(ctx: ApplyContext, command: ExpireManifests) -> CommandResu
     ctx.write_many("DELETE FROM removed_tags WHERE repository = ? AND name = ?", expired_tags)
     ctx.write(_EXPIRE_DELETIONS, command.before_ms, EXPIRE_BATCH_SIZE)
     gc.forget_unlinked(ctx, command.before_ms)
-    changes_before = ctx.connection.total_changes
+    changes_before = ctx.connection.total_changes()
     attachments = 0
     for content, repository in ctx.rows(query, command.before_ms, EXPIRE_BATCH_SIZE):
-        if ctx.connection.total_changes - changes_before >= MAX_EXPIRED_ROWS:
+        if ctx.connection.total_changes() - changes_before >= MAX_EXPIRED_ROWS:
             break
         attachments += removal.remove_attachments(ctx, repository, content)
         manifests.expire_deleted(ctx, repository, content)
@@ -405,7 +405,7 @@ def save_cursor(ctx: ApplyContext, command: SaveCursor) -> CommandResult:
 
 
 def _find_deleted(
-    connection: sqlite3.Connection, repository: int, digest: Digest, budget: RestoreBudget
+    connection: sqlite.Connection, repository: int, digest: Digest, budget: RestoreBudget
 ) -> manifests.ManifestRows | Digest:
     """Return what is needed to restore a deleted manifest, or else the digest of the manifest or blob that is gone."""
     row = connection.execute(_DELETED, (repository, digest.packed)).fetchone()

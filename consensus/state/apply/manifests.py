@@ -7,7 +7,6 @@ A row of `manifests` is inserted and deleted together with its rows in `manifest
 from __future__ import annotations
 
 import hashlib
-import sqlite3
 from collections import Counter
 from typing import NamedTuple
 
@@ -35,6 +34,7 @@ from consensus.state.read import reachability
 from consensus.state.read.events import EventType
 from consensus.state.read.rows import select_in
 from consensus.state.read.tombstones import MANIFEST, SUBJECT
+from consensus.system import sqlite
 
 # Staged parts of large manifests are kept for an hour of log time, within limits on their total size and count.
 
@@ -277,7 +277,7 @@ def delete_manifest(ctx: ApplyContext, command: DeleteManifest) -> CommandResult
     return ctx.done(ctx.index)
 
 
-def find_live_content(connection: sqlite3.Connection, repository: int, digest: Digest) -> int | None:
+def find_live_content(connection: sqlite.Connection, repository: int, digest: Digest) -> int | None:
     """Return the id of a manifest's content, or None if the repository lacks the manifest or has deleted it."""
     query = "SELECT id FROM contents CROSS JOIN manifests ON content = id AND repository = ? WHERE digest = ?"
     row = connection.execute(query, (repository, digest.packed)).fetchone()
@@ -521,14 +521,14 @@ def restore_manifest(ctx: ApplyContext, rows: ManifestRows) -> None:
 
 def _add_references(ctx: ApplyContext, repository: int, content: int, facts: ManifestFacts, blobs: list[int]) -> bool:
     """Add references from the manifest to its blobs and children, and return whether any is new."""
-    before = ctx.connection.total_changes
+    before = ctx.connection.total_changes()
     added = ctx.write_in(_ADD_BLOBS, (repository, content), blobs)
     if added:
         ctx.write(_CHARGE, added * REFERENCE_BYTES, repository)
     if facts.manifests:
         children = [(content, repository, child.packed) for child in facts.manifests]
         ctx.write_many("INSERT OR IGNORE INTO manifest_children VALUES (?, ?, ?)", children)
-    is_new = ctx.connection.total_changes > before
+    is_new = ctx.connection.total_changes() > before
     gc.unmark(ctx, repository, blobs)
     return is_new
 

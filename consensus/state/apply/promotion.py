@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-import sqlite3
 from collections import defaultdict
 from dataclasses import dataclass, field
 from typing import NamedTuple
@@ -21,6 +20,7 @@ from consensus.state.commands.images import PromoteImages, Promotion
 from consensus.state.read import reachability
 from consensus.state.read.events import EventType
 from consensus.state.read.rows import repository_id_of
+from consensus.system import sqlite
 
 MAX_PROMOTED_ROWS = 20_000  # Manifests and their references in one promotion. More would delay all other writes.
 MAX_HASHED_PACKAGES = 50_000
@@ -81,7 +81,7 @@ class PromotionPlan:
     attachment_tags: list[tuple[Tag, Digest]] = field(default_factory=list)
 
 
-def plan_promotions(connection: sqlite3.Connection, command: PromoteImages) -> list[PromotionPlan]:
+def plan_promotions(connection: sqlite.Connection, command: PromoteImages) -> list[PromotionPlan]:
     """Return the plan of each image in the command. This changes nothing.
 
     Raises:
@@ -101,14 +101,14 @@ def digest_of_plans(plans: list[PromotionPlan]) -> Digest:
     return _digest_of(copied)
 
 
-def digest_of_scans(connection: sqlite3.Connection, plans: list[PromotionPlan]) -> Digest:
+def digest_of_scans(connection: sqlite.Connection, plans: list[PromotionPlan]) -> Digest:
     """Return a digest that changes when a copied manifest gets a scan result, or one of its packages an advisory."""
     contents = sorted({manifest.content for plan in plans for manifest in plan.manifests})
     results = [connection.execute(_SCAN_TIMES, (content,)).fetchall() for content in contents]
     return _digest_of([results, _version_of_matches(connection, contents)])
 
 
-def _version_of_matches(connection: sqlite3.Connection, contents: list[int]) -> bytes | int:
+def _version_of_matches(connection: sqlite.Connection, contents: list[int]) -> bytes | int:
     """Return a hash of the advisories that match the packages of some manifests.
 
     If that is too much work, return the index of the last match of any package, which changes more often.
@@ -131,7 +131,7 @@ def _version_of_matches(connection: sqlite3.Connection, contents: list[int]) -> 
     return hashed.digest()
 
 
-def _matched_index(connection: sqlite3.Connection) -> int:
+def _matched_index(connection: sqlite.Connection) -> int:
     return int(connection.execute(_MATCHED_INDEX).fetchone()[0])
 
 
@@ -199,7 +199,7 @@ def _write(ctx: ApplyContext, image: Promotion, plan: PromotionPlan) -> None:
 class _Planner:
     """A walk through the descendants and attachments of images, with one limit for all of them."""
 
-    def __init__(self, connection: sqlite3.Connection, *, sparse: bool) -> None:
+    def __init__(self, connection: sqlite.Connection, *, sparse: bool) -> None:
         self._connection = connection
         self._sparse = sparse
         self._remaining = MAX_PROMOTED_ROWS

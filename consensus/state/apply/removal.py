@@ -86,11 +86,11 @@ class _Remover:
         self._id = repository
         self._repository = StoredRepository(repository, name)
         self._reason = reason
-        self._changes_before = ctx.connection.total_changes
+        self._changes_before = ctx.connection.total_changes()
         self.examined_attachments = 0
 
     def is_exhausted(self) -> bool:
-        changed_rows = self._ctx.connection.total_changes - self._changes_before
+        changed_rows = self._ctx.connection.total_changes() - self._changes_before
         return changed_rows + self.examined_attachments >= MAX_REMOVED_ROWS
 
     def find(self, packed: bytes | None) -> _Manifest | None:

@@ -7,17 +7,16 @@ above the watermark gets the stored result of its first application.
 
 from __future__ import annotations
 
-import sqlite3
-
 from consensus.state.commands.base import Command, CommandResult, Envelope, ResultReason, ResultStatus
 from consensus.state.commands.codec import decode_result, encode_result
+from consensus.system import sqlite
 
 MAX_PROPOSERS = 4096
 PROPOSER_IDLE_MS = 24 * 3600 * 1000
 MAX_SEQUENCE_WINDOW = 65_536  # How far a sequence may exceed the watermark. This bounds a session's stored results.
 
 
-def register(connection: sqlite3.Connection, index: int, now_ms: int, name: str) -> CommandResult:
+def register(connection: sqlite.Connection, index: int, now_ms: int, name: str) -> CommandResult:
     """Create a session with id `index`.
 
     This also deletes sessions that have been idle for a day, and the least recently used beyond `MAX_PROPOSERS`.
@@ -34,7 +33,7 @@ def register(connection: sqlite3.Connection, index: int, now_ms: int, name: str)
 
 
 def check_request(
-    connection: sqlite3.Connection, index: int, now_ms: int, envelope: Envelope[Command]
+    connection: sqlite.Connection, index: int, now_ms: int, envelope: Envelope[Command]
 ) -> CommandResult | None:
     """Check a command against its session, and advance the session's watermark.
 
@@ -65,7 +64,7 @@ def check_request(
     return None
 
 
-def store_result(connection: sqlite3.Connection, envelope: Envelope[Command], result: CommandResult) -> None:
+def store_result(connection: sqlite.Connection, envelope: Envelope[Command], result: CommandResult) -> None:
     """Store a result until the proposer acknowledges it."""
     connection.execute(
         "INSERT INTO results VALUES (?, ?, ?)", (envelope.proposer, envelope.sequence, encode_result(result))

@@ -9,10 +9,10 @@ tombstone must assume a deletion at that index. A copy of the database includes 
 
 from __future__ import annotations
 
-import sqlite3
 from collections.abc import Sequence
 
 from consensus.state.apply.context import ApplyContext
+from consensus.system import sqlite
 
 _BATCH_SIZE = 500  # Tombstones compacted per call, which takes a few milliseconds.
 
@@ -31,7 +31,7 @@ def add_blobs(ctx: ApplyContext, repository: int, kind: int, blobs: Sequence[int
     ctx.write_in(_ADD_BLOBS, (repository, kind, ctx.index), blobs)
 
 
-def compact(connection: sqlite3.Connection, upto: int) -> bool:
+def compact(connection: sqlite.Connection, upto: int) -> bool:
     """Delete one batch of the oldest tombstones at or below `upto`, and return whether more may remain.
 
     The caller must have an open transaction.

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sqlite3
 from collections.abc import Iterable
 
 from msgspec.structs import astuple, replace
@@ -10,6 +9,7 @@ from msgspec.structs import astuple, replace
 from consensus.state.apply.context import ApplyContext
 from consensus.state.commands.base import CommandResult
 from consensus.state.commands.usage import DAY_MS, MAX_AMOUNT, RecordUsage, TrimUsage, UsageCount, UsageKind
+from consensus.system import sqlite
 
 MAX_DAILY_NAMES = 2000  # The images, and the repositories, that have a count of their own for each project and day.
 MAX_TRIMMED_ROWS = 2000  # Per command.
@@ -32,7 +32,7 @@ _ADVANCE_SOURCE = (
 )
 
 
-def add_counts(connection: sqlite3.Connection, counts: Iterable[UsageCount]) -> None:
+def add_counts(connection: sqlite.Connection, counts: Iterable[UsageCount]) -> None:
     """Add counts to the table `usage_counts`, which the members' usage files have too.
 
     Once a project has MAX_DAILY_NAMES images or repositories on a day, further ones are added up without a name.

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import sqlite3
 from typing import NamedTuple
 
 from consensus.state.read.view import ReadTxn
+from consensus.system import sqlite
 
 MAX_LISTED_TAGS = 20
 
@@ -106,7 +106,7 @@ class RepositoryTexts(NamedTuple):
     readme: str = ""
 
 
-def read_texts(connection: sqlite3.Connection, repository: int) -> RepositoryTexts:
+def read_texts(connection: sqlite.Connection, repository: int) -> RepositoryTexts:
     """Return the texts of a repository."""
     query = "SELECT description, readme FROM repository_texts WHERE repository = ?"
     row = connection.execute(query, (repository,)).fetchone()

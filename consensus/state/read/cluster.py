@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import sqlite3
 from functools import lru_cache
 
 from consensus.model.members import Membership
 from consensus.state.read.rows import ResourceRows
 from consensus.state.read.view import ReadTxn
+from consensus.system import sqlite
 
 MEMBERSHIP_KIND = "Membership"
 
@@ -15,7 +15,7 @@ _SELECT = "SELECT spec FROM resources WHERE kind = ? AND name = 'cluster'"
 _decode = lru_cache(maxsize=4)(Membership.decode)
 
 
-def stored_membership(connection: sqlite3.Connection) -> Membership | None:
+def stored_membership(connection: sqlite.Connection) -> Membership | None:
     """Return the membership as of the last applied entry, or None if none has been recorded."""
     row = connection.execute(_SELECT, (MEMBERSHIP_KIND,)).fetchone()
     return _decode(row[0]) if row else None

@@ -69,7 +69,7 @@ class LookupCache(Generic[R, T]):
 
         Raises:
             StateRejected: the state cannot be opened.
-            sqlite3.Error: the database cannot be read.
+            sqlite.Error: the database cannot be read.
         """
         version = self._reader.version()  # Read this first, so that a commit during the lookup is detected next time.
         if version != self._version:

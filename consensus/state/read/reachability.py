@@ -7,7 +7,6 @@ make them in a read transaction.
 
 from __future__ import annotations
 
-import sqlite3
 from collections.abc import Sequence
 from typing import NamedTuple
 
@@ -17,6 +16,7 @@ from consensus.model.manifest import OCI_INDEX
 from consensus.model.names import Digest, Tag
 from consensus.model.rules import attachment_subject
 from consensus.state.read.rows import select_in
+from consensus.system import sqlite
 
 # A check gives up after following this many references between manifests, because it delays all other writes. The
 # largest possible index has about 45,000 children. The children of the index that is being pushed do not count.
@@ -61,14 +61,12 @@ class Attachment(NamedTuple):
     digest: Digest
 
 
-def children_of(connection: sqlite3.Connection, repository: int | None, content: int) -> list[Digest]:
+def children_of(connection: sqlite.Connection, repository: int | None, content: int) -> list[Digest]:
     """Return the manifests that an index lists, whether or not the repository has them."""
     return [Digest.from_bytes(child) for (child,) in connection.execute(_OWN_CHILDREN, (content, repository))]
 
 
-def attachments(
-    connection: sqlite3.Connection, repository: int | None, subject: Digest, limit: int
-) -> list[Attachment]:
+def attachments(connection: sqlite.Connection, repository: int | None, subject: Digest, limit: int) -> list[Attachment]:
     """Return up to `limit` tags of the form `sha256-<hex>.sig` with their targets, and up to `limit` referrers."""
     tagged = connection.execute(_ATTACHMENT_TAGS, (repository, f"sha256-{subject.hex}", limit)).fetchall()
     referrers = connection.execute(_REFERRERS, (repository, subject.packed, limit)).fetchall()
@@ -78,7 +76,7 @@ def attachments(
     ]
 
 
-def is_ordinary_image(connection: sqlite3.Connection, repository: int | None, tag: str, target: bytes) -> bool:
+def is_ordinary_image(connection: sqlite.Connection, repository: int | None, tag: str, target: bytes) -> bool:
     """Return whether a tag `sha256-<hex>` without a suffix points to an image, and not to a list of referrers.
 
     `target` is the packed digest of a live or deleted manifest. A list of referrers is an index that is empty, or that
@@ -109,7 +107,7 @@ def is_ordinary_image(connection: sqlite3.Connection, repository: int | None, ta
     return bool(entries)
 
 
-def first_entries(connection: sqlite3.Connection, repository: int | None, index: Digest) -> list[Digest]:
+def first_entries(connection: sqlite.Connection, repository: int | None, index: Digest) -> list[Digest]:
     """Return up to 64 of the manifests that a live or deleted index lists. Any other digest has none."""
     row = connection.execute(_LIVE_OR_DELETED, (repository, index.packed)).fetchone()
     if row is None:
@@ -117,7 +115,7 @@ def first_entries(connection: sqlite3.Connection, repository: int | None, index:
     return [Digest.from_bytes(packed) for packed in _first_entries(connection, repository, content=row[0])]
 
 
-def _first_entries(connection: sqlite3.Connection, repository: int | None, content: int) -> list[bytes]:
+def _first_entries(connection: sqlite.Connection, repository: int | None, content: int) -> list[bytes]:
     """Return the lowest packed digests that a live or deleted index lists."""
     deleted = connection.execute(_DELETED_CHILDREN, (content, repository)).fetchone()
     if deleted:
@@ -125,13 +123,13 @@ def _first_entries(connection: sqlite3.Connection, repository: int | None, conte
     return [child for (child,) in connection.execute(_FIRST_CHILDREN, (content, repository, _EXAMINED_ENTRIES))]
 
 
-def tags_of(connection: sqlite3.Connection, repository: int | None, content: int, limit: int) -> list[Tag]:
+def tags_of(connection: sqlite.Connection, repository: int | None, content: int, limit: int) -> list[Tag]:
     """Return the first `limit` tags that point at a manifest, which is given by the id of its content."""
     return [Tag(name) for (name,) in connection.execute(_TAGS, (repository, content, limit)).fetchall()]
 
 
 def tags_of_ancestors(
-    connection: sqlite3.Connection, repository: int | None, digest: Digest, *, cheap_only: bool = False
+    connection: sqlite.Connection, repository: int | None, digest: Digest, *, cheap_only: bool = False
 ) -> list[Tag] | None:
     """Return up to MAX_TAGS tags of the indexes that contain a manifest at any depth.
 
@@ -157,7 +155,7 @@ def tags_of_ancestors(
 
 
 def missing_descendants(
-    connection: sqlite3.Connection, repository: int | None, children: Sequence[Digest], *, cheap_only: bool = False
+    connection: sqlite.Connection, repository: int | None, children: Sequence[Digest], *, cheap_only: bool = False
 ) -> list[Digest] | None:
     """Return some of the manifests that `children` contain at any depth, but that the repository lacks.
 

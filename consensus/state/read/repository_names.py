@@ -6,12 +6,12 @@ events: the first under the old name, and the second under the new one. These fu
 
 from __future__ import annotations
 
-import sqlite3
 from collections.abc import Iterator
 from typing import NamedTuple
 
 from consensus.model.manifest import MAX_INTEGER
 from consensus.state.read.view import ReadTxn
+from consensus.system import sqlite
 
 MAX_RENAMES = 200  # Of one repository, among the events that have not been trimmed.
 
@@ -89,7 +89,7 @@ def current_name(txn: ReadTxn, name: str, cursor: int) -> str:
     return name
 
 
-def names_since(connection: sqlite3.Connection, name: str, time_ms: int) -> list[str]:
+def names_since(connection: sqlite.Connection, name: str, time_ms: int) -> list[str]:
     """Return `name`, and then the names to which its content may have moved since a Unix time in milliseconds."""
     names = [name]
     for known in names:

@@ -26,7 +26,6 @@ mod index.
 
 from __future__ import annotations
 
-import sqlite3
 from collections.abc import Callable, Sequence
 from contextlib import closing
 from dataclasses import dataclass
@@ -47,6 +46,7 @@ from consensus.model.rules import QUOTAS, SETTINGS_KIND, TAG_RULES, TagChange, T
 from consensus.state.read import queries, tombstones
 from consensus.state.read.rows import ResourceRows, select_in
 from consensus.state.read.rules.tag_rules import ChangedTag, check_digest_tag
+from consensus.system import sqlite
 
 MAX_REFERENCING_MANIFESTS = 4
 MAX_REFERRERS_BYTES = 1024 * 1024
@@ -130,7 +130,7 @@ class _Meta(NamedTuple):
 class ReadTxn:
     """A read transaction, created by `StateReader`.
 
-    Use it in a `with` block that contains no `await`. Any method may raise `sqlite3.Error` if the disk fails.
+    Use it in a `with` block that contains no `await`. Any method may raise `sqlite.Error` if the disk fails.
     `on_error` is called with any exception that ends the block.
     """
 
@@ -138,7 +138,7 @@ class ReadTxn:
 
     def __init__(
         self,
-        connection: sqlite3.Connection,
+        connection: sqlite.Connection,
         generation: int,
         compiled: CompiledCache,
         on_error: Callable[[BaseException], None] = lambda _: None,
@@ -162,7 +162,7 @@ class ReadTxn:
                 self._on_error(error)
             if self._applied is None:
                 self._applied = self._read_meta().applied
-        except sqlite3.DatabaseError as meta_error:
+        except sqlite.Error as meta_error:
             self._on_error(meta_error)
             raise
         finally:
@@ -264,7 +264,7 @@ class ReadTxn:
         self.observe(self.applied)
         return self.unobserved_rows(query, *values)
 
-    def inspect(self, function: Callable[[sqlite3.Connection], T]) -> T:
+    def inspect(self, function: Callable[[sqlite.Connection], T]) -> T:
         """Call a function that only reads from the connection, such as the check that a command handler makes."""
         self.observe(self.applied)
         return function(self._connection)
@@ -550,7 +550,7 @@ class ReadTxn:
 class StateReader:
     """A reader of the state in `directory`. Use it from one thread at a time.
 
-    `commit_count` is described in `DatabaseReader`. Any method may raise `sqlite3.Error` if the disk fails. Any
+    `commit_count` is described in `DatabaseReader`. Any method may raise `sqlite.Error` if the disk fails. Any
     damage that a read finds is reported (see `consensus.db.damage`).
 
     Raises:
@@ -561,7 +561,7 @@ class StateReader:
         self._directory = directory
         self._reader = DatabaseReader(directory, commit_count)
         self._compiled = CompiledCache()
-        self._compiled_from: sqlite3.Connection | None = None  # The connection that filled that cache.
+        self._compiled_from: sqlite.Connection | None = None  # The connection that filled that cache.
         self.version = self._reader.version
         self._results: dict[Callable[[ReadTxn], Any], Any] = {}  # Of `read_resources`.
         self._results_read_at: tuple[object, int] = (None, 0)  # A database, and its `resources_mod_index`.

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import sqlite3
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import replace
@@ -27,7 +26,7 @@ from consensus.model.names import RepositoryName
 from consensus.model.shares import ADMINISTRATORS_SHARE, access_share
 from consensus.proposer import current_actor
 from consensus.state.commands.base import Actor
-from consensus.system import clock
+from consensus.system import clock, sqlite
 from node.access import (
     ALL_REPOSITORIES,
     SOCKET_USER,
@@ -359,7 +358,7 @@ def _error_response(error: Exception) -> Response:
             pass
         case StateUnconfirmed():
             problems = (Problem(f"cannot confirm that this node's state is up to date: {error}"),)
-        case StoreError() | StateRejected() | InvalidPolicy() | sqlite3.Error() | OSError():
+        case StoreError() | StateRejected() | InvalidPolicy() | sqlite.Error() | OSError():
             log.error("management_request_failed", exc_info=error)
             problems = (Problem("this node's storage failed; see its log for details"),)
         case _:

@@ -77,7 +77,7 @@ An exception class that is not listed uses the rule of its nearest base class.
     ├── RangeUnsatisfiable      416 SIZE_INVALID, Content-Range
     ├── ClientLimitExceeded     429 TOOMANYREQUESTS, Retry-After
     └── Overloaded              503 UNAVAILABLE, Retry-After
-    sqlite3.Error               503 UNAVAILABLE, Retry-After: the disk that holds the state database failed
+    sqlite.Error               503 UNAVAILABLE, Retry-After: the disk that holds the state database failed
     anything else               500 UNKNOWN
 
 The codes for 4xx statuses are defined by the OCI distribution specification. It defines none for 5xx statuses.
@@ -86,7 +86,6 @@ The codes for 4xx statuses are defined by the OCI distribution specification. It
 from __future__ import annotations
 
 import logging
-import sqlite3
 from dataclasses import dataclass
 from typing import Any
 
@@ -105,6 +104,7 @@ from consensus.errors import (
     LogOverloaded,
     StateRejected,
 )
+from consensus.system import sqlite
 from node import access, errors
 from node.api.oci.preconditions import entity_tag
 from node.api.oci.uploads import progress_headers
@@ -236,7 +236,7 @@ RULES: dict[type[BaseException], ErrorRule] = {
     http_errors.Overloaded: ErrorRule(503, "UNAVAILABLE", 2),
     InvalidPolicy: _STORAGE_FAILED,
     StateRejected: _STORAGE_FAILED,
-    sqlite3.Error: _STORAGE_FAILED,
+    sqlite.Error: _STORAGE_FAILED,
 }
 
 

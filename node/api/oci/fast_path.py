@@ -8,13 +8,12 @@ Instead of calling `ContentChecks.authorize_read`, it uses the cached results of
 
 from __future__ import annotations
 
-import sqlite3
 from dataclasses import dataclass
 from functools import lru_cache, partial
 
 from consensus.errors import ConsensusError
 from consensus.model.names import Digest, Reference, RepositoryName, parse_reference
-from consensus.system import clock, tracing
+from consensus.system import clock, sqlite, tracing
 from node.access import ANONYMOUS, Action, Caller, Unauthenticated
 from node.api.oci import access, routes
 from node.api.oci.blobs import blob_headers, blob_location, content_range
@@ -133,7 +132,7 @@ class PullFastPath:
                 self._token(exchange)
             else:
                 self._authorize_and_serve(exchange)
-        except (ConsensusError, StoreError, RangeUnsatisfiable, sqlite3.Error, OSError):
+        except (ConsensusError, StoreError, RangeUnsatisfiable, sqlite.Error, OSError):
             return False  # Nothing has been sent. The application hits the same error and reports it.
         if not record.status:
             return False

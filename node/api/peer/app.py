@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import re
-import sqlite3
 from collections.abc import Mapping
 from functools import partial
 from pathlib import Path
@@ -17,6 +16,7 @@ from pathlib import Path
 import msgspec
 
 from consensus.model.names import StoreId
+from consensus.system import sqlite
 from node.access import UNRESTRICTED, NoAuthentication
 from node.api.oci import blobs, routes
 from node.api.oci.app import OciApp, create_app
@@ -89,7 +89,7 @@ def create_peer_app(
         compacted = _int_parameter(request, "compacted")
         try:
             page = await asyncio.to_thread(read_inventory_page, inventory, incarnation, after, compacted)
-        except sqlite3.OperationalError as error:  # The replicator has not created the database yet.
+        except sqlite.Error as error:  # The replicator has not created the database yet.
             raise Overloaded("the inventory is not available yet; retry later") from error
         return Response(200, (_MSGPACK_CONTENT_TYPE,), page.encode())
 

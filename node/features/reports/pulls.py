@@ -6,7 +6,6 @@ Members move both to the log only from time to time, so each member is asked for
 from __future__ import annotations
 
 import asyncio
-import sqlite3
 from collections import Counter
 from contextlib import closing, suppress
 from functools import partial
@@ -20,7 +19,7 @@ from consensus.model.projects import project_of
 from consensus.state.commands.usage import DAY_MS
 from consensus.state.read.repository_names import NameTimes, name_times
 from consensus.state.read.view import ReadTxn
-from consensus.system import clock
+from consensus.system import clock, sqlite
 from node.access import Action
 from node.cluster.calls import MemberContext, peer_call
 from node.features.lifecycle.retention.pulls import with_pulls_file
@@ -110,7 +109,7 @@ async def collect_pull_counts(services: Services, repository: RepositoryName, di
     replies: list[RecentPulls] = []
 
     async def ask(member: str) -> None:
-        with suppress(TimeoutError, sqlite3.Error):
+        with suppress(TimeoutError, sqlite.Error):
             async with asyncio.timeout(None if member == services.this_member.member else MEMBER_SECONDS):
                 (reply,) = await services.cluster.call_each([member], recent_pulls, query)
             if isinstance(reply, RecentPulls):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sqlite3
 from bisect import bisect_left
 
 from consensus.model.names import Digest, RepositoryName
@@ -11,6 +10,7 @@ from consensus.state.commands.usage import UsageKind
 from consensus.state.read import events
 from consensus.state.read.repository_names import NameTimes
 from consensus.state.read.view import ReadTxn
+from consensus.system import sqlite
 
 
 def logged_pulls(txn: ReadTxn, name: str, digest: Digest, days: set[int]) -> int:
@@ -39,7 +39,7 @@ def logged_last_pull_ms(txn: ReadTxn, repository: RepositoryName, digest: Digest
 
 
 def unlogged_last_pulls_ms(
-    names: list[NameTimes], digests: tuple[str, ...], pulls_file: sqlite3.Connection
+    names: list[NameTimes], digests: tuple[str, ...], pulls_file: sqlite.Connection
 ) -> dict[str, int]:
     """Return the Unix times of the last pulls that are still in a member's file, by digest. `names` is newest first."""
     query = (

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import sqlite3
 from collections import defaultdict
 from collections.abc import Container, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
@@ -24,7 +23,7 @@ from consensus.model.projects import project_of
 from consensus.model.shares import project_share
 from consensus.state.commands.blobs import BlobDescriptor, RecordBlobs
 from consensus.state.read.view import ReadTxn
-from consensus.system import clock
+from consensus.system import clock, sqlite
 from node.cluster.candidates import candidates
 from node.cluster.client import ClusterClient, UnreachableMember
 from node.cluster.roles import limited_roles
@@ -278,7 +277,7 @@ class _Push:
         if member == self._this_member.member:
             try:
                 reply = await self._copy_holder.store_copies(self._repository, sizes, wait_seconds)
-            except (StoreError, StateRejected, sqlite3.Error) as error:
+            except (StoreError, StateRejected, sqlite.Error) as error:
                 reply = UnreachableMember(member, self._this_member.region, str(error))
         else:
             blobs = tuple((str(digest), size_bytes) for digest, size_bytes in sizes.items())

@@ -8,7 +8,6 @@ has failed.
 from __future__ import annotations
 
 import asyncio
-import sqlite3
 from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Mapping
 from contextlib import aclosing, suppress
 from dataclasses import replace
@@ -18,7 +17,7 @@ from typing import Any, Protocol
 from consensus.errors import StateRejected
 from consensus.model.names import Digest, RepositoryName, StoreId
 from consensus.model.projects import project_of
-from consensus.system import clock
+from consensus.system import clock, sqlite
 from consensus.system.tasks import task_group
 from node.cluster.calls import PeerCall, peer_call
 from node.cluster.roles import limited_roles
@@ -89,7 +88,7 @@ class CopyHolder:
 
         Raises:
             StoreError: the local store failed.
-            StateRejected, sqlite3.Error: the state database cannot be read.
+            StateRejected, sqlite.Error: the state database cannot be read.
         """
         this_member = self._this_member
         started_at = clock.monotonic()
@@ -162,7 +161,7 @@ class CopyHolder:
             try:
                 async for request in self._requests_when_recorded(batch):
                     group.create_task(self._fetch(replace(request, project=project), missing, reasons))
-            except (StateRejected, sqlite3.Error) as error:
+            except (StateRejected, sqlite.Error) as error:
                 reasons.append(f"{type(error).__name__}: {error}")
 
     async def _requests_when_recorded(self, digests: list[Digest]) -> AsyncIterator[BlobRequest]:

@@ -6,7 +6,6 @@ entry of an index, or any digest in the text of an opaque manifest. Only entries
 
 from __future__ import annotations
 
-import sqlite3
 from typing import NamedTuple
 
 from consensus.db.damage import verified_manifest
@@ -15,6 +14,7 @@ from consensus.model.names import Digest, Tag
 from consensus.state.read import reachability
 from consensus.state.read.rows import select_in
 from consensus.state.read.view import ReadTxn
+from consensus.system import sqlite
 
 
 class ManifestRow(NamedTuple):
@@ -99,7 +99,7 @@ def ancestors(txn: ReadTxn, repository: int | None, digests: list[Digest], *, on
     )
     values = (repository, only_indexes, OCI_INDEX, DOCKER_LIST)
 
-    def walk(connection: sqlite3.Connection) -> list[bytes]:
+    def walk(connection: sqlite.Connection) -> list[bytes]:
         level = [digest.packed for digest in digests]
         seen = set(level)
         found = []

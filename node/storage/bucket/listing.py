@@ -7,7 +7,6 @@ It shows the past. A job must ask the bucket again before it fetches or deletes 
 from __future__ import annotations
 
 import asyncio
-import sqlite3
 import threading
 from collections.abc import Collection, Iterator
 from contextlib import closing, contextmanager, suppress
@@ -15,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from consensus.model.names import Digest
-from consensus.system import clock, entropy
+from consensus.system import clock, entropy, sqlite
 from node.storage.bucket.client import BucketClient
 from node.storage.bucket.key_set import KeySet
 from node.storage.bucket.links import all_links
@@ -41,7 +40,7 @@ class BucketListing:
         self._client = client
         self._path = path
         self._lock = threading.RLock()
-        self._connection: sqlite3.Connection | None = None
+        self._connection: sqlite.Connection | None = None
         self._inode = 0  # Of the file that the connection has open.
 
     async def renew(self) -> None:
@@ -102,7 +101,7 @@ class BucketListing:
         """Remove blobs that this node deletes. A failure only leaves the listing as old as it was."""
         with suppress(StoreFailed), self._opened() as connection:
             if connection:
-                with connection:
+                with sqlite.transaction(connection):
                     connection.executemany("DELETE FROM links WHERE digest = ?", [(blob.packed,) for blob in digests])
 
     def close(self) -> None:
@@ -122,7 +121,7 @@ class BucketListing:
             return connection.execute(query, values).fetchall() if connection else []
 
     @contextmanager
-    def _opened(self) -> Iterator[sqlite3.Connection | None]:
+    def _opened(self) -> Iterator[sqlite.Connection | None]:
         """Yield a connection to the current file, or None if there is none."""
         with self._lock, _file_errors():
             inode = 0
@@ -139,19 +138,19 @@ def _create(path: Path, start: tuple[int, float]) -> None:
     with _file_errors():
         path.parent.mkdir(exist_ok=True)
         path.touch()
-        with closing(_connect(path)) as connection, connection:
-            connection.executescript(_SCHEMA)
+        with closing(_connect(path)) as connection, sqlite.transaction(connection):
+            sqlite.run_script(connection, _SCHEMA)
             connection.execute("INSERT INTO start VALUES (?, ?)", start)
 
 
 def _add(path: Path, rows: list[tuple[bytes, str]]) -> None:
     # Each page has its own connection, so that a cancelled listing never closes one that a thread still uses.
-    with _file_errors(), closing(_connect(path)) as connection, connection:
+    with _file_errors(), closing(_connect(path)) as connection, sqlite.transaction(connection):
         connection.executemany(_ADD, rows)
 
 
-def _connect(path: Path) -> sqlite3.Connection:
-    connection = sqlite3.connect(f"{path.absolute().as_uri()}?mode=rw", uri=True, check_same_thread=False)
+def _connect(path: Path) -> sqlite.Connection:
+    connection = sqlite.connect(path, "rw")
     connection.execute("PRAGMA journal_mode = MEMORY")
     connection.execute("PRAGMA synchronous = OFF")
     return connection
@@ -161,5 +160,5 @@ def _connect(path: Path) -> sqlite3.Connection:
 def _file_errors() -> Iterator[None]:
     try:
         yield
-    except (sqlite3.Error, OSError) as error:
+    except (sqlite.Error, OSError) as error:
         raise StoreFailed(f"cannot use the local listing of the bucket: {error}") from error

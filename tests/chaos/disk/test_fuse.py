@@ -5,7 +5,6 @@ import fcntl
 import mmap
 import os
 import re
-import sqlite3
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -16,6 +15,7 @@ import pytest
 
 from chaos.disk.control import LossyMount, fuse_unavailable_reason
 from chaos.disk.faults import Fault
+from consensus.system import sqlite
 from consensus.system.clock import monotonic
 from consensus.system.disk import file_identity, sync_data, sync_directory
 
@@ -126,26 +126,26 @@ def test_shared_memory_maps_are_coherent_and_msync_is_durable(mount: LossyMount,
 
 
 _INSERT_AND_DIE = """
-import os, sqlite3, sys
-database = sqlite3.connect(sys.argv[1])
+import apsw, os, sys
+database = apsw.Connection(sys.argv[1])
 database.execute("PRAGMA synchronous=NORMAL")
-database.executemany("INSERT INTO items VALUES (?)", [(value,) for value in range(1000)])
-database.commit()
+with database:
+    database.executemany("INSERT INTO items VALUES (?)", [(value,) for value in range(1000)])
 assert database.execute("SELECT count(*) FROM items").fetchone() == (2000,)
 os._exit(0)
 """
 
 
 def test_sqlite_recovers_to_last_checkpoint_after_crash(mount: LossyMount, directory: Path) -> None:
-    with closing(sqlite3.connect(directory / "db")) as database:
+    with closing(sqlite.connect(directory / "db")) as database:
         database.execute("PRAGMA journal_mode=WAL")
         database.execute("CREATE TABLE items (value INTEGER)")
-        database.executemany("INSERT INTO items VALUES (?)", [(value,) for value in range(1000)])
-        database.commit()
+        with sqlite.transaction(database):
+            database.executemany("INSERT INTO items VALUES (?)", [(value,) for value in range(1000)])
     sync_directory(directory)
     subprocess.run([sys.executable, "-c", _INSERT_AND_DIE, str(directory / "db")], check=True)
     mount.crash()
-    with closing(sqlite3.connect(directory / "db")) as database:
+    with closing(sqlite.connect(directory / "db")) as database:
         assert database.execute("SELECT count(*) FROM items").fetchone() == (1000,)
         assert database.execute("PRAGMA integrity_check").fetchone() == ("ok",)
 

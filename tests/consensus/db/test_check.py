@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sqlite3
 from contextlib import closing
 from functools import partial
 from pathlib import Path
@@ -18,6 +17,7 @@ from consensus.state.commands.base import Command, Envelope
 from consensus.state.commands.cluster import CheckState, RegisterProposer
 from consensus.state.commands.codec import encode
 from consensus.state.read.view import StateReader
+from consensus.system import sqlite
 from tests.support.consensus.state_node import open_state, put, snapshot_of
 from tests.support.waiting import eventually
 
@@ -85,7 +85,7 @@ def test_state_hash_covers_the_bytes_of_manifests(tmp_path: Path) -> None:
     with open_state(tmp_path) as (state, _):
         state.apply(LOG[:3])
         before = state.hash()
-        with closing(sqlite3.connect(files.current(tmp_path) or "")) as connection, connection:
+        with closing(sqlite.connect(files.current(tmp_path))) as connection, connection:
             connection.execute("UPDATE contents SET bytes = x'00'")
         assert state.hash() != before
 

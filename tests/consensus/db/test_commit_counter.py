@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 
+import apsw
 import pytest
 
 from consensus.db.commit_counter import CommitCounter
@@ -37,7 +38,7 @@ def reader(tmp_path: Path, node: StateNode, counter: CommitCounter) -> Iterator[
 
 def test_sqlite_is_queried_once_per_commit(node: StateNode, reader: StateReader) -> None:
     statements: list[str] = []
-    reader._reader.connection().set_trace_callback(statements.append)
+    reader._reader.connection().trace_v2(apsw.SQLITE_TRACE_STMT, lambda event: statements.append(event["sql"]))
     for commits in (1, 2):
         assert len({reader.version() for _ in range(5)}) == 1
         assert len(statements) == commits

@@ -136,7 +136,7 @@ def test_change_reads_and_decodes_nothing_of_other_projects(node: StateNode) -> 
         """Return the resources of one project, and the number of steps that SQLite needed."""
         steps: list[None] = []
         with node.views.snapshot() as txn:
-            txn._connection.set_progress_handler(lambda: steps.append(None), 1)
+            txn._connection.set_progress_handler(lambda: bool(steps.append(None)), 1)
             index = txn.indexed(empty)
             txn._connection.set_progress_handler(None, 1)
         return index.in_project("p7"), len(steps)

@@ -1,11 +1,11 @@
 """Finding and reporting damage in a state database, and keeping it out of snapshots."""
 
-import sqlite3
 import threading
 from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
 
+import apsw
 import pytest
 
 from consensus.db import files, snapshot
@@ -23,6 +23,7 @@ from consensus.state.commands.codec import encode, split_manifest
 from consensus.state.commands.manifests import PutManifest
 from consensus.state.machine import StateMachine
 from consensus.state.read.view import StateReader
+from consensus.system import sqlite
 from tests.support.consensus import damage, states
 from tests.support.consensus.states import CLUSTER
 from tests.support.content import typed_digest
@@ -34,7 +35,7 @@ MANIFEST = b'{"a manifest": "with some content"}'
 
 
 def write_invalid_text(directory: Path) -> None:
-    with closing(sqlite3.connect(damage.database_in(directory))) as connection, connection:
+    with closing(sqlite.connect(damage.database_in(directory))) as connection, connection:
         connection.execute("UPDATE manifests SET media_type = CAST(x'ff' AS TEXT)")
 
 
@@ -84,7 +85,7 @@ def test_read_of_a_changed_manifest_fails_and_reports_contained_damage(directory
 def test_read_of_a_corrupt_page_replaces_a_report_of_contained_damage(directory: Path) -> None:
     report_damage(directory, Damage("a manifest", is_contained=True))
     DAMAGES["page"](directory)
-    with closing(StateReader(directory)) as reader, pytest.raises(sqlite3.DatabaseError):
+    with closing(StateReader(directory)) as reader, pytest.raises(sqlite.Error):
         reader.read_local(lambda txn: txn.resolve(APP, TAG))
     report_damage(directory, Damage("another manifest", is_contained=True))
     assert read_damage(directory) == Damage("SQLite reports: database disk image is malformed")
@@ -100,7 +101,7 @@ def test_reader_that_cannot_open_the_database_reports_it(directory: Path) -> Non
 
 
 def test_other_errors_are_not_damage(directory: Path) -> None:
-    with closing(StateReader(directory)) as reader, pytest.raises(sqlite3.OperationalError) as raised:
+    with closing(StateReader(directory)) as reader, pytest.raises(apsw.SQLError) as raised:
         reader.read_local(lambda txn: txn.query("SELECT * FROM no_such_table"))
     assert (damage_of(raised.value), read_damage(directory), search(directory)) == (None, None, None)
 
@@ -141,10 +142,10 @@ def test_repeated_push_restores_a_manifest_and_the_report_is_withdrawn(directory
 
 def test_report_of_an_invalid_text_is_not_withdrawn(directory: Path) -> None:
     write_invalid_text(directory)
-    with closing(StateReader(directory)) as reader, pytest.raises(sqlite3.OperationalError):
+    with closing(StateReader(directory)) as reader, pytest.raises(apsw.CorruptError):
         reader.read_local(lambda txn: txn.resolve(APP, TAG))
 
-    expected = Damage("a text is not valid UTF-8")
+    expected = Damage("SQLite reports: a text is not valid UTF-8")
     assert (search(directory), read_damage(directory)) == (expected, expected)
 
 
@@ -162,9 +163,9 @@ def test_snapshot_is_searched_once_on_its_way_to_a_member(tmp_path: Path, monkey
     statements: list[str] = []
     open_immutable = files.open_immutable
 
-    def open_traced(path: Path) -> sqlite3.Connection:
+    def open_traced(path: Path) -> sqlite.Connection:
         connection = open_immutable(path)
-        connection.set_trace_callback(statements.append)
+        connection.trace_v2(apsw.SQLITE_TRACE_STMT, lambda event: statements.append(event["sql"]))
         return connection
 
     monkeypatch.setattr(files, "open_immutable", open_traced)

@@ -2,7 +2,6 @@
 
 import os
 import shutil
-import sqlite3
 import subprocess
 import sys
 import threading
@@ -18,6 +17,7 @@ from consensus.db.reader import DatabaseReader, open_reader
 from consensus.errors import StateRejected
 from consensus.state.machine import StateMachine
 from consensus.state.read.view import StateReader
+from consensus.system import sqlite
 from tests.support.consensus import states
 from tests.support.consensus.states import CLUSTER
 
@@ -160,11 +160,11 @@ def test_reader_retries_if_generation_is_replaced_while_opening(
 ) -> None:
     """The reader opens the old database just as it is replaced, and that generation's WAL is deleted first."""
     states.advance(state, 50)
-    connect = sqlite3.connect
+    connect = sqlite.connect
     replaced: list[bool] = []
 
-    def slow_connect(*args: Any, **kwargs: Any) -> sqlite3.Connection:
-        connection: sqlite3.Connection = connect(*args, **kwargs)
+    def slow_connect(*args: Any, **kwargs: Any) -> sqlite.Connection:
+        connection: sqlite.Connection = connect(*args, **kwargs)
         if not replaced:
             replaced.append(True)
             os.link(directory / "db-1.sqlite", tmp_path / "kept")
@@ -173,7 +173,7 @@ def test_reader_retries_if_generation_is_replaced_while_opening(
         return connection
 
     with reading_process(directory):  # This prevents the writer from checkpointing when it closes the old generation.
-        monkeypatch.setattr(sqlite3, "connect", slow_connect)
+        monkeypatch.setattr(sqlite, "connect", slow_connect)
         with closing(open_reader(directory)) as connection:
             assert files.read_meta(connection).applied == 300
     assert replaced

@@ -4,7 +4,6 @@ import dataclasses
 import hashlib
 import random
 import shutil
-import sqlite3
 import tempfile
 from collections.abc import Iterator
 from contextlib import closing
@@ -21,6 +20,7 @@ from consensus.db.snapshot import CHUNK_BYTES, SnapshotMeta
 from consensus.errors import SnapshotDamaged, SnapshotRejected
 from consensus.log.port import Entry
 from consensus.state.machine import StateMachine
+from consensus.system import sqlite
 from tests.support.consensus import states
 from tests.support.consensus.states import CLUSTER
 from tests.support.consensus.strategies import logs
@@ -205,7 +205,7 @@ def test_verify_detects_another_database_with_matching_metadata(
 ) -> None:
     _, metadata = sample
     not_a_state = tmp_path / "not-a-state"
-    with closing(sqlite3.connect(not_a_state)) as connection:
+    with closing(sqlite.connect(not_a_state)) as connection:
         connection.execute("CREATE TABLE t (x)")
     forged = dataclasses.replace(
         metadata,

@@ -5,11 +5,11 @@ import os
 import re
 import resource
 import shutil
-import sqlite3
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
 
+import apsw
 import pytest
 
 from consensus.db import files as generation
@@ -27,6 +27,7 @@ from consensus.state.commands.codec import encode
 from consensus.state.commands.manifests import DeleteTag, PutManifest, StageContent
 from consensus.state.machine import StateMachine
 from consensus.state.read.view import StateReader
+from consensus.system import sqlite
 from tests.support.consensus.state_node import create_state
 from tests.support.content import typed_digest
 
@@ -71,11 +72,9 @@ def state(directory: Path) -> Iterator[StateMachine]:
 def rows(directory: Path, query: str) -> list[tuple[object, ...]]:
     path = generation.current(directory)
     assert path is not None
-    connection = sqlite3.connect(path)
+    connection = sqlite.connect(path)
     try:
-        found = connection.execute(query).fetchall()
-        connection.commit()
-        return found
+        return connection.execute(query).fetchall()
     finally:
         connection.close()
 
@@ -217,7 +216,7 @@ def test_full_disk_raises_and_leaves_the_state_unchanged(directory: Path, state:
     staged = [StageContent(REPOSITORY, typed_digest(b""), part, 64, bytes(90_000)) for part in range(30)]
     entries = [entry(index, command) for index, command in enumerate(staged, 3)]
     wal = directory / "db-1.sqlite-wal"
-    with file_size_limit(wal.stat().st_size + 100_000), pytest.raises(sqlite3.OperationalError):
+    with file_size_limit(wal.stat().st_size + 100_000), pytest.raises(apsw.IOError):
         state.apply(entries)
     assert (state.applied, state.hash()) == (2, before)
     state.close()
@@ -364,7 +363,7 @@ def test_hash_covers_every_column_of_every_table(tmp_path: Path) -> None:
     """The exceptions are the data that is local to each node, and the columns that can have only one value."""
     excluded = {"meta.one", "matching.one", "meta.compacted_index"}
     samples = {"INTEGER": (1, 2), "TEXT": ("a", "b"), "BLOB": (b"a", b"b")}
-    with closing(sqlite3.connect(create_state(tmp_path / "own", "cluster"))) as connection:
+    with closing(sqlite.connect(create_state(tmp_path / "own", "cluster"))) as connection:
         execute = connection.execute
         execute("BEGIN")
         for (trigger,) in execute("SELECT name FROM sqlite_schema WHERE type = 'trigger'").fetchall():

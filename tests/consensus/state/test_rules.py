@@ -1,7 +1,6 @@
 """Tests that applying commands enforces tag rules and quotas."""
 
 import json
-import sqlite3
 import tempfile
 from contextlib import closing
 from itertools import pairwise
@@ -26,6 +25,7 @@ from consensus.state.commands.repositories import RenameRepository
 from consensus.state.commands.resources import ResourceWrite, WriteResources
 from consensus.state.machine import StateMachine
 from consensus.state.read.rules import quotas
+from consensus.system import sqlite
 from tests.support.consensus import invariants
 from tests.support.consensus.commands import staged_put
 from tests.support.consensus.images import ImageNode, digest, manifest, resource, signature_tag, steps
@@ -142,12 +142,12 @@ def test_spec_that_would_stop_every_member_is_refused(images: ImageNode, kind: s
     assert images.refuse(WriteResources((ResourceWrite(kind, "bad", spec),))).reason is ResultReason.MALFORMED
 
 
-def specs(connection: sqlite3.Connection, kind: str) -> dict[str, Any]:
+def specs(connection: sqlite.Connection, kind: str) -> dict[str, Any]:
     rows = connection.execute("SELECT name, spec FROM resources WHERE kind = ?", (kind,))
     return {name: json.loads(spec) for name, spec in rows}
 
 
-def check_tag_change(connection: sqlite3.Connection, repository: str, tag: str, change: str, former_name: str) -> None:
+def check_tag_change(connection: sqlite.Connection, repository: str, tag: str, change: str, former_name: str) -> None:
     """Assert that the rules allow a tag to be created, moved or deleted.
 
     `former_name` is the repository from which a rename took the tag, or "". A tag that is older than a tag rule
@@ -162,7 +162,7 @@ def check_tag_change(connection: sqlite3.Connection, repository: str, tag: str, 
             assert spec.get(f"allow_{change}"), f"{change} of {repository}:{tag}"
 
 
-def apply_and_check(state: StateMachine, connection: sqlite3.Connection, entry: Entry) -> CommandResult:
+def apply_and_check(state: StateMachine, connection: sqlite.Connection, entry: Entry) -> CommandResult:
     """Apply an entry, and assert that it has broken no rule."""
     rows, tags = invariants.visible_rows(connection), invariants.tags(connection)
     usages, incomplete = invariants.recount_quotas(connection), invariants.incomplete_tags(connection)

@@ -3,7 +3,6 @@
 import ast
 import pkgutil
 import re
-import sqlite3
 from collections.abc import Iterator
 from importlib import import_module
 from pathlib import Path
@@ -14,6 +13,7 @@ import pytest
 from consensus import state
 from consensus.db import files
 from consensus.db.upgrades import UPGRADES
+from consensus.system import sqlite
 from tests.support.consensus.state_node import create_state
 
 # These tables may be scanned, because they have one row or a small size limit.
@@ -66,13 +66,13 @@ def parameters(statement: str) -> int:
 
 
 @pytest.fixture(scope="module")
-def empty(tmp_path_factory: pytest.TempPathFactory) -> Iterator[sqlite3.Connection]:
+def empty(tmp_path_factory: pytest.TempPathFactory) -> Iterator[sqlite.Connection]:
     connection = files.open_reader(create_state(tmp_path_factory.mktemp("plans") / "state", "cluster"))
     yield connection
     connection.close()
 
 
-def query_plan(connection: sqlite3.Connection, statement: str) -> list[str]:
+def query_plan(connection: sqlite.Connection, statement: str) -> list[str]:
     complete = f"{statement} (?, ?, ?)" if statement.endswith("IN") else statement
     rows = connection.execute(f"EXPLAIN QUERY PLAN {complete}", [0] * parameters(complete))
     # Newer versions of SQLite turn an EXISTS into a join, and label the same search differently.
@@ -87,7 +87,7 @@ def test_sql_statements_are_found() -> None:
 
 @pytest.mark.e2e
 @pytest.mark.parametrize("statement", STATEMENTS)
-def test_statement_does_not_scan_an_unbounded_table(empty: sqlite3.Connection, statement: str) -> None:
+def test_statement_does_not_scan_an_unbounded_table(empty: sqlite.Connection, statement: str) -> None:
     plan = query_plan(empty, statement)
     scanned = {line.split()[1] for line in plan if line.startswith("SCAN ") and line != "SCAN CONSTANT ROW"}
     # A recursive query or a subquery scans its own rows, whose number it limits.
@@ -133,7 +133,7 @@ def test_statement_does_not_scan_an_unbounded_table(empty: sqlite3.Connection, s
         ("tag < ?2 || '/'", "events_by_tag (repository=? AND tag>? AND tag<?)"),
     ],
 )
-def test_statement_uses_its_most_selective_index(empty: sqlite3.Connection, fragment: str, search: str) -> None:
+def test_statement_uses_its_most_selective_index(empty: sqlite.Connection, fragment: str, search: str) -> None:
     """A search by a shorter key is not reported as a scan, but it can still read a whole repository or table."""
     plans = ["\n".join(query_plan(empty, statement)) for statement in STATEMENTS if fragment in statement]
     assert plans

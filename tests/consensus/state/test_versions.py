@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import sqlite3
 import tomllib
 from collections.abc import AsyncIterator, Iterator
 from contextlib import closing
 from pathlib import Path
 
+import apsw
 import msgpack
 import pytest
 from msgspec.structs import replace
@@ -28,6 +28,7 @@ from consensus.state.machine import StateMachine
 from consensus.state.read import events
 from consensus.state.read.lookup_cache import LookupCache
 from consensus.state.read.view import ReadTxn, StateReader
+from consensus.system import sqlite
 from consensus.version import FIRST_RELEASES, INITIAL_CLUSTER_VERSION, MAX_CLUSTER_VERSION, RELEASE
 from tests.support.consensus.state_node import REPOSITORY, V1, StateNode, put, record
 
@@ -129,7 +130,7 @@ def test_failing_upgrade_changes_nothing(node: StateNode, monkeypatch: pytest.Mo
     index = node.apply(put(b"{}", "v1"))
     before, batch = node.views.hash(), [entry(index + 1, record()), entry(index + 2, RaiseClusterVersion(NEXT))]
     monkeypatch.setitem(UPGRADES, NEXT, (*UPGRADE, "INSERT INTO test_notes VALUES ('v1')"))
-    with pytest.raises(sqlite3.IntegrityError):
+    with pytest.raises(apsw.ConstraintError):
         node.state.apply(batch)
     assert node.views.hash() == (node.state.applied, node.state.hash()) == before
     assert node.state.cluster_version == INITIAL_CLUSTER_VERSION
@@ -199,8 +200,8 @@ async def test_propose_never_appends_an_entry_that_would_stop_it(
 )
 def test_state_of_an_unsupported_release_is_refused_and_unchanged(tmp_path: Path, script: str, message: str) -> None:
     path = files.create(tmp_path, "cluster")
-    with closing(sqlite3.connect(path)) as connection:
-        connection.executescript(script)
+    with closing(sqlite.connect(path)) as connection:
+        sqlite.run_script(connection, script)
     before = path.read_bytes()
     with pytest.raises(VersionUnsupported, match=message):
         files.check_version(tmp_path)

@@ -26,8 +26,9 @@ class CountingWriter(LogWriter):
         state._connection.set_progress_handler(self._count, 1)
         super().__init__(state, reader)
 
-    def _count(self) -> None:
+    def _count(self) -> bool:
         self.steps[-1] += 1
+        return False
 
     def _append(self, entry: Entry) -> CommandResult:
         self.steps.append(0)

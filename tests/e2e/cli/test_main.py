@@ -17,7 +17,7 @@ from tests.support.cli import MERIDIAN, clean_environment, fails, meridian, succ
 
 HEAVY_MODULES = {
     *("aiohttp", "asyncio", "cryptography", "grpc", "httpx", "logging", "opentelemetry", "prometheus_client"),
-    *("pysyncobj", "rich", "sqlite3", "starlette", "uvloop"),
+    *("pysyncobj", "rich", "apsw", "starlette", "uvloop"),
 }
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 import shutil
-import sqlite3
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -20,6 +19,7 @@ from chaos.harness.images import IMAGE_INDEX, IMAGE_MANIFEST, build_index, descr
 from chaos.harness.node import NodeProcess
 from consensus.db import files
 from consensus.raft.identity import Fingerprint
+from consensus.system import sqlite
 from node.config.loader import load
 from tests.support.cli import meridian, succeeds
 from tests.support.nodes import blob_file, running_cluster, wait_until_ready
@@ -252,8 +252,8 @@ def test_rolled_back_member_that_the_leader_remembers_halts_and_rejoins(cluster:
 def edit_state(node: NodeProcess, statement: str) -> None:
     path = files.current(node.data_dir / "state")
     assert path is not None
-    with closing(sqlite3.connect(path, timeout=30)) as connection, connection:
-        assert connection.execute(statement).rowcount
+    with closing(sqlite.connect(path, busy_seconds=30)) as connection, connection:
+        assert sqlite.write(connection, statement, ())
 
 
 @pytest.mark.parametrize("leader", ["eu", pytest.param("us", marks=pytest.mark.slow)])

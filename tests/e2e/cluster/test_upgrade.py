@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import signal
-import sqlite3
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
@@ -18,6 +17,7 @@ from chaos.harness.images import digest_of
 from chaos.harness.node import KILL_ON_PARENT_EXIT, SHORT_LOG, NodeProcess, Settings
 from consensus.db import files
 from consensus.db.hash import state_hash
+from consensus.system import sqlite
 from consensus.version import MAX_CLUSTER_VERSION, RELEASE
 from node.features.operations.members.upgrade import INTERVAL_SECONDS
 from tests.support.membership.checks import readiness
@@ -92,9 +92,9 @@ def set_hold(node: NodeProcess, *, hold: bool) -> None:
 
 
 @contextmanager
-def read_state(node: NodeProcess) -> Iterator[sqlite3.Connection]:
+def read_state(node: NodeProcess) -> Iterator[sqlite.Connection]:
     """Open a transaction on a node's state. This build's own readers would refuse a state that has been upgraded."""
-    with closing(sqlite3.connect(f"file:{files.current(node.data_dir / 'state')}?mode=ro", uri=True)) as connection:
+    with closing(sqlite.connect(files.current(node.data_dir / "state"), "ro")) as connection:
         connection.execute("BEGIN")
         yield connection
 

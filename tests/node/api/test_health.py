@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-import sqlite3
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from typing import Any, cast
 from unittest.mock import Mock
 
+import apsw
 import httpx
 import pytest
 
+from consensus.system import sqlite
 from node.access import UNRESTRICTED, NoAuthentication
 from node.api.health import READ_WAIT_SECONDS, HealthProbe
 from node.api.node_health import OK
@@ -49,7 +50,7 @@ class FakeNode:
         return None if self.unhealthy is None else MetadataStatus(1, 1, 1, 1, 1, "eu", False, unhealthy=self.unhealthy)
 
     def read_state(self, query: object) -> str:
-        if isinstance(self.read_error, sqlite3.Error):
+        if isinstance(self.read_error, sqlite.Error):
             raise self.read_error
         return self.maintenance
 
@@ -90,7 +91,7 @@ async def client_of(node: FakeNode) -> AsyncIterator[httpx.AsyncClient]:
         (FakeNode(read_seconds=8.0, unhealthy="no quorum"), 503, 503),
         (FakeNode(read_error=StateUnconfirmed("secret")), 200, 503),  # A long election, without stale reads.
         (FakeNode(read_error=StateUnconfirmed("secret"), unhealthy="no quorum"), 503, 503),
-        (FakeNode(read_error=sqlite3.OperationalError("secret")), 503, 503),
+        (FakeNode(read_error=apsw.IOError("secret")), 503, 503),
         (FakeNode(registry="draining"), 503, 503),
         (FakeNode(withdrawal="the store check has failed"), 503, 200),
         (FakeNode(checks=(CheckResult("store", "failed", "secret"),)), 200, 200),  # No other member is well.

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sqlite3
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
@@ -13,6 +12,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
 from consensus.model.names import Digest, StoreId
+from consensus.system import sqlite
 from node.cluster import inventory_db
 from node.cluster.inventory_db import Inventory, InventoryReader, advertised_locations, read_inventory_page
 from replication.peers import inventory as pages
@@ -165,7 +165,7 @@ def _copied(inventory: Inventory) -> _Copy:
 class _Copy:
     def __init__(self, inventory: Inventory) -> None:
         self.copy = Inventory(Path(":memory:"), STORE)
-        inventory._connection.backup(self.copy._connection)
+        sqlite.copy(inventory._connection, self.copy._connection)
 
     def __enter__(self) -> Inventory:
         return self.copy
@@ -257,7 +257,7 @@ def test_blob_stored_again_is_advertised_again(tmp_path: Path, stack: ExitStack)
 
 
 def test_missing_inventory_has_no_locations(tmp_path: Path) -> None:
-    with pytest.raises(sqlite3.Error):
+    with pytest.raises(sqlite.Error):
         InventoryReader(tmp_path / "none.sqlite")
     assert advertised_locations(tmp_path / "none.sqlite", digest(1)) == ()
     assert pages.EmptyCacheIndex().locations(digest(1)) == ()

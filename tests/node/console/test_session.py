@@ -189,7 +189,7 @@ async def test_the_root_redirects_only_browsers_and_the_console_can_be_off(data_
 
 
 def test_the_console_imports_neither_the_services_nor_the_state() -> None:
-    banned: tuple[str, ...] = ("node.management.services", "consensus.state", "consensus.db", "sqlite3")
+    banned: tuple[str, ...] = ("node.management.services", "consensus.state", "consensus.db", "apsw")
     banned += ("node.registry", "node.storage", "node.metadata", "node.cluster", "node.resources.service")
     banned += ("consensus.proposer",)
     imports = set[str]()

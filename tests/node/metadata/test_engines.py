@@ -5,7 +5,6 @@ Clusters with several running members are tested end to end.
 
 from __future__ import annotations
 
-import sqlite3
 from pathlib import Path
 
 import pytest
@@ -14,6 +13,7 @@ from consensus.cluster_log import ClusterLog
 from consensus.errors import StateRejected
 from consensus.log.standalone import StandaloneLog
 from consensus.state.machine import StateMachine
+from consensus.system import sqlite
 from node.config.schema import ClusterConfig, Config, ListenConfig, NodeConfig
 from node.metadata import engines
 from node.metadata.engines import next_incarnation
@@ -78,9 +78,8 @@ async def test_log_shorter_than_the_state_is_rejected_and_frees_the_port(tmp_pat
     identity = NodeIdentity.from_config(config)
     state = StateMachine.open(config.data / "state", identity.cluster_id)
     state.close()
-    connection = sqlite3.connect(config.data / "state" / "db-1.sqlite")
+    connection = sqlite.connect(config.data / "state" / "db-1.sqlite")
     connection.execute("UPDATE meta SET applied = 9")
-    connection.commit()
     connection.close()
     for _ in range(2):
         with pytest.raises(StateRejected, match="ends at entry"):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sqlite3
 from contextlib import closing
 
 import pytest
@@ -10,6 +9,7 @@ import pytest
 from consensus.model.names import Digest
 from consensus.model.policy import ReplicationPolicy, ReplicationRule
 from consensus.state.commands.usage import UsageKind
+from consensus.system import sqlite
 from node.features.lifecycle.usage.usage_file import USAGE_FILE
 from node.replicator import repair
 from tests.support.gateway.cluster import REPOSITORY, ClusterNode, InProcessCluster, two_regions
@@ -35,7 +35,7 @@ async def sent_bytes(node: ClusterNode, *, at_least: int) -> dict[tuple[str, str
 
     def read() -> dict[tuple[str, str, str], int]:
         query = "SELECT project, subject, detail, sum(amount) FROM usage_counts WHERE kind = ? GROUP BY 1, 2, 3"
-        with closing(sqlite3.connect(node.directory / USAGE_FILE)) as connection:
+        with closing(sqlite.connect(node.directory / USAGE_FILE)) as connection:
             rows = connection.execute(query, (UsageKind.MOVED_BYTES,)).fetchall()
         return {(project, source, destination): size_bytes for project, source, destination, size_bytes in rows}
 

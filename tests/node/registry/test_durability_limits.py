@@ -51,7 +51,7 @@ async def test_manifests_that_children_share_are_read_once(node: InProcessNode, 
 
     def count_instructions(roots: list[bytes], txn: ReadTxn) -> int:
         instructions: list[None] = []
-        txn._connection.set_progress_handler(lambda: instructions.append(None), 1)
+        txn._connection.set_progress_handler(lambda: bool(instructions.append(None)), 1)
         try:
             assert referenced_blobs(roots, txn) == {typed_digest(b"config")}
         finally:

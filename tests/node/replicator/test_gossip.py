@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import sqlite3
 import ssl
 from collections.abc import AsyncIterator
 from concurrent.futures import ThreadPoolExecutor
@@ -11,6 +10,7 @@ from contextlib import asynccontextmanager, closing, suppress
 from pathlib import Path
 from unittest.mock import AsyncMock, MagicMock
 
+import apsw
 import msgspec
 import pytest
 
@@ -20,6 +20,7 @@ from consensus.proposer import Proposer
 from consensus.replica import Replica
 from consensus.state.commands.blobs import BlobDescriptor, RecordBlobs
 from consensus.state.machine import StateMachine
+from consensus.system import sqlite
 from node.cluster.inventory_db import Inventory, inventory_file, read_inventory_page
 from node.cluster.store_listing import StoreListing
 from node.config.schema import Config
@@ -146,10 +147,10 @@ async def test_opening_inventory_is_retried_and_logged_once(
             assert [each.message for each in caplog.records] == ["inventory_failed"]
             directory.unlink()
             await until(lambda: is_advertised(inventory_file(spec.config, "2"), copy))
-            with closing(sqlite3.connect(inventory_file(spec.config, "2"))) as other:
+            with closing(sqlite.connect(inventory_file(spec.config, "2"))) as other:
                 other.execute("INSERT INTO members VALUES (1, 'us', ?, '', 0, 0, 0, 0, 0)", ("b" * 32,))
                 other.execute("INSERT INTO copies VALUES (?, 1, 0)", (copy.packed,))
-                other.commit()
+                other.execute("COMMIT")
             assert cached.locations(copy) == ("b" * 32,)
         assert [each.message for each in caplog.records] == ["inventory_failed"]
 
@@ -181,7 +182,7 @@ async def test_failed_read_of_the_state_does_not_stop_the_replicator(
 ) -> None:
     monkeypatch.setattr("node.metadata.jobs.MIN_RESTART_SECONDS", 0.0)
     watch = MagicMock(StateWatch)
-    watch.subscribe.side_effect = [sqlite3.OperationalError("disk I/O error"), MagicMock()] * 2
+    watch.subscribe.side_effect = [apsw.IOError("disk I/O error"), MagicMock()] * 2
     monkeypatch.setattr(process, "StateWatch", lambda *_: watch)
 
     async with scanning_index(tmp_path / "node") as (_, blobs, _), no_peers() as peers:
@@ -233,7 +234,7 @@ def process_spec(data: Path) -> ProcessSpec:
 
 
 def is_advertised(file: Path, digest: Digest) -> bool:
-    with suppress(sqlite3.Error):
+    with suppress(sqlite.Error):
         return digest.packed in read_inventory_page(file, "", 0, 0).added
     return False
 
@@ -249,7 +250,7 @@ async def test_inventory_errors_are_logged_instead_of_raised(
         assert "inventory_failed" in caplog.text
 
         def fail(self: Inventory, digest: bytes) -> None:
-            raise sqlite3.OperationalError("database or disk is full")
+            raise apsw.IOError("database or disk is full")
 
         monkeypatch.setattr(Inventory, "add_copy", fail)
         index.record_stored(copy)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-import sqlite3
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
@@ -12,6 +11,7 @@ from pathlib import Path
 from typing import TypeVar
 from unittest.mock import AsyncMock
 
+import apsw
 import pytest
 
 from consensus.model.manifest import OCI_INDEX, OCI_MANIFEST
@@ -83,7 +83,7 @@ class RegionNode:
         async def run() -> T:
             fails, self.failing_reads = 0 in self.failing_reads, {number - 1 for number in self.failing_reads}
             if fails:
-                raise sqlite3.OperationalError("disk I/O error")
+                raise apsw.IOError("disk I/O error")
             return self.node.views.read_local(function)
 
         return run()
@@ -183,7 +183,7 @@ async def test_failed_state_read_loses_no_work(us: RegionNode, number: int) -> N
     await us.plan()
     apply_image(us.node, b"image", "v1")
     us.failing_reads = {number}
-    with pytest.raises(sqlite3.OperationalError):
+    with pytest.raises(apsw.IOError):
         await us.plan()
     assert {*await us.fetch_planned(b"image", b"layer")} == {typed_digest(b"image"), typed_digest(b"layer")}
 

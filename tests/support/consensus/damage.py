@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import sqlite3
 from contextlib import closing
 from pathlib import Path
 
 from consensus.db import files
 from consensus.log import segments
+from consensus.system import sqlite
 from tests.support.waiting import eventually
 
 
@@ -21,8 +21,8 @@ def change_manifest(state_dir: Path, manifest: bytes) -> None:
     """Flip a bit of a stored manifest. This goes through SQLite, so that no connection keeps the page in its cache."""
     changed = bytearray(manifest)
     changed[-10] ^= 1
-    with closing(sqlite3.connect(database_in(state_dir), timeout=30)) as connection, connection:
-        assert connection.execute("UPDATE contents SET bytes = ? WHERE bytes = ?", (changed, manifest)).rowcount == 1
+    with closing(sqlite.connect(database_in(state_dir), busy_seconds=30)) as connection, connection:
+        assert sqlite.write(connection, "UPDATE contents SET bytes = ? WHERE bytes = ?", (changed, manifest)) == 1
 
 
 def flip_bit_in(state_dir: Path, content: bytes) -> None:
@@ -60,6 +60,6 @@ def overwrite(path: Path, offset: int, content: bytes) -> None:
 def _checkpoint(state_dir: Path) -> Path:
     """Move all pages into the database file, and return its path."""
     path = database_in(state_dir)
-    with closing(sqlite3.connect(path, timeout=30)) as connection:
+    with closing(sqlite.connect(path, busy_seconds=30)) as connection:
         eventually(lambda: connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()[0] == 0)
     return path

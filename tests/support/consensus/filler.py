@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sqlite3
 from collections.abc import Iterator, Sequence
 from contextlib import closing
 from pathlib import Path
@@ -21,12 +20,13 @@ from consensus.state.commands.images import DeleteImage
 from consensus.state.commands.manifests import PutManifest
 from consensus.state.commands.scans import AssignJobs, FinishJob, Job, JobKind, JobPriority
 from consensus.state.machine import HANDLERS
+from consensus.system import sqlite
 from tests.support.consensus.every_command import EU, blob, image, put
 
 
 def fill_state(directory: Path, repositories: Sequence[RepositoryName], numbers: range, time_ms: int) -> None:
     """Add a build for each number to each repository, and to a new repository. This bypasses the log."""
-    with closing(sqlite3.connect(files.current(directory) or "")) as connection, connection:
+    with closing(sqlite.connect(files.current(directory))) as connection, connection:
         meta = files.read_meta(connection)
         ctx = ApplyContext(connection, meta)
         ctx.index = meta.applied

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from contextlib import closing
 from pathlib import Path
 
+import apsw
 import msgspec
 
 from consensus.db.reader import open_reader
@@ -109,9 +110,9 @@ class ImageNode(StateNode):
     def count_statements(self, command: Command) -> int:
         """Apply a command, and return the number of SQL statements that it ran, as a measure of its work."""
         statements: list[str] = []
-        self.state._connection.set_trace_callback(statements.append)
+        self.state._connection.trace_v2(apsw.SQLITE_TRACE_STMT, lambda event: statements.append(event["sql"]))
         self.propose(command)
-        self.state._connection.set_trace_callback(None)
+        self.state._connection.trace_v2(0)
         return len(statements)
 
     def manifests(self, repository: str = REPOSITORY.value, table: str = "manifests") -> set[str]:

@@ -4,12 +4,12 @@ Each query selects the rows that violate one invariant. An empty result means th
 """
 
 import hashlib
-import sqlite3
 from itertools import pairwise
 
 from consensus.model import globs
 from consensus.model.names import Digest
 from consensus.state.commands.codec import decode_result
+from consensus.system import sqlite
 
 _VIOLATION_QUERIES = {
     "a referenced blob is linked to the repository": """
@@ -188,7 +188,7 @@ _USAGE_VIOLATIONS = {
 ModIndexes = dict[tuple[str, int, str | int], int]
 
 
-def check(connection: sqlite3.Connection) -> None:
+def check(connection: sqlite.Connection) -> None:
     """Check all invariants.
 
     Raises:
@@ -213,7 +213,7 @@ def check(connection: sqlite3.Connection) -> None:
         assert not rows, f"invariant violated: {rule}: {rows}"
 
 
-def recount_quotas(connection: sqlite3.Connection) -> dict[str, tuple[int, int, int]]:
+def recount_quotas(connection: sqlite.Connection) -> dict[str, tuple[int, int, int]]:
     """Return the distinct bytes, the logical bytes and the tags of each project, from their content."""
     projects = {name.split("/")[0] for (name,) in connection.execute("SELECT name FROM repositories")}
     selectors = {project: (project, f"{project}/**") for project in projects}
@@ -226,12 +226,12 @@ def recount_quotas(connection: sqlite3.Connection) -> dict[str, tuple[int, int, 
     return usages
 
 
-def tags(connection: sqlite3.Connection) -> dict[tuple[str, str], bytes]:
+def tags(connection: sqlite.Connection) -> dict[tuple[str, str], bytes]:
     """Return the packed digest of each tag, by repository and name."""
     return {(repository, tag): digest for repository, tag, digest in connection.execute(_TAGS)}
 
 
-def visible_rows(connection: sqlite3.Connection) -> list[tuple[object, ...]]:
+def visible_rows(connection: sqlite.Connection) -> list[tuple[object, ...]]:
     """Return all rows except those that track client sessions, staged content, log time and the hash of the log."""
     hidden = {"meta", "proposers", "results", "staged", "log_hashes"}
     tables = sorted(
@@ -241,13 +241,13 @@ def visible_rows(connection: sqlite3.Connection) -> list[tuple[object, ...]]:
     return rows + [(table, *row) for table in tables for row in connection.execute(f"SELECT * FROM {table}")]
 
 
-def mod_indexes(connection: sqlite3.Connection) -> ModIndexes:
+def mod_indexes(connection: sqlite.Connection) -> ModIndexes:
     """Return every mod index, keyed by the record or list that it belongs to."""
     rows = [*connection.execute(_DELETED_MOD_INDEXES), *connection.execute(_MOD_INDEXES)]
     return {(kind, first, second): mod_index for kind, first, second, mod_index in rows}
 
 
-def incomplete_tags(connection: sqlite3.Connection) -> set[tuple[int, str, bytes]]:
+def incomplete_tags(connection: sqlite.Connection) -> set[tuple[int, str, bytes]]:
     """Return the repository, name and target of each tag that reaches a missing manifest at any depth.
 
     Only a sparse command may add such a tag. `check` covers the blobs of the manifests.
@@ -264,7 +264,7 @@ def check_progress(before: ModIndexes, after: ModIndexes) -> None:
         assert after.get(key, mod_index) >= mod_index, f"{key} decreased from {mod_index} to {after[key]}"
 
 
-def _check_event_chain(connection: sqlite3.Connection) -> None:
+def _check_event_chain(connection: sqlite.Connection) -> None:
     """Assert that the events are in log order, that their cursors have no gaps, and that their hashes form a chain."""
     rows = connection.execute("SELECT * FROM events ORDER BY cursor").fetchall()
     assert rows, "the anchor of the hash chain is missing"
@@ -278,7 +278,7 @@ def _check_event_chain(connection: sqlite3.Connection) -> None:
         assert hashlib.sha256(last_hash + "\n".join(texts).encode()).digest() == event_hash, f"wrong hash at {cursor}"
 
 
-def _check_tag_events(connection: sqlite3.Connection) -> None:
+def _check_tag_events(connection: sqlite.Connection) -> None:
     """Assert that replaying the tag events gives the current tags, and that each event names the former target.
 
     Once events have been trimmed, a tag is known only from its first remaining event onwards.

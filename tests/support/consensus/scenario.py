@@ -38,7 +38,6 @@ manifests are named by a word. The digest is computed from the word's UTF-8 byte
 
 import argparse
 import hashlib
-import sqlite3
 import sys
 import tempfile
 from collections.abc import Callable, Iterator
@@ -75,6 +74,7 @@ from consensus.state.commands.manifests import (
 )
 from consensus.state.commands.resources import ResourceWrite, WriteResources
 from consensus.state.machine import StateMachine
+from consensus.system import sqlite
 from tests.support.consensus import invariants
 from tests.support.consensus.state_node import create_state
 from tests.support.content import typed_digest
@@ -198,8 +198,8 @@ class Scenario:
             def word(packed: bytes | None) -> str:
                 return self._word(str(Digest.from_bytes(packed))) if packed else "-"
 
-            connection.create_function("word", 1, word, deterministic=True)
-            connection.create_function("short", 1, lambda text: _WORDS.get(text, text), deterministic=True)
+            connection.create_scalar_function("word", word, 1, deterministic=True)
+            connection.create_scalar_function("short", lambda text: _WORDS.get(text, text), 1, deterministic=True)
             for query in _DUMP:
                 for (line,) in connection.execute(query):
                     yield line
@@ -298,7 +298,7 @@ class _Reader:
     def __init__(self, path: Path) -> None:
         self._connection = files.open_reader(path)
 
-    def __enter__(self) -> sqlite3.Connection:
+    def __enter__(self) -> sqlite.Connection:
         return self._connection
 
     def __exit__(self, *_: object) -> None:

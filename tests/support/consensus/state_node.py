@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sqlite3
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from functools import cache
@@ -25,7 +24,7 @@ from consensus.state.commands.manifests import PutManifest
 from consensus.state.machine import StateMachine
 from consensus.state.read.lookup_cache import CachedLookup, LookupCache
 from consensus.state.read.view import ReadTxn, StateReader
-from consensus.system import clock
+from consensus.system import clock, sqlite
 from consensus.version import INITIAL_CLUSTER_VERSION, MAX_CLUSTER_VERSION
 from tests.support.consensus.strategies import BLOBS, DIGESTS, FACTS, OPAQUE
 from tests.support.content import typed_digest
@@ -57,15 +56,14 @@ def _empty_database(cluster_id: str) -> bytes:
     """Return the file of an empty state. Building its schema takes longer than most tests, so it is done only once."""
     with TemporaryDirectory() as directory:
         path = files.create(Path(directory), cluster_id)
-        with closing(sqlite3.connect(path)) as connection, connection:
-            connection.execute("BEGIN")
+        with closing(sqlite.connect(path)) as connection, connection:
             upgrade_schema(connection, INITIAL_CLUSTER_VERSION, MAX_CLUSTER_VERSION)
         return path.read_bytes()
 
 
 def mark_as_restored(directory: Path) -> None:
     """Record that earlier pulls and replications are unknown, as the restore of a backup does."""
-    with closing(sqlite3.connect(files.current(directory) or "")) as connection, connection:
+    with closing(sqlite.connect(files.current(directory))) as connection, connection:
         connection.execute("UPDATE meta SET tracked_since_ms = ?", (clock.cluster_ms(),))
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import socket
-import sqlite3
 from contextlib import closing
 from typing import cast
 
@@ -12,6 +11,7 @@ import click
 from click.testing import CliRunner, Result
 
 from consensus.db import files
+from consensus.system import sqlite
 from node.cli.main import cli
 from node.config.schema import Config, LimitsConfig
 from node.http.server import HttpServer
@@ -28,8 +28,8 @@ def record(config: Config, *requests: tuple[AuditType, str, str], **fields: str)
 
 def tamper(config: Config, script: str) -> None:
     """Run SQL statements on a node's state, behind the back of its state machine."""
-    with closing(sqlite3.connect(str(files.current(config.data / "state")))) as connection:
-        connection.executescript(script)
+    with closing(sqlite.connect(files.current(config.data / "state"))) as connection:
+        sqlite.run_script(connection, script)
 
 
 async def run_audit(api: ManagedNode, *arguments: object) -> Result:

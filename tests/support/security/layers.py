@@ -5,12 +5,13 @@ from __future__ import annotations
 import gzip
 import io
 import json
-import sqlite3
 import struct
 import tarfile
 import zipfile
 from collections.abc import Mapping
 from contextlib import closing
+
+from consensus.system import sqlite
 
 Files = dict[str, bytes | str]
 
@@ -68,7 +69,7 @@ def debian_system(release: str | int, packages: Mapping[str, str]) -> Files:
 
 def rpm_database(*packages: Mapping[int, bytes | list[bytes]]) -> bytes:
     """Return an rpmdb.sqlite. Each package maps the tags of its header to a value, or to the elements of an array."""
-    with closing(sqlite3.connect(":memory:")) as database:
+    with closing(sqlite.connect(None)) as database:
         database.execute("CREATE TABLE Packages (hnum INTEGER PRIMARY KEY, blob BLOB)")
         for tags in packages:
             index = data = b""
@@ -78,5 +79,4 @@ def rpm_database(*packages: Mapping[int, bytes | list[bytes]]) -> bytes:
                 data += b"\0".join(elements) + b"\0"
             header = struct.pack(">2I", len(tags), len(data)) + index + data
             database.execute("INSERT INTO Packages (blob) VALUES (?)", (header,))
-        database.commit()
-        return database.serialize()
+        return database.serialize("main")

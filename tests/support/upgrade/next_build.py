@@ -44,7 +44,7 @@ def _pause_if_requested(database):
 
 
 def upgrade_schema(connection, current, target):
-    connection.create_function("pause_if_requested", 1, _pause_if_requested)
+    connection.create_scalar_function("pause_if_requested", _pause_if_requested, 1)
     connection.execute("PRAGMA cache_size = 10")  # The changes exceed the cache, as they would in a large state.
     _upgrade_schema(connection, current, target)
 """

@@ -5,10 +5,11 @@ tabs. The product has no support for this, so it also counts the work of code th
 """
 
 import os
-import sqlite3
 from collections.abc import Callable
 from functools import partial
 from typing import Any
+
+from consensus.system import sqlite
 
 _RECORDS = os.open(os.environ["WORK_FILE"], os.O_WRONLY | os.O_APPEND | os.O_CREAT)
 
@@ -19,14 +20,12 @@ def _record(kind: str, detail: str) -> None:
     os.write(_RECORDS, f"{title}\t{kind}\t{' '.join(detail.split())}\n".encode())
 
 
-class _RecordingConnection(sqlite3.Connection):
-    def execute(self, statement: str, parameters: Any = (), /) -> sqlite3.Cursor:
+def _recording(method: Callable[..., Any]) -> Callable[..., Any]:
+    def run(connection: sqlite.Connection, statement: str, *parameters: Any) -> Any:
         _record("sql", statement)
-        return super().execute(statement, parameters)
+        return method(connection, statement, *parameters)
 
-    def executemany(self, statement: str, parameters: Any, /) -> sqlite3.Cursor:
-        _record("sql", statement)
-        return super().executemany(statement, parameters)
+    return run
 
 
 def _sync(function: Callable[[int], None], descriptor: int) -> None:
@@ -34,6 +33,7 @@ def _sync(function: Callable[[int], None], descriptor: int) -> None:
     function(descriptor)
 
 
-sqlite3.connect = partial(sqlite3.connect, factory=_RecordingConnection)  # type: ignore[assignment]
+sqlite.Connection.execute = _recording(sqlite.Connection.execute)
+sqlite.Connection.executemany = _recording(sqlite.Connection.executemany)
 os.fsync = partial(_sync, os.fsync)
 os.fdatasync = partial(_sync, os.fdatasync)

@@ -6,7 +6,6 @@ has no content. The old name is left with an empty repository, as it is after a 
 
 from __future__ import annotations
 
-import sqlite3
 from collections.abc import Iterable
 
 import msgspec
@@ -24,6 +23,7 @@ from consensus.state.read.events import EventType
 from consensus.state.read.rows import repository_id_of
 from consensus.state.read.rules.tag_rules import is_exempt
 from consensus.state.read.tombstones import NO_REPOSITORY, RENAME
+from consensus.system import sqlite
 
 MAX_MOVED_ROWS = 200_000  # Rows whose usage moves to another project. All other writes wait for them.
 MAX_NEW_TAGS = 5000  # Tags that were set after the proposer's check. More are a conflict.
@@ -52,7 +52,7 @@ _CLEAR = (
 
 
 def tag_violation(
-    connection: sqlite3.Connection, rules: TagRules, command: RenameRepository, tags: Iterable[tuple[str, bytes]]
+    connection: sqlite.Connection, rules: TagRules, command: RenameRepository, tags: Iterable[tuple[str, bytes]]
 ) -> Violation | None:
     """Return the first rule that forbids the rename because of a tag, given with its packed digest.
 
@@ -79,7 +79,7 @@ def tag_violation(
     return None
 
 
-def is_too_large(connection: sqlite3.Connection, command: RenameRepository) -> bool:
+def is_too_large(connection: sqlite.Connection, command: RenameRepository) -> bool:
     """Return whether more than MAX_MOVED_ROWS rows would move to another project."""
     if project_of(command.repository.value) == project_of(command.target.value):
         return False
@@ -87,7 +87,7 @@ def is_too_large(connection: sqlite3.Connection, command: RenameRepository) -> b
     return bool(rows > MAX_MOVED_ROWS)
 
 
-def has_content(connection: sqlite3.Connection, name: str) -> bool:
+def has_content(connection: sqlite.Connection, name: str) -> bool:
     """Return whether a repository has manifests, blobs, or deleted manifests that can be restored."""
     return bool(connection.execute(_ANY_CONTENT, (repository_id_of(connection, name),)).fetchall())
 

@@ -10,7 +10,6 @@ rows, so large values never displace the events of others.
 
 from __future__ import annotations
 
-import sqlite3
 from collections import Counter
 from collections.abc import Mapping
 from typing import NamedTuple
@@ -21,6 +20,7 @@ from consensus.model.history import HistorySettings
 from consensus.model.rules import SETTINGS_KIND, ProjectSettings
 from consensus.model.shares import is_limited
 from consensus.state.commands.usage import DAY_MS
+from consensus.system import sqlite
 from consensus.system.clock import MAX_CLOCK_SKEW_MS
 
 NEARLY_FULL = 0.8  # Of `max_events`.
@@ -38,13 +38,13 @@ class HistoryUsage(NamedTuple):
     slowed: Mapping[str, float] = {}
 
 
-def read_policy(connection: sqlite3.Connection) -> HistorySettings:
+def read_policy(connection: sqlite.Connection) -> HistorySettings:
     """Return the section `history` of the cluster's settings."""
     row = connection.execute("SELECT spec FROM resources WHERE kind = ?", (SETTINGS_KIND,)).fetchone()
     return msgspec.json.decode(row[0], type=ProjectSettings).history if row else HistorySettings()
 
 
-def read_usage(connection: sqlite3.Connection, policy: HistorySettings, now_ms: int) -> HistoryUsage:
+def read_usage(connection: sqlite.Connection, policy: HistorySettings, now_ms: int) -> HistoryUsage:
     """Return the usage at a Unix time in milliseconds. The first day of the window may count in full."""
     start_ms = now_ms - 1000 * policy.rollback_window_seconds
     counts = Counter[str]()

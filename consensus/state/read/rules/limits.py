@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import sqlite3
 from typing import NamedTuple
 
 from consensus.model.project_limits import ProjectLimits, QuotaLimits, creator_quota
 from consensus.model.projects import PROJECT_KIND, project_of
 from consensus.state.read.rules import quotas
+from consensus.system import sqlite
 
 
 class QuotaState(NamedTuple):
@@ -19,7 +19,7 @@ class QuotaState(NamedTuple):
 
 
 def limits_on(
-    connection: sqlite3.Connection, projects: ProjectLimits, repository: str, account: str
+    connection: sqlite.Connection, projects: ProjectLimits, repository: str, account: str
 ) -> list[QuotaState]:
     """Return the limits of a repository's project and of that project's creator.
 
@@ -38,14 +38,14 @@ def limits_on(
     ]
 
 
-def project_exists(connection: sqlite3.Connection, project: str) -> bool:
+def project_exists(connection: sqlite.Connection, project: str) -> bool:
     """Return whether a project has a `Project` resource."""
     query = "SELECT 1 FROM resources WHERE kind = ? AND name = ?"
     return connection.execute(query, (PROJECT_KIND, project)).fetchone() is not None
 
 
 def creator_of_new_project(
-    connection: sqlite3.Connection, limits: ProjectLimits, project: str, account: str
+    connection: sqlite.Connection, limits: ProjectLimits, project: str, account: str
 ) -> str | None:
     """Return the quota that is also charged if an account starts a project, or None if an administrator set it up."""
     is_set_up = limits.has_own_quota(project) or project_exists(connection, project)

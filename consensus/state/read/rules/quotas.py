@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sqlite3
 from collections.abc import Collection
 from typing import NamedTuple
 
@@ -10,6 +9,7 @@ from consensus.model.names import Digest
 from consensus.model.project_limits import QuotaLimits
 from consensus.model.rules import Violation
 from consensus.state.read.rows import select_in
+from consensus.system import sqlite
 
 
 class Usage(NamedTuple):
@@ -34,18 +34,18 @@ _WITH_CREATOR = (
 )
 
 
-def usage(connection: sqlite3.Connection, name: str) -> Usage:
+def usage(connection: sqlite.Connection, name: str) -> Usage:
     """Return the usage of a project or of a `creator_quota`. It is zero if there is no repository."""
     row = connection.execute(f"{_SELECT} WHERE name = ?", (name,)).fetchone()
     return Usage(*row[1:]) if row else Usage()
 
 
-def usage_with_creator(connection: sqlite3.Connection, project: str) -> dict[str, Usage]:
+def usage_with_creator(connection: sqlite.Connection, project: str) -> dict[str, Usage]:
     """Return the usage of a project and of its `creator_quota`, by name. It is empty if there is no repository."""
     return {name: Usage(*counts) for name, *counts in connection.execute(_WITH_CREATOR, (project,))}
 
 
-def counted_blobs(connection: sqlite3.Connection, name: str, blobs: Collection[Digest]) -> set[Digest]:
+def counted_blobs(connection: sqlite.Connection, name: str, blobs: Collection[Digest]) -> set[Digest]:
     """Return the blobs for which `is_counted` is true."""
     query = (
         "SELECT b.digest FROM quotas q CROSS JOIN blobs b CROSS JOIN quota_items i ON i.quota = q.id AND i.item = b.id"
@@ -55,12 +55,12 @@ def counted_blobs(connection: sqlite3.Connection, name: str, blobs: Collection[D
     return {Digest.from_bytes(packed) for (packed,) in rows}
 
 
-def is_counted(connection: sqlite3.Connection, name: str, blob: Digest) -> bool:
+def is_counted(connection: sqlite.Connection, name: str, blob: Digest) -> bool:
     """Return whether a blob is already part of a quota's usage, so that another reference to it is free."""
     return bool(references(connection, name, blob))
 
 
-def references(connection: sqlite3.Connection, name: str, blob: Digest) -> int | None:
+def references(connection: sqlite.Connection, name: str, blob: Digest) -> int | None:
     """Return the number of references to a blob in a quota. It is 0 for a deleted blob, and None for any other."""
     query = (
         "SELECT i.uses FROM quotas q CROSS JOIN blobs b CROSS JOIN quota_items i ON i.quota = q.id AND i.item = b.id"
@@ -70,7 +70,7 @@ def references(connection: sqlite3.Connection, name: str, blob: Digest) -> int |
     return row[0] if row else None
 
 
-def is_manifest_counted(connection: sqlite3.Connection, name: str, manifest: Digest) -> bool:
+def is_manifest_counted(connection: sqlite.Connection, name: str, manifest: Digest) -> bool:
     """Return whether a manifest is already part of a quota's usage."""
     query = (
         "SELECT 1 FROM quotas q CROSS JOIN contents c CROSS JOIN quota_items i ON i.quota = q.id AND i.item = -c.id"
@@ -79,7 +79,7 @@ def is_manifest_counted(connection: sqlite3.Connection, name: str, manifest: Dig
     return connection.execute(query, (name, manifest.packed)).fetchone() is not None
 
 
-def pending_blobs(connection: sqlite3.Connection, name: str, limit: int) -> list[tuple[bytes, int]]:
+def pending_blobs(connection: sqlite.Connection, name: str, limit: int) -> list[tuple[bytes, int]]:
     """Return the packed digests and sizes of up to `limit` blobs that wait for a manifest in a quota's repositories.
 
     A blob appears once for each repository. Its size is 0 if the quota already counts it.

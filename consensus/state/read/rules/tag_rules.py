@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import sqlite3
 from typing import NamedTuple
 
 from consensus.model.names import Digest
 from consensus.model.rules import COSIGN_SUFFIXES, TagChange, TagRules, Violation, attachment_subject
 from consensus.state.read import reachability
 from consensus.state.read.rows import repository_id_of
+from consensus.system import sqlite
 
 _CURRENT_TARGET = "SELECT digest FROM tags CROSS JOIN contents ON id = content WHERE repository = ? AND name = ?"
 
@@ -23,7 +23,7 @@ class ChangedTag(NamedTuple):
     source: str = ""
 
 
-def check_digest_tag(connection: sqlite3.Connection, rules: TagRules, tag: ChangedTag) -> Violation | None:
+def check_digest_tag(connection: sqlite.Connection, rules: TagRules, tag: ChangedTag) -> Violation | None:
     """Return the first rule that forbids a change to a tag of the form `sha256-<hex>`, with or without a suffix.
 
     A target that the repository does not have yet is assumed to be an attachment. The state machine stores a manifest
@@ -43,7 +43,7 @@ def check_digest_tag(connection: sqlite3.Connection, rules: TagRules, tag: Chang
     )
 
 
-def is_exempt(connection: sqlite3.Connection, repository: int | None, tag: str, target: bytes | None) -> bool:
+def is_exempt(connection: sqlite.Connection, repository: int | None, tag: str, target: bytes | None) -> bool:
     """Return whether a tag with the packed digest `target` is one of cosign's tags, or has a list of referrers."""
     subject = attachment_subject(tag)
     if subject is None or target == subject.packed:

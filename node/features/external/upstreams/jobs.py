@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import sqlite3
 from bisect import bisect_right
 from collections import deque
 from collections.abc import Awaitable, Callable
@@ -23,7 +22,7 @@ from consensus.model.names import Digest, RepositoryName, parse_reference
 from consensus.model.projects import project_of
 from consensus.proposer import current_actor
 from consensus.state.commands.base import Actor
-from consensus.system import clock, entropy
+from consensus.system import clock, entropy, sqlite
 from consensus.system.turns import may_take_more
 from node.errors import (
     ContentTooLarge,
@@ -57,7 +56,7 @@ MAX_RUNNING = 768  # Per upstream. One share can have two thirds of them.
 MAX_FINISHED = 200_000  # Each tag of a list counts as one.
 MAX_LIST_SECONDS = 30.0
 
-_ERRORS = (RemoteError, RegistryError, RequestError, ConsensusError, StoreError, sqlite3.Error, OSError)
+_ERRORS = (RemoteError, RegistryError, RequestError, ConsensusError, StoreError, sqlite.Error, OSError)
 
 log = logging.getLogger(__name__)
 
@@ -338,7 +337,7 @@ def _describe(route: UpstreamRoute, request: JobRequest, error: Exception) -> Jo
             reason = f"upstream {route.name} sent an invalid manifest: {error}"
         case RuleViolated() | RegionDenied() | ContentTooLarge():
             status = 403
-        case StoreError() | sqlite3.Error() | OSError():
+        case StoreError() | sqlite.Error() | OSError():
             reason = "the registry is out of storage space" if isinstance(error, StoreFull) else "its store has failed"
 
     name = request.repository

@@ -5,7 +5,6 @@ The rows may have been tampered with, so these queries make no assumption about 
 
 from __future__ import annotations
 
-import sqlite3
 from contextlib import closing
 from functools import partial
 from typing import NamedTuple
@@ -16,6 +15,7 @@ from consensus.model.names import Digest
 from consensus.state.commands.base import MAX_TIME_MS
 from consensus.state.read.events import MAX_PAGE_BYTES
 from consensus.state.read.view import ReadTxn
+from consensus.system import sqlite
 from node.telemetry.audit import AuditRecord
 from node.telemetry.logs import timestamp
 
@@ -106,7 +106,7 @@ def search_changes(txn: ReadTxn, after: int, limit: int, wanted: ChangeFilter) -
     return txn.inspect(partial(_read_page, query, values, limit))
 
 
-def _read_page(query: str, values: tuple[object, ...], limit: int, connection: sqlite3.Connection) -> FoundChanges:
+def _read_page(query: str, values: tuple[object, ...], limit: int, connection: sqlite.Connection) -> FoundChanges:
     records = []
     size_bytes = 0
     with closing(connection.execute(query, values)) as rows:

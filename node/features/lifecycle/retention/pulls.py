@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import sqlite3
 import statistics
 from collections import defaultdict
 from collections.abc import Callable, Mapping
@@ -24,7 +23,7 @@ from consensus.model.names import Digest, RepositoryName
 from consensus.state.commands.images import LastPull, RecordPulls
 from consensus.state.read.repository_names import renamed_since
 from consensus.state.read.view import ReadTxn, StateReader
-from consensus.system import clock
+from consensus.system import clock, sqlite
 from node.cluster.calls import MemberContext, peer_call
 from node.cluster.client import ClusterClient, UnreachableMember
 from node.features.lifecycle.retention import queries
@@ -61,7 +60,7 @@ class PullRecorder:
         self._buffer: _Buffer = {}
         self._debounce = Debounce(self._submit, FLUSH_SECONDS)
         self._writer = ThreadPoolExecutor(1, thread_name_prefix="pulls")
-        self._connection: sqlite3.Connection | None = None  # Only the writer uses this and the attributes below.
+        self._connection: sqlite.Connection | None = None  # Only the writer uses this and the attributes below.
         self._has_failed = False
         self._unwritten: dict[tuple[str, str], int] = {}
 
@@ -79,7 +78,7 @@ class PullRecorder:
     def _submit(self) -> None:
         buffer = self._buffer
         self._buffer = {}
-        with suppress(sqlite3.Error, StateRejected):  # Without the policies, every pull counts.
+        with suppress(sqlite.Error, StateRejected):  # Without the policies, every pull counts.
             buffer = self._without_ignored(buffer)
         with suppress(RuntimeError):  # The recorder has been closed.
             self._writer.submit(self._write, buffer)
@@ -105,9 +104,9 @@ class PullRecorder:
         pulls = [PendingPull(repository, digest, time_ms) for (repository, digest), time_ms in self._unwritten.items()]
         try:
             self._connection = self._connection or _open(self._path)
-            with self._connection:
+            with sqlite.transaction(self._connection):
                 queries.write_pulls(self._connection, pulls)
-        except sqlite3.Error as error:
+        except sqlite.Error as error:
             if not self._has_failed:
                 log.warning("pulls_not_recorded", extra={"reason": str(error)})
             self._connection = None
@@ -154,7 +153,7 @@ async def pending_pulls(context: MemberContext, query: PullQuery) -> PendingPull
     read_page = partial(queries.read_pulls, after=query.after, limit=PAGE_SIZE)
     try:
         pulls = await with_pulls_file(context.this_member.state_dir.parent, read_page)
-    except sqlite3.Error:
+    except sqlite.Error:
         pulls = None
     return PendingPulls(context.this_member.member, context.this_member.region, now_ms, pulls)
 
@@ -210,21 +209,21 @@ def _with_renames(first_ms: dict[PendingPull, int], txn: ReadTxn) -> list[LastPu
     return last_pulls
 
 
-async def with_pulls_file(data_dir: Path, function: Callable[[sqlite3.Connection], T]) -> T:
-    """Run a function in a thread, in one transaction on a member's file. Raises sqlite3.Error."""
+async def with_pulls_file(data_dir: Path, function: Callable[[sqlite.Connection], T]) -> T:
+    """Run a function in a thread, on a member's file. Raises sqlite.Error."""
 
     def run() -> T:
-        with closing(_open(data_dir / PULLS_FILE)) as connection, connection:
+        with closing(_open(data_dir / PULLS_FILE)) as connection:
             return function(connection)
 
     return await asyncio.to_thread(run)
 
 
-def _open(path: Path) -> sqlite3.Connection:
-    connection = sqlite3.connect(path)
+def _open(path: Path) -> sqlite.Connection:
+    connection = sqlite.connect(path)
     try:
         queries.prepare_pulls_file(connection)
-    except sqlite3.Error:
+    except sqlite.Error:
         connection.close()
         raise
     return connection

@@ -5,7 +5,6 @@ An integer `repository` is a repository's id, and a `content` is a manifest's id
 
 from __future__ import annotations
 
-import sqlite3
 from collections.abc import Sequence
 from typing import NamedTuple
 
@@ -20,6 +19,7 @@ from consensus.state.commands.base import MAX_TIME_MS
 from consensus.state.read.catalog import TAG_SET_INDEX
 from consensus.state.read.repository_names import current_name, name_periods
 from consensus.state.read.view import ReadTxn
+from consensus.system import sqlite
 
 _BLOB_REFERENCES = "(SELECT * FROM manifest_blobs UNION ALL SELECT * FROM deleted_manifest_blobs)"
 
@@ -317,16 +317,17 @@ def tracked_since_ms(txn: ReadTxn) -> int:
 # A member's file of pulls, in which `first_ms` is the time since which a row has waited to be moved to the log
 
 
-def prepare_pulls_file(connection: sqlite3.Connection) -> None:
+def prepare_pulls_file(connection: sqlite.Connection) -> None:
     """Configure a new connection, and create the table if it is missing."""
-    connection.executescript(
+    sqlite.run_script(
+        connection,
         "PRAGMA journal_mode = WAL; PRAGMA synchronous = NORMAL;"
         " CREATE TABLE IF NOT EXISTS pulls (repository TEXT, digest TEXT, time_ms INTEGER, first_ms INTEGER,"
-        " PRIMARY KEY (repository, digest)) WITHOUT ROWID"
+        " PRIMARY KEY (repository, digest)) WITHOUT ROWID",
     )
 
 
-def write_pulls(connection: sqlite3.Connection, pulls: Sequence[PendingPull]) -> None:
+def write_pulls(connection: sqlite.Connection, pulls: Sequence[PendingPull]) -> None:
     """Advance the last-pull times of manifests."""
     connection.executemany(
         "INSERT INTO pulls VALUES (?1, ?2, ?3, ?3) ON CONFLICT DO UPDATE SET time_ms = max(time_ms, excluded.time_ms)",
@@ -335,7 +336,7 @@ def write_pulls(connection: sqlite3.Connection, pulls: Sequence[PendingPull]) ->
 
 
 def read_pulls(
-    connection: sqlite3.Connection,
+    connection: sqlite.Connection,
     after: tuple[str, str],
     limit: int,
     *,
@@ -350,15 +351,16 @@ def read_pulls(
     return [PendingPull(*row) for row in connection.execute(query, (*after, cutoff_ms, future_ms, limit))]
 
 
-def first_pull_times(connection: sqlite3.Connection, pulls: Sequence[PendingPull]) -> dict[PendingPull, int]:
+def first_pull_times(connection: sqlite.Connection, pulls: Sequence[PendingPull]) -> dict[PendingPull, int]:
     """Return for each pull the Unix time in milliseconds of the earliest one that it has replaced, or else its own."""
     query = "SELECT min(first_ms) FROM pulls WHERE repository = ? AND digest = ?"
     return {pull: connection.execute(query, pull.key).fetchone()[0] or pull.time_ms for pull in pulls}
 
 
-def forget_pulls(connection: sqlite3.Connection, pulls: Sequence[PendingPull]) -> None:
+def forget_pulls(connection: sqlite.Connection, pulls: Sequence[PendingPull]) -> None:
     """Delete the pulls that are now in the log. A manifest that was pulled again meanwhile starts a new wait."""
-    connection.executemany("DELETE FROM pulls WHERE repository = ? AND digest = ? AND time_ms = ?", pulls)
-    connection.executemany(
-        "UPDATE pulls SET first_ms = time_ms WHERE repository = ? AND digest = ? AND time_ms > ?", pulls
-    )
+    with sqlite.transaction(connection):
+        connection.executemany("DELETE FROM pulls WHERE repository = ? AND digest = ? AND time_ms = ?", pulls)
+        connection.executemany(
+            "UPDATE pulls SET first_ms = time_ms WHERE repository = ? AND digest = ? AND time_ms > ?", pulls
+        )

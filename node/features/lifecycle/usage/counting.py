@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import re
-import sqlite3
 from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -26,7 +25,7 @@ from consensus.model.projects import project_of
 from consensus.state.apply.usage import MAX_DAILY_NAMES
 from consensus.state.commands.usage import DAY_MS, UsageCount, UsageKind
 from consensus.state.read.view import ReadTxn
-from consensus.system import clock
+from consensus.system import clock, sqlite
 from node.features.lifecycle.usage import queries
 from node.features.lifecycle.usage.usage_file import UsageFile
 from node.management.hooks import GatewayHooks, HookContext
@@ -118,7 +117,7 @@ class UsageRecorder:
 
     async def start(self) -> None:
         """Create the file if it is missing, which records since when the member counts."""
-        with suppress(sqlite3.Error):  # The first write tries again, and logs the error.
+        with suppress(sqlite.Error):  # The first write tries again, and logs the error.
             await asyncio.wrap_future(self._writer.submit(self._open))
 
     def count_pull(self, repository: str, digest: str) -> None:
@@ -169,7 +168,7 @@ class UsageRecorder:
         """Add the counts to the file, or return them if that fails."""
         try:
             self._open().add(self._readers.read_local(buffer.counts))
-        except (sqlite3.Error, StateRejected, OSError) as error:
+        except (sqlite.Error, StateRejected, OSError) as error:
             if not self._has_failed:
                 log.warning("usage_not_recorded", extra={"reason": str(error)})
             self._has_failed = True

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-import sqlite3
 from collections.abc import AsyncIterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
@@ -16,7 +15,7 @@ from consensus.errors import ConsensusError
 from consensus.proposer import Proposer, current_actor
 from consensus.state.commands.base import Actor
 from consensus.state.commands.usage import MAX_COUNTS, RecordUsage
-from consensus.system import clock
+from consensus.system import clock, sqlite
 from node.cluster.calls import peer_call
 from node.cluster.client import UnreachableMember
 from node.cluster.inventory_db import inventory_file
@@ -69,7 +68,7 @@ class UsageSender:
         """Send all counts that the file has now, in at least one batch.
 
         Raises:
-            sqlite3.Error, ConsensusError: the file or the log is unavailable. The counts stay in the file.
+            sqlite.Error, ConsensusError: the file or the log is unavailable. The counts stay in the file.
         """
         member = self._member
         mark = await threads.run(self._worker, self._file.mark)
@@ -103,7 +102,7 @@ class UsageSender:
 
 @asynccontextmanager
 async def open_sender(member: ThisMember, proposer: Proposer) -> AsyncIterator[UsageSender]:
-    """Open the member's file for sending. Raises sqlite3.Error if that fails."""
+    """Open the member's file for sending. Raises sqlite.Error if that fails."""
     worker = ThreadPoolExecutor(1, thread_name_prefix="usage")
     try:
         open_file = partial(UsageFile, member.state_dir.parent, is_synced=True)
@@ -128,7 +127,7 @@ async def flush_usage(services: Services, request: NoArguments) -> UsageFlush:
         async with asyncio.timeout(FLUSH_TIMEOUT_SECONDS), open_sender(member, services.proposer) as sender:
             await sender.send_for_report(_find_inventory(services))
             is_current = True
-    except (TimeoutError, sqlite3.Error, ConsensusError, RegistryError) as error:
+    except (TimeoutError, sqlite.Error, ConsensusError, RegistryError) as error:
         log.info("usage_not_sent", extra={"reason": str(error) or "timeout"})
     return UsageFlush(member.member, member.region, is_current)
 

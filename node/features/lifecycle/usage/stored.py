@@ -7,7 +7,6 @@ It counts once and in full for each project that has it, whether or not other pr
 from __future__ import annotations
 
 import asyncio
-import sqlite3
 from collections import Counter
 from contextlib import closing
 from functools import cache, partial
@@ -17,7 +16,7 @@ from consensus.model.names import Digest
 from consensus.model.projects import NO_PROJECT, project_of
 from consensus.state.commands.usage import DAY_MS, MAX_AMOUNT, UsageCount, UsageKind
 from consensus.state.read.view import ReadTxn
-from consensus.system import clock
+from consensus.system import clock, sqlite
 from node.cluster.inventory_db import InventoryReader
 from node.cluster.this_member import ThisMember
 from node.features.lifecycle.usage import queries
@@ -34,7 +33,7 @@ async def measure_store(member: ThisMember, inventory: Path | None) -> list[Usag
     threads, in short transactions.
 
     Raises:
-        StateRejected, sqlite3.Error: the state cannot be read.
+        StateRejected, sqlite.Error: the state cannot be read.
     """
     if inventory and not await asyncio.to_thread(_is_complete, inventory):
         return None
@@ -63,7 +62,7 @@ def _is_complete(inventory: Path) -> bool:
     try:
         with closing(InventoryReader(inventory)) as reader:
             return reader.is_scanned()
-    except sqlite3.Error:  # The replicator has not created it yet.
+    except sqlite.Error:  # The replicator has not created it yet.
         return False
 
 

@@ -6,9 +6,7 @@ acknowledged. The state machine ignores a number that it has seen, so no crash m
 
 from __future__ import annotations
 
-import sqlite3
-from collections.abc import Collection, Iterable, Iterator
-from contextlib import contextmanager
+from collections.abc import Collection, Iterable
 from pathlib import Path
 from typing import NamedTuple
 
@@ -17,7 +15,7 @@ import msgspec
 from consensus.model.projects import project_of
 from consensus.state.apply.usage import add_counts
 from consensus.state.commands.usage import MAX_COUNTS, UsageCount, UsageKind
-from consensus.system import clock, entropy
+from consensus.system import clock, entropy, sqlite
 
 USAGE_FILE = "usage.sqlite"
 
@@ -57,19 +55,19 @@ class UnsentPulls(NamedTuple):
 
 
 class UsageFile:
-    """A connection to a member's file, for one thread at a time. Everything blocks, and can raise sqlite3.Error.
+    """A connection to a member's file, for one thread at a time. Everything blocks, and can raise sqlite.Error.
 
     With `is_synced`, each change is on the disk when its method returns, and so are all earlier changes.
     """
 
     def __init__(self, data_dir: Path, *, is_synced: bool = False) -> None:
-        self._connection = sqlite3.connect(data_dir / USAGE_FILE, isolation_level=None, check_same_thread=False)
+        self._connection = sqlite.connect(data_dir / USAGE_FILE)
         try:
             self._connection.execute("PRAGMA journal_mode = WAL")
             self._connection.execute(f"PRAGMA synchronous = {'FULL' if is_synced else 'NORMAL'}")
             if not self._has_schema():
                 self._create_schema()
-        except sqlite3.Error:
+        except sqlite.Error:
             self.close()
             raise
 
@@ -79,13 +77,13 @@ class UsageFile:
 
     def add(self, counts: Iterable[UsageCount]) -> None:
         """Add all of the counts or none."""
-        with self._transaction() as connection:
+        with sqlite.transaction(self._connection) as connection:
             add_counts(connection, counts)
 
     def claim_flush(self, interval_ms: int) -> bool:
         """Return True, unless any process of the member got True within the interval."""
         update = "UPDATE source SET claimed_ms = ?1 WHERE abs(?1 - claimed_ms) >= ?2"
-        return self._connection.execute(update, (clock.cluster_ms(), interval_ms)).rowcount > 0
+        return sqlite.write(self._connection, update, (clock.cluster_ms(), interval_ms)) > 0
 
     def sent_until_ms(self) -> int:
         """Return the time up to which the log has the counts of this file, or 0 if it has no batch yet."""
@@ -98,7 +96,7 @@ class UsageFile:
             "UPDATE source SET until_ms = ?"
             " WHERE until_ms > 0 AND batch IS NULL AND NOT EXISTS (SELECT 1 FROM usage_counts)"
         )
-        return self._connection.execute(update, (clock.cluster_ms(),)).rowcount > 0
+        return sqlite.write(self._connection, update, (clock.cluster_ms(),)) > 0
 
     def unsent_pulls(self, repository: str, digests: Collection[str], days: Collection[int]) -> list[UnsentPulls]:
         """Return the pulls of some manifests on some days, including those in a batch that is not acknowledged."""
@@ -107,8 +105,7 @@ class UsageFile:
             " AND kind = ? AND project = ? AND subject = ? GROUP BY detail"
         )
         values = (str(list(days)), UsageKind.IMAGE_PULLS, project_of(repository), repository)
-        self._connection.execute("BEGIN")
-        with self._connection as connection:
+        with sqlite.transaction(self._connection, "DEFERRED") as connection:
             source, sequence, batch = connection.execute("SELECT id, sequence, batch FROM source").fetchone()
             found = [UnsentPulls(source, sequence + 1, *row) for row in connection.execute(query, values)]
 
@@ -127,7 +124,7 @@ class UsageFile:
 
     def next_batch(self, mark: FileMark) -> UsageBatch:
         """Return the batch that is not acknowledged yet, or else a new one with the oldest counts up to `mark`."""
-        with self._transaction() as connection:
+        with sqlite.transaction(self._connection) as connection:
             query = "SELECT id, since_ms, until_ms, sequence, batch FROM source"
             source, since_ms, until_ms, sequence, unacknowledged = connection.execute(query).fetchone()
             if unacknowledged:
@@ -154,15 +151,9 @@ class UsageFile:
         return bool(self._connection.execute("PRAGMA user_version").fetchone()[0])
 
     def _create_schema(self) -> None:
-        with self._transaction() as connection:
+        with sqlite.transaction(self._connection) as connection:
             if not self._has_schema():  # Another process may have been faster.
                 for statement in _SCHEMA:
                     connection.execute(statement)
                 source = (entropy.token_bytes(16).hex(), clock.cluster_ms())
                 connection.execute("INSERT INTO source VALUES (?, ?, 0, 0, 0, NULL)", source)
-
-    @contextmanager
-    def _transaction(self) -> Iterator[sqlite3.Connection]:
-        self._connection.execute("BEGIN IMMEDIATE")
-        with self._connection:
-            yield self._connection

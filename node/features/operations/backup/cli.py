@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import sqlite3
 import sys
 from collections.abc import Coroutine, Iterator, Sequence
 from contextlib import closing, contextmanager
@@ -15,6 +14,7 @@ import msgspec
 
 from consensus.model.globs import RepositoryGlob
 from consensus.model.policy import RegionName
+from consensus.system import sqlite
 from node.client.api import ApiClient
 from node.client.connection import load_config, load_outbound_settings, open_client, pass_client, use_outbound_settings
 from node.client.node import stopped_node
@@ -315,7 +315,7 @@ def _run(work: Coroutine[Any, Any, T]) -> T:
 def _reported_errors() -> Iterator[None]:
     try:
         yield
-    except (BackupError, StoreError, sqlite3.Error) as error:
+    except (BackupError, StoreError, sqlite.Error) as error:
         raise click.ClickException(str(error)) from error
 
 

@@ -67,7 +67,7 @@ async def create_backup(
     A backup that lacks blobs is finished all the same, so the caller must check the result.
 
     Raises:
-        BackupError, OSError, StoreError, sqlite3.Error: the backup was not finished.
+        BackupError, OSError, StoreError, sqlite.Error: the backup was not finished.
     """
     region = region or source.config.node.region
     earlier, _ = await archive.manifests()

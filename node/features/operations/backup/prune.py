@@ -38,7 +38,7 @@ async def prune_backups(archive: BackupArchive, cluster_id: str, schedule: str, 
 
     Raises:
         DamagedContent: a backup cannot be read, so the blobs that it needs are unknown. Nothing was removed.
-        BackupError, OSError, StoreError, sqlite3.Error: the destination or the local disk failed.
+        BackupError, OSError, StoreError, sqlite.Error: the destination or the local disk failed.
     """
     with scratch_directory(scratch) as directory:
         async with archive.lock("prune") as lock:

@@ -98,7 +98,7 @@ async def restore_backup(
 
     Raises:
         BackupError: the backup is unusable, or some images would lack blobs and `allow_missing` is false.
-        OSError, StoreError, sqlite3.Error: the destination or the node's store failed.
+        OSError, StoreError, sqlite.Error: the destination or the node's store failed.
     """
     identity = begin_restore(config)
     marker = config.data / RESTORE_DIRECTORY

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import math
-import sqlite3
 from collections.abc import Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import Annotated, NamedTuple
@@ -21,7 +20,7 @@ from consensus.model.spec import ResourceSpec
 from consensus.state.commands.resources import ResourceWrite, WriteResources
 from consensus.state.read.resources import get_resource, list_resources
 from consensus.state.read.view import ReadTxn
-from consensus.system import clock
+from consensus.system import clock, sqlite
 from node.access import Action
 from node.errors import SecretUnavailable
 from node.features.operations.backup.archive import BackupArchive, open_archive
@@ -181,7 +180,7 @@ async def _run(context: ControllerContext, stored: StoredResource, previous: Sch
                 status = replace(status, error=reason)
             scratch = context.config.data / SCRATCH_DIRECTORY
             await prune_backups(archive, created.manifest.cluster_id, name, spec.keep, scratch)
-    except (BackupError, SecretUnavailable, ConsensusError, StoreError, sqlite3.Error, OSError) as error:
+    except (BackupError, SecretUnavailable, ConsensusError, StoreError, sqlite.Error, OSError) as error:
         if isinstance(error, LogUnavailable) and not status.backup:
             raise  # Usually the leader has changed. The schedule stays due, so the next leader runs it at once.
         status = replace(status, error=f"cannot remove old backups: {error}" if status.backup else str(error))

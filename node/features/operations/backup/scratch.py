@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import shutil
-import sqlite3
 import tempfile
 from collections.abc import AsyncIterator, Iterable, Iterator, Mapping
 from contextlib import closing, contextmanager, nullcontext, suppress
@@ -13,7 +12,7 @@ from typing import Any
 
 import msgspec
 
-from consensus.system import entropy
+from consensus.system import entropy, sqlite
 from consensus.system.locks import has_flock, locked_directory
 from node.features.operations.backup import streams
 
@@ -49,7 +48,7 @@ def remove_leftovers(parent: Path) -> None:
 class FileTable:
     """Names of a destination's files and their sizes, in a database in a scratch directory.
 
-    Every method may raise sqlite3.Error.
+    Every method may raise sqlite.Error.
     """
 
     def __init__(self, directory: Path) -> None:
@@ -78,7 +77,7 @@ class FileTable:
 
     def _execute(self, statement: str, *values: object) -> list[Any]:
         # Each call has its own connection, so that a cancelled caller never closes one that a thread still uses.
-        with closing(sqlite3.connect(self._path, isolation_level=None)) as connection:
+        with closing(sqlite.connect(self._path)) as connection:
             connection.execute("PRAGMA journal_mode = OFF")
             connection.execute("PRAGMA synchronous = OFF")
             return connection.execute(statement, values).fetchall()

@@ -7,7 +7,6 @@ Its only store is the backup, so `blob_locations` lists exactly the blobs that t
 from __future__ import annotations
 
 import asyncio
-import sqlite3
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
@@ -25,7 +24,7 @@ from consensus.model.names import Digest, RepositoryName
 from consensus.state.read.cluster import stored_membership
 from consensus.state.read.resources import list_resources
 from consensus.state.read.view import ReadTxn
-from consensus.system import clock
+from consensus.system import clock, sqlite
 from consensus.version import INITIAL_CLUSTER_VERSION
 from node.errors import RegionDenied
 from node.features.operations.backup import queries, streams
@@ -43,12 +42,12 @@ def copy_state(directory: Path, path: Path) -> tuple[str, int]:
     Raises:
         BackupError: the state is damaged. That has been reported to the node.
     """
-    with closing(DatabaseReader(directory)) as reader, closing(sqlite3.connect(path)) as copy:
+    with closing(DatabaseReader(directory)) as reader, closing(sqlite.connect(path)) as copy:
         try:
-            reader.connection().backup(copy)
+            sqlite.copy(reader.connection(), copy)
             queries.disable_write_ahead_log(copy)
             damage = find_damage(copy)
-        except sqlite3.DatabaseError as error:
+        except sqlite.Error as error:
             damage = damage_of(error)
             if damage is None:
                 raise
@@ -73,11 +72,11 @@ def validate(path: Path, index: int | None) -> None:
         VersionUnsupported: it needs another release.
     """
     try:
-        with _open(path) as connection, closing(sqlite3.connect(":memory:")) as empty:
+        with _open(path) as connection, closing(sqlite.connect(None)) as empty:
             if queries.has_virtual_rows(connection):
                 raise DamagedContent("the database has an unexpected schema or log index")
             meta = files.read_meta(connection)
-            empty.executescript(files.SCHEMA)
+            sqlite.run_script(empty, files.SCHEMA)
             upgrade_schema(empty, INITIAL_CLUSTER_VERSION, meta.cluster_version)
             has_expected_schema = set(queries.schema_objects(connection)) == set(queries.schema_objects(empty))
             if not has_expected_schema or index not in (None, meta.applied):
@@ -91,7 +90,7 @@ def validate(path: Path, index: int | None) -> None:
         raise DamagedContent(error.reason) from error
     except VersionUnsupported:
         raise
-    except (sqlite3.DatabaseError, StateRejected, InvalidName, KeyError, TypeError) as error:
+    except (sqlite.Error, StateRejected, InvalidName, KeyError, TypeError) as error:
         raise DamagedContent("the file is not a state database") from error
 
 
@@ -122,15 +121,13 @@ def mark_all_missing(path: Path) -> None:
 
 def mark_stored(path: Path, blobs: Iterable[Digest]) -> None:
     """Record that the backup holds these blobs, which were missing."""
-    with _open(path) as connection, connection:
-        queries.begin(connection)
+    with _open(path) as connection, sqlite.transaction(connection):
         queries.add_locations(connection, blobs)
 
 
 def mark_missing(path: Path, blobs: Iterable[Digest]) -> None:
     """Record that these blobs are not restored."""
-    with _open(path) as connection, connection:
-        queries.begin(connection)
+    with _open(path) as connection, sqlite.transaction(connection):
         queries.delete_locations(connection, blobs)
 
 
@@ -215,8 +212,8 @@ def secret_key_ids(path: Path, kinds: KindCatalog) -> dict[str, str]:
 
 def detach(path: Path, kinds: KindCatalog, store_id: str = "", cluster_id: str = "") -> None:
     """Remove everything that describes the old cluster, and record one store that has all stored blobs."""
-    with _open(path) as connection:
-        queries.begin_secure_deletion(connection)
+    with _open(path) as connection, sqlite.transaction(connection):
+        queries.overwrite_deleted_rows(connection)
         queries.delete_resources_except(connection, kinds.restored_names)
         queries.replace_cluster(connection, cluster_id)
         if cluster_id:  # The pulls between the backup and this restore are unknown.
@@ -225,12 +222,11 @@ def detach(path: Path, kinds: KindCatalog, store_id: str = "", cluster_id: str =
         queries.add_only_store(connection, store_id)
         # Without this, a client would skip the upload of a blob that the backup lacks.
         queries.unlink_absent_blobs(connection)
-        connection.commit()
 
 
 @contextmanager
-def _open(path: Path) -> Iterator[sqlite3.Connection]:
-    with closing(sqlite3.connect(path, isolation_level=None)) as connection:
+def _open(path: Path) -> Iterator[sqlite.Connection]:
+    with closing(sqlite.connect(path)) as connection:
         queries.distrust_schema(connection)
         queries.disable_syncing(connection)
         yield connection

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import sqlite3
 import tempfile
 import time
 from contextlib import AsyncExitStack, closing
@@ -13,7 +12,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from consensus.system import clock
+from consensus.system import clock, sqlite
 from node.client.api import NOT_READY, SLOW_TIMEOUT_SECONDS, ApiClient
 from node.client.connection import open_client, pass_client, use_outbound_settings
 from node.client.options import Duration, config_option, find_config
@@ -127,7 +126,7 @@ def salvage(*, path: Path | None, source: Path | None, server: str | None, layou
 
     try:
         report = asyncio.run(_salvage(config, source or config.data, server, layout))
-    except (SalvageError, IdentityError, StoreError, httpx.HTTPError, httpx.InvalidURL, sqlite3.Error) as error:
+    except (SalvageError, IdentityError, StoreError, httpx.HTTPError, httpx.InvalidURL, sqlite.Error) as error:
         raise click.ClickException(str(error) or repr(error)) from error
 
     if as_json:

@@ -145,7 +145,7 @@ async def compare_once(this_member: ThisMember, cluster: ClusterClient) -> Misma
     """Query the other voters for their hashes, and compare them with this member's.
 
     Raises:
-        StateRejected, sqlite3.Error: the state cannot be read.
+        StateRejected, sqlite.Error: the state cannot be read.
     """
     applied, membership = await this_member.read_local(lambda txn: (txn.applied, get_membership(txn)))
     own = await hashes.handler(cluster, HashesRequest(indexes=indexes_to_compare(applied)))

@@ -6,7 +6,6 @@ Nothing here needs a quorum. The members are taken from this node's own state, a
 from __future__ import annotations
 
 import asyncio
-import sqlite3
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -17,7 +16,7 @@ from msgspec.structs import replace
 from consensus.errors import LogUnavailable, StateRejected
 from consensus.model.members import EngineName, Member
 from consensus.state.read.view import ReadTxn
-from consensus.system import clock
+from consensus.system import clock, sqlite
 from consensus.system.tasks import task_group
 from node.access import ALL_REPOSITORIES, Action
 from node.cluster import calls
@@ -195,7 +194,7 @@ async def inspect(services: Services, request: NoArguments) -> MemberInspection:
     config = services.config
     applied = None
     expires_ms = None
-    with suppress(StateRejected, sqlite3.Error, OSError):
+    with suppress(StateRejected, sqlite.Error, OSError):
         applied = await services.this_member.read_local(lambda txn: txn.applied)
     with suppress(TlsConfigError):
         expires_ms = int(certificate_expiry(config).timestamp() * 1000) if config.cluster.members else None

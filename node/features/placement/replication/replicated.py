@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import sqlite3
 from collections import OrderedDict
 from collections.abc import Iterable, Sequence
 from contextlib import closing
@@ -25,7 +24,7 @@ from consensus.model.names import Digest, RepositoryName
 from consensus.model.policy import ReplicationRule
 from consensus.state.commands.images import RecordReplicated, TaggedImage
 from consensus.state.read.view import ReadTxn
-from consensus.system import clock
+from consensus.system import clock, sqlite
 from node.cluster.inventory_db import InventoryReader
 from node.cluster.roles import limited_roles
 from node.errors import RegistryError
@@ -207,7 +206,7 @@ async def report_replicated_images(context: ControllerContext) -> None:
             try:
                 if not await tracker.run_round():
                     await changes.wait()
-            except (ConsensusError, RegistryError, StoreError, sqlite3.Error) as error:
+            except (ConsensusError, RegistryError, StoreError, sqlite.Error) as error:
                 if str(error) != last_reason:  # A restart of the controller would examine every tag again.
                     last_reason = str(error)
                     log.info("replication_report_delayed", extra={"reason": last_reason})

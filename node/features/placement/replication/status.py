@@ -76,7 +76,7 @@ class ReplicationStatus:
     """The service behind the management API's replication operations.
 
     Methods that take a reference raise NotFound if it does not exist, and StateUnconfirmed if it cannot be resolved.
-    Any method may raise StoreError, StateRejected or sqlite3.Error if this node's own storage fails. A failure of
+    Any method may raise StoreError, StateRejected or sqlite.Error if this node's own storage fails. A failure of
     another member is not raised, but reported in the response.
     """
 

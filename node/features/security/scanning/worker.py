@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-import sqlite3
 from collections import Counter
 from collections.abc import Container, Mapping, Set
 from functools import partial
@@ -17,7 +16,7 @@ from consensus.model.projects import project_of
 from consensus.state.commands.scans import FinishJob, Job, JobKind, JobPriority
 from consensus.state.read.cluster import get_membership
 from consensus.state.read.view import ReadTxn
-from consensus.system import clock
+from consensus.system import clock, sqlite
 from consensus.system.tasks import task_group
 from consensus.system.turns import Turns
 from node.cluster.settings import ScannerSettings
@@ -181,7 +180,7 @@ class _Worker:
                 return
             await JobRun(self._context, job).run(is_last_attempt=is_last_attempt)
         except Exception as error:
-            is_expected = isinstance(error, ConsensusError | RegistryError | StoreError | sqlite3.Error | OSError)
+            is_expected = isinstance(error, ConsensusError | RegistryError | StoreError | sqlite.Error | OSError)
             fields = {"kind": job.kind.value, "repository": job.repository.value, "digest": str(job.digest)}
             log.warning("scan_job_postponed", extra={**fields, "reason": str(error)}, exc_info=not is_expected)
 

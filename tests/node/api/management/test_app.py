@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import sqlite3
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+import apsw
 import httpx
 import msgspec
 import pytest
@@ -268,7 +268,7 @@ async def test_streams_have_their_own_limit(api: ManagedNode, monkeypatch: pytes
         (LogUnavailable("no leader"), "no leader. A change may or may not have taken effect."),
         (LogFull("the disk is full"), "the disk is full"),
         (StateUnconfirmed("no leader"), "cannot confirm"),
-        (sqlite3.OperationalError("/private/path"), "see its log"),
+        (apsw.IOError("/private/path"), "see its log"),
         (OSError("/private/path"), "see its log"),
     ],
 )

@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import re
-import sqlite3
 from typing import Any
 
+import apsw
 import msgspec
 import pytest
 
 from consensus import errors as consensus_errors
 from consensus.errors import InvalidName
 from consensus.model.names import Digest, RepositoryName, Tag
+from consensus.system import sqlite
 from node import access
 from node import errors as registry_errors
 from node.api.oci import errors
@@ -96,7 +97,7 @@ def test_error_tree_in_module_docstring_matches_rules() -> None:
     assert errors.__doc__
     documented = dict(re.findall(r"(?:── |^    )(\w+) +(?:[\w.]+; )?(\d{3} [A-Z_]+)", errors.__doc__, re.MULTILINE))
     for kind, rule in errors.RULES.items():
-        if kind not in (InvalidName, sqlite3.Error, access.AccessDenied):
+        if kind not in (InvalidName, sqlite.Error, access.AccessDenied):
             assert documented[kind.__name__] == f"{rule.status} {rule.code}"
     assert documented.keys() - {kind.__name__ for kind in errors.RULES} == {"Forbidden"}
 
@@ -154,7 +155,7 @@ def test_out_of_order_error_reports_where_to_resume() -> None:
     "error",
     [
         stores.StoreFailed("/secret/path: Input/output error"),
-        sqlite3.OperationalError("/secret/path"),
+        apsw.IOError("/secret/path"),
         KeyError("/secret/path"),
         consensus_errors.LogCorrupt("/secret/path"),
         stores.StoreFull("/secret/path"),
@@ -169,7 +170,7 @@ def test_internal_details_are_not_sent_to_client(error: Exception) -> None:
     ("error", "is_logged"),
     [
         (stores.StoreFailed("x"), True),
-        (sqlite3.OperationalError("x"), True),
+        (apsw.IOError("x"), True),
         (registry_errors.BlobNotOnNode(ONE), True),
         (KeyError("x"), True),
         (consensus_errors.LogUnavailable("x"), False),

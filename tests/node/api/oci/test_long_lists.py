@@ -6,13 +6,13 @@ import asyncio
 import hashlib
 import json
 import socket
-import sqlite3
 import tracemalloc
 from collections.abc import Sequence
 from contextlib import suppress
 from itertools import product
 from pathlib import Path
 
+import apsw
 import httpx
 import pytest
 
@@ -131,7 +131,7 @@ async def test_every_combination_of_n_and_last_returns_its_page(data_dir: Path, 
             assert response.links.get("next", {}).get("url") == link, response.url
 
 
-@pytest.mark.parametrize("error", [StateUnconfirmed("no leader"), sqlite3.OperationalError("disk I/O error")])
+@pytest.mark.parametrize("error", [StateUnconfirmed("no leader"), apsw.IOError("disk I/O error")])
 async def test_failure_midway_never_gives_a_valid_list(
     node: InProcessNode, monkeypatch: pytest.MonkeyPatch, error: Exception
 ) -> None:

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import sqlite3
 from collections.abc import AsyncIterator
 from pathlib import Path
 
+import apsw
 import pytest
 
 from chaos.harness.images import digest_of
@@ -393,7 +393,7 @@ async def test_monolithic_post_leaves_no_upload_after_state_read_failure(
     node: InProcessNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def fail(repository: RepositoryName) -> None:
-        raise sqlite3.OperationalError("disk I/O error")
+        raise apsw.IOError("disk I/O error")
 
     monkeypatch.setattr(node.registry.uploads, "_listener_for", fail)
     response = await node.client.post(f"/v2/a/blobs/uploads/?digest={digest_of(WHOLE)}", content=WHOLE)

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import dataclasses
-import sqlite3
 from contextlib import closing
 from pathlib import Path
 
 import click
 import msgspec
 
+from consensus.system import sqlite
 from node.client.api import NOT_READY, ApiClient
 from node.client.connection import load_config, pass_client
 from node.client.options import config_option
@@ -37,7 +37,7 @@ def hash_state(path: Path | None, as_json: bool) -> None:
     try:
         with closing(StateReader(load_config(path).data / "state")) as reader:
             applied, digest = reader.hash()
-    except sqlite3.Error as error:
+    except sqlite.Error as error:
         raise click.ClickException(f"cannot read the state database: {error}") from error
 
     if as_json:

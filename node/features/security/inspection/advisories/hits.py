@@ -4,9 +4,9 @@ import re
 from collections.abc import Iterable
 from dataclasses import dataclass
 from functools import cached_property
-from sqlite3 import Connection
 from typing import NamedTuple
 
+from consensus.system.sqlite import Connection
 from node.features.security.inspection.advisories import queries, streams
 from node.features.security.inspection.advisories.lookup import Lookup, NameAndVersion
 from node.features.security.inspection.advisories.parts import AffectedPackage, FeedRecord

@@ -1,13 +1,13 @@
 """The SQLite index of all feeds, in which `match_packages` looks up packages."""
 
 import re
-import sqlite3
 import tempfile
 from collections import defaultdict
 from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
 
+from consensus.system import sqlite
 from node.features.security.inspection.advisories import queries, ratings
 from node.features.security.inspection.advisories.parts import CVE, ECOSYSTEMS, FeedRecord, read_part
 from node.features.security.inspection.model import IndexRequest
@@ -48,8 +48,9 @@ def build_index(request: IndexRequest, stream: object = None) -> list[str]:
     """Replace the index atomically, and return the feeds that contribute nothing to it."""
     with tempfile.TemporaryDirectory(dir=Path(request.path).parent) as directory:
         draft = Path(directory, "index")
-        with closing(sqlite3.connect(draft)) as db, db:
+        with closing(sqlite.connect(draft)) as db:
             queries.create_tables(db)
+            db.execute("BEGIN")
             for feed, paths in request.feeds.items():
                 _load_feed(db, feed, paths)
 
@@ -61,12 +62,13 @@ def build_index(request: IndexRequest, stream: object = None) -> list[str]:
             for ecosystem in coverage:
                 queries.mark_covered(db, ecosystem, _has_ended(ecosystem, coverage))
             used = queries.used_feeds(db)
+            db.execute("COMMIT")
 
         draft.replace(request.path)
     return [feed for feed in request.feeds if feed not in used]
 
 
-def _load_feed(db: sqlite3.Connection, feed: str, paths: tuple[str, ...]) -> None:
+def _load_feed(db: sqlite.Connection, feed: str, paths: tuple[str, ...]) -> None:
     for path in paths:
         for record in read_part(path, feed):
             if isinstance(record, FeedRecord):
@@ -75,7 +77,7 @@ def _load_feed(db: sqlite3.Connection, feed: str, paths: tuple[str, ...]) -> Non
                 queries.add_exploit(db, record, feed)
 
 
-def _add_record(db: sqlite3.Connection, record: FeedRecord) -> None:
+def _add_record(db: sqlite.Connection, record: FeedRecord) -> None:
     queries.add_record(db, record)
 
     if record.affected and len(record.covers) <= 1:  # The rating of several CVEs is only that of the worst one.

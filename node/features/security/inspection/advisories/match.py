@@ -1,6 +1,5 @@
 """The matching of package URLs against the index."""
 
-import sqlite3
 from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
@@ -9,7 +8,7 @@ from msgspec.msgpack import encode
 from msgspec.structs import replace
 from packageurl import PackageURL
 
-from consensus.system import clock
+from consensus.system import clock, sqlite
 from node.features.security.inspection.advisories import queries, ratings
 from node.features.security.inspection.advisories.hits import Hit, cves_fixed_in, find_hits
 from node.features.security.inspection.advisories.lookup import Lookup, identify, identify_owner
@@ -39,8 +38,7 @@ def match_packages(request: MatchRequest, stream: object = None) -> list[Package
     results = []
     size_bytes = 0
     deadline = clock.monotonic() + MAX_CALL_SECONDS
-    uri = Path(request.path).absolute().as_uri()
-    with closing(sqlite3.connect(f"{uri}?mode=ro&immutable=1", uri=True)) as db:
+    with closing(sqlite.connect(Path(request.path), "ro&immutable=1")) as db:
         for purl in request.packages:
             matches = _match_url(db, purl)
             results.append(matches)
@@ -51,7 +49,7 @@ def match_packages(request: MatchRequest, stream: object = None) -> list[Package
     return results
 
 
-def _match_url(db: sqlite3.Connection, purl: str) -> PackageMatches:
+def _match_url(db: sqlite.Connection, purl: str) -> PackageMatches:
     try:
         parsed = PackageURL.from_string(purl)
         owner = identify_owner(parsed)
@@ -64,7 +62,7 @@ def _match_url(db: sqlite3.Connection, purl: str) -> PackageMatches:
         return PackageMatches(not_covered="the package URL is malformed")
 
 
-def _match(db: sqlite3.Connection, lookup: Lookup, owner: Lookup | None) -> PackageMatches:
+def _match(db: sqlite.Connection, lookup: Lookup, owner: Lookup | None) -> PackageMatches:
     scheme = lookup.ecosystem.scheme
     hits, doubts = find_hits(db, lookup)
     # Go's main modules, parts of npm packages and jars often have no version. It matters only if advisories name them.
@@ -86,13 +84,13 @@ def _match(db: sqlite3.Connection, lookup: Lookup, owner: Lookup | None) -> Pack
     return PackageMatches(tuple(advisories), not_covered=reason[:200])
 
 
-def _is_left_to_owner(db: sqlite3.Connection, purl_type: str, owner: Lookup) -> bool:
+def _is_left_to_owner(db: sqlite.Connection, purl_type: str, owner: Lookup) -> bool:
     """Distributions file the flaws of a Go module or a crate under its own package, and not under each program."""
     is_linked_statically = purl_type in {"golang", "cargo"}
     return owner.ecosystem.lists_unfixed and not is_linked_statically and not _gap_in_feeds(db, owner.label)
 
 
-def _gap_in_feeds(db: sqlite3.Connection, ecosystem: str) -> str:
+def _gap_in_feeds(db: sqlite.Connection, ecosystem: str) -> str:
     if not queries.is_covered(db, ecosystem):
         return f"no advisories for {ecosystem} have been imported"
     if queries.has_ended(db, ecosystem):
@@ -118,7 +116,7 @@ def _group(hits: list[Hit]) -> list[_Group]:
     return list(dict.fromkeys(group_by_id.values()))
 
 
-def _merge(db: sqlite3.Connection, group: _Group, scheme: str) -> Advisory:
+def _merge(db: sqlite.Connection, group: _Group, scheme: str) -> Advisory:
     """Merge the records of one vulnerability. The fix is the lowest version that satisfies all of them."""
     records = [hit.record for hit in group.hits]
     records.sort(key=lambda record: (len(record.covers) > 1, record.id))  # Records about several CVEs come last.
@@ -140,7 +138,7 @@ def _merge(db: sqlite3.Connection, group: _Group, scheme: str) -> Advisory:
     )
 
 
-def _rate(db: sqlite3.Connection, hits: list[Hit], cves: list[str]) -> Rating:
+def _rate(db: sqlite.Connection, hits: list[Hit], cves: list[str]) -> Rating:
     """Prefer the distribution's rating of the CVE, then that of its advisory for several CVEs, and then any other."""
     by_distro = [hit for hit in hits if hit.package.is_rated_by_distro]
     of_this_cve = [hit for hit in by_distro if hit.package.covers or len(hit.record.covers) <= 1]

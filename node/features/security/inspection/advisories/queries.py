@@ -1,12 +1,13 @@
 """The tables and queries of the advisory index, which is an SQLite file apart from the replicated state."""
 
 from collections.abc import Iterable, Iterator
-from sqlite3 import Connection
 from typing import NamedTuple
 
 from msgspec.msgpack import decode, encode
 from msgspec.structs import replace
 
+from consensus.system import sqlite
+from consensus.system.sqlite import Connection
 from node.features.security.inspection.advisories.parts import (
     AffectedPackage,
     ExploitRecord,
@@ -38,7 +39,7 @@ class IndexEntry(NamedTuple):
 
 def create_tables(db: Connection) -> None:
     """Create the tables in an empty database."""
-    db.executescript(_SCHEMA)
+    sqlite.run_script(db, _SCHEMA)
 
 
 def stage_record(db: Connection, record: FeedRecord, feed: str) -> None:
@@ -58,7 +59,8 @@ def staged_records(db: Connection) -> Iterator[FeedRecord]:
 def add_record(db: Connection, record: FeedRecord) -> None:
     """Store a record under each package that it affects."""
     body = encode(replace(record, affected=()))
-    number = db.execute("INSERT INTO records (body) VALUES (?)", (body,)).lastrowid
+    db.execute("INSERT INTO records (body) VALUES (?)", (body,))
+    number = db.last_insert_rowid()
 
     rows = [(package.ecosystem, package.name, number, encode(package)) for package in record.affected]
     db.executemany("INSERT INTO affected VALUES (?, ?, ?, ?)", rows)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 import shutil
-import sqlite3
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import closing
 from dataclasses import replace
@@ -19,7 +18,7 @@ from consensus.model.rules import HISTORY_SETTINGS
 from consensus.state.commands.events import TrimEvents
 from consensus.state.read import events
 from consensus.state.read.resources import list_resources
-from consensus.system import clock
+from consensus.system import clock, sqlite
 from node.cluster.client import ClusterClient
 from node.cluster.this_member import ThisMember
 from node.config.schema import AuthConfig, Config, NodeConfig
@@ -267,10 +266,10 @@ class OtherMember:
         path = files.current(self._source)
         assert path
         with (
-            closing(sqlite3.connect(path)) as one,
-            closing(sqlite3.connect(self._this_member.state_dir / path.name)) as other,
+            closing(sqlite.connect(path)) as one,
+            closing(sqlite.connect(self._this_member.state_dir / path.name)) as other,
         ):
-            one.backup(other)
+            sqlite.copy(one, other)
 
     async def request(self, member: str, request: PeerRequest) -> PeerResponse:
         assert request.body

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import sqlite3
 from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any, cast
@@ -14,7 +13,7 @@ import pytest
 from consensus.model.names import Digest, RepositoryName
 from consensus.state.commands.images import LastPull, RecordPulls
 from consensus.state.commands.usage import DAY_MS, RecordUsage, UsageCount, UsageKind
-from consensus.system import clock
+from consensus.system import clock, sqlite
 from node.features.lifecycle.retention import pulls
 from node.features.lifecycle.retention.decisions import CANARY_TYPE
 from node.features.lifecycle.retention.pulls import PULLS_FILE, PullRecorder
@@ -34,7 +33,7 @@ def record(repo: Repo, *digests: str, principal: str = "user:alice") -> None:
 
 
 def pending(repo: Repo) -> int:
-    with closing(sqlite3.connect(repo.api.node.directory / PULLS_FILE)) as connection:
+    with closing(sqlite.connect(repo.api.node.directory / PULLS_FILE)) as connection:
         return int(connection.execute("SELECT count(*) FROM pulls").fetchone()[0])
 
 

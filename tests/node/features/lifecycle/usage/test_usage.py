@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import csv
 import io
-import sqlite3
 from collections.abc import AsyncIterator
 from contextlib import closing
 from pathlib import Path
 from typing import Any
 
+import apsw
 import pytest
 
 from consensus.state.apply import usage as handlers
@@ -215,7 +215,7 @@ async def test_a_batch_that_is_sent_again_counts_once(api: ManagedNode, monkeypa
         file.add(UsageCount(TODAY, UsageKind.REPOSITORY_PULLS, "team", name, "", 1) for name in names)
 
     def fail(*_: object) -> None:
-        raise sqlite3.OperationalError("disk I/O error")
+        raise apsw.IOError("disk I/O error")
 
     with monkeypatch.context() as patch:
         patch.setattr(UsageFile, "acknowledge", fail)
@@ -234,7 +234,7 @@ async def test_counts_that_cannot_be_written_wait_in_bounded_memory(
 
     def fail(_: UsageFile, counts: list[UsageCount]) -> None:
         attempts.append(counts)
-        raise sqlite3.OperationalError("database or disk is full")
+        raise apsw.IOError("database or disk is full")
 
     monkeypatch.setattr(counting, "MAX_DAILY_NAMES", 2)
     with closing(UsageRecorder(api.node.directory)) as recorder, monkeypatch.context() as patch:

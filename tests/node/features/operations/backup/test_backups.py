@@ -7,7 +7,6 @@ import gc
 import hashlib
 import json
 import os
-import sqlite3
 from collections.abc import AsyncIterator
 from contextlib import closing
 from dataclasses import dataclass
@@ -34,7 +33,7 @@ from consensus.state.commands.resources import ResourceWrite, WriteResources
 from consensus.state.machine import StateMachine
 from consensus.state.read.rules import quotas
 from consensus.state.read.view import StateReader
-from consensus.system import clock
+from consensus.system import clock, sqlite
 from node.config.schema import Config, NodeConfig, StorageConfig
 from node.features.loaded import KIND_CATALOG
 from node.features.operations.backup import cli
@@ -208,7 +207,7 @@ async def test_state_that_could_not_be_restored_is_not_backed_up(registry: Regis
     elif part == "page":
         damage.zero_root_page(state_dir, "tags")
     else:
-        with closing(sqlite3.connect(damage.database_in(state_dir))) as connection:
+        with closing(sqlite.connect(damage.database_in(state_dir))) as connection:
             connection.execute("DROP INDEX tags_by_mod_index")
 
     with pytest.raises(BackupError, match="no backup was made"):
@@ -310,8 +309,8 @@ async def test_a_forged_state_is_rejected(registry: Registry, statement: str) ->
     registry.push("v1")
     manifest = (await registry.create()).manifest
     path = registry.root / "backup" / "states" / manifest.id
-    with closing(sqlite3.connect(path, isolation_level=None)) as connection:
-        connection.executescript(statement)
+    with closing(sqlite.connect(path)) as connection:
+        sqlite.run_script(connection, statement)
     fields = {"state_digest": hashlib.sha256(path.read_bytes()).hexdigest(), "state_bytes": path.stat().st_size}
     await registry.archive.write_manifest(msgspec.structs.replace(manifest, **fields))
     with pytest.raises(DamagedContent, match=r"unexpected schema or log index|the manifest sha256"):
@@ -439,7 +438,7 @@ async def test_backup_of_an_unsupported_version_is_named_and_hides_no_damage(reg
     old = (await registry.create(schedule="daily")).manifest
     name = STATES + old.id
     path = registry.root / "backup" / name
-    with closing(sqlite3.connect(path, isolation_level=None)) as connection:
+    with closing(sqlite.connect(path)) as connection:
         connection.execute("UPDATE meta SET cluster_version = 9")
     content = path.read_bytes()
     old = msgspec.structs.replace(old, state_digest=hashlib.sha256(content).hexdigest())

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import gzip
-import sqlite3
 from contextlib import closing
 from pathlib import Path
 from typing import Any
@@ -14,6 +13,7 @@ from consensus.model.names import Tag
 from consensus.state.commands.manifests import DeleteTag
 from consensus.state.commands.scans import FEED_KIND
 from consensus.state.read.resources import list_resources
+from consensus.system import sqlite
 from node.features.lifecycle.retention import runs
 from node.features.loaded import KIND_CATALOG
 from node.features.operations.backup.state import detach
@@ -101,7 +101,7 @@ async def test_a_denied_region_stores_no_part(node: ManagedNode) -> None:
 
 async def test_a_restored_state_keeps_the_feeds(node: ManagedNode, data_dir: Path) -> None:
     name = await import_records(node, FIRST)
-    await node.services.read(lambda txn: (data_dir / "copy").write_bytes(txn.inspect(sqlite3.Connection.serialize)))
+    await node.services.read(lambda txn: (data_dir / "copy").write_bytes(txn.inspect(lambda db: db.serialize("main"))))
     detach(data_dir / "copy", KIND_CATALOG)
-    with closing(sqlite3.connect(data_dir / "copy")) as copy:
+    with closing(sqlite.connect(data_dir / "copy")) as copy:
         assert copy.execute("SELECT name FROM resources WHERE kind = ?", (FEED_KIND,)).fetchall() == [(name,)]

@@ -1,7 +1,6 @@
 """Scans on an in-process node: the queue, stored layers, SBOMs, reports and searches."""
 
 import json
-import sqlite3
 from collections.abc import AsyncIterator
 from functools import partial
 from pathlib import Path
@@ -13,6 +12,7 @@ import pytest
 from chaos.harness.images import build_index, digest_of
 from consensus.model.names import Digest
 from consensus.state.read.rules import quotas
+from consensus.system import sqlite
 from node.features.security.inspection.model import Evidence
 from node.features.security.inspection.packages import syft
 from node.features.security.inspection.sandbox import InspectionFailed
@@ -168,7 +168,7 @@ async def test_rebuild_with_unchanged_packages_adds_at_most_6_kb(node: ScanningN
         assert (await node.report("team/app", image.digest))["packages"] == 243
         return await node.api.services.read(lambda txn: txn.inspect(state_and_charge))
 
-    def state_and_charge(connection: sqlite3.Connection) -> tuple[int, int]:
+    def state_and_charge(connection: sqlite.Connection) -> tuple[int, int]:
         (state_bytes,) = connection.execute("SELECT sum(pgsize - unused) FROM dbstat").fetchone()
         return state_bytes, quotas.usage(connection, "team").metadata_bytes
 

@@ -57,7 +57,7 @@ class LogHash:
         previous = self._value or execute("SELECT log_hash FROM meta").fetchone()[0]
         self._value = hashlib.sha256(previous + _ENTRY_HEADER.pack(index, is_membership) + payload).digest()
         if index % LOG_HASH_STRIDE == 0:
-            execute("INSERT OR REPLACE INTO log_hashes VALUES (?, ?)", (index, self._value))
+            execute("INSERT OR REPLACE INTO log_hashes (entry, hash) VALUES (?, ?)", (index, self._value))
             execute("DELETE FROM log_hashes WHERE entry <= ?", (index - LOG_HASH_STRIDE * LOG_HASHES_KEPT,))
 
     def store(self) -> None:

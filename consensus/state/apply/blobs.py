@@ -25,7 +25,8 @@ _UNCHANGED = (
     " AND EXISTS (SELECT 1 FROM links l WHERE l.blob = b.id AND l.mod_index <= ?) AND digest IN"
 )
 _ADD_DELETED = (
-    "INSERT OR IGNORE INTO quota_items SELECT q.id, b.id, 0, b.size_bytes FROM blobs b CROSS JOIN quotas q"
+    "INSERT OR IGNORE INTO quota_items (quota, item, uses, size_bytes)"
+    " SELECT q.id, b.id, 0, b.size_bytes FROM blobs b CROSS JOIN quotas q"
     " WHERE b.id = ? AND q.name = ?"
 )
 _COUNT_DELETED = (
@@ -86,7 +87,11 @@ def _record_blobs(ctx: ApplyContext, command: RecordBlobs) -> CommandResult:
     gc.prepare_relinking(ctx, known_ids)
     repository = get_or_create_repository(ctx, command.repository)
     before = ctx.connection.total_changes()
-    ctx.write_in("INSERT OR IGNORE INTO links SELECT ?, id, ? FROM blobs WHERE id IN", (repository, ctx.index), blobs)
+    ctx.write_in(
+        "INSERT OR IGNORE INTO links (repository, blob, mod_index) SELECT ?, id, ? FROM blobs WHERE id IN",
+        (repository, ctx.index),
+        blobs,
+    )
     is_new = ctx.connection.total_changes() > before
     gc.unmark(ctx, repository, known_ids)
     if is_new:
@@ -155,7 +160,7 @@ def mount_blob(ctx: ApplyContext, command: MountBlob) -> CommandResult:
         return ctx.not_found(ResultReason.BLOB_UNKNOWN, [command.digest], mod_index=ctx.index)
 
     target = get_or_create_repository(ctx, command.repository)
-    ctx.write("INSERT INTO links VALUES (?, ?, ?)", target, blob, ctx.index)
+    ctx.write("INSERT INTO links (repository, blob, mod_index) VALUES (?, ?, ?)", target, blob, ctx.index)
     return ctx.done(ctx.index, created=True)
 
 
@@ -219,7 +224,9 @@ def _add_location(ctx: ApplyContext, name: StoreId, blobs: list[int], known: lis
         " WHERE NOT EXISTS (SELECT 1 FROM blob_locations WHERE blob = blobs.id AND store = ?) AND id IN"
     )
     ctx.write_in(query, (ctx.index, store), known)
-    ctx.write_in("INSERT OR IGNORE INTO blob_locations SELECT id, ? FROM blobs WHERE id IN", (store,), blobs)
+    ctx.write_in(
+        "INSERT OR IGNORE INTO blob_locations (blob, store) SELECT id, ? FROM blobs WHERE id IN", (store,), blobs
+    )
 
 
 def _linked_blobs(ctx: ApplyContext, command: RecordBlobs) -> tuple[BlobDescriptor, ...]:

@@ -21,7 +21,11 @@ def apply_membership(ctx: ApplyContext, payload: bytes) -> CommandResult:
     ctx.region = ""
 
     row = (MEMBERSHIP_KIND, "cluster", payload, ctx.index, "", ctx.proposed_ms, new.actor)
-    ctx.write("INSERT OR REPLACE INTO resources VALUES (?, ?, ?, ?, ?, ?, ?)", *row)
+    ctx.write(
+        "INSERT OR REPLACE INTO resources (kind, name, spec, version, owner, time_ms, actor)"
+        " VALUES (?, ?, ?, ?, ?, ?, ?)",
+        *row,
+    )
     ctx.record_kind_change(MEMBERSHIP_KIND, ctx.proposed_ms)
 
     before = {member.id: member for member in old.members} if old else {}
@@ -48,7 +52,7 @@ def _record(ctx: ApplyContext, event_type: EventType, member: Member) -> None:
 
 def add_lease_holder(ctx: ApplyContext, command: AddLeaseHolder) -> CommandResult:
     """Add a member to the lease roster, unless it is already listed."""
-    if not ctx.write("INSERT OR IGNORE INTO lease_holders VALUES (?, ?)", command.member, ctx.index):
+    if not ctx.write("INSERT OR IGNORE INTO lease_holders (name, since) VALUES (?, ?)", command.member, ctx.index):
         return ctx.done(ctx.lease_holders_mod_index)
     ctx.lease_holders_mod_index = ctx.index
     return ctx.done(ctx.index, created=True)

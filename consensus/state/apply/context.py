@@ -93,7 +93,12 @@ class ApplyContext:
 
     def record_kind_change(self, kind: str, time_ms: int) -> None:
         """Record that the current entry changes resources of a kind, at a Unix time in milliseconds."""
-        self.write("INSERT OR REPLACE INTO resource_kinds VALUES (?, ?, ?)", kind, self.index, time_ms)
+        self.write(
+            "INSERT OR REPLACE INTO resource_kinds (kind, mod_index, time_ms) VALUES (?, ?, ?)",
+            kind,
+            self.index,
+            time_ms,
+        )
         self._kind_changes = {}
 
     def project_limits(self) -> ProjectLimits:

@@ -8,9 +8,12 @@ from consensus.state.commands.usage import DAY_MS
 from consensus.state.read.events import EventType, chain_hash
 
 _MAX_ADJUSTMENT_MS = 60_000  # See `event_time`. The state depends on this value, so it must never change.
-_INSERT = "INSERT INTO events VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)"
+_INSERT = (
+    "INSERT INTO events (cursor, entry, time_ms, type, actor, address, region, repository, tag, digest, previous,"
+    " resource, detail, other_repository, changes, hash) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)"
+)
 _ADD_TO_COUNT = (
-    "INSERT INTO event_counts VALUES (?1, ?2, ?3, ?4)"
+    "INSERT INTO event_counts (day, share, events, last_ms) VALUES (?1, ?2, ?3, ?4)"
     " ON CONFLICT DO UPDATE SET events = events + ?3, last_ms = max(last_ms, ?4)"
 )
 _FIRST_EVENT_TIME = "SELECT time_ms FROM events ORDER BY cursor LIMIT 1"

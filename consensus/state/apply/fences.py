@@ -9,7 +9,7 @@ from consensus.model.names import Digest
 from consensus.state.apply.context import ApplyContext
 
 _ADD = (
-    "INSERT INTO intent_fences SELECT id, ?2, ?3 FROM repositories r"
+    "INSERT INTO intent_fences (repository, digest, entry) SELECT id, ?2, ?3 FROM repositories r"
     " WHERE id = ?1 AND EXISTS (SELECT 1 FROM write_intents WHERE repository = r.name)"
     " ON CONFLICT DO UPDATE SET entry = excluded.entry"
 )

@@ -32,7 +32,8 @@ _FUTURE_MARKS = (
     " WHERE c.time_ms > ? AND b.digest IN"
 )
 _MARK = (
-    "INSERT OR IGNORE INTO gc_marks SELECT l.repository, l.blob, ? FROM blobs b CROSS JOIN links l"
+    "INSERT OR IGNORE INTO gc_marks (repository, blob, time_ms)"
+    " SELECT l.repository, l.blob, ? FROM blobs b CROSS JOIN links l"
     " ON l.repository = ? AND l.blob = b.id WHERE l.mod_index <= ?"
     " AND NOT EXISTS (SELECT 1 FROM manifest_blobs n WHERE n.repository = l.repository AND n.blob = b.id)"
     " AND NOT EXISTS (SELECT 1 FROM deleted_manifest_blobs d WHERE d.repository = l.repository AND d.blob = b.id)"
@@ -56,7 +57,7 @@ _FORGET_DELETED = (
     "DELETE FROM quota_items WHERE uses = 0 AND NOT EXISTS (SELECT 1 FROM links WHERE blob = item) AND item IN"
 )
 _ADD_UNLINKED = (
-    "INSERT OR IGNORE INTO unlinked_blobs SELECT id, ?, ? FROM blobs"
+    "INSERT OR IGNORE INTO unlinked_blobs (blob, repository, time_ms) SELECT id, ?, ? FROM blobs"
     " WHERE NOT EXISTS (SELECT 1 FROM links WHERE blob = id) AND id IN"
 )
 _OLDEST_UNLINKED = (

@@ -399,7 +399,10 @@ def trim_events(ctx: ApplyContext, command: TrimEvents) -> CommandResult:
 
 def save_cursor(ctx: ApplyContext, command: SaveCursor) -> CommandResult:
     """Advance a controller's cursor."""
-    query = "INSERT INTO cursors VALUES (?, ?) ON CONFLICT DO UPDATE SET cursor = max(cursor, excluded.cursor)"
+    query = (
+        "INSERT INTO cursors (controller, cursor)"
+        " VALUES (?, ?) ON CONFLICT DO UPDATE SET cursor = max(cursor, excluded.cursor)"
+    )
     ctx.write(query, command.controller, command.cursor)
     return ctx.done(0)
 

@@ -30,7 +30,13 @@ def open_intent(ctx: ApplyContext, command: OpenIntent) -> CommandResult:
         return ctx.done(ctx.index)
 
     row = (command.intent, command.repository.value, command.member, command.store, ctx.index)
-    is_new = ctx.write("INSERT OR IGNORE INTO write_intents VALUES (?, ?, ?, ?, ?)", *row) > 0
+    is_new = (
+        ctx.write(
+            "INSERT OR IGNORE INTO write_intents (id, repository, member, store, mod_index) VALUES (?, ?, ?, ?, ?)",
+            *row,
+        )
+        > 0
+    )
     return ctx.done(ctx.index, created=is_new)
 
 

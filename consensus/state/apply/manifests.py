@@ -95,7 +95,7 @@ _FORGET_SUBJECT = (
     "DELETE FROM subjects WHERE repository = ?1 AND digest = ?2"
     " AND NOT EXISTS (SELECT 1 FROM referrers WHERE repository = ?1 AND subject = ?2)"
 )
-_ADD_BLOBS = "INSERT OR IGNORE INTO manifest_blobs SELECT ?, id, ? FROM blobs WHERE id IN"
+_ADD_BLOBS = "INSERT OR IGNORE INTO manifest_blobs (repository, blob, content) SELECT ?, id, ? FROM blobs WHERE id IN"
 _CHARGE = "UPDATE repositories SET metadata_bytes = metadata_bytes + ? WHERE id = ?"
 _COUNT = "UPDATE repositories SET manifests = manifests + ?, updated_ms = ? WHERE id = ?"
 _REPOSITORY_MANIFESTS = "SELECT manifests FROM repositories WHERE id = ?"
@@ -416,7 +416,10 @@ def _keep_deleted(ctx: ApplyContext, repository: int, content: int, digest: Dige
     ctx.write(_KEEP_DELETED, *key, time_ms, digest.packed, children)
     ctx.write(_SAVE_PULL, *key)
     ctx.write(_SAVE_PUSH, *key)
-    query = "INSERT INTO deleted_manifest_blobs SELECT * FROM manifest_blobs WHERE content = ? AND repository = ?"
+    query = (
+        "INSERT INTO deleted_manifest_blobs (repository, blob, content)"
+        " SELECT repository, blob, content FROM manifest_blobs WHERE content = ? AND repository = ?"
+    )
     ctx.write(query, *key)
 
 
@@ -505,7 +508,11 @@ def write_manifest(ctx: ApplyContext, rows: ManifestRows) -> tuple[int, bool]:
     if subject:
         annotations = msgpack.packb(facts.annotations)
         referrer = (repository, subject, digest.packed, content, facts.artifact_type, annotations)
-        ctx.write("INSERT OR REPLACE INTO referrers VALUES (?, ?, ?, ?, ?, ?)", *referrer)
+        ctx.write(
+            "INSERT OR REPLACE INTO referrers (repository, subject, digest, content, artifact_type, annotations)"
+            " VALUES (?, ?, ?, ?, ?, ?)",
+            *referrer,
+        )
         _touch_subject(ctx, repository, subject)
     return ctx.index, existing is None
 
@@ -527,7 +534,9 @@ def _add_references(ctx: ApplyContext, repository: int, content: int, facts: Man
         ctx.write(_CHARGE, added * REFERENCE_BYTES, repository)
     if facts.manifests:
         children = [(content, repository, child.packed) for child in facts.manifests]
-        ctx.write_many("INSERT OR IGNORE INTO manifest_children VALUES (?, ?, ?)", children)
+        ctx.write_many(
+            "INSERT OR IGNORE INTO manifest_children (content, repository, child) VALUES (?, ?, ?)", children
+        )
     is_new = ctx.connection.total_changes() > before
     gc.unmark(ctx, repository, blobs)
     return is_new
@@ -549,4 +558,9 @@ def _remove_references(ctx: ApplyContext, repository: int, content: int, digest:
 
 
 def _touch_subject(ctx: ApplyContext, repository: int, subject: bytes) -> None:
-    ctx.write("INSERT OR REPLACE INTO subjects VALUES (?, ?, ?)", repository, subject, ctx.index)
+    ctx.write(
+        "INSERT OR REPLACE INTO subjects (repository, digest, mod_index) VALUES (?, ?, ?)",
+        repository,
+        subject,
+        ctx.index,
+    )

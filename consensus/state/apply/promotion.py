@@ -175,7 +175,7 @@ def _write(ctx: ApplyContext, image: Promotion, plan: PromotionPlan) -> None:
     detail = f"promoted from {source}"
     for manifest in plan.manifests:
         links = [(repository, blob, ctx.index) for blob in manifest.blobs]
-        ctx.write_many("INSERT OR IGNORE INTO links VALUES (?, ?, ?)", links)
+        ctx.write_many("INSERT OR IGNORE INTO links (repository, blob, mod_index) VALUES (?, ?, ?)", links)
         _, is_new = manifests.write_manifest(ctx, manifests.ManifestRows(repository, *manifest))
         if is_new:
             events.record(

@@ -14,15 +14,15 @@ from consensus.state.apply.context import ApplyContext
 
 _COUNT = " ON CONFLICT DO UPDATE SET uses = uses + 1"
 _ADD_BLOBS = (
-    "INSERT INTO quota_items SELECT ?1, n.blob, 1, b.size_bytes FROM manifest_blobs n"  # noqa: S608
+    "INSERT INTO quota_items (quota, item, uses, size_bytes) SELECT ?1, n.blob, 1, b.size_bytes FROM manifest_blobs n"  # noqa: S608
     f" CROSS JOIN blobs b ON b.id = n.blob WHERE n.repository = ?2{_COUNT}"
 )
 _ADD_MANIFESTS = (
-    "INSERT INTO quota_items SELECT ?1, -m.content, 1, c.size_bytes FROM manifests m"  # noqa: S608
+    "INSERT INTO quota_items (quota, item, uses, size_bytes) SELECT ?1, -m.content, 1, c.size_bytes FROM manifests m"  # noqa: S608
     f" CROSS JOIN contents c ON c.id = m.content WHERE m.repository = ?2{_COUNT}"
 )
 _ADD_DELETED_BLOBS = (
-    "INSERT OR IGNORE INTO quota_items SELECT ?1, l.blob, 0, b.size_bytes FROM links l"
+    "INSERT OR IGNORE INTO quota_items (quota, item, uses, size_bytes) SELECT ?1, l.blob, 0, b.size_bytes FROM links l"
     " CROSS JOIN blobs b ON b.id = l.blob WHERE l.repository = ?2"
     " AND NOT EXISTS (SELECT 1 FROM pending_links p WHERE p.repository = ?2 AND p.blob = l.blob) RETURNING size_bytes"
 )

@@ -44,7 +44,8 @@ _MANIFEST = (
 )
 _HAS_PARENT = "SELECT 1 FROM manifest_children WHERE repository = ? AND child = ? LIMIT 1"
 _REMEMBER_ATTACHMENT = (
-    "INSERT OR REPLACE INTO deleted_attachments SELECT content, repository, ?, ? FROM contents"
+    "INSERT OR REPLACE INTO deleted_attachments (content, repository, tag, digest)"
+    " SELECT content, repository, ?, ? FROM contents"
     " CROSS JOIN deleted_manifests ON content = id AND repository = ? WHERE digest = ?"
 )
 _ATTACHMENT_TAG_EVENTS = (

@@ -26,7 +26,7 @@ from consensus.state.read.resources import SECTION_MOD_INDEX, Section
 from consensus.state.read.webhooks import WEBHOOK_KIND
 
 _WRITE_SECTION = (
-    "INSERT INTO resource_sections VALUES (?, ?, ?, ?) ON CONFLICT DO UPDATE"
+    "INSERT INTO resource_sections (kind, project, mod_index, deleted_index) VALUES (?, ?, ?, ?) ON CONFLICT DO UPDATE"
     " SET mod_index = excluded.mod_index, deleted_index = max(deleted_index, excluded.deleted_index)"
 )
 # The kinds that have state besides their spec. Each function takes a resource's name and its old and new specs.
@@ -154,7 +154,11 @@ def _write(ctx: ApplyContext, write: ResourceWrite) -> None:
         ctx.write("DELETE FROM resources WHERE kind = ? AND name = ?", write.kind, write.name)
     else:
         row = StoredResource(write.kind, write.name, write.spec, ctx.index, write.owner, time_ms, ctx.actor.name)
-        ctx.write("INSERT OR REPLACE INTO resources VALUES (?, ?, ?, ?, ?, ?, ?)", *row)
+        ctx.write(
+            "INSERT OR REPLACE INTO resources (kind, name, spec, version, owner, time_ms, actor)"
+            " VALUES (?, ?, ?, ?, ?, ?, ?)",
+            *row,
+        )
     ctx.record_kind_change(write.kind, time_ms)
 
     project = project_of_resource(write.kind, write.name)

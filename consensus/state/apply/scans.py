@@ -26,7 +26,8 @@ from consensus.state.commands.scans import (
 from consensus.state.read.events import EventType
 
 _ASSIGN = (
-    "INSERT INTO jobs VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7) ON CONFLICT DO UPDATE"
+    "INSERT INTO jobs (digest, kind, scanner, repository, member, priority, time_ms)"
+    " VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7) ON CONFLICT DO UPDATE"
     " SET priority = min(priority, ?6), member = iif(member = ?8, ?5, member)"
 )
 _FINISH = "DELETE FROM jobs WHERE digest = ? AND kind = ? AND scanner = ? AND repository = ?"
@@ -99,7 +100,7 @@ def _set_packages(ctx: ApplyContext, content: int, urls: list[str], repository: 
 
     ctx.write("DELETE FROM image_package_sets WHERE content = ?", content)
     if package_set is not None:
-        ctx.write("INSERT INTO image_package_sets VALUES (?, ?)", content, package_set)
+        ctx.write("INSERT INTO image_package_sets (content, package_set) VALUES (?, ?)", content, package_set)
 
 
 def _get_or_create_set(ctx: ApplyContext, urls: list[str], repository: int | None) -> int:
@@ -112,7 +113,7 @@ def _get_or_create_set(ctx: ApplyContext, urls: list[str], repository: int | Non
     package_set = ctx.insert(_ADD_SET, set_hash, repository, charged_bytes)
     ctx.write_many("INSERT OR IGNORE INTO packages (url) VALUES (?)", [(url,) for url in urls])
     rows = [(package_set, url) for url in urls]
-    ctx.write_many("INSERT INTO set_packages SELECT ?, id FROM packages WHERE url = ?", rows)
+    ctx.write_many("INSERT INTO set_packages (package_set, package) SELECT ?, id FROM packages WHERE url = ?", rows)
     return package_set
 
 
@@ -121,7 +122,7 @@ def _set_claims(ctx: ApplyContext, content: int, command: FinishJob) -> int:
     scanner = command.job.scanner
     ctx.write("DELETE FROM signed_claims WHERE content = ? AND scanner = ?", content, scanner)
     rows = [(subject.packed, scanner, claim, content) for subject, claim in command.claims]
-    ctx.write_many("INSERT OR IGNORE INTO signed_claims VALUES (?, ?, ?, ?)", rows)
+    ctx.write_many("INSERT OR IGNORE INTO signed_claims (subject, scanner, claim, content) VALUES (?, ?, ?, ?)", rows)
     return REFERENCE_BYTES * len(rows)
 
 

@@ -21,7 +21,9 @@ def register(connection: sqlite.Connection, index: int, now_ms: int, name: str) 
 
     This also deletes sessions that have been idle for a day, and the least recently used beyond `MAX_PROPOSERS`.
     """
-    connection.execute("INSERT INTO proposers VALUES (?, ?, 0, ?)", (index, name, now_ms))
+    connection.execute(
+        "INSERT INTO proposers (id, name, acknowledged, used_ms) VALUES (?, ?, 0, ?)", (index, name, now_ms)
+    )
     idle = connection.execute("SELECT id FROM proposers WHERE used_ms < ?", (now_ms - PROPOSER_IDLE_MS,)).fetchall()
     excess = connection.execute(
         "SELECT id FROM proposers ORDER BY used_ms, id LIMIT max(0, (SELECT count(*) FROM proposers) - ?)",
@@ -67,5 +69,6 @@ def check_request(
 def store_result(connection: sqlite.Connection, envelope: Envelope[Command], result: CommandResult) -> None:
     """Store a result until the proposer acknowledges it."""
     connection.execute(
-        "INSERT INTO results VALUES (?, ?, ?)", (envelope.proposer, envelope.sequence, encode_result(result))
+        "INSERT INTO results (proposer, sequence, result) VALUES (?, ?, ?)",
+        (envelope.proposer, envelope.sequence, encode_result(result)),
     )

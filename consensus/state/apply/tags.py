@@ -29,7 +29,8 @@ _SET = (
 )
 # A rollback gives a deleted tag its age and order back.
 _REMEMBER_TAG = (
-    "INSERT OR REPLACE INTO removed_tags SELECT repository, name, ?, time_ms, ?, coalesce(set_index, mod_index),"
+    "INSERT OR REPLACE INTO removed_tags (repository, name, digest, time_ms, removed_ms, set_index, source_ms)"
+    " SELECT repository, name, ?, time_ms, ?, coalesce(set_index, mod_index),"
     " source_ms FROM tags WHERE repository = ? AND name = ?"
 )
 _SET_SOURCE_TIME = "UPDATE tags SET source_ms = ?, mod_index = ? WHERE repository = ? AND name = ?"

@@ -16,14 +16,23 @@ from consensus.system import sqlite
 
 _BATCH_SIZE = 500  # Tombstones compacted per call, which takes a few milliseconds.
 
-_ADD_BLOBS = "INSERT OR REPLACE INTO tombstones SELECT ?, ?, digest, ? FROM blobs WHERE id IN"
+_ADD_BLOBS = (
+    "INSERT OR REPLACE INTO tombstones (repository, kind, name, mod_index)"
+    " SELECT ?, ?, digest, ? FROM blobs WHERE id IN"
+)
 _OLDEST = "SELECT mod_index, repository, kind, name FROM tombstones WHERE mod_index <= ? ORDER BY mod_index LIMIT ?"
 _DELETE = "DELETE FROM tombstones WHERE mod_index = ? AND repository = ? AND kind = ? AND name = ?"
 
 
 def add(ctx: ApplyContext, repository: int, kind: int, name: str | bytes) -> None:
     """Record the deletion of a tag, manifest, link or subject at the current index."""
-    ctx.write("INSERT OR REPLACE INTO tombstones VALUES (?, ?, ?, ?)", repository, kind, name, ctx.index)
+    ctx.write(
+        "INSERT OR REPLACE INTO tombstones (repository, kind, name, mod_index) VALUES (?, ?, ?, ?)",
+        repository,
+        kind,
+        name,
+        ctx.index,
+    )
 
 
 def add_blobs(ctx: ApplyContext, repository: int, kind: int, blobs: Sequence[int]) -> None:

@@ -26,7 +26,8 @@ _ADD = (
 _OLDEST = f"SELECT {_KEY} FROM usage_counts WHERE day < ? ORDER BY {_KEY} LIMIT ?"  # noqa: S608
 _DELETE = "DELETE FROM usage_counts WHERE day = ? AND kind = ? AND project = ? AND subject = ? AND detail = ?"
 _ADVANCE_SOURCE = (
-    "INSERT INTO usage_sources VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, NULL) ON CONFLICT DO UPDATE SET"
+    "INSERT INTO usage_sources (id, sequence, member, region, store, since_ms, until_ms, first_ms, last_index,"
+    " ended_ms) VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, NULL) ON CONFLICT DO UPDATE SET"
     " sequence = ?2, member = ?3, region = ?4, store = ?5, until_ms = ?7, last_index = ?9, ended_ms = NULL"
     " WHERE sequence < ?2"
 )

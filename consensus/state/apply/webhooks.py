@@ -22,7 +22,12 @@ def write_webhook(ctx: ApplyContext, name: str, old_spec: bytes | None, new_spec
         ctx.write("DELETE FROM webhooks WHERE name = ?", name)
         ctx.write("DELETE FROM webhook_attempts WHERE webhook = ?", name)
     elif old_spec is None:
-        ctx.write("INSERT INTO webhooks VALUES (?, ?, ?, 0, '')", name, events.last_event(ctx).cursor, ctx.index)
+        ctx.write(
+            "INSERT INTO webhooks (name, cursor, generation, failing_since_ms, error) VALUES (?, ?, ?, 0, '')",
+            name,
+            events.last_event(ctx).cursor,
+            ctx.index,
+        )
 
 
 def record_deliveries(ctx: ApplyContext, command: RecordDeliveries) -> CommandResult:
@@ -41,7 +46,13 @@ def record_deliveries(ctx: ApplyContext, command: RecordDeliveries) -> CommandRe
     (number,) = ctx.row("SELECT coalesce(max(number), 0) FROM webhook_attempts WHERE webhook = ?", name)
     for attempt in command.attempts:
         number += 1
-        ctx.write("INSERT INTO webhook_attempts VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?)", name, number, *astuple(attempt))
+        ctx.write(
+            "INSERT INTO webhook_attempts (webhook, number, time_ms, cursor, type, subject, status, error,"
+            " duration_ms, member) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?)",
+            name,
+            number,
+            *astuple(attempt),
+        )
         if attempt.error and attempt.cursor > cursor:
             failing_since_ms = failing_since_ms or attempt.time_ms
             error = attempt.error

@@ -27,8 +27,11 @@ def webhook_progress(txn: ReadTxn) -> dict[str, WebhookProgress]:
 
 def delivery_log(txn: ReadTxn, name: str) -> list[DeliveryAttempt]:
     """Return the last LOG_SIZE attempts of a webhook that exists, newest first."""
-    rows = txn.query("SELECT * FROM webhook_attempts WHERE webhook = ? ORDER BY number DESC", name)
-    return [DeliveryAttempt(*row[2:]) for row in rows]
+    query = (
+        "SELECT time_ms, cursor, type, subject, status, error, duration_ms, member FROM webhook_attempts"
+        " WHERE webhook = ? ORDER BY number DESC"
+    )
+    return [DeliveryAttempt(*row) for row in txn.query(query, name)]
 
 
 def progress_of_webhook(txn: ReadTxn, name: str) -> WebhookProgress:

@@ -25,7 +25,10 @@ BATCH_SIZE = 100  # Tags and manifests. All other writes wait for a batch.
 BATCH_BYTES = 64 * 1024  # A batch ends once its manifests have this size, which bounds their references.
 MAX_SCANNED_EVENTS = 50_000
 
-_SELECT = "SELECT * FROM repository_deletions WHERE repository = ?"
+_SELECT = (
+    "SELECT id, repository, last_cursor, time_ms, is_open, tags, manifests, description, readme"
+    " FROM repository_deletions WHERE repository = ?"
+)
 _TAGS = (
     "SELECT name, digest, mod_index FROM tags CROSS JOIN contents ON id = content WHERE repository = ?"
     " ORDER BY name LIMIT ?"
@@ -95,7 +98,11 @@ def _open_deletion(ctx: ApplyContext, repository: int) -> _Deletion:
 
 
 def _save(ctx: ApplyContext, deletion: _Deletion) -> None:
-    ctx.write("INSERT OR REPLACE INTO repository_deletions VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)", *deletion)
+    ctx.write(
+        "INSERT OR REPLACE INTO repository_deletions (id, repository, last_cursor, time_ms, is_open, tags, manifests,"
+        " description, readme) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)",
+        *deletion,
+    )
 
 
 def _delete_batch(ctx: ApplyContext, repository: StoredRepository, deletion: _Deletion) -> _Deletion:

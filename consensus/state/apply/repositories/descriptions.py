@@ -14,7 +14,7 @@ def write_texts(ctx: ApplyContext, repository: int, texts: RepositoryTexts) -> N
     """Replace the texts of a repository."""
     ctx.write("DELETE FROM repository_texts WHERE repository = ?", repository)
     if any(texts):
-        ctx.write("INSERT INTO repository_texts VALUES (?, ?, ?)", repository, *texts)
+        ctx.write("INSERT INTO repository_texts (repository, description, readme) VALUES (?, ?, ?)", repository, *texts)
 
 
 def describe_repository(ctx: ApplyContext, command: DescribeRepository) -> CommandResult:

@@ -146,7 +146,14 @@ def _record_rename(ctx: ApplyContext, old: str, new: str) -> None:
     events.record(ctx, EventType.REPOSITORY_RENAMED, old, detail=f"renamed to {new}", other_repository=new)
     first = events.last_event(ctx)
     events.record(ctx, EventType.REPOSITORY_RENAMED, new, detail=f"renamed from {old}", other_repository=old)
-    ctx.write("INSERT INTO renames VALUES (?, ?, ?, ?, ?)", first.cursor, ctx.index, first.time_ms, old, new)
+    ctx.write(
+        "INSERT INTO renames (cursor, entry, time_ms, old_name, new_name) VALUES (?, ?, ?, ?, ?)",
+        first.cursor,
+        ctx.index,
+        first.time_ms,
+        old,
+        new,
+    )
 
 
 def _swap_fences(ctx: ApplyContext, first: int, second: int) -> None:
@@ -154,7 +161,7 @@ def _swap_fences(ctx: ApplyContext, first: int, second: int) -> None:
     fences = ctx.rows("DELETE FROM intent_fences WHERE repository IN (?, ?) RETURNING *", first, second)
     other = {first: second, second: first}
     swapped = [(other[repository], digest, entry) for repository, digest, entry in fences]
-    ctx.write_many("INSERT INTO intent_fences VALUES (?, ?, ?)", swapped)
+    ctx.write_many("INSERT INTO intent_fences (repository, digest, entry) VALUES (?, ?, ?)", swapped)
 
 
 def _move_pins(ctx: ApplyContext, old: str, new: str) -> None:

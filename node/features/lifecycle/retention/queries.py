@@ -21,7 +21,10 @@ from consensus.state.read.repository_names import current_name, name_periods
 from consensus.state.read.view import ReadTxn
 from consensus.system import sqlite
 
-_BLOB_REFERENCES = "(SELECT * FROM manifest_blobs UNION ALL SELECT * FROM deleted_manifest_blobs)"
+_BLOB_REFERENCES = (
+    "(SELECT repository, blob, content FROM manifest_blobs"
+    " UNION ALL SELECT repository, blob, content FROM deleted_manifest_blobs)"
+)
 
 
 class StoredTag(NamedTuple):

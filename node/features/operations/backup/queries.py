@@ -160,7 +160,7 @@ def restart_pull_tracking(connection: sqlite.Connection, now_ms: int) -> None:
 
 def add_only_store(connection: sqlite.Connection, store_id: str) -> None:
     """Record a store in a state that has no stores, and make it the location of every blob that has one."""
-    connection.execute("INSERT INTO stores SELECT 1, ?, applied FROM meta", (store_id,))
+    connection.execute("INSERT INTO stores (id, name, mod_index) SELECT 1, ?, applied FROM meta", (store_id,))
     connection.execute("UPDATE OR REPLACE blob_locations SET store = 1 WHERE store <> 1")
 
 
@@ -171,7 +171,7 @@ def delete_all_locations(connection: sqlite.Connection) -> None:
 
 def add_locations(connection: sqlite.Connection, blobs: Iterable[Digest]) -> None:
     """Record that the only store has these blobs."""
-    insert = "INSERT INTO blob_locations SELECT id, 1 FROM blobs WHERE digest = ?"
+    insert = "INSERT INTO blob_locations (blob, store) SELECT id, 1 FROM blobs WHERE digest = ?"
     connection.executemany(insert, ((digest.packed,) for digest in blobs))
 
 

@@ -24,7 +24,8 @@ CHUNK_BYTES = 1024 * 1024  # The smallest size of a chunk.
 MAX_CHUNKS = 30_000  # Keeps the encoded metadata below 1 MiB. A larger file has larger chunks.
 MAX_META_BYTES = 1024 * 1024
 
-_VERSION = 3
+_VERSION = 3  # The newest format of the metadata that this build reads.
+_OLDEST_VERSION = 3  # New snapshots have this format, because members of the previous release must read them.
 _HASH_BYTES = 32
 _NAME = re.compile(r"[0-9]{1,19}-[0-9a-f]{32}")
 
@@ -42,6 +43,7 @@ class SnapshotMeta:
     term: int
     size_bytes: int
     chunks: bytes
+    version: int = _OLDEST_VERSION
 
     @property
     def name(self) -> str:
@@ -55,7 +57,8 @@ class SnapshotMeta:
 
     def encode(self) -> bytes:
         """Encode the metadata for storage or transfer."""
-        packed: bytes = msgpack.packb((_VERSION, *astuple(self)))
+        *fields, version = astuple(self)
+        packed: bytes = msgpack.packb((version, *fields))
         return packed
 
     @classmethod
@@ -71,7 +74,8 @@ class SnapshotMeta:
             raise SnapshotDamaged(f"invalid snapshot metadata: {error}") from error
         if not _is_valid_meta(fields):
             raise SnapshotDamaged("invalid snapshot metadata: malformed, or an unsupported format version")
-        metadata = cls(*fields[1:])
+        version, cluster_id, applied, term, size_bytes, chunks = fields
+        metadata = cls(cluster_id, applied, term, size_bytes, chunks, version)
         if name is not None and _name(metadata.applied, data) != name:
             raise SnapshotDamaged(f"the metadata does not belong to snapshot {name}")
         return metadata
@@ -178,7 +182,7 @@ def _is_valid_meta(fields: Any) -> bool:
         case [int(version), str(cluster_id), int(applied), int(term), int(size), bytes(chunks)]:
             count = -(-size // _chunk_bytes(size))
             return (
-                version == _VERSION
+                _OLDEST_VERSION <= version <= _VERSION
                 and len(cluster_id) <= 255
                 and 0 <= applied < 2**63
                 and 0 <= term < 2**63

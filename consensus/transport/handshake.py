@@ -17,7 +17,8 @@ from enum import StrEnum
 
 from consensus.errors import ConsensusError
 
-PROTOCOL = 3  # Nodes with different numbers cannot connect, so a rolling upgrade cannot change this.
+PROTOCOL = 3  # The newest protocol that this build accepts.
+OLDEST_PROTOCOL = 3  # Streams are opened with this one, because members of the previous release must accept them.
 SUFFIX = ".meridian"
 MEMBER_ID_KEY = "meridian-member-id"
 MEMBER_OF_KEY = "meridian-member-of"
@@ -123,7 +124,7 @@ class Handshake:
     @property
     def metadata(self) -> tuple[tuple[str, str], ...]:
         """The handshake encoded as gRPC metadata."""
-        values = (PROTOCOL, self.cluster_id, self.incarnation, self.generation)
+        values = (OLDEST_PROTOCOL, self.cluster_id, self.incarnation, self.generation)
         return tuple((key, str(value)) for key, value in zip(_KEYS, values, strict=True))
 
     @classmethod
@@ -139,9 +140,9 @@ class Handshake:
             raise StreamRejected(RejectReason.BAD_HANDSHAKE, "the handshake has missing or repeated fields")
 
         protocol, cluster, incarnation, generation = (values[key] for key in _KEYS)
-        if protocol != str(PROTOCOL):
+        if protocol not in map(str, range(OLDEST_PROTOCOL, PROTOCOL + 1)):
             raise StreamRejected(
-                RejectReason.OTHER_PROTOCOL, f"unsupported protocol version: this member uses {PROTOCOL}"
+                RejectReason.OTHER_PROTOCOL, f"unsupported protocol version: this member uses {OLDEST_PROTOCOL}"
             )
         if cluster != cluster_id:
             raise StreamRejected(RejectReason.OTHER_CLUSTER, "the handshake is for another cluster")

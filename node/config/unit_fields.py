@@ -24,7 +24,7 @@ T = TypeVar("T")
 
 _MAX_SHOWN_CHARACTERS = 50
 _NUMBER_KEYWORDS = ("type", "minimum", "exclusiveMinimum", "maximum", "exclusiveMaximum", "multipleOf")
-_type_info: Callable[[Any], inspect.Type] = cache(inspect.type_info)
+type_info: Callable[[Any], inspect.Type] = cache(inspect.type_info)
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,7 +100,7 @@ def convert_with_units(document: object, struct_type: type[T], *, strict: bool =
     Raises:
         msgspec.ValidationError: the document is invalid. The message ends with the path of the field.
     """
-    numbers = _convert_quantities(document, _type_info(struct_type), _parse_field)
+    numbers = _convert_quantities(document, type_info(struct_type), _parse_field)
     return msgspec.convert(numbers, struct_type, strict=strict)
 
 
@@ -110,12 +110,12 @@ def parse_spec(spec: dict[str, Any], spec_type: type) -> dict[str, Any]:
     Raises:
         msgspec.ValidationError: a duration or a size is invalid. The message ends with the path of the field.
     """
-    return dict(_convert_quantities(spec, _type_info(spec_type), _parse_spec_field))
+    return dict(_convert_quantities(spec, type_info(spec_type), _parse_spec_field))
 
 
 def format_spec(stored_spec: dict[str, Any], spec_type: type) -> dict[str, Any]:
     """Return a stored spec as a document shows it. This is the inverse of `parse_spec`."""
-    return dict(_convert_quantities(stored_spec, _type_info(spec_type), _format_spec_field))
+    return dict(_convert_quantities(stored_spec, type_info(spec_type), _format_spec_field))
 
 
 def spec_field_name(attribute: str) -> str:

@@ -8,12 +8,13 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, TypeVar
 
 import msgspec
+from msgspec import inspect
 
 from consensus.model.globs import CLASS_ADVICE
 from consensus.model.project_limits import ADVISORY_REPOSITORY
 from consensus.model.projects import PROJECT_KIND, PROJECT_PATTERN, is_within, repositories_of
 from consensus.model.rules import QUOTA_KIND
-from node.config.unit_fields import parse_spec, spec_field_name
+from node.config.unit_fields import parse_spec, spec_field_name, type_info
 from node.errors import InvalidRequest, NotFound, Problem
 from node.resources.kinds import SINGLETON_NAME, ResourceKind
 from node.resources.singletons import without_resets
@@ -83,12 +84,12 @@ def validate(
     if document.kind == PROJECT_KIND and is_within(ADVISORY_REPOSITORY, document.name):
         message = f"this name is reserved, because the cluster stores its advisories in {ADVISORY_REPOSITORY}"
         raise InvalidRequest(Problem(message, "name"))
-    _check_version(kind, spec, cluster_version)
 
     encoded = msgspec.json.encode(spec)
     if len(encoded) > MAX_SPEC_BYTES:
         raise InvalidRequest(Problem(f"the spec has {len(encoded)} bytes, and the limit is {MAX_SPEC_BYTES}", "spec"))
     canonical: dict[str, Any] = msgspec.json.decode(encoded)  # This turns tuples into lists, as in a stored spec.
+    _check_version(canonical, type_info(kind.spec_type), cluster_version, "spec")
     return canonical
 
 
@@ -102,11 +103,30 @@ def _written_fields(value: object, written: Any) -> Any:
     return msgspec.to_builtins(value, order="deterministic")
 
 
-def _check_version(kind: ResourceKind[Any], fields: Iterable[str], cluster_version: int) -> None:
-    for name in map(spec_field_name, fields):
-        version = kind.schema["properties"][name].get("x-since", 0)
-        if version > cluster_version:
-            raise InvalidRequest(Problem(_needs_upgrade(name, version, cluster_version), f"spec.{name}"))
+def _check_version(value: object, expected: inspect.Type, cluster_version: int, path: str) -> None:
+    """Refuse a field, at any depth of a stored spec, that a member of the previous release could not decode."""
+    match expected, value:
+        case inspect.Metadata(), _:
+            version = (expected.extra_json_schema or {}).get("x-since", 0)
+            if version > cluster_version:
+                raise InvalidRequest(
+                    Problem(_needs_upgrade(path.removeprefix("spec."), version, cluster_version), path)
+                )
+            _check_version(value, expected.type, cluster_version, path)
+        case inspect.UnionType(), _:
+            for variant in expected.types:
+                _check_version(value, variant, cluster_version, path)
+        case inspect.StructType(), dict():
+            for field in expected.fields:
+                if field.encode_name in value:
+                    field_path = f"{path}.{spec_field_name(field.encode_name)}"
+                    _check_version(value[field.encode_name], field.type, cluster_version, field_path)
+        case inspect.CollectionType(), list():
+            for index, entry in enumerate(value):
+                _check_version(entry, expected.item_type, cluster_version, f"{path}[{index}]")
+        case inspect.DictType(), dict():
+            for key, entry in value.items():
+                _check_version(entry, expected.value_type, cluster_version, f"{path}.{key}")
 
 
 def _check_project_is_allowed(kind: ResourceKind[Any]) -> None:

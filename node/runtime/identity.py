@@ -22,7 +22,8 @@ from consensus.version import IMPORT_ADVICE, RELEASE
 from node.config.schema import Config
 from node.runtime.data_swap import NEXT_DIRECTORY
 
-DATA_FORMAT = 3  # The format of the whole data directory. Every build refuses a directory with another one.
+DATA_FORMAT = 3  # The format of a new data directory. An existing one keeps its format, so that a rollback works.
+OLDEST_DATA_FORMAT = 3
 SECRET_BYTES = 32
 RESTORE_DIRECTORY = "restoring"  # Exists in the data directory until a backup has been restored completely.
 ADOPT_STORE_FILE = "adopt-store"  # Lets the node take over its blob store from another cluster, once.
@@ -167,7 +168,7 @@ def _check_format(data_dir: Path, identity_file: bytes) -> None:
     except (msgspec.DecodeError, UnicodeDecodeError):
         return  # `NodeIdentity.load` reports the damage.
 
-    if data_format < DATA_FORMAT:
+    if data_format < OLDEST_DATA_FORMAT:
         raise IdentityError(
             f"{data_dir} has format {data_format}, which is too old for Meridian {RELEASE}. It is unchanged. "
             f"{IMPORT_ADVICE}"

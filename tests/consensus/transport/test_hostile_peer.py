@@ -28,7 +28,7 @@ from consensus.raft.inbox import RaftInbox
 from consensus.transport import inbound
 from consensus.transport.frames import heartbeat_frame
 from consensus.transport.grpc import TlsCredentials
-from consensus.transport.handshake import PROTOCOL, RejectReason
+from consensus.transport.handshake import OLDEST_PROTOCOL, RejectReason
 from consensus.transport.port import MAX_ELEMENTS, MAX_FRAME_BYTES, MAX_LENGTH
 from node.pki.ca import CertificateAuthority
 from tests.support.raft.hostile_peers import (
@@ -146,7 +146,7 @@ REJECTED_HANDSHAKES: dict[str, tuple[TlsCredentials, Metadata, grpc.StatusCode, 
     "number too large": (MEMBER, hello_metadata(10**19), INVALID, RejectReason.BAD_HANDSHAKE),
     "another protocol": (
         MEMBER,
-        (("meridian-protocol", str(PROTOCOL - 1)), *hello_metadata()[1:]),
+        (("meridian-protocol", str(OLDEST_PROTOCOL - 1)), *hello_metadata()[1:]),
         grpc.StatusCode.UNIMPLEMENTED,
         RejectReason.OTHER_PROTOCOL,
     ),

@@ -7,6 +7,7 @@ Environment variables:
     MERIDIAN_SEED: unset for fixed inputs, `random` for fresh inputs, or the number that an earlier run printed in its
         header, to repeat that run.
     MERIDIAN_TEST_ENGINE: `etcd` runs the clusters of the e2e tests on etcd in place of the embedded Raft.
+    MERIDIAN_TEST_DATA: the directory with the public test sets. Without it, the tests that read them are deselected.
     MERIDIAN_REQUIRE_CLIENTS: `1` turns every skip into a failure. CI sets it, because nothing may be missing there.
 """
 
@@ -64,6 +65,7 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 
 STRICT = os.environ.get("MERIDIAN_REQUIRE_CLIENTS") == "1"
 ON_ETCD = os.environ.get("MERIDIAN_TEST_ENGINE") == "etcd"
+TEST_DATA = os.environ.get("MERIDIAN_TEST_DATA")
 
 TESTS = Path(__file__).parent
 SLOWER_TIERS = ("e2e", "slow", "deploy")
@@ -90,8 +92,10 @@ def pytest_configure(config: pytest.Config) -> None:
         config.option.markexpr = "fast"
 
 
-def pytest_report_header() -> str:
-    return f"seed: MERIDIAN_SEED={SEED}" if SEED else "seed: fixed"
+def pytest_report_header() -> list[str]:
+    seed = f"MERIDIAN_SEED={SEED}" if SEED else "fixed"
+    test_sets = TEST_DATA or "left out, because MERIDIAN_TEST_DATA is not set"
+    return [f"seed: {seed}", f"public test sets: {test_sets}"]
 
 
 @functools.cache
@@ -123,7 +127,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         # `-m` alone would also match the marker of the test's module.
         is_in_another_tier = marked and config.option.markexpr in SLOWER_TIERS and config.option.markexpr != marked
         needs_another_engine = ON_ETCD and item.get_closest_marker("raft_only")
-        if is_in_another_tier or needs_another_engine:
+        lacks_test_data = not TEST_DATA and "test_data" in item.fixturenames
+        if is_in_another_tier or needs_another_engine or lacks_test_data:
             deselected.append(item)
         else:
             selected.append(item)
@@ -194,6 +199,12 @@ def tmp_path(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Path]:
             yield Path(directory)
     else:
         yield tmp_path
+
+
+@pytest.fixture(scope="session")
+def test_data(pytestconfig: pytest.Config) -> Path:
+    """The directory with the public test sets, which docs/contributing/testing.md lists. No fast test may use it."""
+    return pytestconfig.invocation_params.dir / TEST_DATA
 
 
 @pytest.fixture(scope="session")

@@ -27,11 +27,12 @@ from tests.fuzz.json_edits import edited
 from tests.support.security import layers
 from tests.support.security.advisories import CVSS_VECTORS, convert_file, index_files, osv_record
 from tests.support.security.catalog import DIGEST
-from tests.support.security.cose import real_envelope
+from tests.support.security.notation import cose_envelope
 from tests.support.security.signing import SigningKey, verify_layers
 
 _KEY = SigningKey()
 _SIGNATURES = (_KEY.tag_signature(DIGEST), _KEY.bundle_signature(DIGEST), _KEY.tag_attestation(DIGEST, "https://a", {}))
+_COSE_ENVELOPE = cose_envelope()
 _URL = "pkg:deb/debian/a@1.0?arch=all&distro=debian-12&upstream=b&epoch=1"
 _TIME = "2026-01-01T00:00:00Z"
 DOCUMENTS = (
@@ -80,7 +81,7 @@ def signature_seeds() -> Iterator[bytes]:
     """Yield each format of an attachment's layers."""
     yield from (signature.content for signature in _SIGNATURES)
     yield from (json.dumps(document).encode() for document in DOCUMENTS)
-    yield real_envelope()
+    yield _COSE_ENVELOPE
     yield b'<?xml version="1.0" encoding="utf-8"?><bom xmlns="http://cyclonedx.org/schema/bom/1.5"/>'
     yield b"SPDXVersion: SPDX-2.3\n# a\nComment: <text>a\nb</text>\n"
     yield b'{"protected":"e30","payload":"e30","signature":"","header":{"x5c":[]}}'
@@ -132,9 +133,9 @@ def fuzz_signer(data: bytes) -> None:
 
 def signer_seeds() -> Iterator[bytes]:
     """Yield certificates and a key in DER, subjects, and the outline of a trusted root."""
-    for certificate in envelopes.read_cose(real_envelope()).certificates:
+    for certificate in envelopes.read_cose(_COSE_ENVELOPE).certificates:
         yield certificate
-        yield certificate.replace(b"\x13\x07Seattle", b"\x03\x07Seattle")  # A name with a bit string for a text.
+        yield certificate.replace(b"\x0c\x04Acme", b"\x03\x04Acme")  # A name with a bit string for a text.
     yield base64.b64decode("".join(_KEY.public_pem.splitlines()[1:-1]))
     yield from (b"CN=a", b"C=US, O=a", b"CN=a+O=b", b"2.5.4.45=#0302", rb"CN=a\,b", rb"CN=\c3\a9", b"1.2.3=a", b"")
     yield b'{"certificateAuthorities":[1],"tlogs":[1],"ctlogs":[1]}'

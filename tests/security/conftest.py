@@ -1,7 +1,6 @@
-"""Fixtures for the tests that use real advisories, signature vectors, scanners and packages."""
+"""Fixtures for the tests that use real advisories, scanners and packages."""
 
 import json
-import lzma
 import shutil
 import zipfile
 from pathlib import Path
@@ -10,16 +9,6 @@ import pytest
 
 from tests.security import written_advisories
 from tests.support.security.advisories import index_files
-
-
-@pytest.fixture(scope="session")
-def test_data(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Return a copy of `data/` with `osv/PyPI.zip`, which is too large for the repository without xz."""
-    directory = tmp_path_factory.mktemp("data")
-    shutil.copytree(Path(__file__).with_name("data"), directory, dirs_exist_ok=True)
-    compressed = (directory / "osv/PyPI.zip.xz").read_bytes()
-    (directory / "osv/PyPI.zip").write_bytes(lzma.decompress(compressed))
-    return directory
 
 
 @pytest.fixture(scope="session")
@@ -33,7 +22,7 @@ def security_tools() -> Path:
 
 @pytest.fixture(scope="session")
 def index(test_data: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Return our index of the real and the hand-written advisories. Its directory has the same for osv-scanner."""
+    """Return our index of the real and our own advisories. Its directory has the same for osv-scanner."""
     directory = tmp_path_factory.mktemp("advisories")
     exports = []
     for ecosystem in ("PyPI", "npm", "Go", "AlmaLinux", "Debian", "Maven"):

@@ -16,6 +16,8 @@ from node.features.security.inspection.advisories.match import match_packages
 from node.features.security.inspection.model import MatchRequest
 from tests.support.security.advisories import convert_file, index_files, osv_zip
 
+pytestmark = pytest.mark.e2e
+
 RECORDS = {
     "PyPI": {"PyPI": 1815, "withdrawn": 10},
     "Go": {"Go": 281},
@@ -96,6 +98,7 @@ def run_osv_scanner(program: Path, export: Path, purls: list[str]) -> dict[tuple
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("ecosystem", "purl_type"), [("PyPI", "pypi"), ("Go", "golang")])
 def test_findings_equal_those_of_osv_scanner(
     exports: Path, security_tools: Path, tmp_path: Path, ecosystem: str, purl_type: str

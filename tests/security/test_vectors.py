@@ -9,7 +9,7 @@ import json
 import socket
 import ssl
 import zipfile
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
@@ -24,8 +24,12 @@ from node.features.security.inspection.model import (
     Verification,
     VerifyRequest,
 )
+from node.features.security.inspection.signatures.documents import is_document
 from node.features.security.inspection.signatures.verify import verify_attachment
+from tests.support.security.notation import parts_of
 from tests.support.security.signing import BUNDLE
+
+pytestmark = pytest.mark.e2e
 
 ISSUER = "https://token.actions.githubusercontent.com"
 BEACON = "https://github.com/sigstore-conformance/extremely-dangerous-public-oidc-beacon"
@@ -131,6 +135,25 @@ def test_notation_envelopes(test_data: Path, scheme: str, kind: str, reason: str
     result = verify_attachment(request, io.BytesIO())
     assert [claim.subjects for claim in result.claims] == ([] if reason else [(NOTATION_SUBJECT,)]), result
     assert reason in "".join(result.rejected)
+
+
+@pytest.mark.parametrize(("name", "reason"), [("coseWithTimestamp", ""), ("coseExpiredWithTimestamp", "has expired")])
+def test_notation_cose_envelopes(test_data: Path, name: str, reason: str) -> None:
+    with zipfile.ZipFile(test_data / "vectors/notation-cose.zip") as archive:
+        content = archive.read(f"{name}.sig")
+    root = ssl.DER_cert_to_PEM_cert(parts_of(content)["unprotected"][33][-1])
+    signers = TrustedSigners(notation={"n": NotationSigner(certificate=root)})
+    now_ms = int(datetime(2025, 1, 1, tzinfo=UTC).timestamp()) * 1000
+
+    request = VerifyRequest((Evidence("application/cose", {}, content),), "", signers, now_ms)
+    result = verify_attachment(request, io.BytesIO())
+    assert len(result.claims) == (0 if reason else 1), result
+    assert reason in "".join(result.rejected)
+
+
+def test_notation_cose_envelopes_are_documents(test_data: Path) -> None:
+    with zipfile.ZipFile(test_data / "vectors/notation-cose.zip") as archive:
+        assert [is_document(archive.read(name)) for name in archive.namelist()] == [True] * 3
 
 
 @pytest.mark.parametrize("case", ["happy-path-v0.3", "happy-path-intoto-in-dsse-v3", "rekor2-happy-path"])

@@ -13,7 +13,6 @@ from node.features.security.scanning import sarif
 from node.features.security.scanning.coverage import CoverageGap
 from node.features.security.scanning.report import ScanFinding, ScanReport
 
-SCHEMA = json.loads(gzip.decompress((Path(__file__).parents[1] / "data/sarif-2.1.0.schema.json.gz").read_bytes()))
 FINDING = ScanFinding(
     package="jinja",
     version="1.0",
@@ -45,22 +44,39 @@ CLEAN = ScanReport(
     warnings=(),
     sboms=(),
 )
+SCORES = [
+    ("high", 7.5, "7.5"),
+    ("low", 9.8, "3.9"),
+    ("critical", None, "9.0"),
+    ("low", 0, "0.1"),
+    ("unknown", None, None),
+]
+INCOMPLETE = [
+    ({"status": "pending"}, False, "has not finished"),
+    ({"in_progress": True, "has_timed_out": True}, False, "has not finished"),
+    ({"status": "failed", "reason": "a layer is malformed"}, False, "a layer is malformed"),
+    ({"advisories": ""}, False, "no advisories"),
+    ({"in_progress": True}, True, "may change"),
+    ({"not_covered": ("npm",)}, True, "Not covered: npm"),
+    ({"gaps": (CoverageGap("stale_feed", "npm is stale"),)}, True, "Not covered: npm is stale"),
+    ({"warnings": ("the findings are old",)}, True, "are old"),
+    ({"suppressed": (replace(FINDING, suppressed_by="an exception"),)}, True, "Suppressed by an exception: jinja"),
+]
 
 
-def run_of(*findings: ScanFinding, has_timed_out: bool = False, **fields: Any) -> Any:
-    log = sarif.to_sarif(replace(CLEAN, findings=findings, **fields), has_timed_out=has_timed_out)
-    jsonschema.Draft202012Validator(SCHEMA, format_checker=jsonschema.FormatChecker()).validate(log)
-    return log["runs"][0]
+def log_of(*findings: ScanFinding, has_timed_out: bool = False, **fields: Any) -> Any:
+    return sarif.to_sarif(replace(CLEAN, findings=findings, **fields), has_timed_out=has_timed_out)
+
+
+def run_of(*findings: ScanFinding, **fields: Any) -> Any:
+    return log_of(*findings, **fields)["runs"][0]
 
 
 def fingerprints(run: Any) -> list[str]:
     return [result["partialFingerprints"]["primaryLocationLineHash"] for result in run["results"]]
 
 
-@pytest.mark.parametrize(
-    ("severity", "score", "expected"),
-    [("high", 7.5, "7.5"), ("low", 9.8, "3.9"), ("critical", None, "9.0"), ("low", 0, "0.1"), ("unknown", None, None)],
-)
+@pytest.mark.parametrize(("severity", "score", "expected"), SCORES)
 def test_the_score_agrees_with_the_severity(severity: str, score: float | None, expected: str | None) -> None:
     (rule,) = run_of(replace(FINDING, severity=severity, score=score))["tool"]["driver"]["rules"]
     assert rule["properties"].get("security-severity") == expected
@@ -81,20 +97,7 @@ def test_a_fingerprint_outlasts_a_rebuild() -> None:
     assert fingerprints(run_of(FINDING)) == fingerprints(rebuilt) != fingerprints(run_of(FINDING, repository="other"))
 
 
-@pytest.mark.parametrize(
-    ("fields", "is_successful", "text"),
-    [
-        ({"status": "pending"}, False, "has not finished"),
-        ({"in_progress": True, "has_timed_out": True}, False, "has not finished"),
-        ({"status": "failed", "reason": "a layer is malformed"}, False, "a layer is malformed"),
-        ({"advisories": ""}, False, "no advisories"),
-        ({"in_progress": True}, True, "may change"),
-        ({"not_covered": ("npm",)}, True, "Not covered: npm"),
-        ({"gaps": (CoverageGap("stale_feed", "npm is stale"),)}, True, "Not covered: npm is stale"),
-        ({"warnings": ("the findings are old",)}, True, "are old"),
-        ({"suppressed": (replace(FINDING, suppressed_by="an exception"),)}, True, "Suppressed by an exception: jinja"),
-    ],
-)
+@pytest.mark.parametrize(("fields", "is_successful", "text"), INCOMPLETE)
 def test_what_the_results_lack_is_stated(fields: dict[str, Any], is_successful: bool, text: str) -> None:
     run = run_of(**fields)
     (invocation,) = run["invocations"]
@@ -112,3 +115,20 @@ def test_only_the_most_urgent_findings_fit(monkeypatch: pytest.MonkeyPatch) -> N
     run = run_of(FINDING, replace(FINDING, id="CVE-2020-1"))
     assert [result["ruleId"] for result in run["results"]] == ["CVE-2024-1"]
     assert "of 2 findings" in str(run["invocations"])
+
+
+@pytest.mark.e2e
+def test_logs_match_the_published_schema(test_data: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    schema = json.loads(gzip.decompress((test_data / "vectors/sarif-2.1.0.schema.json.gz").read_bytes()))
+    validator = jsonschema.Draft202012Validator(schema, format_checker=jsonschema.FormatChecker())
+    findings = (FINDING, replace(FINDING, version="1.1"), replace(FINDING, package="[a](b)", severity="low"))
+
+    validator.validate(log_of())
+    validator.validate(log_of(*findings))
+    for severity, score, _ in SCORES:
+        validator.validate(log_of(replace(FINDING, severity=severity, score=score)))
+    for fields, _, _ in INCOMPLETE:
+        validator.validate(log_of(**fields))
+
+    monkeypatch.setattr(sarif, "MAX_RESULTS", 1)
+    validator.validate(log_of(*findings))

@@ -1,9 +1,8 @@
-"""COSE envelopes of notation-go, unchanged and tampered with. test_notation.py has the checks that JWS shares."""
+"""COSE envelopes, intact and tampered with. test_notation.py has the checks that JWS shares."""
 
 import io
 import ssl
 import zipfile
-from datetime import UTC, datetime
 
 import cbor2
 import pytest
@@ -17,14 +16,14 @@ from node.features.security.inspection.model import (
 )
 from node.features.security.inspection.signatures.documents import is_document
 from node.features.security.inspection.signatures.verify import verify_attachment
-from tests.support.security.cose import parts_of, real_envelope, with_parts
+from tests.support.security.notation import EXPIRY, NOW, SCHEME, cose_envelope, day, parts_of, with_parts
 
-REAL = real_envelope("coseWithTimestamp")
-PARTS = parts_of(REAL)
+SIGNED = cose_envelope()
+PARTS = parts_of(SIGNED)
 PROTECTED = cbor2.loads(PARTS["protected"], semantic_decoders={1: lambda seconds, _: cbor2.CBORTag(1, seconds)})
 UNPROTECTED = PARTS["unprotected"]
 CHAIN = UNPROTECTED[33]
-NOW_MS = int(datetime(2025, 1, 1, tzinfo=UTC).timestamp()) * 1000
+NOW_MS = int(NOW.timestamp()) * 1000
 
 
 def verify(content: bytes, root: bytes) -> Verification:
@@ -40,9 +39,9 @@ def zip_file() -> bytes:
     return content.getvalue()
 
 
-@pytest.mark.parametrize(("name", "reason"), [("coseWithTimestamp", ""), ("coseExpiredWithTimestamp", "has expired")])
-def test_real_envelopes(name: str, reason: str) -> None:
-    content = real_envelope(name)
+@pytest.mark.parametrize(("expiry_day", "reason"), [(1, ""), (-1, "has expired")])
+def test_intact_envelopes(expiry_day: int, reason: str) -> None:
+    content = cose_envelope({"crit": [SCHEME, EXPIRY], EXPIRY: day(expiry_day).isoformat()})
     result = verify(content, parts_of(content)["unprotected"][33][-1])
     assert len(result.claims) == (0 if reason else 1), result
     assert reason in "".join(result.rejected)
@@ -50,18 +49,18 @@ def test_real_envelopes(name: str, reason: str) -> None:
 
 
 TAMPERED = {
-    "payload": (REAL.replace(b"sha256:", b"sha512:"), "does not match"),
-    "signature": (with_parts(REAL, signature=PARTS["signature"][::-1]), "does not match"),
-    "header": (with_parts(REAL, protected=cbor2.dumps(PROTECTED | {"extra": 1})), "does not match"),
-    "alg-as-text": (with_parts(REAL, protected=cbor2.dumps(PROTECTED | {1: "PS256", "alg": "PS256"})), "algorithm"),
-    "other-chain": (with_parts(REAL, unprotected=parts_of(real_envelope())["unprotected"]), "trusted root"),
-    "unprotected-crit": (with_parts(REAL, unprotected=UNPROTECTED | {2: []}), "both protected and unprotected"),
-    "repeated-label": (with_parts(REAL, protected=b"\xa2\x01\x26\x01\x26"), "uplicate"),
-    "detached-payload": (with_parts(REAL, payload=None), "Expected `bytes`"),
-    "regular-expression": (with_parts(REAL, unprotected=UNPROTECTED | {9: cbor2.CBORTag(35, "a")}), "tag 35"),
-    "trailing-data": (REAL + b"\0", "after its end"),
-    "untagged": (REAL[1:], "not a COSE_Sign1"),
-    "truncated": (REAL[:-1], "end of stream"),
+    "payload": (SIGNED.replace(b"sha256:", b"sha512:"), "does not match"),
+    "signature": (with_parts(SIGNED, signature=PARTS["signature"][::-1]), "does not match"),
+    "header": (with_parts(SIGNED, protected=cbor2.dumps(PROTECTED | {"extra": 1})), "does not match"),
+    "alg-as-text": (with_parts(SIGNED, protected=cbor2.dumps(PROTECTED | {1: "ES256", "alg": "ES256"})), "algorithm"),
+    "other-chain": (with_parts(SIGNED, unprotected=parts_of(cose_envelope())["unprotected"]), "trusted root"),
+    "unprotected-crit": (with_parts(SIGNED, unprotected=UNPROTECTED | {2: []}), "both protected and unprotected"),
+    "repeated-label": (with_parts(SIGNED, protected=b"\xa2\x01\x26\x01\x26"), "uplicate"),
+    "detached-payload": (with_parts(SIGNED, payload=None), "Expected `bytes`"),
+    "regular-expression": (with_parts(SIGNED, unprotected=UNPROTECTED | {9: cbor2.CBORTag(35, "a")}), "tag 35"),
+    "trailing-data": (SIGNED + b"\0", "after its end"),
+    "untagged": (SIGNED[1:], "not a COSE_Sign1"),
+    "truncated": (SIGNED[:-1], "end of stream"),
 }
 
 
@@ -87,5 +86,5 @@ def test_tampered_envelopes_are_rejected(name: str) -> None:
     ],
 )
 def test_envelope_with_other_content_is_not_a_document(parts: dict[str, object]) -> None:
-    assert is_document(with_parts(REAL))
-    assert not is_document(with_parts(REAL, **parts))
+    assert is_document(with_parts(SIGNED))
+    assert not is_document(with_parts(SIGNED, **parts))

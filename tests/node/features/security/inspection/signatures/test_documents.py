@@ -7,15 +7,15 @@ import tarfile
 import pytest
 
 from node.features.security.inspection.signatures.documents import is_document
-from tests.support.security.cose import real_envelope
 from tests.support.security.disguises import STATEMENT, document_and_archive
+from tests.support.security.notation import cose_envelope
 
 DOCUMENTS = {
     "json": STATEMENT,
     "json-with-bom": b'\xef\xbb\xbf\r\n{"spdxVersion": "SPDX-2.3"}\r\n',
     "xml": b'<?xml version="1.0"?>\n<bom xmlns="http://cyclonedx.org/schema/bom/1.5"><components/></bom>\n',
     "tag-value": b"SPDXVersion: SPDX-2.3\n\n## Packages\nPackageComment: <text>two\nlines</text>\nPackageName: a\n",
-    "cose": real_envelope(),
+    "cose": cose_envelope(),
 }
 
 

@@ -15,6 +15,7 @@ import jinja2
 
 from chaos.drills.analysis import DrillReport, FaultResult, RunRecord
 from chaos.drills.probes import Attempt
+from node.plotting import Axis, Point, dots_path, round_step
 
 MAX_POINTS = 1500  # Per series. A long drill is sampled, but keeps its slowest requests.
 MILESTONE_LABELS = {"detection": "detected", "election": "elected", "lease_expiry": "leases ended", "dns": "rerouted"}
@@ -31,11 +32,6 @@ _MAX_TIME_STEPS = 9
 _CHARACTER_WIDTH = 7  # A generous average, because the viewer chooses the font.
 
 
-class _Point(NamedTuple):
-    x: float
-    y: float
-
-
 class _Band(NamedTuple):
     """A time in which a client was sent to one region."""
 
@@ -47,7 +43,7 @@ class _Band(NamedTuple):
 
 class _Panel(NamedTuple):
     client: str
-    series: dict[str, list[_Point]]
+    series: dict[str, list[Point]]
     bands: list[_Band]
 
 
@@ -56,34 +52,17 @@ class _Label(NamedTuple):
     text: str
 
 
-class _TimeAxis(NamedTuple):
-    """The horizontal axis, which covers the first `seconds` of the drill."""
-
-    seconds: float
-
-    def x(self, elapsed_seconds: float) -> float:
-        """Return the position of a time, or the nearer end of the axis if the time is outside it."""
-        share = min(max(elapsed_seconds / self.seconds, 0), 1)
-        return round(PANEL_WIDTH * share, 1)
-
-    def ticks(self) -> list[_Label]:
-        """Return labels at the multiples of a round number."""
-        least_step = self.seconds / _MAX_TIME_STEPS
-        magnitude = 10 ** math.floor(math.log10(least_step))
-        step = min(factor * magnitude for factor in (1, 2, 5, 10) if factor * magnitude >= least_step)
-        times = [number * step for number in range(int(self.seconds / step) + 1)]
-        return [_Label(self.x(time), f"{time:g}") for time in times]
-
-
 def timeline_svg(report: DrillReport, run: RunRecord) -> str:
     """Return an SVG image of the duration of every request over time, with the faults and the serving regions."""
-    axis = _TimeAxis(max(1, report.seconds))
+    axis = Axis(0, max(1, report.seconds), PANEL_WIDTH)
     colors = _region_colors(run)
     panels = [_Panel(client, _series(run, client, axis), _bands(run, client, axis, colors)) for client in run.moves]
     return render_template(
         "timeline.svg.j2",
         report=report,
         axis=axis,
+        time_ticks=axis.ticks(round_step(axis.last / _MAX_TIME_STEPS)),
+        dots_path=dots_path,
         panels=panels,
         panel_width=PANEL_WIDTH,
         panel_height=PANEL_HEIGHT,
@@ -109,12 +88,14 @@ def _duration_y(seconds: float) -> float:
     return round(PANEL_HEIGHT * share, 1)
 
 
-def _series(run: RunRecord, client: str, axis: _TimeAxis) -> dict[str, list[_Point]]:
+def _series(run: RunRecord, client: str, axis: Axis) -> dict[str, list[Point]]:
     own = [attempt for attempt in run.attempts if attempt.client == client]
     series = {}
     for name in _SERIES_COLORS:
         shown = _sample([attempt for attempt in own if _series_name(attempt) == name])
-        series[name] = [_Point(axis.x(attempt.start - run.start), _duration_y(attempt.seconds)) for attempt in shown]
+        series[name] = [
+            Point(axis.position(attempt.start - run.start), _duration_y(attempt.seconds)) for attempt in shown
+        ]
     return series
 
 
@@ -138,26 +119,26 @@ def _region_colors(run: RunRecord) -> dict[str, str]:
     return dict(zip(sorted(regions), cycle(_REGION_COLORS)))
 
 
-def _bands(run: RunRecord, client: str, axis: _TimeAxis, colors: Mapping[str, str]) -> list[_Band]:
+def _bands(run: RunRecord, client: str, axis: Axis, colors: Mapping[str, str]) -> list[_Band]:
     moves = run.moves[client]
     ends = [move.time for move in moves[1:]] + [run.end]
     bands = []
     for move, end in zip(moves, ends, strict=False):
-        left = axis.x(move.time - run.start)
-        width = round(axis.x(end - run.start) - left, 1)
+        left = axis.position(move.time - run.start)
+        width = round(axis.position(end - run.start) - left, 1)
         if width > 0:
             fitting_labels = (text for text in (f"sent to {move.region}", move.region) if _text_width(text) < width)
             bands.append(_Band(left, width, colors[move.region], next(fitting_labels, "")))
     return bands
 
 
-def _label_rows(faults: Sequence[FaultResult], axis: _TimeAxis) -> list[list[_Label]]:
+def _label_rows(faults: Sequence[FaultResult], axis: Axis) -> list[list[_Label]]:
     """Place the label of each fault above its start, in the first row in which it overlaps no other label."""
     rows: list[list[_Label]] = []
     for fault in faults:
         text = _title_with_milestones(fault) if len(faults) == 1 else fault.title
         rightmost = max(0, PANEL_WIDTH - _text_width(text))
-        label = _Label(min(axis.x(fault.start), rightmost), text)
+        label = _Label(min(axis.position(fault.start), rightmost), text)
         for row in rows:
             if row[-1].x + _text_width(row[-1].text) < label.x:
                 row.append(label)

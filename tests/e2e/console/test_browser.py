@@ -158,8 +158,17 @@ def test_start_page_draws_the_traffic_of_all_regions(page: Page, site: Site) -> 
     expect(heading(page)).to_have_text("All 3 regions respond")
     expect(page.get_by_role("link", name="start/app:1")).to_be_visible()
     expect(page.get_by_role("img", name=re.compile(r"Pushes by region: ap \d+, eu [1-9]\d*, us \d+"))).to_be_visible()
-    expect(page.locator("#traffic canvas")).to_have_count(4)
+    expect(page.locator("#traffic .plot > svg")).to_have_count(4)
     expect(page.get_by_role("meter")).to_have_count(3)
+
+    pushes = page.get_by_role("figure").filter(has_text="Pushes")
+    expect(pushes.locator(".dots")).to_have_count(3)
+    expect(pushes.locator("[data-time]").first).to_have_text(re.compile(r"\d\d:\d\d"))
+    plot = pushes.get_by_role("img")
+    plot.hover(position={"x": plot.bounding_box()["width"] - 2, "y": 50})
+    expect(pushes.locator(".readout")).to_have_text(re.compile(r"\d\d:\d\d: ap \d+, eu \d+, us \d+"))
+    heading(page).hover()
+    expect(pushes.locator(".readout")).to_have_text("Per 5 minutes")
 
 
 def test_activity_feed_adds_pushes_at_the_top_and_keeps_the_focus(page: Page, site: Site) -> None:

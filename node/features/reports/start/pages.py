@@ -14,6 +14,7 @@ from node.features.operations.members.examination import check_through_api
 from node.features.operations.members.findings import by_severity
 from node.features.operations.members.status import get_cluster_status, get_cluster_summary
 from node.features.reports.start.charts import build_charts
+from node.features.reports.start.layout import lay_out
 from node.features.reports.start.project_totals import get_project_totals
 from node.features.reports.start.traffic import get_traffic
 from node.schemas.api import ApiRequest
@@ -49,7 +50,8 @@ async def show_problems(view: View) -> Response:
 async def show_traffic(view: View) -> Response:
     """Show the charts and the free space."""
     traffic = await view.api.call(get_traffic, ApiRequest())
-    return view.render("start_traffic", traffic=traffic, charts=build_charts(traffic.members, clock.wall_ms()))
+    charts = build_charts(traffic.members, clock.wall_ms())
+    return view.render("start_traffic", traffic=traffic, charts=charts, plots=[lay_out(chart) for chart in charts])
 
 
 @PAGES.get("/start/projects")

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import pytest
 from prometheus_client.samples import Sample
 
-from node.features.reports.start.charts import build_charts
+from node.features.reports.start.charts import Chart, build_charts
+from node.features.reports.start.layout import lay_out
 from node.features.reports.start.traffic import (
     HISTORY_MS,
     INTERVAL_MS,
@@ -70,3 +72,37 @@ def test_chart_covers_one_hour_to_one_day() -> None:
 
     old, *_ = build_charts([member("eu-1", TrafficInterval(NOW_MS - HISTORY_MS, 1, 0, 0, 0))], NOW_MS)
     assert (len(old.times), old.overall) == (288, 0)
+
+
+def chart_of(values, unit="count"):
+    times = [300 * number for number in range(len(values))]
+    return Chart("Pulls", unit, times, {"eu": values}, {}, 0)
+
+
+@pytest.mark.parametrize(
+    ("unit", "highest", "labels"),
+    [
+        ("count", None, ["0", "1", "2"]),
+        ("count", 130, ["0", "50", "100", "150"]),
+        ("count", 1400, ["0", "500", "1K", "1.5K"]),
+        ("count", 3_100_000, ["0", "2M", "4M"]),
+        ("seconds", 0.4, ["0 s", "1 s", "2 s"]),
+        ("seconds", 500, ["0 s", "5 min", "10 min"]),
+        ("seconds", 9000, ["0 s", "1 h", "2 h", "3 h"]),
+    ],
+)
+def test_value_axis_has_round_labels_up_to_the_highest_value(unit, highest, labels):
+    ticks = lay_out(chart_of([None, highest], unit)).value_ticks
+    assert list(ticks) == labels
+    assert (ticks[labels[0]], ticks[labels[-1]]) == (100, 0)
+
+
+def test_missing_samples_interrupt_a_line_and_a_single_sample_stays_visible():
+    plot = lay_out(chart_of([0, 1, None, 2, *[None] * 97]))
+    (line,) = plot.lines
+    assert (line.path, line.dots) == ("M0 100.0L1.0 50.0M3.0 0", "M3.0 0h.01")
+    assert plot.readouts[:4] == ["eu 0", "eu 1", "", "eu 2"]
+
+
+def test_a_whole_day_has_three_time_labels():
+    assert list(lay_out(chart_of([1] * 288)).time_ticks) == [0, 8 * 3600, 16 * 3600]

@@ -1,4 +1,4 @@
-"""Three real members are upgraded to the next release, which has a new command, a new resource kind and an upgrade."""
+"""Three real members are upgraded from 1.0.0rc2 to this build, and from this build to a simulated next release."""
 
 from __future__ import annotations
 
@@ -18,8 +18,9 @@ from chaos.harness.node import KILL_ON_PARENT_EXIT, SHORT_LOG, NodeProcess, Sett
 from consensus.db import files
 from consensus.db.hash import state_hash
 from consensus.system import sqlite
-from consensus.version import MAX_CLUSTER_VERSION, RELEASE
+from consensus.version import INITIAL_CLUSTER_VERSION, MAX_CLUSTER_VERSION, RELEASE
 from node.features.operations.members.upgrade import INTERVAL_SECONDS
+from tests.support.management import document
 from tests.support.membership.checks import readiness
 from tests.support.nodes import TEST_SETTINGS, running_cluster, wait_until_ready
 from tests.support.oci_client import push_image, push_manifest, retry_on_503
@@ -33,12 +34,16 @@ from tests.support.upgrade.next_build import (
     UPGRADED_PREFIX,
     create_next_build,
 )
+from tests.support.upgrade.source_tree import unpack_release
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.timeout(300)
 
 MEMBERS = ("eu", "us", "ap")
 NEW_RESOURCE = {"kind": "NotePolicy", "name": "default", "spec": {"max_notes": 3}}
+NEW_SETTINGS = {"default_copies": 1, "access": {"banner": "Welcome"}, "upgrade": {"hold": False}}
+NEW_FIELD = {"kind": "ClusterSettings", "name": "default", "spec": NEW_SETTINGS}
+RC2_COMMIT = "fb063ef9"
 TOO_OLD = (
     f"the cluster has been upgraded to cluster version {NEXT_VERSION}, but Meridian {RELEASE} supports versions up to "
     f"{MAX_CLUSTER_VERSION}: install a newer release"
@@ -75,11 +80,11 @@ def start(build: Path | None, *nodes: NodeProcess) -> None:
     wait_until_ready(*nodes)
 
 
-def install(build: Path | None, node: NodeProcess, load: RegistryLoad) -> None:
+def install(build: Path | None, node: NodeProcess, load: RegistryLoad, release: str = NEXT_RELEASE) -> None:
     """Restart a node with another build. No push or pull may fail in the meantime."""
     assert node.stop() == 0
     start(build, node)
-    assert node.admin("/status").json()["version"] == (NEXT_RELEASE if build else RELEASE)
+    assert node.admin("/status").json()["version"] == (release if build else RELEASE)
     load.wait_for_progress()
 
 
@@ -131,6 +136,7 @@ def assert_upgraded_once(node: NodeProcess) -> None:
     (entry,) = column(node, f"SELECT entry FROM events WHERE detail GLOB 'from * to {NEXT_VERSION}'")  # noqa: S608
     with read_state(node) as connection:
         tags = connection.execute("SELECT mod_index, actor FROM tags").fetchall()
+    assert set(column(node, "SELECT note FROM events")) == {"none"}
     assert any(index < entry for index, _ in tags)
     assert [actor.count(UPGRADED_PREFIX) for _, actor in tags] == [int(index < entry) for index, _ in tags]
 
@@ -139,6 +145,7 @@ def assert_new_features_are_refused(node: NodeProcess) -> None:
     for name, response in {
         "add_note": post(node, "/notes", {"text": "too early"}),
         "NotePolicy": post(node, "/apply", {"resources": [NEW_RESOURCE]}),
+        "access.banner": post(node, "/apply", {"resources": [NEW_FIELD]}),
     }.items():
         assert response.status_code == 400, response.text
         message = f"{name} needs cluster version {NEXT_VERSION}, but the cluster is at version {MAX_CLUSTER_VERSION}"
@@ -179,7 +186,7 @@ def assert_this_build_refuses_to_start(node: NodeProcess) -> None:
     assert stored_data(node) == before
 
 
-def test_rolling_upgrade_under_load(tmp_path: Path, next_build: Path) -> None:
+def test_rolling_upgrade_and_rollback_under_load(tmp_path: Path, next_build: Path) -> None:
     with running_cluster(tmp_path, *MEMBERS, gateways=1, relayed=()) as cluster:
         eu, us, ap = nodes = list(cluster.nodes.values())
         with RegistryLoad([node.address for node in nodes]) as load:
@@ -187,16 +194,50 @@ def test_rolling_upgrade_under_load(tmp_path: Path, next_build: Path) -> None:
             install(next_build, eu, load)
             install(next_build, us, load)
             assert_new_features_are_refused(us)
+            install(None, us, load)
+            install(next_build, us, load)
 
             install(next_build, ap, load)
             wait_for_version(NEXT_VERSION, *nodes)
             post(eu, "/notes", {"text": "upgraded"}).raise_for_status()
+            post(us, "/apply", {"resources": [NEW_FIELD]}).raise_for_status()
             load.wait_for_progress()
 
         assert not load.failures
         assert_equal_states(cluster)
         assert_upgraded_once(ap)
         assert set(column(ap, "SELECT name FROM tags")) == {image.tag for image in load.pushed}
+
+
+@pytest.mark.slow
+def test_rolling_upgrade_from_the_real_rc2(tmp_path: Path) -> None:
+    rc2 = unpack_release(RC2_COMMIT, tmp_path / "rc2")
+
+    def use_rc2(cluster: ProcessCluster) -> None:
+        for node in cluster.nodes.values():
+            node.use_source_root(rc2)
+
+    with running_cluster(tmp_path, *MEMBERS, gateways=1, relayed=(), prepare=use_rc2) as cluster:
+        eu, us, ap = nodes = list(cluster.nodes.values())
+        eu.change_settings(default_copies=2)
+        eu.apply(document("DurabilityRule", "wait", {"repositories": ["**"], "copies": 2, "wait_on_push": True}))
+        with RegistryLoad([node.address for node in nodes]) as load:
+            load.wait_for_progress()
+            install(None, eu, load)
+            install(None, us, load)
+            for leader in ("eu", "ap"):  # Each release leads members of the other one.
+                post(eu, "/cluster/leader", {"member": leader}).raise_for_status()
+                load.wait_for_progress()
+            assert {cluster_version(node) for node in nodes} == {INITIAL_CLUSTER_VERSION}
+            install(rc2, us, load, "1.0.0rc2")
+            install(None, us, load)
+            install(None, ap, load)
+            wait_for_version(MAX_CLUSTER_VERSION, *nodes)
+            load.wait_for_progress()
+
+        assert not load.failures
+        assert_equal_states(cluster)
+        assert_all_pullable(load, ap)
 
 
 @pytest.mark.slow

@@ -5,17 +5,19 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path
-from typing import Any
+from typing import Annotated, Any
 
 import msgspec
 import pytest
 
-from consensus.model.spec import ResourceSpec
+from consensus.model.spec import ResourceSpec, since
 from consensus.state.commands.base import Command, CommandResult
 from consensus.state.commands.resources import ResourceWrite, WriteResources
+from node.errors import InvalidRequest
 from node.resources import service
 from node.resources.kinds import ResourceKind, Review, Secret
-from node.resources.validation import MAX_SPEC_BYTES
+from node.resources.validation import MAX_SPEC_BYTES, validate
+from node.schemas.resources import ResourceDocument
 from tests.support.management import Json, ManagedNode, document, managed_node, problems
 from tests.support.toy_kinds import NEXT_VERSION, TOY, Toy, raise_to_next_version
 
@@ -263,3 +265,30 @@ async def test_apply_gives_up_if_it_keeps_losing_races(api: ManagedNode, monkeyp
     interfere(api, monkeypatch, toy("a", 2))
     assert "nothing was changed" in problems(await api.try_apply(toy("a"), toy("b")), 409)[""]
     assert await sizes(api) == {"a": 2}
+
+
+class Section(ResourceSpec, frozen=True):
+    delay_seconds: Annotated[int, since(NEXT_VERSION)] = 0
+
+
+class Sections(ResourceSpec, frozen=True):
+    one: Section | None = None
+    listed: tuple[Section, ...] = ()
+    named: dict[str, Section] = {}  # noqa: RUF012
+
+
+@pytest.mark.parametrize(
+    ("spec", "field"),
+    [
+        ({"one": {"delay": "1s"}}, "spec.one.delay"),
+        ({"listed": [{}, {"delay": "0s"}]}, "spec.listed[1].delay"),
+        ({"named": {"a": {"delay_seconds": 1}}}, "spec.named.a.delay"),
+    ],
+)
+def test_nested_field_waits_for_the_cluster_version(spec, field):
+    kinds = {"Sections": ResourceKind("Sections", Sections)}
+    resource = ResourceDocument(kind="Sections", name="a", spec=spec)
+    with pytest.raises(InvalidRequest, match=f"needs cluster version {NEXT_VERSION}") as raised:
+        validate(resource, kinds, NEXT_VERSION - 1)
+    assert [problem.field for problem in raised.value.problems] == [field]
+    assert validate(resource, kinds, NEXT_VERSION).keys() == spec.keys()

@@ -1,7 +1,8 @@
 """Creates the next release of Meridian from a copy of this source tree, for the tests of upgrades.
 
-The release supports one more cluster version. It adds an upgrade, the command `AddNote`, the operation `POST /notes`
-and the resource kind `NotePolicy`. Its upgrade is not idempotent, so the data shows how often it has run.
+The release supports one more cluster version, and one more number of each format. It adds a table, a column of
+`events`, the command `AddNote`, the operation `POST /notes`, the resource kind `NotePolicy` and the setting
+`access.banner`. Its upgrade is not idempotent, so the data shows how often it has run.
 """
 
 from __future__ import annotations
@@ -22,10 +23,19 @@ FILLER = b"written by the upgrade"
 # last statement. By then, SQLite has written uncommitted pages that contain `FILLER` to its write-ahead log.
 PAUSE_FILE, PAUSED_FILE = "pause-upgrade", "upgrade-paused"
 
+_FORMATS = {
+    "consensus/db/snapshot.py": "_VERSION",
+    "consensus/transport/handshake.py": "PROTOCOL",
+    "node/features/operations/backup/archive.py": "FORMAT",
+    "node/runtime/identity.py": "DATA_FORMAT",
+}
+_BEFORE_FIELD = "    max_key_lifetime_seconds: Annotated["
+_FIELD = f'    banner: Annotated[str, since({NEXT_VERSION})] = ""\n'
 
 _UPGRADE = f"""
 UPGRADES[{NEXT_VERSION}] = (
     "CREATE TABLE test_notes (id INTEGER PRIMARY KEY, text TEXT NOT NULL) STRICT",
+    "ALTER TABLE events ADD COLUMN note TEXT NOT NULL DEFAULT 'none'",
     "UPDATE tags SET actor = '{UPGRADED_PREFIX}' || actor",
     "INSERT INTO test_notes (text) WITH RECURSIVE n(i) AS (VALUES (1) UNION ALL SELECT i + 1 FROM n WHERE i < 9000)"
     " SELECT '{FILLER.decode()}' FROM n",
@@ -115,6 +125,10 @@ def create_next_build(root: Path) -> Path:
     _append(root / "consensus/db/upgrades.py", _UPGRADE)
     _append(root / "consensus/state/commands/cluster.py", _COMMAND)
     _append(root / "consensus/state/machine.py", _HANDLER)
+    _replace(root / "node/cluster/settings.py", _BEFORE_FIELD, _FIELD + _BEFORE_FIELD)
+    _replace(root / "node/cluster/settings.py", "import ResourceSpec,", "import since, ResourceSpec,")
+    for file, constant in _FORMATS.items():
+        _replace(root / file, f"\n{constant} = ", f"\n{constant} = 1 + ")
     (root / "node/features/content/notes").mkdir()
     (root / "node/features/content/notes/feature.py").write_text(_FEATURE)
     _replace(root / "node/features/enabled.py", "PACKAGES = (", 'PACKAGES = ("content.notes",')

@@ -22,6 +22,14 @@ def copy_sources(tree: Path) -> Path:
     return tree
 
 
+def unpack_release(commit: str, tree: Path) -> Path:
+    """Write the product's packages as of a commit into a new directory, and return it."""
+    tree.mkdir()
+    archive = subprocess.check_output(["git", "archive", commit, *PACKAGES], cwd=ROOT)
+    subprocess.run(["tar", "-x", "-C", tree], input=archive, check=True)
+    return tree
+
+
 def run(command: str, tree: Path, node: NodeProcess) -> str:
     """Run a `meridian` command from a source tree against a node, and return its output."""
     program, *arguments = shlex.split(command)

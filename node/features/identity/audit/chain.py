@@ -194,5 +194,18 @@ def _follows(previous: AuditRecord, event: AuditRecord) -> bool:
         origin = (event.principal, event.address, event.region)
         subject = (event.repository, event.tag, event.digest, event.previous, event.resource)
         cause = (event.detail, event.other_repository, encode_changes(event.changes))
-        return chain_hash(bytes.fromhex(previous.hash), (*head, *origin, *subject, *cause)).hex() == event.hash
+        formats: list[tuple[object, ...]] = [(*head, *origin, *subject, *cause)]
+        if _fits_short_format(event, (*head, *origin, *subject)):
+            formats.append((*head, *origin, *subject, event.detail))
+        return any(chain_hash(bytes.fromhex(previous.hash), fields).hex() == event.hash for fields in formats)
     return False
+
+
+def _fits_short_format(event: AuditRecord, other_fields: tuple[object, ...]) -> bool:
+    """Return whether an event can be from 1.0.0rc1, whose hashes end with `detail`.
+
+    Such an event has no `changes`, and a conversion has taken its `other_repository` from the end of `detail`. No field
+    may have the separator, or the two last fields of a newer event could be moved into it.
+    """
+    has_separator = any("\n" in str(field) for field in (*other_fields, event.detail))
+    return not (has_separator or event.changes) and event.other_repository in ("", event.detail.rpartition(" ")[2])

@@ -156,7 +156,7 @@ def _verify_copy(
             # A member may have newer events than the header. In a file, anyone can append events that are not signed.
             if _stores_checkpoint(record) and (is_export or record.cursor <= header.latest):
                 stored = record.cursor
-            changes_policy = record.resource.startswith(f"{SETTINGS_KIND}/")
+            changes_policy = record.resource.startswith((f"{SETTINGS_KIND}/", "HistoryPolicy/"))  # That of 1.0.0rc1.
             if changes_policy and (record.cursor <= covered or not is_export):
                 policy_change = record.cursor
             yield record

@@ -47,9 +47,9 @@ class _ListedTag(msgspec.Struct):
     digest: str
     updated: str
     updated_by: str
-    set_index: int = 0  # This field and the following ones have defaults so that older nodes can be imported.
-    imported: bool = False
-    undated: bool = False
+    set_index: int
+    imported: bool
+    undated: bool
 
 
 class _TagPage(msgspec.Struct):

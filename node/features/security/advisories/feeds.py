@@ -54,8 +54,8 @@ class Feed(Schema, frozen=True):
     content: FeedContent
     manifest: str
     time_ms: int
+    revision: int
     is_synced: bool = False
-    revision: int = 0
 
     @property
     def is_outdated(self) -> bool:

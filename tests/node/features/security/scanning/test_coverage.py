@@ -213,7 +213,7 @@ async def test_a_source_is_as_old_as_its_last_successful_sync(node: ScanningNode
     name = await import_records(node.api, record("CVE-2024-1", days_old=900))
     feed = (await node.api.services.read(feeds.read_feeds))[name]
     await feeds.change_feeds(node.api.services.read, node.api.services.proposer, {name: None})
-    synced = feeds.Feed(feed.content, feed.manifest, 1, is_synced=True)
+    synced = feeds.Feed(feed.content, feed.manifest, 1, feed.revision, is_synced=True)
     await feeds.change_feeds(node.api.services.read, node.api.services.proposer, {"osv": synced})
 
     now_ms = clock.cluster_ms()

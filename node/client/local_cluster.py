@@ -112,7 +112,7 @@ def _try_lock(descriptor: int) -> bool:
     return True
 
 
-class ClusterRecord(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class ClusterRecord(msgspec.Struct, frozen=True):  # The record of 1.0.0rc1 has a further field.
     """The content of `cluster.json`. The order of the regions determines their ports, so regions are only appended."""
 
     regions: tuple[str, ...]

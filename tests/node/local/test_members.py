@@ -17,7 +17,7 @@ from consensus.model.members import Member
 from consensus.state.machine import StateMachine
 from consensus.state.read.cluster import get_membership
 from consensus.system import clock
-from node.client.local_cluster import LocalClusterError
+from node.client.local_cluster import ClusterRecord, LocalClusterError
 from node.config.contacts import Contacts, store_contacts
 from node.config.loader import load
 from node.local.cluster import LocalCluster
@@ -176,3 +176,8 @@ def test_corrupt_cluster_record_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "cluster.json").write_text("{")
     with pytest.raises(LocalClusterError, match=r"cluster\.json is corrupt"):
         local(tmp_path)
+
+
+def test_record_of_the_first_release_candidate_is_read(tmp_path: Path) -> None:
+    (tmp_path / "cluster.json").write_text('{"regions": ["eu"], "id": ""}')
+    assert ClusterRecord.load(tmp_path) == ClusterRecord(("eu",))

@@ -94,6 +94,7 @@ nav:
           - how-to/manage-certificates.md
           - how-to/manage-disk-space.md
           - how-to/upgrade.md
+          - how-to/convert-from-rc1.md
           - how-to/run-a-drill.md
       - Recover:
           - how-to/troubleshoot.md

@@ -10,7 +10,7 @@ INITIAL_CLUSTER_VERSION = 15  # The version of an empty state, and the lowest on
 MAX_CLUSTER_VERSION = 15  # Each version above the initial one needs an entry in `consensus.db.upgrades.UPGRADES`.
 FIRST_RELEASES = {15: "1.0.0rc2"}  # The release that introduced each cluster version.
 
-IMPORT_ADVICE = (  # The remedy for data that is older than the initial cluster version.
-    "To keep its images, serve them with the build that wrote the data, start a new cluster in an empty data "
-    "directory, and run `meridian image import URL` with the http:// or https:// URL of the old node"
+CONVERTIBLE_CLUSTER_VERSION = 11  # The version of 1.0.0rc1, whose data `meridian admin convert` takes.
+CONVERT_ADVICE = (  # The remedy for data or a configuration from before the initial cluster version.
+    "If it is from 1.0.0rc1, stop the node and run `meridian admin convert`. See docs/how-to/convert-from-rc1.md"
 )

@@ -20,6 +20,8 @@ ROOT = Path(__file__).parents[1]
 PACKAGES = ("consensus", "replication", "node", "chaos", "bench", "deploy", "docs", "tests")
 # Commands import these modules when they run. Each belongs to a command that is documented to need the extra.
 MODULES_THAT_NEED_THE_EXTRA = {
+    "node.features.operations.convert.config_file",
+    "node.features.operations.convert.data_directory",
     "node.features.operations.dns.check",
     "node.features.operations.enrollment.new_node",
     "node.features.operations.enrollment.waiting",

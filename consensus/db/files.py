@@ -17,7 +17,7 @@ import apsw
 
 from consensus.errors import StateDamaged, StateRejected, VersionUnsupported
 from consensus.system import disk, heartbeats, sqlite
-from consensus.version import IMPORT_ADVICE, INITIAL_CLUSTER_VERSION, MAX_CLUSTER_VERSION, RELEASE
+from consensus.version import CONVERT_ADVICE, INITIAL_CLUSTER_VERSION, MAX_CLUSTER_VERSION, RELEASE
 
 # Read on import, so that it matches the code even if the files on disk are upgraded later.
 SCHEMA = Path(__file__).with_name("schema.sql").read_text(encoding="utf-8")
@@ -184,7 +184,7 @@ def read_meta(connection: sqlite.Connection) -> StateMeta:
     if meta.cluster_version < INITIAL_CLUSTER_VERSION:
         raise VersionUnsupported(
             f"the state has cluster version {meta.cluster_version}, which is too old for Meridian {RELEASE}. "
-            f"It is unchanged. {IMPORT_ADVICE}"
+            f"It is unchanged. {CONVERT_ADVICE}"
         )
     if meta.cluster_version > MAX_CLUSTER_VERSION:
         raise unsupported_cluster_version(meta.cluster_version)

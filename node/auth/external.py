@@ -309,7 +309,8 @@ def _updated_record(name: str, stored: Spec, fields: Spec) -> Spec:
     updated = stored | fields
     if not stored:
         return with_credentials(updated, [Credential(id=new_id(), type="external")])
-    if stored["password_version"] != fields["password_version"]:
+    recorded_version = stored.get("password_version")  # A converted record has none.
+    if recorded_version not in (None, fields["password_version"]):
         logins = [credential for credential in credentials_of(stored) if credential.type == "external"]
         return with_credentials(updated, [login.replacing(login) for login in logins])
     return updated

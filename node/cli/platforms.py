@@ -13,6 +13,7 @@ LINUX_COMMANDS = frozenset(
         "admin clean-backups",
         "admin clean-drill",
         "admin clear-alarm",
+        "admin convert",
         "admin hash",
         "admin rejoin",
         "admin salvage",

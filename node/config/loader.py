@@ -21,6 +21,7 @@ from typing import Any, get_type_hints
 
 import msgspec
 
+from consensus.version import CONVERT_ADVICE
 from node.config.addresses import has_port, is_loopback, member_addresses, split_address
 from node.config.contacts import with_contacts
 from node.config.outbound import hide_credentials, parse_proxy
@@ -94,6 +95,11 @@ _PATH_KEYS = {
     "azure": ("credentials",),
     "gcs": ("credentials",),
 }
+# The keys of 1.0.0rc1 that `meridian admin convert` replaces.
+RC1_KEYS = (
+    *("cluster.id", "cluster.members", "cluster.bootstrap", "cluster.default_copies", "gc.grace_seconds"),
+    *("cluster.ca", "cluster.certificate", "cluster.key", "cluster.ca_key"),
+)
 _VARIABLE = re.compile(r"MERIDIAN_([A-Z0-9]+)_([A-Z0-9_]+)")
 # Kubernetes sets variables of this form for a Service named, for example, `meridian-node`. They are not settings.
 _SERVICE_LINK = re.compile(r"(SERVICE_(HOST|PORT)|PORT)(_[A-Z0-9_]*)?")
@@ -222,6 +228,8 @@ def _read_file(path: Path) -> tuple[Values, dict[str, str]]:
     origins: dict[str, str] = {}
     for section, content in document.items():
         kind = section_types().get(section)
+        for key in content if isinstance(content, dict) else ():
+            _refuse_rc1_key(f"{path}: [{section}] {key}", section, key)
         if kind is None or not isinstance(content, dict):
             raise ConfigError(f"{path}: [{section}]: unknown section; valid sections are {', '.join(section_types())}")
         values[section] = {}
@@ -236,6 +244,8 @@ def _environment_overrides(environ: Mapping[str, str]) -> Iterator[tuple[str, st
     for name, text in sorted(environ.items()):
         match = _VARIABLE.fullmatch(name)
         kind = section_types().get(match[1].lower()) if match else None
+        if match:
+            _refuse_rc1_key(name, match[1].lower(), match[2].lower())
         if match is None or kind is None or _SERVICE_LINK.fullmatch(match[2]):
             continue
         if not is_valid_string(text):
@@ -246,6 +256,11 @@ def _environment_overrides(environ: Mapping[str, str]) -> Iterator[tuple[str, st
         takes_list = is_list(key_types(kind).get(key))
         value = [entry.strip() for entry in text.split(",") if entry.strip()] if takes_list else text
         yield section, key, _convert(name, kind, key, value, strict=False), name
+
+
+def _refuse_rc1_key(source: str, section: str, key: str) -> None:
+    if f"{section}.{key}" in RC1_KEYS:
+        raise ConfigError(f"{source}: this key no longer exists. {CONVERT_ADVICE}")
 
 
 def _convert(source: str, kind: type[ConfigSection], key: str, value: Any, *, strict: bool = True) -> Any:

@@ -15,6 +15,7 @@ PACKAGES = (
     "identity.anomalies",
     "identity.audit",
     "operations.backup",
+    "operations.convert",
     "placement.copies",
     "content.catalog",
     "operations.members",

@@ -27,9 +27,9 @@ from node.config.schema import Config
 from node.metadata.engines import configured_member, initial_etcd_target
 from node.runtime.alarm import ALARM_FILE
 from node.runtime.data_swap import swap_entries
-from node.runtime.identity import ADOPT_STORE_FILE, STORE_REFUSAL_FILE, NodeIdentity
+from node.runtime.identity import ADOPT_STORE_FILE, CONVERTED_FILE, STORE_REFUSAL_FILE, NodeIdentity
 
-_HISTORY = ("wal", "state", "snapshots", "last-confirmed", ALARM_FILE)
+_HISTORY = ("wal", "state", "snapshots", "last-confirmed", ALARM_FILE, CONVERTED_FILE)
 
 
 @contextmanager

@@ -115,7 +115,15 @@ def id_of(key: bytes) -> str:
     return hashlib.sha256(key).hexdigest()[:32]
 
 
-def _decrypt(key: bytes | None, value: str, purpose: str) -> str:
+def encrypt_with(key: bytes, secret: str, purpose: str) -> str:
+    """Return an encrypted value in the form that `Keyring` describes."""
+    nonce = entropy.token_bytes(NONCE_BYTES)
+    sealed = nonce + AESGCM(key).encrypt(nonce, secret.encode(), purpose.encode())
+    return f"{id_of(key)}:{base64.b64encode(sealed).decode()}"
+
+
+def decrypt_with(key: bytes | None, value: str, purpose: str) -> str:
+    """Decrypt a value. Raises SecretUnavailable if it is damaged, or if its key is None."""
     key_id, _, encoded = value.partition(":")
     if key is None:
         raise SecretUnavailable(f"cannot decrypt {purpose}: no reachable member has the key {key_id}")
@@ -151,10 +159,7 @@ class Keyring:
         key = await self._find(active.name) if active else None
         if key is None:
             key = await self.rotate()
-
-        nonce = entropy.token_bytes(NONCE_BYTES)
-        sealed = nonce + AESGCM(key).encrypt(nonce, secret.encode(), purpose.encode())
-        return f"{id_of(key)}:{base64.b64encode(sealed).decode()}"
+        return encrypt_with(key, secret, purpose)
 
     async def decrypt(self, value: str, purpose: str) -> str:
         """Decrypt a value that `encrypt` returned.
@@ -162,7 +167,7 @@ class Keyring:
         Raises:
             SecretUnavailable: no reachable member has the key, or the value is damaged.
         """
-        return _decrypt(await self._find(value.partition(":")[0]), value, purpose)
+        return decrypt_with(await self._find(value.partition(":")[0]), value, purpose)
 
     async def decrypt_spec(self, kind: ResourceKind[S], name: str, stored: bytes) -> S:
         """Decode the stored spec of a resource together with its secrets. Raises SecretUnavailable like `decrypt`."""

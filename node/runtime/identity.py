@@ -18,7 +18,7 @@ from msgspec import Meta
 
 from consensus.model.names import StoreId
 from consensus.system import atomic_file, disk, entropy
-from consensus.version import IMPORT_ADVICE, RELEASE
+from consensus.version import CONVERT_ADVICE, RELEASE
 from node.config.schema import Config
 from node.runtime.data_swap import NEXT_DIRECTORY
 
@@ -28,6 +28,7 @@ SECRET_BYTES = 32
 RESTORE_DIRECTORY = "restoring"  # Exists in the data directory until a backup has been restored completely.
 ADOPT_STORE_FILE = "adopt-store"  # Lets the node take over its blob store from another cluster, once.
 STORE_REFUSAL_FILE = "store-refusal"  # Holds the reason while the node refuses its blob store.
+CONVERTED_FILE = "converted"  # Has the log index of a converted member, until that creates or joins a cluster.
 IDENTITY_FILE = "identity"
 
 _METADATA_SUBDIRECTORIES = ("wal", "state")
@@ -171,7 +172,7 @@ def _check_format(data_dir: Path, identity_file: bytes) -> None:
     if data_format < OLDEST_DATA_FORMAT:
         raise IdentityError(
             f"{data_dir} has format {data_format}, which is too old for Meridian {RELEASE}. It is unchanged. "
-            f"{IMPORT_ADVICE}"
+            f"{CONVERT_ADVICE}"
         )
     if data_format > DATA_FORMAT:
         raise IdentityError(

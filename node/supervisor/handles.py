@@ -142,7 +142,7 @@ def lock_data_directory(data_dir: Path, wait_seconds: float | None = None) -> It
     """
     check_data_format(data_dir)
     make_directory(data_dir)
-    with _locked(data_dir / "lock", WAIT_SECONDS if wait_seconds is None else wait_seconds):
+    with locked(data_dir / "lock", WAIT_SECONDS if wait_seconds is None else wait_seconds):
         finish_swap(data_dir)
         yield
 
@@ -194,7 +194,7 @@ def shared_memory(name: str, size_bytes: int = SHARED_STATUS_BYTES) -> Iterator[
 
 
 @contextlib.contextmanager
-def _locked(path: Path, wait_seconds: float) -> Iterator[None]:
+def locked(path: Path, wait_seconds: float) -> Iterator[None]:
     """Lock the data directory for this supervisor, and write its pid to the lock file.
 
     This waits up to `wait_seconds` for a previous supervisor that is still exiting.

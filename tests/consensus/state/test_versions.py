@@ -194,7 +194,7 @@ async def test_propose_never_appends_an_entry_that_would_stop_it(
     ("script", "message"),
     [
         (f"UPDATE meta SET cluster_version = {NEXT}", f"version {NEXT}, .* install a newer release"),  # noqa: S608
-        ("UPDATE meta SET cluster_version = 11", "version 11, which is too old .* `meridian image import"),
+        ("UPDATE meta SET cluster_version = 11", "version 11, which is too old .* `meridian admin convert"),
     ],
     ids=["newer", "older"],
 )

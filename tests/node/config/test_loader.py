@@ -120,7 +120,7 @@ def test_unrelated_environment_variables_are_ignored() -> None:
         ("[cluster]", "[cluster] address: expected the address at which"),
         ('[cluster]\naddress = "a:1/1"', "[cluster] address: invalid address"),
         ('[cluster]\naddress = "a"\njoin = ["b:70000"]', "[cluster] join: expected ports"),
-        ('[cluster]\naddress = "a"\nmembers = []', "[cluster] members: unknown key"),
+        ('[cluster]\naddress = "a"\nmembers = []', "[cluster] members: this key no longer exists"),
         ("[node]\ngateways = 257", "expected a whole number at least 0 and at most 256"),
         ("[supervisor]\ndrain_seconds = 30", "[supervisor] drain_seconds: expected a number above 0 and below 30"),
         ("[supervisor]\ndrain_seconds = nan", "[supervisor] drain_seconds: expected a number"),

@@ -71,7 +71,7 @@ def test_older_format_is_refused_before_the_directory_is_locked(tmp_path: Path, 
     path.write_text(json.dumps({"format": DATA_FORMAT - 1}))
     before = set(tmp_path.rglob("*"))
 
-    with pytest.raises(IdentityError, match=r"too old .* `meridian image import"), lock_data_directory(tmp_path):
+    with pytest.raises(IdentityError, match=r"too old .* `meridian admin convert"), lock_data_directory(tmp_path):
         pass
     assert set(tmp_path.rglob("*")) == before
 

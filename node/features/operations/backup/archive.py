@@ -26,9 +26,8 @@ from msgspec import Meta
 from consensus.errors import DECODE_ERRORS, VersionUnsupported
 from consensus.model.names import Digest
 from consensus.system import entropy
-from consensus.version import IMPORT_ADVICE, RELEASE
 from node.config.buckets import bucket_type
-from node.features.operations.backup import state
+from node.features.operations.backup import old_states, state
 from node.features.operations.backup.destination import Destination, DirectoryDestination
 from node.features.operations.backup.encryption import SALT_BYTES, BackupCipher, encrypted_size
 from node.features.operations.backup.scratch import FileTable, scratch_directory
@@ -44,7 +43,7 @@ from node.features.operations.backup.streams import (
 )
 from replication.stores import StoreError
 
-FORMAT = 2
+FORMAT = 2  # Format 1 has the same files. Only its states are older (see `old_states`).
 HEADER_FILE = "meridian-backup.json"
 MANIFESTS = "backups/"
 STATES = "states/"
@@ -175,8 +174,10 @@ class BackupArchive:
         return manifest
 
     @asynccontextmanager
-    async def fetch_state(self, manifest: BackupManifest, parent: Path | None = None) -> AsyncIterator[Path]:
-        """Yield a verified temporary copy of a backup's state.
+    async def fetch_state(
+        self, manifest: BackupManifest, parent: Path | None = None, on_conversion: old_states.OnConversion | None = None
+    ) -> AsyncIterator[Path]:
+        """Yield a verified temporary copy of a backup's state. A state of 1.0.0rc1 is converted.
 
         Raises:
             DamagedContent, UnsupportedBackup: the state is unusable. The message starts with the name of its file.
@@ -187,6 +188,7 @@ class BackupArchive:
             try:
                 digest = Digest("sha256", manifest.state_digest)
                 await write_file(path, verified(self._read(name), digest, manifest.state_bytes))
+                await asyncio.to_thread(old_states.convert_if_old, path, manifest.keys, on_conversion)
                 await asyncio.to_thread(state.validate, path, manifest.index)
             except DamagedContent as error:
                 raise DamagedContent(f"{name}: {error}") from error
@@ -201,6 +203,7 @@ class BackupArchive:
             path = directory / "state"
             try:
                 await write_file(path, self._read(STATES + backup_id))
+                await asyncio.to_thread(old_states.convert_if_old, path, ())
                 await asyncio.to_thread(state.validate, path, None)
             except DamagedContent as error:
                 raise DamagedContent(f"{STATES}{backup_id}: {error}") from error
@@ -320,11 +323,6 @@ async def _unlock(destination: Destination, location: str, passphrase: str) -> B
             "For a first backup, the destination must be empty"
         ) from error
 
-    if header.format < FORMAT:
-        raise BackupError(
-            f"{location} has format {header.format}, which is too old for Meridian {RELEASE}. It is unchanged, and new "
-            f"backups need another destination. {IMPORT_ADVICE}"
-        )
     if header.format > FORMAT:
         raise BackupError(f"{location} has format {header.format}, which this version cannot read: upgrade Meridian")
     if header.salt and not passphrase:

@@ -283,7 +283,7 @@ def restore(  # noqa: PLR0913
             )
 
     with stopped_node(config), _progress("restoring") as show:
-        manifest, cluster_id, missing = _run(run(show))
+        manifest, cluster_id, missing, notes = _run(run(show))
     if as_json:
         show_json({"backup": _describe(manifest), "cluster_id": cluster_id, "missing_images": missing})
     else:
@@ -291,6 +291,8 @@ def restore(  # noqa: PLR0913
         _show_each("must be pushed again", missing)
         next_step = "run `meridian cluster create`" if config.cluster.address else "start it"
         click.echo(f"{config.data} now holds a standalone node of the new cluster {cluster_id}; {next_step}")
+    for note in notes:
+        warn(note)
     _warn_about_secrets(manifest, "must be applied again")
 
 

@@ -22,7 +22,7 @@ from consensus.system.directories import make_directory
 from node.access import SystemCaller
 from node.config.contacts import CONTACTS_FILE
 from node.config.schema import Config
-from node.features.operations.backup import state
+from node.features.operations.backup import old_states, state
 from node.features.operations.backup.archive import BackupArchive, BackupManifest
 from node.features.operations.backup.queries import Blobs
 from node.features.operations.backup.scratch import remove_leftovers
@@ -34,6 +34,7 @@ from node.features.operations.backup.streams import (
     for_each_blob,
     write_file,
 )
+from node.features.operations.convert.report import Report
 from node.registry.purposes import Purpose, Requester
 from node.registry.rules import Addition
 from node.resources.keys import id_of
@@ -48,11 +49,12 @@ MAX_NAMED_IMAGES = 10
 
 
 class RestoredBackup(NamedTuple):
-    """The backup that was restored, the id of the new cluster, and the images that cannot be pulled."""
+    """The backup that was restored, the id of the new cluster, the images that cannot be pulled, and any changes."""
 
     manifest: BackupManifest
     cluster_id: str
     missing_images: list[str]
+    conversion_notes: list[str]
 
 
 def begin_restore(config: Config) -> NodeIdentity:
@@ -103,8 +105,14 @@ async def restore_backup(
     identity = begin_restore(config)
     marker = config.data / RESTORE_DIRECTORY
 
+    notes: list[str] = []
+
+    def check_conversion(converted: Path, report: Report) -> None:
+        old_states.require_complete(converted, report, kinds)
+        notes.extend(report.notes)
+
     async with AsyncExitStack() as stack:
-        path = await stack.enter_async_context(archive.fetch_state(manifest, marker))
+        path = await stack.enter_async_context(archive.fetch_state(manifest, marker, check_conversion))
 
         async def check_missing_images(reason: str) -> list[str]:
             images = await state.missing_images(path)
@@ -131,7 +139,7 @@ async def restore_backup(
         _install(config.data, identity, manifest, path)
 
     shutil.rmtree(marker)
-    return RestoredBackup(manifest, identity.cluster_id, images)
+    return RestoredBackup(manifest, identity.cluster_id, images, notes)
 
 
 async def _drop_denied_blobs(path: Path, region: str) -> None:

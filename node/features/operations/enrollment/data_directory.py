@@ -25,7 +25,7 @@ from node.pki.credentials import (
     create_credentials,
     store_file,
 )
-from node.runtime.identity import IDENTITY_FILE, RESTORE_DIRECTORY, NodeIdentity
+from node.runtime.identity import CONVERTED_FILE, IDENTITY_FILE, RESTORE_DIRECTORY, NodeIdentity
 from node.storage.factory import BUCKET_RECORD_FILE
 
 JOIN_KEY_FILE = "join.pem"  # The key of an unfinished join, with which a single-use token can be used again.
@@ -36,6 +36,14 @@ def has_data(config: Config) -> bool:
     """Return whether the node has, or is being given, metadata or a blob store. This needs no lock."""
     names = ("state", "wal", "blobs", BUCKET_RECORD_FILE, RESTORE_DIRECTORY)
     return any((config.data / name).exists() for name in names)
+
+
+def converted_index(config: Config) -> int | None:
+    """Return the log index of a member that has been converted and is in no cluster yet, or else None."""
+    try:
+        return int((config.data / CONVERTED_FILE).read_bytes())
+    except (FileNotFoundError, ValueError):
+        return None
 
 
 def has_joined_with(config: Config, token: Token) -> bool:
@@ -68,7 +76,8 @@ def founder_identity(config: Config, authority: CertificateAuthority | None) -> 
     """Return the identity with which the node creates a cluster, by default with a new CA.
 
     Raises:
-        EnrollmentFailed: the node has been a member, or its data and `authority` have different cluster ids.
+        EnrollmentFailed: the node is a member, unless it has just been converted, or its data and `authority` have
+            different cluster ids.
         IdentityError: the data directory is incomplete.
     """
     identity = NodeIdentity.load(config.data)
@@ -79,7 +88,7 @@ def founder_identity(config: Config, authority: CertificateAuthority | None) -> 
         config.data, cluster_id=authority.cluster_id if authority else ""
     )
 
-    if identity.member:
+    if identity.member and converted_index(config) is None:
         raise EnrollmentFailed(
             f"{config.data} belongs to a member of cluster {identity.cluster_id}. If that cluster has lost its quorum "
             "for good, use `meridian cluster recover`"
@@ -111,7 +120,7 @@ def install_membership(config: Config, token: Token, reply: JoinReply, key_pem: 
     cluster_id = cluster_id_of(x509.load_pem_x509_certificate(reply.certificate))
     discard_unused_identity(config)
     NodeIdentity.load_or_create(config.data, cluster_id=cluster_id, member=config.node.name)
-    if (config.data / "wal").exists() or (config.data / "state").exists():
+    if any((config.data / name).exists() for name in ("wal", "state", CONVERTED_FILE)):
         offline.rejoin(config)
 
     for name in (NEW_CA_FILE, NEW_TOKEN_FILE):

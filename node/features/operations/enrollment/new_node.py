@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import hmac
+import re
 import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractContextManager, AsyncExitStack, asynccontextmanager, suppress
@@ -49,6 +50,8 @@ from node.supervisor.handles import listening
 from replication.stores import StoreError
 
 MAX_VALIDITY_WAIT_SECONDS = 3.0  # A certificate for the name of a member that was just removed starts in the future.
+
+_INDEX_QUERY = re.compile(rb"index=[0-9]{1,19}")  # The log index of a converted member that creates a cluster.
 
 Lock = Callable[[], AbstractContextManager[None]]
 
@@ -93,6 +96,9 @@ class NewNode:
     async def _respond(self, request: Request) -> Response:
         if self._is_creating:
             return Response(503, body=b"it is creating a cluster")
+        own_index = data_directory.converted_index(self._config)
+        if own_index is not None and _INDEX_QUERY.fullmatch(request.query):
+            return _compare_converted(own_index, int(request.query.partition(b"=")[2]))
         if data_directory.has_data(self._config):
             return Response(503, body=b"it is waiting with data, so create the cluster there")
         return Response(200 if request.path == STATE_PATH.encode() else 503, body=b"it is waiting for a cluster")
@@ -139,11 +145,13 @@ class NewNode:
             raise EnrollmentFailed(f"no cluster was created: {error}") from error
 
     async def _why_not_waiting(self, address: str) -> str:
+        own_index = data_directory.converted_index(self._config)
+        path = STATE_PATH if own_index is None else f"{STATE_PATH}?index={own_index}"
         try:
             async with connect(address) as connection:
                 if connection.certificate == self._certificate:
                     return ""
-                status, body = await connection.send("GET", STATE_PATH)
+                status, body = await connection.send("GET", path)
         except EnrollmentFailed as error:
             return f"{address}: {error}"
         return "" if status == 200 else f"{address}: {printable(body)}"
@@ -192,6 +200,13 @@ class NewNode:
             address if has_port(address) else f"{address}:{DEFAULT_PEER_API_PORT}" for address in cluster.join
         ]
         return [address for address in dict.fromkeys([*first, *configured]) if address != own_address]
+
+
+def _compare_converted(own_index: int, founder_index: int) -> Response:
+    """Let a converted member create the cluster unless this one has newer data, which its join would set aside."""
+    if founder_index >= own_index:
+        return Response(200, body=b"it is waiting for a cluster")
+    return Response(503, body=b"it has newer data, up to log index %d, so create the cluster there" % own_index)
 
 
 def signing_request(key: ec.EllipticCurvePrivateKey) -> bytes:

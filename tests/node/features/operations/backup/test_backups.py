@@ -331,8 +331,6 @@ async def test_unsuitable_destinations_are_refused(registry: Registry) -> None:
         await choose_backup(registry.archive)
     await refused("backup", "", "is encrypted")
     await refused("backup", "other", "is wrong")
-    header.write_text('{"format": 1}')
-    await refused("backup", "", "too old .* `meridian image import")
     header.write_text('{"format": 2}')
     await refused("backup", "passphrase", "is not encrypted")
     header.write_text('{"format": 3}')
@@ -444,7 +442,7 @@ async def test_backup_of_an_unsupported_version_is_named_and_hides_no_damage(reg
     old = msgspec.structs.replace(old, state_digest=hashlib.sha256(content).hexdigest())
     await registry.archive.write_manifest(old)
 
-    refusal = f"{name}: .* too old"
+    refusal = f"{name}: .* Run it with Meridian 1.0.0rc1"
     with pytest.raises(BackupError, match=refusal):
         await registry.restore()
 

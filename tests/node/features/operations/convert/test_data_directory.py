@@ -154,6 +154,15 @@ def test_unapplied_write_is_refused_but_housekeeping_is_not(member):
         convert(member)
 
 
+def test_member_on_etcd_must_have_stopped_cleanly(member):
+    etcd = '{"id": "1", "endpoints": ["http://etcd.example.com:2379"], "prefix": "/meridian", "term": 1}'
+    edit = "UPDATE resources SET spec = CAST(json_set(CAST(spec AS TEXT), '$.etcd', json(?)) AS BLOB) WHERE kind = ?"
+    with state_of(member / "data") as state:  # The open connection keeps its commit in the `-wal` file.
+        state.execute(edit, (etcd, "Membership"))
+        with pytest.raises(ConversionRefused, match="not stopped cleanly"):
+            convert(member)
+
+
 def test_running_node_is_refused(member, monkeypatch):
     monkeypatch.setattr(data_directory, "LOCK_SECONDS", 0)
     with locked(member / "data/lock", 0), pytest.raises(HandleUnavailable):

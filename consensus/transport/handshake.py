@@ -140,7 +140,8 @@ class Handshake:
             raise StreamRejected(RejectReason.BAD_HANDSHAKE, "the handshake has missing or repeated fields")
 
         protocol, cluster, incarnation, generation = (values[key] for key in _KEYS)
-        if protocol not in map(str, range(OLDEST_PROTOCOL, PROTOCOL + 1)):
+        accepted = [str(number) for number in range(OLDEST_PROTOCOL, PROTOCOL + 1)]
+        if protocol not in accepted:
             raise StreamRejected(
                 RejectReason.OTHER_PROTOCOL, f"unsupported protocol version: this member uses {OLDEST_PROTOCOL}"
             )

@@ -9,6 +9,8 @@ from collections.abc import Callable, Iterable
 from contextlib import closing
 from pathlib import Path
 
+import apsw
+
 from consensus.errors import DECODE_ERRORS, VersionUnsupported
 from consensus.system import sqlite
 from consensus.version import INITIAL_CLUSTER_VERSION
@@ -30,6 +32,7 @@ def convert_if_old(path: Path, keys: Iterable[bytes], on_conversion: OnConversio
     Raises:
         DamagedContent: the file is not such a state.
         VersionUnsupported: it is too old to be converted.
+        BackupError: the local disk is full or has failed.
     """
     if not _is_old(path):
         return
@@ -37,6 +40,10 @@ def convert_if_old(path: Path, keys: Iterable[bytes], on_conversion: OnConversio
     converted = path.with_name("converted")
     try:
         report = convert_state(path, converted, Surroundings({id_of(key): key for key in keys}, settings={}))
+    except (apsw.FullError, apsw.IOError, apsw.CantOpenError) as error:
+        raise BackupError(
+            f"cannot convert the state of {OLD_RELEASE} in {path.parent}: {error}. Check the free space of that disk"
+        ) from error
     except (sqlite.Error, *DECODE_ERRORS, LookupError, TypeError, AttributeError) as error:
         raise DamagedContent(f"the state of {OLD_RELEASE} cannot be converted: {error}") from error
     converted.replace(path)

@@ -22,6 +22,7 @@ from node.features.operations.backup.prune import clean_destination
 from node.features.operations.backup.restore import choose_backup, restore_backup
 from node.features.operations.backup.state import open_transaction
 from node.features.operations.backup.streams import BackupError, DamagedContent
+from node.features.operations.convert import queries
 from tests.support.conversion import PASSPHRASE
 
 
@@ -59,6 +60,19 @@ def test_damaged_old_state_is_reported_as_damage(state):
         connection.execute("UPDATE resources SET spec = x'7b7d' WHERE kind = 'Quota'")
     with pytest.raises(DamagedContent, match="cannot be converted"):
         old_states.convert_if_old(state, ())
+
+
+def test_full_disk_is_not_reported_as_damage(state, monkeypatch):
+    attach = queries.attach
+
+    def attach_on_small_disk(connection, old):
+        attach(connection, old)
+        sqlite.run_script(connection, "PRAGMA max_page_count = 10")
+
+    monkeypatch.setattr(queries, "attach", attach_on_small_disk)
+    with pytest.raises(BackupError, match="disk is full") as raised:
+        old_states.convert_if_old(state, ())
+    assert not isinstance(raised.value, DamagedContent)
 
 
 def test_old_events_verify_and_their_format_hides_no_change(state):

@@ -84,7 +84,7 @@ class ConfigError(Exception):
     """The configuration is invalid. The message names the file or variable, the key and the expected value."""
 
 
-_PATH_KEYS = {
+PATH_KEYS = {
     "node": ("data_dir", "runtime_dir"),
     "listen": ("tls_certificate", "tls_key"),
     "cluster": ("token_file",),
@@ -282,7 +282,7 @@ def _convert(source: str, kind: type[ConfigSection], key: str, value: Any, *, st
 
 
 def _resolve_paths(config: Config, base: Path) -> Config:
-    for section, keys in _PATH_KEYS.items():
+    for section, keys in PATH_KEYS.items():
         settings = getattr(config, section)
         given = {key: getattr(settings, key) for key in keys}
         absolute = {key: os.path.normpath(base / text) for key, text in given.items() if text}

@@ -26,6 +26,7 @@ from consensus.raft import storage
 from consensus.state.read.cluster import stored_membership
 from consensus.system import atomic_file
 from consensus.system.directories import make_directory
+from node.config.loader import PATH_KEYS
 from node.config.schema import Config
 from node.features.operations.convert import queries
 from node.features.operations.convert.config_file import Edits, OldConfig
@@ -36,7 +37,7 @@ from node.pki.credentials import TLS_DIRECTORY
 from node.resources.keys import id_of
 from node.resources.kinds import KindCatalog
 from node.runtime.alarm import ALARM_FILE
-from node.runtime.data_swap import finish_swap, has_unfinished_swap, swap_entries
+from node.runtime.data_swap import PREVIOUS_DIRECTORY, finish_swap, has_unfinished_swap, swap_entries
 from node.runtime.identity import CONVERTED_FILE, IDENTITY_FILE, NodeIdentity
 from node.supervisor.handles import locked
 
@@ -114,6 +115,7 @@ def convert_node(old_config: OldConfig, kinds: KindCatalog, confirm: Callable[[P
             report = _stage_state(old, staging, surroundings, kinds)
             edits = old_config.edits(identity.member, old.membership)
             config = old_config.check(edits)
+            _require_configured_files_stay(config)
             _stage_rest(data, staging, identity, old.applied)
             confirm(Plan(config, edits, old.applied, report))
             old_config.save(edits)
@@ -199,6 +201,19 @@ def _is_dispensable(payload: bytes) -> bool:
         return msgspec.msgpack.decode(payload, type=_Envelope).command.type in _DISPENSABLE_COMMANDS
     except DECODE_ERRORS:
         return False
+
+
+def _require_configured_files_stay(config: Config) -> None:
+    """Refuse a configuration that names a file which the conversion moves, such as a certificate in `<data>/tls`."""
+    moved = [config.data / name for name in _SET_ASIDE]
+    for section, keys in PATH_KEYS.items():
+        for key in keys:
+            path = Path(getattr(getattr(config, section), key))
+            if any(map(path.is_relative_to, moved)):
+                raise ConversionRefused(
+                    f"{section}.{key} is {path}, whose directory would move to {config.data / PREVIOUS_DIRECTORY}. "
+                    "Move the file to another directory, and change that key"
+                )
 
 
 def _stage_state(old: _OldState, staging: Path, surroundings: Surroundings, kinds: KindCatalog) -> Report:

@@ -144,6 +144,15 @@ def test_refusal_changes_nothing(member, script, message):
     assert contents(member) == before
 
 
+def test_configured_file_that_would_move_is_refused(member):
+    with (member / "meridian.toml").open("a") as file:
+        file.write('listen.tls_certificate = "data/tls/server.crt"\nlisten.tls_key = "server.key"\n')
+    before = contents(member)
+    with pytest.raises(ConversionRefused, match=r"listen\.tls_certificate is .*server\.crt"):
+        convert(member)
+    assert contents(member) == before
+
+
 def test_unapplied_write_is_refused_but_housekeeping_is_not(member):
     append(member, "end_intents")
     append(member, "put_manifest")

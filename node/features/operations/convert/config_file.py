@@ -18,7 +18,7 @@ from consensus.system import atomic_file
 from node.config.addresses import peer_api_addresses, reachable_address
 from node.config.loader import RC1_KEYS, ConfigError, load
 from node.config.schema import Config, NodeConfig
-from node.features.operations.convert.report import GUIDE, KEPT_SUFFIX, ConversionRefused
+from node.features.operations.convert.report import GUIDE, KEPT_SUFFIX, OLD_RELEASE, ConversionRefused
 from node.units import parse_duration
 
 Edits = dict[str, Any]  # The new values by "section.key". None removes a key.
@@ -50,6 +50,14 @@ class OldConfig:
         """The node's name if it is configured as a member, and otherwise ""."""
         is_member = self._listed_members() or self._get("cluster.address")
         return str(self._get("node.name", NodeConfig().name)) if is_member else ""
+
+    def require_auth_mode(self) -> None:
+        """Raise ConversionRefused unless `auth.mode` is set. Newer data may rely on either default."""
+        if self._get("auth.mode") is None:
+            raise ConversionRefused(
+                f"{self.data} is newer than {OLD_RELEASE}, whose default would turn authentication off. "
+                'Set auth.mode to "rbac" or "none", and run this command again'
+            )
 
     def cluster_settings(self) -> dict[str, Any]:
         """Return the keys that are now fields of ClusterSettings. An interrupted run has left them in the kept file."""

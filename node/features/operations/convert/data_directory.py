@@ -106,7 +106,10 @@ def convert_node(old_config: OldConfig, kinds: KindCatalog, confirm: Callable[[P
         finish_swap(data)
         identity = _read_identity(data)
         if identity.format not in _OLD_FORMATS:
-            return old_config.has_removed_keys and _convert_only_config(old_config, confirm)
+            if not old_config.has_removed_keys:
+                return False
+            old_config.require_auth_mode()
+            return _convert_only_config(old_config, confirm)
 
         old = _read_state(data)
         _require_applied_log(data, old, is_member=bool(identity.member))

@@ -21,7 +21,7 @@ from node.features.operations.convert.config_file import OldConfig
 from node.features.operations.convert.report import ConversionRefused, Report
 from node.features.operations.enrollment.new_node import NewNode
 from node.features.operations.enrollment.protocol import EnrollmentFailed
-from node.runtime.identity import IdentityError, check_data_format
+from node.runtime.identity import IdentityError, NodeIdentity, check_data_format
 from node.supervisor.handles import HandleUnavailable, locked
 
 
@@ -151,6 +151,19 @@ def test_configured_file_that_would_move_is_refused(member):
     with pytest.raises(ConversionRefused, match=r"listen\.tls_certificate is .*server\.crt"):
         convert(member)
     assert contents(member) == before
+
+
+def test_old_key_beside_newer_data_does_not_turn_authentication_off(tmp_path):
+    (tmp_path / "data").mkdir()
+    NodeIdentity.load_or_create(tmp_path / "data")
+    path = tmp_path / "meridian.toml"
+    path.write_text('node.data_dir = "data"\ngc.grace_seconds = 60\n')
+    with pytest.raises(ConversionRefused, match=r"Set auth\.mode"):
+        convert(tmp_path)
+
+    path.write_text(path.read_text() + 'auth.mode = "rbac"\n')
+    assert convert(tmp_path)
+    assert load(path, {}).auth.mode == "rbac"
 
 
 def test_unapplied_write_is_refused_but_housekeeping_is_not(member):

@@ -13,10 +13,9 @@ from urllib.parse import urlencode
 
 import msgspec
 from msgspec import UNSET, UnsetType
-from yarl import URL
 
 from consensus.errors import DECODE_ERRORS
-from node.features.external.client.session import RegistrySession, RemoteError, ResponseTooLarge
+from node.features.external.client.session import RegistrySession, RemoteError, ResponseTooLarge, parse_url
 from node.registry.headers import INCOMPLETE_HEADER
 
 if TYPE_CHECKING:
@@ -228,7 +227,7 @@ class ListReader:
         if link is None:
             return None
         try:
-            url = response.url.join(URL(link))
+            url = response.url.join(parse_url(link))
             if url.path in (self._path, response.url.path):  # Behind a proxy, a registry may not know its own host.
                 return f"{self._path}?{url.raw_query_string}"
             return None if _LIST_PATH.search(url.path) else str(url)

@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Any
 from weakref import WeakValueDictionary
 
 import msgspec
-from yarl import URL
 
 from consensus.model.manifest import OCI_INDEX
 from consensus.model.names import Digest, RepositoryName, Tag
@@ -20,6 +19,7 @@ from node.registry.headers import TAG_TIME_HEADER
 
 if TYPE_CHECKING:
     import aiohttp
+    from yarl import URL
 
 MAX_BUFFERED_BYTES = 1024 * 1024  # A larger blob is streamed.
 

@@ -19,7 +19,6 @@ from urllib.parse import urlencode
 from weakref import WeakValueDictionary
 
 import msgspec
-from yarl import URL
 
 from consensus.errors import DECODE_ERRORS
 from consensus.system import clock
@@ -32,6 +31,7 @@ from node.outbound import Outbound, OutboundError, translated_errors
 
 if TYPE_CHECKING:
     import aiohttp
+    from yarl import URL
 
 MAX_REDIRECTS = 10  # As in Go's HTTP client, which Docker, skopeo and crane use.
 BLOB_TIMEOUT_FACTOR = 6  # A proxy such as Nexus downloads a whole layer before it sends the first byte.
@@ -92,6 +92,13 @@ class _TokenResponse(msgspec.Struct):
     expires_in: float | None = None
 
 
+def parse_url(text: str, *, encoded: bool = False) -> URL:
+    """Parse a URL for aiohttp. Only the extra `server` has the package, and the CLI loads this module without it."""
+    from yarl import URL
+
+    return URL(text, encoded=encoded)
+
+
 def guarded_client(config: Config, spec: RemoteRegistry) -> aiohttp.ClientSession:
     """Return the HTTP client for a registry that a resource names, or raise RemoteError. The caller must close it."""
     try:
@@ -119,7 +126,7 @@ class RegistrySession:
         self._rate_limit_seconds = rate_limit_seconds
         self._own_tls = own_tls
         self.spec = spec
-        self.url = URL(spec.api_url)
+        self.url = parse_url(spec.api_url)
         self._http = http
         self._headers = {"User-Agent": f"meridian/{RELEASE}", "Accept-Encoding": "identity", **headers}
         self._challenge: dict[str, str] | None = None  # The parameters of the last challenge, and its "scheme".
@@ -147,7 +154,7 @@ class RegistrySession:
             RemoteError: the login or the exchange failed. Errors in reading the response are translated too.
         """
         with self._translated_errors(target):
-            url = URL(self.spec.api_url + target if target.startswith("/") else target, encoded=True)
+            url = parse_url(self.spec.api_url + target if target.startswith("/") else target, encoded=True)
             for _ in range(MAX_REDIRECTS + 1):
                 if isinstance(body, AsyncIterable):
                     authorization = await self._authorize(scope, None) if self._is_own(url) else ""
@@ -171,7 +178,7 @@ class RegistrySession:
         if not location:
             raise RemoteError(f"returned {response.status} without a Location header")
         with self._translated_errors():
-            return self._with_tls(response.url.join(URL(location, encoded=True)))
+            return self._with_tls(response.url.join(parse_url(location, encoded=True)))
 
     async def read(self, response: aiohttp.ClientResponse, max_bytes: int) -> bytes:
         """Return a whole body, or raise RemoteError if it is too large. A slow one raises TimeoutError."""
@@ -289,7 +296,7 @@ class RegistrySession:
             return response
 
         response.release()
-        realm = url.join(URL(challenge["realm"]))
+        realm = url.join(parse_url(challenge["realm"]))
         token = await self._get_token(realm, challenge.get("service", ""), challenge.get("scope", ""), basic="")
         return await self._send(method, url, _with_authorization(headers, token.header), body)
 
@@ -315,7 +322,7 @@ class RegistrySession:
         return self._challenge is not None
 
     async def _ask_for_challenge(self, *, has_password: bool) -> None:
-        async with await self._send("GET", URL(f"{self.spec.api_url}/v2/"), {}, None) as base:
+        async with await self._send("GET", parse_url(f"{self.spec.api_url}/v2/"), {}, None) as base:
             error = _status_error("returned", base)
             if error.is_transient:
                 raise error
@@ -357,7 +364,7 @@ class RegistrySession:
         if challenge["scheme"] == "basic":
             return _Authorization(f"Basic {basic}", now + ECR_SECONDS)
 
-        realm = self._with_tls(self.url.join(URL(challenge["realm"])))
+        realm = self._with_tls(self.url.join(parse_url(challenge["realm"])))
         if basic and not self.spec.trusts_token_service(str(realm)):
             raise RemoteError(
                 f"asks for the credentials to be sent to {realm.origin()}. If that is its token service, add the host "

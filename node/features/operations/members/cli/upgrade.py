@@ -177,7 +177,13 @@ class RollingUpgrade:
         return upgrade_order(status, {row.member for row in status.members if not row.is_switched_off} - done)
 
     def needs_drain(self, status: ClusterStatus, member: MemberRow) -> bool:
-        """Return whether to drain the member's region. A drain that an operator began is left to that operator."""
+        """Return whether to drain the member's region. A drain that an operator began is left to that operator.
+
+        If the cluster has no quorum without the member, every region is down meanwhile, and a drain would not help.
+        """
+        if self._options.allow_downtime and member.voter and status.tolerated_failures < 1:
+            return False
+
         is_alone = [row.region for row in status.members].count(member.region) == 1
         has_clients = member.up and member.role not in LIMITED_ROLES
         can_drain = has_clients and len(status.members) > 1 and member.region not in status.drained_regions

@@ -11,7 +11,7 @@ import pytest
 from consensus.version import MAX_CLUSTER_VERSION, RELEASE
 from node.client.api import ApiClient
 from node.features.operations.members.cli.upgrade import Options, RollingUpgrade, upgrade
-from node.features.operations.members.status import ClusterStatus
+from node.features.operations.members.status import ClusterStatus, MemberRow
 
 
 @pytest.mark.parametrize(
@@ -53,3 +53,18 @@ def test_a_release_below_the_cluster_version_is_refused(tmp_path: Path, monkeypa
     start("99.0.0", cluster_version=MAX_CLUSTER_VERSION + 1)
     with pytest.raises(click.ClickException, match="Choose a release after"):
         start(RELEASE, cluster_version=MAX_CLUSTER_VERSION + 1)
+
+
+@pytest.mark.parametrize(("tolerated_failures", "is_drained"), [(0, False), (1, True)])
+def test_a_voter_that_the_quorum_needs_is_not_drained(tmp_path, monkeypatch, tolerated_failures, is_drained):
+    """Such a drain would wait for ever for the other regions to have a quorum."""
+    members = tuple(MemberRow(name, name, "voter", voter=True, up=True) for name in "ab")
+    status = ClusterStatus("id", MAX_CLUSTER_VERSION, "a", True, tolerated_failures, {}, members)
+    monkeypatch.setattr(RollingUpgrade, "status", lambda _: status)
+    progress = tmp_path / "progress.json"
+    options = Options(
+        command="true", release="", drain=True, allow_downtime=True, timeout=1, settle=0, progress_file=progress
+    )
+
+    with closing(ApiClient("http://127.0.0.1:1")) as client:
+        assert RollingUpgrade(client, options).needs_drain(status, members[0]) == is_drained

@@ -96,7 +96,7 @@ def _show_next_steps(config: Config, path: Path | None) -> None:
     if not config.cluster.token_file:
         count = len(config.cluster.join)
         steps.append(f"there, run `meridian cluster token create --count {count}{option}`")
-        steps.append(f"on each other member, run `meridian cluster join TOKEN{option}`")
+        steps.append("on each other member, run `meridian cluster join TOKEN` with its own configuration")
     if not config.cluster.join:
         steps = [f"run `meridian cluster create{option}`, which also starts the node"]
 

@@ -14,7 +14,7 @@ from itertools import chain
 from typing import Annotated, Any, Literal
 
 import msgspec
-from msgspec import Meta
+from msgspec import UNSET, Meta, UnsetType
 
 from consensus.errors import DECODE_ERRORS, InvalidPolicy
 from consensus.model.globs import END, Glob, RepositoryGlob
@@ -220,14 +220,15 @@ class BandwidthLimit(ResourceSpec, frozen=True, kw_only=True):
 class DurabilityRule(ResourceSpec, frozen=True, kw_only=True):
     """A rule that says how many regions store a copy of each layer, including the layers that already exist.
 
-    The cluster chooses the regions, and copies in the background. To choose them, add a ReplicationRule. If several
-    rules match, the highest `copies` applies. Without a rule, `default_copies` of ClusterSettings applies. Only a
-    cluster-wide rule can go below that default, and a project's rule can only raise the number. Lowering the number
-    deletes no copy.
+    The cluster chooses the regions, and uses several stores of one region if there are too few. To choose them, add a
+    ReplicationRule. If several rules match, the highest `copies` applies. Without a rule, `default_copies` of
+    ClusterSettings applies. Only a cluster-wide rule can go below that default, and a project's rule can only raise the
+    number. Lowering the number deletes no copy.
 
-    A push waits for the highest `copies` among the rules with `wait_on_push`. If those copies do not exist by the
-    deadline, the push is rejected and the image never becomes visible. The deadline of a cluster-wide rule overrides
-    that of a project's rule, and the longest one breaks a tie.
+    By default, a push waits up to 15 s for a second copy, and returns with a warning if it does not get one. With
+    `wait_on_push: true`, it waits for the highest `copies` among such rules, in as many regions. If those copies do not
+    exist by the deadline, the push is rejected and the image never becomes visible. The deadline of a cluster-wide rule
+    overrides that of a project's rule, and the longest one breaks a tie.
     """
 
     repositories: Repositories
@@ -236,7 +237,13 @@ class DurabilityRule(ResourceSpec, frozen=True, kw_only=True):
         Meta(ge=1, le=MAX_REGIONS),
         Meta(description="The number of regions that store each layer, including the region of its push."),
     ]
-    wait_on_push: Annotated[bool, Meta(description="Whether a push succeeds only after the copies exist.")] = False
+    wait_on_push: Annotated[
+        bool | UnsetType,
+        Meta(
+            description="Whether a push succeeds only after the copies exist. In a cluster-wide rule, `false` also "
+            "ends the default wait for a second copy."
+        ),
+    ] = UNSET
     deadline_seconds: Annotated[
         int,
         Meta(ge=1, le=MAX_PUSH_SECONDS),

@@ -11,8 +11,8 @@ from consensus.errors import StateRejected
 from consensus.state.read.view import ReadTxn, StateReader
 from consensus.system import clock, sqlite
 from node.api.node_health import OK, Health
+from node.cluster.members import is_leaving
 from node.cluster.roles import edge_names
-from node.cluster.stores import is_leaving
 from node.errors import StateUnconfirmed
 from node.health.checks import Check
 from node.health.effects import failures, public_reason

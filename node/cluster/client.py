@@ -4,20 +4,25 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Collection, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any
 
 import msgspec
 
-from consensus.errors import DECODE_ERRORS
+from consensus.errors import DECODE_ERRORS, StateRejected
 from consensus.model.names import Digest
+from consensus.system import sqlite
 from node.cluster import calls
 from node.cluster.calls import MemberContext, PeerCall, Q, R
+from node.cluster.members import Probes, members, read_layout
 from node.cluster.this_member import ThisMember
+from node.metadata.background_reads import LocalReader
 from node.schemas.replication import MAX_DIGESTS, BlobPresence, DigestsRequest, FetchBlobsResponse
 from replication.peers.directory import PeerError, PeerProtocolError, PeerUnreachable
 from replication.peers.messages import PeerRequest, PeerRequester, PeerResponse
-from replication.reports import MemberReport
+from replication.placement.planner import ClusterMember, Layout
 
 REQUEST_TIMEOUT_SECONDS = 4.0  # Many clients time out after 5 s in total.
 
@@ -39,7 +44,7 @@ class PresenceReply:
 
 @dataclass(frozen=True, slots=True)
 class UnreachableMember:
-    """A member that did not respond, with the reason. `region` is empty if the member has never reported it."""
+    """A member that did not respond, with the reason. `region` is empty if the state lacks the member."""
 
     member: str
     region: str
@@ -49,9 +54,8 @@ class UnreachableMember:
 class ClusterClient:
     """A client for all members of the cluster, including this one.
 
-    This member is called directly instead of over the network, and comes first in every result. The regions and stores
-    that other members report, to this client or to the replicator, are remembered so that an unreachable member can
-    still be described. `others` may change while the client is in use.
+    This member is called directly instead of over the network, and comes first in every result. `others` may change
+    while the client is in use.
     """
 
     def __init__(self, this_member: ThisMember, others: Collection[str], peers: PeerRequester | None) -> None:
@@ -80,8 +84,6 @@ class ClusterClient:
         except PeerError as error:
             return UnreachableMember(member, self._region(member), str(error).removeprefix(f"{member}: "))
 
-        if member not in self._this_member.known_members:
-            self._this_member.known_members[member] = MemberReport(member=member, region=reply.region, store="")
         return reply
 
     async def call_others(self, call: PeerCall[Any, Q, R], request: Q) -> list[R | UnreachableMember]:
@@ -105,16 +107,28 @@ class ClusterClient:
         An error from this member's own handler is raised.
         """
         own, others = await asyncio.gather(call.handler(self, request), self.call_others(call, request))
-        # The local handler may have learned the region of a member after the call to that member failed.
-        return [
-            replace(reply, region=self._region(reply.member)) if isinstance(reply, UnreachableMember) else reply
-            for reply in (own, *others)
-        ]
+        return [own, *others]
+
+    async def probe(self) -> Probes:
+        """Find out which members are reachable, and how far they are from each other."""
+        replies = await self.call_all(calls.blob_presence, _digests_request(()))
+        return {reply.member: reply.round_trips for reply in replies if isinstance(reply, BlobPresence)}
+
+    async def probe_layout(self, read: LocalReader) -> Layout:
+        """Probe the members, and then read the layout with `read`."""
+        return await self.layout(read, await self.probe())
+
+    async def layout(self, read: LocalReader, probes: Probes) -> Layout:
+        """Read the layout. The state of a standalone node lists no members, so that node is added as the only one."""
+        layout = await read(partial(read_layout, probes))
+        own = self._this_member
+        standalone = ClusterMember(own.member, own.region, own.store_id, reachable=own.member in probes)
+        return layout if layout.members else replace(layout, members=(standalone,))
 
     @property
     def regions(self) -> set[str]:
-        """The regions that are known to have a member."""
-        return {self._this_member.region, *(report.region for report in self._this_member.known_members.values())}
+        """The regions that have a member."""
+        return {self._this_member.region, *(member.region for member in self._listed().values())}
 
     async def presence(self, digests: Sequence[Digest]) -> list[PresenceReply]:
         """Query every member for which of the blobs it has.
@@ -123,7 +137,7 @@ class ClusterClient:
             StoreError: this member's own store failed.
         """
         batches = _in_batches(digests) or [()]
-        own = self._record_presence(self._this_member.member, await self._this_member.presence(digests))
+        own = self._presence_reply(self._this_member.member, await self._this_member.presence(digests))
         others = await asyncio.gather(*(self._query_presence(member, batches) for member in self.others))
         return [own, *others]
 
@@ -153,10 +167,10 @@ class ClusterClient:
         for batch in batches:
             response = await self.call(member, calls.blob_presence, _digests_request(batch, include_report=not results))
             if isinstance(response, UnreachableMember):
-                return self._record_presence(member, None, response.reason)
+                return self._presence_reply(member, None, response.reason)
             results.append(response)
         present = tuple(digest for result in results for digest in result.present)
-        return self._record_presence(member, msgspec.structs.replace(results[0], present=present))
+        return self._presence_reply(member, msgspec.structs.replace(results[0], present=present))
 
     async def _request_member_fetch(
         self, member: str, batches: Sequence[Sequence[Digest]]
@@ -179,21 +193,24 @@ class ClusterClient:
             denied=sum(result.denied for result in results),
         )
 
-    def _record_presence(self, member: str, presence: BlobPresence | None, reason: str = "") -> PresenceReply:
+    def _presence_reply(self, name: str, presence: BlobPresence | None, reason: str = "") -> PresenceReply:
         if presence:
-            self._this_member.known_members[member] = MemberReport(
-                member=member, region=presence.region, store=presence.store_id
-            )
-            return PresenceReply(member, presence.region, presence.store_id, presence)
-        known = self._this_member.known_members.get(member)
-        return PresenceReply(member, known.region if known else "", known.store if known else "", None, reason)
+            return PresenceReply(name, presence.region, presence.store_id, presence)
+        member = self._listed().get(name)
+        return PresenceReply(name, self._region(name), member.store if member else "", None, reason)
 
-    def _region(self, member: str) -> str:
+    def _region(self, name: str) -> str:
         """Return the region of a member, or an empty string if it is unknown."""
-        if member == self._this_member.member:
+        if name == self._this_member.member:
             return self._this_member.region
-        known = self._this_member.known_members.get(member)
-        return known.region if known else ""
+        member = self._listed().get(name)
+        return member.region if member else ""
+
+    def _listed(self) -> dict[str, ClusterMember]:
+        """Return the members by name. A node whose state is missing or damaged can still make calls."""
+        with suppress(StateRejected, sqlite.Error, OSError):
+            return {member.name: member for member in self._this_member.read_blocking(members)}
+        return {}
 
 
 def _in_batches(digests: Sequence[Digest]) -> list[Sequence[Digest]]:

@@ -23,7 +23,7 @@ from consensus.state.read.cluster import get_membership
 from consensus.state.read.view import ReadTxn, StateReader
 from consensus.system import clock, sqlite
 from consensus.system.directories import remove_file
-from node.cluster.stores import member_stores
+from node.cluster.members import published_stores
 from node.config.schema import Config
 from node.metadata.watch import ANY_WRITE, MEMBERSHIP, StateWatch
 from node.runtime.identity import ADOPT_STORE_FILE, STORE_REFUSAL_FILE
@@ -230,5 +230,5 @@ def _log_facts(txn: ReadTxn, store: StoreId) -> _LogFacts:
         return _LogFacts()
     members = [*membership.members, *(removed.member for removed in membership.removed)]
     cluster = StoreOwner(membership.cluster_id, frozenset(member.id for member in members), membership.original_id)
-    is_member_store = any(record.store == store for record in member_stores(txn))
+    is_member_store = any(record.store == store for record in published_stores(txn))
     return _LogFacts(cluster, knows_store=is_member_store or txn.has_store(store))

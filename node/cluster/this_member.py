@@ -1,14 +1,15 @@
 """This member's side of the management API and the peer API: its own store, state and replicator.
 
-Nothing in this module contacts another node's gateways. Only `request_fetch`, `fetch`, `queue_copies`, `confirm` and
-`move_leader` have side effects.
+Nothing in this module contacts another node's gateways. Only `confirm`, `move_leader` and the methods that fetch blobs
+have side effects.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import defaultdict
-from collections.abc import AsyncGenerator, Callable, Collection, Container, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Collection, Mapping, Sequence
 from concurrent.futures import Executor
 from contextlib import closing, nullcontext, suppress
 from contextvars import copy_context
@@ -29,7 +30,9 @@ from consensus.state.read.gc_queries import unlinked_and_unknown_blobs
 from consensus.state.read.view import BlobMetadata, ReadTxn
 from consensus.system import clock, entropy
 from consensus.system.fair_queue import FairQueue
+from consensus.system.tasks import run_all
 from node.access import ReadGrant
+from node.cluster.members import members
 from node.cluster.roles import limited_roles
 from node.cluster.store_listing import StoreListing
 from node.metadata.background_reads import ReaderPool
@@ -47,17 +50,21 @@ from node.schemas.replication import (
 )
 from node.schemas.scrub import read_scrub_report, scrub_file
 from node.storage.base import NodeStore
-from replication.fetch.fetcher import MAX_PREFETCH_QUEUE
+from replication.fetch.fetcher import MAX_PREFETCH_QUEUE, MAX_TRANSFERS
 from replication.fetch.sources import BlobRequest, Priority
+from replication.peers.messages import RemoteUpload
 from replication.placement.backlog import PlannedFetch
 from replication.placement.scan import PolicyScan, is_denied
-from replication.reports import MemberReport, PullStatsReport, ReplicatorReport
+from replication.reports import PullStatsReport, ReplicatorReport
 from replication.stores import BlobNotFound
 
 MAX_CONCURRENT_STATS = 8
 MAX_COPY_REPOSITORIES = 64  # A copy belongs to a project if that many of the blob's repositories all do.
-MAX_CONCURRENT_CONFIRMS = 2
+MAX_CONCURRENT_CONFIRMS = 4
 CONFIRMS_PER_JOB = 16  # Passing a job to a thread costs more than looking for a missing file.
+MAX_GATEWAY_FETCHES = 4  # The fetches with the priority of a pull that other members' pushes have in this gateway.
+MAX_NODE_FETCHES = MAX_TRANSFERS // 3  # Across all gateways. This leaves half of a project's part for client pulls.
+ROUND_TRIP_SECONDS = 10.0  # How long the replicator's measurements are used.
 PLAN_SECONDS = 15.0
 PLAN_BATCH_SIZE = 256  # The number of manifests scanned per batch.
 MAX_PLAN_BLOBS = 250_000
@@ -80,6 +87,12 @@ class ReplicatorApi(Protocol):
 
     async def prefetch(self, requests: Sequence[BlobRequest]) -> bool:
         """Queue blobs for fetching at low priority, and return whether that succeeded. This never raises."""
+
+    async def fetch(self, request: BlobRequest) -> None:
+        """Return when a blob is durable in the store. Raises TransferError or StoreError."""
+
+    async def prefetch_upload(self, upload: RemoteUpload, blob: BlobRequest | None) -> int | None:
+        """Follow another member's upload until it is committed as `blob`. Return the bytes so far, or else None."""
 
     async def pull_stats(self, repository: str) -> list[PullStatsReport]:
         """Return the local pull statistics for a repository's images. This never raises."""
@@ -115,7 +128,7 @@ class MetadataApi(Protocol):
 class ThisMember:
     """This member of the cluster. Without a replicator and a metadata client, it is a standalone node.
 
-    `others` has the names of the other members. If it is given, removed members are forgotten.
+    `gateways` is the number of the node's gateways, which share the limit on fetches for pushes.
     """
 
     def __init__(
@@ -127,9 +140,8 @@ class ThisMember:
         blobs: NodeStore,
         replicator: ReplicatorApi | None,
         metadata: MetadataApi | None = None,
-        others: Container[str] | None = None,
+        gateways: int = 1,
     ) -> None:
-        self._others = others
         self._readers = ReaderPool(state)
         self._read_turns = defaultdict[Executor | None, FairQueue](lambda: FairQueue(MAX_REQUEST_READS, share_limit=1))
         self._close_readers: asyncio.TimerHandle | None = None
@@ -137,12 +149,13 @@ class ThisMember:
         self.region = region
         self.store_id = blobs.store_id
         self.listing = StoreListing(blobs)
-        # The details that other members last reported. `store` is empty if it is unknown.
-        self.known_members: dict[str, MemberReport] = {}
         self.state_dir = state
         self._blobs = blobs
         self._replicator = replicator
         self._metadata = metadata
+        self._fetch_slots = asyncio.Semaphore(max(1, min(MAX_GATEWAY_FETCHES, MAX_NODE_FETCHES // gateways)))
+        self._round_trips: dict[str, float] = {}
+        self._round_trips_expire_at = -math.inf
 
     @property
     def store(self) -> NodeStore:
@@ -202,6 +215,7 @@ class ThisMember:
             waiting=replicator_report.waiting if replicator_report else (),
             failures=replicator_report.failures if replicator_report else (),
             has_report=replicator_report is not None,
+            round_trips={} if digests else await self.round_trips(),
         )
 
     async def request_fetch(self, digests: Sequence[Digest]) -> FetchBlobsResponse:
@@ -232,38 +246,61 @@ class ThisMember:
             denied=len(records) - len(allowed),
         )
 
-    async def confirm(self, sizes: Mapping[Digest, int]) -> set[Digest]:
-        """Return the blobs that are stored durably with these sizes, and protect them until they are recorded.
+    async def confirm(self, sizes: Mapping[Digest, int], on_stored: Callable[[Digest], None]) -> None:
+        """Report each blob that is stored durably with its size, and protect it until it is recorded.
+
+        `on_stored` is called in a thread, so that a call which is cancelled has still reported its progress.
 
         Raises:
             StoreError: the store failed.
         """
         digests = list(sizes)
-        jobs = (digests[start : start + CONFIRMS_PER_JOB] for start in range(0, len(digests), CONFIRMS_PER_JOB))
-        stored = set[Digest]()
+        job_size = CONFIRMS_PER_JOB if self._blobs.stores_locally else 1
+        batches = [digests[start : start + job_size] for start in range(0, len(digests), job_size)]
+        jobs = iter(batches)
 
-        def confirm_each(job: list[Digest]) -> list[Digest]:
-            return [digest for digest in job if self._blobs.confirm(digest, sizes[digest])]
+        def confirm_each(job: list[Digest]) -> None:
+            for digest in job:
+                if self._blobs.confirm(digest, sizes[digest]):
+                    on_stored(digest)
 
         async def worker() -> None:
             for job in jobs:
-                stored.update(await threads.run(self._blobs.committers, partial(confirm_each, job)))
+                await threads.run(self._blobs.committers, partial(confirm_each, job))
 
-        await asyncio.gather(*(worker() for _ in range(MAX_CONCURRENT_CONFIRMS)))
-        return stored
+        await run_all(worker() for _ in batches[:MAX_CONCURRENT_CONFIRMS])
 
-    async def queue_copies(self, digests: Sequence[Digest]) -> None:
+    async def queue_copies(self, requests: Sequence[BlobRequest]) -> None:
         """Queue blobs behind those that the policy requires, and under the same bandwidth limits."""
-        requests = (await self.blob_requests(digests)).values()
 
         def as_copy(txn: ReadTxn, request: BlobRequest) -> BlobRequest:
             projects = set(map(project_of, txn.repositories_with(request.digest, MAX_COPY_REPOSITORIES)))
-            return replace(request, priority=Priority.POLICY, project=projects.pop() if len(projects) == 1 else "")
+            project = projects.pop() if len(projects) == 1 else request.project
+            return replace(request, priority=Priority.POLICY, project=project)
 
         if self._replicator:
             await self._replicator.prefetch(
                 await self.read_local(lambda txn: [as_copy(txn, request) for request in requests])
             )
+
+    async def prefetch(self, requests: Sequence[BlobRequest]) -> None:
+        """Start to fetch blobs, behind those that clients wait for."""
+        if self._replicator and requests:
+            await self._replicator.prefetch(requests)
+
+    async def fetch_on_demand(self, request: BlobRequest) -> None:
+        """Fetch a blob with the priority of a pull, and return when it is durable.
+
+        Raises:
+            TransferError, StoreError: the blob could not be fetched or stored.
+        """
+        assert self._replicator
+        async with self._fetch_slots:
+            await self._replicator.fetch(request)
+
+    async def follow_upload(self, upload: RemoteUpload, blob: BlobRequest | None) -> int | None:
+        """Call `ReplicatorApi.prefetch_upload`."""
+        return await self._replicator.prefetch_upload(upload, blob) if self._replicator else None
 
     async def pull_stats(self, repository: str) -> MemberPullStats:
         """Return the local pull statistics for a repository. They exist only if the policy prefetches it."""
@@ -331,10 +368,18 @@ class ThisMember:
         names = set(map(str, digests))
         return sum(transfer.received_bytes for transfer in report.transfers if transfer.digest in names)
 
-    async def other_members(self) -> dict[str, MemberReport]:
-        """Return all other members that this node has ever reached, keyed by name."""
-        await self._report()
-        return dict(self.known_members)
+    async def round_trips(self) -> dict[str, float]:
+        """Return the last round trip in seconds that the replicator has measured to each member."""
+        now = clock.monotonic()
+        if now >= self._round_trips_expire_at:
+            self._round_trips_expire_at = now + ROUND_TRIP_SECONDS
+            report = await self._report()
+            for peer in report.members if report else ():
+                if peer.round_trip_seconds is not None:
+                    self._round_trips[peer.member] = peer.round_trip_seconds
+            if len(self._round_trips) < len(self.read_blocking(members)) - 1:
+                self._round_trips_expire_at = now + ROUND_TRIP_SECONDS / 10
+        return self._round_trips
 
     async def lookup_blobs(
         self, digests: Sequence[Digest], other_regions: Collection[str] = ()
@@ -414,6 +459,10 @@ class ThisMember:
                 raise BlobNotFound(f"blob {missing[0]} could not be fetched to member {self.member}")
             await asyncio.sleep(FETCH_POLL_SECONDS)
 
+    def read_blocking(self, query: Callable[[ReadTxn], T]) -> T:
+        """Run a query that takes only microseconds on the event loop. It has the errors of `read_local`."""
+        return self._readers.read_local(query)
+
     async def read_local(
         self, query: Callable[[ReadTxn], T], executor: Executor | None = None, *, take_turns: bool = True
     ) -> T:
@@ -437,14 +486,7 @@ class ThisMember:
             self._close_readers = loop.call_later(READER_IDLE_SECONDS, self._readers.close_idle)
 
     async def _report(self) -> ReplicatorReport | None:
-        report = await self._replicator.report() if self._replicator else None
-        if report:
-            self.known_members.update({peer.member: peer for peer in report.members})
-        if self._others is not None:
-            removed = [name for name in self.known_members if name not in self._others]
-            for name in removed:
-                del self.known_members[name]
-        return report
+        return await self._replicator.report() if self._replicator else None
 
     async def _present(self, digests: Sequence[Digest]) -> list[Digest]:
         remaining = iter(digests)

@@ -75,6 +75,8 @@ class FormField:
 
     def options(self, choices: Mapping[str, tuple[str, ...]]) -> list[str]:
         """Return the values to offer. `choices` has those for each value of the keyword `x-choices`."""
+        if self.schema.get("type") == "boolean":
+            return ["true", "false"]
         offered = self.keyword("enum") or choices.get(self.keyword("x-choices"), ())
         pattern = re.compile(self.keyword("pattern") or "")
         return [option for option in offered if pattern.search(option)]
@@ -143,6 +145,8 @@ def _control(schema: JsonSchema) -> Control:
 
 def _scalar_control(schema: JsonSchema) -> Control:
     if "enum" in schema and all(isinstance(choice, str) for choice in schema["enum"]):
+        return "choice"
+    if schema.get("type") == "boolean" and "default" not in schema:  # To leave it out differs from both values.
         return "choice"
     if schema.get("format") == "date-time":
         return "time"

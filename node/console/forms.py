@@ -157,6 +157,8 @@ def _format(field: FormField, value: Any) -> str:
         return msgspec.json.format(msgspec.json.encode(value)).decode()
     if field.control == "switch":
         return "on" if value else ""
+    if isinstance(value, bool):
+        return "true" if value else "false"
     if field.control == "time":
         time = msgspec.convert(value, datetime)
         with suppress(OverflowError):  # The time is within a day of the year 0 or 10000.
@@ -221,6 +223,8 @@ def _parse(field: FormField, key: str, form: Form) -> Any:
                 value += form.get(f"{key}:unit", "")
         case "time":
             value = _parse_time(key, text.strip())
+        case "choice" if field.schema.get("type") == "boolean":
+            value = _parse_json(field, key, text)
         case "number" | "json":
             value = _parse_json(field, key, text)
         case _:

@@ -108,6 +108,7 @@ async def assemble_gateway(inputs: GatewayInputs, stack: AsyncExitStack) -> Gate
     )
     registry = _create_registry(inputs, hooks, cluster)
     stack.push_async_callback(registry.intents.close)
+    stack.push_async_callback(registry.close)
     services = _create_services(inputs, registry, cluster, probe, refusal)
 
     issue_token = None

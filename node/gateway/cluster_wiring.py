@@ -15,10 +15,9 @@ from node.cluster.membership import MemberView, open_member_view
 from node.cluster.peer_client import create_peer_client
 from node.cluster.this_member import ThisMember
 from node.metadata.rpc import MetadataClient
-from node.metadata.watch import StateWatch
-from node.registry.durability.announce import UploadAnnouncer
+from node.registry.durability.followers import UploadFollowers
 from node.registry.durability.gate import DurabilityGate
-from node.registry.durability.replica import CopyHolder
+from node.registry.durability.targets import PushTargets
 from node.registry.remote.blobs import RemoteBlobs
 from node.registry.remote.reachability import StoreReachability
 from node.registry.service import RemoteRegions
@@ -45,7 +44,6 @@ class ClusterServices:
     this_member: ThisMember
     cluster: ClusterClient
     members: MemberView
-    copy_holder: CopyHolder
     upload_tails: UploadTails
 
 
@@ -55,7 +53,6 @@ async def connect(
     blobs: NodeStore,
     stack: AsyncExitStack,
     *,
-    watch: StateWatch,
     metadata: MetadataClient | None = None,
 ) -> ClusterServices:
     """Create the cluster services. Neither the other nodes nor the replicator need to be running.
@@ -82,24 +79,24 @@ async def connect(
         blobs=blobs,
         replicator=replicator,
         metadata=metadata,
-        others=members,
+        gateways=config.node.gateway_count,
     )
     cluster = ClusterClient(this_member, members, peers)
 
-    copy_holder = CopyHolder(this_member, blobs, replicator, watch, gateways=config.node.gateway_count)
-    announcer = UploadAnnouncer(this_member, cluster)
-    stack.push_async_callback(announcer.close)
+    targets = PushTargets(cluster)
+    stack.push_async_callback(targets.close)
+    followers = UploadFollowers(cluster, targets)
+    stack.push_async_callback(followers.close)
 
     return ClusterServices(
         peer_identity=peer_identity,
         remote_blobs=remote_blobs,
-        remote=RemoteRegions(remote_blobs, DurabilityGate(this_member, cluster, copy_holder, config.limits), announcer),
+        remote=RemoteRegions(remote_blobs, DurabilityGate(cluster, targets, config.limits), followers),
         upload_proxy=UploadProxy(peers, identity.node_id),
         replicator=replicator,
         this_member=this_member,
         cluster=cluster,
         members=members,
-        copy_holder=copy_holder,
         upload_tails=UploadTails(config.data / "uploads", blobs),
     )
 

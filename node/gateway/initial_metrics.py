@@ -48,7 +48,7 @@ def initial_series() -> dict[Any, Iterable[tuple[str, ...]]]:
         all_metrics.controller_missed_events: controllers,
         all_metrics.fetches: product(OUTCOMES),
         all_metrics.fetch_errors: product(FailureCause),
-        all_metrics.durable_push_wait_seconds: product(("stored", "no_quorum", "failed")),
+        all_metrics.durable_push_wait_seconds: product(("stored", "one_copy", "no_quorum", "failed")),
         all_metrics.s3_requests: product(_S3_OPERATIONS, ("ok", "400", "403", "500", "503", "no_response")),
         all_metrics.audit_written: product(CATEGORIES),
         all_metrics.reads: product(ReadMode),

@@ -16,6 +16,7 @@ from node.api.peer.salvage import with_salvage
 from node.api.peer.uploads import upload_tail_route
 from node.cluster.calls import MEMBER_CALLS
 from node.cluster.inventory_db import inventory_file
+from node.cluster.keeping import KEEP_CALLS
 from node.cluster.membership import MemberView
 from node.config.schema import Config, LimitsConfig
 from node.features.loaded import PEER_CALLS
@@ -27,13 +28,15 @@ from node.http.request import Observer
 from node.http.server import HttpServer
 from node.management.services import Services
 from node.pki.peer_tls import PeerVerifier, server_context
-from node.registry.durability.replica import COPY_CALLS
+from node.registry.durability.followers import upload_mirrors
 from node.registry.intents.holder import INTENT_CALLS
 from node.resources.keys import KEY_CALLS, KeyFiles
 from replication.peers.client import UPLOADS_PATH
 from replication.peers.messages import RECIPIENT_HEADER, WRONG_RECIPIENT
 
 MAX_CONNECTIONS = 4096
+
+COPY_CALLS = (*KEEP_CALLS, upload_mirrors)
 
 
 async def serve_peer_api(
@@ -48,10 +51,9 @@ async def serve_peer_api(
     config = launch.config
     services = gateway.services
     routes = {
-        **peer_routes((*MEMBER_CALLS, *PEER_CALLS), services),
+        **peer_routes((*MEMBER_CALLS, *COPY_CALLS, *PEER_CALLS), services),
         # These packages are below `Services`, so their handlers cannot refer to it.
         **peer_routes(KEY_CALLS, KeyFiles(config)),
-        **peer_routes(COPY_CALLS, cluster.copy_holder),
         **peer_routes(INTENT_CALLS, services.registry.intents.holder),
         f"{UPLOADS_PATH}/".encode(): upload_tail_route(cluster.upload_tails),
     }

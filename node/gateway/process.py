@@ -211,7 +211,7 @@ async def _open_inputs(
     if config.cluster.members:
         from node.gateway.cluster_wiring import connect  # Only cluster members load the peer client.
 
-        cluster = await connect(launch, identity, blobs, stack, watch=watch, metadata=health.metadata)
+        cluster = await connect(launch, identity, blobs, stack, metadata=health.metadata)
         health.replicator = cluster.replicator.status
         stored_state = DataDirectoryState(config.data)
         stack.push_async_callback(stored_state.close)

@@ -85,7 +85,7 @@ async def serve(launch: ProcessSpec) -> None:
         others = open_member_view(config, stack)
         peers = _open_peer_client(config, others, stack)
         clocks = ClockSkewCheck(peers, others.without_edges)
-        cluster = ClusterClient(_open_this_member(launch, blobs, others, stack), others, peers)
+        cluster = ClusterClient(_open_this_member(launch, blobs, stack), others, peers)
         context = await _open_context(launch, blobs, cluster, clocks, stack)
 
         controllers = [*_node_controllers(launch, clocks), *CONTROLLERS]
@@ -117,7 +117,7 @@ def _open_peer_client(config: Config, others: MemberView, stack: AsyncExitStack)
     return peers
 
 
-def _open_this_member(launch: ProcessSpec, blobs: NodeStore, others: MemberView, stack: AsyncExitStack) -> ThisMember:
+def _open_this_member(launch: ProcessSpec, blobs: NodeStore, stack: AsyncExitStack) -> ThisMember:
     config = launch.config
     replicator = None
     if config.cluster.members:
@@ -130,7 +130,6 @@ def _open_this_member(launch: ProcessSpec, blobs: NodeStore, others: MemberView,
         state=config.data / "state",
         blobs=blobs,
         replicator=replicator,
-        others=others,
     )
 
 

@@ -18,7 +18,7 @@ from consensus.model.names import Digest, RepositoryName, StoreId
 from consensus.state.read.view import StateReader
 from consensus.system.tasks import first_result
 from node.access import ReadGrant
-from node.cluster.stores import member_stores
+from node.cluster.members import published_stores
 from node.config.schema import NodeConfig
 from node.errors import BlobNotOnNode
 from node.health.checks import Check
@@ -126,7 +126,7 @@ class BlobAccess:
             reader = await replicator.run(download, partial(pass_through, start, stop), _close)
         except SourcesUnreachable as error:
             names = {
-                record.member for record in self._views.read_local(member_stores) if record.store in request.sources
+                record.member for record in self._views.read_local(published_stores) if record.store in request.sources
             }
             if not names:
                 raise
@@ -260,7 +260,7 @@ class BlobAccess:
             return await remote.pass_through(request, start, stop)
         except (SourcesUnreachable, BlobLost):
             # This node learns of cached copies through its replicator, and only after a delay.
-            stores = {StoreId(record.store) for record in self._views.read_local(member_stores)}
+            stores = {StoreId(record.store) for record in self._views.read_local(published_stores)}
             untried = stores - {self._blobs.store_id, *request.sources}
             if not untried:
                 raise

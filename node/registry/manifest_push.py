@@ -25,11 +25,10 @@ from msgspec.structs import replace
 
 from consensus.errors import InvalidManifest
 from consensus.model.manifest import ManifestFacts, ParsedManifest, complexity, is_opaque, parse_manifest
-from consensus.model.names import Digest, RepositoryName, Tag
-from consensus.model.policy import ReplicationPolicy
+from consensus.model.names import Digest, RepositoryName, StoreId, Tag
 from consensus.proposer import Proposer, current_actor
 from consensus.state.commands.base import Command, ResultReason, ResultStatus
-from consensus.state.commands.blobs import RecordBlobs
+from consensus.state.commands.blobs import BlobCopy
 from consensus.state.commands.codec import split_manifest
 from consensus.state.commands.intents import PendingBlob
 from consensus.state.commands.manifests import ABSENT, PutManifest
@@ -37,6 +36,7 @@ from consensus.state.read.view import ReadTxn, StateReader
 from consensus.system import clock
 from consensus.system.fair_queue import FairQueue
 from consensus.system.tasks import task_group
+from node.cluster.copy_records import CopyRecorder, record_copies
 from node.errors import (
     ManifestDigestMismatch,
     ManifestIncomplete,
@@ -54,10 +54,9 @@ from node.registry.images.manifests import inspect_manifest
 from node.registry.images.queries import ManifestRow
 from node.registry.intents.lookup import AskedMember, IntentLookup, holders_of
 from node.registry.overwrites import changes_media_type, drops_signatures, is_signature_tag
-from node.registry.policy import durability_policy
+from node.registry.policy import PushWait, push_wait
 from node.registry.purposes import CONTINUATION, Exemption
 from node.registry.rules import Addition
-from replication.placement.rules import durability_of
 
 T = TypeVar("T")
 
@@ -80,6 +79,7 @@ class ManifestPush:
     is the key for per-client limits. `raise_on_disconnect` waits until the client disconnects and then raises.
     `sparse` allows an index with missing child manifests, whatever the configuration. `require_delete`
     is called if the push takes something away from an existing image, and raises if the client may not do that.
+    Without `waits_by_default`, the push waits only for copies that a rule requires.
     """
 
     content: bytes
@@ -91,29 +91,46 @@ class ManifestPush:
     raise_on_disconnect: Callable[[], Coroutine[Any, Any, NoReturn]] | None = None
     sparse: bool = False
     require_delete: Callable[[], None] | None = None
+    waits_by_default: bool = True
 
 
 @dataclass(frozen=True, slots=True)
 class ManifestPushResult:
-    """A manifest that has been committed and is visible."""
+    """A manifest that has been committed and is visible. `warning` is that of `PushCopies`."""
 
     digest: Digest
     subject: Digest | None
+    warning: str = ""
+
+
+class PushCopies(NamedTuple):
+    """The copies that stores have confirmed and the log lacks. `warning` says why a blob has no second one."""
+
+    unrecorded: tuple[tuple[Digest, StoreId], ...] = ()
+    warning: str = ""
+
+    def records(self, applied_index: int) -> list[BlobCopy]:
+        """Return the records of the copies, given the index of the entry that has put the blobs into an image."""
+        return [BlobCopy(digest, store, applied_index) for digest, store in self.unrecorded]
 
 
 class CopyWaiter(Protocol):
-    """The component that makes a push wait for copies of its blobs in other regions."""
+    """The component that makes a push wait for copies of its blobs in other stores."""
 
     async def ensure_copies(
-        self, repository: RepositoryName, push: ManifestPush, facts: ManifestFacts, policy: ReplicationPolicy
-    ) -> Sequence[RecordBlobs]:
-        """Wait until all blobs that the manifest references are stored in as many regions as the policy requires.
+        self,
+        repository: RepositoryName,
+        push: ManifestPush,
+        facts: ManifestFacts,
+        wait: PushWait,
+        pending: Sequence[PendingBlob],
+    ) -> PushCopies:
+        """Wait until all blobs that the manifest references have their copies. `pending` has the unrecorded ones.
 
-        Return the commands that record the new blob locations, to be proposed along with the manifest.
-
-        Raises:
+        Raises, but only if the copies are required:
             WriteQuorumNotMet: too few regions stored the blobs in time.
             InvalidManifest: the manifest references too many blobs.
+            Overloaded, ClientLimitExceeded: too many pushes are waiting.
         """
 
 
@@ -122,7 +139,7 @@ class _Lookup(NamedTuple):
 
     `facts` has every child classified as a blob or a manifest. `missing` lists references that are not in the
     repository. `size_mismatches` has the actual sizes of references whose declared size is wrong. `current` is the
-    tag's target, if the condition is not static. `policy` is set if the push must wait for copies.
+    tag's target, if the condition is not static. `wait` is set if the push waits for copies.
     `absent` lists the references that may be pending at one of the `holders` of intents, including optional ones.
     """
 
@@ -130,7 +147,7 @@ class _Lookup(NamedTuple):
     missing: list[Digest]
     size_mismatches: dict[Digest, int]
     current: Digest | None
-    policy: ReplicationPolicy | None
+    wait: PushWait | None
     absent: list[Digest]
     holders: list[AskedMember]
 
@@ -159,6 +176,7 @@ class ManifestPusher:
         self._intents = intents
         self._sparse = sparse
         self._durability = durability
+        self._recorder = CopyRecorder(proposer)
         self._staging = FairQueue(_MAX_CONCURRENT_STAGING)
         self._complex = FairQueue(_MAX_CONCURRENT_COMPLEX)
 
@@ -174,16 +192,17 @@ class ManifestPusher:
         except RuleViolated as error:
             raise RuleViolated(error.violation, self._views.read_local(ReadTxn.rules)) from None
 
-    async def ensure_copies(
-        self, repository: RepositoryName, blobs: tuple[Digest, ...], policy: ReplicationPolicy, client: str
-    ) -> Sequence[RecordBlobs]:
-        """Wait for the copies that a push of these blobs would need, as `CopyWaiter.ensure_copies` does."""
-        if not durability_of(policy, repository.value):
-            return ()
+    async def ensure_copies(self, repository: RepositoryName, blobs: tuple[Digest, ...], client: str) -> PushCopies:
+        """Wait for the copies that a rule requires of these blobs, as `CopyWaiter.ensure_copies` does."""
         facts = ManifestFacts(
             media_type="", artifact_type=None, subject=None, blobs=blobs, manifests=(), annotations=()
         )
-        return await self._ensure_copies(repository, ManifestPush(b"", "", None, (), client=client), facts, policy)
+        push = ManifestPush(b"", "", None, (), client=client, waits_by_default=False)
+        return await self._ensure_copies(repository, push, facts, await self._current_wait(repository), ())
+
+    async def close(self) -> None:
+        """Stop recording copies."""
+        await self._recorder.aclose()
 
     async def _push(self, repository: RepositoryName, push: ManifestPush) -> ManifestPushResult:
         if len(push.content) <= _INLINE_BYTES:
@@ -199,13 +218,12 @@ class ManifestPusher:
         records = await self._intents.records_for_manifest(repository, blobs, len(push.content))
         pending = tuple(record.pending for record in records)
         lookup = await self._look_up_all(repository, push, parsed, pending)
-        if lookup.policy is None:
-            with suppress(ManifestIncomplete):
-                result = await self._commit(repository, push, digest, parsed, lookup, pending=pending)
-                await self._intents.forget(records)
-                return result
-        if pending or lookup.policy is None:  # The log lacked a blob, or the copies of a new rule need recorded blobs.
-            lookup = await self._look_up_all(repository, push, parsed, ())
+        with suppress(ManifestIncomplete):
+            result = await self._commit(repository, push, digest, parsed, lookup, pending=pending)
+            await self._intents.forget(records)
+            return result
+
+        lookup = await self._look_up_all(repository, push, parsed, ())  # The log lacked a blob.
         return await self._commit(repository, push, digest, parsed, lookup)
 
     async def _is_destructive(
@@ -245,22 +263,25 @@ class ManifestPusher:
         *,
         pending: tuple[PendingBlob, ...] = (),
     ) -> ManifestPushResult:
-        """Wait for any required copies, and propose a manifest whose references have been checked."""
-        location_commands: Sequence[RecordBlobs] = ()
+        """Wait for the copies, and propose a manifest whose references have been checked."""
+        is_required = lookup.wait is not None and lookup.wait.is_required
         previous_targets = list[Digest | None]()
-        is_late = False
-        if lookup.policy:
+        if is_required:
             previous_targets = await self._consistency.read(partial(_require_condition, repository, push, digest))
-            blobs = {blob: parsed.sizes.get(blob, 0) for blob in lookup.facts.blobs[:_LOOKUP_BATCH]}
+            reserved = {record.blob.digest for record in pending}  # These count against the quotas already.
+            blobs = {
+                blob: parsed.sizes.get(blob, 0) for blob in lookup.facts.blobs[:_LOOKUP_BATCH] if blob not in reserved
+            }
             addition = Addition(repository, dict.fromkeys(push.tags, digest), {digest: len(push.content)}, blobs)
             # A push that the state machine would refuse must not wait for copies.
             await self._checks.authorize_add(CONTINUATION.exempt(Exemption.MOVES_NO_BLOB_DATA), addition)
 
-            started_at = clock.monotonic()
-            location_commands = await _cancel_on_disconnect(
-                push, self._ensure_copies(repository, push, lookup.facts, lookup.policy)
-            )
-            is_late = clock.monotonic() - started_at > _LATE_SECONDS
+        copies = PushCopies()
+        started_at = clock.monotonic()
+        if lookup.wait:
+            waiting = self._ensure_copies(repository, push, lookup.facts, lookup.wait, pending)
+            copies = await _cancel_on_disconnect(push, waiting)
+        is_late = is_required and clock.monotonic() - started_at > _LATE_SECONDS
 
         command = PutManifest(
             repository=repository,
@@ -273,17 +294,17 @@ class ManifestPusher:
             pending=pending,
         )
         if _conditional_tag(push):
-            put_operation = self._put(command, push.condition, lookup.current)
+            index = await self._put(command, push.condition, lookup.current)
         elif is_late and push.tags and push.condition == UNCONDITIONAL:
-            put_operation = self._put_late(command, previous_targets)
+            index = await self._put_late(command, previous_targets)
         else:
-            put_operation = self._propose(command.expecting(push.condition.expected(None)))
+            index = await self._propose(command.expecting(push.condition.expected(None)))
 
-        if location_commands:
-            await self._propose_with_locations(location_commands, put_operation)
+        if is_required:
+            await record_copies(self._proposer, copies.records(index))
         else:
-            await put_operation
-        return ManifestPushResult(digest, parsed.facts.subject)
+            self._recorder.add(copies.records(index))
+        return ManifestPushResult(digest, parsed.facts.subject, copies.warning)
 
     async def _look_up(
         self,
@@ -300,8 +321,7 @@ class ManifestPusher:
         if lookup is None or lookup.missing:
             lookup = await self._read_with_pending(find)
         elif self._durability:  # The policy may have been replaced through another node.
-            (policy,) = await self._consistency.read(lambda txn: (durability_policy(txn, repository),))
-            lookup = lookup._replace(policy=policy)
+            lookup = lookup._replace(wait=await self._current_wait(repository))
 
         if lookup.size_mismatches:  # Clients would reject the image when they pull it.
             digest, size_bytes = next(iter(lookup.size_mismatches.items()))
@@ -342,44 +362,38 @@ class ManifestPusher:
         manifests = tuple(chain.from_iterable(lookup.facts.manifests for lookup in lookups))
         return lookups[-1]._replace(facts=replace(parsed.facts, blobs=blobs, manifests=manifests))
 
+    async def _current_wait(self, repository: RepositoryName) -> PushWait | None:
+        (wait,) = await self._consistency.read(lambda txn: (push_wait(txn, repository),))
+        return wait
+
     async def _ensure_copies(
-        self, repository: RepositoryName, push: ManifestPush, facts: ManifestFacts, policy: ReplicationPolicy
-    ) -> Sequence[RecordBlobs]:
-        """Wait for the required copies, and repeat if the policy changed in the meantime.
+        self,
+        repository: RepositoryName,
+        push: ManifestPush,
+        facts: ManifestFacts,
+        wait: PushWait | None,
+        pending: Sequence[PendingBlob],
+    ) -> PushCopies:
+        """Wait for the copies, and repeat if a rule has come to require others in the meantime.
 
         The push must satisfy the latest policy, because the policy may have been changed to prepare for removing a
         region.
         """
-        if self._durability is None:
-            rule = durability_of(policy, repository.value)
-            raise WriteQuorumNotMet(
-                rule.copies if rule else 0,
-                "the replication policy requires copies in other regions, but this node is not in a cluster",
-            )
+        copies = PushCopies()
+        while wait and (wait.is_required or push.waits_by_default):
+            if self._durability is None:
+                raise WriteQuorumNotMet(
+                    wait.copies,
+                    "the replication policy requires copies in other regions, but this node is not in a cluster",
+                )
 
-        location_commands: Sequence[RecordBlobs] = ()
-        applied_policy: ReplicationPolicy | None = None
-        active_policy: ReplicationPolicy | None = policy
-        while active_policy and active_policy != applied_policy:
-            location_commands = await self._durability.ensure_copies(repository, push, facts, active_policy)
-            applied_policy = active_policy
-            (active_policy,) = await self._consistency.read(lambda txn: (durability_policy(txn, repository),))
-        return location_commands
+            copies = await self._durability.ensure_copies(repository, push, facts, wait, pending)
+            latest = await self._current_wait(repository)
+            wait = latest if latest and latest.is_required and latest != wait else None
+        return copies
 
-    async def _propose_with_locations(
-        self, location_commands: Sequence[RecordBlobs], put_operation: Coroutine[Any, Any, None]
-    ) -> None:
-        """Propose the blob locations and the manifest concurrently, since each takes one or two round trips.
-
-        The locations are correct whether or not the manifest is accepted.
-        """
-        async with task_group() as group:
-            for command in location_commands:
-                group.create_task(propose(self._proposer, command))
-            group.create_task(put_operation)
-
-    async def _put(self, command: PutManifest, condition: Condition, current: Digest | None) -> None:
-        """Move a tag if its current target satisfies the condition.
+    async def _put(self, command: PutManifest, condition: Condition, current: Digest | None) -> int:
+        """Move a tag if its current target satisfies the condition, and return the log index.
 
         `current` is the target that was last read.
         """
@@ -387,14 +401,12 @@ class ManifestPusher:
             if current != command.digest and not condition.holds(current):
                 raise TagConflict(current)
             try:
-                await self._propose(command.expecting(condition.expected(current)))
+                return await self._propose(command.expecting(condition.expected(current)))
             except TagConflict as conflict:  # The tag moved after it was read. The error has its new target.
                 current = conflict.current
-            else:
-                return
         raise OutcomeUnknown("cannot update the tag: other clients keep moving it")
 
-    async def _put_late(self, command: PutManifest, previous_targets: list[Digest | None]) -> None:
+    async def _put_late(self, command: PutManifest, previous_targets: list[Digest | None]) -> int:
         """Commit a push that waited a long time for copies, without overwriting tags that have moved since.
 
         The client may have given up long ago. If all tags had the same target, the state machine checks this
@@ -410,22 +422,21 @@ class ManifestPusher:
             command = command.expecting(previous_targets[0] or ABSENT)
 
         try:
-            await self._propose(command)
+            return await self._propose(command)
         except TagConflict as error:
             raise tag_moved_error from error
 
-    async def _propose(self, command: PutManifest) -> None:
+    async def _propose(self, command: PutManifest) -> int:
         *parts, last = split_manifest(command)
         if not parts:
-            await propose(self._proposer, last)
-            return
+            return (await propose(self._proposer, last)).index
 
         async with _slot(self._staging):
             for _ in range(_MAX_ATTEMPTS):
                 await self._stage(parts)
                 outcome = await self._proposer.propose(last)
                 if outcome.status is ResultStatus.DONE:
-                    return
+                    return outcome.index
                 if outcome.reason is not ResultReason.STAGE_INCOMPLETE:
                     raise error_for_result(command, outcome)
         raise OutcomeUnknown("the manifest's staged parts repeatedly expired before it could be committed")
@@ -481,7 +492,7 @@ def _find(
     size_mismatches = {digest: size for digest, size in sizes.items() if parsed.sizes.get(digest, size) != size}
     view = txn.resolve(repository, tag) if tag else None
     current = view.digest if view else None
-    return _Lookup(facts, missing, size_mismatches, current, durability_policy(txn, repository), absent, holders)
+    return _Lookup(facts, missing, size_mismatches, current, push_wait(txn, repository), absent, holders)
 
 
 def _batches(parsed: ParsedManifest) -> Iterator[ParsedManifest]:

@@ -1,22 +1,48 @@
-"""The part of the replication policy that makes pushes wait for copies."""
+"""Decides whether a push waits for copies of its blobs, and for how many."""
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 from consensus.model.names import RepositoryName
-from consensus.model.policy import ReplicationPolicy
-from consensus.model.projects import project_of
+from consensus.model.residency import DeniedRegions
 from consensus.state.read.view import ReadTxn
-from replication.placement.rules import durability_of
+from consensus.version import SECOND_COPY_VERSION
+from node.cluster.members import members
+from node.cluster.settings import current_settings
+from replication.placement.planner import SAFE_COPIES
+from replication.placement.rules import cluster_durability_of, denied_regions, durability_of, waits_by_default
+
+DEFAULT_WAIT_SECONDS = 15  # Docker and containerd give up after about 30 s without a response.
 
 
-def durability_policy(txn: ReadTxn, repository: RepositoryName) -> ReplicationPolicy | None:
-    """Return the result of `waiting_policy` for the current policy."""
-    return waiting_policy(txn.policy().policy, repository)
+class PushWait(NamedTuple):
+    """The copies that a push waits for. If it changes during the wait, the push waits again.
 
-
-def waiting_policy(policy: ReplicationPolicy, repository: RepositoryName) -> ReplicationPolicy | None:
-    """Return the replication policy if it makes pushes to the repository wait for copies, or else None.
-
-    The rules of other projects are left out, so that a change to them does not make a push wait again.
+    Attributes:
+        is_required: Whether a rule has `wait_on_push`. The copies must then be in distinct regions, and the push is
+            refused without them. Otherwise it returns with a warning.
+        is_project_rule: Whether that rule belongs to a project.
+        denied: The regions that may not store the copies.
     """
-    return policy.for_project(project_of(repository.value)) if durability_of(policy, repository.value) else None
+
+    copies: int
+    deadline_seconds: int
+    is_required: bool
+    is_project_rule: bool
+    denied: DeniedRegions
+
+
+def push_wait(txn: ReadTxn, repository: RepositoryName) -> PushWait | None:
+    """Return what a push to the repository waits for, or None if it does not wait."""
+    policy = txn.policy().policy
+    name = repository.value
+    if rule := durability_of(policy, name):
+        is_project_rule = rule != cluster_durability_of(policy, name)
+        return PushWait(rule.copies, rule.deadline_seconds, True, is_project_rule, denied_regions(policy, name))
+
+    if len(members(txn)) < SAFE_COPIES or txn.cluster_version < SECOND_COPY_VERSION:
+        return None
+    if not waits_by_default(policy, name, current_settings(txn).default_copies):
+        return None
+    return PushWait(SAFE_COPIES, DEFAULT_WAIT_SECONDS, False, False, denied_regions(policy, name))

@@ -14,7 +14,6 @@ from functools import partial
 from typing import Protocol
 
 from consensus.model.names import Digest, Reference, RepositoryName, Tag
-from consensus.model.policy import ReplicationPolicy
 from consensus.proposer import Proposer, current_actor
 from consensus.state.commands.blobs import DeleteBlob
 from consensus.state.commands.manifests import DeleteManifest, DeleteTag, MoveTags, TagMove
@@ -25,8 +24,8 @@ from consensus.system import clock
 from consensus.system.fair_queue import FairQueue
 from node.access import ReadGrant
 from node.cluster.client import ClusterClient
+from node.cluster.members import is_leaving
 from node.cluster.settings import current_settings
-from node.cluster.stores import is_leaving
 from node.config.schema import Config
 from node.errors import (
     BlobUnknown,
@@ -59,7 +58,7 @@ from node.registry.intents.parts import create_intents
 from node.registry.manifest_cache import ManifestCache
 from node.registry.manifest_push import CopyWaiter, ManifestPush, ManifestPusher, ManifestPushResult
 from node.registry.mounts import BlobMounts
-from node.registry.policy import waiting_policy
+from node.registry.policy import PushWait, push_wait
 from node.registry.rules import check_tags_deletable
 from node.registry.upload_ids import UploadIds
 from node.registry.uploads import UploadLimits, UploadListener, UploadService
@@ -77,11 +76,11 @@ _CONCURRENT_CHECKS = 32
 _MAX_SIBLING_LAYERS = 64  # Blobs of the same image that are prefetched when one of them is pulled.
 
 
-class UploadAnnouncements(Protocol):
-    """The component that has other regions prefetch uploads while they are in progress."""
+class UploadFollowing(Protocol):
+    """The component that has other stores follow uploads while they are in progress."""
 
-    def listener_for(self, repository: RepositoryName, policy: ReplicationPolicy) -> UploadListener:
-        """Return a listener that notifies the regions in which the policy may require the repository's blobs."""
+    def listener_for(self, repository: RepositoryName, signed_id: str, wait: PushWait) -> UploadListener | None:
+        """Return the listener of an upload whose push will wait for copies, or None if it is not followed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,7 +96,7 @@ class RemoteRegions:
 
     blobs: RemoteBlobSource
     durability: CopyWaiter
-    announcements: UploadAnnouncements
+    followers: UploadFollowing
 
 
 class Registry:
@@ -161,6 +160,7 @@ class Registry:
             durability=remote.durability if remote else None,
         )
         self.ensure_copies = self._pushes.ensure_copies
+        self.close = self._pushes.close
         self.admission = admission
         self.upstreams = upstreams
         self.fast_pulls = self._create_fast_pulls()
@@ -463,11 +463,11 @@ class Registry:
         fresh_until = self.upstreams.fresh_until(txn, repository, reference)
         return min((time_ms for time_ms in (admitted_until, fresh_until) if time_ms is not None), default=None)
 
-    def _upload_listener(self, repository: RepositoryName) -> UploadListener | None:
+    def _upload_listener(self, repository: RepositoryName, signed_id: str) -> UploadListener | None:
         if self._remote is None:
             return None
-        policy = waiting_policy(self._views.read_resources(ReadTxn.policy).policy, repository)
-        return self._remote.announcements.listener_for(repository, policy) if policy else None
+        wait = self._views.read_local(lambda txn: push_wait(txn, repository))
+        return self._remote.followers.listener_for(repository, signed_id, wait) if wait else None
 
     def _content(self, txn: ReadTxn, repository: RepositoryName, digest: Digest) -> bytes:
         content = self._manifest_cache.get(digest)

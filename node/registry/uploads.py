@@ -73,16 +73,16 @@ class UploadLimits:
 
 
 class UploadListener(Protocol):
-    """A listener that notifies the regions that must store a repository's blobs before its manifests commit.
+    """The listener of an upload that other stores copy while it arrives. It slows the client down to their speed."""
 
-    Notifications are sent in the background and identify an upload by its signed ID.
-    """
+    async def on_growing(self, size_bytes: int) -> None:
+        """Report the size of the upload, and wait until more may be read."""
 
-    def on_growing(self, signed_id: str) -> None:
-        """Report that the upload is large enough to be prefetched while in progress. May be called repeatedly."""
-
-    def on_committed(self, signed_id: str, fact: BlobDescriptor) -> None:
+    def on_committed(self, blob: BlobDescriptor) -> None:
         """Report that the upload has been committed as the given blob."""
+
+    async def before_response(self) -> None:
+        """Wait until the client may learn that the blob is stored."""
 
 
 class UploadService:
@@ -102,7 +102,7 @@ class UploadService:
         upload_ids: UploadIds,
         limits: UploadLimits,
         checks: ContentChecks,
-        listener_for: Callable[[RepositoryName], UploadListener | None] = lambda repository: None,
+        listener_for: Callable[[RepositoryName, str], UploadListener | None] = lambda repository, signed_id: None,
         check_accepting: Callable[[], None] = lambda: None,
         check_store: Callable[[], None] = lambda: None,
     ) -> None:
@@ -247,7 +247,7 @@ class UploadService:
         """Upload a whole blob in one call. On failure the upload is removed. Errors are as for `begin` and `finish`.
 
         `on_start` is called with the signed ID of the upload. With `until_recorded`, the call uses no write intent, so
-        the state has the blob when it returns.
+        the state has the blob when it returns. No other store follows such an upload.
         """
         chunks = await self._authorized(requester, repository, digest, chunks, start=0, declared_bytes=declared_bytes)
         upload = await self._begin(repository, digest.algorithm, client)
@@ -265,7 +265,8 @@ class UploadService:
         until_recorded: bool = False,
     ) -> None:
         try:
-            await self._receive(repository, upload, chunks, None, body=self._body_writer(repository, upload, "", None))
+            body = self._body_writer(repository, upload, "", None)
+            await self._receive(repository, upload, chunks, None, body=body, is_followed=not until_recorded)
             await self._commit(repository, upload, digest, until_recorded=until_recorded)
         except BaseException:
             await upload.abort()
@@ -401,9 +402,17 @@ class UploadService:
         return within_quotas(await self._authorize(requester, repository, ArrivingBlob(digest, start + declared_bytes)))
 
     async def _receive(
-        self, repository: RepositoryName, upload: Upload, chunks: Chunks, span: ChunkRange | None, *, body: BodyWriter
+        self,
+        repository: RepositoryName,
+        upload: Upload,
+        chunks: Chunks,
+        span: ChunkRange | None,
+        *,
+        body: BodyWriter,
+        is_followed: bool = True,
     ) -> None:
-        is_announced = False
+        is_announced = not is_followed
+        listener = None
         kept_open_at = clock.monotonic()
         async with yield_if_stalled(upload, chunks) as watched_chunks:
             async for chunk in watched_chunks:
@@ -420,8 +429,9 @@ class UploadService:
                     kept_open_at = clock.monotonic()
                 if not is_announced and upload.offset >= MIN_MULTIPART_BYTES:  # Smaller blobs are quick to copy later.
                     is_announced = True
-                    if listener := self._listener_for(repository):
-                        listener.on_growing(self._upload_ids.sign(upload.upload_id, repository))
+                    listener = self._listener(repository, upload)
+                if listener:
+                    await listener.on_growing(upload.offset)
         if span and body.size_bytes != span.length:
             raise UploadLengthMismatch(
                 f"the chunk has {body.size_bytes} bytes, but Content-Range declares {span.length}"
@@ -453,8 +463,9 @@ class UploadService:
         async with self._checks.reserving(CONTINUATION, addition):
             started = clock.monotonic()
             fact = await upload.commit(digest)
-            if listener := self._listener_for(repository):
-                listener.on_committed(self._upload_ids.sign(upload.upload_id, repository), fact)
+            listener = None if until_recorded else self._listener(repository, upload)
+            if listener:
+                listener.on_committed(fact)
             command = RecordBlobs(repository, self._blobs.store_id, (fact,))
             if until_recorded:
                 await self._intents.record_now(command)
@@ -465,6 +476,11 @@ class UploadService:
         self._check_accepting()  # The removal of this member may not wait for a blob that was recorded after it began.
         with suppress(StoreError):  # The blob is recorded. Upload expiry removes any leftovers.
             await upload.abort()
+        if listener:
+            await listener.before_response()
+
+    def _listener(self, repository: RepositoryName, upload: Upload) -> UploadListener | None:
+        return self._listener_for(repository, self._upload_ids.sign(upload.upload_id, repository))
 
     def _progress(self, repository: RepositoryName, upload: Upload) -> UploadProgress:
         signed_id = self._upload_ids.sign(upload.upload_id, repository)

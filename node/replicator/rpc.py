@@ -161,14 +161,15 @@ class _Service:
         return True
 
     @ipc_call()
-    async def prefetch_upload(self, upload: RemoteUpload, blob: BlobRequest | None) -> bool:
+    async def prefetch_upload(self, upload: RemoteUpload, blob: BlobRequest | None) -> int | None:
         if self._upload_prefetcher is None:
-            return False
+            return None
         if blob is None:
-            return self._upload_prefetcher.start(upload)
+            is_prefetching = self._upload_prefetcher.start(upload)
+            return self._upload_prefetcher.received_bytes_of(upload) if is_prefetching else None
         _check_parts(blob)
         self._upload_prefetcher.finish(upload, blob)
-        return True
+        return 0
 
     @ipc_call()
     async def locate_prefetched_upload(self, upload: RemoteUpload) -> str:
@@ -264,6 +265,14 @@ class ReplicatorClient:
         finally:
             await responses.aclose()
 
+    async def fetch(self, request: BlobRequest) -> None:
+        """Return when a blob is verified and durable in the store. The errors are those of `subscribe`."""
+        # An empty range at the end of the blob completes only then.
+        async with aclosing(self.subscribe(request, request.size_bytes, request.size_bytes)) as messages:
+            async for message in messages:
+                if isinstance(message, RangeComplete):
+                    return
+
     async def prefetch(self, requests: Sequence[BlobRequest]) -> bool:
         """Queue blobs that will probably be requested soon. Return False, without raising, if the call fails."""
         for batch in _batches(requests[:MAX_PREFETCH_BLOBS]):
@@ -309,12 +318,12 @@ class ReplicatorClient:
             failed_checks = 0 if has_just_responded or await self.status() else failed_checks + 1
         self.is_unresponsive = True
 
-    async def prefetch_upload(self, upload: RemoteUpload, blob: BlobRequest | None) -> bool:
+    async def prefetch_upload(self, upload: RemoteUpload, blob: BlobRequest | None) -> int | None:
         """Prefetch an upload on another member, or finish the prefetch if the upload was committed as `blob`.
 
-        Return False, without raising, if the upload is not prefetched.
+        Return the bytes received so far or, without raising, None if the upload is not prefetched.
         """
-        return await self._try_send(_Service.prefetch_upload.request(upload, blob)) or False
+        return await self._try_send(_Service.prefetch_upload.request(upload, blob))
 
     async def locate_prefetched_upload(self, upload: RemoteUpload) -> str:
         """Prefetch an upload on another member, and return the ID of the local copy, or "" if there is none yet."""

@@ -258,10 +258,11 @@ class ResourceKind(Generic[S]):
 def _with_defaults(value: object) -> Any:
     if isinstance(value, msgspec.Struct):
         values = map(_with_defaults, msgspec.structs.astuple(value))
-        return dict(zip(value.__struct_encode_fields__, values, strict=True))
+        fields = zip(value.__struct_encode_fields__, values, strict=True)
+        return {name: field for name, field in fields if field is not msgspec.UNSET}
     if isinstance(value, tuple | list):
         return [_with_defaults(item) for item in value]
-    return msgspec.to_builtins(value)
+    return value if value is msgspec.UNSET else msgspec.to_builtins(value)
 
 
 @dataclass(frozen=True, slots=True)

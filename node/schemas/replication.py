@@ -12,6 +12,7 @@ from msgspec import Meta
 
 from consensus.model.parts import valid_part_digests
 from consensus.model.policy import ReplicationPolicy
+from consensus.state.commands.blobs import BlobDescriptor
 from node.schemas.base import Schema
 from node.schemas.leases import LeaseReport
 from node.schemas.scrub import ScrubReport
@@ -72,6 +73,7 @@ class BlobPresence(Schema, frozen=True):
         waiting: The blobs that are queued for fetching.
         failures: The last failed attempt for each blob that could not be fetched.
         has_report: Whether the replicator supplied `in_flight`, `waiting` and `failures`.
+        round_trips: The seconds to each other member, if the request has no digests.
     """
 
     member: str
@@ -82,6 +84,7 @@ class BlobPresence(Schema, frozen=True):
     waiting: tuple[str, ...]
     failures: tuple[FailureReport, ...]
     has_report: bool
+    round_trips: dict[str, float] = {}  # noqa: RUF012
 
 
 class FetchBlobsResponse(Schema, frozen=True):
@@ -102,26 +105,72 @@ class FetchBlobsResponse(Schema, frozen=True):
     denied: int
 
 
-class StoreCopiesRequest(Schema, frozen=True):
-    """A request to store copies of blobs, provided that the policy allows the repository in the member's region.
+class UnrecordedBlob(Schema, frozen=True):
+    """A blob that the log may not have yet, with the digests of its parts."""
 
-    `blobs` holds pairs of digest and size in bytes. The member fetches the missing blobs, and responds when it has all
-    of them or when `wait_seconds` have passed.
+    digest: DigestText
+    size_bytes: Annotated[int, Meta(ge=0)]
+    parts: bytes
+
+    def __post_init__(self) -> None:
+        if not valid_part_digests(self.parts, self.size_bytes):
+            raise ValueError("the part digests do not match the size of the blob")
+
+    @classmethod
+    def of(cls, blob: BlobDescriptor) -> UnrecordedBlob:
+        """Return the message for a committed upload."""
+        return cls(str(blob.digest), blob.size_bytes, blob.parts)
+
+
+BlobSizes = Annotated[tuple[tuple[DigestText, Annotated[int, Meta(ge=0)]], ...], Meta(max_length=MAX_DIGESTS)]
+CopyPriority = Literal["none", "background", "demand"]
+
+
+class KeepRequest(Schema, frozen=True):
+    """A request to confirm the blobs that a member stores, and to fetch the others.
+
+    Attributes:
+        blobs: Pairs of digest and size in bytes.
+        priority: "none" fetches nothing. "background" queues the blobs behind those of the policy, and under the same
+            bandwidth limits. "demand" has the priority of a pull.
+        repository: The repository of a push, which the member checks against the residency rules, or "".
+        wait_seconds: How long the member waits for the fetches.
+        verify: Whether the member first reads the stored blobs, and discards the corrupt ones.
+        unrecorded: Those of the blobs that the member fetches from `source_store`, whether or not the log has them.
     """
 
+    blobs: BlobSizes
+    priority: CopyPriority
+    repository: Annotated[str, Meta(max_length=255)] = ""
+    wait_seconds: Annotated[float, Meta(ge=0, le=MAX_WAIT_SECONDS)] = 0.0
+    verify: bool = False
+    unrecorded: Annotated[tuple[UnrecordedBlob, ...], Meta(max_length=MAX_DIGESTS)] = ()
+    source_store: Annotated[str, Meta(max_length=32)] = ""
+
+
+class Rc2CopiesRequest(Schema, frozen=True):
+    """The form of `KeepRequest` that a push of 1.0.0rc2 sends."""
+
     repository: Annotated[str, Meta(max_length=255)]
-    blobs: Annotated[tuple[tuple[DigestText, Annotated[int, Meta(ge=0)]], ...], Meta(max_length=MAX_DIGESTS)]
+    blobs: BlobSizes
     wait_seconds: Annotated[float, Meta(ge=0, le=MAX_WAIT_SECONDS)]
 
 
-class StoreCopiesResponse(Schema, frozen=True):
+class Rc2KeepRequest(Schema, frozen=True):
+    """The form of `KeepRequest` that the leader of 1.0.0rc2 sends."""
+
+    blobs: BlobSizes
+    fetch: bool
+
+
+class KeepResponse(Schema, frozen=True):
     """The result of a request to store copies of blobs.
 
     Attributes:
         stored: The blobs that are durably stored at the member.
         received_bytes: The number of bytes received so far of the remaining blobs.
         reason: The reason why one of the remaining blobs cannot be fetched. Empty if none is known.
-        denied: Whether the policy excludes copies at this member from the write quorum.
+        denied: Whether copies at this member do not count, in which case it has done nothing.
     """
 
     member: str
@@ -131,18 +180,6 @@ class StoreCopiesResponse(Schema, frozen=True):
     received_bytes: int = 0
     reason: str = ""
     denied: bool = False
-
-
-class CompletedUpload(Schema, frozen=True):
-    """The blob that a completed upload produced, with the digests of its parts."""
-
-    digest: DigestText
-    size_bytes: Annotated[int, Meta(ge=0)]
-    parts: bytes
-
-    def __post_init__(self) -> None:
-        if not valid_part_digests(self.parts, self.size_bytes):
-            raise ValueError("the part digests do not match the size of the blob")
 
 
 class UploadPrefetchRequest(Schema, frozen=True):
@@ -156,15 +193,19 @@ class UploadPrefetchRequest(Schema, frozen=True):
     store_id: Annotated[str, Meta(pattern=r"^[0-9a-f]{32}\Z")]
     repository: Annotated[str, Meta(max_length=255)]
     upload_id: Annotated[str, Meta(pattern=r"^[0-9a-f.-]{1,256}\Z")]
-    blob: CompletedUpload | None = None
+    blob: UnrecordedBlob | None = None
 
 
 class UploadPrefetchResponse(Schema, frozen=True):
-    """The response to an upload announcement, which reports whether the member is prefetching the upload."""
+    """The response to an upload announcement, which reports whether the member is prefetching the upload.
+
+    `received_bytes` is how much of the upload it has, or None if that is unknown.
+    """
 
     member: str
     region: str
     mirroring: bool
+    received_bytes: int | None = None
 
 
 class MemberLeases(Schema, frozen=True):

@@ -30,6 +30,7 @@ UNRESPONSIVE_REASON = "the member stored the blobs but has stopped responding"
 class QuorumCandidate:
     """A member that could store copies.
 
+    Members with the same `region` count as one copy. A caller that counts stores puts the store there.
     The lowest rank is tried first. Members that are known to be unreachable are tried last.
     """
 
@@ -203,6 +204,10 @@ class WriteQuorum:
         """Return whether too few regions remain for the quorum ever to be reached."""
         usable = {state.candidate.region for state in self._members.values() if not state.is_lost(now)}
         return any(len(confirmed | usable) < self._copies for confirmed in self._pending.values())
+
+    def lost_members(self, now: float) -> list[str]:
+        """Return the members that are excluded, or have been unresponsive for too long."""
+        return [name for name, state in self._members.items() if state.is_lost(now)]
 
     def next_wakeup(self, now: float) -> float:
         """Return the next time at which a backoff or timeout expires, or infinity if there is none."""

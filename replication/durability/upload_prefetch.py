@@ -133,6 +133,11 @@ class UploadPrefetcher:
         prefetch.task = asyncio.get_running_loop().create_task(self._run(remote_upload, prefetch))
         return True
 
+    def received_bytes_of(self, remote_upload: RemoteUpload) -> int:
+        """Return how much of an upload this node has."""
+        prefetch = self._prefetches.get(remote_upload)
+        return prefetch.stored_bytes if prefetch else 0
+
     def local_upload_id(self, remote_upload: RemoteUpload) -> str:
         """Return the ID of the local upload that stores a prefetch's data, or "" if there is none yet."""
         prefetch = self._prefetches.get(remote_upload)

@@ -132,6 +132,14 @@ def durability_of(policy: ReplicationPolicy, repository: str) -> DurabilityRule 
     return replace(own, deadline_seconds=cluster_wide.deadline_seconds)
 
 
+def waits_by_default(policy: ReplicationPolicy, repository: str, default_copies: int) -> bool:
+    """Return whether pushes wait for a second copy if no rule requires one. Only a cluster-wide rule prevents it."""
+    rules = [rule for rule in policy.durability if matches(rule.repositories, repository)]
+    if any(rule.wait_on_push is False for rule in rules):
+        return False
+    return max((rule.copies for rule in rules), default=default_copies) > 1
+
+
 def cluster_durability_of(policy: ReplicationPolicy, repository: str) -> DurabilityRule | None:
     """Return the strictest cluster-wide durability rule that pushes to the repository wait for, or None."""
     return _strictest(policy.durability, repository)

@@ -50,10 +50,10 @@ from consensus.state.commands.manifests import ExpireManifests, MoveTags, PutMan
 from consensus.transport import frames
 from consensus.transport.handshake import StreamRejected
 from node.schemas.replication import (
-    CompletedUpload,
     DigestsRequest,
+    KeepRequest,
     PolicyDraft,
-    StoreCopiesRequest,
+    UnrecordedBlob,
     UploadPrefetchRequest,
 )
 from replication.peers.directory import PeerProtocolError
@@ -72,7 +72,7 @@ POLICY = ReplicationPolicy(
 PEER_REQUEST_TYPES = (
     DigestsRequest,
     UploadPrefetchRequest,
-    StoreCopiesRequest,
+    KeepRequest,
     PolicyDraft,
 )  # The JSON request bodies that members send to each other.
 MEDIA_TYPES = (OCI_MANIFEST, OCI_INDEX, OCI_ARTIFACT, DOCKER_MANIFEST, DOCKER_LIST, "application/vnd.example.plain", "")
@@ -207,10 +207,8 @@ def peer_message_seeds() -> Iterator[bytes]:
     yield page.encode()
     yield SnapshotMeta("c" * 32, 5, 1, 10, bytes(32)).encode()
     yield msgspec.json.encode(PolicyDraft(policy=POLICY))
-    yield msgspec.json.encode(
-        StoreCopiesRequest(repository="a", blobs=((str(numbered_digest(1)), 1),), wait_seconds=1.0)
-    )
-    ended = CompletedUpload(digest=str(numbered_digest(1)), size_bytes=1, parts=b"")
+    yield msgspec.json.encode(KeepRequest(((str(numbered_digest(1)), 1),), "demand", repository="a", wait_seconds=1.0))
+    ended = UnrecordedBlob(digest=str(numbered_digest(1)), size_bytes=1, parts=b"")
     yield msgspec.json.encode(
         # an upload id, not a secret
         UploadPrefetchRequest(member="eu", store_id="0" * 32, repository="a", upload_id="0f", blob=ended)  # noqa: S106

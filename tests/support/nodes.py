@@ -25,7 +25,7 @@ from chaos.harness.node import KILL_ON_PARENT_EXIT, NodeProcess, Settings
 from chaos.harness.policy import replace_policy_request
 from consensus.model.members import JoinRole
 from consensus.state.read.view import StateReader
-from node.cluster.stores import MemberStore, member_stores
+from node.cluster.members import PublishedStore, published_stores
 from tests.support.cli import meridian
 from tests.support.consensus.etcd import ENGINE, running_etcd
 from tests.support.waiting import eventually
@@ -96,10 +96,10 @@ def running_cluster(  # noqa: PLR0913
         yield cluster
 
 
-def _recorded_stores(node: NodeProcess) -> Sequence[MemberStore]:
+def _recorded_stores(node: NodeProcess) -> Sequence[PublishedStore]:
     """Return the record of the members' stores. The leader writes it soon after the start, which adds an event."""
     with contextlib.closing(StateReader(node.data_dir / "state")) as reader:
-        return reader.read_local(member_stores)
+        return reader.read_local(published_stores)
 
 
 def wait_until_ready(*members: NodeProcess) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -19,6 +19,7 @@ from consensus.state.read.events import EventType
 from consensus.state.read.repository_names import names_since
 from consensus.state.read.rows import select_in
 from consensus.state.read.tombstones import LINK, NO_REPOSITORY
+from consensus.version import SECOND_COPY_VERSION
 
 _UNCHANGED = (
     "SELECT id FROM blobs b WHERE mod_index <= ?"
@@ -110,8 +111,12 @@ def record_copies(ctx: ApplyContext, command: RecordCopies) -> CommandResult:
     for copy in command.copies:
         digests[copy.store, copy.after_index].append(copy.digest.packed)
 
-    for (store, after_index), packed in digests.items():
-        unchanged = [blob for (blob,) in select_in(ctx.connection, _UNCHANGED, (after_index, after_index), packed)]
+    def find_unchanged() -> Iterator[tuple[StoreId, list[int]]]:
+        for (store, after_index), packed in digests.items():
+            yield store, [blob for (blob,) in select_in(ctx.connection, _UNCHANGED, (after_index, after_index), packed)]
+
+    # At version 15, the first copy of a blob counts as a change, so the command skips any further one.
+    for store, unchanged in list(find_unchanged()) if ctx.cluster_version >= SECOND_COPY_VERSION else find_unchanged():
         if unchanged:
             _add_location(ctx, store, unchanged, unchanged)
     return ctx.done(ctx.index)

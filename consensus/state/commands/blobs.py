@@ -35,7 +35,8 @@ class BlobDescriptor(CommandItem, frozen=True):
 class RecordBlobs(Command, frozen=True):
     """A command that records that blobs are fsynced on `store`, and links them to the repository.
 
-    If `create_links` is false, the command skips blobs that are not already linked to the repository.
+    If `create_links` is false, the command skips blobs that are not already linked to the repository. Only the logs of
+    1.0.0rc2 have that form, which `RecordCopies` has replaced.
     """
 
     repository: RepositoryName
@@ -138,8 +139,8 @@ class DropBlobLocations(Command, frozen=True):
     """A command that removes `store` from the locations of blobs that the store is about to delete.
 
     Normally it skips blobs that are linked to any repository. If `denied` is true, meaning that a residency rule
-    forbids the blobs in the store's region, it instead skips blobs that have no other known location. The store must
-    keep every blob that was skipped.
+    forbids the blobs in the store's region or that the copies are surplus, it instead skips blobs that have no other
+    known location. The store must keep every blob that was skipped.
     """
 
     cost = COSTLY

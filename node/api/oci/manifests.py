@@ -170,6 +170,8 @@ async def put_manifest(context: Context, request: Request, repository: Repositor
     ]
     if source_time:
         headers.append((_TAG_TIME_HEADER, source_time.applies_to.encode()))
+    if pushed.warning:  # The form of the OCI Distribution Specification, section "Warnings".
+        headers.append((b"warning", f'299 - "{pushed.warning}"'.encode()))
     if pushed.subject:
         headers.append((b"oci-subject", str(pushed.subject).encode()))
     return Response(201, [*headers, *_tag_headers(query_tags)])

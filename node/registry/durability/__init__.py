@@ -1,5 +1,5 @@
-"""Durable pushes, which succeed only after several regions have stored their blobs (decision 22).
+"""Pushes that return only when other stores have their blobs (decision 22).
 
-`gate` makes a manifest push wait for the copies, `replica` stores copies on request, and `announce` has other regions
-prefetch uploads while they are in progress.
+`gate` makes a manifest push wait for the copies, and `followers` has those stores follow each upload while it arrives.
+`targets` chooses the stores for both.
 """

@@ -19,8 +19,8 @@ from consensus.state.read.intents import intents_of, intents_on
 from consensus.state.read.view import ReadTxn
 from consensus.system.tasks import run_all
 from node.cluster.calls import PeerCall, peer_call
+from node.cluster.members import is_leaving
 from node.cluster.roles import limited_roles
-from node.cluster.stores import is_leaving
 from node.metadata.background_reads import LocalReader
 from node.metadata.drains import active_drains
 from node.registry.intents.pending import PendingRecord, PendingRecords

@@ -18,9 +18,11 @@ from consensus.state.commands.base import Actor, Command
 from consensus.state.commands.blobs import BlobDescriptor
 from consensus.state.commands.intents import OpenIntent, PendingBlob
 from consensus.state.read.cluster import get_membership
+from consensus.state.read.gc_queries import unlinked_and_unknown_blobs
 from consensus.state.read.intents import fence_index, intents_on
 from consensus.state.read.view import ReadTxn
 from consensus.system.backoff import Backoff
+from consensus.version import SECOND_COPY_VERSION
 from node.errors import StateUnconfirmed
 from node.metadata.background_reads import LocalReader
 from node.metadata.outcomes import propose
@@ -28,7 +30,7 @@ from node.registry.checks import REFUSALS, ContentChecks
 from node.registry.intents.holder import IntentHolder
 from node.registry.intents.metrics import EARLY_BLOBS
 from node.registry.intents.pending import PendingRecord
-from node.registry.policy import durability_policy
+from node.registry.policy import push_wait
 from node.registry.purposes import CONTINUATION
 from node.registry.rules import Addition, ArrivingBlob
 from replication.stores import StoreError
@@ -170,15 +172,19 @@ class IntentWriter:
         return intent
 
     def _may_hold_intent(self, repository: RepositoryName, txn: ReadTxn) -> bool:
-        """Return whether the repository's blobs may be acknowledged early. Durable copies need recorded blobs."""
-        if get_membership(txn) is None:
+        """Return whether the repository's blobs may be acknowledged early."""
+        if get_membership(txn) is None or self._holder.is_stepping_down(txn):
             return False
-        return not self._holder.is_stepping_down(txn) and durability_policy(txn, repository) is None
+        # A member of 1.0.0rc2 copies only recorded blobs.
+        return txn.cluster_version >= SECOND_COPY_VERSION or push_wait(txn, repository) is None
 
     def _find_intent(self, repository: RepositoryName, digest: Digest, txn: ReadTxn) -> StableIntent | None:
         own = [intent for intent in intents_on(txn, repository) if intent.member == self._holder.member]
         # The first blob creates the repository, unless the log refused it.
         if not (own and self._may_hold_intent(repository, txn) and txn.has_repository(repository)):
+            return None
+        unlinked, _ = unlinked_and_unknown_blobs(txn, [digest])
+        if unlinked:  # No other store would fetch it, because that could undo a deletion.
             return None
 
         oldest = min(own, key=lambda intent: intent.mod_index)

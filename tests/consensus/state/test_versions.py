@@ -122,7 +122,7 @@ def test_upgrade_runs_once_and_the_version_never_falls(node: StateNode) -> None:
     with node.views.snapshot() as txn:
         assert txn.unobserved_rows("SELECT actor FROM tags") == [("upgraded:system",)]
         upgrades = events.read_events(txn, None, 10, types="cluster.upgraded").events
-    assert [event.detail for event in upgrades] == [f"from {INITIAL_CLUSTER_VERSION} to {NEXT}"]
+    assert [event.detail for event in upgrades] == [f"from {MAX_CLUSTER_VERSION} to {NEXT}"]
 
 
 @pytest.mark.usefixtures("next_release")
@@ -133,7 +133,7 @@ def test_failing_upgrade_changes_nothing(node: StateNode, monkeypatch: pytest.Mo
     with pytest.raises(apsw.ConstraintError):
         node.state.apply(batch)
     assert node.views.hash() == (node.state.applied, node.state.hash()) == before
-    assert node.state.cluster_version == INITIAL_CLUSTER_VERSION
+    assert node.state.cluster_version == MAX_CLUSTER_VERSION
     monkeypatch.setitem(UPGRADES, NEXT, UPGRADE)
     node.state.apply(batch)
     assert node.state.cluster_version == NEXT
@@ -149,7 +149,7 @@ def test_open_readers_keep_working_across_a_upgrade(node: StateNode) -> None:
         assert txn.tags(REPOSITORY, None, 10) == ["v1"]
         node.apply(RaiseClusterVersion(NEXT))
         assert (txn.cluster_version, txn.unobserved_rows("SELECT actor FROM tags")) == (
-            INITIAL_CLUSTER_VERSION,
+            MAX_CLUSTER_VERSION,
             [("system",)],
         )
     with node.views.snapshot() as txn:

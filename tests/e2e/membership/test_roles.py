@@ -14,7 +14,7 @@ from chaos.harness.node import NodeProcess
 from consensus.model.members import JoinRole
 from consensus.model.names import Digest
 from consensus.state.read.view import StateReader
-from node.cluster.stores import member_stores
+from node.cluster.members import published_stores
 from tests.support.cli import meridian
 from tests.support.consensus.etcd import ENGINE
 from tests.support.membership.checks import push_tag, put_tag, read_tag
@@ -38,7 +38,7 @@ def holders(node: NodeProcess, digest: str) -> set[str]:
     """Return the members in whose stores the log records a blob."""
     with closing(StateReader(node.data_dir / "state")) as reader:
         stores = reader.read_local(lambda txn: txn.blob_locations(Digest.parse(digest)))
-        return {record.member for record in reader.read_local(member_stores) if record.store in stores}
+        return {record.member for record in reader.read_local(published_stores) if record.store in stores}
 
 
 @needs_witness

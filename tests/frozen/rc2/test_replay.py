@@ -110,7 +110,10 @@ def test_unapplied_entries_give_the_released_state_with_every_kind(frozen, expec
             assert kind.get(txn, resource["name"]) is not None
             assert kind.document_spec(get_resource(txn, kind.name, resource["name"]).spec) == resource["spec"]
         written = {kind for (kind,) in txn.query("SELECT kind FROM resource_kinds")}
-    assert {kind.name for kind in INTERNAL_KINDS} - written == set()
+    assert {kind.name for kind in INTERNAL_KINDS} - written == {
+        "RemovalVerification",
+        "StoreOutage",
+    }  # These are newer.
 
 
 def test_members_of_the_release_can_read_handshakes_and_snapshots(tmp_path):

@@ -14,12 +14,12 @@ from node.cluster import calls
 from node.cluster.calls import MEMBER_CALLS, MemberContext, PeerCall, peer_call
 from node.cluster.client import ClusterClient, UnreachableMember
 from node.cluster.this_member import ThisMember
-from node.registry.durability.replica import COPY_CALLS
+from node.gateway.peer_api import COPY_CALLS
 from node.schemas.base import NoArguments
 from node.schemas.replication import MemberLeases
 from replication.peers.directory import PeerUnreachable
 from replication.peers.messages import PeerRequest, PeerResponse
-from replication.reports import MemberReport
+from replication.placement.planner import ClusterMember
 
 ALL_CALLS: tuple[PeerCall[Any, Any, Any], ...] = (*MEMBER_CALLS, *COPY_CALLS)
 
@@ -38,8 +38,8 @@ class FakePeers:
         return PeerResponse(200, [], json.dumps(reply).encode())
 
 
-def cluster_client(peers: FakePeers) -> ClusterClient:
-    this_member = cast(ThisMember, SimpleNamespace(member="eu", region="europe", known_members={}))
+def cluster_client(peers: FakePeers, *listed: ClusterMember) -> ClusterClient:
+    this_member = cast(ThisMember, SimpleNamespace(member="eu", region="europe", read_blocking=lambda _: listed))
     return ClusterClient(this_member, ["us", "ap"], peers)
 
 
@@ -64,14 +64,13 @@ async def test_other_members_reply_or_are_reported_as_unreachable() -> None:
     ]
 
 
-async def test_local_reply_comes_first_and_can_supply_the_region_of_an_unreachable_member() -> None:
+async def test_local_reply_comes_first_and_the_state_supplies_the_region_of_an_unreachable_member() -> None:
     peers = FakePeers()
 
     @peer_call("example")
     async def example(context: MemberContext, request: NoArguments) -> MemberLeases:
         await peers.failed.wait()
-        context.this_member.known_members["ap"] = MemberReport(member="ap", region="asia", store="")
         return MemberLeases(member=context.this_member.member, region=context.this_member.region, state="ok")
 
-    results = await cluster_client(peers).call_all(example, NoArguments())
+    results = await cluster_client(peers, ClusterMember("ap", "asia", "")).call_all(example, NoArguments())
     assert [(each.member, each.region) for each in results] == [("eu", "europe"), ("ap", "asia"), ("us", "america")]

@@ -12,7 +12,8 @@ from consensus.model.policy import ReplicationPolicy, ResidencyRule
 from consensus.state.commands.blobs import DeleteBlob
 from node.api.peer import app
 from node.api.peer import batches as peer_batches
-from node.features.placement.copies.copier import KeepRequest, keep_blobs
+from node.cluster.keeping import keep
+from node.schemas.replication import KeepRequest
 from node.storage.downloads import discard_partial_copies
 from replication.fetch import batches
 from replication.peers.client import PeerClient
@@ -41,7 +42,7 @@ async def test_second_copies_arrive_in_one_batch_or_else_one_by_one(
             sizes[await us.record_blob(content, eu.store_id)] = len(content)
         us.prefer_sources(eu.store_id)
 
-        await keep_blobs.handler(us.services, KeepRequest(tuple(sizes.items()), fetch=True))
+        await keep.handler(us.services, KeepRequest(tuple(sizes.items()), "background"))
         for digest in sizes:
             await us.wait_for_blob(digest)
 
@@ -96,7 +97,7 @@ async def test_purged_blob_is_not_copied_from_a_member_that_has_yet_to_erase_it(
                 delays.setattr(batches, "MAX_BATCHES", 0)
             if state == "unsent":
                 delays.setattr(us.fetcher._batches, "send_all", lambda: None)
-            await keep_blobs.handler(us.services, KeepRequest(tuple(sizes.items()), fetch=True))
+            await keep.handler(us.services, KeepRequest(tuple(sizes.items()), "background"))
             await until(lambda: us.fetcher._copy_queue or us.fetcher._batches._unsent or is_requested.is_set())
 
             await us.proposer.propose(DeleteBlob(RepositoryName(REPOSITORY), purged))

@@ -4,20 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncGenerator
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from chaos.harness.images import IMAGE_INDEX, IMAGE_MANIFEST, digest_of
-from consensus.model.names import Digest, RepositoryName
+from consensus.model.names import Digest
 from consensus.model.policy import ReplicationPolicy, ReplicationRule, ResidencyRule
-from node.registry.durability import gate, replica
-from node.registry.durability.replica import CopyHolder
-from node.replicator.rpc import RangeComplete, RangeProgress
+from node.cluster import keeping
+from node.cluster.this_member import ThisMember
+from node.registry.durability import gate, waiting_push
 from replication.fetch.sources import BlobRequest
-from replication.peers.messages import RemoteUpload
 from tests.support.content import MIB
 from tests.support.gateway.cluster import REPOSITORY, InProcessCluster, set_roles, two_regions
 from tests.support.gateway.node import error_code, image, in_process_node, index
@@ -31,6 +30,7 @@ from tests.support.gateway.replication import (
     push_manifest,
     put_manifest,
     set_policy,
+    store_copies,
     three_regions,
 )
 from tests.support.http_server import on_uvloop
@@ -58,8 +58,8 @@ async def test_manifest_is_accepted_once_blobs_are_in_two_regions(cluster: InPro
         assert await replicas[0].has_blob(digest_of(EMPTY))
         assert blob_locations(eu, layer) == {eu.store_id, replicas[0].store_id}
         await push_manifest(eu, image(layer), "again")
-        assert copy_requests(replicas[0]) == 2
-        assert copy_requests(us) + copy_requests(ap) == 2  # The log now records which region has the copy.
+        assert copy_requests(replicas[0]) == 4  # One for each upload and for each manifest.
+        assert copy_requests(us) + copy_requests(ap) == 4  # The log now records which region has the copy.
 
 
 @on_uvloop
@@ -119,25 +119,27 @@ async def test_large_image_is_copied_with_few_requests_at_a_time(
     cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A member shares its time among the requests, so all of them would time out if there were dozens."""
-    monkeypatch.setattr(gate, "MAX_DIGESTS", 1)
+    monkeypatch.setattr(waiting_push, "MAX_DIGESTS", 1)
     async with three_regions(cluster, durable()) as (eu, us, ap):
         await set_roles((eu, us, ap), ap="edge")
         layers, active, counts = [b"%d" % number for number in range(6)], list[object](), list[int]()
         await push_blobs((eu, us, ap), EMPTY, *layers)
-        store_copies = us.services.copy_holder.store_copies
+        request_copies = waiting_push.request_copies
 
         async def counted(*arguments: Any) -> Any:
+            if arguments[1].name != "us":
+                return await request_copies(*arguments)
             active.append(arguments)
             counts.append(len(active))
             try:
-                return await store_copies(*arguments)
+                return await request_copies(*arguments)
             finally:
                 active.pop()
 
-        monkeypatch.setattr(us.services.copy_holder, "store_copies", counted)
+        monkeypatch.setattr(waiting_push, "request_copies", counted)
         await push_manifest(eu, image(*layers))
         assert all(blob_locations(eu, layer) == {eu.store_id, us.store_id} for layer in layers)
-        assert max(counts) <= gate.MAX_MEMBER_REQUESTS
+        assert max(counts) <= waiting_push.MAX_MEMBER_REQUESTS
 
 
 @on_uvloop
@@ -153,7 +155,7 @@ async def test_blobs_of_waiting_pushes_are_limited(cluster: InProcessCluster, mo
 async def test_copy_request_returns_once_all_blobs_are_stored(cluster: InProcessCluster) -> None:
     async with two_regions(cluster) as (eu, us):
         digest = Digest.parse(await eu.push(b"fetched for a push elsewhere"))
-        copy_request = us.services.copy_holder.store_copies(RepositoryName(REPOSITORY), {digest: 28}, 600.0)
+        copy_request = store_copies(us, {digest: 28}, 600.0)
         copy_task = asyncio.create_task(copy_request)
         await asyncio.sleep(0)
         await us.record_blob(b"fetched for a push elsewhere", eu.store_id)
@@ -167,8 +169,8 @@ async def test_fetching_starts_before_all_blobs_have_been_checked(
     cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """With a slow store, every request for many blobs would otherwise time out without fetching any."""
-    monkeypatch.setattr(replica, "FETCH_BATCH_SIZE", 1)
-    monkeypatch.setattr(replica, "MAX_CONCURRENT_CONFIRMS", 1)
+    monkeypatch.setattr(keeping, "BATCH_SIZE", 1)
+    monkeypatch.setattr("node.cluster.this_member.MAX_CONCURRENT_CONFIRMS", 1)
     async with two_regions(cluster) as (eu, us):
         digests = [Digest.parse(await eu.push(content)) for content in (b"one", b"two")]
         for content in (b"one", b"two"):
@@ -181,7 +183,7 @@ async def test_fetching_starts_before_all_blobs_have_been_checked(
             return confirm(digest, size_bytes)
 
         monkeypatch.setattr(us.blobs, "confirm", recording_confirm)
-        answer = await us.services.copy_holder.store_copies(RepositoryName(REPOSITORY), dict.fromkeys(digests, 3), 600)
+        answer = await store_copies(us, dict.fromkeys(digests, 3), 600)
         assert (answer.stored, {*had_first}) == (tuple(map(str, digests)), {True})
 
 
@@ -200,7 +202,7 @@ async def test_unknown_blobs_are_looked_up_in_batches(
 
         monkeypatch.setattr(this_member, "read_local", counted)
         blobs = {Digest.parse(digest_of(b"%d" % number)): 3 for number in range(100)}
-        answer = await us.services.copy_holder.store_copies(RepositoryName(REPOSITORY), blobs, 0.5)
+        answer = await store_copies(us, blobs, 0.5)
         assert answer.stored == ()
         assert len(reads) < 20
 
@@ -211,15 +213,17 @@ class CountingFetcher:
     def __init__(self) -> None:
         self.active = self.peak = 0
 
-    async def subscribe(self, request: BlobRequest, start: int, stop: int) -> AsyncGenerator[RangeProgress, None]:
+    async def fetch(self, request: BlobRequest) -> None:
         self.active += 1
         self.peak = max(self.peak, self.active)
         await asyncio.sleep(0.01)
         self.active -= 1
-        yield RangeComplete("")
 
-    async def prefetch_upload(self, upload: RemoteUpload, blob: BlobRequest | None) -> bool:
+    async def prefetch(self, requests) -> bool:
         return False
+
+    async def report(self) -> None:
+        return None
 
 
 @pytest.mark.parametrize(("gateways", "most"), [(1, 4), (8, 2), (64, 1)])
@@ -231,10 +235,9 @@ async def test_copy_fetches_leave_capacity_for_client_pulls(
         contents = [b"%d of them" % number for number in range(10)]
         digests = {Digest.parse(await us.record_blob(content, eu.store_id)): len(content) for content in contents}
         fetcher = CountingFetcher()
-        copy_holder = CopyHolder(
-            us.services.this_member, us.blobs, fetcher, us.services.copy_holder._watch, gateways=gateways
-        )
-        assert (await copy_holder.store_copies(RepositoryName(REPOSITORY), digests, 20.0)).stored == ()
+        state = us.directory / "state"
+        member = ThisMember("us", "us", state=state, blobs=us.blobs, replicator=fetcher, gateways=gateways)
+        assert (await store_copies(Mock(management=Mock(this_member=member)), digests, 20.0)).stored == ()
         assert fetcher.peak == most
 
 
@@ -357,7 +360,7 @@ async def test_slow_confirmations_are_reported_over_several_responses(
     cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Confirmation is slow on a bucket. Without partial responses, the caller would time out and make no progress."""
-    monkeypatch.setattr("node.registry.durability.replica.CONFIRM_SECONDS", 0.5)
+    monkeypatch.setattr("node.cluster.keeping.CONFIRM_SECONDS", 0.5)
     async with two_regions(cluster) as (eu, _):
         contents = [b"%d of them" % number for number in range(30)]
         digests = await asyncio.gather(*map(eu.push, contents))
@@ -370,7 +373,7 @@ async def test_slow_confirmations_are_reported_over_several_responses(
 
         monkeypatch.setattr(eu.blobs, "confirm", slow_confirm)
         while remaining:
-            answer = await eu.services.copy_holder.store_copies(RepositoryName(REPOSITORY), remaining, 0.1)
+            answer = await store_copies(eu, remaining, 0.1)
             remaining = {digest: size for digest, size in remaining.items() if str(digest) not in answer.stored}
             answers += 1
         assert answers > 1

@@ -14,7 +14,7 @@ from node.features.lifecycle.usage.usage_file import USAGE_FILE
 from node.replicator import repair
 from tests.support.gateway.cluster import REPOSITORY, ClusterNode, InProcessCluster, two_regions
 from tests.support.gateway.node import image
-from tests.support.gateway.replication import EMPTY, durable, push_manifest, set_policy
+from tests.support.gateway.replication import EMPTY, durable, form_cluster, push_manifest, set_policy
 from tests.support.http_server import on_uvloop
 from tests.support.waiting import until
 
@@ -56,6 +56,7 @@ async def test_copy_for_a_rule_counts_for_the_project_that_needs_it(cluster: InP
 @on_uvloop
 async def test_copy_for_a_durable_push_counts_for_the_project_that_pushes(cluster: InProcessCluster) -> None:
     async with two_regions(cluster) as (eu, us):
+        await form_cluster(eu, us)
         await set_policy([eu, us], durable())
         await push_shared_layer(eu, us)
         await push_manifest(eu, image(LAYER))

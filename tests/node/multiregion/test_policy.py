@@ -35,6 +35,7 @@ from tests.support.gateway.replication import (
     EMPTY,
     REPLICATION_PATH,
     explain_blob,
+    form_cluster,
     management_client,
     push_manifest,
     set_policy,
@@ -299,7 +300,8 @@ async def test_plan_reports_unsatisfiable_rules_and_unknown_regions(cluster: InP
             {"repositories": ["**"], "copies": 2, "wait_on_push": True},
         ],
     }
-    async with two_regions(cluster) as (eu, _), management_client(eu) as client:
+    async with two_regions(cluster) as (eu, us), management_client(eu) as client:
+        await form_cluster(eu, us)
         found = (await client.post(f"{REPLICATION_PATH}/policy/plan", json={"policy": policy})).json()
         assert (found["unknown_regions"], found["unsatisfiable_rules"]) == (["uss"], ["all"])
         assert found["unsatisfiable_durability"] == [{"repositories": ["hr/*"], "copies": 2, "wait_on_push": True}]
@@ -373,6 +375,7 @@ async def test_age_of_an_older_image_is_not_lag(
 async def test_blob_that_a_rule_has_replicated_is_no_single_copy(cluster: InProcessCluster) -> None:
     """The log records only the push, as it does under a DurabilityRule with one copy."""
     async with two_regions(cluster) as (eu, us), management_client(eu) as at_eu, management_client(us) as at_us:
+        await form_cluster(eu, us)
         for content in (EMPTY, b"only in eu"):
             await eu.push(content)
             await us.record_blob(content, eu.store_id)

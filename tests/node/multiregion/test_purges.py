@@ -18,7 +18,7 @@ from replication.fetch.sources import BlobRequest
 from replication.stores import StoreFull
 from tests.support.content import typed_digest
 from tests.support.gateway.cluster import REPOSITORY, InProcessCluster, first_region, two_regions
-from tests.support.gateway.replication import blob_url, management_client, until_peers_known
+from tests.support.gateway.replication import blob_url, management_client, store_copies, until_peers_known
 from tests.support.http_server import on_uvloop
 from tests.support.waiting import until
 
@@ -66,7 +66,7 @@ async def test_durable_copy_waits_until_a_deleted_blob_is_recorded_again(
             return requests
 
         monkeypatch.setattr(us.services.this_member, "blob_requests", record_after_lookup)
-        reply = await us.services.copy_holder.store_copies(APP, {DIGEST: len(SECRET)}, wait_seconds=20)
+        reply = await store_copies(us, {DIGEST: len(SECRET)}, wait_seconds=20)
         assert (reply.stored, reply.reason) == ((str(DIGEST),), "")
 
 

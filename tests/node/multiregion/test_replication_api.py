@@ -23,7 +23,14 @@ from tests.support.content import MIB
 from tests.support.gateway.cluster import REPOSITORY, ClusterNode, InProcessCluster, first_region, two_regions
 from tests.support.gateway.fake_peer import FakePeer, RangeRequest, fake_peer
 from tests.support.gateway.node import image, index
-from tests.support.gateway.replication import EMPTY, REPLICATION_PATH, explain_blob, management_client, push_manifest
+from tests.support.gateway.replication import (
+    EMPTY,
+    REPLICATION_PATH,
+    explain_blob,
+    form_cluster,
+    management_client,
+    push_manifest,
+)
 from tests.support.http_server import on_uvloop
 from tests.support.registries import Unconfirmed
 from tests.support.waiting import until
@@ -124,6 +131,7 @@ async def test_blob_report_explains_state_at_each_member(cluster: InProcessClust
 async def test_unreachable_members_are_reported_with_reason(cluster: InProcessCluster) -> None:
     cluster.add("ap").listener.close()
     async with two_regions(cluster) as (eu, us), management_client(us) as client:
+        await form_cluster(eu, us, ap="voter")
         digest = await eu.push(b"unreachable")
         await us.record_blob(b"unreachable", eu.store_id)
         assert (await explain_blob(client, digest))["eu"]["state"] == "present"
@@ -135,7 +143,7 @@ async def test_unreachable_members_are_reported_with_reason(cluster: InProcessCl
         members = (await client.get(f"{REPLICATION_PATH}/regions")).json()["members"]
         assert [(each["member"], each["region"], each["state"]) for each in members] == [
             ("us", "us", "ok"),
-            ("ap", "", "unreachable"),
+            ("ap", "ap", "unreachable"),
             ("eu", "eu", "unreachable"),
         ]
         assert all(each["reason"] for each in members[1:])

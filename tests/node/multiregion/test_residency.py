@@ -13,13 +13,13 @@ from consensus.model.policy import DurabilityRule, ReplicationPolicy, Replicatio
 from consensus.state.commands.blobs import BlobDescriptor
 from consensus.system import clock
 from node.cluster.client import ClusterClient
+from node.cluster.keeping import keep
 from node.features.placement.residency.enforcer import ResidencyEnforcer
 from node.management.controllers import create_context
 from node.metadata.watch import StateWatch
-from node.registry.durability import replica
 from replication.peers.messages import PeerRequest, PeerRequester, PeerResponse
 from replication.stores import StoreFailed
-from tests.support.gateway.cluster import REPOSITORY, ClusterNode, InProcessCluster
+from tests.support.gateway.cluster import REPOSITORY, ClusterNode, InProcessCluster, set_roles
 from tests.support.gateway.controllers import in_background
 from tests.support.gateway.policy import write_grace_period
 from tests.support.gateway.replication import blob_locations, copy_requests, set_policy, three_regions
@@ -33,13 +33,13 @@ OTHER = "hr/payroll"
 
 def deny_in_eu(*repositories: str, copies: int = 1, **fields: object) -> ReplicationPolicy:
     """Return a policy that denies these repositories in `eu` and requires `copies` regions for every push."""
-    residency = (ResidencyRule(repositories=repositories, allowed_regions=("us", "ap")),)
+    residency = (ResidencyRule(repositories=repositories, allowed_regions=("us", "ap", "sa")),)
     durable = (
         (DurabilityRule(repositories=("**",), copies=copies, wait_on_push=True, deadline_seconds=1),)
         if copies > 1
         else ()
     )
-    return ReplicationPolicy(residency=residency, durability=durable, **fields)  # type: ignore[arg-type]
+    return ReplicationPolicy(residency=residency, durability=durable, **fields)
 
 
 class InterceptingPeers:
@@ -51,7 +51,7 @@ class InterceptingPeers:
 
     async def request(self, member: str, request: PeerRequest) -> PeerResponse:
         answer = await self._peers.request(member, request)
-        if request.target == replica.copies.path and self._callback:
+        if request.target == keep.path and self._callback:
             callback, self._callback = self._callback, None
             await callback()
         return answer
@@ -59,10 +59,10 @@ class InterceptingPeers:
 
 @asynccontextmanager
 async def run_enforcer(
-    node: ClusterNode, callback: Callable[[], Awaitable[object]] | None = None
+    node: ClusterNode, callback: Callable[[], Awaitable[object]] | None = None, default_copies: int = 1
 ) -> AsyncIterator[None]:
     """Run the node's residency enforcer, with short rounds, for the duration of the block."""
-    await node.management.proposer.propose(write_grace_period(0.2))
+    await node.management.proposer.propose(write_grace_period(0.2, default_copies=default_copies))
     members = node.services.cluster
     if callback:
         assert members._peers
@@ -119,15 +119,40 @@ async def test_denied_blob_is_removed_once_enough_other_regions_have_it(cluster:
 
 @pytest.mark.usefixtures("advance_wall_clock")
 @on_uvloop
-async def test_denied_blob_is_kept_while_unknown_member_may_need_copy(cluster: InProcessCluster) -> None:
+async def test_denied_blob_is_kept_while_unreachable_member_needs_a_copy(cluster: InProcessCluster) -> None:
     cluster.add("sa").listener.close()
     async with three_regions(cluster, ReplicationPolicy()) as (eu, us, ap):
+        await set_roles((eu, us, ap), sa="voter")
         content = b"required in an unreachable region"
         await push((eu, us, ap), content)
         await set_policy((eu, us, ap), deny_in_eu("team/*", copies=3))
         async with run_enforcer(eu):
             await until(lambda: {us.store_id, ap.store_id} < blob_locations(eu, content) and copy_requests(us) > 5)
         assert eu.store_id in blob_locations(eu, content)
+
+
+@on_uvloop
+async def test_denied_blob_gets_its_default_copies_before_it_is_removed(cluster):
+    async with three_regions(cluster, ReplicationPolicy()) as (eu, us, ap):
+        digest = await push((eu, us, ap), b"needs two other stores")
+        await set_policy((eu, us, ap), deny_in_eu("team/*"))
+        async with run_enforcer(eu, default_copies=2):
+            await until(lambda: not eu.blobs.contains(digest))
+        assert blob_locations(eu, b"needs two other stores") == {us.store_id, ap.store_id}
+
+
+@on_uvloop
+async def test_corrupt_copy_is_repaired_before_the_denied_one_is_removed(cluster):
+    async with three_regions(cluster, ReplicationPolicy()) as (eu, us, ap):
+        content = b"rots in the allowed region"
+        digest = await push((eu, us, ap), content)
+        await us.push(content)
+        await eu.record_blob(content, us.store_id)
+        us.blobs.path(digest).write_bytes(content.upper())
+        await set_policy((eu, us, ap), deny_in_eu("team/*"))
+        async with run_enforcer(eu):
+            await until(lambda: not eu.blobs.contains(digest))
+        assert us.blobs.path(digest).read_bytes() == content
 
 
 @on_uvloop

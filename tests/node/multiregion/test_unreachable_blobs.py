@@ -19,8 +19,9 @@ from chaos.harness.images import (
     digest_of,
 )
 from consensus.model.names import Digest
-from node.features.placement.copies.copier import KeepRequest, keep_blobs
+from node.cluster.keeping import keep
 from node.registry.remote import reachability
+from node.schemas.replication import KeepRequest
 from replication.peers.client import PeerClient
 from replication.peers.messages import PeerRequest, PeerResponse
 from tests.support.content import typed_digest
@@ -102,7 +103,7 @@ async def test_copy_is_confirmed_only_after_it_has_been_fetched(cluster: InProce
         digest = await eu.push(b"layer")
         await us.record_blob(b"layer", eu.store_id)
         await until(lambda: us.fetcher._source.rtt_seconds(eu.store_id) < float("inf"))
-        request = KeepRequest(((digest, 5),), fetch=True)
-        assert (await keep_blobs.handler(us.services, request)).stored == ()
+        request = KeepRequest(((digest, 5),), "background")
+        assert (await keep.handler(us.services, request)).stored == ()
         await us.wait_for_blob(digest)
-        assert (await keep_blobs.handler(us.services, request)).stored == (digest,)
+        assert (await keep.handler(us.services, request)).stored == (digest,)

@@ -21,7 +21,7 @@ from replication.peers.messages import REGION_HEADER, UPLOAD_PREFETCH_STREAMS
 from tests.support.content import MIB, noise
 from tests.support.gateway.cluster import REPOSITORY, ClusterNode, InProcessCluster, two_regions
 from tests.support.gateway.node import image
-from tests.support.gateway.replication import EMPTY, durable, set_policy, until_peers_known
+from tests.support.gateway.replication import EMPTY, durable, form_cluster, set_policy
 from tests.support.http_server import on_uvloop
 from tests.support.waiting import until
 
@@ -34,7 +34,7 @@ async def durable_regions(
     cluster: InProcessCluster, policy: ReplicationPolicy | None = None
 ) -> AsyncIterator[TwoNodes]:
     async with two_regions(cluster) as (eu, us):
-        await until_peers_known(eu, us)
+        await form_cluster(eu, us)
         await set_policy((eu, us), policy or durable())
         yield eu, us
 

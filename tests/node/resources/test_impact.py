@@ -18,6 +18,7 @@ from node.features.lifecycle.retention.pulls import PullRecorder
 from node.features.loaded import IMPACT_CHECKS, KINDS
 from node.resources import impact
 from node.resources.comparison import Comparison, ImpactCheck
+from replication.placement.planner import ClusterMember
 from tests.support.access import advance_wall_clock, secured_node
 from tests.support.gateway.quotas import quota
 from tests.support.identity.project_resources import in_project, maintainer_of, projects
@@ -104,6 +105,8 @@ async def test_each_kind_reports_its_creation_and_deletion(repo: Repo) -> None:
 
 async def test_copies_and_residency_in_several_regions(repo: Repo, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("node.cluster.client.ClusterClient.regions", {"eu", "us", "ap"})
+    members = tuple(ClusterMember(region, region, region) for region in ("eu", "us", "ap"))
+    monkeypatch.setattr("node.features.placement.copies.impact.members", lambda _: members)
     copies = rule("DurabilityRule", copies=3)
     assert await preview(repo.api, copies) == [("copy", 4)]
     together = (copies, rule("Mirror", url=URL), rule("ResidencyRule", denied_regions=["us"]))

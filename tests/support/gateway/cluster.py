@@ -239,7 +239,7 @@ class InProcessCluster:
             uploads = FilesystemUploads.open(data_dir / "uploads", blobs, incarnation="test")
             state_reader = StateReader(data_dir / "state")
             stack.callback(state_reader.close)
-            replica = await stack.enter_async_context(Replica.open(log, state))
+            replica = await stack.enter_async_context(Replica.open(log, state, region=config.node.region))
             proposer, metadata_service = Proposer(replica, name), MetadataService(replica)
             await replica.sync()
             metadata_server = await stack.enter_async_context(AsyncExitStack())
@@ -247,7 +247,7 @@ class InProcessCluster:
             await metadata_server.enter_async_context(metadata_service.track_caught_up(lambda: None))
             fetcher = await stack.enter_async_context(run_replicator(spec, blobs))
             watch = await stack.enter_async_context(watching(replica, data_dir / "state"))
-            services = await connect(spec, identity, blobs, stack, watch=watch)
+            services = await connect(spec, identity, blobs, stack)
             metadata = MetadataClient(spec.metadata_socket)
             stack.push_async_callback(metadata.close)
             inputs = GatewayInputs(
@@ -308,7 +308,10 @@ async def _serve_http(gateway: Gateway, region: ClusterNode) -> AsyncIterator[Cl
 async def set_roles(nodes: Sequence[ClusterNode], **roles: Role) -> None:
     """Record the nodes and the names in `roles` as members, in each node's log. The default role is voter."""
     all_roles: dict[str, Role] = {node.name: "voter" for node in nodes}
-    members = tuple(Member(name, name, name).with_role(role) for name, role in (all_roles | roles).items())
+    regions = {node.name: node.config.node.region for node in nodes}
+    members = tuple(
+        Member(name, name, regions.get(name, name)).with_role(role) for name, role in (all_roles | roles).items()
+    )
     membership = Membership(CLUSTER_ID, 1, members)
     for node in nodes:
         await node.proposer.propose(WriteResources((ResourceWrite(MEMBERSHIP_KIND, "cluster", membership.encode()),)))

@@ -20,7 +20,7 @@ def replace_policy(views: StateReader, policy: ReplicationPolicy) -> WriteResour
     return WriteResources(tuple(writes.values()))
 
 
-def write_grace_period(seconds: float) -> WriteResources:
+def write_grace_period(seconds: float, **settings: int) -> WriteResources:
     """Return a command that replaces the cluster's settings with a grace period for garbage collection."""
-    spec = msgspec.json.encode(ClusterSettings(gc_grace_seconds=seconds))
+    spec = msgspec.json.encode(ClusterSettings(gc_grace_seconds=seconds, **settings))
     return WriteResources((ResourceWrite(SETTINGS_KIND, "default", spec),))

@@ -2,21 +2,32 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
 from typing import Any
+from unittest.mock import AsyncMock
 
 import httpx
 
 from chaos.harness import oci
 from chaos.harness.images import IMAGE_MANIFEST
+from consensus.model.members import Role
+from consensus.model.names import Digest
 from consensus.model.policy import DurabilityRule, ReplicationPolicy
 from consensus.state.commands.base import ResultStatus
+from consensus.state.commands.cluster import RaiseClusterVersion
+from consensus.state.commands.resources import ResourceWrite, WriteResources
+from consensus.version import MAX_CLUSTER_VERSION
 from node.api.management.app import ManagementApp
+from node.cluster.keeping import keep
+from node.cluster.members import publish_store
+from node.cluster.settings import SETTINGS_KIND
 from node.features.loaded import OPERATIONS
+from node.resources.kinds import SINGLETON_NAME
+from node.schemas.replication import KeepRequest, KeepResponse
 from tests.support.content import typed_digest
-from tests.support.gateway.cluster import REPOSITORY, ClusterNode, InProcessCluster, two_regions
+from tests.support.gateway.cluster import REPOSITORY, ClusterNode, InProcessCluster, set_roles, two_regions
 from tests.support.gateway.node import RequestRecorder, remember
 from tests.support.gateway.policy import replace_policy
 from tests.support.membership.member_certificates import CertificateFiles
@@ -35,25 +46,54 @@ def durable(copies: int = 2, deadline_seconds: int = 20, **fields: Any) -> Repli
 
 
 @asynccontextmanager
-async def three_regions(cluster: InProcessCluster, policy: ReplicationPolicy) -> AsyncIterator[ThreeNodes]:
+async def three_regions(
+    cluster: InProcessCluster, policy: ReplicationPolicy, default_copies: int = 1
+) -> AsyncIterator[ThreeNodes]:
     """Run the nodes `eu`, `us` and `ap` with this policy."""
     for name in ("eu", "us", "ap"):
         cluster.add(name)
     async with two_regions(cluster) as (eu, us), cluster.run_node("ap") as ap:
-        await until_peers_known(eu, us, ap)
+        await form_cluster(eu, us, ap, default_copies=default_copies)
         eu.prefer_sources(us.store_id, ap.store_id)
+        eu.services.this_member.round_trips = AsyncMock(return_value={"us": 0.0, "ap": 0.1})
         await set_policy((eu, us, ap), policy)
         yield eu, us, ap
 
 
 async def until_peers_known(*nodes: ClusterNode) -> None:
-    """Wait until each node knows the identities of all the others."""
+    """Wait until each node's replicator knows the identities of all the others."""
 
     async def knows_all(node: ClusterNode) -> bool:
-        return len(await node.services.this_member.other_members()) >= len(nodes) - 1
+        report = await node.services.replicator.report()
+        return report is not None and sum(bool(peer.store) for peer in report.members) >= len(nodes) - 1
 
     for node in nodes:
         await until(partial(knows_all, node))
+
+
+async def form_cluster(*nodes: ClusterNode, default_copies: int = 1, **others: Role) -> None:
+    """Record the nodes as members with their stores, and raise the cluster version, in each node's log.
+
+    The logs are not replicated, so tests record blobs themselves. Only pushes that wait by default use write intents.
+    """
+    await until_peers_known(*nodes)
+    await set_roles(nodes, **others)
+    settings = ResourceWrite(SETTINGS_KIND, SINGLETON_NAME, b'{"default_copies": 1}')
+    for node in nodes:
+        if default_copies == 1:
+            node.registry.intents.writer._may_hold_intent = lambda *_: False
+            await node.proposer.propose(WriteResources((settings,)))
+        await node.proposer.propose(RaiseClusterVersion(MAX_CLUSTER_VERSION))
+        for member in nodes:
+            command = node.state_reader.read_local(partial(publish_store, member.name, member.store_id))
+            await node.proposer.propose(command)
+
+
+async def store_copies(node: ClusterNode, sizes: Mapping[Digest, int], wait_seconds: float) -> KeepResponse:
+    """Ask a node for copies, as a push does."""
+    blobs = tuple((str(digest), size_bytes) for digest, size_bytes in sizes.items())
+    request = KeepRequest(blobs, "demand", repository=REPOSITORY, wait_seconds=wait_seconds)
+    return await keep.handler(node.management, request)
 
 
 async def set_policy(nodes: Sequence[ClusterNode], policy: ReplicationPolicy) -> None:
@@ -92,7 +132,7 @@ def peer_routes(node: ClusterNode) -> list[str]:
 
 def copy_requests(node: ClusterNode) -> int:
     """Return how many requests to store copies the node has finished."""
-    return peer_routes(node).count("copies")
+    return peer_routes(node).count("keep")
 
 
 @asynccontextmanager

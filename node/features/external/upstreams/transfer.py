@@ -397,7 +397,16 @@ class _ImageFetch:
             return
         condition = Condition(match=frozenset([old.digest])) if old else Condition(none_match=ANYTHING)
         tags = (tag,) if tag else ()
-        push = ManifestPush(manifest.content, manifest.media_type, manifest.digest, tags, condition, ACTOR, sparse=True)
+        push = ManifestPush(
+            manifest.content,
+            manifest.media_type,
+            manifest.digest,
+            tags,
+            condition,
+            ACTOR,
+            sparse=True,
+            waits_by_default=False,
+        )
         with suppress(TagConflict):  # A client has set the tag in the meantime.
             await self._transfers.services.registry.push_manifest(self._repository, push)
 

@@ -14,17 +14,18 @@ from consensus.errors import InvalidName
 from consensus.model.names import Digest, RepositoryName, Tag
 from consensus.proposer import current_actor
 from consensus.state.commands.base import ResultReason, ResultStatus
-from consensus.state.commands.blobs import RecordBlobs
 from consensus.state.commands.images import Promotion
 from consensus.state.read.view import ReadTxn
 from node import errors
 from node.access import Action
+from node.cluster.copy_records import record_copies
 from node.errors import Conflict, InvalidRequest, NotDurable, NotFound, Problem
 from node.features.lifecycle.promotion.plan import PromotedImage, PromotionPreview, preview_promotion, refusal_error
 from node.http.errors import ClientLimitExceeded, Overloaded
 from node.management.operation import operation
 from node.management.services import Services
 from node.registry.checks import ContentDestination, record_read, require_access
+from node.registry.manifest_push import PushCopies
 from node.registry.overwrites import is_signature_tag
 from node.registry.purposes import Purpose
 from node.registry.rules import Addition
@@ -216,16 +217,16 @@ def _resolve(pairs: list[_Pair], txn: ReadTxn) -> tuple[Promotion, ...]:
     )
 
 
-async def _wait_for_copies(services: Services, preview: PromotionPreview) -> list[RecordBlobs]:
-    """Wait for the copies that durability rules require, and return the commands that record them."""
+async def _wait_for_copies(services: Services, preview: PromotionPreview) -> list[PushCopies]:
+    """Wait for the copies that durability rules require, and return the new ones."""
     ensure_copies = services.registry.ensure_copies
     share = current_actor.get().share
-    locations = list[RecordBlobs]()
+    locations = list[PushCopies]()
     try:
         async with asyncio.timeout(COPY_WAIT_SECONDS):
             for addition in preview.additions:
                 blobs = tuple(addition.blobs)
-                locations += await ensure_copies(addition.repository, blobs, preview.policy, share)
+                locations.append(await ensure_copies(addition.repository, blobs, share))
     except (TimeoutError, errors.WriteQuorumNotMet) as error:
         raise NotDurable(
             f"nothing was promoted: the blobs are not yet in as many regions as the durability rule of "
@@ -236,7 +237,7 @@ async def _wait_for_copies(services: Services, preview: PromotionPreview) -> lis
     return locations
 
 
-async def _commit(services: Services, preview: PromotionPreview, locations: list[RecordBlobs]) -> bool:
+async def _commit(services: Services, preview: PromotionPreview, locations: list[PushCopies]) -> bool:
     """Propose the promotion, and then the new locations of its blobs. Return False if the preview is out of date."""
     for image in preview.command.images:  # A proposal can take effect although it fails, so the records come first.
         target = ContentDestination(repository=image.target)
@@ -244,8 +245,8 @@ async def _commit(services: Services, preview: PromotionPreview, locations: list
 
     result = await services.proposer.propose(preview.command)
     if result.status is ResultStatus.DONE:
-        for command in locations:  # These apply only to blobs that the target has.
-            await services.proposer.propose(command)
+        for copies in locations:
+            await record_copies(services.proposer, copies.records(result.index))
         return True
 
     if result.violation:

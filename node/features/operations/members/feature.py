@@ -14,6 +14,7 @@ def _server_parts() -> ServerParts:
         proxy_check,
         rejoin,
         removal,
+        removal_checks,
         status,
         upgrade,
     )
@@ -36,7 +37,7 @@ def _server_parts() -> ServerParts:
         ),
         peer_calls=(moves.locate, upgrade.version, status.inspect, status.relay_inspection),
         gateway_hooks=hooks.gateway_hooks,
-        internal_kinds=(InternalKind(MEMBERSHIP_KIND),),
+        internal_kinds=(InternalKind(MEMBERSHIP_KIND), InternalKind(removal_checks.VERIFICATION_KIND)),
     )
 
 

@@ -21,7 +21,6 @@ from node.cluster.roles import limited_regions
 from node.config.addresses import member_addresses
 from node.errors import Conflict, InvalidRequest, MemberUnknown
 from node.features.placement.copies.counts import current_counts
-from node.features.placement.copies.survey import survey_layout
 from node.management.operation import operation
 from node.management.services import Services
 from node.metadata.background_reads import LocalReader
@@ -80,11 +79,11 @@ async def _require_no_blobs(services: Services, name: str) -> None:
     if not require_member(membership, name).stores_blobs:
         return
 
-    layout = await survey_layout(services.cluster, services.read)
-    store = next((holder.store for holder in layout.holders if holder.name == name), "")
+    layout = await services.cluster.probe_layout(services.read)
+    store = next((member.store for member in layout.members if member.name == name), "")
     if not store:
         raise Conflict(f"{name} cannot become a witness while it is unreachable and its blobs are unknown: start it")
-    if any(holder.store == store and holder.name != name for holder in layout.staying):
+    if any(member.store == store and member.name != name for member in layout.staying):
         return
 
     counts = await current_counts(services.config, services.this_member.read_local)

@@ -1,7 +1,8 @@
 """The removal of a member.
 
-A request only marks the member as leaving. The `copies` feature then copies the blobs that only this member has, and
-the controller removes it, so a removal does not depend on the client that started it. A forced removal copies nothing.
+A request only marks the member as leaving. The `copies` feature then copies the blobs that only this member has. The
+controller verifies the copies that remain and removes the member, so a removal does not depend on the client that
+started it. A forced removal copies and verifies nothing.
 """
 
 from __future__ import annotations
@@ -30,11 +31,16 @@ from node.features.operations.members.members import (
     require_member,
     voter_warnings,
 )
+from node.features.operations.members.removal_checks import (
+    current_verification,
+    forget_verifications,
+    removal_refusal,
+    store_given_up,
+    verify_remaining_copies,
+)
 from node.features.placement.copies.api import AffectedImage, assess
 from node.features.placement.copies.counts import BlobCounts
-from node.features.placement.copies.plan import Layout
 from node.features.placement.copies.queries import load_blobs, scan
-from node.features.placement.copies.survey import survey_layout
 from node.management.controllers import Controller, ControllerContext
 from node.management.operation import operation
 from node.management.services import Services
@@ -45,6 +51,7 @@ from node.runtime.alarm import read_alarm
 from node.schemas.api import ApiRequest
 from node.schemas.base import Schema
 from node.schemas.replication import MAX_DIGESTS
+from replication.placement.planner import Layout
 
 _PATH = "/cluster/members/{member}/removal"
 PROGRESS_SECONDS = 0.25
@@ -75,8 +82,9 @@ class Removal(Schema, frozen=True):
     """The state of a member's removal.
 
     Attributes:
-        removed: Whether the member has been removed and its read lease has ended.
+        removed: Whether the member has been removed. Its last read lease ends within 3 s.
         remaining_blobs: The number of blobs that must still be copied to other members.
+        unverified_blobs: The number of the member's blobs whose remaining copies must still be read and verified.
         blocked: The reason why the removal cannot be completed at present. Empty if there is none.
         images: After a forced removal, the images that cannot be pulled until they are pushed again.
         truncated: Whether there may be more such images than are listed.
@@ -87,6 +95,7 @@ class Removal(Schema, frozen=True):
     removed: bool = False
     remaining_blobs: int = 0
     remaining_bytes: int = 0
+    unverified_blobs: int = 0
     blocked: str = ""
     warnings: tuple[str, ...] = ()
     images: tuple[AffectedImage, ...] = ()
@@ -129,15 +138,17 @@ async def get_removal(services: Services, request: MemberRequest) -> Removal:
     if membership.get(name) is None and membership.last_removed(name):
         if is_this_member:
             return Removal(name, leaving=True)
-        await services.proposer.propose(RemoveLeaseHolder(name))  # This returns when the lease has ended.
+        await services.proposer.propose(RemoveLeaseHolder(name))  # It gets no new lease.
         warnings = voter_warnings(membership) + await read(token_warnings)
         return Removal(name, removed=True, warnings=tuple(warnings))
 
     require_member(membership, name)
-    layout = await survey_layout(services.cluster, services.this_member.read_local)
-    if all(holder.name != name for holder in layout.holders):  # It was removed during the survey.
+    layout = await services.cluster.probe_layout(services.this_member.read_local)
+    if all(member.name != name for member in layout.members):  # It was removed during the survey.
         return await get_removal.handler(services, request)
-    return await _progress(services.this_member.read_local, membership, layout, name)
+    removal = await _progress(services.this_member.read_local, membership, layout, name)
+    verification = await read(partial(current_verification, layout, name))
+    return replace(removal, blocked=removal.blocked or verification.problem)
 
 
 @operation("DELETE", _PATH, Action.MANAGE, InvalidRequest, Conflict)
@@ -155,7 +166,7 @@ async def _remove_by_force(services: Services, request: RemovalRequest) -> Remov
     warnings = voter_warnings(membership)
     warnings += await revoke_access(services, name)
 
-    layout = await survey_layout(services.cluster, services.read)
+    layout = await services.cluster.probe_layout(services.read)
     counts = await BlobCounts().updated(services.this_member.read_local)
     safety = await assess(services.this_member.read_local, services.cluster, layout, counts)
     return Removal(name, removed=True, warnings=tuple(warnings), images=safety.images, truncated=safety.truncated)
@@ -250,6 +261,7 @@ async def remove_leaving_members(context: ControllerContext) -> None:
     leaving_since: dict[str, float] = {}
     while True:
         leaving = await context.read_local(_leaving_members)
+        await forget_verifications(context)
         if not leaving:
             leaving_since.clear()
             leaving = await context.until(_leaving_members, MEMBERSHIP)
@@ -276,7 +288,7 @@ def _leaving_members(txn: ReadTxn) -> list[str]:
 
 
 async def finish_removal(context: ControllerContext, name: str, *, waits_for_intents: bool = True) -> None:
-    """Remove a leaving member if no blob depends on it any more.
+    """Remove a leaving member if no blob depends on it any more, and the copies that remain are intact.
 
     An upload is not acknowledged if its member is leaving when it has been recorded, so the scan misses none. With
     `waits_for_intents`, a member that is reachable first ends its write intents.
@@ -290,8 +302,8 @@ async def finish_removal(context: ControllerContext, name: str, *, waits_for_int
     if membership is None or member is None or not member.leaving:
         return
 
-    layout = await survey_layout(context.cluster, context.read_local)
-    is_reachable = any(holder.name == name and holder.reachable for holder in layout.holders)
+    layout = await context.cluster.probe_layout(context.read_local)
+    is_reachable = any(other.name == name and other.reachable for other in layout.members)
     intents = await context.read_local(partial(intents_of, member=name))
     if waits_for_intents and is_reachable and intents:
         return
@@ -299,13 +311,14 @@ async def finish_removal(context: ControllerContext, name: str, *, waits_for_int
     removal = await _progress(context.read_local, membership, layout, name)
     if removal.blocked:
         raise Conflict(removal.blocked)
+    if removal.remaining_blobs or not await verify_remaining_copies(context, layout, name):
+        return
 
     def change(current: Membership) -> Membership:
         is_unchanged = current.members == membership.members  # Otherwise the scan is outdated.
         return current.without(name, revoke_ms=clock.cluster_ms()) if is_unchanged else current
 
-    if not removal.remaining_blobs:
-        await change_membership(context.read_local, context.metadata, change)
+    await change_membership(context.read_local, context.metadata, change)
 
 
 def _with_leaving(name: str, leaving: bool, membership: Membership) -> Membership:
@@ -317,18 +330,28 @@ def _with_leaving(name: str, leaving: bool, membership: Membership) -> Membershi
 
 async def _progress(read_local: LocalReader, membership: Membership, layout: Layout, name: str) -> Removal:
     layout = layout.with_leaving(name)
+    verified_id = (await read_local(partial(current_verification, layout, name))).last_id
+    given_up = store_given_up(layout, name)
     blobs = 0
     size_bytes = 0
+    unverified = 0
     sample = list[int]()
     async for group in scan(read_local):
+        if given_up in group.stores:
+            unverified += sum(blob_id > verified_id for blob_id in group.ids)
         if layout.depends_on(name, group.stores):
             blobs += group.blobs
             size_bytes += group.size_bytes
             sample += group.ids[: MAX_DIGESTS - len(sample)]
 
-    blocked = await read_local(lambda txn: layout.removal_refusal(name, membership, load_blobs(txn, sample)))
-    is_leaving = require_member(membership, name).leaving
-    return Removal(name, leaving=is_leaving, remaining_blobs=blobs, remaining_bytes=size_bytes, blocked=blocked)
+    return Removal(
+        name,
+        leaving=require_member(membership, name).leaving,
+        remaining_blobs=blobs,
+        remaining_bytes=size_bytes,
+        unverified_blobs=unverified,
+        blocked=await read_local(lambda txn: removal_refusal(layout, name, membership, load_blobs(txn, sample))),
+    )
 
 
 CONTROLLER = Controller("member-removal", remove_leaving_members)

@@ -21,13 +21,12 @@ from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.access import Action
 from node.cluster.client import UnreachableMember
+from node.cluster.members import read_layout
 from node.cluster.roles import limited_roles
 from node.config.addresses import parse_ip, split_address
 from node.errors import Conflict, NotFound
 from node.features.operations.regions.plan import DrainProgress, next_drain
-from node.features.placement.copies.plan import Layout
 from node.features.placement.copies.queries import load_blobs, scan
-from node.features.placement.copies.survey import read_layout, survey
 from node.health.effects import faults
 from node.management.member_health import HealthRequest, MemberHealth, member_health
 from node.management.operation import operation
@@ -37,6 +36,7 @@ from node.metadata.drains import DRAIN_KIND, Drain, active_drains, stored_drains
 from node.schemas.api import ApiRequest
 from node.schemas.base import Schema
 from node.schemas.replication import MAX_DIGESTS
+from replication.placement.planner import Layout, plan_copies
 
 MAX_ATTEMPTS = 5
 _PATH = "/regions/{region}/drain"
@@ -162,7 +162,7 @@ async def get_drain(services: Services, request: RegionRequest) -> DrainStatus:
     """Get the progress of a region's drain, and whether it is safe to stop the region. This works without a quorum."""
     region = request.region
     # The members are queried before the state is read, so that it includes the blobs of every finished upload.
-    reports, stores = await asyncio.gather(_query_members(services, region), survey(services.cluster))
+    reports, probes = await asyncio.gather(_query_members(services, region), services.cluster.probe())
     leader = None
     with suppress(LogUnavailable):
         await services.metadata.sync()
@@ -175,7 +175,7 @@ async def get_drain(services: Services, request: RegionRequest) -> DrainStatus:
 
     # The intents are read first, so that the blobs of one that ends meanwhile are counted.
     intents = await services.this_member.read_local(partial(intents_on, repository=None))
-    layout = await services.this_member.read_local(partial(read_layout, stores))
+    layout = await services.this_member.read_local(partial(read_layout, probes))
     dependent = await _dependent_blobs(services.this_member.read_local, layout, region)
     progress = DrainProgress(
         region=region,
@@ -306,7 +306,8 @@ async def _dependent_blobs(read_local: LocalReader, layout: Layout, region: str)
                 sample += group.ids[: MAX_DIGESTS - len(sample)]
 
     for blob in await read_local(partial(load_blobs, ids=sample)):
-        targets = (holder for holder in layout.targets(blob) if holder.region not in layout.drained)
+        plan = plan_copies(layout, blob.stores, blob.repositories)
+        targets = (member for member in plan.targets if member.region not in layout.drained)
         if layout.drained_sources(blob.stores) and not any(targets):
             return _DependentBlobs(blobs, size_bytes, stuck_blob=f"{blob.repositories[0]}@{blob.digest}")
     return _DependentBlobs(blobs, size_bytes)

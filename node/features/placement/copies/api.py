@@ -20,9 +20,7 @@ from node.cluster import calls
 from node.cluster.client import ClusterClient
 from node.cluster.inventory_db import advertised_anywhere
 from node.features.placement.copies.counts import BlobCounts, current_counts
-from node.features.placement.copies.plan import Blob, Layout
 from node.features.placement.copies.queries import blob_ids, load_blobs
-from node.features.placement.copies.survey import read_layout, survey
 from node.features.placement.copies.unrecorded import without_copied_blobs
 from node.health.checks import Check
 from node.health.effects import failures
@@ -33,6 +31,7 @@ from node.metadata.background_reads import LocalReader
 from node.schemas.api import ApiRequest
 from node.schemas.base import NoArguments, Schema
 from node.schemas.replication import MAX_DIGESTS, BlobPresence, DigestsRequest, MemberStatus
+from replication.placement.planner import Blob, Layout
 from replication.reports import RepairReport
 
 MAX_IMAGES = 1000
@@ -79,7 +78,7 @@ class BlobSafety(Schema, frozen=True):
         lost_blobs: The number of blobs of images that no member has.
         unreachable_blobs: The number of blobs of images that only unreachable members have.
         truncated: Whether there may be more images than are listed.
-        default_copies: The number of regions that should store a blob if no DurabilityRule matches.
+        default_copies: The number of copies that a blob should have if no DurabilityRule matches.
     """
 
     single_copy_blobs: int
@@ -96,11 +95,11 @@ class BlobSafety(Schema, frozen=True):
 @operation("GET", "/cluster/blobs", Action.INSPECT)
 async def get_blob_safety(services: Services, _: ApiRequest) -> BlobSafety:
     """Count the blobs that have only one copy, and list up to 1,000 images whose blobs are lost or unreachable."""
-    replies, failing, repairs = await asyncio.gather(
-        survey(services.cluster), _members_with_failed_store(services), _repair_reports(services.cluster)
+    probes, failing, repairs = await asyncio.gather(
+        services.cluster.probe(), _members_with_failed_store(services), _repair_reports(services.cluster)
     )
-    usable_replies = {member: None if member in failing else reply for member, reply in replies.items()}
-    layout = await services.read(partial(read_layout, usable_replies))
+    usable = {member: round_trips for member, round_trips in probes.items() if member not in failing}
+    layout = await services.cluster.layout(services.read, usable)
     counts = await current_counts(services.config, services.this_member.read_local)
     counts = await without_copied_blobs(services.config, services.this_member.read_local, layout, counts)
     return await assess(services.this_member.read_local, services.cluster, layout, counts, repairs)
@@ -126,7 +125,7 @@ async def assess(
         await missing.add_lost_files(report)
 
     members = _single_copies(layout, counts)
-    by_store = {holder.store: member for holder, member in zip(layout.holders, members, strict=True)}
+    by_store = {member.store: row for member, row in zip(layout.members, members, strict=True)}
     ages = [member.oldest_seconds for member in members if member.oldest_seconds is not None]
     images = sorted(missing.images.values(), key=lambda image: (image.repository, image.tags, image.digest))
     return BlobSafety(
@@ -156,12 +155,12 @@ async def _repair_reports(cluster: ClusterClient) -> list[RepairReport]:
 
 
 def _single_copies(layout: Layout, counts: BlobCounts) -> list[MemberBlobs]:
-    """Return the blobs that only each holder's store has, in the order of the holders.
+    """Return the blobs that only each member's store has, in the order of the members.
 
     A copy in an unreachable store counts only if no reachable store has one.
     """
     counted_stores = cache(layout.counted_stores)
-    reachable_stores = {holder.store for holder in layout.holders if holder.reachable}
+    reachable_stores = {member.store for member in layout.members if member.reachable}
     groups_by_store = defaultdict(list)
     for group in counts.groups():
         stores = counted_stores(group.stores & reachable_stores) or counted_stores(group.stores)
@@ -169,21 +168,21 @@ def _single_copies(layout: Layout, counts: BlobCounts) -> list[MemberBlobs]:
             (only_store,) = stores
             groups_by_store[only_store].append(group)
 
-    members = []
-    for holder in layout.holders:
-        groups = groups_by_store[holder.store]
+    rows = []
+    for member in layout.members:
+        groups = groups_by_store[member.store]
         oldest_ms = min((group.oldest_ms for group in groups), default=None)
-        member = MemberBlobs(
-            member=holder.name,
-            region=holder.region,
-            reachable=holder.reachable,
-            leaving=holder.leaving,
+        row = MemberBlobs(
+            member=member.name,
+            region=member.region,
+            reachable=member.reachable,
+            leaving=member.leaving,
             single_copy_blobs=sum(group.blobs for group in groups),
             single_copy_bytes=sum(group.size_bytes for group in groups),
             oldest_seconds=None if oldest_ms is None else abs(clock.cluster_ms() - oldest_ms) / 1000,
         )
-        members.append(member)
-    return members
+        rows.append(row)
+    return rows
 
 
 _State = Literal["lost", "unreachable"]
@@ -254,7 +253,7 @@ class _MissingBlobs:
             return list(blobs)
 
         request = DigestsRequest(digests=tuple(map(str, digests)), include_report=False)
-        names = [holder.name for holder in self._layout.holders if holder.reachable]
+        names = [member.name for member in self._layout.members if member.reachable]
         present: set[str] = set()
         for reply in await self._cluster.call_each(names, calls.blob_presence, request):
             if isinstance(reply, BlobPresence):
@@ -267,7 +266,7 @@ class _MissingBlobs:
             if manifests:
                 self.blobs[state] += 1
 
-            members = {holder.name for holder in self._layout.holders_of(blob.stores)}
+            members = {member.name for member in self._layout.members_using(blob.stores)}
             members |= {name for store, name in self._layout.former.items() if store in blob.stores}
             for repository, digest in manifests:
                 self._add_image(txn, repository, digest, state, members)

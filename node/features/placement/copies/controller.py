@@ -1,4 +1,4 @@
-"""The controller that records the members' stores and keeps enough copies of every blob.
+"""The controller that keeps enough copies of every blob, and the one that reports the blobs at risk.
 
 New blobs are found through an index, within a fraction of a second. Older blobs are examined when the members or the
 rules change, and otherwise rarely. Nothing is saved, because a new leader starts with a scan.
@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+from contextlib import aclosing
 from functools import partial
 
 from consensus.model.policy import POLICY_KINDS
@@ -16,25 +17,25 @@ from consensus.state.read.cluster import get_membership
 from consensus.state.read.events import EventType, latest_cursor
 from consensus.system import clock
 from consensus.system.tasks import run_all
+from node.cluster.copy_records import CopyRecorder
+from node.cluster.members import OUTAGE_KIND, STORES_KIND, Probes, read_layout
 from node.cluster.roles import edge_names
 from node.cluster.settings import SETTINGS_KIND
-from node.cluster.stores import STORES_KIND
 from node.features.placement.copies.api import assess
 from node.features.placement.copies.copier import BATCH_SIZE, STEP_SIZE, Copier
 from node.features.placement.copies.counts import BlobCounts, current_counts, save_counts
 from node.features.placement.copies.metrics import SINGLE_COPY_AGE_SECONDS, SINGLE_COPY_BYTES
-from node.features.placement.copies.plan import Layout
 from node.features.placement.copies.queries import BlobGroup, blob_ids_in_projects, changed_blobs, last_blob_change
-from node.features.placement.copies.survey import Replies, read_layout, record_stores, survey
 from node.features.placement.copies.unrecorded import without_copied_blobs
 from node.management.controllers import Controller, ControllerContext
 from node.metadata.drains import DRAIN_KIND
 from node.metadata.watch import MEMBERSHIP
 from node.telemetry import metrics
+from replication.placement.planner import Layout
 
 SURVEY_SECONDS = 3.0
 REPORT_SECONDS = 5.0
-URGENT_SECONDS = 1.0  # Replaces these two while the store of a member is unknown, or blobs are missing.
+URGENT_SECONDS = 1.0  # The pause between two reports while blobs are missing.
 MAX_REQUESTS_PER_SECOND = 2  # From one member to all others together, for its reports.
 MAX_FULLY_QUERIED_PEERS = 4  # With more, a report asks only about the missing blobs that some member advertises.
 STEP_SECONDS = 0.25  # The pause between two steps of the copier while copies are in progress.
@@ -54,9 +55,10 @@ async def keep_blobs_safe(context: ControllerContext) -> None:
     if not context.config.cluster.members:
         return
     await context.until(get_membership, MEMBERSHIP)
-    replies = await survey(context.cluster)
-    layout = await context.read_local(partial(read_layout, replies))
-    await _CopyController(context, replies, layout).run()
+    probes = await context.cluster.probe()
+    layout = await context.read_local(partial(read_layout, probes))
+    async with aclosing(CopyRecorder(context.proposer)) as recorder:
+        await _CopyController(context, Copier(context, recorder), probes, layout).run()
 
 
 async def report_blobs(context: ControllerContext) -> None:
@@ -106,13 +108,13 @@ class _Reporter:
         self._last_seconds = self._ended_at - started_at
 
     async def _survey(self) -> Layout:
-        config = self._context.config
-        replies = await survey(self._context.cluster)
-        self.peers = len(replies) - 1
-        unreported = {config.node.name, *await self._context.read_local(edge_names)}  # An edge may be switched off.
-        reachable = {name: reply is not None for name, reply in replies.items() if name not in unreported}
+        probes = await self._context.cluster.probe()
+        others = list(self._context.cluster.others)
+        self.peers = len(others)
+        edges = await self._context.read_local(edge_names)  # An edge may be switched off.
+        reachable = {name: name in probes for name in others if name not in edges}
         metrics.replace_series(metrics.metrics().peer_reachable, reachable)
-        return await self._context.read_local(partial(read_layout, replies))
+        return await self._context.read_local(partial(read_layout, probes))
 
     async def _set_gauges(self, layout: Layout) -> None:
         # Every member reports, so asking all members about every missing blob grows with the square of their number.
@@ -130,23 +132,21 @@ class _Reporter:
 
 
 class _CopyController:
-    """The loops that survey the members, copy blobs, record the copies, and search the older blobs."""
+    """The loops that survey the members, copy blobs, and search the older blobs."""
 
-    def __init__(self, context: ControllerContext, replies: Replies, layout: Layout) -> None:
+    def __init__(self, context: ControllerContext, copier: Copier, probes: Probes, layout: Layout) -> None:
         self._context = context
-        self._replies = replies
+        self._probes = probes
         self._layout = layout
-        self._copier = Copier(context)
+        self._copier = copier
         self._copy_needed = context.watch(
-            last_blob_change, MEMBERSHIP, STORES_KIND, DRAIN_KIND, *POLICY_KINDS, SETTINGS_KIND
+            last_blob_change, MEMBERSHIP, STORES_KIND, OUTAGE_KIND, DRAIN_KIND, *POLICY_KINDS, SETTINGS_KIND
         )
         self._stepped = asyncio.Event()  # Set after each step of the copier, of which each survey causes one.
 
     async def run(self) -> None:
         cursor = await self._context.read_local(lambda txn: txn.applied)
-        await run_all(
-            [self._survey(), self._copy(cursor), self._copier.record_copies(), self._scan(), self._follow_renames()]
-        )
+        await run_all([self._survey(), self._copy(cursor), self._scan(), self._follow_renames()])
 
     async def _follow_renames(self) -> None:
         """Request a scan after a rename, because the new name can need more copies."""
@@ -156,19 +156,15 @@ class _CopyController:
                 self._copier.has_skipped = True
 
     async def _survey(self) -> None:
-        changes = self._context.watch(MEMBERSHIP)
+        changes = self._context.watch(MEMBERSHIP, STORES_KIND)
         while True:
-            if command := await self._context.read_local(partial(record_stores, self._replies)):
-                await self._context.proposer.propose(command)
-
-            knows_all_stores = all(holder.store for holder in self._layout.staying)
-            await changes.wait(SURVEY_SECONDS if knows_all_stores else URGENT_SECONDS)
-            self._replies = await survey(self._context.cluster)
+            await changes.wait(SURVEY_SECONDS)
+            self._probes = await self._context.cluster.probe()
             self._copy_needed.wake()
 
     async def _copy(self, cursor: int) -> None:
         while True:
-            self._layout = await self._context.read_local(partial(read_layout, self._replies))
+            self._layout = await self._context.read_local(partial(read_layout, self._probes))
             cursor, changed = await self._context.read_local(partial(changed_blobs, after=cursor, limit=MAX_PENDING))
             self._copier.add_changed(dict(changed), MAX_PENDING)
             if len(changed) == MAX_PENDING:

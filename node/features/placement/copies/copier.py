@@ -1,63 +1,37 @@
-"""Makes the copies that `plan` asks for, and records them in the log."""
+"""Makes the copies that `plan_copies` asks for, and records them in the log."""
 
 from __future__ import annotations
 
-import asyncio
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
-from contextlib import suppress
-from typing import Annotated, NamedTuple
+from typing import NamedTuple
 
-from msgspec import Meta
-
-from consensus.model.names import Digest, StoreId
-from consensus.state.commands.blobs import BlobCopy, RecordCopies
+from consensus.model.names import StoreId
+from consensus.state.commands.blobs import BlobCopy
 from consensus.system import clock
 from consensus.system.tasks import run_all
 from consensus.system.turns import in_turns
-from node.cluster.calls import MemberContext, peer_call
+from node.cluster.copy_records import CopyRecorder
+from node.cluster.keeping import blob_sizes, request_copies
 from node.features.placement.copies.metrics import COPY_TIMEOUTS
-from node.features.placement.copies.plan import Blob, Holder, Layout
 from node.features.placement.copies.queries import load_blobs
 from node.management.controllers import ControllerContext
-from node.schemas.base import Schema
-from node.schemas.replication import MAX_DIGESTS, DigestText, StoreCopiesResponse
-from replication.stores import StoreError
+from node.schemas.replication import (
+    CopyPriority,
+    KeepRequest,
+    KeepResponse,
+)
+from replication.placement.planner import Blob, ClusterMember, Layout, plan_copies
+from replication.placement.rules import waits_by_default
 
 BATCH_SIZE = 256  # The number of blobs in one request to a member.
 STEP_SIZE = 8 * BATCH_SIZE  # The number of blobs that are handled in one step, whose requests are concurrent.
 MAX_UNRECORDED = 2 * STEP_SIZE  # No step starts while the records of this many copies are on their way to the log.
-RECORD_SECONDS = 1.0  # The interval at which copies are recorded, unless they fill a command.
+HEAD_START_SECONDS = 2.0  # A push that waits for the second copy of a new blob gets this long to make and record it.
 REQUEUE_SECONDS = 2.0  # In a step of several requests, a member is asked to fetch a blob only this often.
 MAX_POLL_SECONDS = 2.0  # The longest interval between two requests about the same blob.
 STALL_SECONDS = 30.0  # Other members are preferred to one that has received nothing for this long.
 GIVE_UP_SECONDS = 120.0  # A blob is then left to the next scan, although its transfer continues.
-
-
-class KeepRequest(Schema, frozen=True):
-    """A request to confirm blobs, given as digest and size. With `fetch`, the missing ones are queued."""
-
-    blobs: Annotated[tuple[tuple[DigestText, int], ...], Meta(max_length=MAX_DIGESTS)]
-    fetch: bool
-
-
-@peer_call("blobs/keep")
-async def keep_blobs(context: MemberContext, request: KeepRequest) -> StoreCopiesResponse:
-    """Return which of the blobs the member stores durably, and start to fetch the others in the background."""
-    sizes = {Digest.parse(text): size_bytes for text, size_bytes in request.blobs}
-    stored = await context.this_member.confirm(sizes)
-    missing = [digest for digest in sizes if digest not in stored]
-    received_bytes = 0
-    if missing and request.fetch:
-        await context.this_member.queue_copies(missing)
-        received_bytes = await context.this_member.received_bytes(missing)
-    return StoreCopiesResponse(
-        context.this_member.member,
-        context.this_member.region,
-        context.this_member.store_id,
-        tuple(map(str, stored)),
-        received_bytes=received_bytes,
-    )
 
 
 class _Pending(NamedTuple):
@@ -82,15 +56,11 @@ class _Progress(NamedTuple):
 
 
 class Copier:
-    """The blobs that may need a copy. `has_skipped` is set when one is dropped although it still needs a copy.
+    """The blobs that may need a copy. `has_skipped` is set when one is dropped although it still needs a copy."""
 
-    `record_copies` must run alongside the steps, so that a step does not wait for the log.
-    """
-
-    def __init__(self, context: ControllerContext) -> None:
+    def __init__(self, context: ControllerContext, recorder: CopyRecorder) -> None:
         self._context = context
-        self._confirmed = asyncio.Queue[BlobCopy]()
-        self._unrecorded: set[Digest] = set()  # The blobs of those copies, and of the ones that are being proposed.
+        self._recorder = recorder
         self._read_index = 0  # An index that had been applied before the current step asked any member.
         self.pending: dict[int, _Pending] = {}  # By row id.
         self.has_skipped = False
@@ -120,23 +90,26 @@ class Copier:
 
     async def step(self, layout: Layout) -> None:
         """Request the next copy of each blob that is due, and record the copies that are complete."""
-        if not self.pending or len(self._unrecorded) >= MAX_UNRECORDED:
+        if not self.pending or len(self._recorder.unrecorded) >= MAX_UNRECORDED:
             return
         now = clock.monotonic()
         due = self._take_due(now)
-        unrecorded = set(self._unrecorded)  # A record that is applied during the read may be missing from its result.
+        # A record that is applied during the read may be missing from its result.
+        unrecorded = set(self._recorder.unrecorded)
         self._read_index, blobs = await self._context.read_local(
             lambda txn: (txn.applied, load_blobs(txn, list(due), layout.may_need_copy))
         )
 
-        batches = defaultdict[tuple[Holder, bool], list[Blob]](list)  # By member, and by whether it is asked to fetch.
+        batches = defaultdict[tuple[ClusterMember, bool], list[Blob]](
+            list
+        )  # By member, and by whether it is asked to fetch.
         unreadable: list[Blob] = []
-        targets_by_placement: dict[tuple[frozenset[str], tuple[str, ...]], list[Holder]] = {}
+        targets_by_placement: dict[tuple[frozenset[str], tuple[str, ...]], Sequence[ClusterMember]] = {}
         turns = {blob_id: turn for turn, blob_id in enumerate(due)}
         for blob in sorted(blobs, key=lambda blob: turns[blob.id]):
             placement = (blob.stores, blob.repositories)
             if placement not in targets_by_placement:
-                targets_by_placement[placement] = layout.targets(blob)
+                targets_by_placement[placement] = plan_copies(layout, *placement).targets
             targets = targets_by_placement[placement]
             pending = due[blob.id]
 
@@ -145,6 +118,13 @@ class Copier:
             elif not layout.is_readable(blob.stores):
                 if targets or layout.is_lost(blob.stores):
                     unreadable.append(blob)
+            elif (
+                targets
+                and pending.project
+                and now - pending.added_at < HEAD_START_SECONDS
+                and _is_left_to_push(layout, blob)
+            ):
+                self.pending[blob.id] = pending._replace(due_at=pending.added_at + HEAD_START_SECONDS)
             elif targets and now - pending.added_at > GIVE_UP_SECONDS:
                 self.has_skipped = True
                 COPY_TIMEOUTS.inc()
@@ -159,28 +139,10 @@ class Copier:
                     queued_at=now if fetch else pending.queued_at,
                 )
 
-        await run_all(self._request(holder, batch, fetch=fetch) for (holder, fetch), batch in batches.items())
+        await run_all(self._request(member, batch, fetch=fetch) for (member, fetch), batch in batches.items())
         await self._record_cached_copies(layout, unreadable)
         if not self.pending:
             self._progress.clear()
-
-    async def record_copies(self) -> None:
-        """Propose the confirmed copies until cancelled. The first one after a pause is proposed at once.
-
-        Raises:
-            RegistryError, LogFull, LogUnavailable: a proposal failed.
-        """
-        while True:
-            copies = [await self._confirmed.get()]
-            while not self._confirmed.empty():
-                copies.append(self._confirmed.get_nowait())
-
-            next_at = clock.monotonic() + RECORD_SECONDS
-            batches = [copies[start : start + BATCH_SIZE] for start in range(0, len(copies), BATCH_SIZE)]
-            await run_all(self._context.propose(RecordCopies(tuple(batch))) for batch in batches)
-            self._unrecorded.difference_update(copy.digest for copy in copies)
-            if len(copies) < BATCH_SIZE:
-                await asyncio.sleep(next_at - clock.monotonic())
 
     def _take_due(self, now: float) -> dict[int, _Pending]:
         due_ids = [blob_id for blob_id, pending in self.pending.items() if pending.due_at <= now]
@@ -189,38 +151,31 @@ class Copier:
 
     async def _record_cached_copies(self, layout: Layout, unreadable: list[Blob]) -> None:
         """Record a cached copy of each blob, which may be all that is left of it. It is then never evicted."""
-        for holder in layout.available:
+        for member in layout.available:
             if unreadable:
-                unreadable = await self._request(holder, unreadable, fetch=False)
+                unreadable = await self._request(member, unreadable, fetch=False)
         if unreadable:
             self.has_skipped = True
 
-    async def _request(self, holder: Holder, batch: list[Blob], *, fetch: bool) -> list[Blob]:
+    async def _request(self, member: ClusterMember, batch: list[Blob], *, fetch: bool) -> list[Blob]:
         """Ask a member about the blobs, queue the records of those that it has confirmed, and return the others."""
-        sizes = [(str(blob.digest), blob.size_bytes) for blob in batch]
-        parts = (tuple(sizes[start : start + BATCH_SIZE]) for start in range(0, len(sizes), BATCH_SIZE))
-        replies = await run_all(self._call(holder, KeepRequest(part, fetch)) for part in parts)
+        priority: CopyPriority = "background" if fetch else "none"
+        parts = (blob_sizes(batch[start : start + BATCH_SIZE]) for start in range(0, len(batch), BATCH_SIZE))
+        cluster = self._context.cluster
+        results = await run_all(request_copies(cluster, member, KeepRequest(part, priority)) for part in parts)
+        replies = [reply for reply in results if isinstance(reply, KeepResponse)]  # A failure is a lack of progress.
         stored = {digest for reply in replies for digest in reply.stored}
         if fetch or stored:
             received_bytes = sum(reply.received_bytes for reply in replies)
-            self._track_progress(holder.name, received_bytes, has_stored=bool(stored))
+            self._track_progress(member.name, received_bytes, has_stored=bool(stored))
 
         unconfirmed = []
         for blob in batch:
             if str(blob.digest) in stored:
-                self._confirmed.put_nowait(BlobCopy(blob.digest, StoreId(holder.store), self._read_index))
-                self._unrecorded.add(blob.digest)
+                self._recorder.add([BlobCopy(blob.digest, StoreId(member.store), self._read_index)])
             else:
                 unconfirmed.append(blob)
         return unconfirmed
-
-    async def _call(self, holder: Holder, request: KeepRequest) -> StoreCopiesResponse:
-        """Send one request. If it fails, return a reply that confirms nothing."""
-        with suppress(StoreError):  # A failure of this member's own store counts as a lack of progress, like any other.
-            (result,) = await self._context.cluster.call_each([holder.name], keep_blobs, request)
-            if isinstance(result, StoreCopiesResponse) and result.store_id == holder.store:
-                return result
-        return StoreCopiesResponse(holder.name, holder.region, holder.store)
 
     def _track_progress(self, member: str, received_bytes: int, *, has_stored: bool) -> None:
         now = clock.monotonic()
@@ -232,3 +187,9 @@ class Copier:
         elif now - previous.since > STALL_SECONDS:
             self._stalled_at[member] = now
             del self._progress[member]
+
+
+def _is_left_to_push(layout: Layout, blob: Blob) -> bool:
+    """Return whether the push of a new blob is making its second copy. The copier might choose another store for it."""
+    is_ordinary = len(blob.stores) == 1 and not layout.drained and all(not member.leaving for member in layout.members)
+    return is_ordinary and waits_by_default(layout.policy, blob.repositories[0], layout.default_copies)

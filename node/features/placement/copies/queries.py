@@ -10,8 +10,8 @@ from typing import NamedTuple
 from consensus.model.names import Digest
 from consensus.state.read.view import ReadTxn
 from consensus.system import clock
-from node.features.placement.copies.plan import Blob
 from node.metadata.background_reads import LocalReader, throttle
+from replication.placement.planner import Blob
 
 PAGE_SIZE = 2000  # Page n has the blobs whose row id, divided by this, is n.
 MAX_REPOSITORIES = 64  # A blob that is in more repositories follows the rules of the oldest ones.
@@ -40,6 +40,10 @@ _CHANGED_IN_TURNS = (
 _IN_PROJECTS = (
     "SELECT DISTINCT l.blob FROM links l CROSS JOIN repositories r ON r.id = l.repository"  # noqa: S608
     f" WHERE l.blob IN (SELECT value FROM json_each(?2)) AND {_PROJECT} IN (SELECT value FROM json_each(?1))"
+)
+_IN_STORE = (
+    "SELECT id FROM blobs b WHERE id > ? AND +mod_index > ? AND EXISTS (SELECT 1 FROM blob_locations h"
+    " WHERE h.blob = b.id AND h.store = (SELECT id FROM stores WHERE name = ?)) ORDER BY id LIMIT ?"
 )
 _IS_DENIED = "(SELECT min(repository IN (SELECT value FROM json_each(?1))) FROM links WHERE blob = b.id)"
 _DENIED_BLOBS = f"SELECT id FROM blobs b WHERE id IN (SELECT value FROM json_each(?2)) AND {_IS_DENIED}"  # noqa: S608
@@ -101,6 +105,16 @@ def blob_ids(txn: ReadTxn, digests: Sequence[Digest]) -> list[int]:
     """Return the row ids of those of the blobs that the state knows."""
     rows = txn.unobserved_rows_in("SELECT id FROM blobs WHERE digest IN", [digest.packed for digest in digests])
     return [blob_id for (blob_id,) in rows]
+
+
+def blobs_in_store(txn: ReadTxn, store: str, *, after_id: int, limit: int, changed_after: int = 0) -> list[int]:
+    """Return the next row ids of the blobs that are recorded in a store, and have changed since a log index."""
+    return [blob_id for (blob_id,) in txn.query(_IN_STORE, after_id, changed_after, store, limit)]
+
+
+def repository_names(txn: ReadTxn) -> dict[int, str]:
+    """Return the names of all repositories by their ids, including those without a manifest."""
+    return dict(txn.query("SELECT id, name FROM repositories"))
 
 
 def sizes_and_times(txn: ReadTxn, ids: Sequence[int]) -> dict[Digest, tuple[int, int]]:

@@ -14,16 +14,16 @@ from consensus.state.read.view import ReadTxn
 from node.cluster.inventory_db import advertised_by
 from node.config.schema import Config
 from node.features.placement.copies.counts import BlobCounts, GroupCount
-from node.features.placement.copies.plan import Layout
 from node.features.placement.copies.queries import (
     BlobGroup,
     denied_blob_ids,
     pages_with_denied_blobs,
     read_page,
+    repository_names,
     sizes_and_times,
 )
-from node.features.placement.residency.queries import repository_names
 from node.metadata.background_reads import LocalReader
+from replication.placement.planner import Layout
 from replication.placement.rules import denied_regions
 
 MAX_EXAMINED_BLOBS = 50_000  # Older blobs keep counting as single copies, so the risk is never understated.
@@ -37,7 +37,7 @@ async def without_copied_blobs(
     A blob whose other copies are all in denied regions is counted as if it had only one store.
     """
     counted_stores = cache(layout.counted_stores)
-    available = {holder.store for holder in layout.available}
+    available = {member.store for member in layout.available}
 
     def may_have_copy(stores: frozenset[str]) -> bool:
         return len(counted_stores(stores)) == 1 and layout.is_readable(stores) and bool(available - stores)
@@ -76,11 +76,11 @@ async def without_copied_blobs(
 
 def _denied_repositories(layout: Layout, txn: ReadTxn) -> dict[str, list[int]]:
     """Return the ids of the repositories whose blobs each store must give up. Without an allowed store, all stay."""
-    in_use = {holder.store for holder in layout.holders}
+    in_use = {member.store for member in layout.members}
     by_store = defaultdict(list)
     for repository_id, name in repository_names(txn).items():
         denied = denied_regions(layout.policy, name)
-        allowed = {holder.store for holder in layout.holders if holder.region not in denied} if denied else in_use
+        allowed = {member.store for member in layout.members if member.region not in denied} if denied else in_use
         if allowed:
             for store in in_use - allowed:
                 by_store[store].append(repository_id)

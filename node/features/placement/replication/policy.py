@@ -30,6 +30,7 @@ from consensus.state.read.rows import ResourceRows
 from consensus.state.read.view import ReadTxn
 from node.cluster import calls
 from node.cluster.client import UnreachableMember
+from node.cluster.members import count_stores
 from node.cluster.roles import limited_regions
 from node.features.placement.replication.placement import patterns_without_region, policy_warnings, warning_lines
 from node.resources.kinds import KindGroup, ResourceKind, Review
@@ -82,9 +83,8 @@ async def review_policy(review: Review) -> None:
     _check_targets(review, limited)
     review.warnings.extend(_project_rule_warnings(review))
 
-    await review.this_member.status()  # This refreshes the known regions of the other members.
     regions = frozenset(filter(None, review.cluster.regions))
-    review.warnings.extend(_too_many_copies(review, len(regions - limited)))
+    review.warnings.extend(_too_many_copies(review, await review.this_member.read_local(count_stores)))
     if review.is_delegated:
         warnings = await asyncio.to_thread(_new_warnings, _project_part(before), _project_part(after), regions, limited)
         review.warnings.extend(warnings)
@@ -146,15 +146,15 @@ def _project_rule_warnings(review: Review) -> Iterator[str]:
             )
 
 
-def _too_many_copies(review: Review, region_count: int) -> Iterator[str]:
-    """Yield a warning for each changed rule whose background copies need more regions than the cluster has."""
+def _too_many_copies(review: Review, stores: int) -> Iterator[str]:
+    """Yield a warning for each changed rule whose background copies need more stores than the cluster has."""
     for kind, name, encoded in sorted(set(review.after) - set(review.before)):
         if kind != DURABILITY_KIND:
             continue
         rule = msgspec.json.decode(encoded, type=DurabilityRule)
-        if rule.copies > region_count and not rule.wait_on_push:
-            known = format_count(region_count, "known region")
-            yield f"{kind} {name} needs {rule.copies} regions for its copies, but the cluster has only {known}"
+        if rule.copies > stores and not rule.wait_on_push:
+            known = format_count(stores, "store")
+            yield f"{kind} {name} needs {rule.copies} stores for its copies, but the cluster has only {known}"
 
 
 def _project_part(policy: ReplicationPolicy) -> ReplicationPolicy:

@@ -1,60 +1,65 @@
 """Deletes blobs that a residency rule denies to this region but that were stored before the rule.
 
-As for a push with a write quorum (`node.registry.durability`), this node requests that other regions store a copy and
-fetch any blobs that they lack. It records the confirmed locations in the log. It deletes its own copy only when the
-blob is in as many other regions as the repository's pushes wait for, or in all eligible regions. Durability guarantees
-therefore hold, and the last copy is never deleted, however many regions are denied at once.
+This node has other stores fetch the copies that `plan_copies` asks for, and records them. It deletes its own copy only
+when no further copy is needed or possible, and the copies that remain have been read and verified. The last copy is
+therefore never deleted, however many regions are denied at once.
 
 No progress is saved, because each round finds the remaining blobs again.
 """
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from collections import defaultdict
-from collections.abc import AsyncIterator, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import AsyncIterator, Collection, Sequence
+from dataclasses import replace
 from functools import partial
+from typing import NamedTuple
 
 from consensus.errors import LogError
-from consensus.model.names import Digest, RepositoryName, StoreId
-from consensus.model.policy import ReplicationPolicy
-from consensus.state.commands.blobs import BlobDescriptor, DropBlobLocations, RecordBlobs
+from consensus.model.names import Digest, StoreId
+from consensus.state.commands.blobs import BlobCopy, DropBlobLocations
 from consensus.state.read.gc_queries import grace_seconds
 from consensus.state.read.view import ReadTxn
 from consensus.system import clock
-from node.cluster.candidates import candidates
+from consensus.system.tasks import run_all
 from node.cluster.client import UnreachableMember
-from node.cluster.roles import limited_roles
+from node.cluster.copy_records import record_copies
+from node.cluster.keeping import blob_sizes, request_copies, verify_copies
+from node.cluster.members import Probes, read_layout
 from node.cluster.settings import current_settings
+from node.features.placement.copies.queries import blob_ids, load_blobs
 from node.features.placement.gc.controller import wait_for_round
 from node.features.placement.gc.sweep import sweep
 from node.features.placement.residency.queries import blobs_only_in, denied_repository_ids
 from node.management.controllers import Controller, ControllerContext
 from node.metadata.background_reads import throttle
-from node.registry.durability import replica
 from node.runtime import threads
-from node.schemas.replication import StoreCopiesRequest
+from node.schemas.replication import CopyPriority, KeepRequest
 from node.storage.base import age_cutoff
-from replication.placement.rules import cluster_durability_of, denied_regions
-from replication.placement.scan import MAX_REPOSITORIES, is_allowed
+from replication.placement.planner import SAFE_COPIES, Blob, ClusterMember, CopyPlan, Layout, plan_copies
+from replication.placement.rules import cluster_durability_of
+from replication.placement.scan import is_allowed
 
 ROUND_SECONDS = 600.0  # The longest pause between two rounds.
 MIN_AGE_SECONDS = 3600.0  # A blob younger than this may just have been reported as present here.
+COPY_WAIT_SECONDS = 2.0  # A copy that takes longer is recorded in the next round.
 
 log = logging.getLogger(__name__)
 
 
-@dataclass(frozen=True, slots=True)
-class _Blob:
-    """The size of a blob, and one repository that it belongs to."""
+class _Plans(NamedTuple):
+    """The plans for some blobs, made from the state at the log index `applied`."""
 
-    size_bytes: int
-    repository: RepositoryName
+    layout: Layout
+    by_blob: dict[Blob, CopyPlan]
+    applied: int
 
-
-_BlobGroup = Mapping[Digest, _Blob]  # Blobs with the same durability and residency requirements.
+    def best_targets(self, blob: Blob) -> Sequence[ClusterMember]:
+        """Return the targets in regions without a copy, or else all of them."""
+        plan = self.by_blob[blob]
+        covered = _regions(self.layout, plan.kept)
+        return [target for target in plan.targets if target.region not in covered] or plan.targets
 
 
 async def enforce_residency(context: ControllerContext) -> None:
@@ -70,22 +75,22 @@ class ResidencyEnforcer:
         self._context = context
         self._read_local = context.read_local
         self._blobs = context.blobs
-        self._members = context.cluster
+        self._cluster = context.cluster
         self._this_member = context.cluster.this_member
         self._jumps = clock.ClockJumps()
         self._rounds = 0
-        self._unresponsive: set[str] = set()  # Members that have failed to respond in this round.
+        self._probes: Probes = {}
 
     async def run(self) -> None:
         """Run enforcement rounds until cancelled."""
         while True:
             await wait_for_round(self._context, ROUND_SECONDS)
             self._rounds += 1
-            self._unresponsive.clear()
             repository_ids = await self._read_local(partial(denied_repository_ids, region=self._this_member.region))
             if not repository_ids or not await self._blobs.is_maintainer():
                 continue
 
+            self._probes = await self._cluster.probe()
             try:
                 removed = await sweep(self._stored_only_for(repository_ids), self._remove)
             except LogError as error:
@@ -117,15 +122,11 @@ class ResidencyEnforcer:
         # Query the store only for these, because requests may cost money.
         denied = await self._read_local(partial(self._denied_blobs, digests))
         old = await threads.run(self._blobs.readers, partial(self._blobs.older_than, denied, before))
-        policy, groups = await self._read_local(partial(_group_by_requirements, old))
         await throttle(started)
-
-        replicated = {digest for blobs in groups for digest in blobs}
-        for blobs in groups:
-            replicated -= await self._under_replicated(policy, blobs)
+        replicated = await self._safe_elsewhere(old)
 
         # Check again, because the rule may have been lifted while waiting for the other members.
-        deletable = await self._read_local(partial(self._denied_blobs, [*replicated]))
+        deletable = await self._read_local(partial(self._denied_blobs, replicated))
         if deletable:
             await self._context.proposer.propose(DropBlobLocations(store, tuple(deletable), denied=True))
             located = await self._read_local(lambda txn: txn.blobs_in_store(store, deletable))
@@ -138,117 +139,87 @@ class ResidencyEnforcer:
         referenced = (digest for digest in digests if txn.repositories_with(digest, 1))
         return [digest for digest in referenced if not is_allowed(txn, self._this_member.region, digest)]
 
-    async def _under_replicated(self, policy: ReplicationPolicy, blobs: _BlobGroup) -> set[Digest]:
-        """Return the blobs that, according to the log, are not yet in enough other regions.
+    async def _safe_elsewhere(self, digests: Sequence[Digest]) -> list[Digest]:
+        """Make the copies that the blobs need, and return those whose remaining copies are enough and intact."""
+        read_plans = partial(self._read_local, partial(self._plan, digests))
+        for member in (await read_plans()).layout.available:  # A cached copy saves a transfer.
+            current = await read_plans()
+            blobs = [blob for blob in current.by_blob if member in current.best_targets(blob)]
+            await self._request_copies(member, blobs, "none", current.applied)
+        while await self._make_copies(await read_plans()):
+            pass
 
-        One more member is requested to fetch them. Each round picks a different member, because one may be out of
-        space.
+        layout, plans, _ = await read_plans()
+        complete = {blob: (*plan.kept, *plan.surplus) for blob, plan in plans.items() if not plan.targets}
+        intact = await verify_copies(self._cluster, layout, complete)
+        return [blob.digest for blob in complete if _is_enough(layout, blob, plans[blob], intact[blob])]
+
+    def _plan(self, digests: Sequence[Digest], txn: ReadTxn) -> _Plans:
+        """Plan without this store's copies, and without the rules of projects, which cannot delay a deletion."""
+        layout = read_layout(self._probes, txn).without_project_rules
+        own_store = self._blobs.store_id
+        others = tuple(member for member in layout.members if member.store != own_store)
+        layout = replace(layout, members=others)
+        blobs = load_blobs(txn, blob_ids(txn, digests))
+        return _Plans(
+            layout, {blob: plan_copies(layout, blob.stores, blob.repositories) for blob in blobs}, txn.applied
+        )
+
+    async def _make_copies(self, plans: _Plans) -> bool:
+        """Ask for the next copy of each blob, and return whether the log has gained one.
+
+        Each round starts with a different target, because one may be out of space.
         """
-        copies, eligible = await self._copy_targets(policy, _representative_repository(blobs))
-        regions_by_blob = {digest: set[str]() for digest in blobs}
-        fetch_targets = list[str]()
-        for member, region in eligible:
-            requested = {
-                digest: blobs[digest]
-                for digest, regions in regions_by_blob.items()
-                if len(regions) < copies and region not in regions
-            }
-            stored = await self._request_copies(member, requested) if requested else None
-            if stored is None:
-                continue
-            for digest in stored:
-                regions_by_blob[digest].add(region)
-            if len(stored) < len(requested):
-                fetch_targets.append(member)
+        blobs_by_target = defaultdict[ClusterMember, list[Blob]](list)
+        for blob in plans.by_blob:
+            if targets := plans.best_targets(blob):
+                blobs_by_target[targets[(self._rounds - 1) % len(targets)]].append(blob)
 
-        missing = [digest for digest, regions in regions_by_blob.items() if len(regions) < copies]
-        if missing and fetch_targets:
-            await self._members.request_fetch(missing, [fetch_targets[self._rounds % len(fetch_targets)]])
-        return {*missing}
+        requests = (
+            self._request_copies(target, blobs, "background", plans.applied)
+            for target, blobs in blobs_by_target.items()
+        )
+        return any(await run_all(requests))
 
-    async def _copy_targets(self, policy: ReplicationPolicy, repository: str) -> tuple[int, list[tuple[str, str]]]:
-        """Return the required number of remote copies, and the members that can store one.
+    async def _request_copies(
+        self, target: ClusterMember, blobs: Sequence[Blob], priority: CopyPriority, applied: int
+    ) -> bool:
+        """Record the copies that a member has or gets soon, and return whether the log has accepted one."""
+        if not blobs:
+            return False
+        request = KeepRequest(blob_sizes(blobs), priority, wait_seconds=COPY_WAIT_SECONDS)
+        reply = await request_copies(self._cluster, target, request)
+        if isinstance(reply, UnreachableMember):  # The rest of the round does without it.
+            self._probes = {name: value for name, value in self._probes.items() if name != target.name}
+            return False
 
-        The number is that of the regions that the repository's pushes wait for, capped at the number of eligible
-        regions. The members are `(name, region)` pairs in order of preference.
-        """
-        peers = await self._this_member.other_members()
-        limited = await self._read_local(limited_roles)
-        allowed = [
-            candidate
-            for candidate, is_denied in candidates(self._this_member, peers, policy, repository, limited=limited)
-            if not is_denied
-        ]
-        copies = _required_copies(policy, repository)
-        full_members = [name for name in self._members.others if name not in limited]
-        knows_all_regions = all(name in peers and peers[name].region for name in full_members)
-        if knows_all_regions:
-            copies = max(1, min(copies, len({candidate.region for candidate in allowed})))
-        allowed.sort(key=lambda candidate: candidate.rank)
-        return copies, [(candidate.member, candidate.region) for candidate in allowed]
-
-    async def _request_copies(self, member: str, blobs: _BlobGroup) -> set[Digest] | None:
-        """Request that `member` keep these blobs, and return those that the log now locates there.
-
-        Returns None if the member does not respond or its copies do not count.
-        """
-        if member in self._unresponsive:
-            return None
-        requested = tuple((str(digest), blob.size_bytes) for digest, blob in blobs.items())
-        request = StoreCopiesRequest(repository=_representative_repository(blobs), blobs=requested, wait_seconds=0.0)
-        response = await self._members.call(member, replica.copies, request)
-        if isinstance(response, UnreachableMember):
-            self._unresponsive.add(member)
-            return None
-        if response.denied or response.store_id == self._blobs.store_id:
-            return None
-
-        store = StoreId(response.store_id)
-        names = {*response.stored}
-        confirmed = [digest for digest in blobs if str(digest) in names]
-        located = await self._read_local(lambda txn: txn.blobs_in_store(store, confirmed))
-
-        new_locations = defaultdict[RepositoryName, list[BlobDescriptor]](list)
-        for digest in confirmed:
-            if digest not in located:
-                new_locations[blobs[digest].repository].append(BlobDescriptor(digest, blobs[digest].size_bytes))
-        if new_locations:
-            commands = (
-                RecordBlobs(name, store, tuple(facts), create_links=False) for name, facts in new_locations.items()
-            )
-            await asyncio.gather(*map(self._context.proposer.propose, commands))
-            # Read the locations again, which excludes the blobs that were deleted meanwhile.
-            located = await self._read_local(lambda txn: txn.blobs_in_store(store, confirmed))
-        return located
+        store = StoreId(target.store)
+        stored = list(map(Digest.parse, reply.stored))
+        await record_copies(self._context.proposer, [BlobCopy(digest, store, applied) for digest in stored])
+        return bool(await self._read_local(lambda txn: txn.blobs_in_store(store, stored)))
 
 
-def _group_by_requirements(digests: Sequence[Digest], txn: ReadTxn) -> tuple[ReplicationPolicy, list[_BlobGroup]]:
-    """Return the policy, and the blobs grouped by their durability and residency requirements.
+def _is_enough(layout: Layout, blob: Blob, plan: CopyPlan, intact: set[str]) -> bool:
+    """Return whether verified copies allow a deletion.
 
-    There are few groups, however many repositories the blobs belong to.
+    Two of them must be intact, unless the rules want or allow only one. They must also be in as many regions as the
+    blob's pushes wait for, or in all eligible regions. A store that is down counts as eligible until it is abandoned.
     """
-    policy = txn.policy().policy
-    groups = defaultdict[object, dict[Digest, _Blob]](dict)
-    for digest in digests:
-        if facts := txn.blob_metadata(digest):
-            names = txn.repositories_with(digest, MAX_REPOSITORIES)
-            repository_by_requirement = {
-                (_required_copies(policy, name), denied_regions(policy, name)): name for name in names
-            }
-            for requirement, name in repository_by_requirement.items():
-                groups[requirement][digest] = _Blob(facts.size_bytes, RepositoryName(name))
-    return policy, [*groups.values()]
+    eligible = [member for member in layout.members if layout.exclusion(member, blob.repositories) is None]
+    needed_copies = min(SAFE_COPIES, plan.wanted, len({member.store or member.name for member in eligible}))
+    if len(intact) < max(1, needed_copies):
+        return False
+
+    for repository in blob.repositories:
+        rule = cluster_durability_of(layout.policy, repository)
+        regions = {member.region for member in eligible if layout.exclusion(member, [repository]) is None}
+        if rule and len(_regions(layout, intact)) < min(rule.copies, len(regions)):
+            return False
+    return True
 
 
-def _representative_repository(blobs: _BlobGroup) -> str:
-    """Return one repository that represents the whole group."""
-    return str(next(iter(blobs.values())).repository)
-
-
-def _required_copies(policy: ReplicationPolicy, repository: str) -> int:
-    """Return the number of regions that must store the repository's blobs. A project's rule cannot delay removals."""
-    rule = cluster_durability_of(policy, repository)
-    return rule.copies if rule else 1
+def _regions(layout: Layout, stores: Collection[str]) -> set[str]:
+    return {member.region for member in layout.members_using(stores)}
 
 
 CONTROLLER = Controller("residency", enforce_residency, on_every_member=True)

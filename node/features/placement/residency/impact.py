@@ -7,7 +7,8 @@ from functools import cache, partial
 from consensus.model.policy import RESIDENCY_KIND
 from consensus.state.read.catalog import ListedRepository
 from node.access import Action
-from node.features.placement.residency.queries import repository_names, shared_blobs
+from node.features.placement.copies.queries import repository_names
+from node.features.placement.residency.queries import shared_blobs
 from node.registry.checks import is_region_allowed
 from node.resources.comparison import Comparison, Effect, ImpactCheck
 from replication.placement.rules import denied_regions

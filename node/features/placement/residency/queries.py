@@ -10,6 +10,7 @@ import msgspec
 from consensus.model.names import StoreId
 from consensus.state.read.gc_queries import BlobInStore, last_with_prefix
 from consensus.state.read.view import ReadTxn
+from node.features.placement.copies.queries import repository_names
 from replication.placement.rules import denied_regions
 
 _ONLY_IN_REPOSITORIES = (
@@ -32,11 +33,6 @@ class SharedBlobs(NamedTuple):
 
     other_id: int
     is_all: bool
-
-
-def repository_names(txn: ReadTxn) -> dict[int, str]:
-    """Return the names of all repositories by their ids, including those without a manifest."""
-    return dict(txn.query("SELECT id, name FROM repositories"))
 
 
 def shared_blobs(txn: ReadTxn, ids: Sequence[int], other_ids: Sequence[int]) -> dict[int, SharedBlobs]:

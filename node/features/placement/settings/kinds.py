@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from consensus.model.history import HistorySettings
-from node.cluster.roles import limited_regions
+from node.cluster.members import count_stores
 from node.cluster.settings import SETTINGS_KIND, ClusterSettings, decode_settings
 from node.config.unit_fields import spec_field_name
 from node.resources.kinds import KindGroup, ResourceKind, Review
@@ -37,13 +37,9 @@ async def review_settings(review: Review) -> None:
 
 
 async def _review_copies(review: Review, copies: int) -> None:
-    await review.this_member.status()  # This refreshes the known regions of the other members.
-    region_count = len(review.cluster.regions - await review.this_member.read_local(limited_regions))
-    if copies > region_count:
-        review.warnings.append(
-            f"default_copies is {copies}, but the cluster has only "
-            f"{format_count(region_count, 'known region')}, and each region counts as one copy"
-        )
+    stores = await review.this_member.read_local(count_stores)
+    if copies > stores:
+        review.warnings.append(f"default_copies is {copies}, but the cluster has only {format_count(stores, 'store')}")
 
 
 def _review_history(review: Review, before: HistorySettings, after: HistorySettings) -> None:

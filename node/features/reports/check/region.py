@@ -21,7 +21,7 @@ from node.auth.principal import Login, Principal
 from node.auth.state import AccessState
 from node.cluster.calls import peer_call
 from node.cluster.client import REQUEST_TIMEOUT_SECONDS, PresenceReply
-from node.cluster.stores import member_stores
+from node.cluster.members import published_stores
 from node.errors import NotFound, StateUnconfirmed
 from node.features.reports.check.results import LayerSource, PullStep
 from node.management.services import Services
@@ -217,7 +217,7 @@ async def _assign_sources(
 
 def _why_missing(services: Services, missing: list[str], replies: Sequence[PresenceReply]) -> str:
     stores = services.state.read_local(lambda txn: txn.blob_locations(Digest.parse(missing[0])))
-    recorded = {record.member for record in services.state.read_local(member_stores) if record.store in stores}
+    recorded = {record.member for record in services.state.read_local(published_stores) if record.store in stores}
     silent = [reply for reply in replies if reply.presence is None]
     holders = [reply.member for reply in silent if reply.member in recorded or reply.store_id in stores]
 

@@ -10,7 +10,7 @@ from consensus.proposer import Proposer
 from consensus.state.commands.scans import AssignJobs, Job, JobPriority
 from consensus.state.read.cluster import get_membership
 from consensus.state.read.view import ReadTxn
-from node.cluster.stores import member_stores
+from node.cluster.members import published_stores
 from node.features.security.scanning import queries
 from replication.placement.rules import denied_regions
 
@@ -37,7 +37,7 @@ def choose_member(txn: ReadTxn, job: Job, unreachable: Container[str] = ()) -> s
     membership = get_membership(txn)
     denied = denied_regions(txn.policy().policy, job.repository.value)
     bytes_by_store = queries.bytes_by_store(txn, job.repository, job.digest)
-    bytes_by_member = {holder.member_id: bytes_by_store.get(holder.store, 0) for holder in member_stores(txn)}
+    bytes_by_member = {record.member_id: bytes_by_store.get(record.store, 0) for record in published_stores(txn)}
 
     candidates = []
     for member in membership.members if membership else ():

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from tests.support.gateway.cluster import ClusterNode, InProcessCluster, two_regions
 from tests.support.gateway.node import image
-from tests.support.gateway.replication import EMPTY, blob_url, management_client, push_manifest
+from tests.support.gateway.replication import EMPTY, blob_url, form_cluster, management_client, push_manifest
 from tests.support.http_server import on_uvloop
 from tests.support.management import Json, document
 
@@ -30,6 +30,7 @@ async def check(node: ClusterNode, region: str) -> Json:
 async def test_check_names_the_source_and_its_limit_until_it_is_unreachable(cluster: InProcessCluster) -> None:
     cluster.stores = cluster.directory / "stores"  # The shared stores can have the configuration already.
     async with two_regions(cluster) as (eu, us), management_client(us) as client:
+        await form_cluster(eu, us)
         for content in (EMPTY, LAYER):
             digest = await eu.push(content)
             await us.record_blob(content, eu.store_id)

@@ -15,6 +15,7 @@ from node.client.connection import pass_client
 from node.client.output import json_option, row_of, show_json, show_table, warn
 from node.features.operations.members import removal
 from node.features.placement.copies.api import AffectedImage
+from node.units import format_count, format_size
 
 POLL_SECONDS = 0.25
 PATIENCE_SECONDS = 20.0  # How long a removal may be blocked, or its progress unknown, before the command gives up.
@@ -29,9 +30,9 @@ PATIENCE_SECONDS = 20.0  # How long a removal may be blocked, or its progress un
 def remove(client: ApiClient, *, member: str, force: bool, cancel: bool, as_json: bool) -> None:
     """Remove a member from the cluster, and revoke its certificate.
 
-    MEMBER stops taking uploads, and the blobs that only it has are copied to other members before it is removed. The
-    removal continues if you interrupt the command. It is refused if it would lose the quorum or the last copy of a
-    blob.
+    MEMBER stops taking uploads, and the blobs that only it has are copied to other members. Those members then read
+    and verify their copies of all its blobs, and repair bad ones from it. The removal continues if you interrupt the
+    command. It is refused if it would lose the quorum or the last copy of a blob.
 
     Use --force for a member that will not come back. The command then lists the images that must be pushed again.
 
@@ -64,15 +65,16 @@ def remove(client: ApiClient, *, member: str, force: bool, cancel: bool, as_json
 def _wait(client: ApiClient, state: removal.Removal) -> removal.Removal:
     """Poll until the member has been removed, with a progress bar on a terminal."""
     from rich.console import Console
-    from rich.progress import DownloadColumn, Progress
+    from rich.progress import Progress
 
     name = state.member
-    total = state.remaining_bytes
+    total_bytes = state.remaining_bytes
+    total_blobs = state.unverified_blobs
     healthy_at = clock.monotonic()
-    columns = (*Progress.get_default_columns(), DownloadColumn())
-    is_hidden = not (total and sys.stderr.isatty())
-    with Progress(*columns, console=Console(stderr=True), disable=is_hidden) as progress:
-        task = progress.add_task(f"copying the blobs of {name}", total=total)
+    is_hidden = not ((total_bytes or total_blobs) and sys.stderr.isatty())
+    with Progress(console=Console(stderr=True), disable=is_hidden) as progress:
+        copying = progress.add_task(f"copying {format_size(total_bytes)}", total=total_bytes, visible=total_bytes > 0)
+        verifying = progress.add_task(f"verifying {format_count(total_blobs, 'blob')}", total=total_blobs)
         while not state.removed:
             started_at = clock.monotonic()
             with suppress(ApiUnavailable):  # The leader changes if it is the member.
@@ -84,7 +86,8 @@ def _wait(client: ApiClient, state: removal.Removal) -> removal.Removal:
             if clock.monotonic() - healthy_at > PATIENCE_SECONDS:
                 raise click.ClickException(_describe_delay(state, client.server))
 
-            progress.update(task, completed=max(0, total - state.remaining_bytes))
+            progress.update(copying, completed=max(0, total_bytes - state.remaining_bytes))
+            progress.update(verifying, completed=max(0, total_blobs - state.unverified_blobs))
             if not state.removed:
                 request_seconds = clock.monotonic() - started_at  # A busy node is asked less often.
                 time.sleep(POLL_SECONDS + min(5.0, request_seconds))

@@ -13,15 +13,13 @@ from unittest.mock import Mock
 import pytest
 from msgspec.structs import replace as changed
 
-from consensus.model.policy import DurabilityRule, ReplicationPolicy
 from node.api.activity import ClientActivity
-from node.cluster.candidates import recipients
 from node.errors import Conflict
 from node.features.operations.regions.plan import DrainProgress, next_drain
 from node.management.member_health import MemberHealth, read_activity
 from node.metadata import drains
 from node.metadata.drains import Drain
-from replication.reports import MemberReport
+from replication.placement.planner import ClusterMember, Layout, rank_members
 from tests.support.management import managed_node, problems
 from tests.support.virtual_time import on_virtual_time
 
@@ -82,11 +80,10 @@ def test_each_condition_delays_the_stop(changes: dict[str, Any], phrase: str) ->
     assert not [*SAFE.waiting_for()]
 
 
-def test_durable_push_uses_a_drained_region_only_if_it_must() -> None:
-    peers = {name: MemberReport(member=name, region=name, store="") for name in ("ap", "us")}
-    for copies, chosen in (2, ("us",)), (3, ("us", "ap")):
-        policy = ReplicationPolicy(durability=(DurabilityRule(repositories=("**",), copies=copies, wait_on_push=True),))
-        assert recipients(Mock(member="eu", region="eu"), peers, policy, "app", {"ap"}) == chosen
+@pytest.mark.parametrize("drained", ["ap", "us"])
+def test_push_uses_a_drained_region_only_if_it_must(drained: str) -> None:
+    others = tuple(ClusterMember(name, name, name) for name in ("ap", "us"))
+    assert rank_members(Layout(others, drained=frozenset({drained})), others, "app", ())[-1].name == drained
 
 
 def test_abandoned_and_finished_uploads_are_not_active(tmp_path: Path) -> None:

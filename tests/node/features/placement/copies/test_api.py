@@ -16,7 +16,6 @@ from consensus.state.read.queries import OWN_BLOBS
 from node.cluster.inventory_db import Inventory
 from node.features.placement.copies import api, queries
 from node.features.placement.copies.counts import BlobCounts
-from node.features.placement.copies.survey import survey_layout
 from replication.reports import RepairReport
 from tests.support.consensus.commands import REPOSITORY, STORE
 from tests.support.management import ManagedNode, managed_node
@@ -70,7 +69,7 @@ async def test_report_with_an_inventory_asks_the_members_only_about_advertised_b
         for content in (b"lost", b"cached"):
             await record_elsewhere(node, content)
         services = node.services
-        layout = await survey_layout(services.cluster, services.read)
+        layout = await services.cluster.probe_layout(services.read)
         counts = await BlobCounts().updated(services.read)
         cluster = Mock(call_each=AsyncMock(return_value=[]))
         await api.assess(services.read, cluster, layout, counts, inventory=file)
@@ -101,7 +100,7 @@ async def test_lost_file_counts_until_it_is_pushed_again(tmp_path: Path) -> None
         await node.node.push_blob("team/app", b"{}")
         await put(node, "v1", build_manifest(descriptor_of(b"{}"), []), IMAGE_MANIFEST)
         await node.node.blobs.delete(Digest.parse(digest_of(b"{}")))
-        layout = await survey_layout(services.cluster, services.read)
+        layout = await services.cluster.probe_layout(services.read)
         counts = await BlobCounts().updated(services.read)
         repairs = [RepairReport(lost=1, lost_digests=(digest_of(b"{}"),))] * 2
 

@@ -13,14 +13,15 @@ from consensus.model.projects import project_of
 from consensus.system.tasks import in_background
 from node.config.schema import Config, NodeConfig
 from node.features.placement.copies.controller import _CopyController
-from node.features.placement.copies.plan import Holder, Layout
+from node.features.placement.copies.copier import Copier
 from node.metadata.consistency import StandaloneConsistency
+from replication.placement.planner import ClusterMember, Layout
 from tests.support.consensus.state_node import REPOSITORY, STORES, StateNode, record
 from tests.support.waiting import until
 
 
 def layout_with_rule_of(project: str) -> Layout:
-    holders = tuple(Holder(store, store, store) for store in STORES)
+    holders = tuple(ClusterMember(store, store, store) for store in STORES)
     rule = DurabilityRule(repositories=(f"{project}/**",), copies=2)
     return Layout(holders, policy=ReplicationPolicy(project_durability=(rule,)), default_copies=1)
 
@@ -33,7 +34,7 @@ async def test_new_rule_queues_only_the_older_blobs_of_its_project(
         node.apply(record(count=4))
         config = Config(node=NodeConfig(runtime_dir=str(tmp_path)))
         context = Mock(config=config, read_local=StandaloneConsistency(node.views).read)
-        controller = _CopyController(context, {}, layout_with_rule_of("other"))
+        controller = _CopyController(context, Copier(context, Mock()), {}, layout_with_rule_of("other"))
         controller._stepped.set()
 
         async with in_background(controller._scan()):

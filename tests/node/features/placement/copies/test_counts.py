@@ -12,9 +12,9 @@ import pytest
 from node.config.schema import Config, NodeConfig
 from node.features.placement.copies import api, counts, queries
 from node.features.placement.copies.counts import current_counts, save_counts
-from node.features.placement.copies.plan import Holder, Layout
 from node.metadata.consistency import StandaloneConsistency
 from node.runtime.launch import BLOB_COUNTS_FILE
+from replication.placement.planner import ClusterMember, Layout
 from tests.support.consensus.state_node import STORES, StateNode, record
 from tests.support.storage.histories import random_history
 
@@ -44,7 +44,7 @@ async def test_random_histories_and_layouts(
 
             stores = set(random.sample(STORES, random.randint(1, 3)))
             reachable = {store for store in sorted(stores) if random.random() < 0.5}
-            layout = Layout(tuple(Holder(store, store, store, store in reachable) for store in stores))
+            layout = Layout(tuple(ClusterMember(store, store, store, store in reachable) for store in stores))
             report = await api.assess(read, AsyncMock(), layout, followed)
             only_stored = {group for group in scanned if len(group.stores & stores) == 1}
             only_reachable = {group for group in scanned if len(group.stores & reachable) == 1}

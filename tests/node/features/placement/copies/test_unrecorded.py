@@ -9,14 +9,14 @@ from consensus.model.names import Digest, RepositoryName, StoreId
 from consensus.state.commands.blobs import BlobDescriptor, RecordBlobs
 from node.features.placement.copies import unrecorded
 from node.features.placement.copies.counts import BlobCounts, GroupCount
-from node.features.placement.copies.plan import Holder, Layout
 from node.features.placement.copies.queries import BlobGroup
 from node.features.placement.copies.unrecorded import without_copied_blobs
+from replication.placement.planner import ClusterMember, Layout
 from tests.support.management import document, managed_node
 
 
 async def test_blob_that_lost_its_copy_since_the_count_stays_in_it() -> None:
-    layout = Layout((Holder("eu-1", "eu", "a"), Holder("us-1", "us", "b")))
+    layout = Layout((ClusterMember("eu-1", "eu", "a"), ClusterMember("us-1", "us", "b")))
     counts = BlobCounts(pages={0: [GroupCount(frozenset({"a"}), 1, 10, 0)]})
     read = AsyncMock(return_value=[BlobGroup(frozenset(), 1, 10, 0, "1")])
 
@@ -46,6 +46,6 @@ async def test_copy_in_a_denied_region_is_not_a_second_copy(tmp_path: Path, monk
 
         read = api.services.this_member.read_local
         policy = await read(lambda txn: txn.policy().policy)
-        layout = Layout((Holder("eu-1", "eu", eu), Holder("ap-1", "ap", ap)), policy=policy)
+        layout = Layout((ClusterMember("eu-1", "eu", eu), ClusterMember("ap-1", "ap", ap)), policy=policy)
         counts = await without_copied_blobs(Mock(), read, layout, await BlobCounts().updated(read))
     assert sum(group.size_bytes for group in counts.groups() if len(group.stores) == 1) == 1 + 2 + 4

@@ -14,15 +14,14 @@ from click.testing import CliRunner
 
 from chaos.harness.images import IMAGE_INDEX, IMAGE_MANIFEST, Json, build_index, digest_of
 from consensus.model.names import RepositoryName, Tag
-from consensus.model.policy import DurabilityRule, ReplicationPolicy, ReplicationRule
+from consensus.model.policy import ReplicationPolicy, ReplicationRule
 from consensus.state.read.view import ReadTxn
-from node.cluster.candidates import recipients
 from node.errors import TooLarge
 from node.features.placement.replication.cli.commands import replicate
 from node.features.placement.replication.status import ReplicationStatus
 from node.features.reports.cli.show import show
 from node.features.reports.image import ImageReport
-from replication.reports import MemberReport
+from replication.placement.planner import ClusterMember, Layout, rank_members
 from tests.support.console.client import LIVE, Browser, Document
 from tests.support.content import typed_digest
 from tests.support.gateway.cluster import REPOSITORY, InProcessCluster
@@ -188,13 +187,12 @@ async def test_each_region_is_asked_to_fetch_only_what_it_needs(cluster: InProce
         assert await requested_blobs(all_platforms=True) == {"eu": 3, "us": 3, "ap": 3}
 
 
-def test_durable_push_uses_a_region_with_platforms_only_if_it_must() -> None:
-    peers = {name: MemberReport(member=name, region=name, store="") for name in ("ap", "us")}
-    for copies, chosen in (2, ("us",)), (3, ("us", "ap")):
-        durability = DurabilityRule(repositories=("**",), copies=copies, wait_on_push=True)
-        policy = ReplicationPolicy(rules=(only_amd64_in("ap"),), durability=(durability,))
-        assert recipients(Mock(member="eu", region="eu"), peers, policy, "app") == chosen
-    assert recipients(Mock(member="eu", region="eu"), peers, policy, "app", {"us"}) == ("ap", "us")
+def test_push_uses_a_region_with_platforms_only_if_it_must() -> None:
+    others = tuple(ClusterMember(name, name, name) for name in ("ap", "us"))
+    policy = ReplicationPolicy(rules=(only_amd64_in("ap"),))
+    for drained, order in (set(), ["us", "ap"]), ({"us"}, ["ap", "us"]):
+        layout = Layout(others, policy=policy, drained=frozenset(drained))
+        assert [member.name for member in rank_members(layout, others, "app", ())] == order
 
 
 async def test_image_is_not_complete_under_platforms_that_may_be_outdated(

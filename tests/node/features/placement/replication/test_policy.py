@@ -30,7 +30,7 @@ from node.resources.kinds import Review
 from tests.support.consensus.policies import write_policy
 from tests.support.gateway.cluster import ClusterNode, InProcessCluster, first_region, two_regions
 from tests.support.gateway.node import image
-from tests.support.gateway.replication import EMPTY, management_client, push_manifest, until_peers_known
+from tests.support.gateway.replication import EMPTY, form_cluster, management_client, push_manifest
 from tests.support.http_server import on_uvloop
 
 pytestmark = pytest.mark.e2e
@@ -91,7 +91,7 @@ async def push_tags(node: ClusterNode, repository: str, *tags: str) -> None:
 @on_uvloop
 async def test_residency_rule_warns_about_images_that_become_unpullable(cluster: InProcessCluster) -> None:
     async with two_regions(cluster) as (eu, us):
-        await until_peers_known(eu, us)
+        await form_cluster(eu, us, default_copies=2)
         await push_tags(eu, "tools", "v1")
         for name in "abcde":
             await push_tags(eu, f"hr/{name}", "v1", "v2")
@@ -129,7 +129,7 @@ async def test_new_residency_pattern_that_ends_in_single_star_causes_warning(clu
 @on_uvloop
 async def test_residency_rules_that_are_probably_mistakes_cause_warnings(cluster: InProcessCluster) -> None:
     async with two_regions(cluster) as (eu, us):
-        await until_peers_known(eu, us)
+        await form_cluster(eu, us, default_copies=2)
         misspelled = await dry_run_warnings(eu, allow("hr/**", "eu", "uss"))
         assert "ResidencyRule rule denies us; did you mean us instead of uss?" in misspelled
         assert no_region_for("hr/**") in await dry_run_warnings(eu, allow("hr/**", "europe"))
@@ -141,7 +141,7 @@ async def test_residency_rules_that_are_probably_mistakes_cause_warnings(cluster
 @on_uvloop
 async def test_only_newly_unsatisfiable_rules_cause_warnings(cluster: InProcessCluster) -> None:
     async with two_regions(cluster) as (eu, us):
-        await until_peers_known(eu, us)
+        await form_cluster(eu, us, default_copies=2)
         durable = document("DurabilityRule", repositories=["**"], copies=2, wait_on_push=True)
         assert (await apply(eu, REPLICATE_TO_US, durable))["warnings"] == []
         assert (await apply(eu, residency("hr/**", "us")))["warnings"] == [
@@ -149,7 +149,7 @@ async def test_only_newly_unsatisfiable_rules_cause_warnings(cluster: InProcessC
             "pushes to hr/** will be rejected: they need copies in 2 regions, but fewer are eligible",
         ]
         (too_many,) = await dry_run_warnings(eu, document("DurabilityRule", repositories=["tools"], copies=3))
-        assert "needs 3 regions for its copies, but the cluster has only 2" in too_many
+        assert "needs 3 stores for its copies, but the cluster has only 2" in too_many
         assert await dry_run_warnings(eu, document("ReplicationRule", repositories=["tools"], regions=["uss"])) == [
             "region uss has no known member, so naming it in a rule has no effect; check its spelling"
         ]

@@ -14,14 +14,14 @@ import pytest
 from consensus.model.names import RepositoryName
 from consensus.model.policy import ReplicationPolicy, build_policy
 from consensus.model.projects import split_name
+from consensus.model.residency import NONE_DENIED
 from consensus.state.read.view import ReadTxn
 from node.config.schema import LimitsConfig
-from node.features.placement.residency.enforcer import _required_copies
 from node.http.errors import ClientLimitExceeded
 from node.registry.durability import gate
-from node.registry.policy import durability_policy
+from node.registry.policy import PushWait, push_wait
 from replication.placement.backlog import PlannedFetch, plan
-from replication.placement.rules import allows_prefetch, copies_of, durability_of, place
+from replication.placement.rules import allows_prefetch, cluster_durability_of, copies_of, durability_of, place
 from tests.support.access import SecuredNode, secured_node
 from tests.support.content import typed_digest
 from tests.support.gateway.controllers import in_background
@@ -70,7 +70,7 @@ def test_durability_can_only_gain_copies(copies: int, seconds: int, expected: tu
     rule = durability_of(policy, "team/app")
     assert rule
     assert (rule.copies, rule.deadline_seconds) == expected
-    assert _required_copies(policy, "team/app") == 3
+    assert cluster_durability_of(policy, "team/app").copies == 3
 
 
 @pytest.mark.parametrize(
@@ -136,8 +136,8 @@ async def test_review_for_a_maintainer_describes_only_the_project(node: SecuredN
 
 
 async def test_change_in_another_project_does_not_make_a_push_wait_again(node: SecuredNode) -> None:
-    def read(txn: ReadTxn) -> ReplicationPolicy | None:
-        return durability_policy(txn, RepositoryName("team/app"))
+    def read(txn: ReadTxn) -> PushWait | None:
+        return push_wait(txn, RepositoryName("team/app"))
 
     await node.admin.apply(in_project("team", "DurabilityRule", copies=2, wait_on_push=True))
     before = await node.services.read(read)
@@ -151,14 +151,12 @@ async def test_change_in_another_project_does_not_make_a_push_wait_again(node: S
 
 async def test_own_durability_rule_cannot_fill_the_waiting_slots(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(gate, "MAX_WAITING", 2)
-    monkeypatch.setattr(gate.DurabilityGate, "_ensure_copies", lambda *_: asyncio.Event().wait())
-    waiter = gate.DurabilityGate(Mock(), Mock(), Mock(), LimitsConfig())
-    policy = build_policy(
-        [row("DurabilityRule", f"{project}/own", copies=2, wait_on_push=True) for project in ("team", "other")]
-    )
+    monkeypatch.setattr(gate.DurabilityGate, "_find_blobs", lambda *_: asyncio.Event().wait())
+    waiter = gate.DurabilityGate(Mock(), Mock(), LimitsConfig())
+    wait = PushWait(2, 30, is_required=True, is_project_rule=True, denied=NONE_DENIED)
 
     def push(repository: str, address: str) -> Awaitable[object]:
-        return waiter.ensure_copies(RepositoryName(repository), Mock(client=address, content=b"{}"), Mock(), policy)
+        return waiter.ensure_copies(RepositoryName(repository), Mock(client=address, content=b"{}"), Mock(), wait, ())
 
     async with in_background(cast(Awaitable[None], push("team/app", "192.0.2.1"))):
         await until(lambda: waiter._pushes.used == 1)

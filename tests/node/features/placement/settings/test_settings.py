@@ -98,7 +98,7 @@ async def test_too_many_copies_and_a_short_grace_period_get_warnings(tmp_path: P
         for dry_run in (True, False):
             result = await node.apply(document(default_copies=3, gc_grace="5s"), dry_run=dry_run)
             copies_warning, grace_warning = result["warnings"]
-            assert "default_copies is 3, but the cluster has only 1 known region," in copies_warning
+            assert "default_copies is 3, but the cluster has only 1 store" in copies_warning
             assert "gc_grace is only 5s" in grace_warning
 
         for seconds in (0, 3600):

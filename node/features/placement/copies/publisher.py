@@ -1,0 +1,22 @@
+"""The controller with which each member publishes its store."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from node.cluster.members import STORES_KIND, publish_store
+from node.management.controllers import Controller, ControllerContext
+from node.metadata.watch import MEMBERSHIP
+
+
+async def keep_store_published(context: ControllerContext) -> None:
+    """Run until cancelled. A standalone node has nothing to do."""
+    if not context.config.cluster.members:
+        return
+    query = partial(publish_store, context.config.node.name, context.blobs.store_id)
+    while True:
+        command = await context.until(query, MEMBERSHIP, STORES_KIND)
+        await context.proposer.propose(command)  # If another member was faster, this is refused and repeated.
+
+
+CONTROLLER = Controller("store-publisher", keep_store_published, on_every_member=True, needs_store=False)

@@ -1,0 +1,297 @@
+"""Has the stores that a push will wait for follow each upload, and reads uploads no faster than they do.
+
+The manifest then finds the copies done, or nearly so, and its client never waits long without a response. All of this
+is best effort. After a failure the upload runs at full speed, and the manifest waits for whatever is missing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Coroutine
+from contextlib import suppress
+from typing import Any
+
+from consensus.errors import StateRejected
+from consensus.model.names import Digest, RepositoryName, StoreId
+from consensus.model.parts import MIN_MULTIPART_BYTES
+from consensus.model.projects import project_of
+from consensus.state.commands.blobs import BlobDescriptor
+from consensus.system import clock, sqlite, tracing
+from node.cluster.calls import MemberContext, peer_call
+from node.cluster.client import ClusterClient, UnreachableMember
+from node.cluster.keeping import own_exclusion, request_copies
+from node.registry.durability.targets import PushTargets, is_limited
+from node.registry.durability.waiting_push import region_of, store_of
+from node.registry.policy import PushWait
+from node.schemas.replication import KeepRequest, UnrecordedBlob, UploadPrefetchRequest, UploadPrefetchResponse
+from replication.fetch.sources import BlobRequest
+from replication.peers.messages import RemoteUpload
+from replication.placement.planner import ClusterMember
+
+MAX_FOLLOWED = 256  # Uploads per gateway.
+MAX_FOLLOWED_PER_REPOSITORY = 64
+LAG_SECONDS = 3.0  # The uploads of a repository may be ahead of their copies by what those receive in this time.
+MIN_LAG_BYTES = 2 * 1024 * 1024
+STALL_SECONDS = 5.0  # A member that receives nothing for this long no longer slows an upload down.
+MAX_PAUSE_SECONDS = 10.0  # The longest time for which the end of an upload waits.
+PROGRESS_SECONDS = 0.05  # The pause between two questions about the progress, while a client waits.
+IDLE_PROGRESS_SECONDS = 0.5
+IDLE_SECONDS = 10.0  # A gateway forgets an upload that has not grown for this long.
+KEEP_SECONDS = 1.0
+
+
+@peer_call("upload-mirrors")
+async def upload_mirrors(context: MemberContext, request: UploadPrefetchRequest) -> UploadPrefetchResponse:
+    """Have the member follow an upload, or stop once that is committed. This name is a route label in metrics."""
+    this_member = context.this_member
+    upload = RemoteUpload(request.member, RepositoryName.parse(request.repository).value, request.upload_id)
+    committed = None
+    if blob := request.blob:
+        sources = (StoreId(request.store_id),)
+        project = project_of(upload.repository)
+        committed = BlobRequest(Digest.parse(blob.digest), blob.size_bytes, sources, blob.parts, project=project)
+
+    received_bytes = None
+    if not this_member.read_blocking(lambda txn: own_exclusion(this_member.member, upload.repository, txn)):
+        received_bytes = await this_member.follow_upload(upload, committed)
+    return UploadPrefetchResponse(this_member.member, this_member.region, received_bytes is not None, received_bytes)
+
+
+class _Backlog:
+    """The uploads of one repository that are being followed, and the rate at which their copies grow."""
+
+    def __init__(self) -> None:
+        self.uploads: dict[str, FollowedUpload] = {}  # By signed id.
+        self.has_waiters = asyncio.Event()
+        self.progressed_at = clock.monotonic()
+        self._changed = asyncio.Event()
+        self._recent: deque[tuple[float, int]] = deque()  # The monotonic time and the bytes of each advance.
+        self._recent_bytes = 0
+
+    def advance(self, size_bytes: int) -> None:
+        """Count bytes that a copy has received, and wake the waiters."""
+        if size_bytes:
+            self.progressed_at = clock.monotonic()
+            self._recent.append((self.progressed_at, size_bytes))
+            self._recent_bytes += size_bytes
+        self._changed.set()
+
+    def is_too_long(self) -> bool:
+        """Return whether the copies would need more than LAG_SECONDS to catch up."""
+        while self._recent and self._recent[0][0] < clock.monotonic() - LAG_SECONDS:
+            self._recent_bytes -= self._recent.popleft()[1]
+        lag_bytes = sum(upload.lag_bytes for upload in self.uploads.values())
+        return lag_bytes > max(MIN_LAG_BYTES, self._recent_bytes)
+
+    async def shorten(self) -> None:
+        """Wait until the backlog is short. If it makes no progress, its uploads stop waiting for their copies."""
+        started_at = clock.monotonic()
+        while self.is_too_long() and clock.monotonic() - started_at < MAX_PAUSE_SECONDS:
+            if clock.monotonic() - max(started_at, self.progressed_at) > STALL_SECONDS:
+                for upload in self.uploads.values():
+                    upload.is_paced = False
+                return
+
+            self.has_waiters.set()
+            self._changed.clear()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(KEEP_SECONDS):
+                    await self._changed.wait()
+
+
+class FollowedUpload:
+    """An upload and the progress of its copies. It is the `node.registry.uploads.UploadListener` of that upload."""
+
+    def __init__(self, backlog: _Backlog) -> None:
+        self.backlog = backlog
+        self.size_bytes = 0
+        self.grown_at = clock.monotonic()
+        self.blob: BlobDescriptor | None = None
+        self.is_paced = True
+        self.received_bytes: dict[str, int] = {}  # By the members for which the client waits.
+
+    @property
+    def lag_bytes(self) -> int:
+        """The bytes that the slowest of those members lacks."""
+        if not self.is_paced:
+            return 0
+        return max(0, self.size_bytes - min(self.received_bytes.values(), default=self.size_bytes))
+
+    async def on_growing(self, size_bytes: int) -> None:
+        """Note the size of the upload, and wait while its copies are far behind."""
+        self.size_bytes = size_bytes
+        if self.is_paced and self.backlog.is_too_long():
+            await self.backlog.shorten()
+        self.grown_at = clock.monotonic()
+
+    def on_committed(self, blob: BlobDescriptor) -> None:
+        """Note the blob that the upload has become."""
+        self.blob = blob
+        self.size_bytes = blob.size_bytes
+        self.backlog.has_waiters.set()
+
+    async def before_response(self) -> None:
+        """Wait while the copies of this and of earlier uploads are far behind."""
+        await asyncio.sleep(0)  # The task of a small blob chooses its members first.
+        await self.on_growing(self.size_bytes)
+
+    def report(self, member: str, received_bytes: int) -> None:
+        """Note the progress of a member's copy."""
+        if member in self.received_bytes:
+            added_bytes = max(0, received_bytes - self.received_bytes[member])
+            self.received_bytes[member] += added_bytes
+            self.backlog.advance(added_bytes // len(self.received_bytes))
+
+
+class UploadFollowers:
+    """One gateway's implementation of `node.registry.service.UploadFollowing`. Close it."""
+
+    def __init__(self, cluster: ClusterClient, targets: PushTargets) -> None:
+        self._cluster = cluster
+        self._this_member = cluster.this_member
+        self._targets = targets
+        self._backlogs: dict[str, _Backlog] = {}  # By repository.
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    def listener_for(self, repository: RepositoryName, signed_id: str, wait: PushWait) -> FollowedUpload | None:
+        """Start to have an upload followed, unless it already is. Return None if too many are."""
+        backlog = self._backlogs.get(repository.value) or _Backlog()
+        if upload := backlog.uploads.get(signed_id):
+            return upload
+        if len(self._tasks) >= MAX_FOLLOWED or len(backlog.uploads) >= MAX_FOLLOWED_PER_REPOSITORY:
+            return None
+
+        self._backlogs[repository.value] = backlog
+        upload = backlog.uploads[signed_id] = FollowedUpload(backlog)
+        self._start(self._follow(repository.value, signed_id, wait, tracing.traceparent()))
+        return upload
+
+    async def close(self) -> None:
+        """Stop following."""
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    def _start(self, work: Coroutine[Any, Any, None]) -> None:
+        task = asyncio.create_task(work, name="follow upload")
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    async def _follow(self, repository: str, signed_id: str, wait: PushWait, parent: str) -> None:
+        """Keep the copies of an upload going until they are complete. A member that fails is replaced by the next."""
+        backlog = self._backlogs[repository]
+        upload = backlog.uploads[signed_id]
+        asked: set[str] = set()
+        try:
+            with tracing.child_span("announce upload", parent), suppress(StateRejected, sqlite.Error):
+                while chosen := await self._choose(repository, wait, asked):
+                    asked.update(member.name for member in chosen)
+                    copies = (_Copy(self._cluster, repository, signed_id, upload, member) for member in chosen)
+                    results = await asyncio.gather(*(map(self._run, copies)))
+                    if all(results):
+                        return
+        finally:
+            del backlog.uploads[signed_id]
+            backlog.advance(0)
+            if not backlog.uploads:
+                del self._backlogs[repository]
+
+    async def _choose(self, repository: str, wait: PushWait, asked: set[str]) -> list[ClusterMember]:
+        """Return the further members that the push will ask, unless a bandwidth limit holds their copies back."""
+        layout = await self._targets.layout()
+        ranked = [member for member in self._targets.ranked(layout, repository) if member.reachable]
+        chosen: dict[str, ClusterMember] = {}
+        for domain in (region_of,) if wait.is_required else (region_of, store_of):
+            if len(chosen) < wait.copies:
+                chosen = {}
+                for member in ranked:
+                    chosen.setdefault(domain(member), member)
+
+        own = self._this_member
+        best = list(chosen.values())[: wait.copies]
+        others = [member for member in best if member.store != own.store_id and member.name not in (own.member, *asked)]
+        return [member for member in others if wait.is_required or not is_limited(layout, own.region, member.region)]
+
+    async def _run(self, copy: _Copy) -> bool:
+        """Drive one copy, and return False if its member has failed."""
+        name = copy.member.name
+        copy.upload.received_bytes[name] = 0
+        try:
+            has_responded = await copy.follow() and await copy.complete()
+        finally:
+            copy.upload.received_bytes.pop(name, None)
+        if not has_responded:
+            self._targets.report_failure(name)
+        return has_responded
+
+
+class _Copy:
+    """The requests to one member about one upload. The methods return False if the member does not respond."""
+
+    def __init__(
+        self, cluster: ClusterClient, repository: str, signed_id: str, upload: FollowedUpload, member: ClusterMember
+    ) -> None:
+        self._cluster = cluster
+        self._this_member = cluster.this_member
+        self._repository = repository
+        self._signed_id = signed_id
+        self.upload = upload
+        self.member = member
+
+    async def follow(self) -> bool:
+        """Have the member follow the upload until it is committed or idle."""
+        upload = self.upload
+        while upload.blob is None and clock.monotonic() - upload.grown_at < IDLE_SECONDS + MAX_PAUSE_SECONDS:
+            upload.backlog.has_waiters.clear()
+            reply = await self._announce(None)
+            if isinstance(reply, UnreachableMember):
+                return False
+            if reply.received_bytes is None:  # The member follows too many uploads, or is of the previous release.
+                upload.received_bytes.pop(self.member.name, None)
+            upload.report(self.member.name, reply.received_bytes or 0)
+
+            await asyncio.sleep(PROGRESS_SECONDS if upload.blob is None else 0)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(IDLE_PROGRESS_SECONDS if upload.blob is None else 0):
+                    await upload.backlog.has_waiters.wait()
+        return True
+
+    async def complete(self) -> bool:
+        """Have the member store the blob that the upload has become, for as long as that makes progress."""
+        blob = self.upload.blob
+        if blob is None:
+            return True
+        if blob.size_bytes >= MIN_MULTIPART_BYTES:
+            adoption = await self._announce(UnrecordedBlob.of(blob))  # The member keeps what it has received.
+            if isinstance(adoption, UnreachableMember):
+                return False
+
+        request = KeepRequest(
+            ((str(blob.digest), blob.size_bytes),),
+            "demand",
+            repository=self._repository,
+            wait_seconds=KEEP_SECONDS,
+            unrecorded=(UnrecordedBlob.of(blob),),
+            source_store=self._this_member.store_id,
+        )
+        started_at = clock.monotonic()
+        while clock.monotonic() - max(started_at, self.upload.backlog.progressed_at) < STALL_SECONDS:
+            reply = await request_copies(self._cluster, self.member, request)
+            if isinstance(reply, UnreachableMember):
+                return False
+            self.upload.report(self.member.name, blob.size_bytes if reply.stored else reply.received_bytes)
+            if reply.stored or reply.reason:
+                break
+            await asyncio.sleep(PROGRESS_SECONDS)
+        return True
+
+    async def _announce(self, blob: UnrecordedBlob | None) -> UploadPrefetchResponse | UnreachableMember:
+        request = UploadPrefetchRequest(
+            member=self._this_member.member,
+            store_id=self._this_member.store_id,
+            repository=self._repository,
+            upload_id=self._signed_id,
+            blob=blob,
+        )
+        return await self._cluster.call(self.member.name, upload_mirrors, request)

@@ -1,0 +1,84 @@
+"""The members that a push through this gateway asks for copies, in the planner's order."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from contextvars import Context
+from functools import partial
+
+from consensus.model.policy import TrafficClass
+from consensus.system import clock
+from node.cluster.client import ClusterClient, UnreachableMember
+from node.cluster.keeping import request_copies
+from node.cluster.members import members, read_layout
+from node.schemas.replication import KeepRequest
+from replication.placement.planner import ClusterMember, Exclusion, Layout, rank_members
+
+PROBE_SECONDS = 0.5  # The pause between two attempts to reach a member that has failed.
+
+
+class PushTargets:
+    """One gateway's view of the members. One that has failed is unreachable until it answers a probe. Close it."""
+
+    def __init__(self, cluster: ClusterClient) -> None:
+        self._cluster = cluster
+        self._this_member = cluster.this_member
+        self._probes: dict[str, asyncio.Task[None]] = {}  # Of the unreachable members.
+
+    async def layout(self) -> Layout:
+        """Return the current layout. This contacts no other member."""
+        own_name = self._this_member.member
+        probes = {name: dict[str, float]() for name in self._cluster.others if name not in self._probes}
+        probes[own_name] = await self._this_member.round_trips()
+        return self._this_member.read_blocking(partial(read_layout, probes))
+
+    def ranked(self, layout: Layout, repository: str) -> list[ClusterMember]:
+        """Return the members whose copies would count. Those that use this member's store come first."""
+        # An abandoned store that responds is back, although the leader has not recorded that yet.
+        counting = (None, Exclusion.ABANDONED)
+        eligible = [member for member in layout.members if layout.exclusion(member, [repository]) in counting]
+        own_store = self._this_member.store_id
+        ranked = rank_members(layout, eligible, repository, [own_store])
+        return sorted(ranked, key=lambda member: (member.name != self._this_member.member, member.store != own_store))
+
+    def report_failure(self, name: str) -> None:
+        """Let the following pushes skip a member that does not respond."""
+        if name not in self._probes and name != self._this_member.member:
+            self._probes[name] = asyncio.create_task(self._probe(name), name="copy target probe", context=Context())
+
+    async def close(self) -> None:
+        """Stop the probes."""
+        probes = list(self._probes.values())
+        for probe in probes:
+            probe.cancel()
+        await asyncio.gather(*probes, return_exceptions=True)
+
+    async def _probe(self, name: str) -> None:
+        try:
+            while member := Layout(self._this_member.read_blocking(members)).member(name):
+                reply = await request_copies(self._cluster, member, KeepRequest((), "none"))
+                if not isinstance(reply, UnreachableMember):
+                    return
+                await asyncio.sleep(PROBE_SECONDS)
+        finally:
+            del self._probes[name]
+
+
+def bandwidth_limit(layout: Layout, source_region: str, target_region: str, *classes: TrafficClass) -> float:
+    """Return the lowest limit on these kinds of traffic over a link now, in bytes per second, or else infinity."""
+    hour = clock.cluster_ms() // 3_600_000 % 24
+    rates = [
+        limit.bytes_per_second
+        for limit in layout.policy.limits
+        if limit.applies_at(hour)
+        and source_region in (limit.sources or [source_region])
+        and target_region in (limit.targets or [target_region])
+        and not set(classes).isdisjoint(limit.classes or classes)
+    ]
+    return min(rates, default=math.inf)
+
+
+def is_limited(layout: Layout, source_region: str, target_region: str) -> bool:
+    """Return whether a link has a bandwidth limit, so that a copy which no rule requires is made in the background."""
+    return bandwidth_limit(layout, source_region, target_region, "demand", "policy") < math.inf

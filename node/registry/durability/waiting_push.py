@@ -1,0 +1,259 @@
+"""The requests of one push that waits for copies.
+
+Each chosen member gets a request to confirm the blobs that it stores and to fetch the rest. It responds as soon as it
+has everything (a long poll). If a member does not respond, another one is tried too. A failed push leaves no state
+here, but the blobs that were copied stay where they are and a retry finds them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import nullcontext
+from functools import partial
+from typing import NamedTuple
+
+from consensus.model.names import Digest, RepositoryName, StoreId
+from consensus.state.commands.blobs import BlobDescriptor
+from consensus.system import clock
+from node.cluster.client import ClusterClient, UnreachableMember
+from node.cluster.keeping import request_copies
+from node.errors import WriteQuorumNotMet
+from node.registry.durability.targets import PushTargets, bandwidth_limit, is_limited
+from node.registry.manifest_push import PushCopies
+from node.registry.policy import PushWait
+from node.schemas.replication import MAX_DIGESTS, MAX_WAIT_SECONDS, KeepRequest, KeepResponse, UnrecordedBlob
+from replication.durability.quorum import UNRESPONSIVE_SECONDS, QuorumCandidate, WriteQuorum
+from replication.placement.planner import ClusterMember, Layout
+
+ONE_COPY = "some layers are in only one store until they have been copied"
+MAX_MEMBER_REQUESTS = 2  # Per push and member, at the same time. More would time out before they had fetched anything.
+WAIT_FRACTION = 0.25  # The longest wait of one request, as a fraction of the deadline of a rule.
+DEFAULT_POLL_SECONDS = 1.0  # The same without a rule. It is short, so that a silent member is soon replaced.
+RESPONSE_MARGIN_SECONDS = 1.0  # Allowed for a response, in addition to the requested wait.
+
+Domain = Callable[[ClusterMember], str]  # The name of what can fail together with a member. It counts as one copy.
+
+
+class PushedBlob(NamedTuple):
+    """A blob of a push, and the stores that have it. `unrecorded` is set if the log may not have it yet."""
+
+    size_bytes: int
+    stores: frozenset[str]
+    unrecorded: BlobDescriptor | None = None
+
+
+def region_of(member: ClusterMember) -> str:
+    """Return the `Domain` of copies that must be in distinct regions."""
+    return member.region
+
+
+def store_of(member: ClusterMember) -> str:
+    """Return the `Domain` of copies that must be in distinct stores."""
+    return member.store or member.name
+
+
+class WaitingPush:
+    """The state of one push while it waits for copies."""
+
+    def __init__(
+        self,
+        cluster: ClusterClient,
+        targets: PushTargets,
+        repository: RepositoryName,
+        wait: PushWait,
+        blobs: Mapping[Digest, PushedBlob],
+    ) -> None:
+        self._cluster = cluster
+        self._this_member = cluster.this_member
+        self._targets = targets
+        self._repository = repository.value
+        self._wait = wait
+        self._blobs = blobs
+        self._deadline = clock.monotonic() + wait.deadline_seconds
+        self._poll_seconds = DEFAULT_POLL_SECONDS
+        if wait.is_required:
+            self._poll_seconds = min(MAX_WAIT_SECONDS, WAIT_FRACTION * wait.deadline_seconds)
+        self._layout = Layout(())
+        self._received_bytes: dict[str, int] = {}  # As last reported by each member.
+        self._stored = defaultdict[str, set[Digest]](set)  # The blobs that each store has confirmed.
+        self._given_up: set[str] = set()  # The members that this push asks no more, unless a rule requires copies.
+        self._request_slots = defaultdict[str, asyncio.Semaphore](partial(asyncio.Semaphore, MAX_MEMBER_REQUESTS))
+
+    async def require_copies(self) -> PushCopies:
+        """Wait until enough regions have confirmed every blob. Raises WriteQuorumNotMet."""
+        self._layout = await self._targets.layout()
+        copies = self._wait.copies
+        ranked = self._targets.ranked(self._layout, self._repository)
+        quorum = self._new_quorum(copies, self._blobs, ranked, region_of)
+        for member in self._layout.members:  # The error names the reason for each member that does not count.
+            exclusion = self._layout.exclusion(member, [self._repository])
+            quorum.add_candidate(QuorumCandidate(member.name, member.region), exclusion or "")
+        if await self._run(quorum, region_of):
+            return self._result()
+
+        now = clock.monotonic()
+        reason = (
+            f"the replication policy requires its blobs in {copies} regions, but fewer can store them now. "
+            "Retry when more regions are available."
+        )
+        if now >= self._deadline:
+            reason = (
+                f"its blobs did not reach {copies} regions within {self._wait.deadline_seconds} s. "
+                "Retry the push; the data copied so far is kept."
+            )
+        raise WriteQuorumNotMet(copies, reason, quorum.missing_copies(now))
+
+    async def try_second_copy(self) -> PushCopies:
+        """Wait for copies in two regions, or else in two stores. Without them, the result has a warning."""
+        self._layout = await self._targets.layout()
+        stores = {store_of(member) for member in self._layout.members if member.is_full_region}
+        copies = min(self._wait.copies, len(stores))
+        ranked = self._targets.ranked(self._layout, self._repository)
+        for domain in (region_of, store_of):
+            if await self._try(copies, ranked, domain):
+                return self._result()
+
+        await self._try(1, ranked, store_of)  # The copy of an edge does not count, so even one other is a gain.
+        reason = "no other store is reachable, or its bandwidth is limited"
+        if len(set(map(store_of, ranked))) < copies:
+            reason = "no other store may have them"
+        elif clock.monotonic() >= self._deadline:
+            reason = f"they were not copied within {self._wait.deadline_seconds} s"
+        return self._result(f"{ONE_COPY}: {reason}")
+
+    async def _try(self, copies: int, ranked: Sequence[ClusterMember], domain: Domain) -> bool:
+        """Return whether each blob has copies in this many domains. A blob that the log has there costs nothing."""
+        lacking = {
+            digest: blob for digest, blob in self._blobs.items() if len(self._domains(digest, ranked, domain)) < copies
+        }
+        usable = [member for member in ranked if self._is_usable(member, lacking)]
+        if not lacking:
+            return True
+        if len(set(map(domain, usable))) < copies or clock.monotonic() >= self._deadline:
+            return False
+        return await self._run(self._new_quorum(copies, lacking, usable, domain), domain)
+
+    def _domains(self, digest: Digest, members: Sequence[ClusterMember], domain: Domain) -> set[str]:
+        """Return the domains in which the log or a confirmation has a blob."""
+        recorded = self._blobs[digest].stores - self._layout.abandoned
+        return {
+            domain(member) for member in members if member.store in recorded or digest in self._stored[member.store]
+        }
+
+    def _is_usable(self, member: ClusterMember, blobs: Mapping[Digest, PushedBlob]) -> bool:
+        """Return whether a member is reachable, and no bandwidth limit keeps it from getting the blobs in time."""
+        if not member.reachable or member.name in self._given_up:
+            return False
+        missing_bytes = sum(blob.size_bytes for blob in blobs.values() if member.store not in blob.stores)
+        if member.store == self._this_member.store_id:
+            return True
+        bytes_per_second = bandwidth_limit(self._layout, self._this_member.region, member.region, "policy")
+        return missing_bytes <= bytes_per_second * self._wait.deadline_seconds
+
+    def _new_quorum(
+        self, copies: int, blobs: Mapping[Digest, PushedBlob], ranked: Sequence[ClusterMember], domain: Domain
+    ) -> WriteQuorum:
+        recorded = {
+            digest: {member.name for member in ranked if member.store in blob.stores} for digest, blob in blobs.items()
+        }
+        quorum = WriteQuorum(copies, recorded, response_seconds=self._poll_seconds + RESPONSE_MARGIN_SECONDS)
+        for position, member in enumerate(ranked):
+            quorum.add_candidate(QuorumCandidate(member.name, domain(member), (position,), not member.reachable))
+        return quorum
+
+    async def _run(self, quorum: WriteQuorum, domain: Domain) -> bool:
+        """Send the requests that the quorum asks for. Return False if it is impossible, or at the deadline."""
+        tasks: set[asyncio.Task[None]] = set()
+        store_domains: dict[str, str] = {}
+        try:
+            while not quorum.is_complete(now := clock.monotonic()):
+                if now >= self._deadline or quorum.is_impossible(now):
+                    for name in quorum.lost_members(now):
+                        self._given_up.add(name)
+                    return False
+
+                for name, digests in quorum.next(now).items():
+                    member = self._layout.member(name)
+                    assert member
+                    for offset in range(0, len(digests) or 1, MAX_DIGESTS):  # A request without blobs is sent too.
+                        request = self._ask(
+                            quorum, member, digests[offset : offset + MAX_DIGESTS], domain, store_domains
+                        )
+                        tasks.add(asyncio.create_task(request))
+                tasks = await _wait_for_any(tasks, min(self._deadline, quorum.next_wakeup(now)) - now)
+            return True
+        finally:
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+
+    async def _ask(
+        self,
+        quorum: WriteQuorum,
+        member: ClusterMember,
+        digests: Sequence[Digest],
+        domain: Domain,
+        store_domains: dict[str, str],
+    ) -> None:
+        """Send one request, and pass its result to the quorum. `store_domains` has the domain of each store so far."""
+        # A request without blobs only checks that the member is alive, and must not wait behind the others.
+        async with self._request_slots[member.name] if digests else nullcontext():
+            sent_at = clock.monotonic()
+            reply = await request_copies(self._cluster, member, self._request(member, digests))
+
+        now = clock.monotonic()
+        if isinstance(reply, UnreachableMember):
+            self._targets.report_failure(member.name)
+            was_silent = now - sent_at >= UNRESPONSIVE_SECONDS
+            quorum.on_failure(
+                member.name, digests, now, reply.reason, excluded=was_silent and not self._wait.is_required
+            )
+        elif reply.denied:
+            quorum.on_failure(member.name, digests, now, reply.reason, excluded=True)
+        elif store_domains.setdefault(reply.store_id, domain(member)) != domain(member):
+            reason = f"shares its store with region {store_domains[reply.store_id]}, so both count as one copy"
+            quorum.on_failure(member.name, digests, now, reason, excluded=True)
+        else:
+            self._accept(quorum, digests, reply)
+
+    def _request(self, member: ClusterMember, digests: Sequence[Digest]) -> KeepRequest:
+        blobs = [self._blobs[digest] for digest in digests]
+        is_held_back = not self._wait.is_required and is_limited(self._layout, self._this_member.region, member.region)
+        return KeepRequest(
+            tuple((str(digest), blob.size_bytes) for digest, blob in zip(digests, blobs, strict=True)),
+            "background" if is_held_back else "demand",
+            repository=self._repository,
+            wait_seconds=self._poll_seconds if digests else 0.0,
+            unrecorded=tuple(UnrecordedBlob.of(blob.unrecorded) for blob in blobs if blob.unrecorded),
+            source_store=self._this_member.store_id,
+        )
+
+    def _accept(self, quorum: WriteQuorum, digests: Sequence[Digest], reply: KeepResponse) -> None:
+        stored_names = set(reply.stored)
+        stored = [digest for digest in digests if str(digest) in stored_names]
+        self._stored[reply.store_id].update(stored)
+        progressed = bool(stored) or reply.received_bytes > self._received_bytes.get(reply.member, 0)
+        self._received_bytes[reply.member] = reply.received_bytes
+        quorum.on_response(reply.member, digests, stored, clock.monotonic(), progressed=progressed, reason=reply.reason)
+
+    def _result(self, warning: str = "") -> PushCopies:
+        new_copies = [
+            (digest, StoreId(store))
+            for store, digests in self._stored.items()
+            for digest in digests
+            if store not in self._blobs[digest].stores
+        ]
+        return PushCopies(tuple(new_copies), warning)
+
+
+async def _wait_for_any(tasks: set[asyncio.Task[None]], seconds: float) -> set[asyncio.Task[None]]:
+    """Wait until a task finishes or `seconds` have passed, and return the tasks that are still pending."""
+    if not tasks:
+        await asyncio.sleep(max(seconds, 0))
+        return tasks
+    done, pending = await asyncio.wait(tasks, timeout=max(seconds, 0), return_when=asyncio.FIRST_COMPLETED)
+    for task in done:
+        task.result()
+    return pending

@@ -37,6 +37,16 @@ def append_membership(storage: RaftStorage, membership: Membership) -> None:
     storage.flush()
 
 
+def initial_voter(name: str) -> Member:
+    """Return the record that `voting_membership` has for a name."""
+    return Member(name, f"id-{name}", voter=True)
+
+
+def voting_membership(names: Iterable[str]) -> Membership:
+    """Return a membership in which all nodes vote from the start. Every node must start with it."""
+    return Membership("voters", 1, tuple(map(initial_voter, sorted(names))))
+
+
 def start_log(directory: Path, membership: Membership) -> None:
     """Create the log of a founder in `directory`."""
     storage = RaftStorage.open(directory, 0)

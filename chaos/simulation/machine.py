@@ -14,7 +14,7 @@ from functools import partial
 from random import Random
 from typing import Protocol
 
-from chaos.harness.founding import append_membership, first_membership
+from chaos.harness.founding import append_membership, first_membership, initial_voter, voting_membership
 from chaos.simulation.applier import Applier, read_range
 from chaos.simulation.checker import InvariantViolation, RaftChecker
 from chaos.simulation.membership.checker import NodeId
@@ -132,7 +132,7 @@ class Machine:
         self._rng = Random(f"machine/{plan.seed}/{name}")
         self._links: set[str] | None = None
         self.incarnation = 0
-        self._has_created_cluster = False
+        self._has_started = False
         self._calls: deque[Callable[[RaftNode], None]] = deque()
         self._ready_results: list[tuple[RequestCallback, int | LogError]] = []
         self._pending_callbacks: dict[int, RequestCallback] = {}
@@ -223,8 +223,9 @@ class Machine:
                     self.name, storage.entry_ids, self._maybe_on_disk
                 )
                 storage.maybe_on_disk = self._maybe_on_disk
-                if identity and self.name == plan.names[0] and not self._has_created_cluster:
+                if not self._has_started:
                     self._create_cluster(storage, identity)
+                    self._has_started = True
                 self._start_member(storage, identity)
             except BaseException:
                 storage.wal.close()
@@ -242,15 +243,23 @@ class Machine:
         self._world.trace.add(self._world.now, "starts", self.name, self.replica.applied, self.observer.commit)
 
     def _create_cluster(self, storage: MonitoredStorage, identity: RaftIdentity) -> None:
-        """Make this node the only member, as `meridian cluster create` does once. The others then ask to join."""
-        if storage.last_index <= 1:
-            append_membership(storage, first_membership("simulated", identity.member))
-        self._has_created_cluster = True
+        """Write the first membership.
 
-    def _load_identity(self) -> RaftIdentity | None:
+        If the members change, the first node becomes the only one, as with `meridian cluster create`, and the others
+        ask to join. Otherwise every node starts as a voter.
+        """
+        plan = self._world.plan
+        if storage.last_index > 1:
+            return
+        if not plan.changes_members:
+            append_membership(storage, voting_membership(plan.names))
+        elif self.name == plan.names[0]:
+            append_membership(storage, first_membership("simulated", identity.member))
+
+    def _load_identity(self) -> RaftIdentity:
         plan = self._world.plan
         if not plan.changes_members:
-            return None
+            return RaftIdentity(initial_voter(self.name))
         try:
             stored = load_identity(self.volume.root / "log")
         except OSError as error:
@@ -262,7 +271,7 @@ class Machine:
             role = "auto"
         return RaftIdentity(Member(self.name, stored.id), role)
 
-    def _start_member(self, storage: MonitoredStorage, identity: RaftIdentity | None) -> None:
+    def _start_member(self, storage: MonitoredStorage, identity: RaftIdentity) -> None:
         plan = self._world.plan
         applied = self.replica.applied
         core = RaftCore(
@@ -276,8 +285,7 @@ class Machine:
             boottime=self.boottime,
             identity=identity,
         )
-        if identity:
-            self._world.checker.members.on_start(self.name, identity.member.id)
+        self._world.checker.members.on_start(self.name, identity.member.id)
 
         first = storage.first_index
         last = storage.last_index
@@ -465,13 +473,12 @@ class Machine:
         self.observer.observe_commit()
         self.applier.apply(member.core.commit, partial(read_range, member.core.storage))
         self._check_leadership(member.core)
-        if self._world.plan.changes_members:
-            self._check_membership(member.core)
-            self._check_change(member.core, previous_entry)
-            links = set(member.core.links())
-            if links != self._links:
-                self._links = links
-                self._world.set_peers(self.name, links)
+        self._check_membership(member.core)
+        self._check_change(member.core, previous_entry)
+        links = set(member.core.links())
+        if links != self._links:
+            self._links = links
+            self._world.set_peers(self.name, links)
         self._finish_step()
         self.install_snapshot(member)
 

@@ -173,7 +173,7 @@ class SimulationPlan:
     lease_faults: tuple[str, ...] = ()  # The enabled faults that are specific to leases.
     lease_scenario: str | None = None  # If set, this lease scenario is repeated instead of injecting random faults.
     lease_loss_probability: float = 0.0  # The probability that a lease message is lost.
-    changes_members: bool = False  # Whether nodes have ids, and an operator changes the membership and wipes disks.
+    changes_members: bool = False  # Whether an operator changes the membership and wipes disks.
     roles: tuple[JoinRole, ...] = ()  # For each node, the role that it asks for when it joins.
     has_limited_roles: bool = False  # Whether the operator also makes members edges, and the last one a witness.
     mean_change_interval: float = 1.0  # The mean time between two actions of the operator.

@@ -12,6 +12,7 @@ from heapq import heappop, heappush
 from pathlib import Path
 from random import Random
 
+from chaos.harness.founding import voting_membership
 from chaos.simulation.applier import read_range
 from chaos.simulation.checker import InvariantViolation, RaftChecker
 from chaos.simulation.client import LogClient
@@ -32,7 +33,7 @@ from chaos.simulation.trace import SimulationTrace
 from chaos.simulation.volume import SimulatedDisks
 from consensus.raft import leader, storage
 from consensus.raft.pysyncobj_pin import use_clock
-from consensus.raft.storage import RaftEntry
+from consensus.raft.storage import MEMBERSHIP, RaftEntry
 from consensus.state.commands.base import Command, CommandResult
 from consensus.system import clock, entropy
 from consensus.transport.port import Message
@@ -147,10 +148,10 @@ class SimulationWorld:
 
     def start_machines(self) -> None:
         """Start every member. `run` does this itself."""
-        if self.plan.changes_members:
-            self.checker.members.fixed_voters.clear()
         if self._etcd and self.plan.migration_seconds:
             self.schedule(self.plan.migration_seconds, ETCD, self._etcd.migrate)
+        elif self._etcd:
+            self._etcd.append(MEMBERSHIP + voting_membership(self.plan.names).encode())
         for name in self.plan.names:
             self._start(name)
 

@@ -10,7 +10,7 @@ confirmed again, or a timer expires. Each tick handles all pending events, in an
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 from typing import Protocol
 
@@ -21,7 +21,6 @@ from consensus.leases.messages import LeaseGrant, LeaseRequest, RenewalFilter, S
 from consensus.leases.shared_status import LeaseStatus
 from consensus.leases.slow_members import DISTANT_REASON, Penalty
 from consensus.log.port import LeaderProof, LogStatus
-from consensus.model.members import Member
 from consensus.replica import AppliedState
 from consensus.state.commands.cluster import AddLeaseHolder, RemoveLeaseHolder
 from consensus.system.overload import batch_seconds
@@ -220,13 +219,8 @@ class LeaseTicker:
         """Update this node's connectivity, but not for every report of a write."""
         if now >= self._next_measurement_at:
             self._next_measurement_at = now + REQUEST_INTERVAL_SECONDS / 2
-            self._connectivity = measure_connectivity(self._local_name, self._members(state), self._io.round_trips)
-
-    def _members(self, state: AppliedState) -> Sequence[Member]:
-        """Return the members. A log without a membership has a fixed set of voters."""
-        if state.membership:
-            return state.membership.members
-        return [Member(name, "", voter=True) for name in (self._local_name, *self._io.peers())]
+            members = state.membership.members if state.membership else ()
+            self._connectivity = measure_connectivity(self._local_name, members, self._io.round_trips)
 
     def _run_grantor(self, now: float, state: AppliedState, own_request: LeaseRequest | None) -> None:
         """Do the grantor's work for this tick, if this node's leadership is confirmed."""

@@ -61,8 +61,7 @@ class RaftBase(SyncObjAdapter):
     the index of the last entry that the state machine has applied, which is therefore committed. `random_fraction`
     returns a number in [0, 1) and randomizes the election timeouts. `boottime` is the clock that leases use.
 
-    `peers` are the names of the other nodes in the configuration. Without an `identity`, they and this node are a fixed
-    set of voters. Tests and simulations use that to run the protocol without membership changes.
+    `peers` are the names of the other nodes in the configuration, which a node contacts until it is a member.
 
     Attributes:
         membership: The newest membership in the log, which is the one in effect.
@@ -85,12 +84,11 @@ class RaftBase(SyncObjAdapter):
         *,
         timing: RaftTiming,
         random_fraction: Callable[[], float],
+        identity: RaftIdentity,
         applied: int = 0,
-        identity: RaftIdentity | None = None,
         boottime: Callable[[], float] = clock.boottime,
     ) -> None:
-        self.identity = identity or RaftIdentity(Member(local_name, ""))
-        self.has_fixed_voters = identity is None
+        self.identity = identity
         self.configured_peers = tuple(peers)
         self.membership: Membership | None = None
         self.local_member: Member | None = None
@@ -146,7 +144,7 @@ class RaftBase(SyncObjAdapter):
 
     def is_from_member(self, peer: str, message: RaftMessage) -> bool:
         """Return whether a message is from the node that the membership has under the sender's name."""
-        return peer in self.peers and self.peers[peer].id in {"", message.sender_id}
+        return peer in self.peers and self.peers[peer].id == message.sender_id
 
     def accepts(self, peer: str, message: RaftMessage) -> bool:
         """Return whether a message is meant for this node, and if so note which node to reply to.
@@ -156,10 +154,7 @@ class RaftBase(SyncObjAdapter):
         """
         if isinstance(message, HelloMessage | Join | Alive):
             return True
-        if message.recipient_id is None:
-            is_accepted = self.has_fixed_voters and peer in self.peers
-        else:
-            is_accepted = message.recipient_id == self.identity.member.id and self._accepts_cluster(message)
+        is_accepted = message.recipient_id == self.identity.member.id and self._accepts_cluster(message)
         if is_accepted and message.sender_id:
             self._requester_ids[peer] = message.sender_id
         return is_accepted
@@ -176,15 +171,15 @@ class RaftBase(SyncObjAdapter):
 
     def send(self, peer: str, message: Message) -> bool:
         """Send a message with the ids of its sender and its recipient. Return False if it was dropped."""
-        if own_id := self.identity.member.id:
-            recipient = self.peers[peer].id if peer in self.peers else ""
-            if message["type"] not in _ADDRESSED_BY_MEMBERSHIP:
-                recipient = self._requester_ids.get(peer, recipient)
-            message = message | {"from": own_id}
-            if recipient:
-                message["to"] = recipient
-            if self.membership:
-                message["cluster_id"] = self.membership.cluster_id
+        recipient = self.peers[peer].id if peer in self.peers else ""
+        if message["type"] not in _ADDRESSED_BY_MEMBERSHIP:
+            recipient = self._requester_ids.get(peer, recipient)
+
+        message = message | {"from": self.identity.member.id}
+        if recipient:
+            message["to"] = recipient
+        if self.membership:
+            message["cluster_id"] = self.membership.cluster_id
         return self._send(peer, message)
 
     def history(self) -> Message:
@@ -214,11 +209,7 @@ class RaftBase(SyncObjAdapter):
 
     def _use_membership(self) -> None:
         self.membership = self.storage.membership
-        if self.has_fixed_voters:
-            members = tuple(Member(name, "", voter=True) for name in (self.local_name, *self.configured_peers))
-        else:
-            members = self.membership.members if self.membership else ()
-
+        members = self.membership.members if self.membership else ()
         self.peers = {member.name: member for member in members}
         named = self.peers.pop(self.local_name, None)
         self.local_member = named if named and named.id == self.identity.member.id else None

@@ -44,7 +44,7 @@ class Discovery(RaftBase):
     @property
     def is_empty(self) -> bool:
         """Whether this node has never been part of a cluster."""
-        return not self.has_fixed_voters and self.term == 0 and self.storage.last_index <= 1
+        return self.term == 0 and self.storage.last_index <= 1
 
     def recent_hellos(self, max_age_seconds: float = EXPIRY_SECONDS) -> list[Hello]:
         """Return the last hello of each node that has sent one recently, sorted by name and id."""
@@ -75,12 +75,11 @@ class Discovery(RaftBase):
 
     def next_deadline(self) -> float:
         """Add the time of the next hello."""
-        deadline = super().next_deadline()
-        return deadline if self.has_fixed_voters else min(deadline, self._next_hello_at)
+        return min(super().next_deadline(), self._next_hello_at)
 
     def send_hellos(self) -> None:
         """Send a hello on every link if one is due."""
-        if now() < self._next_hello_at or self.has_fixed_voters:
+        if now() < self._next_hello_at:
             return
         self._next_hello_at = now() + (HELLO_SECONDS if self.local_member else JOINING_HELLO_SECONDS)
 
@@ -137,9 +136,6 @@ class Discovery(RaftBase):
     def _send_hello(self, peer: str) -> None:
         identity = self.identity
         membership = self.membership
-        if self.has_fixed_voters:
-            return
-
         hello = Hello(
             member=self.local_member if membership and self.local_member else identity.member,
             cluster_id=membership.cluster_id if membership else "",

@@ -66,7 +66,7 @@ class RaftLog:
     """
 
     def __init__(
-        self, node: RaftNode, transport: Transport, fingerprint: Fingerprint | None, on_members: MembersCallback
+        self, node: RaftNode, transport: Transport, fingerprint: Fingerprint, on_members: MembersCallback
     ) -> None:
         self.halted: MemberHalted | None = None
         self.transitions: deque[Transition] = deque(maxlen=MAX_TRANSITIONS)
@@ -112,8 +112,8 @@ class RaftLog:
         peers: tuple[str, ...],
         transport: Transport,
         applied: int,
+        identity: RaftIdentity,
         membership: Membership | None = None,
-        identity: RaftIdentity | None = None,
         on_members: MembersCallback = lambda links, membership: None,
         segment_bytes: int = DEFAULT_SEGMENT_BYTES,
     ) -> Self:
@@ -130,8 +130,8 @@ class RaftLog:
             LogFull: the disk is full.
             LogUnavailable: another process holds the log's lock, or the disk failed.
         """
-        fingerprint = Fingerprint(directory) if identity else None
-        positions = fingerprint.check() if fingerprint else {}
+        fingerprint = Fingerprint(directory)
+        positions = fingerprint.check()
         storage = RaftStorage.open(directory, applied, membership=membership, segment_bytes=segment_bytes)
         try:
             core = RaftCore(
@@ -145,8 +145,7 @@ class RaftLog:
                 identity=identity,
             )
             core.positions = positions
-            if fingerprint:
-                fingerprint.renew(positions)
+            fingerprint.renew(positions)
             return cls._start(core, transport, fingerprint, on_members)
         except BaseException:
             storage.wal.close()
@@ -154,7 +153,7 @@ class RaftLog:
 
     @classmethod
     def _start(
-        cls, core: RaftCore, transport: Transport, fingerprint: Fingerprint | None, on_members: MembersCallback
+        cls, core: RaftCore, transport: Transport, fingerprint: Fingerprint, on_members: MembersCallback
     ) -> Self:
         commit_callbacks: list[Callable[[int], None]] = []
         node = RaftNode(
@@ -167,8 +166,7 @@ class RaftLog:
         log._publish_members()
         transport.start(log._inbox.put, log._on_link_change)
         log._thread.start()
-        if fingerprint:
-            log._fingerprint_task = asyncio.create_task(log._renew_fingerprint_loop(), name="fingerprint")
+        log._fingerprint_task = asyncio.create_task(log._renew_fingerprint_loop(), name="fingerprint")
         return log
 
     def follow_cluster_version(self, cluster_version: Callable[[], int]) -> None:
@@ -341,7 +339,6 @@ class RaftLog:
                     await self._wait_for_change(self._watchers)
 
     async def _renew_fingerprint(self) -> None:
-        assert self._fingerprint
         core = self._node.core
         ids = {member.id for member in core.peers.values()}
         known = dict(core.positions)

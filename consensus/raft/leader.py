@@ -17,7 +17,7 @@ from consensus.model.members import MAX_TERMS, Membership, TermStart
 from consensus.raft.base import RaftBase
 from consensus.raft.messages import AppendResponse
 from consensus.raft.pysyncobj_pin import Node, RaftRole, now
-from consensus.raft.storage import MEMBERSHIP, NO_OP, RaftEntry
+from consensus.raft.storage import MEMBERSHIP, RaftEntry
 
 LEARNER_HEARTBEAT_SECONDS = 0.25  # A quarter of the shortest election timeout.
 
@@ -261,7 +261,8 @@ class Leader(RaftBase):
             self._reset_progress(name, self.storage.last_index + 1)
 
         # The first entry repeats the membership, which adds this leader to its `terms`.
-        self.term_start_index, _ = self.add_membership(self.membership) if self.membership else self.add(NO_OP)
+        assert self.membership is not None  # Only a voter can be elected.
+        self.term_start_index, _ = self.add_membership(self.membership)
         self.start_round()
 
     def start_round(self) -> None:

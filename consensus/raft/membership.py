@@ -75,11 +75,10 @@ class MembershipChanges(Leader, Discovery):
             LogUnavailable: no change is possible at the moment, or `new` was derived from an outdated version.
             MembershipRefused: the change is invalid or unsafe.
         """
-        if self.membership is None:
-            raise MembershipRefused("this cluster has a fixed set of voters")
-        if not self.can_change_membership or new.version != self.membership.version + 1:
+        old = self.membership
+        if old is None or not self.can_change_membership or new.version != old.version + 1:
             raise LogUnavailable("another membership change or an election is in progress; try again")
-        if reason := self._refusal(self.membership, new):
+        if reason := self._refusal(old, new):
             raise MembershipRefused(reason)
         if new.etcd and new.uses_etcd:
             new = replace(new, etcd=replace(new.etcd, index=self.storage.last_index + 1, term=self.term))

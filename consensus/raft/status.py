@@ -48,9 +48,6 @@ def count_members(core: RaftCore) -> MemberCounts:
 
 def describe_joining(core: RaftCore, committed: Membership | None) -> str:
     """Return the value of `LogStatus.joining`."""
-    if core.has_fixed_voters:
-        return ""
-
     member = committed.get(core.local_name) if committed else None
     if member and member.id == core.identity.member.id:
         return "this learner is catching up before it becomes a voter" if member.promote else ""

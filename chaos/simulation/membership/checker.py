@@ -27,15 +27,13 @@ class MembershipChecker:
     """The membership as of each observed entry.
 
     Attributes:
-        ids: The current member id of each name. It is "" in a run without member ids.
-        fixed_voters: The voters of a run without membership changes.
+        ids: The current member id of each name. It is "" until the node has started.
         committed: The newest committed membership.
         changes: The number of committed changes.
     """
 
     def __init__(self, names: Sequence[str]) -> None:
         self.ids = dict.fromkeys(names, "")
-        self.fixed_voters = set(self.ids.items())
         self.committed: Membership | None = None
         self.changes = 0
         # For each entry, the membership in effect and the index of the entry that last changed it.
@@ -61,9 +59,9 @@ class MembershipChecker:
         return self._memberships.get(entry, (None, 0))[0]
 
     def voters(self, membership: Membership | None) -> set[NodeId]:
-        """Return the voters of a membership, or the fixed voters if there is none."""
+        """Return the voters of a membership."""
         if membership is None:
-            return set(self.fixed_voters)
+            return set()
         return {(voter.name, voter.id) for voter in membership.voters}
 
     def is_majority(self, nodes: set[NodeId], membership: Membership | None) -> bool:

@@ -70,7 +70,7 @@ MEMBERSHIP_GUARDS: dict[str, tuple[Edit, ...]] = {
 
 DIRECTED_GUARDS: dict[str, tuple[Edit, ...]] = {
     "replies from another member id are ignored": (
-        (RaftBase, "is_from_member", ' and self.peers[peer].id in {"", message.sender_id}', ""),
+        (RaftBase, "is_from_member", " and self.peers[peer].id == message.sender_id", ""),
     ),
     "learners do not confirm leadership": (
         (Leader, "is_round_confirmed", "self.is_majority(responders)", f"len(responders) + 1 >= {_VOTER_MAJORITY}"),

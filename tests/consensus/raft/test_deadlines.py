@@ -130,7 +130,7 @@ async def test_message_behind_a_backlog_needs_no_timer(tmp_path: Path, monkeypat
     def receive_message_behind_backlog() -> None:
         for _ in range(node_module._MAX_MESSAGES_PER_STEP + 1):
             log._on_link_change("b", up=True)
-        log._inbox.put("b", {"type": "stale", "term": 7})
+        log._inbox.put("b", {"type": "stale", "term": 7, "from": "id-b", "to": "id-a"})
 
     try:
         await log._run_on_raft_thread(receive_message_behind_backlog)

@@ -23,10 +23,9 @@ def cluster(tmp_path: Path) -> Iterator[SimulatedCluster]:
 
 def deliver(cluster: SimulatedCluster, name: str, message: Message, sender: str = "a") -> list[Message]:
     """Deliver `message` to a member, run one step, and return the messages that it sends."""
-    cluster.members[name].receive(sender, message)
+    cluster.receive(name, sender, message)
     cluster.members[name].step()
-    in_flight, cluster.in_flight = cluster.in_flight, []
-    return [message for _, _, message in in_flight]
+    return cluster.take_sent()
 
 
 def vote_request(kind: str, term: int, index: int = 1, last_term: int = 0, **fields: object) -> Message:
@@ -230,6 +229,10 @@ def test_malformed_messages_are_dropped(cluster: SimulatedCluster, message: Mess
     cluster.elect("a")
 
 
-def test_messages_from_non_members_are_ignored(cluster: SimulatedCluster) -> None:
-    assert deliver(cluster, "b", vote_request("request_vote", 5, 99, 99, transfer=True), sender="z") == []
-    assert cluster.members["b"].core.term == 0
+@pytest.mark.parametrize("ids", [{}, {"from": "id-a"}, {"from": "id-a", "to": "id-of-an-earlier-b"}])
+def test_messages_without_the_recipients_id_are_ignored(cluster: SimulatedCluster, ids: Message) -> None:
+    member = cluster.members["b"]
+    member.receive("a", vote_request("request_vote", 5, 99, 99, transfer=True) | ids)
+    member.step()
+    assert cluster.take_sent() == []
+    assert member.core.term == 0

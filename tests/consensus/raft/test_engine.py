@@ -9,11 +9,13 @@ from typing import Any
 
 import pytest
 
+from chaos.harness.founding import initial_voter, voting_membership
 from consensus.errors import LogUnavailable, StateRejected
 from consensus.log.port import Entry, Log
 from consensus.raft import node
 from consensus.raft.engine import RaftLog
 from consensus.raft.hardstate import HardState
+from consensus.raft.identity import RaftIdentity
 from consensus.raft.pysyncobj_pin import use_clock
 from consensus.system import clock
 from tests.support.consensus.log_suite import DEADLINE_SECONDS, LogSuite, OpenLog, read
@@ -71,6 +73,8 @@ class TestThreeMembers(LogSuite):
                 peers=("b", "c"),
                 transport=network.transport("a"),
                 applied=0,
+                identity=RaftIdentity(initial_voter("a")),
+                membership=voting_membership(NAMES),
                 segment_bytes=SEGMENT_BYTES,
             )
             log.others = tuple(open_member(tmp_path, network, name) for name in "bc")

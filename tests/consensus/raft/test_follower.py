@@ -24,10 +24,9 @@ class Follower:
     def receive(self, *messages: Message, sender: str = "a") -> list[Message]:
         """Deliver all messages in one step, and return the replies."""
         for message in messages:
-            self.member.receive(sender, message)
+            self.cluster.receive("b", sender, message)
         self.member.step()
-        in_flight, self.cluster.in_flight = self.cluster.in_flight, []
-        return [message for _, _, message in in_flight]
+        return self.cluster.take_sent()
 
     def entries(self, before: tuple[int, int], *entries: tuple[str, int], commit: int = 1, term: int = 1) -> Message:
         """Build an AppendEntries message with (text, term) entries that follow `before`, an (index, term) pair."""
@@ -68,8 +67,9 @@ def follower(tmp_path: Path) -> Iterator[Follower]:
 def test_entries_are_acknowledged_only_after_sync(follower: Follower) -> None:
     synced: list[int] = []
 
-    def record_synced_index(*_: object) -> bool:
-        synced.append(follower.core.storage.wal.last_index)
+    def record_synced_index(_sender: str, _receiver: str, message: Message) -> bool:
+        if message["type"] != "hello":
+            synced.append(follower.core.storage.wal.last_index)
         return True
 
     follower.cluster.filter = record_synced_index
@@ -208,7 +208,7 @@ def test_message_sent_before_snapshot_install_triggers_no_second_snapshot(follow
     header = {"type": "append_entries", "term": 1, "commit_index": 90, "first": 30, "round": 1, "number": 9}
     follower.receive(header)
     assert follower.core.snapshot_source == "a"
-    follower.member.apply_snapshot(30, 1)
+    follower.member.apply_snapshot(30, 1, follower.core.membership)
     (reply,) = follower.receive(header | {"number": 10})
     assert follower.core.snapshot_source is None, "the leader still has entry 31"
     assert (reply["success"], reply["reset"], reply["next_node_idx"]) == (False, True, 31)
@@ -218,10 +218,10 @@ def test_message_sent_before_snapshot_install_triggers_no_second_snapshot(follow
 
 def test_installed_snapshot_replaces_only_a_conflicting_log(follower: Follower) -> None:
     follower.receive(follower.entries((1, 0), ("x", 1), ("y", 1)))
-    follower.member.apply_snapshot(2, 1)
+    follower.member.apply_snapshot(2, 1, follower.core.membership)
     assert follower.log == [("x", 1), ("y", 1)], "a log that matches the snapshot must be kept"
     assert follower.core.commit == 2
-    follower.member.apply_snapshot(30, 4)
+    follower.member.apply_snapshot(30, 4, follower.core.membership)
     assert (follower.core.storage.first_index, follower.core.storage.last_index, follower.core.commit) == (30, 30, 30)
     (reply,) = follower.receive(follower.entries((30, 4), ("z", 4), commit=31, term=4))
     assert reply["success"]

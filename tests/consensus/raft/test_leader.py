@@ -7,7 +7,6 @@ import pytest
 
 from consensus.errors import LogUnavailable
 from consensus.raft.core import RaftTiming
-from consensus.raft.messages import decode_message
 from consensus.raft.storage import REGULAR
 from consensus.transport.port import Message
 from tests.support.consensus.wal_files import disk_full
@@ -56,10 +55,10 @@ def test_older_term_entry_commits_only_with_a_current_term_entry(cluster: Simula
     cluster.run(0.2)
     index = core.storage.last_index - 1
     assert core.storage.term(index) == 1
-    core.handle("c", decode_message(acknowledgement(core.term, index + 1)))
+    cluster.handle("b", "c", acknowledgement(core.term, index + 1))
     core.tick()
     assert core.commit == before
-    core.handle("c", decode_message(acknowledgement(core.term, index + 2)))
+    cluster.handle("b", "c", acknowledgement(core.term, index + 2))
     core.tick()
     assert core.commit == index + 1
 
@@ -67,7 +66,7 @@ def test_older_term_entry_commits_only_with_a_current_term_entry(cluster: Simula
 def test_leader_counts_its_own_copy_only_after_sync(cluster: SimulatedCluster) -> None:
     core = cluster.members["a"].core
     index, term = core.add(REGULAR + b"x")
-    core.handle("b", decode_message(acknowledgement(term, index + 1)))
+    cluster.handle("a", "b", acknowledgement(term, index + 1))
     core.tick()
     assert core.commit == core.storage.wal.last_index == index
 
@@ -78,12 +77,12 @@ def test_round_is_confirmed_by_a_majority_of_replies(cluster: SimulatedCluster) 
     core.broadcast()
     round_number = core.round
     assert not core.is_round_confirmed(round_number)
-    core.handle("b", decode_message(acknowledgement(core.term, 2, round=round_number - 1)))
+    cluster.handle("a", "b", acknowledgement(core.term, 2, round=round_number - 1))
     assert core.is_round_confirmed(round_number - 1)
     assert not core.is_round_confirmed(round_number)
-    core.handle("b", decode_message(acknowledgement(core.term - 1, 2, round=round_number)))
+    cluster.handle("a", "b", acknowledgement(core.term - 1, 2, round=round_number))
     assert not core.is_round_confirmed(round_number), "a reply from another term must not count"
-    core.handle("b", decode_message(acknowledgement(core.term, 2, round=round_number + 99)))
+    cluster.handle("a", "b", acknowledgement(core.term, 2, round=round_number + 99))
     assert core.is_round_confirmed(round_number)
     assert not core.is_round_confirmed(round_number + 1)
     assert core.is_round_confirmed(round_number + 1, "c"), (
@@ -96,8 +95,8 @@ def test_acknowledgement_with_invalid_index_is_dropped(cluster: SimulatedCluster
     core = cluster.members["a"].core
     before = (core.is_round_confirmed(core.round), core.commit)
     with pytest.raises(ValueError, match=r"outside the leader|next_node_idx"):
-        core.handle(
-            "b", decode_message(acknowledgement(core.term, 2, round=core.round) | {"next_node_idx": next_index})
+        cluster.handle(
+            core.local_name, "b", acknowledgement(core.term, 2, round=core.round) | {"next_node_idx": next_index}
         )
     assert (core.is_round_confirmed(core.round), core.commit) == before
 
@@ -112,15 +111,15 @@ def test_lost_entries_are_resent_once(cluster: SimulatedCluster) -> None:
     cluster.members["a"].step()
     (second, *_) = take_in_flight(cluster, "b")
     lost = acknowledgement(core.term, start, number=second["number"], reset=True)
-    core.handle("b", decode_message(lost))
+    cluster.handle("a", "b", lost)
     core.broadcast()
     (again,) = take_in_flight(cluster, "b")
     assert [index for _, index, _ in again["entries"]] == [start, start + 1]
-    core.handle("b", decode_message(lost))
+    cluster.handle("a", "b", lost)
     core.broadcast()
     (heartbeat,) = take_in_flight(cluster, "b")
     assert heartbeat["entries"] == [], "a rejection that predates the resend must be ignored"
-    core.handle("b", decode_message(lost | {"number": again["number"] + 100}))
+    cluster.handle("a", "b", lost | {"number": again["number"] + 100})
     core.broadcast()
     assert len(take_in_flight(cluster, "b")[0]["entries"]) == 2
 
@@ -128,7 +127,7 @@ def test_lost_entries_are_resent_once(cluster: SimulatedCluster) -> None:
 def test_acknowledged_entries_are_never_resent(cluster: SimulatedCluster) -> None:
     core = cluster.members["a"].core
     last = core.storage.last_index
-    core.handle("b", decode_message(acknowledgement(core.term, 1, number=10**6, reset=True)))
+    cluster.handle("a", "b", acknowledgement(core.term, 1, number=10**6, reset=True))
     core.broadcast()
     (message,) = take_in_flight(cluster, "b")
     assert (message["prevLogIdx"], message["entries"]) == (last, [])
@@ -207,7 +206,7 @@ def test_follower_behind_the_compacted_log_needs_a_snapshot_until_installed(clus
     base = leader.core.commit
     term = leader.core.storage.term(base)
     assert term is not None
-    cluster.members["c"].apply_snapshot(base, term)
+    cluster.members["c"].apply_snapshot(base, term, cluster.members["a"].core.membership)
     assert cluster.members["c"].core.snapshot_source is None
     cluster.propose("a", b"after")
     assert cluster.run(3, lambda: cluster.log("c").get(base + 1) == (term, b"after"))

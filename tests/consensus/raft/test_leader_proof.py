@@ -7,7 +7,6 @@ import pytest
 
 from consensus.log.port import LeaderProof
 from consensus.raft import leader
-from consensus.raft.messages import decode_message
 from consensus.transport.port import Message
 from tests.support.consensus.leadership_suite import LeaderLog, LeadershipSuite, OpenLeader, wait_for_proof
 from tests.support.raft.engines import open_member, raft_cluster, until_usable
@@ -83,7 +82,7 @@ def test_no_confirmation_before_committing_in_the_current_term(tmp_path: Path) -
         core = cluster.members["a"].core
         core.election_deadline = 0
         assert cluster.run(1, lambda: core.is_leader)
-        core.handle("b", decode_message(acknowledgement(core.term, core.storage.last_index, round=core.round)))
+        cluster.handle("a", "b", acknowledgement(core.term, core.storage.last_index, round=core.round))
         assert core.is_round_confirmed(core.round)
         assert core.leader_proof is None
         cluster.filter = lambda *_: True
@@ -97,7 +96,7 @@ def test_confirmation_dates_from_round_start_not_from_the_reply(cluster: Simulat
     core = cluster.members["a"].core
     round_number, started = start_round(cluster)
     cluster.now += 0.5
-    core.handle("c", decode_message(acknowledgement(core.term, 2, round=round_number)))
+    cluster.handle("a", "c", acknowledgement(core.term, 2, round=round_number))
     assert leader_proof(cluster).confirmed_at == started
 
 
@@ -105,7 +104,7 @@ def test_reply_does_not_confirm_a_later_round(cluster: SimulatedCluster) -> None
     core = cluster.members["a"].core
     first, started = start_round(cluster)
     start_round(cluster)
-    core.handle("b", decode_message(acknowledgement(core.term, 2, round=first)))
+    cluster.handle("a", "b", acknowledgement(core.term, 2, round=first))
     assert leader_proof(cluster).confirmed_at == started
 
 
@@ -114,8 +113,8 @@ def test_replies_from_another_term_confirm_nothing(cluster: SimulatedCluster) ->
     before = leader_proof(cluster)
     round_number, _ = start_round(cluster)
     for term in (core.term - 1, core.term + 1):
-        core.handle("b", decode_message(acknowledgement(term, 2, round=round_number)))
-        core.handle("c", decode_message(acknowledgement(term, 2, round=round_number)))
+        cluster.handle("a", "b", acknowledgement(term, 2, round=round_number))
+        cluster.handle("a", "c", acknowledgement(term, 2, round=round_number))
     assert leader_proof(cluster) == before
 
 
@@ -170,9 +169,9 @@ def test_five_member_cluster_needs_two_replies(tmp_path: Path) -> None:
         cluster.in_flight = []
         cluster.now += 0.5
         core.broadcast()
-        core.handle("d", decode_message(acknowledgement(core.term, 2, round=core.round)))
+        cluster.handle("a", "d", acknowledgement(core.term, 2, round=core.round))
         assert leader_proof(cluster).confirmed_at == before
-        core.handle("b", decode_message(acknowledgement(core.term, 2, round=core.round)))
+        cluster.handle("a", "b", acknowledgement(core.term, 2, round=core.round))
         assert leader_proof(cluster).confirmed_at == boottime(cluster)
 
 
@@ -207,10 +206,10 @@ def test_unconfirmed_rounds_are_bounded(cluster: SimulatedCluster, monkeypatch: 
         cluster.now += 0.01
         core.broadcast()
     assert len(core._round_starts) <= 5
-    core.handle("b", decode_message(acknowledgement(core.term, 2, round=core.round)))
+    cluster.handle("a", "b", acknowledgement(core.term, 2, round=core.round))
     assert started <= leader_proof(cluster).confirmed_at <= started + 0.05, "expected the newest retained round"
     round_number, started = start_round(cluster)
-    core.handle("b", decode_message(acknowledgement(core.term, 2, round=round_number)))
+    cluster.handle("a", "b", acknowledgement(core.term, 2, round=round_number))
     assert leader_proof(cluster).confirmed_at == started
 
 

@@ -81,7 +81,7 @@ def test_requesting_follower_counts_towards_the_read_quorum(cluster: SimulatedCl
 
 def test_read_request_from_another_term_confirms_nothing(cluster: SimulatedCluster) -> None:
     intercepted = intercept(cluster, "read_at", "append_entries")
-    cluster.members["a"].receive("b", {"type": "read", "term": cluster.members["a"].core.term + 1, "request": 5})
+    cluster.receive("a", "b", {"type": "read", "term": cluster.members["a"].core.term + 1, "request": 5})
     cluster.run(0.2)
     assert "read_at" not in {message["type"] for message in intercepted}
 
@@ -125,7 +125,7 @@ def test_proposal_reply_arriving_after_the_commit_succeeds(cluster: SimulatedClu
     assert results == []
     (result,) = intercepted
     assert cluster.commits["b"][-1] >= result["index"]
-    cluster.members["b"].receive("a", result)
+    cluster.receive("b", "a", result)
     assert wait_for_result(cluster, results) == result["index"]
 
 
@@ -163,7 +163,7 @@ def test_follower_can_request_a_leadership_transfer(cluster: SimulatedCluster) -
     assert cluster.run(1, lambda: cluster.leader is cluster.members["c"])
     assert cluster.members["c"].core.term == term + 1
     late = {"type": "transfer_leader", "term": term, "peer": "a"}
-    cluster.members["c"].receive("b", late)
+    cluster.receive("c", "b", late)
     cluster.run(1)
     assert cluster.leader is cluster.members["c"], "a request from an earlier term must be ignored"
 
@@ -226,12 +226,12 @@ def test_replies_from_other_members_than_the_leader_are_ignored(cluster: Simulat
     proposed, read_results = cluster.propose("b", b"x"), cluster.read_index("b")
     cluster.run(1)
     for message in intercepted:
-        cluster.members["b"].receive("c", message)
+        cluster.receive("b", "c", message)
     cluster.run(0.2)
     assert proposed == read_results == []
     for message in intercepted:
-        cluster.members["b"].receive("a", message)
-        cluster.members["b"].receive("a", message)
+        cluster.receive("b", "a", message)
+        cluster.receive("b", "a", message)
     assert isinstance(wait_for_result(cluster, proposed), int)
     assert isinstance(wait_for_result(cluster, read_results), int)
 
@@ -269,7 +269,7 @@ def test_request_with_malformed_reply_times_out(cluster: SimulatedCluster, kind:
 )
 def test_malformed_requests_are_dropped(cluster: SimulatedCluster, message: Message) -> None:
     last = cluster.members["a"].core.storage.last_index
-    cluster.members["a"].receive("b", message | {"term": 1})
+    cluster.receive("a", "b", message | {"term": 1})
     cluster.run(0.2)
     assert cluster.members["a"].core.storage.last_index == last
     assert isinstance(wait_for_result(cluster, cluster.propose("b", b"x")), int)
@@ -311,7 +311,7 @@ def test_close_fails_pending_requests(cluster: SimulatedCluster) -> None:
 def test_proposal_replaced_by_a_snapshot_fails(cluster: SimulatedCluster) -> None:
     results = cluster.propose("a", b"x")
     member = cluster.members["a"]
-    member.apply_snapshot(member.core.storage.last_index, member.core.term)
+    member.apply_snapshot(member.core.storage.last_index, member.core.term, member.core.membership)
     assert "snapshot" in str(results[0])
     assert cluster.commits["a"][-1] == member.core.storage.last_index
 

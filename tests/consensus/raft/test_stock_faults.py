@@ -56,7 +56,7 @@ class MeridianScenarioCluster(ScenarioCluster):
         self.simulation.members[name].step()
 
     def receive(self, name: str, sender: str, message: dict[str, Any]) -> None:
-        self.simulation.members[name].receive(sender, message)
+        self.simulation.receive(name, sender, message)
         self.tick(name)
 
     def expire_election_timer(self, name: str) -> None:

@@ -11,6 +11,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+from chaos.harness.founding import initial_voter, voting_membership
 from consensus.db import files
 from consensus.db.snapshot import VerifiedSnapshot
 from consensus.errors import LogUnavailable
@@ -19,6 +20,7 @@ from consensus.model.members import Membership
 from consensus.proposer import Proposer
 from consensus.raft import engine
 from consensus.raft.engine import RaftLog
+from consensus.raft.identity import RaftIdentity
 from consensus.replica import Replica
 from consensus.snapshots import sync
 from consensus.snapshots.sync import SnapshotSync
@@ -77,6 +79,8 @@ class Members:
             peers=tuple(peers),
             transport=transport,
             applied=state.applied,
+            identity=RaftIdentity(initial_voter(name)),
+            membership=state.membership() or voting_membership(self.relays),
             segment_bytes=16384,
         )
         snapshot_sync = SnapshotSync.open(log, directory / "snapshots", CLUSTER_ID, transport.channel)

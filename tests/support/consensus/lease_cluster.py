@@ -11,7 +11,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from chaos.harness.founding import found_logs
+from chaos.harness.founding import found_logs, initial_voter, voting_membership
 from consensus.leases.last_confirmed import LastConfirmedFile
 from consensus.leases.service import LeaseService
 from consensus.leases.shared_status import SHARED_STATUS_BYTES, LeaseStatus, LeaseStatusReader, LeaseStatusWriter
@@ -76,7 +76,7 @@ class SlowElectionTransport(GrpcTransport):
 
 
 class LeaseCluster:
-    """The nodes of a test cluster, indexed by name. They are static unless `bootstrap` names one of them."""
+    """The nodes of a test cluster, indexed by name. All vote from the start, unless `bootstrap` names a founder."""
 
     def __init__(self, directory: Path, relays: dict[str, TcpRelay], bootstrap: str = "") -> None:
         self.bootstrap = bootstrap
@@ -128,16 +128,19 @@ class LeaseCluster:
         self.relays[name].target = transport.address
         directory = self.directory / name
         state = StateMachine.open(directory / "state", CLUSTER_ID)
-        identity = None
+        membership = state.membership()
         if self.bootstrap:
             identity = RaftIdentity(Member(name, load_identity(directory / "wal").id))
+        else:
+            identity = RaftIdentity(initial_voter(name))
+            membership = membership or voting_membership(NAMES)
         log = RaftLog.open(
             directory / "wal",
             local_name=name,
             peers=tuple(peers),
             transport=transport,
             applied=state.applied,
-            membership=state.membership(),
+            membership=membership,
             identity=identity,
         )
         snapshot_sync = SnapshotSync.open(log, directory / "snapshots", CLUSTER_ID, transport.channel)

@@ -21,8 +21,12 @@ OpenLog = Callable[[], Awaitable[Log]]
 DEADLINE_SECONDS = 30.0
 
 
+def has_command(entry: Entry) -> bool:
+    return not entry.is_noop and not entry.is_membership
+
+
 async def read(log: Log, after: int, count: int) -> list[Entry]:
-    """Wait for the first `count` entries after index `after`, skipping no-op entries, and return them.
+    """Wait for the first `count` entries after index `after`, skipping the engine's own, and return them.
 
     This also checks that every batch respects the limits in `consensus.log.port`.
     """
@@ -32,7 +36,7 @@ async def read(log: Log, after: int, count: int) -> list[Entry]:
             assert batch
             assert len(batch) <= MAX_BATCH_ENTRIES
             assert sum(len(entry.payload) for entry in batch[:-1]) < MAX_BATCH_BYTES
-            entries += [entry for entry in batch if not entry.is_noop]
+            entries += [entry for entry in batch if has_command(entry)]
             if len(entries) >= count:
                 break
     indexes = [after] + [entry.index for entry in entries]
@@ -208,7 +212,7 @@ class LogSuite:
 
         async def follow() -> None:
             async for batch in log.entries(0):
-                received.extend(entry for entry in batch if not entry.is_noop)
+                received.extend(entry for entry in batch if has_command(entry))
                 if len(received) == 400:
                     return
 

@@ -6,9 +6,11 @@ from collections.abc import AsyncIterator, Collection
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
+from chaos.harness.founding import initial_voter, voting_membership
 from consensus.errors import LogUnavailable
 from consensus.log.port import Log
 from consensus.raft.engine import RaftLog
+from consensus.raft.identity import RaftIdentity
 from tests.support.raft.memory_network import InMemoryNetwork
 from tests.support.waiting import until
 
@@ -26,6 +28,8 @@ def open_member(
         peers=tuple(name for name in names if name != me),
         transport=network.transport(me),
         applied=applied,
+        identity=RaftIdentity(initial_voter(me)),
+        membership=voting_membership(names),
         segment_bytes=SEGMENT_BYTES,
     )
 

@@ -9,11 +9,12 @@ from itertools import count
 from pathlib import Path
 from random import Random
 
-from chaos.harness.founding import found_logs
+from chaos.harness.founding import found_logs, initial_voter, voting_membership
 from consensus.errors import LogError, MemberHalted
 from consensus.model.members import Member, Membership
 from consensus.raft.core import RaftCore, RaftTiming
 from consensus.raft.identity import RaftIdentity, load_identity
+from consensus.raft.messages import decode_message
 from consensus.raft.node import RaftNode
 from consensus.raft.pysyncobj_pin import use_clock
 from consensus.raft.storage import REGULAR, RaftStorage
@@ -22,13 +23,14 @@ from consensus.transport.port import Message
 
 TIMING = RaftTiming()
 STEP_SECONDS = 0.02
+_ID_FIELDS = {"from", "to", "cluster_id"}
 BOOTTIME_OFFSET_SECONDS = 5000.0  # How far the boot-time clock, which leases use, is ahead of the monotonic clock.
 
 
 class SimulatedCluster:
     """Raft nodes by name, the messages in flight in the order sent, and the links that are cut.
 
-    If `bootstrap` names a node, the nodes have member ids and that node creates the cluster. Otherwise they are static.
+    If `bootstrap` names a node, that node creates the cluster. Otherwise all nodes are voters from the start.
     A member that halts is stopped, and its error is kept in `halted`.
     """
 
@@ -48,10 +50,13 @@ class SimulatedCluster:
 
     def start(self, name: str, applied: int = 0) -> RaftNode:
         """Start the member, or restart it from the files in its directory."""
-        identity = None
         if self.bootstrap:
             identity = RaftIdentity(Member(name, load_identity(self._data_dir(name)).id))
-        storage = RaftStorage.open(self._data_dir(name), applied, segment_bytes=4096)
+            membership = None
+        else:
+            identity = RaftIdentity(initial_voter(name))
+            membership = voting_membership(self.names)
+        storage = RaftStorage.open(self._data_dir(name), applied, membership=membership, segment_bytes=4096)
         others = [peer for peer in self.names if peer != name]
         core = RaftCore(
             name,
@@ -133,6 +138,21 @@ class SimulatedCluster:
             if (sender, receiver) not in self.cut_links and receiver in self.members:
                 self.members[receiver].receive(sender, message)
 
+    def receive(self, name: str, sender: str, message: Message) -> None:
+        """Give a member a message that the test has written, with the ids that its sender would add."""
+        ids = {"from": self._member_id(sender), "to": self._member_id(name)}
+        self.members[name].receive(sender, message | ids)
+
+    def handle(self, name: str, sender: str, message: Message) -> None:
+        """Have a member's core handle a message that the test has written, without running a step."""
+        self.members[name].core.handle(sender, decode_message(message | {"from": self._member_id(sender)}))
+
+    def take_sent(self) -> list[Message]:
+        """Remove all messages in flight, and return those that are not hellos, without their ids."""
+        in_flight, self.in_flight = self.in_flight, []
+        messages = [message for _, _, message in in_flight if message["type"] != "hello"]
+        return [{field: message[field] for field in message.keys() - _ID_FIELDS} for message in messages]
+
     def elect(self, name: str | None = None) -> RaftNode:
         """Run until a leader has committed an entry in its own term, and return that leader.
 
@@ -173,12 +193,15 @@ class SimulatedCluster:
                 entries[index] = (term, command[1:])
         return entries
 
+    def _member_id(self, name: str) -> str:
+        return load_identity(self._data_dir(name)).id if self.bootstrap else initial_voter(name).id
+
     def _data_dir(self, name: str) -> Path:
         return self.directory / name
 
     def _sender(self, name: str) -> Callable[[str, Message], bool]:
         def send(peer: str, message: Message) -> bool:
-            if self.bootstrap and message["type"] != "hello" and peer not in self.members[name].core.links():
+            if message["type"] != "hello" and peer not in self.members[name].core.links():
                 return False  # The transport would have no link. A hello would be sent once it has one.
             if self.filter(name, peer, message):
                 self.in_flight.append((name, peer, message))

@@ -264,18 +264,6 @@ class Grantor:
             return False
         return not (self._is_roster_settled(now) and self._have_all_requested())
 
-    def is_released(self, now: float, node: str) -> bool:
-        """Return whether the removal of `node` from the roster may be acknowledged (rule 7).
-
-        That requires that the node has no lease and cannot get one from any grantor. The latter holds once the removal
-        precedes a leadership confirmation, because it then precedes the first entry of every later leader.
-        """
-        stable_index = self.stable_index(now)
-        roster = self._roster
-        if stable_index is None or roster is None or node in roster.names or not self._is_roster_confirmed():
-            return False
-        return stable_index >= roster.mod_index and not self._holds_lease(now, node)
-
     def successor(self, now: float, excluded: Container[str] = ()) -> str | None:
         """Return the node that should take over leadership, or None (rule 8). `excluded` names those that may not.
 
@@ -483,11 +471,6 @@ class Grantor:
         An expired lease does not hold back the stable index (rule 6).
         """
         return (member for member in self._members.values() if member.lease_until > now)
-
-    def _holds_lease(self, now: float, node: str) -> bool:
-        """Return whether the node may be serving reads under a lease from this term (rule 7)."""
-        member = self._members.get(node)
-        return member is not None and member.lease_until > now
 
     def _is_slow(self, now: float, request: LeaseRequest) -> bool:
         """Return whether the node had exceeded its allowed lag when it sent this request (rule 8)."""

@@ -20,6 +20,7 @@ from chaos.simulation.machine import Machine
 from chaos.simulation.network import SimulatedNetwork
 from chaos.simulation.plan import SimulationPlan
 from chaos.simulation.trace import SimulationTrace
+from consensus.leases import LEASE_SECONDS, drift_margin
 from consensus.state.commands.base import Command, CommandResult
 from consensus.state.commands.cluster import AddLeaseHolder
 
@@ -75,7 +76,8 @@ class LeaseWorld:
         self.lease_network = LeaseNetwork(plan, world.schedule, world.network, self._deliver)
         self.clients: list[RegistryClient] = []
         self._added_at: dict[str, int] = {}  # The last index at which each node was added to the roster.
-        self._released_at: dict[str, int] = {}  # The roster's mod index when a node's removal could be acknowledged.
+        # For each node, its last removal from the roster: the roster's mod index, and the time when that became stable.
+        self._removals: dict[str, tuple[int, float]] = {}
         self.metadata_servers: dict[str, SimulatedMetadataServer] = {}
         self.gateways: dict[str, SimulatedGateway] = {}
         self.failover_checker = FailoverChecker(self.metadata_servers, world.checker)
@@ -173,20 +175,26 @@ class LeaseWorld:
         self.failover_checker.on_tick(server)
 
     def _check_removals(self, server: SimulatedMetadataServer) -> None:
-        """Check that a node has no lease from when its removal may be acknowledged until it is added again."""
-        grantor = server.grantor
-        if grantor is not None:
-            state = server.applied_state
+        """Check that a node gets no new lease from when its removal is stable until it is added again."""
+        state = server.applied_state
+        stable_index = server.grantor.stable_index(self._now(server)) if server.grantor else None
+        if stable_index is not None and stable_index >= state.holders_mod_index:
             for name in self.metadata_servers:
-                if name not in state.holders and grantor.is_released(self._now(server), name):
-                    self._released_at[name] = max(state.holders_mod_index, self._released_at.get(name, 0))
-        for name, index in self._released_at.items():
+                is_new = not self._is_removed(name) and self._added_at.get(name, 0) <= state.holders_mod_index
+                if is_new and name not in state.holders:
+                    self._removals[name] = state.holders_mod_index, self._world.now
+
+        for name, (_, stable_at) in self._removals.items():
             removed = self.metadata_servers[name]
-            status = removed.lease_status() if self._added_at.get(name, 0) <= index else None
+            status = removed.lease_status() if self._is_removed(name) else None
             seconds = 0 if status is None else status.lease_until - self._now(removed)
-            if seconds > 0:
-                detail = f"the lease of {name} is valid for another {seconds:.2f} s"
-                raise InvariantViolation("removed nodes hold no lease", detail)
+            ends_after = self._world.now + seconds - stable_at
+            if seconds > 0 and ends_after > LEASE_SECONDS + drift_margin(LEASE_SECONDS):
+                detail = f"the lease of {name} ends {ends_after:.2f} s after its removal became stable"
+                raise InvariantViolation("removed nodes get no new lease", detail)
+
+    def _is_removed(self, name: str) -> bool:
+        return name in self._removals and self._added_at.get(name, 0) <= self._removals[name][0]
 
     def _now(self, server: SimulatedMetadataServer) -> float:
         return server.machine.boottime()

@@ -310,9 +310,6 @@ RULES: dict[str, RuleMutation] = {
     "rule 7: a removed node gets no new lease": RuleMutation(
         ETCD, "removed_holder", 6, _returns(Grantor, "_is_eligible", True)
     ),
-    "rule 7: a removal waits for the lease to end": RuleMutation(
-        RAFT, "removed_holder", 1, _returns(Grantor, "_holds_lease", False)
-    ),
     "rule 7: the wait counts the silence of each voter": RuleMutation(
         RAFT, "silent_candidate", 2, _returns(Election, "_record_silence", None)
     ),

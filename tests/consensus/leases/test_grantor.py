@@ -258,27 +258,31 @@ def test_lease_uses_the_latest_applied_confirmation(grantor: Grantor) -> None:
     assert grantor.on_request(1002.5, _request("us", 2)).lease_seconds == pytest.approx(2.5)
 
 
-def test_removed_node_is_released_when_its_lease_expires(grantor: Grantor) -> None:
+def test_writes_wait_for_a_removed_node_until_its_lease_expires(grantor: Grantor) -> None:
     _grant_all(grantor)
     assert grantor.stable_index(1000.2) == 100
     grantor.on_leader_proof(1000.3, Proof(confirmed_at=1000.3, commit=101))
     grantor.on_applied(1000.3, 101, Roster(NAMES - {"us"}, 101, 1000.3))
     for name in ("ap", "eu", "us"):
         grantor.on_request(1000.4, _request(name, 2, 101))
-    assert not grantor.is_released(1000.4, "us")
-    assert not grantor.is_released(1003.2, "us")
-    assert grantor.is_released(1003.3, "us")
-    assert not grantor.is_released(1003.3, "ap")
+    assert grantor.stable_index(1000.4) == 101, "the removal itself does not wait for the lease to end"
+
+    grantor.on_leader_proof(1000.5, Proof(confirmed_at=1000.5, commit=102))
+    grantor.on_applied(1000.5, 102, Roster(NAMES - {"us"}, 101, 1000.3))
+    for name in ("ap", "eu"):
+        grantor.on_request(1000.6, _request(name, 3, 102))
+    assert grantor.stable_index(1003.2) == 101
+    assert grantor.stable_index(1003.3) == 102
 
 
-def test_removed_node_is_released_as_soon_as_it_releases_its_lease(grantor: Grantor) -> None:
+def test_writes_do_not_wait_for_a_removed_node_that_has_released_its_lease(grantor: Grantor) -> None:
     _grant_all(grantor)
     grantor.on_leader_proof(1000.3, Proof(confirmed_at=1000.3, commit=101))
     grantor.on_applied(1000.3, 101, Roster(NAMES - {"us"}, 101, 1000.3))
     for name in ("ap", "eu"):
         grantor.on_request(1000.4, _request(name, 2, 101))
     grantor.on_request(1000.5, _request("us", 2, 100, releases_lease=True, wants_lease=False))
-    assert grantor.is_released(1000.5, "us")
+    assert grantor.stable_index(1000.5) == 101
 
 
 def test_slow_node_must_release_its_lease_and_is_suspended(grantor: Grantor) -> None:

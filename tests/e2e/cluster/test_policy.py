@@ -197,7 +197,7 @@ def test_residency_rule_keeps_blobs_out_of_a_region(cluster: ProcessCluster) -> 
             "member eu in eu would fetch 0 blobs (0 bytes)",
             "member us in us would fetch 0 blobs (0 bytes)",
         ]
-        (lifted,) = policy_documents({"residency": [RESIDENCY_RULE | {"denied_regions": ["sa"]}]})
+        (lifted,) = policy_documents({"residency": [RESIDENCY_RULE | {"denied_regions": ["us"]}]})
         rejected = apply_command(eu, [lifted | {"version": version - 1}])
         assert (rejected.returncode, rejected.stdout) == (1, "")
         assert f"expected version {version - 1}, but the resource has version {version}" in rejected.stderr

@@ -6,6 +6,7 @@ import asyncio
 import difflib
 from collections import Counter, defaultdict
 from collections.abc import Iterator
+from dataclasses import replace
 from functools import partial
 
 import msgspec
@@ -32,6 +33,7 @@ from node.cluster import calls
 from node.cluster.client import UnreachableMember
 from node.cluster.members import count_stores
 from node.cluster.roles import limited_regions
+from node.features.placement.replication.denials import DESTINATION_KINDS, check_new_denials
 from node.features.placement.replication.placement import patterns_without_region, policy_warnings, warning_lines
 from node.resources.kinds import KindGroup, ResourceKind, Review
 from node.schemas.replication import MemberPlan, PolicyDraft
@@ -74,8 +76,11 @@ async def review_policy(review: Review) -> None:
     """Reject a policy that cannot work, and warn about its consequences.
 
     Raises:
-        InvalidPolicy: a rule replicates to a region of edges or witnesses, or the rules are too large.
+        InvalidPolicy: a rule denies an unknown region or replicates to one of edges or witnesses, or the rules are too
+            large.
     """
+    await review.this_member.read_local(partial(check_new_denials, review.before, review.after))
+    review = replace(review, before=_policy_rows(review.before), after=_policy_rows(review.after))
     _check_sizes(review.after)
     before = await asyncio.to_thread(build_policy, review.before)
     after = await asyncio.to_thread(build_policy, review.after)
@@ -100,6 +105,10 @@ async def review_policy(review: Review) -> None:
     if review.dry_run and after.rules and changes_placement:
         plans = await review.cluster.call_all(calls.plans, PolicyDraft(policy=after))
         review.notes.extend(_describe_plan(plan) for plan in plans)
+
+
+def _policy_rows(rows: ResourceRows) -> ResourceRows:
+    return [(kind, name, spec) for kind, name, spec in rows if kind in POLICY_KINDS]
 
 
 def _check_sizes(rows: ResourceRows) -> None:
@@ -260,7 +269,7 @@ KINDS = tuple(
         max_count=MAX_RULES,
         max_per_project=MAX_PER_PROJECT if name in PROJECT_KINDS else 0,
         review=review_policy,
-        related=tuple(POLICY_KINDS),
+        related=(*POLICY_KINDS, *DESTINATION_KINDS),
         field_hints=_FIELD_HINTS.get(name, {}),
         main_fields=("regions", "tags", "platforms") if name == REPLICATION_KIND else (),
     )

@@ -114,10 +114,14 @@ class PendingRecords:
 
     def refusals(self, intents: Collection[str], digests: Collection[Digest]) -> list[Violation]:
         """Return the reasons for which the log has refused records of the given blobs."""
-        violations = []
+        return list(self.refusal_files(intents, digests).values())
+
+    def refusal_files(self, intents: Collection[str], digests: Collection[Digest] | None) -> dict[Path, Violation]:
+        """Return the refusals of the given blobs, or of all for None, by their files. See `blob_of`."""
+        violations = {}
         for path in self._files(intents, digests, _REFUSED):
             with suppress(FileNotFoundError, *DECODE_ERRORS):
-                violations.append(msgspec.msgpack.decode(path.read_bytes(), type=Violation))
+                violations[path] = msgspec.msgpack.decode(path.read_bytes(), type=Violation)
         return violations
 
     def close_intents(self, intents: Collection[str]) -> list[str]:
@@ -161,3 +165,9 @@ def _remove_unless_pending(directory: Path) -> bool:
             raise
         return error.errno == errno.ENOENT
     return True
+
+
+def blob_of(path: Path) -> Digest:
+    """Return the blob that the file of a record or a refusal is about."""
+    digest_hex, _, _ = path.name.partition(".")
+    return Digest("sha256" if len(digest_hex) == 64 else "sha512", digest_hex)

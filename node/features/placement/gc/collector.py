@@ -28,6 +28,7 @@ from node.cluster.settings import current_settings
 from node.features.placement.gc.controller import PAGE_SIZE, UNCONFIRMED_CLOCK, wait_for_round
 from node.features.placement.gc.erasure import BlobEraser
 from node.features.placement.gc.metrics import GC_DELETED_BLOBS
+from node.features.placement.gc.refused import delete_refused_uploads
 from node.features.placement.gc.sweep import sweep
 from node.features.placement.gc.unknown import UnknownContentScan
 from node.management.controllers import Controller, ControllerContext
@@ -71,8 +72,11 @@ class GarbageCollector:
         # Do this first: new pushes could soon advance a restored log past the checkpoint.
         await self._update_checkpoint()
         async with task_group() as group:
-            for job in (self._collect, self._follow_purges, self._count_unknown):
+            for job in (self._collect, self._follow_purges, self._count_unknown, self._delete_refused):
                 group.create_task(run_with_restarts(self._context.name, job))
+
+    async def _delete_refused(self) -> None:
+        await delete_refused_uploads(self._context, self._eraser)
 
     async def _update_checkpoint(self) -> None:
         applied = await self._read_local(lambda txn: txn.applied)

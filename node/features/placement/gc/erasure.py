@@ -1,4 +1,4 @@
-"""The immediate deletion of blobs from the members' stores, which only an operator's command causes."""
+"""The immediate deletion of blobs from the members' stores, after an operator's command or a refused upload."""
 
 from __future__ import annotations
 

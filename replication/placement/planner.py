@@ -202,7 +202,9 @@ def plan_copies(layout: Layout, stores: Collection[str], repositories: Collectio
             allowed = [member for member in _candidates(layout, stores, counted, copies) if member.region not in denied]
             targets = rank_members(layout, allowed, repository, stores)
 
-    best_first = _one_region_after_another(rank_members(layout, counted, min(repositories, default=""), ()))
+    ranked = rank_members(layout, counted, min(repositories, default=""), ())
+    ranked.sort(key=lambda member: member.region in layout.drained)  # An outage must not make a drain's copy surplus.
+    best_first = _one_region_after_another(ranked)
     excluded = {store: exclusion for store, exclusion in excluded.items() if store not in best_first}
     return CopyPlan(wanted, tuple(best_first[:wanted]), tuple(best_first[wanted:]), excluded, tuple(targets))
 
@@ -265,6 +267,6 @@ def _candidates(
     in_other_regions = [member for member in without_copy if member.region not in regions]
     if len(regions) < copies:
         return in_other_regions
-    if layout.drained_sources(stores):
+    if layout.drained_sources(stores) or regions <= layout.drained:  # A denied region is no source either.
         return [member for member in in_other_regions if member.region not in layout.drained]
     return []

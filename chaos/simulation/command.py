@@ -9,15 +9,18 @@ from typing import Any
 
 import click
 
+from chaos.simulation import copies
 from chaos.simulation.campaign import TABLE_HEADER, CampaignProgress, run_mutations, run_seeds
 from chaos.simulation.checker import InvariantViolation
 from chaos.simulation.intents import campaign as intents
 from chaos.simulation.intents.world import IntentOutcome
 from chaos.simulation.leased import capacity
+from chaos.simulation.mutations.copies import COPY_GUARDS
 from chaos.simulation.mutations.guards import GUARDS
 from chaos.simulation.mutations.intents import INTENT_GUARDS
 from chaos.simulation.mutations.leases import RULES
 from chaos.simulation.mutations.membership import MEMBERSHIP_GUARDS
+from chaos.simulation.mutations.patches import patched
 from chaos.simulation.plan import ENGINES, ETCD, FAILOVER_SCENARIOS, LEASE_SCENARIOS, RAFT, WAN_SCENARIOS, draw
 from chaos.simulation.world import SimulationOutcome, simulate
 from consensus.model.members import MAX_MEMBERS
@@ -60,6 +63,7 @@ _ALL_EVENTS = 1_000_000
     is_flag=True,
     help="Simulate write intents instead: pushes through several gateways, with leases and membership changes.",
 )
+@click.option("--copies", is_flag=True, help="Simulate the placement of copies instead, on random layouts of members.")
 @click.option(
     "--engine",
     type=click.Choice(ENGINES),
@@ -114,6 +118,8 @@ def simulate_command(base: int, seeds: int, jobs: int, **options: Any) -> None:
         raise click.UsageError("--engine etcd always runs with leases and fixed members")
     if options["engine"] == ETCD and options["scenario"] in FAILOVER_SCENARIOS:
         raise click.UsageError(f"the scenario {options['scenario']} needs --engine raft")
+    if options["copies"]:
+        sys.exit(not _simulate_copies(range(base, base + seeds), options))
     if options["intents"] or options["removed"] in INTENT_GUARDS:
         sys.exit(not _simulate_intents(base, seeds, jobs, options))
     if options["regions"]:
@@ -129,6 +135,31 @@ def simulate_command(base: int, seeds: int, jobs: int, **options: Any) -> None:
     else:
         progress = CampaignProgress(options["state"], base)
         sys.exit(not _run_campaign(base, seeds, jobs, progress, removed=options["removed"], **choices))
+
+
+def _simulate_copies(seeds: range, options: dict[str, Any]) -> bool:
+    """Run the simulation of copies, or its mutations, and return whether it passed."""
+    for name in ("members", "leases", "membership", "intents", "engine", "scenario", "regions", "state", "trace"):
+        if options[name]:
+            raise click.UsageError(f"--copies cannot be combined with --{name}")
+    if options["removed"]:
+        raise click.UsageError("--copies cannot be combined with --without")
+
+    if not options["proving"]:
+        failure = copies.first_failure(seeds)
+        if failure:
+            click.echo("\n".join([*failure.events, f"seed {failure.seed}: {failure.violation}"]))
+        else:
+            click.echo(f"{len(seeds)} seeds from {seeds.start} on without an invariant violation")
+        return failure is None
+
+    failures = []
+    for name in (name for name in COPY_GUARDS if options["only"] in name):
+        with patched([COPY_GUARDS[name]]):
+            failure = copies.first_failure(seeds)
+        click.echo(f"{name}: seed {failure.seed}: {failure.violation}" if failure else f"{name}: not detected")
+        failures.append(failure)
+    return bool(failures) and all(failures)
 
 
 def _simulate_intents(first_seed: int, seeds: int, jobs: int, options: dict[str, Any]) -> bool:

@@ -163,7 +163,7 @@ RULES: dict[str, RuleMutation] = {
         ),
     ),
     "rule 2: tag lists have a mod index": RuleMutation(ETCD, "slow_holder", 2, _without_mod_index("tags")),
-    "rule 2: referrer lists have a mod index": RuleMutation(ETCD, "slow_holder", 1, _without_mod_index("referrers")),
+    "rule 2: referrer lists have a mod index": RuleMutation(ETCD, "slow_holder", 5, _without_mod_index("referrers")),
     "rule 2: the lease is valid after the transaction": RuleMutation(
         RAFT,
         "partitioned_leader",
@@ -226,7 +226,7 @@ RULES: dict[str, RuleMutation] = {
         RAFT, "late_grant", 1, _edit(LeaseHolder, "on_grant", "requested_at + grant", "now + grant")
     ),
     "rule 4: the grantor adds a drift margin": RuleMutation(
-        ETCD, "lost_lease_requests", 8, _edit(Grantor, "_lease_deadline", " + self._margin", "")
+        ETCD, "lost_lease_requests", 11, _edit(Grantor, "_lease_deadline", " + self._margin", "")
     ),
     "rule 4: lagging nodes get no lease": RuleMutation(
         RAFT, "lagging_requester", 1, _returns(Grantor, "_is_behind", False)
@@ -263,7 +263,7 @@ RULES: dict[str, RuleMutation] = {
         RAFT, "slow_restart", 1, (SimulatedMetadataServer, "on_start", _start_with_previous_lease)
     ),
     "rule 5: a lease status from an earlier boot is ignored": RuleMutation(
-        RAFT, "slow_restart", 1, _returns(LeaseStatusReader, "_is_current_boot", True)
+        RAFT, "slow_restart", 3, _returns(LeaseStatusReader, "_is_current_boot", True)
     ),
     "rule 6: the stable index waits for all holders": RuleMutation(
         RAFT, "slow_holder", 1, _returns(Grantor, "_holders", ())
@@ -274,7 +274,7 @@ RULES: dict[str, RuleMutation] = {
     "rule 6: only confirmed indexes are published": RuleMutation(
         ETCD,
         "stalled_leadership",
-        1,
+        2,
         _edit(
             Grantor, "_confirmed_commit", "self._leader_proof.commit", "max(self._leader_proof.commit, self._applied)"
         ),
@@ -317,16 +317,16 @@ RULES: dict[str, RuleMutation] = {
         RAFT, "silent_voters", 2, _edit(Election, "set_term", "self.last_round_at", "-1e6")
     ),
     "rule 7: the wait counts from the shortest silence": RuleMutation(
-        RAFT, "silent_candidate", 1, _edit(Election, "_record_silence", "max(", "min(")
+        RAFT, "silent_candidate", 2, _edit(Election, "_record_silence", "max(", "min(")
     ),
     "rule 7: a silence counts back from the receipt of the vote": RuleMutation(
         RAFT, "late_vote_request", 2, *_COUNT_SILENCE_FROM_ELECTION_START
     ),
     "rule 7: accepting AppendEntries ends a silence": RuleMutation(
-        RAFT, "failed_leader", 1, _edit(Follower, "_become_follower", "self.last_round_at = self._boottime()", "pass")
+        RAFT, "failed_leader", 2, _edit(Follower, "_become_follower", "self.last_round_at = self._boottime()", "pass")
     ),
     "rule 7: leading ends a silence": RuleMutation(
-        RAFT, "leader_as_witness", 1, _edit(Leader, "start_round", "self.last_round_at = started_at", "pass")
+        RAFT, "leader_as_witness", 2, _edit(Leader, "start_round", "self.last_round_at = started_at", "pass")
     ),
     "rule 7: a restart ends a silence": RuleMutation(
         RAFT, "restarted_witness", 2, (RaftBase, "__init__", _start_without_last_round)
@@ -349,13 +349,13 @@ RULES: dict[str, RuleMutation] = {
         ),
     ),
     "rule 7: the full wait applies in a transfer": RuleMutation(
-        RAFT, "deposed_leader", 1, _edit(Election, "_may_use_silence", "self._transferring or ", "")
+        RAFT, "deposed_leader", 2, _edit(Election, "_may_use_silence", "self._transferring or ", "")
     ),
     "rule 7: the full wait applies in a migration": RuleMutation(
         RAFT, "failover_in_migration", 1, _edit(Election, "_may_use_silence", " or is_migrating", "")
     ),
     "rule 7: the full wait applies near a membership change": RuleMutation(
-        RAFT, "failover_after_membership_change", 1, _edit(Election, "_may_use_silence", " or is_near_change", "")
+        RAFT, "failover_after_membership_change", 2, _edit(Election, "_may_use_silence", " or is_near_change", "")
     ),
     "rule 8: slow members lose their lease": RuleMutation(
         RAFT,

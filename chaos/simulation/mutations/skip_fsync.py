@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib
+import inspect
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -44,6 +45,8 @@ def skip_fsync(removal: FsyncRemoval) -> Iterator[None]:
         function = getattr(function, name)
 
     function = getattr(function, "__func__", function)
+    assert isinstance(function, FunctionType)
+    function = inspect.unwrap(function)
     assert isinstance(function, FunctionType)
     original = function.__code__
     module_code = compile("".join(lines), str(module.__file__), "exec", dont_inherit=True)

@@ -14,7 +14,7 @@ from click.testing import CliRunner
 from chaos.simulation.campaign import CampaignProgress, run, run_seeds
 from chaos.simulation.command import simulate_command
 from chaos.simulation.mutations.guards import GUARDS
-from chaos.simulation.mutations.skip_fsync import log_fsyncs
+from chaos.simulation.mutations.skip_fsync import log_fsyncs, skip_fsync
 from chaos.simulation.plan import draw
 from chaos.simulation.world import simulate
 from tests.support.seeds import SEED
@@ -91,6 +91,12 @@ def test_scenario_detects_its_target_mutation(scenario: str, removed: str) -> No
     seeds = islice((seed for seed in count(1) if draw(seed, membership=False).scenario == scenario), 20)
     detecting_seed = next(seed for seed in seeds if run(seed, removed=removed).invariant is not None)
     assert run(detecting_seed, membership=False).invariant is None
+
+
+def test_every_fsync_can_be_skipped() -> None:
+    for removal in log_fsyncs():
+        with skip_fsync(removal):
+            pass
 
 
 def test_skipped_wal_fsync_is_detected() -> None:

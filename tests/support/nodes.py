@@ -25,7 +25,8 @@ from chaos.harness.node import KILL_ON_PARENT_EXIT, NodeProcess, Settings
 from chaos.harness.policy import replace_policy_request
 from consensus.model.members import JoinRole
 from consensus.state.read.view import StateReader
-from node.cluster.members import PublishedStore, published_stores
+from consensus.version import MAX_CLUSTER_VERSION
+from node.cluster.members import published_stores
 from tests.support.cli import meridian
 from tests.support.consensus.etcd import ENGINE, running_etcd
 from tests.support.waiting import eventually
@@ -92,14 +93,21 @@ def running_cluster(  # noqa: PLR0913
             node.start()
         wait_until_ready(*cluster.nodes.values())
         cluster.initialize()
-        eventually(lambda: all(len(_recorded_stores(node)) >= len(cluster.nodes) for node in cluster.nodes.values()))
+        eventually(lambda: all(_has_settled(node, len(cluster.nodes)) for node in cluster.nodes.values()))
         yield cluster
 
 
-def _recorded_stores(node: NodeProcess) -> Sequence[PublishedStore]:
-    """Return the record of the members' stores. The leader writes it soon after the start, which adds an event."""
-    with contextlib.closing(StateReader(node.data_dir / "state")) as reader:
-        return reader.read_local(published_stores)
+def _has_settled(node: NodeProcess, members: int) -> bool:
+    """Return whether a node has the members' stores and the highest version. Both come soon after the start."""
+    with contextlib.closing(StateReader(node.data_dir / "state")) as reader, reader.snapshot() as txn:
+        if len(published_stores(txn)) < members:
+            return False
+        if txn.cluster_version >= MAX_CLUSTER_VERSION:
+            return True
+    versions = node.api("/cluster/version").json()
+    return versions["held"] or versions["cluster_version"] in [
+        each["max_cluster_version"] for each in versions["members"]
+    ]
 
 
 def wait_until_ready(*members: NodeProcess) -> None:

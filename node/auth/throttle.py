@@ -8,14 +8,12 @@ from __future__ import annotations
 
 import hashlib
 import math
-import mmap
-import os
 import struct
-from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
 from consensus.system import clock
+from node.runtime.shared_memory import map_shared_file
 
 SETS = 1 << 16
 WAYS = 4
@@ -38,7 +36,7 @@ class Throttle:
 
     def __init__(self, path: Path | None, secret: bytes) -> None:
         self._hash = hashlib.blake2b(key=hashlib.sha256(secret).digest(), digest_size=16)
-        self._table = _map(path, SETS * _SET.size)
+        self._table = map_shared_file(path, SETS * _SET.size)
 
     def delay(self, key: str, rate: Rate) -> int:
         """Return the seconds, rounded up, until the key has a request left. 0 means that it has one now."""
@@ -69,11 +67,3 @@ class Throttle:
             way = times.index(min(times))
             full_at = 0.0
         return set_offset + way * _SLOT.size, tag, full_at
-
-
-def _map(path: Path | None, size: int) -> mmap.mmap:
-    if path:
-        with suppress(OSError), path.open("a+b") as file:
-            os.posix_fallocate(file.fileno(), 0, size)  # Writing to a hole raises SIGBUS when the disk is full.
-            return mmap.mmap(file.fileno(), size)
-    return mmap.mmap(-1, size)

@@ -25,6 +25,8 @@ from node.management.hooks import GatewayHooks, HookContext
 from node.management.services import Services
 from node.metadata.consistency import Consistency, LinearizableReader
 from node.metadata.watch import StateWatch
+from node.registry.integrity.table import CopyTable
+from node.registry.integrity.verifier import PullVerifier
 from node.registry.service import Registry
 from node.registry.upload_ids import UploadIds
 from node.registry.upstreams import NO_UPSTREAMS
@@ -33,7 +35,8 @@ from node.resources.keys import KeyFiles, Keyring
 from node.resources.kinds import ResourceKind
 from node.resources.service import ResourceService
 from node.runtime.identity import NodeIdentity
-from node.runtime.launch import ACTIVITY_FILE, THROTTLE_FILE, ProcessSpec
+from node.runtime.launch import ACTIVITY_FILE, CHECKED_COPIES_FILE, THROTTLE_FILE, ProcessSpec
+from node.schemas.scrub import scrub_file
 from node.storage.base import NodeStore
 from node.telemetry.audit import Auditor, AuditType, no_audit
 from replication.stores import UploadStore
@@ -106,7 +109,7 @@ async def assemble_gateway(inputs: GatewayInputs, stack: AsyncExitStack) -> Gate
         withdrawal=_first_reason([hook.withdrawal for hook in hooks if hook.withdrawal]),
         has_peers=lambda: bool(cluster.others),
     )
-    registry = _create_registry(inputs, hooks, cluster)
+    registry = _create_registry(inputs, hooks, cluster, _create_verifier(inputs, stack))
     stack.push_async_callback(registry.intents.close)
     stack.push_async_callback(registry.close)
     services = _create_services(inputs, registry, cluster, probe, refusal)
@@ -144,7 +147,18 @@ def _standalone_client(config: Config, blobs: NodeStore) -> ClusterClient:
     return ClusterClient(member, (), None)
 
 
-def _create_registry(inputs: GatewayInputs, hooks: Sequence[GatewayHooks], cluster: ClusterClient) -> Registry:
+def _create_verifier(inputs: GatewayInputs, stack: AsyncExitStack) -> PullVerifier:
+    launch = inputs.launch
+    table = CopyTable(Path(launch.runtime, CHECKED_COPIES_FILE), launch.incarnation)
+    stack.callback(table.close)
+    verifier = PullVerifier(inputs.blobs, table, scrub_file(launch.config.data / "state"))
+    stack.push_async_callback(verifier.close)
+    return verifier
+
+
+def _create_registry(
+    inputs: GatewayInputs, hooks: Sequence[GatewayHooks], cluster: ClusterClient, verifier: PullVerifier
+) -> Registry:
     admission = only_hook(hook.admission for hook in hooks)
     if admission is None:
         raise ValueError("no feature checks admission, so the gateway would ignore the stored policies")
@@ -163,6 +177,7 @@ def _create_registry(inputs: GatewayInputs, hooks: Sequence[GatewayHooks], clust
         upstreams=only_hook(hook.upstreams for hook in hooks) or NO_UPSTREAMS,
         consistency=inputs.consistency,
         remote=inputs.cluster.remote if inputs.cluster else None,
+        verifier=verifier,
     )
 
 

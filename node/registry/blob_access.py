@@ -9,12 +9,13 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Collection, Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import replace
 from functools import partial
 from typing import Protocol
 
 from consensus.model.names import Digest, RepositoryName, StoreId
+from consensus.model.projects import project_of
 from consensus.state.read.view import StateReader
 from consensus.system.tasks import first_result
 from node.access import ReadGrant
@@ -25,6 +26,8 @@ from node.health.checks import Check
 from node.health.table import HealthTable
 from node.http.errors import Overloaded
 from node.metadata.lease_reads import ReadMode, read_options
+from node.registry.integrity.reader import CheckedReader, CopyCheck
+from node.registry.integrity.verifier import CorruptCopy, PullVerifier
 from node.registry.remote import failover
 from node.registry.remote.failover import FailoverReader, LocalSource
 from replication.fetch.sources import BlobLost, BlobRequest, HoldersUnreachable, SourcesUnreachable
@@ -79,7 +82,10 @@ class RemoteBlobSource(Protocol):
 
 
 class BlobAccess:
-    """One gateway's access to the data of blobs. `remote` is None on a standalone node, which has only its store."""
+    """One gateway's access to the data of blobs. `remote` is None on a standalone node, which has only its store.
+
+    Without a `verifier`, stored copies are not checked.
+    """
 
     def __init__(
         self,
@@ -88,7 +94,10 @@ class BlobAccess:
         remote: RemoteBlobSource | None,
         health: HealthTable,
         node: NodeConfig,
+        *,
+        verifier: PullVerifier | None,
     ) -> None:
+        self._verifier = verifier
         self._views = views
         self._blobs = blobs
         self._remote = remote
@@ -101,6 +110,7 @@ class BlobAccess:
 
         A blob that is not local is fetched from another node, and the reader is returned as soon as the first bytes are
         available. Its `read` then waits for more data, and raises TransferError if the fetch or the verification fails.
+        It also raises that error if a stored copy turns out to be corrupt.
 
         Raises:
             BlobNotOnNode: the blob is not local and this node is standalone.
@@ -108,16 +118,16 @@ class BlobAccess:
             StoreError: the store failed, and no other node can deliver the blob.
         """
         digest = grant.digest
-        open_stored = partial(self._open_stored, digest, size_bytes)
-        if self._remote is None:
-            with suppress(BlobNotFound):
-                return await open_stored()
-            raise BlobNotOnNode(digest)
+        try:
+            return await self._open_checked(grant, size_bytes, start, stop)
+        except BlobNotFound as error:
+            if self._remote is None:
+                raise BlobNotOnNode(digest) from None
+            is_corrupt = isinstance(error, CorruptCopy)
 
         pass_through = partial(self._pass_through, self._remote, grant, size_bytes)
-        with suppress(BlobNotFound):
-            reader = await self._store.run(open_stored, partial(pass_through, start, stop), _close)
-            return FailoverReader(reader, self._store, pass_through, stop)
+        if is_corrupt:  # The replicator would report that the store already has the blob.
+            return await pass_through(start, stop)
 
         request = self._request(grant, size_bytes)
         replicator = LocalSource(self._remote.is_replicator_unresponsive, partial(self._until_stuck, self._remote))
@@ -154,19 +164,29 @@ class BlobAccess:
 
         return await self._store.run(partial(self._blobs.open, digest), refuse_if_stored_elsewhere, _close)
 
-    async def redirect_url(self, digest: Digest, presign: Callable[[Digest], Awaitable[str]]) -> str:
+    async def redirect_url(self, grant: ReadGrant, size_bytes: int, presign: Callable[[Digest], Awaitable[str]]) -> str:
         """Return the blob's URL in the bucket, or "" if the gateway must send the blob itself.
+
+        The client does not wait for the check of a large object, whose result only serves its retry.
 
         Raises:
             StoreFailed: the bucket of a standalone node failed.
         """
+
+        async def check_and_presign() -> str:
+            url = await presign(grant.digest)
+            if self._verifier:
+                with closing(await self._blobs.open(grant.digest)) as reader:
+                    await self._check(grant, reader, size_bytes, is_whole=False)
+            return url
+
         if self._remote is None:
             with suppress(BlobNotFound):
-                return await presign(digest)
+                return await check_and_presign()
         elif not self._store.has_failed():
             with suppress(BlobNotFound, StoreFailed, TimeoutError):
                 async with asyncio.timeout(failover.HEDGE_SECONDS):
-                    return await presign(digest)
+                    return await check_and_presign()
         return ""
 
     async def is_missing(self, digest: Digest) -> bool:
@@ -237,6 +257,42 @@ class BlobAccess:
                     return
 
         await first_result(remote.until_replicator_unresponsive(), until_store_fault())
+
+    async def _open_checked(self, grant: ReadGrant, size_bytes: int, start: int, stop: int) -> BlobReader:
+        """Open the stored copy, and have it checked if that is due. Raises BlobNotFound if it is missing or corrupt."""
+        is_whole = stop - start == size_bytes
+        check: CopyCheck | None = None
+
+        async def open_stored() -> BlobReader:
+            nonlocal check
+            stored = await self._open_stored(grant.digest, size_bytes)
+            try:
+                check = await self._check(grant, stored, size_bytes, is_whole=is_whole)
+            except BaseException:
+                stored.close()
+                raise
+            return stored
+
+        if self._remote is None:
+            reader = await open_stored()
+        else:
+            pass_through = partial(self._pass_through, self._remote, grant, size_bytes)
+            first = await self._store.run(open_stored, partial(pass_through, start, stop), _close)
+            reader = FailoverReader(first, self._store, pass_through, stop)
+        return CheckedReader(reader, check, follows_check=is_whole) if check else reader
+
+    async def _check(
+        self, grant: ReadGrant, stored: BlobReader, size_bytes: int, *, is_whole: bool
+    ) -> CopyCheck | None:
+        if self._verifier is None:
+            return None
+
+        def repair() -> None:
+            if self._remote:
+                self._remote.prefetch([self._request(grant, size_bytes)])
+
+        project = project_of(grant.repository.value)
+        return await self._verifier.check(grant.digest, stored, project, is_whole=is_whole, repair=repair)
 
     async def _open_stored(self, digest: Digest, size_bytes: int) -> BlobReader:
         reader = await self._blobs.open(digest)

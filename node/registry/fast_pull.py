@@ -15,6 +15,7 @@ from consensus.state.read.view import ManifestView, ReadTxn, StateReader
 from consensus.system import clock
 from node.metadata.consistency import Consistency
 from node.registry.checks import ContentChecks
+from node.registry.integrity.verifier import PullVerifier
 from node.registry.manifest_cache import ManifestCache
 from node.storage.filesystem import FilesystemStore
 from node.storage.reader import FileReader
@@ -38,10 +39,12 @@ class FastPulls:
         manifest_cache: ManifestCache,
         blobs: BlobStore,
         *,
+        verifier: PullVerifier | None,
         valid_until: Callable[[ReadTxn, RepositoryName, Reference, Digest], int | None],
         is_cached: Callable[[RepositoryName, ReadTxn], bool],
     ) -> None:
         self._views = views
+        self._verifier = verifier
         self._is_cached = is_cached
         self._checks = checks
         self._valid_until = valid_until
@@ -83,6 +86,10 @@ class FastPulls:
             reader.close()
             return None
         return reader
+
+    def is_intact(self, digest: Digest, reader: FileReader) -> bool:
+        """Return whether an open blob may be sent without a check that has to be waited for. Raises StoreFailed."""
+        return self._verifier is None or self._verifier.may_send_at_once(digest, reader)
 
     def tags(self, repository: RepositoryName, after: str | None, limit: int) -> list[str] | None:
         """Return up to `limit` tags that follow `after`, or None if an upstream may have more of them.

@@ -54,6 +54,7 @@ from node.registry.checks import ContentChecks, reader_of
 from node.registry.conditions import ANYTHING, UNCONDITIONAL, Condition
 from node.registry.fast_pull import FastPulls
 from node.registry.images.queries import children
+from node.registry.integrity.verifier import PullVerifier
 from node.registry.intents.parts import create_intents
 from node.registry.manifest_cache import ManifestCache
 from node.registry.manifest_push import CopyWaiter, ManifestPush, ManifestPusher, ManifestPushResult
@@ -127,6 +128,7 @@ class Registry:
         upstreams: UpstreamAccess = NO_UPSTREAMS,
         consistency: Consistency | None = None,
         remote: RemoteRegions | None = None,
+        verifier: PullVerifier | None = None,
     ) -> None:
         # While this returns a reason, the API refuses all clients.
         self.halt_reason = consistency.halt_reason if isinstance(consistency, LeaseReader) else lambda: ""
@@ -138,7 +140,7 @@ class Registry:
         self._blobs = blobs
         self._remote_blobs = remote.blobs if remote else None
         self._remote = remote
-        self._access = BlobAccess(views, blobs, self._remote_blobs, health, config.node)
+        self._access = BlobAccess(views, blobs, self._remote_blobs, health, config.node, verifier=verifier)
         self.redirect_url = self._access.redirect_url
         self.require_fetchable = self._access.require_fetchable
         self._config = config.registry
@@ -163,17 +165,18 @@ class Registry:
         self.close = self._pushes.close
         self.admission = admission
         self.upstreams = upstreams
-        self.fast_pulls = self._create_fast_pulls()
+        self.fast_pulls = self._create_fast_pulls(verifier)
         self.artifacts = ArtifactWriter(uploads, blobs, proposer, self.checks)
         self.uploads = self._create_upload_service(uploads, upload_ids, config)
 
-    def _create_fast_pulls(self) -> FastPulls:
+    def _create_fast_pulls(self, verifier: PullVerifier | None) -> FastPulls:
         return FastPulls(
             self.checks,
             self._views,
             self._consistency,
             self._manifest_cache,
             self._blobs,
+            verifier=verifier,
             valid_until=self._valid_until,
             is_cached=self.upstreams.is_cached,
         )

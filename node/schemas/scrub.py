@@ -1,14 +1,20 @@
 """The progress and results of the scrub, which re-reads a node's blobs to detect corruption.
 
-The report is stored in a file, so that every process of the node can read it.
+The report is stored in a file, so that every process of the node can read it. The scrub writes its progress, and
+gateways add the corrupt blobs that pulls have found.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
 import msgspec
+
+from consensus.model.names import Digest
+from consensus.system import clock
+from consensus.system.locks import flock
 
 MAX_LISTED = 20
 
@@ -53,3 +59,32 @@ def read_scrub_report(file: Path) -> ScrubReport:
     with suppress(OSError, msgspec.DecodeError):
         return msgspec.json.decode(file.read_bytes(), type=ScrubReport)
     return ScrubReport()
+
+
+def save_progress(file: Path, progress: ScrubReport) -> None:
+    """Save the progress of the scrub, and keep the corrupt blobs that the file lists. Blocks, and raises OSError."""
+
+    def merge(saved: ScrubReport) -> ScrubReport:
+        return msgspec.structs.replace(progress, corrupt_blobs=saved.corrupt_blobs, corrupt=saved.corrupt)
+
+    _update(file, merge)
+
+
+def add_corrupt_blob(file: Path, digest: Digest, reason: str) -> None:
+    """Add a blob that has just been quarantined to the report. Blocks, and raises OSError."""
+    found = CorruptBlob(digest=str(digest), at_ms=clock.wall_ms(), reason=reason)
+
+    def add(saved: ScrubReport) -> ScrubReport:
+        recent = (found, *saved.corrupt)[:MAX_LISTED]
+        return msgspec.structs.replace(saved, corrupt_blobs=saved.corrupt_blobs + 1, corrupt=recent)
+
+    _update(file, add)
+
+
+def _update(file: Path, change: Callable[[ScrubReport], ScrubReport]) -> None:
+    with file.with_name(f"{file.name}.lock").open("ab") as lock:
+        flock(lock.fileno())
+        report = change(read_scrub_report(file))
+        temporary = file.with_name(f"{file.name}.new")
+        temporary.write_bytes(msgspec.json.encode(report))
+        temporary.replace(file)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import mmap
 import os
+from contextlib import suppress
 from functools import partial
 
 from node.runtime import threads
@@ -31,6 +32,16 @@ class FileReader:
     def size_bytes(self) -> int:
         """The size of the blob in bytes."""
         return self._size_bytes
+
+    @property
+    def copy_id(self) -> str:
+        """The inode, which tells this file from one that replaces it."""
+        return str(self._status.st_ino)
+
+    def drop_cached(self) -> None:
+        """Remove the file from the page cache, if the system allows that. Blocks."""
+        with suppress(OSError):
+            os.posix_fadvise(self._descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
 
     def fileno(self) -> int:
         """Return the file descriptor, for sendfile and similar calls. It is valid until `close`."""

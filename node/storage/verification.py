@@ -1,58 +1,218 @@
-"""Checks a stored blob against its digest, and removes it from the store if it is corrupt."""
+"""Checks a stored blob against its digest, and quarantines it if it is corrupt.
+
+The scrub, pulls and the removal of a member share this code. Quarantine deletes no data, so it is safe for a last copy.
+"""
 
 from __future__ import annotations
 
+import errno
 import hashlib
 import logging
-from contextlib import closing, suppress
+import mmap
+import os
+import threading
+from collections.abc import Callable
+from contextlib import closing
+from dataclasses import dataclass
 from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, cast
 
 from consensus.model.names import Digest
+from consensus.system.disk import SAFE_OPEN_FLAGS
 from node.runtime import threads
 from node.storage.base import NodeStore, disk_errors
 from node.storage.filesystem import FilesystemStore
-from replication.stores import BlobNotFound
+from node.telemetry.feature_metrics import Counter
+from replication.stores import BlobNotFound, BlobReader
 
-CHUNK_BYTES = 4 * 1024 * 1024
+if TYPE_CHECKING:
+    from node.storage.bucket.store import BucketStore
+
+CHUNK_BYTES = 1024 * 1024
+CORRUPTION_ERRNOS = {errno.EIO, errno.EBADMSG, getattr(errno, "EUCLEAN", errno.EIO)}  # Only Linux has EUCLEAN.
+CORRUPT_BLOBS = Counter("meridian_corrupt_blobs_total", "Corrupt blobs found and quarantined.")
 
 log = logging.getLogger(__name__)
 
 
-async def verify_stored(blobs: NodeStore, digest: Digest) -> bool:
-    """Read a whole blob, and return whether it is intact. Call this only if another store has the blob.
+@dataclass(frozen=True, slots=True)
+class Corruption:
+    """A corrupt copy. `was_quarantined` is false if another process had already removed or replaced it."""
 
-    A corrupt file is quarantined and a corrupt object is deleted, so the blob counts as missing and is fetched again.
+    reason: str
+    was_quarantined: bool
+
+
+async def verify_stored(blobs: NodeStore, digest: Digest) -> bool:
+    """Read a whole blob from the disk or bucket, and return whether it is intact.
+
+    A corrupt copy is quarantined, so the blob counts as missing and is fetched again.
 
     Raises:
         StoreFailed: the disk or service failed.
     """
-    with suppress(BlobNotFound):
-        inode = await threads.run(blobs.readers, partial(_inode, blobs, digest))
-        if await _hash(blobs, digest) == digest.hex:
-            return True
-
-        log.error("blob_corrupt", extra={"digest": str(digest), "reason": "the content does not match the digest"})
-        if isinstance(blobs, FilesystemStore):
-            await threads.run(blobs.writers, partial(blobs.quarantine, digest, inode))
-        else:
-            await blobs.delete(digest)
-    return False
+    try:
+        return await quarantine_if_corrupt(blobs, digest) is None
+    except BlobNotFound:
+        return False
 
 
-def _inode(blobs: NodeStore, digest: Digest) -> int:
-    """Return the inode of the blob's file, so that a file which replaces it meanwhile is not quarantined."""
-    with disk_errors(f"verifying {digest}"), suppress(FileNotFoundError):
-        if isinstance(blobs, FilesystemStore):
-            return blobs.path(digest).stat().st_ino
-    return 0
+async def quarantine_if_corrupt(blobs: NodeStore, digest: Digest) -> Corruption | None:
+    """Read a whole blob from the disk or bucket. Return None if it is intact, and otherwise quarantine it.
+
+    Raises:
+        BlobNotFound: the store does not have the blob.
+        StoreFailed: the disk or service failed.
+    """
+    if not isinstance(blobs, FilesystemStore):
+        return await _check_object(cast("BucketStore", blobs), digest)
+
+    cancelled = threading.Event()
+    try:
+        # A large file would occupy a thread of the store's pools for minutes.
+        return await threads.acquire_in_new_thread(partial(_check_file, blobs, digest, cancelled), lambda _: None)
+    finally:
+        cancelled.set()
 
 
-async def _hash(blobs: NodeStore, digest: Digest) -> str:
-    hasher = hashlib.new(digest.algorithm)
-    with closing(await blobs.open(digest)) as reader:
+def count_quarantined(digest: Digest, reason: str) -> None:
+    """Log and count a blob that has just been quarantined."""
+    log.error("blob_corrupt", extra={"digest": str(digest), "reason": reason})
+    CORRUPT_BLOBS.inc()
+
+
+class BlobHasher:
+    """Hashes an open blob one chunk at a time, without blocking the event loop. `offset` is the progress in bytes."""
+
+    def __init__(self, blobs: NodeStore, reader: BlobReader, digest: Digest) -> None:
+        self.offset = 0
+        self._blobs = blobs
+        self._reader = reader
+        self._digest = digest
+        self._hasher = hashlib.new(digest.algorithm)
+
+    @property
+    def is_done(self) -> bool:
+        """Whether the whole blob has been hashed."""
+        return self.offset >= self._reader.size_bytes
+
+    async def hash_next_chunk(self) -> None:
+        """Read and hash up to CHUNK_BYTES. Raises StoreFailed."""
+        chunk = await self._reader.read(self.offset, CHUNK_BYTES)
+        await threads.run(self._blobs.hashers, partial(self._hasher.update, chunk))
+        self.offset += len(chunk)
+
+    def mismatch(self) -> str:
+        """Return how the hashed content differs from the digest, or "" if it matches."""
+        return _mismatch(self._digest, self._hasher.hexdigest())
+
+
+class FileVerifier:
+    """Verifies files that `open_direct` has opened. It blocks, and is for one thread.
+
+    `should_stop` gets the number of bytes of each read, and may sleep to limit the rate.
+    """
+
+    def __init__(self, should_stop: Callable[[int], bool]) -> None:
+        self._should_stop = should_stop
+        self._buffer = mmap.mmap(-1, CHUNK_BYTES)  # Page-aligned, as O_DIRECT requires.
+
+    def find_corruption(self, descriptor: int, digest: Digest) -> str:
+        """Return a description of the file's corruption, or "" if it is intact or the check was stopped.
+
+        A failure is confirmed by a second read, because it may be caused by faulty memory or a transient error.
+
+        Raises:
+            OSError: reading failed for a reason other than corruption.
+        """
+        return self._verify_once(descriptor, digest) and self._verify_once(descriptor, digest)
+
+    def _verify_once(self, descriptor: int, digest: Digest) -> str:
+        hasher = hashlib.new(digest.algorithm)
         offset = 0
-        while offset < reader.size_bytes:
-            chunk = await reader.read(offset, min(CHUNK_BYTES, reader.size_bytes - offset))
-            await threads.run(blobs.hashers, partial(hasher.update, chunk))
-            offset += len(chunk)
-    return hasher.hexdigest()
+        try:
+            while count := self._read(descriptor, offset):
+                hasher.update(memoryview(self._buffer)[:count])
+                offset += count
+                if self._should_stop(count):
+                    return ""
+        except OSError as error:
+            if error.errno not in CORRUPTION_ERRNOS:
+                raise
+            return f"the file cannot be read: {error.strerror}"
+        return _mismatch(digest, hasher.hexdigest())
+
+    def _read(self, descriptor: int, offset: int) -> int:
+        """Read into the buffer from `offset`, and return the number of bytes read, or 0 at the end."""
+        if offset >= os.fstat(descriptor).st_size:
+            return 0
+        try:
+            return os.preadv(descriptor, (self._buffer,), offset)
+        except OSError as error:
+            if error.errno != errno.EINVAL:
+                raise
+        import fcntl  # The CLI imports this module on systems that lack it.
+
+        fcntl.fcntl(descriptor, fcntl.F_SETFL, 0)  # This file system does not support O_DIRECT reads.
+        return os.preadv(descriptor, (self._buffer,), offset)
+
+
+def open_direct(path: Path) -> int:
+    """Open a file with O_DIRECT if the file system supports it.
+
+    Reading through the page cache would hide corruption on the disk and evict data that clients need.
+
+    Raises:
+        OSError: the file cannot be opened.
+    """
+    flags = os.O_RDONLY | SAFE_OPEN_FLAGS
+    try:
+        return os.open(path, flags | os.O_DIRECT)
+    except OSError as error:
+        if error.errno != errno.EINVAL:
+            raise
+        return os.open(path, flags)
+
+
+def _check_file(disk: FilesystemStore, digest: Digest, cancelled: threading.Event) -> Corruption | None:
+    with disk_errors(f"verifying {digest}"):
+        try:
+            descriptor = open_direct(disk.path(digest))
+        except FileNotFoundError:
+            disk.require_readable()
+            raise BlobNotFound(str(digest)) from None
+
+        try:
+            reason = FileVerifier(lambda _: cancelled.is_set()).find_corruption(descriptor, digest)
+            if not reason:
+                return None
+            disk.require_readable()  # An outage of the whole disk does not show that this blob is corrupt.
+            was_quarantined = disk.quarantine(digest, os.fstat(descriptor).st_ino)
+        finally:
+            os.close(descriptor)
+
+    if was_quarantined:
+        count_quarantined(digest, reason)
+    return Corruption(reason, was_quarantined)
+
+
+async def _check_object(bucket: BucketStore, digest: Digest) -> Corruption | None:
+    with closing(await bucket.open(digest)) as reader:
+        reader.read_ahead_stop = reader.size_bytes
+        for _ in range(2):  # As for a file, a second read confirms a failure.
+            hasher = BlobHasher(bucket, reader, digest)
+            while not hasher.is_done:
+                await hasher.hash_next_chunk()
+            reason = hasher.mismatch()
+            if not reason:
+                return None
+
+    was_quarantined = await bucket.quarantine(digest, reader.copy_id)
+    if was_quarantined:
+        count_quarantined(digest, reason)
+    return Corruption(reason, was_quarantined)
+
+
+def _mismatch(digest: Digest, actual_hex: str) -> str:
+    return "" if actual_hex == digest.hex else f"the content hashes to {digest.algorithm}:{actual_hex}"

@@ -30,6 +30,7 @@ from node.runtime.identity import NodeIdentity, check_data_format
 from node.runtime.launch import (
     API_SOCKET,
     BLOB_COUNTS_FILE,
+    CHECKED_COPIES_FILE,
     METRICS_DIRECTORY,
     SOCKETS,
     THROTTLE_FILE,
@@ -322,7 +323,7 @@ def _make_private_directory(directory: Path) -> None:
 
 def _prepare_runtime(directory: Path) -> None:
     _make_private_directory(directory)
-    for name in (*SOCKETS, BLOB_COUNTS_FILE, FAULT_FILE, THROTTLE_FILE, UNSUPPORTED_FILE):
+    for name in (*SOCKETS, BLOB_COUNTS_FILE, CHECKED_COPIES_FILE, FAULT_FILE, THROTTLE_FILE, UNSUPPORTED_FILE):
         (directory / name).unlink(missing_ok=True)
     if not _is_valid_socket_directory(directory):
         raise HandleUnavailable(

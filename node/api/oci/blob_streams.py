@@ -13,6 +13,7 @@ from node.api.oci.ranges import ByteRange
 from node.http.errors import ClientClosedRequest
 from node.http.request import SEND_FILE, Message, Request
 from node.http.response import Header
+from node.registry.integrity.reader import CheckedReader
 from node.registry.remote.failover import FailoverReader
 from node.registry.remote.reader import DownloadReader
 from node.registry.remote.unverified import UnverifiedReader
@@ -70,9 +71,14 @@ class BlobBody:
             await self._send(request)
 
     @property
+    def _unchecked(self) -> BlobReader:
+        return self._reader.inner if isinstance(self._reader, CheckedReader) else self._reader
+
+    @property
     def _source(self) -> BlobReader:
         """The reader that currently delivers the bytes. It can change with each read."""
-        return self._reader.current if isinstance(self._reader, FailoverReader) else self._reader
+        reader = self._unchecked
+        return reader.current if isinstance(reader, FailoverReader) else reader
 
     @property
     def _is_remote(self) -> bool:
@@ -113,8 +119,8 @@ class BlobBody:
                     self._reader.close()
                     self._reader = await self._open_reader(offset, read_stop)
 
-            if isinstance(self._reader, FailoverReader):
-                self._reader.stop = read_stop
+            if isinstance(self._unchecked, FailoverReader):
+                self._unchecked.stop = read_stop
             if isinstance(self._source, BucketReader):
                 self._source.read_ahead_stop = read_stop
             while offset < start and not isinstance(self._source, FileReader):
@@ -133,8 +139,10 @@ class BlobBody:
         offset = part.start
         is_sent = False
         while not is_sent:
-            file = self._source
             length = min(FILE_CHUNK_BYTES, part.stop - offset)
+            if isinstance(self._reader, CheckedReader):
+                await self._reader.wait_sendable(offset + length)
+            file = self._source
             if use_sendfile and isinstance(file, FileReader) and _is_cached(file, offset, length):
                 message: Message = {"type": SEND_FILE, "file": file.fileno(), "offset": offset, "count": length}
             else:

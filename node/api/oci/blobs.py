@@ -61,7 +61,7 @@ async def _serve_blob(context: Context, request: Request, grant: ReadGrant, view
 
     # S3 sends the whole object if several ranges are requested.
     if context.redirect_url and b"," not in request.headers.get(b"range", b""):
-        url = await context.registry.redirect_url(digest, context.redirect_url)
+        url = await context.registry.redirect_url(grant, view.size_bytes, context.redirect_url)
         if url and _can_follow(request, url):
             context.registry.record_pull(repository, digest)
             return _redirect(digest, url)

@@ -263,6 +263,9 @@ class PullFastPath:
             return
 
         try:
+            if not self._pulls.is_intact(digest, reader):
+                return
+
             status = 200
             status_line = _OK
             offset = 0

@@ -48,10 +48,11 @@ class BucketReader:
     """A BlobReader on an object in a bucket. It supports one read at a time.
 
     `fetch(start, stop)` requests the byte range `[start, stop)`. If the caller sets `read_ahead_stop`, the bytes before
-    that offset are fetched ahead of the reads.
+    that offset are fetched ahead of the reads. `copy_id` is the name of the data object.
     """
 
-    def __init__(self, fetch: Fetch, size_bytes: int, budget: ReadAheadBudget) -> None:
+    def __init__(self, fetch: Fetch, size_bytes: int, budget: ReadAheadBudget, copy_id: str = "") -> None:
+        self.copy_id = copy_id
         self.read_ahead_stop = 0
         self._fetch = fetch
         self._size_bytes = size_bytes

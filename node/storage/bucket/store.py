@@ -45,7 +45,7 @@ from node.storage.bucket.listing import BucketListing
 from node.storage.bucket.multipart import MultipartUpload, PartMemoryBudget
 from node.storage.bucket.reader import BucketReader, ReadAheadBudget
 from node.storage.syscalls import check_write_back
-from replication.stores import BlobNotFound, BlobReader, StoreFailed, StoreUnavailable
+from replication.stores import BlobNotFound, StoreFailed, StoreUnavailable
 
 AGE_MARGIN_SECONDS = 3600.0
 LINK_CACHE_SECONDS = 5.0  # How long a link stays cached. The data object outlives its link by at least this long.
@@ -120,7 +120,7 @@ class BucketStore(NodeStore):
         """Return the size of a blob in bytes, from its link."""
         return (await self._cached_link(digest)).size_bytes
 
-    async def open(self, digest: Digest) -> BlobReader:
+    async def open(self, digest: Digest) -> BucketReader:
         """Open a blob for reading. If it is deleted, it stays readable for at least an hour."""
         link = await self._cached_link(digest)
         key = data_key(link.name)
@@ -128,7 +128,20 @@ class BucketStore(NodeStore):
         def fetch(start: int, stop: int) -> Future[bytes]:
             return self.client.submit(self.client.read(key, start, stop))
 
-        return BucketReader(fetch, link.size_bytes, self._read_ahead_budget)
+        return BucketReader(fetch, link.size_bytes, self._read_ahead_budget, link.name)
+
+    async def quarantine(self, digest: Digest, name: str) -> bool:
+        """Delete a blob's links to the data object `name`, and return whether there were any.
+
+        The object gets no deletion marker, so it stays in the bucket as an unknown object.
+        """
+        links = await self._run(links_of(self.client, digest))
+        keys = [link.key for link in links if link.name == name]
+        await self._run(self.client.delete(keys))
+        self._link_cache.pop(digest, None)
+        if len(keys) == len(links):
+            await asyncio.to_thread(self.listing.forget, [digest])
+        return bool(keys)
 
     async def delete(self, digest: Digest) -> None:
         """Delete the links of a blob. Other processes may still find the blob for a few seconds."""

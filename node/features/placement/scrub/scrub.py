@@ -8,10 +8,7 @@ progress of a pass is saved, because the process may not live long enough to com
 from __future__ import annotations
 
 import asyncio
-import errno
-import hashlib
 import logging
-import mmap
 import os
 import threading
 from contextlib import suppress
@@ -22,11 +19,10 @@ import msgspec
 from consensus.errors import InvalidName
 from consensus.model.names import Digest
 from consensus.system import clock
-from consensus.system.disk import SAFE_OPEN_FLAGS
-from node.features.placement.scrub.metrics import CORRUPT_BLOBS
 from node.management.controllers import Controller, ControllerContext
-from node.schemas.scrub import MAX_LISTED, CorruptBlob, read_scrub_report, scrub_file
+from node.schemas.scrub import add_corrupt_blob, read_scrub_report, save_progress, scrub_file
 from node.storage.filesystem import QUARANTINE_DIRECTORY, SHARDS, FilesystemStore
+from node.storage.verification import CORRUPTION_ERRNOS, FileVerifier, count_quarantined, open_direct
 from replication.stores import StoreError, StoreFailed, StoreUnavailable
 
 PASS_SECONDS = 7 * 86400.0  # From the start of one pass to the start of the next, unless a pass takes longer.
@@ -40,10 +36,6 @@ SPREAD_SECONDS_PER_BLOB = 0.5  # A larger store is scrubbed at this pace, so tha
 MAX_SPREAD_SECONDS_PER_SHARD = 600.0  # The pace rises as needed to get through the 256 SHA-256 shards in two days.
 MAX_CONSECUTIVE_FAILURES = 8  # More failures in a row indicate a faulty disk or memory rather than corrupt blobs.
 CLOSE_TIMEOUT_SECONDS = 2.0
-
-_CHUNK_BYTES = 1024 * 1024
-_CORRUPTION_ERRNOS = {errno.EIO, errno.EBADMSG, getattr(errno, "EUCLEAN", errno.EIO)}  # Only Linux has EUCLEAN.
-_FLAGS = os.O_RDONLY | SAFE_OPEN_FLAGS
 
 log = logging.getLogger(__name__)
 
@@ -69,7 +61,7 @@ class Scrub:
         self._file = file
         self._rate = bytes_per_second
         self._report = read_scrub_report(file)
-        self._buffer = mmap.mmap(-1, _CHUNK_BYTES)  # Page-aligned, as O_DIRECT requires.
+        self._verifier = FileVerifier(self._pause_after_read)
         self._due = self._saved_at = 0.0
         self._consecutive_failures = 0
         self._stopping = threading.Event()
@@ -146,24 +138,25 @@ class Scrub:
 
     def _check(self, digest: Digest) -> None:
         try:
-            descriptor = _open(self._blobs.path(digest))
+            descriptor = open_direct(self._blobs.path(digest))
         except FileNotFoundError:
             return
         except OSError as error:
-            if error.errno not in _CORRUPTION_ERRNOS:
+            if error.errno not in CORRUPTION_ERRNOS:
                 raise
             log.warning("blob_unreadable", extra={"digest": str(digest), "reason": str(error)})
             return  # Skip the blob. Otherwise the scrub would never reach the later ones.
         try:
             size_bytes = os.fstat(descriptor).st_size
-            reason = self._find_corruption(descriptor, digest)
+            reason = self._verifier.find_corruption(descriptor, digest)
             if reason:
                 self._blobs.require_readable()  # An outage of the whole disk does not show that this blob is corrupt.
             self._consecutive_failures = self._consecutive_failures + 1 if reason else 0
             if self._consecutive_failures > MAX_CONSECUTIVE_FAILURES:
                 raise StoreFailed(f"too many corrupt blobs in a row, check the disk and memory: {digest}: {reason}")
             if reason and self._blobs.quarantine(digest, os.fstat(descriptor).st_ino):
-                self._report_corrupt(digest, reason)
+                count_quarantined(digest, reason)
+                add_corrupt_blob(self._file, digest, reason)
         finally:
             os.close(descriptor)
 
@@ -172,75 +165,15 @@ class Scrub:
             report, blobs=report.blobs + 1, size_bytes=report.size_bytes + size_bytes
         )
 
-    def _find_corruption(self, descriptor: int, digest: Digest) -> str:
-        """Return a description of the file's corruption, or "" if it is intact or the scrub is stopping.
-
-        A failure is confirmed by a second read, because it may be caused by faulty memory or a transient error.
-
-        Raises:
-            OSError: reading failed for a reason other than corruption.
-        """
-        return self._verify_once(descriptor, digest) and self._verify_once(descriptor, digest)
-
-    def _verify_once(self, descriptor: int, digest: Digest) -> str:
-        try:
-            actual = self._hash(descriptor, digest.algorithm)
-        except OSError as error:
-            if error.errno not in _CORRUPTION_ERRNOS:
-                raise
-            return f"the file cannot be read: {error.strerror}"
-        return f"the content hashes to {digest.algorithm}:{actual}" if actual not in {"", digest.hex} else ""
-
-    def _hash(self, descriptor: int, algorithm: str) -> str:
-        """Return the hash of the whole file, or "" if the scrub is stopped first.
-
-        Raises:
-            OSError: reading failed.
-        """
-        hasher = hashlib.new(algorithm)
-        offset = 0
-        while count := self._read(descriptor, offset):
-            hasher.update(memoryview(self._buffer)[:count])
-            offset += count
-            now = clock.monotonic()
-            self._due = max(self._due, now) + count / self._rate
-            if self._stopping.wait(self._due - now):
-                return ""
-        return hasher.hexdigest()
-
-    def _read(self, descriptor: int, offset: int) -> int:
-        """Read into the buffer from `offset`, and return the number of bytes read, or 0 at the end.
-
-        Raises:
-            OSError: reading failed.
-        """
-        if offset >= os.fstat(descriptor).st_size:
-            return 0
-        try:
-            return os.preadv(descriptor, (self._buffer,), offset)
-        except OSError as error:
-            if error.errno != errno.EINVAL:
-                raise
-        import fcntl  # The CLI imports this module on systems that lack it.
-
-        fcntl.fcntl(descriptor, fcntl.F_SETFL, 0)  # This file system does not support O_DIRECT reads.
-        return os.preadv(descriptor, (self._buffer,), offset)
-
-    def _report_corrupt(self, digest: Digest, reason: str) -> None:
-        log.error("blob_corrupt", extra={"digest": str(digest), "reason": reason})
-        CORRUPT_BLOBS.inc()
-        corrupt = CorruptBlob(digest=str(digest), at_ms=clock.wall_ms(), reason=reason)
-        recent = (corrupt, *self._report.corrupt)[:MAX_LISTED]
-        self._report = msgspec.structs.replace(
-            self._report, corrupt_blobs=self._report.corrupt_blobs + 1, corrupt=recent
-        )
-        self._save_report()
+    def _pause_after_read(self, count: int) -> bool:
+        """Wait as long as the rate requires after reading `count` bytes, and return whether the scrub is stopping."""
+        now = clock.monotonic()
+        self._due = max(self._due, now) + count / self._rate
+        return self._stopping.wait(self._due - now)
 
     def _save_report(self) -> None:
         self._saved_at = clock.monotonic()
-        temporary = self._file.with_name(f"{self._file.name}.new")
-        temporary.write_bytes(msgspec.json.encode(self._report))
-        temporary.replace(self._file)
+        save_progress(self._file, self._report)
 
     def _expire_quarantine(self) -> None:
         """Delete files that were quarantined long ago and have been replaced. A file that verifies is a blob again.
@@ -256,8 +189,8 @@ class Scrub:
                 if self._blobs.contains(digest):
                     file.unlink()
                     continue
-                with open(_open(file), "rb") as opened:
-                    reason = self._find_corruption(opened.fileno(), digest)
+                with open(open_direct(file), "rb") as opened:
+                    reason = self._verifier.find_corruption(opened.fileno(), digest)
                 if self._stopping.is_set():
                     return
                 if not reason:
@@ -270,22 +203,6 @@ def _seconds_per_blob(blobs_in_shard: int) -> float:
         return MIN_SECONDS_PER_BLOB
     spread_seconds = min(SPREAD_SECONDS_PER_BLOB, MAX_SPREAD_SECONDS_PER_SHARD / blobs_in_shard)
     return max(MIN_SECONDS_PER_BLOB, spread_seconds)
-
-
-def _open(path: Path) -> int:
-    """Open a file with O_DIRECT if the file system supports it.
-
-    Reading through the page cache would hide corruption on the disk and evict data that clients need.
-
-    Raises:
-        OSError: the file cannot be opened.
-    """
-    try:
-        return os.open(path, _FLAGS | os.O_DIRECT)
-    except OSError as error:
-        if error.errno != errno.EINVAL:
-            raise
-        return os.open(path, _FLAGS)
 
 
 CONTROLLER = Controller("scrub", scrub_store, on_every_member=True)

@@ -1,0 +1,1 @@
+"""Finding corrupt copies in this node's store when clients pull them."""

@@ -123,6 +123,7 @@ def _remote_blobs(
         downloads=downloads,
         cached_locations=cached_locations,
         any_delivers=reachability.any_delivers,
+        find_source=reachability.find_source,
     )
     stack.push_async_callback(remote_blobs.close)
     return remote_blobs

@@ -10,7 +10,6 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import closing, suppress
-from dataclasses import replace
 from functools import partial
 from typing import Protocol
 
@@ -30,7 +29,7 @@ from node.registry.integrity.reader import CheckedReader, CopyCheck
 from node.registry.integrity.verifier import CorruptCopy, PullVerifier
 from node.registry.remote import failover
 from node.registry.remote.failover import FailoverReader, LocalSource
-from replication.fetch.sources import BlobLost, BlobRequest, HoldersUnreachable, SourcesUnreachable
+from replication.fetch.sources import BlobRequest, HoldersUnreachable, SourcesUnreachable
 from replication.placement.scan import build_blob_request, is_denied
 from replication.stores import BlobDenied, BlobNotFound, BlobReader, BlobStore, StoreFailed, StoreUnavailable
 
@@ -71,11 +70,11 @@ class RemoteBlobSource(Protocol):
     def is_prefetch_requested(self, digest: Digest) -> bool:
         """Return whether the blob was recently passed to `prefetch`."""
 
-    def other_holders(self, digest: Digest, recorded: Collection[StoreId]) -> set[StoreId]:
+    def other_stores(self, digest: Digest, recorded: Collection[StoreId]) -> set[StoreId]:
         """Return the other stores that have a recorded or cached copy of the blob."""
 
     async def can_fetch(self, digest: Digest, size_bytes: int, recorded: Collection[StoreId]) -> bool:
-        """Return whether one of the `other_holders` is reachable, and confirms that it has the blob."""
+        """Return whether a reachable member confirms that it has the blob."""
 
     def record_pull(self, repository: RepositoryName, digest: Digest) -> None:
         """Record that a client pulled the blob, whether or not it is local. Pulls are used to predict later pulls."""
@@ -158,7 +157,7 @@ class BlobAccess:
         """
 
         async def refuse_if_stored_elsewhere() -> BlobReader:
-            if self._has_other_holder(digest):
+            if self._is_stored_elsewhere(digest):
                 raise Overloaded(f"the blob store of member {self._node.name} is failing. Use another source.")
             raise SourcesUnreachable("no other store is known to have the blob", digest)
 
@@ -213,14 +212,14 @@ class BlobAccess:
         is_stored = partial(self._is_stored, digest, size_bytes)
         remote = self._remote
         if remote is None:
-            return await is_stored() or self._has_other_holder(digest)
+            return await is_stored() or self._is_stored_elsewhere(digest)
 
         async def is_reachable() -> bool:
             options = read_options.get()
             traces = options.traces if options else ()
             is_partitioned = any(trace.mode in (ReadMode.STALE, ReadMode.REFUSED) for trace in traces)
-            if is_partitioned:
-                return self._has_other_holder(digest)
+            if is_partitioned and self._is_stored_elsewhere(digest):
+                return True
             return await remote.can_fetch(digest, size_bytes, self._recorded_locations(digest))
 
         async def require_reachable() -> bool:
@@ -311,16 +310,7 @@ class BlobAccess:
         if self._views.read_local(lambda txn: is_denied(txn, self._node.region, digest)):
             raise BlobDenied(f"a residency rule does not allow {digest} in region {self._node.region}")
 
-        request = self._request(grant, size_bytes)
-        try:
-            return await remote.pass_through(request, start, stop)
-        except (SourcesUnreachable, BlobLost):
-            # This node learns of cached copies through its replicator, and only after a delay.
-            stores = {StoreId(record.store) for record in self._views.read_local(published_stores)}
-            untried = stores - {self._blobs.store_id, *request.sources}
-            if not untried:
-                raise
-        return await remote.pass_through(replace(request, sources=tuple(sorted(untried))), start, stop)
+        return await remote.pass_through(self._request(grant, size_bytes), start, stop)
 
     def _request(self, grant: ReadGrant, size_bytes: int) -> BlobRequest:
         build = partial(build_blob_request, repository=grant.repository.value)
@@ -334,11 +324,11 @@ class BlobAccess:
         except (BlobNotFound, StoreFailed):  # A file that cannot be examined counts as missing.
             return False
 
-    def _has_other_holder(self, digest: Digest) -> bool:
+    def _is_stored_elsewhere(self, digest: Digest) -> bool:
         recorded = self._recorded_locations(digest)
         if self._remote is None:
             return any(store != self._blobs.store_id for store in recorded)
-        return bool(self._remote.other_holders(digest, recorded))
+        return bool(self._remote.other_stores(digest, recorded))
 
     def _recorded_locations(self, digest: Digest) -> Sequence[StoreId]:
         return self._views.read_local(lambda txn: txn.blob_locations(digest))

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Sequence
+from dataclasses import replace
 
 from consensus.model.names import Digest, RepositoryName, StoreId
 from node.registry.remote.progress import ProgressFanout
@@ -16,13 +17,14 @@ from node.replicator.rpc import ReplicatorClient
 from node.storage.base import NodeStore
 from node.storage.downloads import FilesystemDownloads
 from replication.fetch.passthrough import PassthroughManager
-from replication.fetch.sources import BlobRequest, TransferCorrupt
+from replication.fetch.sources import BlobLost, BlobRequest, SourcesUnreachable, TransferCorrupt
 from replication.stores import BlobNotFound, BlobReader, StoreFailed, StoreFull, StoreUnavailable
 
 REPORT_INTERVAL_SECONDS = 2.0
 MAX_READS = 2048  # Pulls waiting to be reported. Further pulls are dropped.
 
 ReportPulls = Callable[[Sequence[tuple[str, Digest]]], Awaitable[bool]]
+OpenRange = Callable[[BlobRequest, int, int], Awaitable[BlobReader]]
 
 
 class PullReporter:
@@ -79,8 +81,12 @@ class RemoteBlobs:
         downloads: FilesystemDownloads,
         cached_locations: Callable[[Digest], Sequence[StoreId]],
         any_delivers: Callable[[Collection[StoreId], Digest, int], Awaitable[bool]],
+        find_source: Callable[[Collection[StoreId], Digest, int], Awaitable[StoreId | None]],
     ) -> None:
-        """Create the source. `cached_locations` returns the stores with a copy that the log does not record."""
+        """Create the source. `cached_locations` returns the stores with a copy that the log does not record.
+
+        `any_delivers` and `find_source` are the methods of a `StoreReachability`.
+        """
         self._replicator = replicator
         self._progress = ProgressFanout(replicator.subscribe)
         self._passthroughs = passthroughs
@@ -88,6 +94,7 @@ class RemoteBlobs:
         self._downloads = downloads
         self._cached_locations = cached_locations
         self._any_delivers = any_delivers
+        self._find_source = find_source
         self._pull_reporter = PullReporter(replicator.record_reads)
         self._prefetch_tasks: set[asyncio.Task[bool]] = set()
         self._recent_prefetches: set[Digest] = set()
@@ -101,6 +108,26 @@ class RemoteBlobs:
             TransferError: the blob could not be fetched.
             StoreError: the local store failed or may not hold the blob.
         """
+        return await self._from_any_store(self._download, request, start, stop)
+
+    async def pass_through(self, request: BlobRequest, start: int, stop: int) -> BlobReader:
+        """Open the bytes [start, stop) on another node, with the errors of `PassthroughManager.open`."""
+        return await self._from_any_store(self._pass_through, request, start, stop)
+
+    async def _from_any_store(self, open_range: OpenRange, request: BlobRequest, start: int, stop: int) -> BlobReader:
+        """Call `open_range`. If the known sources fail, ask all members, because inventories can lag."""
+        tried = {self._blobs.store_id}
+        while True:
+            try:
+                return await open_range(request, start, stop)
+            except (SourcesUnreachable, BlobLost, TransferCorrupt):
+                tried.update(request.sources)
+                store = await self._find_source(tried, request.digest, request.size_bytes)
+                if store is None:
+                    raise
+            request = replace(request, sources=(store,))
+
+    async def _download(self, request: BlobRequest, start: int, stop: int) -> BlobReader:
         for attempt in range(MAX_ATTEMPTS):
             reader = DownloadReader(self._progress, self._blobs, self._downloads, request, start=start, stop=stop)
             try:
@@ -115,7 +142,7 @@ class RemoteBlobs:
                 # Pass-through needs part digests. Without them, report the real cause: the store is unreachable.
                 if isinstance(error, StoreUnavailable) and request.part_digests is None:
                     raise
-                return await self.pass_through(request, start, stop)
+                return await self._pass_through(request, start, stop)
             except BaseException:
                 reader.close()
                 raise
@@ -123,8 +150,7 @@ class RemoteBlobs:
                 return reader
         raise AssertionError
 
-    async def pass_through(self, request: BlobRequest, start: int, stop: int) -> BlobReader:
-        """Open the bytes [start, stop) on another node, with the errors of `PassthroughManager.open`."""
+    async def _pass_through(self, request: BlobRequest, start: int, stop: int) -> BlobReader:
         return await self._passthroughs.open(request.with_sources(self._cached_locations(request.digest)), start, stop)
 
     def is_replicator_unresponsive(self) -> bool:
@@ -151,13 +177,13 @@ class RemoteBlobs:
         """Return whether the blob was recently passed to `prefetch`."""
         return digest in self._recent_prefetches
 
-    def other_holders(self, digest: Digest, recorded: Collection[StoreId]) -> set[StoreId]:
+    def other_stores(self, digest: Digest, recorded: Collection[StoreId]) -> set[StoreId]:
         """Return the other stores that have a recorded or cached copy of the blob."""
         return {*recorded, *self._cached_locations(digest)} - {self._blobs.store_id}
 
     async def can_fetch(self, digest: Digest, size_bytes: int, recorded: Collection[StoreId]) -> bool:
-        """Return whether one of the `other_holders` is reachable, and confirms that it has the blob."""
-        return await self._any_delivers(self.other_holders(digest, recorded), digest, size_bytes)
+        """Return whether a reachable member confirms that it has the blob."""
+        return await self._any_delivers(self.other_stores(digest, recorded), digest, size_bytes)
 
     def record_pull(self, repository: RepositoryName, digest: Digest) -> None:
         """Queue a report to the replicator that a client pulled the blob."""

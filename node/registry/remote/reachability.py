@@ -1,13 +1,15 @@
-"""Asks other stores for a blob, so that a client is not told that an undeliverable blob exists.
+"""Asks other stores for a blob, because neither the log nor the inventories show exactly which of them can deliver it.
 
-Nothing is recorded. A blob whose holders have lost it or cannot be reached is uploaded again, which adds a location.
+Nothing is recorded. A blob that no store can deliver is uploaded again, which adds a location.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection
+from collections.abc import Collection, Coroutine, Iterable
+from functools import partial
 from http import HTTPStatus
+from typing import Any
 
 from consensus.model.names import Digest, StoreId
 from consensus.system import clock
@@ -23,23 +25,24 @@ class StoreReachability:
 
     def __init__(self, peers: PeerClient) -> None:
         self._peers = peers
-        self._silent_until: dict[StoreId, float] = {}
-        self._probes: set[asyncio.Task[bool]] = set()
+        self._silent_until: dict[str, float] = {}  # By store id or member name.
+        self._probes: set[asyncio.Task[StoreId | None]] = set()
 
     async def any_delivers(self, stores: Collection[StoreId], digest: Digest, size_bytes: int) -> bool:
-        """Return whether one of the stores confirms within IDENTITY_SECONDS that it has the blob, with this size."""
-        now = clock.monotonic()
-        responsive = [store for store in stores if self._silent_until.get(store, 0.0) <= now]
-        pending = {asyncio.create_task(self._probe(store, digest, size_bytes)) for store in responsive}
-        for probe in pending:  # The slower ones run to their end, because cancelling a request closes its connection.
-            self._probes.add(probe)
-            probe.add_done_callback(self._probes.discard)
+        """Return whether a store confirms that it has the blob, with this size.
 
-        while pending:
-            done, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
-            if any(probe.result() for probe in done):
-                return True
-        return False
+        `stores` are the ones that should have it. If none of them does, every other member is asked.
+        """
+        probes = [self._probe(store, digest, size_bytes, is_expected=True) for store in stores]
+        store = await self._first_found(probes) or await self.find_source(stores, digest, size_bytes)
+        return store is not None
+
+    async def find_source(self, tried: Collection[StoreId], digest: Digest, size_bytes: int) -> StoreId | None:
+        """Ask all members at once, and return the first store that has the blob and is not among the `tried` ones."""
+        directory = self._peers.directory
+        skipped = {member for member, identity in directory.last_known.items() if identity.store_id in tried}
+        members = [member for member in directory.members if member not in skipped]
+        return await self._first_found(self._probe_member(member, tried, digest, size_bytes) for member in members)
 
     async def close(self) -> None:
         """Cancel the probes."""
@@ -47,22 +50,58 @@ class StoreReachability:
             probe.cancel()
         await asyncio.gather(*self._probes, return_exceptions=True)
 
-    async def _probe(self, store: StoreId, digest: Digest, size_bytes: int) -> bool:
+    async def _first_found(self, probes: Iterable[Coroutine[Any, Any, StoreId | None]]) -> StoreId | None:
+        pending = {asyncio.create_task(probe) for probe in probes}
+        for task in pending:  # The slower ones run to their end, because cancelling a request closes its connection.
+            self._probes.add(task)
+            task.add_done_callback(self._probes.discard)
+
+        while pending:
+            done, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
+            for task in done:
+                if store := task.result():
+                    return store
+        return None
+
+    async def _probe_member(
+        self, member: str, tried: Collection[StoreId], digest: Digest, size_bytes: int
+    ) -> StoreId | None:
+        if self._is_silent(member):
+            return None
+        try:
+            store = await self._peers.directory.store_of(member)
+        except PeerError as error:
+            if isinstance(error.__cause__, TimeoutError):
+                self._silent_until[member] = clock.monotonic() + SILENT_SECONDS
+            return None
+        if store is None or store in tried:
+            return None
+        return await self._probe(store, digest, size_bytes, is_expected=False)
+
+    async def _probe(self, store: StoreId, digest: Digest, size_bytes: int, *, is_expected: bool) -> StoreId | None:
+        """Return the store if it confirms within IDENTITY_SECONDS that it has the blob."""
+        if self._is_silent(store):
+            return None
+        ask = partial(self._has_blob, store, digest, size_bytes, is_expected=is_expected)
         try:
             async with asyncio.timeout(IDENTITY_SECONDS):
                 try:
-                    return await self._has_blob(store, digest, size_bytes)
+                    has_blob = await ask()
                 except PeerUnreachable:  # A pooled connection may have been closed, or another member shares the store.
-                    return await self._has_blob(store, digest, size_bytes)
+                    has_blob = await ask()
         except TimeoutError:
             directory = self._peers.directory
             directory.invalidate(directory.find_cached_by_store(store) or "")
             self._silent_until[store] = clock.monotonic() + SILENT_SECONDS
-            return False
+            return None
         except PeerError:
-            return False
+            return None
+        return store if has_blob else None
 
-    async def _has_blob(self, store: StoreId, digest: Digest, size_bytes: int) -> bool:
+    def _is_silent(self, store_or_member: str) -> bool:
+        return clock.monotonic() < self._silent_until.get(store_or_member, 0.0)
+
+    async def _has_blob(self, store: StoreId, digest: Digest, size_bytes: int, *, is_expected: bool) -> bool:
         member = await self._peers.directory.find_by_store(store)
         if member is None:
             raise PeerUnreachable(f"no reachable member has store {store}")
@@ -70,6 +109,6 @@ class StoreReachability:
         path = f"{BLOBS_PATH}/{digest}"
         request = PeerRequest("HEAD", path, (), None, expect_continue=False, timeout_seconds=2 * IDENTITY_SECONDS)
         response = await self._peers.request(member, request)
-        if response.status == HTTPStatus.FORBIDDEN:  # A residency rule keeps the blob from this region. It is not lost.
-            return True
+        if response.status == HTTPStatus.FORBIDDEN:  # A residency rule. Members respond so even without the blob.
+            return is_expected
         return response.status == HTTPStatus.OK and ("content-length", str(size_bytes)) in response.headers

@@ -18,15 +18,18 @@ from chaos.harness.images import (
     descriptor_of,
     digest_of,
 )
-from consensus.model.names import Digest
+from consensus.model.names import Digest, StoreId
+from node.cluster.inventory_db import InventoryReader
 from node.cluster.keeping import keep
 from node.registry.remote import reachability
 from node.schemas.replication import KeepRequest
+from replication.fetch import fetcher
 from replication.peers.client import PeerClient
 from replication.peers.messages import PeerRequest, PeerResponse
 from tests.support.content import typed_digest
 from tests.support.gateway.cluster import InProcessCluster, two_regions
 from tests.support.http_server import on_uvloop
+from tests.support.storage.file_stores import add_blob
 from tests.support.waiting import until
 
 
@@ -51,6 +54,24 @@ async def test_blob_that_its_holder_cannot_deliver_must_be_uploaded_again(cluste
         assert (await us.client.head(url)).status_code == 200
         locations = us.state_reader.read_local(lambda txn: txn.blob_locations(Digest.parse(digest)))
         assert set(locations) == {eu.store_id, us.store_id}
+
+
+@on_uvloop
+async def test_copy_that_is_neither_recorded_nor_advertised_is_found(
+    cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(fetcher, "PROPAGATION_SECONDS", 0.0)
+    cluster.add("ap").listener.close()  # The member that took the pushes is down.
+    async with two_regions(cluster) as (eu, us):
+        monkeypatch.setattr(InventoryReader, "locations", lambda *_: ())
+        for content, min_free_bytes in ((b"fetched", 0), (b"passed through", 2**62)):
+            add_blob(eu.blobs, content)
+            digest = await us.record_blob(content, StoreId("9" * 32))
+            us.blobs._min_free_bytes = min_free_bytes
+            assert (await us.client.head(f"/v2/team/app/blobs/{digest}")).status_code == 200
+            assert (await us.client.get(f"/v2/team/app/blobs/{digest}")).content == content
+        mount = f"/v2/team/other/blobs/uploads/?mount={digest}&from=team/app"
+        assert (await us.client.post(mount)).status_code == 201
 
 
 @on_uvloop

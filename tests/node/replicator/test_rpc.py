@@ -138,6 +138,7 @@ async def test_passthrough_is_used_for_full_store_but_not_denied_blob(
             downloads=downloads,
             cached_locations=lambda _: (),
             any_delivers=lambda *_: asyncio.sleep(0, False),
+            find_source=lambda *_: asyncio.sleep(0),
         )
         if error_type is StoreFull:
             with closing(await remote_blobs.open(request, 0, request.size_bytes)) as reader:

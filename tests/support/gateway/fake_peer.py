@@ -73,8 +73,8 @@ async def _not_found(scope: Scope, receive: Receive, send: Send) -> None:
 class FakePeer:
     """An ASGI application that imitates the peer API of a member.
 
-    It responds to identity requests itself. `blob_handler` handles blob requests. `inventory_handler` handles inventory
-    requests, which get 404 by default. `default_handler` handles all other requests.
+    It responds to identity requests itself. `blob_handler` handles blob requests, except that HEAD gets 404.
+    `inventory_handler` handles inventory requests, which get 404 by default. `default_handler` handles all others.
     """
 
     name: str
@@ -96,6 +96,8 @@ class FakePeer:
             headers = [(b"content-length", b"%d" % len(body))]
             await send({"type": "http.response.start", "status": 200, "headers": headers})
             await send({"type": "http.response.body", "body": body})
+        elif path.startswith("/meridian/peer/v1/blobs/") and scope["method"] == "HEAD":
+            await _not_found(scope, receive, send)
         elif path.startswith("/meridian/peer/v1/blobs/") and path != calls.blob_presence.path:
             first, last = map(int, dict(scope["headers"])[b"range"].removeprefix(b"bytes=").split(b"-"))
             self.offsets.append(first)

@@ -96,6 +96,10 @@ class InventoryReader:
             removed=tuple(digest for digest, _, present in rows if not present),
         )
 
+    def last_sequence(self) -> int:
+        """Return the sequence number of the latest change to this node's inventory."""
+        return int(self._connection.execute("SELECT last FROM meta").fetchone()[0])
+
     def is_scanned(self) -> bool:
         """Return whether the whole store has been scanned, so that every cached blob is advertised."""
         return bool(self._connection.execute("SELECT scanned FROM meta").fetchone()[0])

@@ -31,6 +31,7 @@ from node.pki.peer_tls import PeerVerifier, server_context
 from node.registry.durability.followers import upload_mirrors
 from node.registry.intents.holder import INTENT_CALLS
 from node.resources.keys import KEY_CALLS, KeyFiles
+from node.runtime.service import unless_stopped
 from replication.peers.client import UPLOADS_PATH
 from replication.peers.messages import RECIPIENT_HEADER, WRONG_RECIPIENT
 
@@ -58,11 +59,17 @@ async def serve_peer_api(
         f"{UPLOADS_PATH}/".encode(): upload_tail_route(cluster.upload_tails),
     }
     inventory = inventory_file(config, launch.incarnation)
+
+    async def until_inventory_changed(sequence: int) -> None:
+        """End the wait when the gateway drains, so that a long poll does not delay its exit."""
+        await unless_stopped(cluster.replicator.until_inventory_changed(sequence), services.stopping)
+
     peer_app = create_peer_app(
         services.registry,
         cluster.peer_identity,
         config=config,
         inventory=inventory,
+        until_inventory_changed=until_inventory_changed,
         extra_routes=routes,
         observe=observe,
     )

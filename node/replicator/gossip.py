@@ -1,4 +1,4 @@
-"""Inventory gossip: advertises this node's cached blobs, and polls the other members for theirs.
+"""Inventory gossip: advertises this node's cached blobs, and follows those of the others with long polls.
 
 An error here can hide some cached copies, but never fails a transfer. It is logged, and the operation is retried.
 """
@@ -30,15 +30,15 @@ from node.runtime.service import background
 from node.storage.base import NodeStore
 from node.telemetry import metrics
 from replication.peers.directory import PeerDirectory, PeerError, PeerProtocolError, PeerUnreachable
-from replication.peers.inventory import INVENTORY_PATH, CacheIndex, EmptyCacheIndex, InventoryPage
+from replication.peers.inventory import INVENTORY_PATH, LONG_POLL_SECONDS, CacheIndex, EmptyCacheIndex, InventoryPage
 from replication.peers.messages import PeerRequest, PeerResponse
 from replication.stores import StoreError
 
-POLL_SECONDS = 1.0
+POLL_SECONDS = 1.0  # The shortest time between the starts of two requests to a member, unless more pages follow.
 POLLS_PER_INTERVAL = 2  # With more peers than this, each is polled less often, so a node's request rate stays the same.
 NEXT_PAGE_SECONDS = 0.02  # The delay before the next page, when more pages are available.
 MAX_BACKOFF_SECONDS = 8.0  # The longest backoff for a member that is unreachable or sends invalid pages.
-RESPONSE_TIMEOUT_SECONDS = 10.0
+RESPONSE_TIMEOUT_SECONDS = LONG_POLL_SECONDS + 3.0
 
 SCAN_INTERVAL_SECONDS = 30.0  # The minimum time between two scans of the store.
 SCAN_INTERVAL_FACTOR = 20.0  # The time between two scans is also at least this multiple of a scan's duration.
@@ -72,7 +72,7 @@ async def run_gossip(
     *,
     listing: StoreListing,
     watch: StateWatch,
-) -> AsyncIterator[CacheIndex]:
+) -> AsyncIterator[InventoryGossip]:
     """Run inventory gossip in the background for the duration of the block.
 
     `on_failure` is called if the background task fails.
@@ -102,6 +102,11 @@ class InventoryGossip:
     def report_missing(self, store: StoreId, digest: Digest) -> None:
         """Record that the store does not have the blob, although it was advertised."""
         self._index.report_missing(store, digest)
+
+    async def until_changed(self, sequence: int) -> None:
+        """Wait until this node's inventory has a change after `sequence`. Return at once if it is not open."""
+        if isinstance(self._index, InventoryIndex):
+            await self._index.until_changed(sequence)
 
     async def run(self, listing: StoreListing, watch: StateWatch) -> None:
         """Open the inventory, and then scan the local store and poll the other members until cancelled."""
@@ -153,6 +158,9 @@ class InventoryIndex:
         self._blobs = blobs
         self._worker = worker
         self._reconciled: dict[bytes, Shard] = {}  # By prefix: the shards with which the inventory agrees.
+        self._changed = (
+            asyncio.Event()
+        )  # Set and replaced after each write that may have changed this node's inventory.
 
     @classmethod
     def open(cls, file: Path, blobs: NodeStore, worker: ThreadPoolExecutor) -> InventoryIndex:
@@ -187,6 +195,16 @@ class InventoryIndex:
         if self._blobs.stores_locally:  # In a bucket, each blob that is newer than the listing would cost a request.
             self._reconciled.pop(digest.packed[:PREFIX_BYTES], None)
         self._write(partial(self._inventory.add_copy, digest.packed))
+        self._notify_changed()
+
+    async def until_changed(self, sequence: int) -> None:
+        """Wait until this node's inventory has a change after `sequence`, or cannot be read."""
+        with suppress(sqlite.Error):
+            while True:
+                changed = self._changed
+                if await self._run(self._inventory.last_sequence) != sequence:  # This follows the queued writes.
+                    return
+                await changed.wait()
 
     def report_missing(self, store: StoreId, digest: Digest) -> None:
         """Queue a write that removes the blob from the store's advertised inventory."""
@@ -201,11 +219,13 @@ class InventoryIndex:
         with suppress(sqlite.Error):  # Start with the entries that were received before this process started.
             gauge.set(await self._run(count))
         while True:
+            started_at = clock.monotonic()
             try:
                 page = await self._fetch_changes(member, peers)
                 gauge.set(await self._run(count))
                 factor = max(1, len(peers.directory.members) / POLLS_PER_INTERVAL)
-                delay = NEXT_PAGE_SECONDS if page and page.more else POLL_SECONDS * factor
+                due_at = started_at + POLL_SECONDS * factor
+                delay = NEXT_PAGE_SECONDS if page and page.more else max(0.0, due_at - clock.monotonic())
                 backoff.reset()
                 last_error = ""
             except (PeerError, sqlite.Error) as error:
@@ -237,7 +257,7 @@ class InventoryIndex:
         cursor = await self._run(partial(self._inventory.cursor, member))
         request = PeerRequest(
             "GET",
-            f"{INVENTORY_PATH}?{cursor.query}",
+            f"{INVENTORY_PATH}?{cursor.query}&wait=1",
             (),
             None,
             expect_continue=False,
@@ -283,6 +303,7 @@ class InventoryIndex:
                     partial(ReadTxn.blobs_in_store, store=self._blobs.store_id, digests=unlisted)
                 )
                 await self._run(partial(self._withdraw, unlisted, recorded))
+            self._notify_changed()
             await throttle(started_at)
         if shards:
             await self._run(self._inventory.mark_scanned)
@@ -302,6 +323,10 @@ class InventoryIndex:
         """Stop advertising the blobs that are recorded or gone. The others were stored after the listing."""
         stale = [digest.packed for digest in digests if digest in recorded or not self._blobs.contains(digest)]
         self._inventory.set_present(stale, present=False)
+
+    def _notify_changed(self) -> None:
+        self._changed.set()
+        self._changed = asyncio.Event()
 
     async def _run(self, job: Callable[[], T]) -> T:
         return await threads.run(self._worker, job)

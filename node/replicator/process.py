@@ -93,8 +93,10 @@ async def run_replicator(
         watch = await stack.enter_async_context(aclosing(StateWatch(metadata, state_dir)))
         listing = StoreListing(blobs)
 
-        gossip = run_gossip(spec, blobs, peers, on_failure, listing=listing, watch=watch)
-        cache_index = CombinedCacheIndex(blobs.store_id, locations, await stack.enter_async_context(gossip))
+        gossip = await stack.enter_async_context(
+            run_gossip(spec, blobs, peers, on_failure, listing=listing, watch=watch)
+        )
+        cache_index = CombinedCacheIndex(blobs.store_id, locations, gossip)
         limiter = BandwidthLimiter(region, peers.region_of)
         prefetcher = await asyncio.to_thread(Prefetcher, region, config.data / "pull-model", blobs)
         stack.push_async_callback(prefetcher.save)
@@ -124,6 +126,7 @@ async def run_replicator(
             extend_report=partial(_extend_report, peers, placement, repairer),
             read_tracker=_ReadTracker(prefetcher, evictor),
             upload_prefetcher=upload_prefetcher,
+            until_inventory_changed=gossip.until_changed,
         )
         await stack.enter_async_context(server)
         yield fetcher

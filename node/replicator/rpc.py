@@ -1,6 +1,7 @@
 """The calls from a node's gateways to its replicator (see `node.runtime.ipc_calls`).
 
-`subscribe` and `acquire_bandwidth` are streams, because they have no deadline and must end when the caller gives up.
+`subscribe`, `acquire_bandwidth` and `until_inventory_changed` are streams, because they have no deadline and must end
+when the caller gives up.
 
 `subscribe` sends only progress. Gateways read the blob's bytes directly from the partial download on disk. The first
 message is sent immediately, and further messages follow at least every few seconds.
@@ -10,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import aclosing, asynccontextmanager, suppress
 from dataclasses import astuple, dataclass
 from pathlib import Path
@@ -46,6 +47,7 @@ MAX_PREFETCH_BLOBS = 256  # Per call.
 MAX_PREFETCH_PARTS_BYTES = 256 * 1024  # Bytes of part digests per message.
 
 ExtendReport = Callable[[ReplicatorReport], ReplicatorReport]
+UntilChanged = Callable[[int], Awaitable[None]]  # Waits for a change to the inventory after a sequence number.
 BlobRead = tuple[str, Digest]  # A repository and a blob that was read from it.
 T = TypeVar("T")
 
@@ -121,7 +123,10 @@ class _Service:
         extend_report: ExtendReport,
         upload_prefetcher: UploadPrefetcher | None,
         read_tracker: ReadTracker | None,
+        *,
+        until_changed: UntilChanged | None,
     ) -> None:
+        self._until_changed = until_changed
         self._fetcher = fetcher
         self._upload_prefetcher = upload_prefetcher
         self._directory = directory
@@ -152,6 +157,12 @@ class _Service:
     @ipc_stream()
     async def acquire_bandwidth(self, store: StoreId, count: int) -> AsyncGenerator[bool, None]:
         yield await self._fetcher.acquire_bandwidth(store, count)
+
+    @ipc_stream()
+    async def until_inventory_changed(self, sequence: int) -> AsyncGenerator[bool, None]:
+        if self._until_changed:
+            await self._until_changed(sequence)
+        yield True
 
     @ipc_call()
     async def prefetch(self, requests: list[BlobRequest]) -> bool:
@@ -210,6 +221,7 @@ async def serve_replicator(
     extend_report: ExtendReport = lambda report: report,
     upload_prefetcher: UploadPrefetcher | None = None,
     read_tracker: ReadTracker | None = None,
+    until_inventory_changed: UntilChanged | None = None,
 ) -> AsyncIterator[None]:
     """Serve the gateways' calls for the duration of the block.
 
@@ -219,7 +231,9 @@ async def serve_replicator(
     Raises:
         OSError: the socket could not be bound.
     """
-    service = _Service(fetcher, directory, extend_report, upload_prefetcher, read_tracker)
+    service = _Service(
+        fetcher, directory, extend_report, upload_prefetcher, read_tracker, until_changed=until_inventory_changed
+    )
     async with serve_calls(service, socket):
         yield
 
@@ -307,6 +321,13 @@ class ReplicatorClient:
                 return await anext(responses)
 
         return bool(await first_result(acquire(), self.until_unresponsive()))
+
+    async def until_inventory_changed(self, sequence: int) -> None:
+        """Wait until this node's inventory has a change after `sequence`, or the replicator is not running."""
+        responses = _Service.until_inventory_changed.request(sequence).send(self._ipc, wait_for_server=False)
+        with suppress(OSError, InvalidCommand):
+            async with aclosing(responses):
+                await anext(responses, None)
 
     async def until_unresponsive(self) -> None:
         """Keep checking the replicator's status, and return once MAX_FAILED_CHECKS checks in a row have failed."""

@@ -2,7 +2,8 @@
 
 A cached blob is one that a node stores although the metadata does not record that location. Each node gives every
 change to its inventory a sequence number, and lists each blob under the number of its latest change. A peer requests
-the changes after its cursor one page at a time, so lost or repeated pages are harmless.
+the changes after its cursor one page at a time, so lost or repeated pages are harmless. With the parameter `wait`, a
+request that finds no changes is held for up to LONG_POLL_SECONDS. Older members ignore it and respond at once.
 
 The pages restart from 0 if the node's incarnation has changed, which invalidates its sequence numbers, or if removals
 that the peer has not seen were compacted. The peer keeps its old entries until this full resync has finished, and then
@@ -25,6 +26,7 @@ from replication.peers.directory import PeerProtocolError
 
 PAGE_ENTRIES = 3072  # Fits in PeerClient's response size limit, even with the longest digests.
 PROPAGATION_SECONDS = 1.5  # The time in which a cluster of up to three members learns of a newly cached blob.
+LONG_POLL_SECONDS = 8.0  # The health check `peer_api` expects a request from some member within ten seconds.
 MAX_ADVERTISED_BLOBS = 1 << 22  # The maximum number of advertised blobs accepted from one node.
 
 INVENTORY_PATH = "/meridian/peer/v1/inventory"

@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
@@ -30,7 +31,7 @@ from node.http.request import Observer, Request
 from node.http.response import Header, Response, json_response
 from node.registry.service import Registry
 from node.runtime.identity import NodeIdentity
-from replication.peers.inventory import INVENTORY_PATH
+from replication.peers.inventory import INVENTORY_PATH, LONG_POLL_SECONDS
 from replication.peers.messages import BLOB_BATCH_PATH
 
 IDENTITY_PATH = b"/meridian/peer/v1/identity"
@@ -71,13 +72,15 @@ def create_peer_app(
     *,
     config: Config,
     inventory: Path,
+    until_inventory_changed: Callable[[int], Awaitable[object]],
     extra_routes: Mapping[bytes, Route],
     observe: Observer | None = None,
 ) -> OciApp:
     """Create the application for the peer API listener, which has already authenticated the caller.
 
-    `inventory` is the path of the node's inventory database. `extra_routes` maps further paths to their routes. A path
-    that ends with a slash matches one more segment, which is passed to the handler.
+    `inventory` is the path of the node's inventory database. `until_inventory_changed` waits for a change to it after a
+    sequence number, and may return early. `extra_routes` maps further paths to their routes. A path that ends with a
+    slash matches one more segment, which is passed to the handler.
     """
 
     async def get_identity(context: Context, request: Request) -> Response:
@@ -87,8 +90,16 @@ def create_peer_app(
         incarnation = request.parameter("incarnation") or ""
         after = _int_parameter(request, "after")
         compacted = _int_parameter(request, "compacted")
+        may_wait = bool(_int_parameter(request, "wait"))
+        read_page = partial(asyncio.to_thread, read_inventory_page, inventory, incarnation, after, compacted)
         try:
-            page = await asyncio.to_thread(read_inventory_page, inventory, incarnation, after, compacted)
+            page = await read_page()
+            is_unchanged = page.incarnation == incarnation and page.begin == page.end == after
+            if may_wait and is_unchanged:
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(LONG_POLL_SECONDS):
+                        await until_inventory_changed(after)
+                page = await read_page()
         except sqlite.Error as error:  # The replicator has not created the database yet.
             raise Overloaded("the inventory is not available yet; retry later") from error
         return Response(200, (_MSGPACK_CONTENT_TYPE,), page.encode())

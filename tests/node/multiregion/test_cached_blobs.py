@@ -18,11 +18,12 @@ from node.replicator import gossip
 from replication.fetch.sources import BlobRequest
 from replication.peers.inventory import INVENTORY_PATH, PAGE_ENTRIES, InventoryPage
 from tests.support.content import MIB, noise
-from tests.support.gateway.cluster import ClusterNode, InProcessCluster, peak_memory, two_regions
+from tests.support.gateway.cluster import ClusterNode, InProcessCluster, first_region, peak_memory, two_regions
 from tests.support.gateway.fake_peer import AsgiHandler, FakePeer, RangeRequest, fake_peer
 from tests.support.gateway.node import error_code
 from tests.support.gateway.replication import blob_url, peer_api_client, peer_routes
 from tests.support.http_server import on_uvloop
+from tests.support.storage.file_stores import add_blob
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.e2e
@@ -197,6 +198,40 @@ async def test_peer_request_for_missing_blob_starts_no_fetch(cluster: InProcessC
 
 
 @on_uvloop
+async def test_long_poll_ends_with_a_change_or_when_the_gateway_stops(
+    cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    waits: list[int] = []
+    until_changed = gossip.InventoryIndex.until_changed
+
+    async def record_wait(index: gossip.InventoryIndex, sequence: int) -> None:
+        waits.append(sequence)
+        await until_changed(index, sequence)
+
+    monkeypatch.setattr(gossip.InventoryIndex, "until_changed", record_wait)
+    monkeypatch.setattr("node.api.peer.app.LONG_POLL_SECONDS", 3600.0)
+    async with first_region(cluster, "us") as eu, peer_api_client(eu, cluster, cluster.endpoints["us"].files) as client:
+
+        async def poll_after(last: InventoryPage) -> asyncio.Task[httpx.Response]:
+            query = f"incarnation={last.incarnation}&after={last.end}&wait=1"
+            poll = asyncio.create_task(client.get(f"{INVENTORY_PATH}?{query}"))
+            await until(lambda: last.end in waits)
+            assert not poll.done()
+            return poll
+
+        await until(lambda: inventory_of(eu).exists())
+        poll = await poll_after(InventoryPage.decode((await client.get(f"{INVENTORY_PATH}?wait=1")).content))
+        digest = add_blob(eu.blobs, b"cached")
+        eu.fetcher._cache_index.record_stored(digest)
+        changed = InventoryPage.decode((await poll).content)
+        assert changed.added == (digest.packed,)
+
+        poll = await poll_after(changed)
+        eu.management.stop_streams()
+        assert (await poll).status_code == 200
+
+
+@on_uvloop
 async def test_inventory_endpoint_validates_query(cluster: InProcessCluster) -> None:
     async with two_regions(cluster) as (eu, _), peer_api_client(eu, cluster, cluster.endpoints["us"].files) as client:
         answer = await client.get(INVENTORY_PATH)
@@ -210,6 +245,7 @@ async def test_inventory_endpoint_validates_query(cluster: InProcessCluster) -> 
             "after=-1": 400,
             "after=1&after=2": 400,
             "after=x": 400,
+            "wait=x": 400,
             "compacted=1e3": 400,
             f"incarnation={'1' * 4000}": 200,
         }.items():

@@ -150,7 +150,6 @@ async def test_opening_inventory_is_retried_and_logged_once(
             with closing(sqlite.connect(inventory_file(spec.config, "2"))) as other:
                 other.execute("INSERT INTO members VALUES (1, 'us', ?, '', 0, 0, 0, 0, 0)", ("b" * 32,))
                 other.execute("INSERT INTO copies VALUES (?, 1, 0)", (copy.packed,))
-                other.execute("COMMIT")
             assert cached.locations(copy) == ("b" * 32,)
         assert [each.message for each in caplog.records] == ["inventory_failed"]
 
@@ -215,8 +214,9 @@ async def test_polling_rate_is_steady_and_does_not_grow_with_the_cluster(
 
         with monkeypatch.context() as patch, pytest.raises(TimeoutError):  # noqa: PT012
             patch.setattr(asyncio, "sleep", record_delay)
+            patch.setattr(gossip, "clock", MagicMock(monotonic=lambda: 0.0))
             await index.poll_member("0", peers)
-        assert delays == [seconds] * 10  # A fetch waits only PROPAGATION_SECONDS, also after a quiet period.
+        assert delays == [seconds] * 10  # An older member responds at once, and must not be polled without a pause.
 
 
 @asynccontextmanager

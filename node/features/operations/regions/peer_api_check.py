@@ -1,8 +1,9 @@
 """The health check `peer_api`, which finds out whether other members can fetch from this one.
 
-The other members poll this one all the time, so each of their requests passes the check. Only after a silence does the
-member ask them to call it back. The check has a fault only if no request arrives, and a member that replied is well.
-That member has just been reached, so it passes its own check. The last reachable member therefore never has the fault.
+The other members renew their long polls every few seconds, and each request passes the check. Only after a silence does
+the member ask them to call it back. The check has a fault only if no request arrives, and a member that replied is
+well. That member has just been reached, so it passes its own check. The last reachable member therefore never has the
+fault.
 """
 
 from __future__ import annotations

@@ -23,7 +23,7 @@ from consensus.system.disk import SAFE_OPEN_FLAGS
 from node.runtime import threads
 from node.storage.base import NodeStore, disk_errors
 from node.storage.filesystem import FilesystemStore
-from node.telemetry.feature_metrics import Counter
+from node.telemetry import metrics
 from replication.stores import BlobNotFound, BlobReader
 
 if TYPE_CHECKING:
@@ -31,7 +31,6 @@ if TYPE_CHECKING:
 
 CHUNK_BYTES = 1024 * 1024
 CORRUPTION_ERRNOS = {errno.EIO, errno.EBADMSG, getattr(errno, "EUCLEAN", errno.EIO)}  # Only Linux has EUCLEAN.
-CORRUPT_BLOBS = Counter("meridian_corrupt_blobs_total", "Corrupt blobs found and quarantined.")
 
 log = logging.getLogger(__name__)
 
@@ -79,7 +78,7 @@ async def quarantine_if_corrupt(blobs: NodeStore, digest: Digest) -> Corruption 
 def count_quarantined(digest: Digest, reason: str) -> None:
     """Log and count a blob that has just been quarantined."""
     log.error("blob_corrupt", extra={"digest": str(digest), "reason": reason})
-    CORRUPT_BLOBS.inc()
+    metrics.metrics().corrupt_blobs.inc()
 
 
 class BlobHasher:

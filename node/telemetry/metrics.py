@@ -256,6 +256,7 @@ class Metrics:
             "Requests to the bucket in S3, Azure or Google Cloud, by operation and final status after retries.",
             ["operation", "status"],
         )
+        self.corrupt_blobs: Counter = Counter("meridian_corrupt_blobs_total", "Corrupt blobs found and quarantined.")
         self.lost_blobs: Gauge = _gauge(
             "meridian_lost_blobs",
             "Blobs that this node has lost and that no other node is known to have, plus the blobs of images "

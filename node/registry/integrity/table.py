@@ -8,6 +8,7 @@ from __future__ import annotations
 import hashlib
 import struct
 from enum import IntEnum
+from functools import lru_cache
 from pathlib import Path
 
 from consensus.model.names import Digest
@@ -51,7 +52,7 @@ class CopyTable:
 
     def key(self, digest: Digest, copy_id: str) -> bytes:
         """Return the key of one copy. A copy that replaces it has another key."""
-        return hashlib.blake2s(f"{self._salt} {digest.hex} {copy_id}".encode()).digest()[:_KEY_BYTES]
+        return _key(self._salt, digest.hex, copy_id)
 
     def get(self, key: bytes) -> CopyState:
         """Return the state of a copy, which is UNKNOWN once its entry has expired."""
@@ -73,6 +74,11 @@ class CopyTable:
             return -1 if found == key else int(expires_at)
 
         _SLOT.pack_into(self._memory, min(offsets, key=rank), key, int(clock.monotonic() + seconds), state)
+
+
+@lru_cache(maxsize=2048)
+def _key(salt: str, digest_hex: str, copy_id: str) -> bytes:
+    return hashlib.blake2s(f"{salt} {digest_hex} {copy_id}".encode()).digest()[:_KEY_BYTES]
 
 
 def _set_offset(key: bytes) -> int:

@@ -32,6 +32,10 @@ FILE_TRUST_SECONDS = 3600.0
 OBJECT_TRUST_SECONDS = 86400.0  # A bucket keeps checksums of its own, and each check downloads the object.
 CHECKING_SECONDS = 60.0  # How long a check that makes no progress keeps ranges from starting another one.
 SMALL_BLOB_BYTES = 1024 * 1024  # A blob up to this size is checked before the response starts.
+# A whole pull of a file up to this size waits briefly for the result. It is then never aborted, which matters because
+# clients resume after the bytes that they have.
+HEAD_START_BYTES = 64 * 1024 * 1024
+HEAD_START_SECONDS = 1.0
 MAX_CHECKS = 512  # Per gateway. A pull beyond its project's share is served unchecked.
 CONCURRENT_CHUNKS = 8
 
@@ -104,11 +108,18 @@ class PullVerifier:
             self._start(key, digest, project, repair)
 
         check = self._checks.get(key)
-        if check and is_small:
+        if check is None:
+            return None
+        if is_small:
             await check.reach(reader.size_bytes)
-            if check.is_corrupt:
-                is_still_stored = self._table.get(key) is CopyState.CORRUPT
-                raise CorruptCopy(str(digest)) if is_still_stored else BlobNotFound(str(digest))
+        elif is_whole and isinstance(reader, FileReader) and reader.size_bytes <= HEAD_START_BYTES:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(HEAD_START_SECONDS):
+                    await check.reach(reader.size_bytes)
+
+        if check.is_corrupt:
+            is_still_stored = self._table.get(key) is CopyState.CORRUPT
+            raise CorruptCopy(str(digest)) if is_still_stored else BlobNotFound(str(digest))
         return check
 
     def _start(self, key: bytes, digest: Digest, project: str, repair: Callable[[], None]) -> None:

@@ -50,7 +50,15 @@ async def test_pull_of_a_corrupt_copy_never_succeeds_with_wrong_bytes(
                 assert (await us.client.get(blob_url(digest))).content == content
                 await until_repaired(us, digest, content)
 
+        monkeypatch.setattr(verifier, "SMALL_BLOB_BYTES", 10)
+        with subtests.test("so does a larger one, if its check ends in time"):
+            monkeypatch.setattr(verifier, "HEAD_START_SECONDS", 60.0)
+            content = noise(1000, "medium")
+            digest = await damaged_copy(eu, us, content)
+            assert (await us.client.get(blob_url(digest))).content == content
+
         with subtests.test("a large blob is cut short, and the retry gets good bytes"):
+            monkeypatch.setattr(verifier, "HEAD_START_BYTES", 10)
             content = noise(MIB + 1, "large")
             digest = await damaged_copy(eu, us, content)
             with pytest.raises((httpx.TransportError, httpx.HTTPStatusError)):
@@ -59,7 +67,6 @@ async def test_pull_of_a_corrupt_copy_never_succeeds_with_wrong_bytes(
             await until_repaired(us, digest, content)
 
         with subtests.test("a range has the blob checked in the background"):
-            monkeypatch.setattr(verifier, "SMALL_BLOB_BYTES", 10)
             content = noise(1000, "range")
             digest = await damaged_copy(eu, us, content)
             await us.client.get(blob_url(digest), headers={"range": "bytes=100-199"})

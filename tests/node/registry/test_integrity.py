@@ -52,6 +52,7 @@ async def gateways(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIter
 
     monkeypatch.setattr(BlobHasher, "hash_next_chunk", counted)
     monkeypatch.setattr(verifier, "SMALL_BLOB_BYTES", 0)
+    monkeypatch.setattr(verifier, "HEAD_START_BYTES", 0)
     async with AsyncExitStack() as stack:
         created = Gateways(stack.enter_context(FileStores(tmp_path)), tmp_path)
         for table, gateway in zip(created.tables, created.verifiers, strict=True):

@@ -19,7 +19,7 @@ from node.metadata.consistency import LinearizableReader
 from node.replicator.rpc import ReplicatorClient
 from node.schemas.replication import BlobPresence
 from replication.reports import ReplicatorReport
-from tests.support.content import MIB
+from tests.support.content import MIB, typed_digest
 from tests.support.gateway.cluster import REPOSITORY, ClusterNode, InProcessCluster, first_region, two_regions
 from tests.support.gateway.fake_peer import FakePeer, RangeRequest, fake_peer
 from tests.support.gateway.node import image, index
@@ -254,7 +254,9 @@ async def test_presence_query_is_split_into_batches(cluster: InProcessCluster, m
         for layer in layers[:4]:
             await us.push(layer)
         await us.record_blob(layers[4], StoreId("9" * 32))  # No member has this store.
+        await eu.blobs.delete(typed_digest(layers[4]))  # The pull would otherwise find this copy.
         assert (await us.client.get(f"/v2/{REPOSITORY}/blobs/{digest_of(layers[4])}")).status_code == 503
+        await eu.push(layers[4])
         original_report, reports = ReplicatorClient.report, 0
 
         async def report(self: ReplicatorClient) -> ReplicatorReport | None:

@@ -27,6 +27,7 @@ from consensus.system.tasks import first_result
 from node.metadata.rpc import STATUS_TIMEOUT_SECONDS
 from node.runtime.ipc import IpcClient
 from node.runtime.ipc_calls import CallRequest, ipc_call, ipc_stream, serve_calls
+from node.runtime.timeouts import timeout_in_steps
 from replication import stores
 from replication.durability.upload_prefetch import UploadPrefetcher
 from replication.fetch import sources
@@ -42,7 +43,6 @@ SILENCE_SECONDS = 3 * HEARTBEAT_SECONDS
 UNLIMITED_CACHE_SECONDS = 1.0  # How long not to ask for bandwidth after finding no limit or getting no response.
 MAX_FAILED_CHECKS = 3  # After this many failed status checks in a row, the replicator is considered hung or dead.
 CHECK_INTERVAL_SECONDS = 1.0  # The pause before the first status check, and after one that has succeeded.
-TIMEOUT_STEPS = 6  # The number of steps into which `_timeout_in_steps` divides a timeout.
 MAX_PREFETCH_BLOBS = 256  # Per call.
 MAX_PREFETCH_PARTS_BYTES = 256 * 1024  # Bytes of part digests per message.
 
@@ -262,7 +262,7 @@ class ReplicatorClient:
         seconds = CONNECT_TIMEOUT_SECONDS
         try:
             while True:
-                async with _timeout_in_steps(seconds):
+                async with timeout_in_steps(seconds):
                     progress = await anext(responses)
                 seconds = SILENCE_SECONDS
                 if progress is not None:
@@ -379,27 +379,6 @@ class ReplicatorClient:
         self.is_unresponsive = False
         self._responded_at = clock.monotonic()
         return result
-
-
-@asynccontextmanager
-async def _timeout_in_steps(seconds: float) -> AsyncIterator[None]:
-    """Like `asyncio.timeout`, but tolerate a pause of this process or its machine.
-
-    The timeout is divided into steps. A pause of any length uses up only one step, so the process still has time to
-    read a message that arrived during the pause.
-    """
-
-    async def expire() -> None:
-        for _ in range(TIMEOUT_STEPS):
-            await asyncio.sleep(seconds / TIMEOUT_STEPS)
-        timeout.reschedule(0)
-
-    async with asyncio.timeout(None) as timeout:
-        timer = asyncio.create_task(expire())
-        try:
-            yield
-        finally:
-            timer.cancel()
 
 
 def _batches(blob_requests: Sequence[BlobRequest]) -> Iterator[list[BlobRequest]]:

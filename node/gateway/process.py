@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import gc
 import logging
 import resource
 import signal
@@ -122,8 +121,7 @@ async def serve(launch: ProcessSpec) -> None:
         servers = await _start_servers(gateway, observer, tls)
 
         await stack.enter_async_context(in_background(malloc.trim_periodically()))
-        gc.collect()
-        gc.freeze()  # The objects created so far are permanent, so Python's collector can skip them.
+        malloc.freeze_startup_objects()
         health.registry = OK
         launch.report_ready()
         log.info("gateway_serving")

@@ -40,7 +40,7 @@ from node.replicator.placement import PlacementController
 from node.replicator.prefetch import Prefetcher
 from node.replicator.repair import Repairer
 from node.replicator.rpc import BlobRead, serve_replicator
-from node.runtime import event_loop
+from node.runtime import event_loop, malloc
 from node.runtime.disk_space import SpaceLimit
 from node.runtime.identity import IdentityError, NodeIdentity
 from node.runtime.launch import ProcessSpec
@@ -294,6 +294,7 @@ async def serve(spec: ProcessSpec) -> None:
         if not await unless_stopped(_wait_for_store(spec, blobs), stopping):
             return
         await stack.enter_async_context(run_replicator(spec, blobs, partial(_report_and_stop, spec, stopping)))
+        malloc.freeze_startup_objects()
         spec.report_ready()
         log.info("replicator_serving")
         await stopping.wait()

@@ -61,6 +61,12 @@ async def trim_periodically() -> None:
                 baseline_bytes = min(baseline_bytes, resident_bytes)
 
 
+def freeze_startup_objects() -> None:
+    """Exempt the objects that exist now from garbage collection, so that the periodic collections skip them."""
+    gc.collect()
+    gc.freeze()
+
+
 def collect_periodically(loop: asyncio.AbstractEventLoop) -> None:
     """Free reference cycles and trim the heap at intervals, for as long as the loop runs.
 

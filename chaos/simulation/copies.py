@@ -213,9 +213,12 @@ class CopyWorld:
             self._check_allowed(plan.targets[0], blob.repositories)
             blob.stores.add(plan.targets[0].store)
             self.events.append(f"  copied to {plan.targets[0].name}: {blob}")
-        elif denied and not plan.targets and self._verified(blob, plan.kept):
-            self._give_up(blob, denied[0])
-            blob.is_protected &= len(self._intact(blob)) > 1  # The rule can leave only one store that works.
+        elif denied and not plan.targets:
+            members = self._layout.members
+            eligible = {member.store for member in members if not self._layout.exclusion(member, blob.repositories)}
+            if len(self._verified(blob, plan.kept)) >= max(1, min(planner.SAFE_COPIES, plan.wanted, len(eligible))):
+                self._give_up(blob, denied[0])
+                blob.is_protected &= min(plan.wanted, len(eligible)) > 1  # The rules can allow only one store.
 
     def _release_surplus(self, blob: _Blob) -> None:
         plan = planner.plan_copies(self._layout, blob.stores, blob.repositories)

@@ -11,10 +11,9 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from node.cluster.settings import ClusterSettings
 from tests.clients.layouts import Layout, layer
 from tests.clients.workspace import Workspace
-from tests.support.nodes import running_cluster, wait_until_ready
+from tests.support.nodes import running_cluster, use_default_copies, wait_until_ready
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
@@ -82,10 +81,6 @@ def has_two_copies_of_everything(node):
     report = node.api("/cluster/blobs").json()
     is_whole = all(member["reachable"] for member in report.get("members", ()))
     return is_whole and report.get("single_copy_blobs") == 0
-
-
-def use_default_copies(cluster):
-    cluster.default_copies = ClusterSettings().default_copies
 
 
 @pytest.mark.parametrize("layout", LAYOUTS)

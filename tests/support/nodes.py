@@ -27,6 +27,7 @@ from consensus.model.members import JoinRole
 from consensus.state.read.view import StateReader
 from consensus.version import MAX_CLUSTER_VERSION
 from node.cluster.members import published_stores
+from node.cluster.settings import ClusterSettings
 from tests.support.cli import meridian
 from tests.support.consensus.etcd import ENGINE, running_etcd
 from tests.support.waiting import eventually
@@ -95,6 +96,11 @@ def running_cluster(  # noqa: PLR0913
         cluster.initialize()
         eventually(lambda: all(_has_settled(node, len(cluster.nodes)) for node in cluster.nodes.values()))
         yield cluster
+
+
+def use_default_copies(cluster: ProcessCluster) -> None:
+    """Pass this as `prepare`, so that pushes get a second copy as they do by default."""
+    cluster.default_copies = ClusterSettings().default_copies
 
 
 def _has_settled(node: NodeProcess, members: int) -> bool:

@@ -7,18 +7,13 @@ import subprocess
 
 import pytest
 
-from node.cluster.settings import ClusterSettings
 from tests.support.deploy.tools import tool
-from tests.support.nodes import blobs_at, running_cluster
+from tests.support.nodes import blobs_at, running_cluster, use_default_copies
 
 pytestmark = pytest.mark.timeout(600)
 
 LAYER_BYTES = 200_000_000
 LINK_BYTES_PER_SECOND = 10_000_000 / 8
-
-
-def use_default_copies(cluster):
-    cluster.default_copies = ClusterSettings().default_copies
 
 
 @pytest.mark.parametrize("client", ["docker", "containerd"])

@@ -10,7 +10,7 @@ from consensus.model.members import Member, Membership
 from consensus.model.names import Digest
 from consensus.model.policy import DurabilityRule, ReplicationPolicy, ReplicationRule, ResidencyRule
 from node.features.operations.members.removal_checks import removal_refusal
-from replication.placement.planner import Blob, ClusterMember, Layout, plan_copies
+from replication.placement.planner import Blob, ClusterMember, Exclusion, Layout, plan_copies
 
 EU, US, AP = (ClusterMember(f"{region}-1", region, region) for region in ("eu", "us", "ap"))
 THREE = Layout((EU, US, AP), former={"old": "sa-1"})
@@ -49,6 +49,24 @@ def test_edge_or_witness_gets_no_copy_and_counts_as_none(region: str) -> None:
     assert layout.depends_on("eu-1", {"eu", "edge"})
     assert layout.counted_stores(frozenset({"eu", "edge"})) == {"eu"}
     assert layout.counted_stores(frozenset({"edge"})) == {"edge"}
+
+
+def test_members_that_share_a_store_are_one_copy() -> None:
+    layout = Layout((EU, ClusterMember("eu-2", "eu", "eu"), ClusterMember("eu-3", "eu", "eu3")))
+    assert targets(layout, blob("eu")) == ["eu-3"]
+    assert targets(layout, blob("eu", "eu3")) == []
+
+
+def test_repository_that_is_confined_to_one_region_gets_two_stores_there() -> None:
+    layout = replace(denying("us", "ap"), members=(EU, ClusterMember("eu-2", "eu", "eu2"), US, AP))
+    assert targets(layout, blob("eu")) == ["eu-2"]
+    plan = plan_copies(layout, {"eu", "us"}, ["team/app"])
+    assert ([member.name for member in plan.targets], plan.excluded) == (["eu-2"], {"us": Exclusion.DENIED})
+
+
+@pytest.mark.parametrize(("near", "far"), [("us-1", "ap-1"), ("ap-1", "us-1")])
+def test_nearest_region_comes_first(near: str, far: str) -> None:
+    assert targets(replace(THREE, round_trips={"eu-1": {near: 0.08, far: 0.2}}), blob("eu")) == [near, far]
 
 
 def test_copy_on_unreachable_member_counts_but_none_is_sent_there() -> None:

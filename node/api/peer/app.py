@@ -91,15 +91,15 @@ def create_peer_app(
         after = _int_parameter(request, "after")
         compacted = _int_parameter(request, "compacted")
         may_wait = bool(_int_parameter(request, "wait"))
-        read_page = partial(asyncio.to_thread, read_inventory_page, inventory, incarnation, after, compacted)
+        read_page = partial(read_inventory_page, inventory, incarnation, after, compacted)
         try:
-            page = await read_page()
+            page = await asyncio.to_thread(read_page)
             is_unchanged = page.incarnation == incarnation and page.begin == page.end == after
             if may_wait and is_unchanged:
                 with suppress(TimeoutError):
                     async with asyncio.timeout(LONG_POLL_SECONDS):
                         await until_inventory_changed(after)
-                page = await read_page()
+                page = await asyncio.to_thread(read_page)
         except sqlite.Error as error:  # The replicator has not created the database yet.
             raise Overloaded("the inventory is not available yet; retry later") from error
         return Response(200, (_MSGPACK_CONTENT_TYPE,), page.encode())

@@ -195,6 +195,11 @@ def test_several_ranges_and_ollama_are_served_without_a_redirect(tmp_path: Path,
             assert redirect.status_code == 307
             object_path = httpx.URL(redirect.headers["location"]).path
 
+            # A whole pull ends after the check of the object, so the counts below do not include that check.
+            ollama = pull(client, digest, **{"user-agent": "ollama/0.5.7 (amd64 linux) Go/go1.23.4"})
+            assert (ollama.status_code, ollama.content) == (200, content)
+            assert ollama.headers["location"] == f"/v2/team/app/blobs/{digest}"
+
             def bucket_requests(ranges: list[range]) -> list[str]:
                 proxy.ranges.clear()
                 check_parts(pull(client, digest, **range_header(ranges)), content, ranges)
@@ -206,9 +211,6 @@ def test_several_ranges_and_ollama_are_served_without_a_redirect(tmp_path: Path,
             assert len(bucket_requests([range(start, start + 10) for start in range(0, MIB, 1024)])) == 2
             for ranges in range_sets(len(content)):
                 assert len(bucket_requests(ranges)) <= 8
-            ollama = pull(client, digest, **{"user-agent": "ollama/0.5.7 (amd64 linux) Go/go1.23.4"})
-            assert (ollama.status_code, ollama.content) == (200, content)
-            assert ollama.headers["location"] == f"/v2/team/app/blobs/{digest}"
             elsewhere = pull(client, digest, host="registry.example", **{"user-agent": "ollama/0.5.7"})
             assert elsewhere.status_code == 307
 

@@ -32,5 +32,7 @@ def replication_settings(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ratelimit, "NEAR_SECONDS", math.inf)
     # A failing fetch waits this long for gossip to name another source.
     monkeypatch.setattr(fetcher, "PROPAGATION_SECONDS", 0.2)
+    # Tests wait until a node has no request in progress, and a long poll is one.
+    monkeypatch.setattr("node.api.peer.app.LONG_POLL_SECONDS", 0.01)
     # A prefetch request is silently dropped if the replicator does not respond within this time.
     monkeypatch.setattr(rpc, "STATUS_TIMEOUT_SECONDS", 30.0)

@@ -106,7 +106,7 @@ async def _catch_up(cluster: ProcessCluster, manifests: int) -> Figures:
     await node.wait_ready(CATCH_UP_TIMEOUT_SECONDS)
     seconds = clock.monotonic() - started
     with closing(StateReader(node.data_dir / "state")) as reader:
-        ((count,),) = reader.read_local(lambda txn: txn.unobserved_rows("SELECT sum(manifests) FROM repositories"))
+        ((count,),) = reader.read_blocking(lambda txn: txn.unobserved_rows("SELECT sum(manifests) FROM repositories"))
     if count < manifests:
         raise SystemExit(f"the new node has only {count} of {manifests} manifests. Raise --logged to trim the log.")
     return {"catch_up_seconds": seconds, "catch_up_by_snapshot": bool(node.count_events("snapshot_installed"))}

@@ -57,7 +57,7 @@ async def join(node: NodeProcess, images: int) -> None:
     await wait_until_ready(node)
 
     with closing(StateReader(node.data_dir / "state")) as reader:
-        ((count,),) = reader.read_local(lambda txn: txn.unobserved_rows("SELECT count(*) FROM manifests"))
+        ((count,),) = reader.read_blocking(lambda txn: txn.unobserved_rows("SELECT count(*) FROM manifests"))
     if count < images:
         raise LoadFailed(f"the new member is ready, but has only {count} of {images} images")
 

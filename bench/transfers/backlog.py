@@ -96,13 +96,13 @@ def measure(lab: Lab, case: str, images: int) -> tuple[float, int]:
             is_copied = partial(_is_stored, lab, case)
 
         started_at = clock.monotonic()
-        first_index = state.read_local(lambda txn: txn.applied)
+        first_index = state.read_blocking(lambda txn: txn.applied)
         for digest in digests:
             while not is_copied(digest):
                 if clock.monotonic() > started_at + TIMEOUT_SECONDS:
                     raise LoadFailed(f"blob {digest} was not copied within {TIMEOUT_SECONDS:g} s")
                 time.sleep(POLL_SECONDS)
-        return clock.monotonic() - started_at, state.read_local(lambda txn: txn.applied) - first_index
+        return clock.monotonic() - started_at, state.read_blocking(lambda txn: txn.applied) - first_index
 
 
 def measure_pulls(lab: Lab, client: RegionClientProcess) -> list[str]:
@@ -155,7 +155,7 @@ def _verdict(is_met: bool) -> str:
 
 
 def _has_two_locations(state: StateReader, digest: str) -> bool:
-    return len(state.read_local(lambda txn: txn.blob_locations(Digest.parse(digest)))) >= 2
+    return len(state.read_blocking(lambda txn: txn.blob_locations(Digest.parse(digest)))) >= 2
 
 
 def _is_stored(lab: Lab, region: str, digest: str) -> bool:

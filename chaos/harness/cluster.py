@@ -175,7 +175,7 @@ class ProcessCluster:
     def membership(self, name: str) -> Membership | None:
         """Return the membership that a node has applied, read directly from its data directory."""
         with contextlib.closing(StateReader(self.nodes[name].data_dir / "state")) as reader:
-            return reader.read_local(get_membership)
+            return reader.read_blocking(get_membership)
 
     def throttle(self, bytes_per_second: float, *pairs: Pair, delay_seconds: float = 0.01) -> None:
         """Limit the bandwidth and set the delay of the given relayed links, or of all of them if none are given."""

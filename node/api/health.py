@@ -70,7 +70,9 @@ class HealthProbe:
         if not local:
             try:
                 return (
-                    await self._check_quorum() or self._state.read_local(self._check_maintenance) or self._withdrawal()
+                    await self._check_quorum()
+                    or self._state.read_blocking(self._check_maintenance)
+                    or self._withdrawal()
                 )
             except (StateRejected, sqlite.Error, OSError):
                 return _UNREADABLE

@@ -220,7 +220,7 @@ class StoreGuard:
         with suppress(StateRejected, sqlite.Error, OSError):
             if files.current(directory):
                 with closing(StateReader(directory)) as reader:
-                    return reader.read_local(lambda txn: _log_facts(txn, self._blobs.store_id))
+                    return reader.read_blocking(lambda txn: _log_facts(txn, self._blobs.store_id))
         return _LogFacts()
 
 

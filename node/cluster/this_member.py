@@ -461,7 +461,7 @@ class ThisMember:
 
     def read_blocking(self, query: Callable[[ReadTxn], T]) -> T:
         """Run a query that takes only microseconds on the event loop. It has the errors of `read_local`."""
-        return self._readers.read_local(query)
+        return self._readers.read_blocking(query)
 
     async def read_local(
         self, query: Callable[[ReadTxn], T], executor: Executor | None = None, *, take_turns: bool = True
@@ -479,7 +479,7 @@ class ThisMember:
         turns = self._read_turns[executor]
         try:
             async with turns.turn(share) if take_turns and is_limited(share) else nullcontext():
-                return await loop.run_in_executor(executor, copy_context().run, self._readers.read_local, query)
+                return await loop.run_in_executor(executor, copy_context().run, self._readers.read_blocking, query)
         finally:
             if self._close_readers:
                 self._close_readers.cancel()

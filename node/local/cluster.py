@@ -113,7 +113,7 @@ class LocalRegion:
         """Run a query on the region's state, or return None if that is missing or unreadable."""
         try:
             with contextlib.closing(StateReader(self.data / "state")) as reader:
-                return reader.read_local(query)
+                return reader.read_blocking(query)
         except (ConsensusError, sqlite.Error, OSError):
             return None
 

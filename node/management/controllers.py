@@ -32,7 +32,7 @@ from node.cluster.roles import limited_roles
 from node.cluster.store_owner import StoreGuard
 from node.management.events import NewEvents, follow_events
 from node.metadata.jobs import run_with_restarts
-from node.metadata.outcomes import propose
+from node.metadata.outcomes import propose_or_raise
 from node.metadata.watch import CLUSTER_VERSION, LEADERSHIP, MEMBERSHIP, StateWatch, Subscription, Topic
 from node.registry.artifacts import ArtifactWriter
 from node.registry.checks import ContentChecks
@@ -148,14 +148,14 @@ class ControllerContext:
         await self.cluster.this_member.fetch(digests)
         return grants
 
-    async def propose(self, command: Command) -> CommandResult:
+    async def propose_or_raise(self, command: Command) -> CommandResult:
         """Apply a command, with this controller as its actor.
 
         Raises:
             RegistryError: the state machine rejected the command.
             LogFull, LogUnavailable: the log is full or unavailable.
         """
-        return await propose(self.proposer, command)
+        return await propose_or_raise(self.proposer, command)
 
     async def resources(self, kind: ResourceKind[S]) -> dict[str, S]:
         """Return the specs of all resources of a kind, keyed by name, with their secrets decrypted.
@@ -230,7 +230,7 @@ class ControllerContext:
 
             is_save_due = bool(batch.events) or clock.monotonic() - saved_at > IDLE_SAVE_SECONDS
             if batch.cursor != saved and is_save_due:
-                await self.propose(SaveCursor(self.name, batch.cursor))
+                await self.propose_or_raise(SaveCursor(self.name, batch.cursor))
                 saved = batch.cursor
                 saved_at = clock.monotonic()
 

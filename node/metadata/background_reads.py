@@ -40,7 +40,7 @@ class ReaderPool:
         self._idle: deque[StateReader] = deque()
         weakref.finalize(self, _close_all, self._idle)
 
-    def read_local(self, query: Callable[[ReadTxn], T]) -> T:
+    def read_blocking(self, query: Callable[[ReadTxn], T]) -> T:
         """Run `query` in one read transaction. This blocks, and the query's exceptions propagate.
 
         Raises:
@@ -52,7 +52,7 @@ class ReaderPool:
             reader = StateReader(self._state_dir)
 
         try:
-            result = reader.read_local(query)
+            result = reader.read_blocking(query)
         except BaseException:
             reader.close()  # The connection may be the cause.
             raise
@@ -80,7 +80,7 @@ def background_reader(state_dir: Path) -> Iterator[LocalReader]:
     readers = ReaderPool(state_dir)
     with ThreadPoolExecutor(1, thread_name_prefix="state") as worker:
         try:
-            yield lambda query: threads.run(worker, partial(readers.read_local, query))
+            yield lambda query: threads.run(worker, partial(readers.read_blocking, query))
         finally:
             worker.submit(readers.close_idle)  # Queued after any reads that are still running.
 

@@ -100,7 +100,7 @@ class StandaloneConsistency:
             age_seconds = await self._age_seconds(self._log_dir, options)
             index = self._state_reader.applied()
             options.traces.append(ReadTrace(ReadMode.STALE, age_seconds=age_seconds, index=index))
-        return self._state_reader.read_local(query)
+        return self._state_reader.read_blocking(query)
 
     async def _age_seconds(self, log_dir: Path, options: ReadOptions) -> float:
         """Return the age of the oldest write that the state lacks, or 0. Raises StateUnconfirmed if it is too old."""
@@ -113,7 +113,7 @@ class StandaloneConsistency:
 
         missing_since_ms = unapplied_ms
         if unapplied_ms == UNKNOWN_TIME_MS:  # The missing write is not older than the last applied one.
-            missing_since_ms = self._state_reader.read_local(lambda txn: txn.log_time_ms)
+            missing_since_ms = self._state_reader.read_blocking(lambda txn: txn.log_time_ms)
         age_seconds = max(0.0, clock.wall_ms() - missing_since_ms) / 1000
         if options.writes:
             raise StateUnconfirmed(_NOT_REPLAYED)

@@ -27,7 +27,7 @@ from node.errors import (
 )
 
 
-async def propose(proposer: Proposer, command: Command) -> CommandResult:
+async def propose_or_raise(proposer: Proposer, command: Command) -> CommandResult:
     """Propose `command` and return its outcome if the status is DONE.
 
     Raises:

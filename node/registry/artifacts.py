@@ -16,7 +16,7 @@ from consensus.state.commands.blobs import RecordBlobs
 from consensus.state.commands.manifests import PutManifest
 from consensus.system import clock
 from node.access import SystemCaller
-from node.metadata.outcomes import propose
+from node.metadata.outcomes import propose_or_raise
 from node.registry.checks import ContentChecks
 from node.registry.purposes import Purpose, Requester
 from node.registry.rules import Addition, ArrivingBlob
@@ -55,7 +55,7 @@ class ArtifactWriter:
             await upload.write(content)
             started = clock.monotonic()
             blob = await upload.commit(digest)
-            await propose(self._proposer, RecordBlobs(repository, self._blobs.store_id, (blob,)))
+            await propose_or_raise(self._proposer, RecordBlobs(repository, self._blobs.store_id, (blob,)))
             await require_not_erased(self._blobs, digest, blob.size_bytes, started)
         finally:
             with suppress(StoreError):  # Upload expiry removes any leftovers.
@@ -83,7 +83,7 @@ class ArtifactWriter:
         digest = _digest_of(content)
         facts = parse_manifest(content, OCI_MANIFEST).facts
         tags = (tag,) if tag else ()
-        await propose(self._proposer, PutManifest(repository, digest, len(content), content, facts, tags))
+        await propose_or_raise(self._proposer, PutManifest(repository, digest, len(content), content, facts, tags))
         return digest
 
 

@@ -135,7 +135,9 @@ class BlobAccess:
             reader = await replicator.run(download, partial(pass_through, start, stop), _close)
         except SourcesUnreachable as error:
             names = {
-                record.member for record in self._views.read_local(published_stores) if record.store in request.sources
+                record.member
+                for record in self._views.read_blocking(published_stores)
+                if record.store in request.sources
             }
             if not names:
                 raise
@@ -307,14 +309,14 @@ class BlobAccess:
         self, remote: RemoteBlobSource, grant: ReadGrant, size_bytes: int, start: int, stop: int
     ) -> BlobReader:
         digest = grant.digest
-        if self._views.read_local(lambda txn: is_denied(txn, self._node.region, digest)):
+        if self._views.read_blocking(lambda txn: is_denied(txn, self._node.region, digest)):
             raise BlobDenied(f"a residency rule does not allow {digest} in region {self._node.region}")
 
         return await remote.pass_through(self._request(grant, size_bytes), start, stop)
 
     def _request(self, grant: ReadGrant, size_bytes: int) -> BlobRequest:
         build = partial(build_blob_request, repository=grant.repository.value)
-        return self._views.read_local(lambda txn: build(txn, grant.digest, size_bytes, self._blobs.store_id))
+        return self._views.read_blocking(lambda txn: build(txn, grant.digest, size_bytes, self._blobs.store_id))
 
     async def _is_stored(self, digest: Digest, size_bytes: int) -> bool:
         try:
@@ -331,7 +333,7 @@ class BlobAccess:
         return bool(self._remote.other_stores(digest, recorded))
 
     def _recorded_locations(self, digest: Digest) -> Sequence[StoreId]:
-        return self._views.read_local(lambda txn: txn.blob_locations(digest))
+        return self._views.read_blocking(lambda txn: txn.blob_locations(digest))
 
 
 async def _hedge_delay() -> None:

@@ -272,7 +272,7 @@ def reader_of(state: StateReader) -> LocalReader:
     """Return a value for `ContentChecks.read_local` that reads on the event loop."""
 
     async def read_local(query: Callable[[ReadTxn], T]) -> T:
-        return state.read_local(query)
+        return state.read_blocking(query)
 
     return read_local
 

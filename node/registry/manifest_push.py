@@ -47,7 +47,7 @@ from node.errors import (
 )
 from node.http.errors import ClientLimitExceeded
 from node.metadata.consistency import Consistency
-from node.metadata.outcomes import error_for_result, propose
+from node.metadata.outcomes import error_for_result, propose_or_raise
 from node.registry.checks import ContentChecks
 from node.registry.conditions import UNCONDITIONAL, Condition
 from node.registry.images.manifests import inspect_manifest
@@ -190,7 +190,7 @@ class ManifestPusher:
             async with nullcontext() if is_simple else _slot(self._complex):
                 return await self._push(repository, push)
         except RuleViolated as error:
-            raise RuleViolated(error.violation, self._views.read_local(ReadTxn.rules)) from None
+            raise RuleViolated(error.violation, self._views.read_blocking(ReadTxn.rules)) from None
 
     async def ensure_copies(self, repository: RepositoryName, blobs: tuple[Digest, ...], client: str) -> PushCopies:
         """Wait for the copies that a rule requires of these blobs, as `CopyWaiter.ensure_copies` does."""
@@ -230,7 +230,7 @@ class ManifestPusher:
         self, repository: RepositoryName, push: ManifestPush, digest: Digest, facts: ManifestFacts
     ) -> bool:
         """Return whether a push changes the type of a manifest, or drops signatures from one of cosign's tags."""
-        if self._views.read_local(lambda txn: changes_media_type(txn, repository, digest, facts.media_type)):
+        if self._views.read_blocking(lambda txn: changes_media_type(txn, repository, digest, facts.media_type)):
             return True
         tags = list(filter(is_signature_tag, push.tags))
         if not tags:
@@ -317,7 +317,7 @@ class ManifestPusher:
         """Check the manifest's references, and return the state that the push depends on."""
         find = partial(_find, repository=repository, parsed=parsed, tag=tag, sparse=sparse, pending=pending)
         needs_fresh_state = parsed.ambiguous or parsed.optional or tag
-        lookup = None if needs_fresh_state else self._views.read_local(find)
+        lookup = None if needs_fresh_state else self._views.read_blocking(find)
         if lookup is None or lookup.missing:
             lookup = await self._read_with_pending(find)
         elif self._durability:  # The policy may have been replaced through another node.
@@ -429,7 +429,7 @@ class ManifestPusher:
     async def _propose(self, command: PutManifest) -> int:
         *parts, last = split_manifest(command)
         if not parts:
-            return (await propose(self._proposer, last)).index
+            return (await propose_or_raise(self._proposer, last)).index
 
         async with _slot(self._staging):
             for _ in range(_MAX_ATTEMPTS):
@@ -444,7 +444,7 @@ class ManifestPusher:
     async def _stage(self, parts: Sequence[Command]) -> None:
         async with task_group() as group:
             for part in parts:
-                group.create_task(propose(self._proposer, part))
+                group.create_task(propose_or_raise(self._proposer, part))
 
 
 @asynccontextmanager

@@ -71,7 +71,7 @@ class BlobMounts:
         self, repository: RepositoryName, digest: Digest, source: RepositoryName | None, *, may_answer_early: bool
     ) -> _Plan:
         query = partial(_plan_mount, repository, digest, source)
-        plan = self.views.read_local(query)
+        plan = self.views.read_blocking(query)
         state_machine_decides = plan and plan.command.residency_version is not None and not may_answer_early
         if not state_machine_decides:
             searched: list[RepositoryName | None] = list(dict.fromkeys((repository, source))) if source else [None]
@@ -85,7 +85,7 @@ class BlobMounts:
     ) -> None:
         # Check the GC mark with a separate local read. The mark is only as fresh as the whole state, and a consistent
         # read of the whole state would wait for all other regions.
-        if plan.source == repository and not self.views.read_local(lambda txn: is_marked(txn, repository, digest)):
+        if plan.source == repository and not self.views.read_blocking(lambda txn: is_marked(txn, repository, digest)):
             return
         destination = ContentDestination(repository=repository)
         await self.checks.authorize_read(requester, plan.source, blob=digest, destination=destination, dry_run=True)
@@ -93,7 +93,7 @@ class BlobMounts:
         async with self.checks.reserving(requester, addition):
             record_read(requester, plan.source, blob=digest, destination=destination)
             # Garbage collection could take an unreferenced blob from the source before a pending record is applied.
-            if intent and not self.views.read_local(lambda txn: queries.is_referenced(txn, plan.source, digest)):
+            if intent and not self.views.read_blocking(lambda txn: queries.is_referenced(txn, plan.source, digest)):
                 intent = None
             blob = BlobDescriptor(digest, plan.size_bytes)
             await self.intents.writer.record(plan.command, intent, repository, blob, plan.source)

@@ -126,15 +126,15 @@ def _uncounted(
 
 async def check_tags_deletable(views: StateReader, repository: RepositoryName, digest: Digest, batch: int) -> None:
     """Raise RuleViolated if a rule protects any tag of a manifest. The local state must be up to date."""
-    rules = views.read_local(ReadTxn.rules)
+    rules = views.read_blocking(ReadTxn.rules)
     if not rules.protecting(repository.value):
         return
 
     next_tags = partial(queries.tags_after, repository=repository, manifest=digest, limit=batch)
     after = ""
-    while tags := views.read_local(partial(next_tags, after=after)):
+    while tags := views.read_blocking(partial(next_tags, after=after)):
         for tag in tags:
-            violation = views.read_local(
+            violation = views.read_blocking(
                 partial(ReadTxn.check_tag, repository=repository.value, tag=tag, change="delete")
             )
             if violation:

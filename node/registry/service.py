@@ -44,7 +44,7 @@ from node.health.table import HealthTable
 from node.http.errors import Overloaded
 from node.metadata.consistency import Consistency, LinearizableReader, StandaloneConsistency
 from node.metadata.lease_reads import LeaseReader, read_options
-from node.metadata.outcomes import propose
+from node.metadata.outcomes import propose_or_raise
 from node.metadata.watch import StateWatch
 from node.registry import queries
 from node.registry.admission import AdmissionCheck
@@ -206,7 +206,7 @@ class Registry:
         """Return whether the local state, which may be stale, maps the name to a repository of the default upstream."""
         if not self.upstreams.has_default():
             return False
-        return self._views.read_local(partial(self.upstreams.by_default, repository=repository)) != repository
+        return self._views.read_blocking(partial(self.upstreams.by_default, repository=repository)) != repository
 
     # Manifests
 
@@ -271,7 +271,7 @@ class Registry:
         if not condition.holds(current):
             raise TagConflict(current)
         needs_compare = condition.none_match is not None or condition.match not in (None, ANYTHING)
-        await propose(self._proposer, DeleteTag(repository, tag, current if needs_compare else None))
+        await propose_or_raise(self._proposer, DeleteTag(repository, tag, current if needs_compare else None))
 
     async def delete_manifest(
         self, repository: RepositoryName, digest: Digest, condition: Condition = UNCONDITIONAL
@@ -290,12 +290,12 @@ class Registry:
             )
         await self._consistency.read(partial(_check_deletable, repository, digest, condition))
         await self._delete_excess_tags(repository, digest)
-        await propose(self._proposer, DeleteManifest(repository, digest))
+        await propose_or_raise(self._proposer, DeleteManifest(repository, digest))
 
     async def _delete_excess_tags(self, repository: RepositoryName, digest: Digest) -> None:
         """Delete a manifest's tags in batches until few remain, so that no single command delays all other writes."""
         batch = MAX_TAGS_PER_DELETE
-        if len(self._views.read_local(lambda txn: txn.manifest_tags(repository, digest, batch + 1))) <= batch:
+        if len(self._views.read_blocking(lambda txn: txn.manifest_tags(repository, digest, batch + 1))) <= batch:
             return
 
         async with self._long_checks.turn(current_actor.get().share):
@@ -303,7 +303,7 @@ class Registry:
             await self._consistency.read(partial(_check_not_in_use, repository, digest, cheap_only=False))
             await check_tags_deletable(self._views, repository, digest, batch)
         while True:
-            tags = self._views.read_local(lambda txn: txn.manifest_tags(repository, digest, batch + 1))
+            tags = self._views.read_blocking(lambda txn: txn.manifest_tags(repository, digest, batch + 1))
             if len(tags) <= batch:
                 return
 
@@ -341,7 +341,7 @@ class Registry:
             options = read_options.get()
             if options is not None and options.never_stale:
                 raise
-            view = self._views.read_local(find)
+            view = self._views.read_blocking(find)
             if view is None:
                 raise
         if view is None:
@@ -355,7 +355,7 @@ class Registry:
             BlobUnknown: the blob may be garbage collected before such a push completes, or neither the local store nor
                 a reachable one has it.
         """
-        is_expiring = self._views.read_local(partial(self._is_expiring, repository, digest))
+        is_expiring = self._views.read_blocking(partial(self._is_expiring, repository, digest))
         if is_expiring or not await self._access.is_available(digest, size_bytes):
             raise BlobUnknown(repository, digest)
 
@@ -373,7 +373,7 @@ class Registry:
                 return not await self._access.is_available(blob.digest, blob.size_bytes)
             return False
 
-        blobs = self._views.read_local(partial(_first_blobs, repository, digest))
+        blobs = self._views.read_blocking(partial(_first_blobs, repository, digest))
         for start in range(0, len(blobs), _CONCURRENT_CHECKS):
             if any(await asyncio.gather(*map(is_missing, blobs[start : start + _CONCURRENT_CHECKS]))):
                 raise ManifestUnknown(repository, digest)
@@ -406,11 +406,11 @@ class Registry:
             return is_allowed(txn, region, digest) or is_denied(txn, region, digest)
 
         is_restricted = region in self._views.read_resources(ReadTxn.policy).policy.restricted_regions
-        if is_restricted and not self._views.read_local(lambda txn: is_allowed(txn, region, digest)):
+        if is_restricted and not self._views.read_blocking(lambda txn: is_allowed(txn, region, digest)):
             with suppress(TimeoutError):
                 async with asyncio.timeout(LINK_WAIT_SECONDS):
                     await self._watch.until(reader_of(self._views), is_decided)
-            if not self._views.read_local(lambda txn: is_allowed(txn, region, digest)):
+            if not self._views.read_blocking(lambda txn: is_allowed(txn, region, digest)):
                 raise RegionDenied(digest, region)
         return await self._access.open_for_member(digest)
 
@@ -431,7 +431,7 @@ class Registry:
             raise BlobUnknown(repository, digest)
         if not condition.holds(digest):
             raise ConditionFailed(digest)
-        await propose(self._proposer, DeleteBlob(repository, digest))
+        await propose_or_raise(self._proposer, DeleteBlob(repository, digest))
 
     # Lists
 
@@ -469,7 +469,7 @@ class Registry:
     def _upload_listener(self, repository: RepositoryName, signed_id: str) -> UploadListener | None:
         if self._remote is None:
             return None
-        wait = self._views.read_local(lambda txn: push_wait(txn, repository))
+        wait = self._views.read_blocking(lambda txn: push_wait(txn, repository))
         return self._remote.followers.listener_for(repository, signed_id, wait) if wait else None
 
     def _content(self, txn: ReadTxn, repository: RepositoryName, digest: Digest) -> bytes:
@@ -502,8 +502,8 @@ class Registry:
 
         if not await self._access.is_missing(digest):
             return
-        if self._views.read_local(lambda txn: self.checks.pullable_until(txn, repository)) is None:
-            self._remote_blobs.prefetch(self._views.read_local(locate))
+        if self._views.read_blocking(lambda txn: self.checks.pullable_until(txn, repository)) is None:
+            self._remote_blobs.prefetch(self._views.read_blocking(locate))
 
     def _check_accepting(self) -> None:
         if self._remote and self._views.read_resources(self._is_leaving):

@@ -27,7 +27,7 @@ class BlobLocations:
         self._directory = directory
         self._reader: StateReader | None = None
 
-    def read_local(self, function: Callable[[ReadTxn], T]) -> T:
+    def read_blocking(self, function: Callable[[ReadTxn], T]) -> T:
         """Run `function` in one read transaction and return its result.
 
         Raises:
@@ -35,7 +35,7 @@ class BlobLocations:
         """
         if self._reader is None:  # Opened lazily, because the metadata server may create the database later.
             self._reader = StateReader(self._directory)
-        return self._reader.read_local(function)
+        return self._reader.read_blocking(function)
 
     def close(self) -> None:
         """Close the database. This is idempotent."""
@@ -60,7 +60,7 @@ class CombinedCacheIndex:
         """Return the other stores that have the blob, with the recorded ones first."""
         recorded: list[StoreId] = []
         with suppress(ConsensusError, sqlite.Error):
-            recorded = self._metadata.read_local(lambda txn: txn.blob_locations(digest))
+            recorded = self._metadata.read_blocking(lambda txn: txn.blob_locations(digest))
         return [store for store in (*recorded, *self._cache_index.locations(digest)) if store != self._local_store]
 
 
@@ -70,7 +70,7 @@ def may_be_needed(metadata: BlobLocations, data_dir: Path, digest: Digest) -> bo
     Any other unknown blob can be a durable push that is in progress.
     """
     with suppress(ConsensusError, sqlite.Error):
-        unlinked, unknown = metadata.read_local(lambda txn: unlinked_and_unknown_blobs(txn, [digest]))
+        unlinked, unknown = metadata.read_blocking(lambda txn: unlinked_and_unknown_blobs(txn, [digest]))
         if not unknown:
             return not unlinked
     return not was_purged(data_dir, digest)
@@ -87,7 +87,7 @@ def check_residency(region: str, metadata: BlobLocations, digest: Digest) -> Non
         StoreFailed: the metadata could not be read.
     """
     try:
-        denied = metadata.read_local(lambda txn: is_denied(txn, region, digest))
+        denied = metadata.read_blocking(lambda txn: is_denied(txn, region, digest))
     except (ConsensusError, sqlite.Error) as error:
         raise StoreFailed(f"cannot read the residency rules for the blob: {error}") from error
     if denied:

@@ -356,4 +356,4 @@ class PlacementController:
 
 def _read_policy(state_dir: Path) -> ReplicationPolicy:
     with closing(StateReader(state_dir)) as reader:
-        return reader.read_local(lambda txn: txn.policy().policy)
+        return reader.read_blocking(lambda txn: txn.policy().policy)

@@ -33,7 +33,7 @@ from node.cluster.roles import edge_names
 from node.config.schema import Config
 from node.errors import SecretUnavailable
 from node.metadata.background_reads import LocalReader
-from node.metadata.outcomes import propose
+from node.metadata.outcomes import propose_or_raise
 from node.resources.kinds import ResourceKind, S
 from node.schemas.base import Schema
 
@@ -194,7 +194,7 @@ class Keyring:
 
         await self.record_holders([reply.member for reply in replies])
         await asyncio.to_thread(self._files.store, key)
-        await propose(self._proposer, WriteResources((ResourceWrite(KEY_KIND, id_of(key), b"{}"),)))
+        await propose_or_raise(self._proposer, WriteResources((ResourceWrite(KEY_KIND, id_of(key), b"{}"),)))
         return key
 
     async def record_holders(self, members: Container[str]) -> None:
@@ -202,7 +202,7 @@ class Keyring:
         keyless = await self._read_local(lambda txn: list_resources(txn, KEYLESS_KIND))
         deletions = tuple(ResourceWrite(KEYLESS_KIND, node.name, None) for node in keyless if node.name in members)
         if deletions:
-            await propose(self._proposer, WriteResources(deletions))
+            await propose_or_raise(self._proposer, WriteResources(deletions))
 
     async def fetch_missing(self) -> bool:
         """Fetch the recorded keys that this member lacks, and return whether it now has all of them."""

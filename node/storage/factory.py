@@ -221,7 +221,7 @@ def _check_blobs_not_missing(config: Config, directory: Path, store_id: StoreId)
         return
     with contextlib.closing(StateReader(config.data / "state")) as state_reader:
         # Check again: the first gateway of a new node may just have created the store and stored its first blob.
-        if state_reader.read_local(lambda txn: txn.has_store(store_id)) and not FilesystemStore.is_initialized(
+        if state_reader.read_blocking(lambda txn: txn.has_store(store_id)) and not FilesystemStore.is_initialized(
             directory
         ):
             if bool(config.cluster.members) and FilesystemStore.was_deleted(directory):

@@ -163,7 +163,7 @@ class Workload:
     def _acknowledge(self, addition: Addition, gateway: Gateway, key: BlobKey) -> None:
         addition.acknowledged_at = addition.answered_at = self._events.now
         self._world.counts["acknowledged_blobs"] += 1
-        self._world.counts["pending_blobs"] += not gateway.member.replica.reader.read_local(partial(is_linked, key))
+        self._world.counts["pending_blobs"] += not gateway.member.replica.reader.read_blocking(partial(is_linked, key))
 
     async def head(self, gateway: Gateway, key: BlobKey, started_at: float) -> bool:
         """Look up a blob as HEAD does, and return whether it was found."""
@@ -237,7 +237,7 @@ class Workload:
 
         for blob in blobs:
             self._checker.check_reference(
-                blob, is_linked=gateway.member.replica.reader.read_local(partial(is_linked, blob))
+                blob, is_linked=gateway.member.replica.reader.read_blocking(partial(is_linked, blob))
             )
             self._checker.check_found(blob, started_at)
         self.manifests[result.digest] = blobs

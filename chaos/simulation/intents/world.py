@@ -128,7 +128,7 @@ class IntentWorld:
         for member in self.members.values():
             if member.replica.applied < len(self.log.entries):
                 return f"{member.name} has not applied all entries"
-            if intents := member.replica.reader.read_local(partial(intents_on, repository=None)):
+            if intents := member.replica.reader.read_blocking(partial(intents_on, repository=None)):
                 return f"{intents[0].member} holds an intent on {intents[0].repository}"
             if any(member.records.iterdir()):
                 return f"{member.name} has the directory of an intent"
@@ -137,14 +137,14 @@ class IntentWorld:
     def _check_final_state(self) -> None:
         state = next(iter(self.members.values())).replica.reader
         for key in list(self._checker.additions):
-            if state.read_local(partial(is_linked, key)):
+            if state.read_blocking(partial(is_linked, key)):
                 self._checker.check_found(key, self.events.now)
             else:
                 self._checker.check_missing(key, self.events.now)
 
         for blobs in self._workload.manifests.values():
             for key in blobs:
-                self._checker.check_reference(key, is_linked=state.read_local(partial(is_linked, key)))
+                self._checker.check_reference(key, is_linked=state.read_blocking(partial(is_linked, key)))
 
 
 def simulate_intents(seed: int, *, with_trace: bool = False) -> IntentOutcome:

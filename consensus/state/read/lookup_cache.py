@@ -75,7 +75,7 @@ class LookupCache(Generic[R, T]):
         if version != self._version:
             if version[0] is not self._version[0]:  # A database restored from a backup may have the same generation.
                 self._entries.clear()
-            self._reader.read_local(self._invalidate)
+            self._reader.read_blocking(self._invalidate)
             self._version = version
 
         key = repository.value, str(reference)

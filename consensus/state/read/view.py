@@ -580,33 +580,33 @@ class StateReader:
             self._compiled_from = connection
         return ReadTxn(connection, self._reader.generation, self._compiled, self._reader.report_if_damaged)
 
-    def read_local(self, function: Callable[[ReadTxn], T]) -> T:
+    def read_blocking(self, function: Callable[[ReadTxn], T]) -> T:
         """Call a function in one read transaction and return its result. Its exceptions propagate."""
         with self.snapshot() as txn:
             return function(txn)
 
     def read_resources(self, function: Callable[[ReadTxn], T]) -> T:
-        """Return the result of `read_local` for a function that depends only on resources, usually without a query.
+        """Return the result of `read_blocking` for a function that depends only on resources, usually without a query.
 
         The result is kept until a resource changes, so `function` must be the same object in every call.
         """
         version = self.version()  # Read this first, so that a commit during the read is detected next time.
         if version != self._results_checked_at:
             database, _ = version
-            read_at = database, self.read_local(lambda txn: txn.resources_mod_index)
+            read_at = database, self.read_blocking(lambda txn: txn.resources_mod_index)
             if read_at != self._results_read_at:
                 self._results.clear()
             self._results_read_at = read_at
             self._results_checked_at = version
 
         if function not in self._results:
-            self._results[function] = self.read_local(function)
+            self._results[function] = self.read_blocking(function)
         result: T = self._results[function]
         return result
 
     def applied(self) -> int:
         """Return the index of the last entry that reads can see."""
-        return self.read_local(lambda txn: txn.applied)
+        return self.read_blocking(lambda txn: txn.applied)
 
     def hash(self) -> tuple[int, str]:
         """Return the applied index and the state hash at that index.

@@ -25,7 +25,7 @@ from consensus.system.backoff import Backoff
 from consensus.version import SECOND_COPY_VERSION
 from node.errors import StateUnconfirmed
 from node.metadata.background_reads import LocalReader
-from node.metadata.outcomes import propose
+from node.metadata.outcomes import propose_or_raise
 from node.registry.checks import REFUSALS, ContentChecks
 from node.registry.intents.holder import IntentHolder
 from node.registry.intents.metrics import EARLY_BLOBS
@@ -131,7 +131,7 @@ class IntentWriter:
 
     async def record_now(self, command: Command) -> None:
         """Wait until the log has a command, without using or opening an intent. The errors are as for `record`."""
-        await propose(self._holder.proposer, command)
+        await propose_or_raise(self._holder.proposer, command)
 
     async def keep_open(self, repository: RepositoryName) -> None:
         """Keep this member's intents on a repository from ending, because an upload is still receiving data."""

@@ -132,12 +132,14 @@ def put_image(layer: bytes) -> oci.Request:
 
 def is_linked(node: NodeProcess, layer: bytes) -> bool:
     with closing(StateReader(node.data_dir / "state")) as reader:
-        return reader.read_local(lambda txn: txn.blob(RepositoryName(APP), Digest.parse(digest_of(layer)))) is not None
+        return (
+            reader.read_blocking(lambda txn: txn.blob(RepositoryName(APP), Digest.parse(digest_of(layer)))) is not None
+        )
 
 
 def has_intent(node: NodeProcess) -> bool:
     with closing(StateReader(node.data_dir / "state")) as reader:
-        return bool(reader.read_local(lambda txn: intents_of(txn, HOLDER)))
+        return bool(reader.read_blocking(lambda txn: intents_of(txn, HOLDER)))
 
 
 @pytest.mark.parametrize(

@@ -140,7 +140,7 @@ def blobs_in_state(node: NodeProcess) -> tuple[set[str], set[str]]:
 
     reader = StateReader(node.data_dir / "state")
     try:
-        return reader.read_local(read)
+        return reader.read_blocking(read)
     finally:
         reader.close()
 

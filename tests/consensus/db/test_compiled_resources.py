@@ -72,7 +72,7 @@ def check_rules(rules: TagRules, stored: list[StoredResource]) -> None:
 
 
 def read_stored(node: StateNode) -> list[StoredResource]:
-    return node.views.read_local(lambda txn: list_resources(txn, TAG_RULE_KIND))
+    return node.views.read_blocking(lambda txn: list_resources(txn, TAG_RULE_KIND))
 
 
 @pytest.mark.slow
@@ -98,7 +98,7 @@ def test_updated_index_equals_a_fresh_one(steps: list[tuple[tuple[list[Command],
                 node.state.install(snapshot_of(leader.state, Path(directory, f"snapshot-{entries[0].index}")))
 
             if is_checked:
-                earlier.append((node.views.read_local(ReadTxn.rules), read_stored(leader)))
+                earlier.append((node.views.read_blocking(ReadTxn.rules), read_stored(leader)))
                 earlier.append((apply_context(node).rules(), read_stored(leader)))
 
         assert node.state.hash() == leader.state.hash()

@@ -77,7 +77,7 @@ def directory(tmp_path: Path) -> Path:
 def test_read_of_a_changed_manifest_fails_and_reports_contained_damage(directory: Path) -> None:
     DAMAGES["manifest"](directory)
     with closing(StateReader(directory)) as reader, pytest.raises(ManifestDamaged):
-        reader.read_local(lambda txn: txn.manifest(APP, typed_digest(MANIFEST)))
+        reader.read_blocking(lambda txn: txn.manifest(APP, typed_digest(MANIFEST)))
     reason = f"the manifest {typed_digest(MANIFEST)} does not match its digest"
     assert read_damage(directory) == Damage(reason, is_contained=True)
 
@@ -86,7 +86,7 @@ def test_read_of_a_corrupt_page_replaces_a_report_of_contained_damage(directory:
     report_damage(directory, Damage("a manifest", is_contained=True))
     DAMAGES["page"](directory)
     with closing(StateReader(directory)) as reader, pytest.raises(sqlite.Error):
-        reader.read_local(lambda txn: txn.resolve(APP, TAG))
+        reader.read_blocking(lambda txn: txn.resolve(APP, TAG))
     report_damage(directory, Damage("another manifest", is_contained=True))
     assert read_damage(directory) == Damage("SQLite reports: database disk image is malformed")
 
@@ -102,7 +102,7 @@ def test_reader_that_cannot_open_the_database_reports_it(directory: Path) -> Non
 
 def test_other_errors_are_not_damage(directory: Path) -> None:
     with closing(StateReader(directory)) as reader, pytest.raises(apsw.SQLError) as raised:
-        reader.read_local(lambda txn: txn.query("SELECT * FROM no_such_table"))
+        reader.read_blocking(lambda txn: txn.query("SELECT * FROM no_such_table"))
     assert (damage_of(raised.value), read_damage(directory), search(directory)) == (None, None, None)
 
 
@@ -143,7 +143,7 @@ def test_repeated_push_restores_a_manifest_and_the_report_is_withdrawn(directory
 def test_report_of_an_invalid_text_is_not_withdrawn(directory: Path) -> None:
     write_invalid_text(directory)
     with closing(StateReader(directory)) as reader, pytest.raises(apsw.CorruptError):
-        reader.read_local(lambda txn: txn.resolve(APP, TAG))
+        reader.read_blocking(lambda txn: txn.resolve(APP, TAG))
 
     expected = Damage("SQLite reports: a text is not valid UTF-8")
     assert (search(directory), read_damage(directory)) == (expected, expected)

@@ -280,7 +280,7 @@ def test_referrers_list_has_the_index_at_which_its_subject_was_deleted_restored_
     with closing(StateNode(tmp_path / "own")) as node:
         node.apply(put(b"index"))
         node.apply(put(b"signature of index", "tagged"))
-        assert node.views.read_local(referrers) == 1
+        assert node.views.read_blocking(referrers) == 1
         for command, count in (
             (DeleteManifest(REPOSITORY, DIGESTS[2]), 0),
             (put(b"index"), 1),
@@ -288,7 +288,7 @@ def test_referrers_list_has_the_index_at_which_its_subject_was_deleted_restored_
             (ExpireManifests(99, 0), 1),
         ):
             index = node.apply(command)
-            assert (node.views.read_local(referrers), node.mod_index(referrers)) == (count, index)
+            assert (node.views.read_blocking(referrers), node.mod_index(referrers)) == (count, index)
 
 
 def list_catalog(txn: ReadTxn) -> list[str]:
@@ -297,10 +297,10 @@ def list_catalog(txn: ReadTxn) -> list[str]:
 
 def test_catalog_has_the_index_at_which_a_repository_became_empty_or_nonempty(node: StateNode) -> None:
     def catalog_and_mod_index() -> tuple[list[str], int]:
-        return node.views.read_local(list_catalog), node.mod_index(list_catalog)
+        return node.views.read_blocking(list_catalog), node.mod_index(list_catalog)
 
     node.apply(record())
-    assert node.views.read_local(list_catalog) == []
+    assert node.views.read_blocking(list_catalog) == []
     first = node.apply(put(b"plain"))
     for command in (put(b"layered"), put(b"plain", "v1"), DeleteManifest(REPOSITORY, DIGESTS[0])):
         node.apply(command)
@@ -368,7 +368,7 @@ def test_lease_holder_list_has_the_index_of_its_last_change(node: StateNode) -> 
     third = node.apply(RemoveLeaseHolder("eu"))
     node.apply(RemoveLeaseHolder("eu"))
     assert node.mod_index(ReadTxn.lease_holders) == third
-    assert node.views.read_local(ReadTxn.lease_holders) == node.state.lease_holders() == ("us",)
+    assert node.views.read_blocking(ReadTxn.lease_holders) == node.state.lease_holders() == ("us",)
 
 
 def test_restored_manifest_and_its_tag_have_the_index_of_the_rollback(node: StateNode) -> None:

@@ -25,7 +25,7 @@ OLD, NEW = image("old"), image("new")
 @pytest.fixture
 def state(node: StateNode) -> Iterator[Timeline]:
     yield Timeline(node)
-    node.views.read_local(lambda txn: txn.inspect(invariants.check))
+    node.views.read_blocking(lambda txn: txn.inspect(invariants.check))
 
 
 def restore(manifest: PutManifest, *, sparse: bool = False) -> MoveTags:

@@ -111,6 +111,6 @@ def test_one_limit_covers_all_images(images: ImageNode, monkeypatch: pytest.Monk
 def test_similar_tags_do_not_count_towards_the_limit_on_attachments(images: ImageNode) -> None:
     tag = signature_tag("app")
     images.run(manifest("app", f"{tag[:-4]}-1", f"{tag[:-4]}-2", tag[:-3]), manifest("sig", tag, tag[:-4]))
-    repository = images.views.read_local(lambda txn: txn.repository_id(REPOSITORY))
+    repository = images.views.read_blocking(lambda txn: txn.repository_id(REPOSITORY))
     found = reachability.attachments(images.connection, repository, digest("app"), 2)
     assert found == [(Tag(tag[:-4]), digest("sig")), (Tag(tag), digest("sig"))]

@@ -55,7 +55,7 @@ def test_removal_and_restore_can_list_each_step_twice(images: ImageNode) -> None
     before = images.tags(), images.manifests()
     images.run(images.removal(*SIGNED_STEPS * 2))
     assert (images.tags(), images.manifests()) == ({}, set())
-    removed = images.views.read_local(lambda txn: events.read_events(txn, None, 99, types="*.deleted").events)
+    removed = images.views.read_blocking(lambda txn: events.read_events(txn, None, 99, types="*.deleted").events)
     assert [event.detail for event in removed] == ["retention"] * len(SIGNED_STEPS)
     images.run(restore(*SIGNED_STEPS[::-1] * 2))
     assert (images.tags(), images.manifests()) == before
@@ -152,7 +152,7 @@ def test_rollback_restores_the_attachments_that_were_removed_with_the_image(imag
     images.run(images.removal(*SIGNED_STEPS), ROLLBACK)
     assert images.tags() == {"v1": "app", SIGNATURE_TAG: "sig"}
     assert images.manifests() == {"app", "sig", "sbom", "sbom-sig"}
-    (sbom,) = images.views.read_local(lambda txn: txn.referrers(REPOSITORY, digest("app"), None, None, 9))
+    (sbom,) = images.views.read_blocking(lambda txn: txn.referrers(REPOSITORY, digest("app"), None, None, 9))
     assert sbom.annotations == {"name": "sbom"}
 
 
@@ -176,7 +176,7 @@ def test_attachments_of_a_deleted_image_are_hidden_and_then_expire(images: Image
     images.run(*SIGNED, manifest("listed", subject="app"), manifest("list", SIGNATURE_TAG[:-4], children=["listed"]))
     images.run(manifest("tagged", "v2", subject="app"), manifest("pinned", subject="app"), pin("pinned"))
     images.run(manifest("other", f"{SIGNATURE_TAG[:-4]}-other"), delete("app"))
-    assert images.views.read_local(lambda txn: txn.referrers(REPOSITORY, digest("app"), None, None, 9)) == []
+    assert images.views.read_blocking(lambda txn: txn.referrers(REPOSITORY, digest("app"), None, None, 9)) == []
     images.run(EXPIRE)
     assert images.manifests(table="deleted_manifests") == {"sig", "sbom", "sbom-sig", "listed", "list"}
     images.run(EXPIRE, EXPIRE)

@@ -27,11 +27,11 @@ def write(node: StateNode, *writes: ResourceWrite, **unchanged: int) -> CommandR
 
 
 def stored(node: StateNode, kind: str = "Toy") -> list[StoredResource]:
-    return node.views.read_local(lambda txn: list_resources(txn, kind))
+    return node.views.read_blocking(lambda txn: list_resources(txn, kind))
 
 
 def events(node: StateNode) -> list[tuple[int, str, str]]:
-    batch = node.views.read_local(lambda txn: read_events(txn, None, 100))
+    batch = node.views.read_blocking(lambda txn: read_events(txn, None, 100))
     return [(event.entry, event.type, event.resource) for event in batch.events]
 
 
@@ -94,7 +94,7 @@ def test_read_depends_on_the_last_change_to_its_kind_only(node: StateNode) -> No
     write(node, ResourceWrite("Toy", "a", ONE))
     deleted_at = write(node, ResourceWrite("Toy", "a", None)).index
     write(node, ResourceWrite("Other", "a", ONE))
-    assert node.views.read_local(lambda txn: get_resource(txn, "Toy", "a")) is None
+    assert node.views.read_blocking(lambda txn: get_resource(txn, "Toy", "a")) is None
     assert node.mod_index(lambda txn: get_resource(txn, "Toy", "a")) == deleted_at
     assert node.mod_index(lambda txn: list_resources(txn, "Toy")) == deleted_at
 
@@ -102,7 +102,10 @@ def test_read_depends_on_the_last_change_to_its_kind_only(node: StateNode) -> No
 def test_list_is_in_ascii_order_and_continues_after_a_name(node: StateNode) -> None:
     write(node, *(ResourceWrite("Toy", name, ONE) for name in ("b", "a.1", "B", "a", "c")))
     assert [each.name for each in stored(node)] == ["B", "a", "a.1", "b", "c"]
-    assert [each.name for each in node.views.read_local(lambda txn: list_resources(txn, "Toy", "a", 2))] == ["a.1", "b"]
+    assert [each.name for each in node.views.read_blocking(lambda txn: list_resources(txn, "Toy", "a", 2))] == [
+        "a.1",
+        "b",
+    ]
 
 
 MERGE = ResourceMerge(0, "", b'{"origin":null}', fields=("disabled",))
@@ -134,4 +137,4 @@ def test_a_merge_needs_all_of_its_conditions(
 def test_values_count_towards_the_events_of_a_share(node: StateNode) -> None:
     write(node, ResourceWrite("Group", "a", b'{"text":"%b"}' % (b"x" * 10 * BYTES_PER_EVENT)))
     assert len(events(node)) == 1
-    assert node.views.read_local(lambda txn: txn.query("SELECT sum(events) FROM event_counts")) == [(11,)]
+    assert node.views.read_blocking(lambda txn: txn.query("SELECT sum(events) FROM event_counts")) == [(11,)]

@@ -35,7 +35,7 @@ def node(tmp_path: Path) -> Iterator[StateNode]:
 
 
 def rows(node: StateNode, columns: str, table: str) -> list[Any]:
-    return sorted(node.views.read_local(lambda txn: txn.query(f"SELECT {columns} FROM {table}")))
+    return sorted(node.views.read_blocking(lambda txn: txn.query(f"SELECT {columns} FROM {table}")))
 
 
 def scan(node: StateNode, job: Job, *packages: str) -> int:

@@ -110,7 +110,10 @@ def test_apply_stops_at_an_unsupported_entry(node: StateNode, tmp_path: Path, ca
 @pytest.mark.usefixtures("next_release", "new_command")
 def test_new_command_applies_in_the_batch_that_raises_the_version(node: StateNode) -> None:
     node.state.apply([entry(2, RaiseClusterVersion(NEXT)), entry(3, NEW_COMMAND)])
-    assert node.views.read_local(lambda txn: (txn.cluster_version, events.controller_cursor(txn, "test"))) == (NEXT, 1)
+    assert node.views.read_blocking(lambda txn: (txn.cluster_version, events.controller_cursor(txn, "test"))) == (
+        NEXT,
+        1,
+    )
 
 
 @pytest.mark.usefixtures("next_release")

@@ -387,7 +387,7 @@ def test_reader_keeps_working_across_writer_restart(node: Node) -> None:
     node.state.close()
     assert node.reads.tags(APP, None, 10) == ["t"]
     late = StateReader(node.directory)
-    assert late.read_local(lambda txn: txn.tags(APP, None, 10)) == ["t"]
+    assert late.read_blocking(lambda txn: txn.tags(APP, None, 10)) == ["t"]
     late.close()
     node.state = StateMachine.open(node.directory, "cluster")
     index = node.apply(put(APP, b"m", "u"))
@@ -414,4 +414,6 @@ def test_push_time_comes_from_the_proposer_clock(node: Node) -> None:
     """Log time advances by at most a minute per command, so it lags when there are few writes."""
     index = node.state.applied + 1
     node.state.apply([Entry(index, encode(Envelope(1, index, 0, 86_400_000, record(APP, b"a"))))])
-    assert node.reader.read_local(lambda txn: txn.blob_metadata(typed_digest(b"a"))) == BlobMetadata(1, 86_400_000, b"")
+    assert node.reader.read_blocking(lambda txn: txn.blob_metadata(typed_digest(b"a"))) == BlobMetadata(
+        1, 86_400_000, b""
+    )

@@ -79,7 +79,7 @@ def config_of(node: NodeProcess) -> Config:
 
 def roles(node: NodeProcess) -> dict[str, str]:
     with closing(StateReader(node.data_dir / "state")) as reader:
-        membership = reader.read_local(get_membership) or Membership("", 0, ())
+        membership = reader.read_blocking(get_membership) or Membership("", 0, ())
     return {each.name: each.role for each in membership.members}
 
 
@@ -200,7 +200,7 @@ def test_new_cluster_takes_back_a_removed_member_and_one_whose_certificate_has_e
     eventually(lambda: len(list(us.data_dir.glob("keys/*"))) == 2)
     us.stop()
     with closing(StateReader(us.data_dir / "state")) as reader:
-        stored = reader.read_local(lambda txn: get_authority(txn, config_of(us).cluster.id))
+        stored = reader.read_blocking(lambda txn: get_authority(txn, config_of(us).cluster.id))
     assert stored
     unused: Any = None
     signer = asyncio.run(stored.signer.decrypt(Keyring(KeyFiles(config_of(us)), unused, unused, unused)))
@@ -260,7 +260,7 @@ def test_running_member_with_an_unreachable_peer_api_is_replaced_only_after_its_
     launch(new, read_runbook("manage-members.md", "Replace a member"), "cluster join", token)
     wait_ready(new)
     with closing(StateReader(new.data_dir / "state")) as reader:
-        membership = reader.read_local(get_membership)
+        membership = reader.read_blocking(get_membership)
     assert membership
     assert {member.name: member.lease for member in membership.members} == {"eu-1": True, "us-1": False}
 

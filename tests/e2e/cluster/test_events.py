@@ -176,7 +176,7 @@ def list_events(client: httpx.Client, after: str = "") -> list[Event]:
 def has_reported_all_tags(node: NodeProcess) -> bool:
     """Return whether the node has applied the `image.replicated` event of every region for every tag."""
     with closing(StateReader(node.data_dir / "state")) as reader:
-        rows = reader.read_local(lambda txn: txn.query("SELECT replicated FROM tags"))
+        rows = reader.read_blocking(lambda txn: txn.query("SELECT replicated FROM tags"))
     return all(sorted(regions.split()) == sorted(REGIONS) for (regions,) in rows)
 
 

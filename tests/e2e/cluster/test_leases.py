@@ -340,7 +340,7 @@ def test_metrics_report_leases_and_reads(regions: IsolatedRegions) -> None:
 
 def open_intents(regions: IsolatedRegions, region: int) -> list[Intent]:
     with closing(StateReader(regions.nodes[region].data_dir / "state")) as state:
-        return state.read_local(partial(intents_on, repository=None))
+        return state.read_blocking(partial(intents_on, repository=None))
 
 
 @pytest.mark.slow

@@ -64,7 +64,7 @@ def push(client: httpx.Client, tag: str) -> list[str]:
 def push_with_copies(cluster: ProcessCluster, client: httpx.Client, count: int) -> None:
     digests = [Digest.parse(text) for number in range(count) for text in push(client, f"v{number}")]
     with closing(StateReader(cluster["eu"].data_dir / "state")) as state:
-        eventually(lambda: state.read_local(lambda txn: all(len(txn.blob_locations(blob)) == 2 for blob in digests)))
+        eventually(lambda: state.read_blocking(lambda txn: all(len(txn.blob_locations(blob)) == 2 for blob in digests)))
 
 
 def assert_within_budget_of_pushes(work: Work) -> None:

@@ -37,8 +37,8 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ProcessCluster
 def holders(node: NodeProcess, digest: str) -> set[str]:
     """Return the members in whose stores the log records a blob."""
     with closing(StateReader(node.data_dir / "state")) as reader:
-        stores = reader.read_local(lambda txn: txn.blob_locations(Digest.parse(digest)))
-        return {record.member for record in reader.read_local(published_stores) if record.store in stores}
+        stores = reader.read_blocking(lambda txn: txn.blob_locations(Digest.parse(digest)))
+        return {record.member for record in reader.read_blocking(published_stores) if record.store in stores}
 
 
 @needs_witness

@@ -94,7 +94,7 @@ def test_acknowledged_writes_survive_a_restart(tmp_path: Path, number: signal.Si
         (tmp_path / "metadata.sock").unlink(missing_ok=True)
     state_reader = StateReader(tmp_path / "state")
     assert state_reader.applied() == last
-    assert not state_reader.read_local(lambda txn: txn.has_repository(RepositoryName("team/app")))
+    assert not state_reader.read_blocking(lambda txn: txn.has_repository(RepositoryName("team/app")))
     state_reader.close()
 
 

@@ -25,7 +25,7 @@ from tests.support.waiting import eventually
 
 def query(node: NodeProcess, text: str) -> list[Any]:
     with closing(StateReader(node.data_dir / "state")) as reader:
-        return reader.read_local(lambda txn: txn.query(text))
+        return reader.read_blocking(lambda txn: txn.query(text))
 
 
 def advisory_ids(node: NodeProcess) -> list[str]:

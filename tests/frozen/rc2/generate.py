@@ -155,7 +155,7 @@ def read_state(node, function):
 
 def has_kind(node, kind):
     query = "SELECT 1 FROM resource_kinds WHERE kind = ?"
-    return read_state(node, lambda reader: reader.read_local(lambda txn: txn.query(query, kind)))
+    return read_state(node, lambda reader: reader.read_blocking(lambda txn: txn.query(query, kind)))
 
 
 def fill_cluster(nodes, output):

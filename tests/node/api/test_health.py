@@ -69,7 +69,7 @@ async def client_of(node: FakeNode) -> AsyncIterator[httpx.AsyncClient]:
     probe = HealthProbe(
         cast(Any, node),
         cast(Any, node),
-        Mock(read_local=node.read_state),
+        Mock(read_blocking=node.read_state),
         withdrawal=lambda: node.withdrawal,
         has_peers=lambda: node.has_peers,
     )

@@ -85,10 +85,10 @@ class World:
         resources = [
             stored
             for kind in KINDS
-            for stored in services.state.read_local(lambda txn, name=kind.name: list_resources(txn, name))  # type: ignore[misc]
+            for stored in services.state.read_blocking(lambda txn, name=kind.name: list_resources(txn, name))  # type: ignore[misc]
             if not is_own(stored.kind, stored.name, stored.spec)
         ]
-        progress = services.state.read_local(webhook_progress)
+        progress = services.state.read_blocking(webhook_progress)
         cursors = {name: value for name, value in progress.items() if split_name(name)[0] != OWN}
         events = await self.node.admin.items("/events", repositories=f"{VICTIM}/**")
         return resources, cursors, events

@@ -197,7 +197,7 @@ def test_every_use_of_content_is_classified() -> None:
         "await open_store(config, identity, stack)",
         "await store.open(digest)",
         "ReadGrant(repository, digest, '')",
-        "await context.propose(commands.PutManifest(repository))",
+        "await context.propose_or_raise(commands.PutManifest(repository))",
         "txn.manifest(repository, digest)",
         "txn.query('SELECT c.bytes FROM contents c')",
     ],

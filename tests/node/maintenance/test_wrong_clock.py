@@ -151,7 +151,7 @@ async def test_jump_does_not_shorten_the_grace_periods(tmp_path: Path, monkeypat
     async with store_with_log(tmp_path) as node, node.collecting(3600) as rounds:
         marked, unlinked = await node.push(b"marked", b"unlinked")
         await node.log.propose(DeleteBlob(APP, unlinked))
-        await until(lambda: node.views.read_local(lambda txn: is_marked(txn, APP, marked)))
+        await until(lambda: node.views.read_blocking(lambda txn: is_marked(txn, APP, marked)))
         advance_wall_clock(monkeypatch, DAY_SECONDS)
         rounds_before = rounds()
         await until(lambda: rounds() > rounds_before + 2)

@@ -101,7 +101,7 @@ async def create(api: ManagedNode, names: str) -> None:
 
 
 def saved_cursor(api: ManagedNode) -> int | None:
-    return api.services.state.read_local(lambda txn: controller_cursor(txn, "job"))
+    return api.services.state.read_blocking(lambda txn: controller_cursor(txn, "job"))
 
 
 @pytest.mark.parametrize("status", [{"leader": "us-1"}, {"leader": None}, {"caught_up": False}], ids=str)
@@ -237,7 +237,7 @@ async def test_controller_waits_for_its_cluster_version(api: ManagedNode, monkey
 
 async def test_controller_is_the_actor_of_its_commands(api: ManagedNode) -> None:
     async def write(context: ControllerContext) -> None:
-        await context.propose(WriteResources((ResourceWrite("Toy", "a", b"{}"),)))
+        await context.propose_or_raise(WriteResources((ResourceWrite("Toy", "a", b"{}"),)))
 
     async with running(api, Controller("job", write)):
         await until(lambda: api.items("/events"))
@@ -255,7 +255,7 @@ async def test_periodic_work_waits_for_acknowledged_writes_each_time(api: Manage
 async def test_controller_reads_resources_with_their_secrets(api: ManagedNode) -> None:
     await api.apply(document("Hook", "a", {"url": "x", "token": "secret"}), document("Hook", "b", {"url": "y"}))
     assert await context_of(api, FakeMetadata()).resources(HOOK) == {"a": Hook("x", "secret"), "b": Hook("y")}
-    assert api.services.state.read_local(lambda txn: HOOK.get(txn, "a")) == Hook("x")
+    assert api.services.state.read_blocking(lambda txn: HOOK.get(txn, "a")) == Hook("x")
 
 
 async def test_controller_with_its_own_cursor_learns_what_it_missed_and_saves_nothing(api: ManagedNode) -> None:

@@ -15,17 +15,17 @@ async def test_pool_reuses_a_reader_unless_it_is_busy_or_has_failed(tmp_path: Pa
     pool = ReaderPool(tmp_path / "state")
 
     def connection() -> object:
-        return pool.read_local(lambda txn: txn.inspect(lambda opened: opened))
+        return pool.read_blocking(lambda txn: txn.inspect(lambda opened: opened))
 
     async with standalone_replica(tmp_path):
         first = connection()
         assert connection() is first
 
         with pytest.raises(ZeroDivisionError):
-            pool.read_local(lambda _: 1 / 0)
+            pool.read_blocking(lambda _: 1 / 0)
         second = connection()
         assert second is not first
-        assert pool.read_local(lambda _: connection()) is not second
+        assert pool.read_blocking(lambda _: connection()) is not second
         pool.close_idle()
 
 

@@ -28,7 +28,7 @@ def recover(config: Config) -> Membership:
     with offline.new_cluster(config, NodeIdentity.from_config(config)):
         pass
     with closing(StateReader(config.data / "state")) as reader:
-        membership = reader.read_local(get_membership)
+        membership = reader.read_blocking(get_membership)
     assert membership is not None
     return membership
 
@@ -60,4 +60,4 @@ def test_nothing_changes_if_the_operator_declines(config: Config) -> None:
     with pytest.raises(KeyboardInterrupt), offline.new_cluster(config, NodeIdentity.from_config(config)):
         raise KeyboardInterrupt
     with closing(StateReader(config.data / "state")) as reader:
-        assert (reader.read_local(get_membership), sorted(config.data.iterdir())) == (before, entries)
+        assert (reader.read_blocking(get_membership), sorted(config.data.iterdir())) == (before, entries)

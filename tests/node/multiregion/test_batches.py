@@ -115,7 +115,9 @@ async def test_prefetch_of_a_purged_blob_stores_nothing(cluster: InProcessCluste
     async with two_regions(cluster) as (eu, us):
         await eu.push(b"purged")
         digest = Digest.parse(await us.record_blob(b"purged", eu.store_id))
-        request = us.state_reader.read_local(lambda txn: build_blob_request(txn, digest, len(b"purged"), us.store_id))
+        request = us.state_reader.read_blocking(
+            lambda txn: build_blob_request(txn, digest, len(b"purged"), us.store_id)
+        )
         await us.proposer.propose(DeleteBlob(RepositoryName(REPOSITORY), digest))
 
         us.fetcher.prefetch([request])

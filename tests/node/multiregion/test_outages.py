@@ -32,7 +32,9 @@ class Leader:
 
         cluster.probe = probe_without_those_down
         read = node.management.read
-        self.tracker = outages.OutageTracker(Mock(cluster=cluster, read_local=read, propose=node.proposer.propose))
+        self.tracker = outages.OutageTracker(
+            Mock(cluster=cluster, read_local=read, propose_or_raise=node.proposer.propose)
+        )
 
     async def run_rounds(self, count):
         for _ in range(count):
@@ -57,7 +59,7 @@ async def test_copy_stops_counting_after_a_long_outage_only(cluster, monkeypatch
         await store_at(leader, b"in eu and us", eu, us)
         leader.down = {"us"}
         await leader.run_rounds(2)
-        assert list(eu.state_reader.read_local(store_outages)) == [us.store_id]
+        assert list(eu.state_reader.read_blocking(store_outages)) == [us.store_id]
         assert await leader.targets(b"in eu and us") == []
 
         monkeypatch.setattr(outages, "ABANDON_SECONDS", 0)
@@ -66,7 +68,7 @@ async def test_copy_stops_counting_after_a_long_outage_only(cluster, monkeypatch
 
         leader.down = set()
         await leader.run_rounds(1)
-        assert eu.state_reader.read_local(store_outages) == {}
+        assert eu.state_reader.read_blocking(store_outages) == {}
         assert await leader.targets(b"in eu and us") == []
 
 

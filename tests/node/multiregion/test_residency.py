@@ -183,7 +183,7 @@ async def test_blob_deleted_during_copy_request_is_not_relinked(cluster: InProce
 
         async with run_enforcer(eu, delete):
             await until(lambda: not eu.blobs.contains(removed))
-        assert not eu.registry._views.read_local(lambda txn: txn.blob(RepositoryName(REPOSITORY), deleted))
+        assert not eu.registry._views.read_blocking(lambda txn: txn.blob(RepositoryName(REPOSITORY), deleted))
 
 
 @on_uvloop

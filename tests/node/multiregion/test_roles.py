@@ -34,7 +34,7 @@ async def test_edge_that_is_switched_off_blocks_neither_a_new_key_nor_the_clock_
 async def test_limited_roles_get_no_scans_and_open_no_write_intents(cluster: InProcessCluster) -> None:
     job = Job(JobKind.SCAN, RepositoryName("team/app"), typed_digest(b"image"))
     async with first_region(cluster) as eu:
-        read_local = eu.management.state.read_local
+        read_local = eu.management.state.read_blocking
         for role in get_args(Role):
             await set_roles([eu], eu=role)
             assert read_local(lambda txn: choose_member(txn, job)) == (NO_MEMBER if role in LIMITED_ROLES else "eu")

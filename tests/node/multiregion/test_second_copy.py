@@ -152,4 +152,4 @@ async def test_layer_that_is_pushed_again_after_its_deletion_is_recorded_at_once
         digest = await eu.push(b"deleted and pushed again")
         assert (await eu.client.delete(f"/v2/{REPOSITORY}/blobs/{digest}")).status_code == 202
         await eu.push(b"deleted and pushed again")
-        assert eu.state_reader.read_local(lambda txn: txn.repositories_with(Digest.parse(digest), 1)) == [REPOSITORY]
+        assert eu.state_reader.read_blocking(lambda txn: txn.repositories_with(Digest.parse(digest), 1)) == [REPOSITORY]

@@ -307,4 +307,4 @@ async def test_failure_of_only_source_returns_503_with_digest(
         assert (answer.status_code, error_code(answer)) == (503, "UNAVAILABLE")
         assert answer.json()["errors"][0]["detail"]["digest"] == digest
         assert int(answer.headers["retry-after"]) > 0
-        assert us.state_reader.read_local(lambda txn: txn.blob_locations(typed_digest(content))) == [ap.store]
+        assert us.state_reader.read_blocking(lambda txn: txn.blob_locations(typed_digest(content))) == [ap.store]

@@ -52,7 +52,7 @@ async def test_blob_that_its_holder_cannot_deliver_must_be_uploaded_again(cluste
         assert [(await us.client.head(url)).status_code, (await us.client.post(mount)).status_code] == [404, 202]
         await us.push(b"layer")
         assert (await us.client.head(url)).status_code == 200
-        locations = us.state_reader.read_local(lambda txn: txn.blob_locations(Digest.parse(digest)))
+        locations = us.state_reader.read_blocking(lambda txn: txn.blob_locations(Digest.parse(digest)))
         assert set(locations) == {eu.store_id, us.store_id}
 
 

@@ -37,7 +37,7 @@ class LaggingConsistency(NoFastReads):
         self.reads += 1
         if self.reads == 1:
             await self._remote_write()
-        return self._views.read_local(query)
+        return self._views.read_blocking(query)
 
 
 LAYER = b"layer"
@@ -178,7 +178,7 @@ async def test_mount_relinks_blob_deleted_on_another_member(tmp_path: Path) -> N
         assert await make_registry(replica, views, lagging).mount_blob(
             CONTINUATION, APP, digest, RepositoryName("other")
         )
-        assert views.read_local(lambda txn: txn.blob(APP, digest))
+        assert views.read_blocking(lambda txn: txn.blob(APP, digest))
         assert lagging.reads == 1
 
 

@@ -41,10 +41,10 @@ def test_changed_manifest_is_not_returned(tmp_path: Path, module: str) -> None:
     assert put.content
 
     with closing(StateReader(tmp_path)) as reader:
-        assert reader.read_local(lambda txn: LOADERS[module](txn, put.repository, put.digest))
+        assert reader.read_blocking(lambda txn: LOADERS[module](txn, put.repository, put.digest))
         damage.change_manifest(tmp_path, put.content)
         with pytest.raises(ManifestDamaged):
-            reader.read_local(lambda txn: LOADERS[module](txn, put.repository, put.digest))
+            reader.read_blocking(lambda txn: LOADERS[module](txn, put.repository, put.digest))
     assert read_damage(tmp_path)
 
 

@@ -58,8 +58,8 @@ async def test_manifests_that_children_share_are_read_once(node: InProcessNode, 
             txn._connection.set_progress_handler(None, 1)
         return len(instructions)
 
-    for_one = node.state_reader.read_local(partial(count_instructions, children[:1]))
-    for_all = node.state_reader.read_local(partial(count_instructions, children))
+    for_one = node.state_reader.read_blocking(partial(count_instructions, children[:1]))
+    for_all = node.state_reader.read_blocking(partial(count_instructions, children))
     assert for_all < 3 * for_one
 
 
@@ -68,13 +68,13 @@ async def test_children_share_the_limits(
     node: InProcessNode, images: list[bytes], monkeypatch: pytest.MonkeyPatch, limit: str
 ) -> None:
     monkeypatch.setattr(gate, limit, 10)
-    assert node.state_reader.read_local(partial(referenced_blobs, images[:10]))
+    assert node.state_reader.read_blocking(partial(referenced_blobs, images[:10]))
     with pytest.raises(InvalidManifest):
-        node.state_reader.read_local(partial(referenced_blobs, images[:11]))
+        node.state_reader.read_blocking(partial(referenced_blobs, images[:11]))
 
 
 async def test_referrers_of_children_are_included(node: InProcessNode, images: list[bytes]) -> None:
     await node.push_blob("a", b"signature")
     await push(node, [image_of(b"signature", subject=descriptor_of(images[0], IMAGE_MANIFEST))])
-    found = node.state_reader.read_local(partial(referenced_blobs, images))
+    found = node.state_reader.read_blocking(partial(referenced_blobs, images))
     assert found == {typed_digest(b"config"), typed_digest(b"signature")}

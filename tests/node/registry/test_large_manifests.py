@@ -41,7 +41,7 @@ def image_of(count: int, template: bytes = SHA256) -> bytes:
 
 
 def referenced_blobs(node: InProcessNode, content: bytes) -> set[Digest]:
-    rows = node.state_reader.read_local(
+    rows = node.state_reader.read_blocking(
         lambda txn: txn.image_blobs(REPOSITORY, Digest.parse(digest_of(content)), 1 << 30).blobs
     )
     return {digest for digest, _ in rows}

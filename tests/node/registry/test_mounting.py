@@ -26,7 +26,7 @@ async def test_mount_unmarks_blob_marked_for_collection(tmp_path: Path) -> None:
         await registry.uploads.push(CONTINUATION, APP, single_chunk(b"content"), digest)
         await Proposer(replica, "collector").propose(MarkBlobs(APP, (digest,), views.applied()))
         assert await registry.mount_blob(CONTINUATION, APP, digest, None)
-        assert not views.read_local(lambda txn: is_marked(txn, APP, digest))
+        assert not views.read_blocking(lambda txn: is_marked(txn, APP, digest))
 
 
 class UnavailableStore(MemoryStore):
@@ -72,6 +72,6 @@ async def test_repeated_upload_commit_unmarks_blob_and_requires_its_data(tmp_pat
         await finish(registry, token)
         await Proposer(replica, "collector").propose(MarkBlobs(APP, (digest,), views.applied()))
         await finish(registry, token)
-        assert not views.read_local(lambda txn: is_marked(txn, APP, digest))
+        assert not views.read_blocking(lambda txn: is_marked(txn, APP, digest))
         with pytest.raises(UploadUnknown):
             await finish(make_registry(replica, views), token)  # This store has the same ID, but has lost the data.

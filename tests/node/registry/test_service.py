@@ -162,7 +162,7 @@ async def test_optional_references_are_protected_from_collection_once_pushed(tmp
         await collector.propose(MarkBlobs(APP, (absent,), views.applied()))
         await registry.push_manifest(APP, pushed)
         await collector.propose(SweepBlobs(APP, (config, layer, absent), clock.wall_ms()))
-        assert not views.read_local(lambda txn: txn.missing(APP, (config, layer, absent), ()))
+        assert not views.read_blocking(lambda txn: txn.missing(APP, (config, layer, absent), ()))
 
 
 async def test_marked_blob_is_available_for_half_of_grace_period(
@@ -206,7 +206,7 @@ async def test_marked_blob_is_unavailable_if_durability_wait_could_outlast_it(
 
 def move_tag_command(views: StateReader, digest: Digest) -> PutManifest:
     """Return a command that points the tag V1 at an existing manifest."""
-    found = views.read_local(lambda txn: txn.manifest(APP, digest))
+    found = views.read_blocking(lambda txn: txn.manifest(APP, digest))
     assert found
     facts = parse_manifest(found[1], PLAIN_MEDIA_TYPE).facts
     return PutManifest(APP, digest, len(found[1]), found[1], facts, (V1,), None, False)

@@ -43,7 +43,7 @@ class CountingConsistency(NoFastReads):
 
     async def read(self, query: Callable[[ReadTxn], T]) -> T:
         self.reads += 1
-        return self._views.read_local(query)
+        return self._views.read_blocking(query)
 
 
 def image(layer: Digest, condition: Condition | None = None) -> ManifestPush:

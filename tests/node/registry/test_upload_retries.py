@@ -164,7 +164,7 @@ def memory_client(style: Style, blob_bytes: int = MIB) -> ModelClient:
 
 @pytest.fixture
 def no_log(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(writer, "propose", AsyncMock())
+    monkeypatch.setattr(writer, "propose_or_raise", AsyncMock())
 
 
 SCENARIOS: dict[str, list[Step]] = {
@@ -242,7 +242,7 @@ async def test_final_put_is_resent_after_log_failure(
     client = await client_of(node, style).begin()
     await client.patch(A, A)
     with monkeypatch.context() as failing:
-        failing.setattr(writer, "propose", AsyncMock(side_effect=LogError("no quorum")))
+        failing.setattr(writer, "propose_or_raise", AsyncMock(side_effect=LogError("no quorum")))
         for _ in range(2):
             with pytest.raises(LogError):
                 await client.put(A + A + B, B)
@@ -256,7 +256,7 @@ async def test_stalled_retry_of_final_put_releases_committed_upload(
     monkeypatch.setattr(upload_retries, "STALL_SECONDS", 0.05)
     client, has_started = await client_of(node, FOLLOWER).begin(), asyncio.Event()
     with monkeypatch.context() as failing, pytest.raises(LogError):  # noqa: PT012
-        failing.setattr(writer, "propose", AsyncMock(side_effect=LogError("no quorum")))
+        failing.setattr(writer, "propose_or_raise", AsyncMock(side_effect=LogError("no quorum")))
         await client.put(A, A)
 
     async def stalling() -> AsyncIterator[bytes]:
@@ -376,7 +376,7 @@ def plans(bodies: st.SearchStrategy[bytes]) -> st.SearchStrategy[list[Step]]:
 
 def run_push(style: Style, steps: Sequence[Step]) -> None:
     with pytest.MonkeyPatch.context() as monkeypatch:
-        monkeypatch.setattr(writer, "propose", AsyncMock())
+        monkeypatch.setattr(writer, "propose_or_raise", AsyncMock())
         asyncio.run(memory_client(style).push(steps))
 
 

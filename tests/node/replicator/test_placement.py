@@ -84,7 +84,7 @@ class RegionNode:
             fails, self.failing_reads = 0 in self.failing_reads, {number - 1 for number in self.failing_reads}
             if fails:
                 raise apsw.IOError("disk I/O error")
-            return self.node.views.read_local(function)
+            return self.node.views.read_blocking(function)
 
         return run()
 
@@ -362,4 +362,4 @@ async def test_rule_of_a_project_scans_only_that_project(us: RegionNode, monkeyp
     assert {*await us.fetch_planned(*contents, b"layer")} == {*map(typed_digest, (*contents, b"layer"))}
     assert us.controller._backlog is backlog
     assert us.controller.report.complete
-    assert us.controller.report.policy == us.node.views.read_local(ReadTxn.policy).version
+    assert us.controller.report.policy == us.node.views.read_blocking(ReadTxn.policy).version

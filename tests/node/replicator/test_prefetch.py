@@ -54,13 +54,13 @@ async def planned_digests(
 
     If `since` is given, that policy has become active after the caller read `policy`.
     """
-    active = node.views.read_local(ReadTxn.policy)
+    active = node.views.read_blocking(ReadTxn.policy)
     if active.policy != (since or policy):
         node.apply(replace_policy(node.views, since or policy))
 
     def read(function: Callable[[ReadTxn], T]) -> Awaitable[T]:
         async def run() -> T:
-            return node.views.read_local(function)
+            return node.views.read_blocking(function)
 
         return run()
 

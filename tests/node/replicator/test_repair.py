@@ -42,7 +42,7 @@ class RegionNode:
 
     def read(self, function: Callable[[ReadTxn], T]) -> Awaitable[T]:
         async def run() -> T:
-            return self.node.views.read_local(function)
+            return self.node.views.read_blocking(function)
 
         return run()
 

@@ -47,7 +47,7 @@ class Members:
 
     def recorded(self) -> list[str]:
         """Return the ids of the keys that are recorded in the log."""
-        return [each.name for each in self._services.state.read_local(lambda txn: list_resources(txn, KEY_KIND))]
+        return [each.name for each in self._services.state.read_blocking(lambda txn: list_resources(txn, KEY_KIND))]
 
     def key_file(self, name: str, key_id: str) -> Path:
         return self._directory / name / "keys" / key_id

@@ -33,7 +33,7 @@ def hook(name: str = "ci", **spec: Any) -> Json:
 
 def encrypted(api: ManagedNode, name: str = "ci") -> str:
     """Return the token as it is stored, or an empty string if there is none."""
-    stored = api.services.state.read_local(lambda txn: get_resource(txn, "Hook", name))
+    stored = api.services.state.read_blocking(lambda txn: get_resource(txn, "Hook", name))
     assert stored
     return str(json.loads(stored.spec).get("token", ""))
 

@@ -77,7 +77,7 @@ class Registry:
         tags = (Tag(tag),) if tag else ()
         command = PutManifest(APP, typed_digest(content), len(content), content, facts, tags, None, sparse=False)
         self.node.apply(command)
-        assert self.node.views.read_local(lambda txn: txn.resolve(APP, command.digest))
+        assert self.node.views.read_blocking(lambda txn: txn.resolve(APP, command.digest))
         self.planned()
         return content
 
@@ -85,7 +85,7 @@ class Registry:
         """Finish the scan, and return all blobs that it has planned so far."""
         while True:
             advance = partial(self.scan.advance, cursor=self.cursor, new_limit=NO_LIMIT, old_limit=NO_LIMIT)
-            cursor, fetches = self.node.views.read_local(advance)
+            cursor, fetches = self.node.views.read_blocking(advance)
             self.fetches += fetches
             if cursor == self.cursor:
                 return {self.names[fetch.digest] for fetch in self.fetches}
@@ -93,7 +93,7 @@ class Registry:
 
     def required(self) -> set[str]:
         """Return the required blobs, on which the scan of new pushes, a full scan and eviction must agree."""
-        protected = self.node.views.read_local(
+        protected = self.node.views.read_blocking(
             lambda txn: {name for digest, name in self.names.items() if self.scan.requires(txn, digest)}
         )
         assert self.planned() == protected
@@ -312,7 +312,7 @@ def test_required_part_is_the_union_of_the_rules_of_a_region(registry: Registry)
 
     def parts(*rules: ReplicationRule) -> dict[str, scan.RequiredPart]:
         policy = ReplicationPolicy(rules=rules)
-        return registry.node.views.read_local(lambda txn: required_parts(txn, policy, APP, typed_digest(index)))
+        return registry.node.views.read_blocking(lambda txn: required_parts(txn, policy, APP, typed_digest(index)))
 
     part = parts(rule("linux/amd64"), rule("linux/arm64", name="arm"), rule(name="unmatched", tags=("v2",)))["us"]
     assert part.platforms == ("linux/amd64", "linux/arm64")

@@ -77,10 +77,10 @@ def test_incremental_scan_finds_every_required_blob(
                     state.apply([entry])
                 if entry is None or data.draw(st.booleans()):
                     advance = partial(scan.advance, cursor=cursor, new_limit=NO_LIMIT, old_limit=NO_LIMIT)
-                    before, (cursor, fetches) = cursor, reader.read_local(advance)
+                    before, (cursor, fetches) = cursor, reader.read_blocking(advance)
                     planned |= {fetch.digest for fetch in fetches}
             assert (cursor, fetches) == (before, [])
-            assert planned >= reader.read_local(lambda txn: required_blobs(txn, policy, "us"))
+            assert planned >= reader.read_blocking(lambda txn: required_blobs(txn, policy, "us"))
 
 
 @pytest.fixture
@@ -98,7 +98,7 @@ class Scanner:
         self._cursor = ScanCursor(1, node.state.applied, node.state.applied)
 
     def advance(self, new_limit: int = NO_LIMIT, old_limit: int = NO_LIMIT) -> set[Digest]:
-        self._cursor, fetches = self._reader.read_local(
+        self._cursor, fetches = self._reader.read_blocking(
             lambda txn: self._scan.advance(txn, self._cursor, new_limit=new_limit, old_limit=old_limit)
         )
         return {fetch.digest for fetch in fetches}
@@ -160,7 +160,7 @@ def test_requires_reports_blobs_of_required_images(node: StateNode) -> None:
 
     def required(region: str = "us") -> list[bool]:
         regional_scan = replace(result, region=region)
-        return node.views.read_local(lambda txn: [regional_scan.requires(txn, blob.digest) for blob in BLOBS[:3]])
+        return node.views.read_blocking(lambda txn: [regional_scan.requires(txn, blob.digest) for blob in BLOBS[:3]])
 
     assert required() == [False] * 3
     node.apply(put(b"index", "v1"))
@@ -180,7 +180,7 @@ def test_placement_does_not_load_parent_indexes_into_memory(node: StateNode, sel
         node.apply(PutManifest(R, typed_digest(content), len(content), content, facts, (tag,), None, sparse=True))
     tracemalloc.start()
     try:
-        result = node.views.read_local(lambda txn: placement_of(txn, policy, R, typed_digest(b"plain")))
+        result = node.views.read_blocking(lambda txn: placement_of(txn, policy, R, typed_digest(b"plain")))
         assert tracemalloc.get_traced_memory()[1] < 1_000_000
     finally:
         tracemalloc.stop()
@@ -195,7 +195,7 @@ def test_rule_matches_artifact_type_of_manifest_without_subject(
         rules=(ReplicationRule(name="x", repositories=("**",), types=(pattern,), regions=("us",)),)
     )
     digest = apply_image(node, b"the config has the type application/x")
-    assert {*node.views.read_local(lambda txn: placement_of(txn, policy, APP, digest)).requirements} == regions
+    assert {*node.views.read_blocking(lambda txn: placement_of(txn, policy, APP, digest)).requirements} == regions
 
 
 def test_blob_is_allowed_if_any_of_its_repositories_allows_it(node: StateNode) -> None:
@@ -204,7 +204,7 @@ def test_blob_is_allowed_if_any_of_its_repositories_allows_it(node: StateNode) -
     residency_rules = tuple(ResidencyRule(repositories=(name,), denied_regions=("ap",)) for name in ("r", "s"))
 
     def allowed(region: str) -> bool:
-        return node.views.read_local(lambda txn: is_allowed(txn, region, blob))
+        return node.views.read_blocking(lambda txn: is_allowed(txn, region, blob))
 
     assert allowed("ap")
     node.apply(replace_policy(node.views, ReplicationPolicy(residency=residency_rules)))
@@ -213,7 +213,7 @@ def test_blob_is_allowed_if_any_of_its_repositories_allows_it(node: StateNode) -
     assert not allowed("ap")
     node.apply(MountBlob(RepositoryName("t"), blob, R))
     assert allowed("ap")
-    assert node.views.read_local(lambda txn: is_allowed(txn, "eu", typed_digest(b"never")))
+    assert node.views.read_blocking(lambda txn: is_allowed(txn, "eu", typed_digest(b"never")))
 
 
 def test_residency_check_tries_few_repositories_first(node: StateNode, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -226,7 +226,7 @@ def test_residency_check_tries_few_repositories_first(node: StateNode, monkeypat
     def allowed(denied_repository: str) -> bool:
         rule = ResidencyRule(repositories=(denied_repository,), denied_regions=("ap",))
         node.apply(replace_policy(node.views, ReplicationPolicy(residency=(rule,))))
-        return node.views.read_local(lambda txn: is_allowed(txn, "ap", BLOBS[0].digest))
+        return node.views.read_blocking(lambda txn: is_allowed(txn, "ap", BLOBS[0].digest))
 
     assert allowed("r")  # The other repositories allow the blob.
     monkeypatch.setattr(scan_module, "MAX_REPOSITORIES", 0)

@@ -134,13 +134,13 @@ class LogWriter:
 
     def version_of(self, *kinds: str) -> int:
         """Return the index of the last change to any resource of these kinds."""
-        return self._reader.read_local(lambda txn: txn.kind_mod_index(*kinds))
+        return self._reader.read_blocking(lambda txn: txn.kind_mod_index(*kinds))
 
     def id_of(self, repository: RepositoryName) -> int:
-        return self._reader.read_local(lambda txn: txn.repository_id(repository)) or 0
+        return self._reader.read_blocking(lambda txn: txn.repository_id(repository)) or 0
 
     def next_cursor(self) -> int:
-        return self._reader.read_local(latest_cursor) + 1
+        return self._reader.read_blocking(latest_cursor) + 1
 
     def append(self, envelope: Envelope[Command]) -> CommandResult:
         return self._append(Entry(self.last_index + 1, encode(envelope)))

@@ -13,4 +13,4 @@ class SingleReads:
         self._reader = reader
 
     def __getattr__(self, name: str) -> Callable[..., Any]:
-        return lambda *args, **kwargs: self._reader.read_local(lambda txn: getattr(txn, name)(*args, **kwargs))
+        return lambda *args, **kwargs: self._reader.read_blocking(lambda txn: getattr(txn, name)(*args, **kwargs))

@@ -30,7 +30,7 @@ class Timeline:
     def __init__(self, node: StateNode) -> None:
         self.node = node
         self.now_ms = START_MS
-        self.read = node.views.read_local
+        self.read = node.views.read_blocking
 
     def envelope(self, command: Command) -> Envelope[Command]:
         """Return the envelope in which the command would be applied next."""

@@ -14,7 +14,7 @@ from tests.support.consensus.policies import write_policy
 
 def replace_policy(views: StateReader, policy: ReplicationPolicy) -> WriteResources:
     """Return a command that writes the resources of `policy`, and deletes all other policy resources in `views`."""
-    stored = views.read_local(lambda txn: [each for kind in POLICY_KINDS for each in list_resources(txn, kind)])
+    stored = views.read_blocking(lambda txn: [each for kind in POLICY_KINDS for each in list_resources(txn, kind)])
     writes = {(each.kind, each.name): ResourceWrite(each.kind, each.name, None) for each in stored}
     writes |= {(each.kind, each.name): each for each in write_policy(policy).writes}
     return WriteResources(tuple(writes.values()))

@@ -85,7 +85,7 @@ async def form_cluster(*nodes: ClusterNode, default_copies: int = 1, **others: R
             await node.proposer.propose(WriteResources((settings,)))
         await node.proposer.propose(RaiseClusterVersion(MAX_CLUSTER_VERSION))
         for member in nodes:
-            command = node.state_reader.read_local(partial(publish_store, member.name, member.store_id))
+            command = node.state_reader.read_blocking(partial(publish_store, member.name, member.store_id))
             await node.proposer.propose(command)
 
 
@@ -122,7 +122,7 @@ def blob_url(digest: str) -> str:
 
 def blob_locations(node: ClusterNode, content: bytes) -> set[str]:
     """Return the stores that have the blob, according to this node's state."""
-    return set(node.state_reader.read_local(lambda txn: txn.blob_locations(typed_digest(content))))
+    return set(node.state_reader.read_blocking(lambda txn: txn.blob_locations(typed_digest(content))))
 
 
 def peer_routes(node: ClusterNode) -> list[str]:

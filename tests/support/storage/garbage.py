@@ -59,7 +59,7 @@ class StoreWithLog:
 
     def has(self, digest: Digest) -> bool:
         """Return whether the repository has the blob."""
-        return self.views.read_local(lambda txn: txn.blob(APP, digest)) is not None
+        return self.views.read_blocking(lambda txn: txn.blob(APP, digest)) is not None
 
     @asynccontextmanager
     async def collecting(

@@ -87,7 +87,7 @@ from node.access import Action
 from node.features.declaration import Feature, ServerParts
 from node.management.operation import operation
 from node.management.services import Services
-from node.metadata.outcomes import propose
+from node.metadata.outcomes import propose_or_raise
 from node.resources.kinds import ResourceKind
 from node.schemas.api import ApiRequest
 
@@ -107,7 +107,7 @@ class Note(ApiRequest, frozen=True):
 @operation("POST", "/notes", Action.MANAGE)
 async def add_note(services: Services, request: Note) -> Note:
     """Add a note."""
-    await propose(services.proposer, AddNote(request.text))
+    await propose_or_raise(services.proposer, AddNote(request.text))
     return request
 
 

@@ -90,7 +90,7 @@ async def trim_events(context: ControllerContext) -> None:
     async for _ in context.watch(HISTORY_SETTINGS, _count_batches):
         plan = partial(plan_trim, controllers=context.controllers, now_ms=clock.cluster_ms())
         while (trim := await context.read_local(plan)) and await context.is_clock_in_sync():
-            await context.propose(trim.command)
+            await context.propose_or_raise(trim.command)
             for name, count in trim.missed.items():
                 log.error("controller_missed_events", extra={"controller": name, "events": count})
                 metrics.metrics().controller_missed_events.labels(name).inc(count)

@@ -94,11 +94,11 @@ class UpstreamCache(UpstreamAccess):
 
     def for_host(self, repository: RepositoryName, host: str, reference: Reference | None) -> RepositoryName | None:
         """See `UpstreamAccess.for_host`."""
-        return self._state.read_local(partial(_for_host, repository, host, reference))
+        return self._state.read_blocking(partial(_for_host, repository, host, reference))
 
     def official_image(self, repository: RepositoryName) -> RepositoryName:
         """See `UpstreamAccess.official_image`."""
-        official = self._state.read_local(partial(_official_image, repository)) if self.has_default() else None
+        official = self._state.read_blocking(partial(_official_image, repository)) if self.has_default() else None
         return official or repository
 
     def has_default(self) -> bool:
@@ -200,7 +200,7 @@ class UpstreamCache(UpstreamAccess):
 
     async def ping(self, upstream: str) -> str:
         """See `UpstreamAccess.ping`."""
-        for route in self._state.read_local(upstream_routes):
+        for route in self._state.read_blocking(upstream_routes):
             if route.name == upstream:
                 key = _Key(route.name, route.stored, JobRequest(type="ping", upstream=upstream))
                 reply = await self._fetch(route, key, MANIFEST_SECONDS, accepts_early=False)
@@ -218,7 +218,7 @@ class UpstreamCache(UpstreamAccess):
     def _route(self, repository: RepositoryName) -> UpstreamRoute | None:
         if not self._state.read_resources(upstream_routes):
             return None
-        return self._state.read_local(lambda txn: route_of(txn, repository))
+        return self._state.read_blocking(lambda txn: route_of(txn, repository))
 
     async def _refresh(self, route: UpstreamRoute, key: _Key, *, may_be_early: bool) -> JobReply | None:
         """Repeat a job if its result has expired. Return None if it is fresh, or if the job fails or takes too long.
@@ -286,7 +286,7 @@ class UpstreamCache(UpstreamAccess):
             del self._fresh_until[oldest]
 
     async def _poll(self, route: UpstreamRoute, request: JobRequest) -> JobReply:
-        members = self._state.read_local(lambda txn: route.members(txn, request.repository))
+        members = self._state.read_blocking(lambda txn: route.members(txn, request.repository))
         if members is None:
             members = [self._services.this_member.member]
 

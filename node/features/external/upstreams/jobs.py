@@ -169,7 +169,7 @@ class UpstreamJobs:
 
         repository = RepositoryName(request.repository)
         reference = parse_reference(request.reference)
-        return self._services.state.read_local(lambda txn: txn.resolve(repository, reference)) is not None
+        return self._services.state.read_blocking(lambda txn: txn.resolve(repository, reference)) is not None
 
     def _start(self, route: UpstreamRoute, request: JobRequest) -> _Job:
         key = _key(route, request)

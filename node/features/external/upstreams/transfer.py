@@ -176,7 +176,7 @@ class UpstreamTransfers:
         """Download blobs without a manifest one at a time per quota, so that each check counts the earlier ones."""
         async with AsyncExitStack() as stack:
             if self._size_in_manifest(repository, digest) is None:
-                limits = self.services.state.read_local(lambda txn: limits_of(txn, repository.value))
+                limits = self.services.state.read_blocking(lambda txn: limits_of(txn, repository.value))
                 for quota in sorted(state.name for state in limits if state.limits.max_bytes is not None):
                     await stack.enter_async_context(self._quota_locks.setdefault(quota, asyncio.Lock()))
             yield

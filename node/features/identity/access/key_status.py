@@ -176,13 +176,13 @@ async def report_expiring_keys(context: ControllerContext) -> None:
         uses = await find_last_uses(context.read_local, context.cluster, _ids(unreported))
         due = [key for key in unreported if _is_in_use(key, uses)][:MAX_EVENTS]
         if due:
-            await context.propose(RecordNotices(tuple(_notice(state, key) for key in due)))
+            await context.propose_or_raise(RecordNotices(tuple(_notice(state, key) for key in due)))
 
         outdated_ids = sorted(reported_ids.difference(_ids(expiring)))[:MAX_EVENTS]
         writes = [ResourceWrite(EXPIRY_WARNING, key_id, msgspec.json.encode({})) for key_id in _ids(due)]
         writes += [ResourceWrite(EXPIRY_WARNING, key_id, None) for key_id in outdated_ids]
         if writes:
-            await context.propose(WriteResources(tuple(writes)))
+            await context.propose_or_raise(WriteResources(tuple(writes)))
 
 
 def _read_expiring_keys(cache: StateCache, txn: ReadTxn) -> tuple[AccessState, list[Key], set[str]]:

@@ -98,7 +98,7 @@ async def log_key_uses(context: ControllerContext) -> None:
         await asyncio.to_thread(files.forget, used_ms.keys() - key_ids)
         writes = _due_writes(used_ms, logged_ms, key_ids, clock.cluster_ms())
         if writes:
-            await context.propose(WriteResources(writes))
+            await context.propose_or_raise(WriteResources(writes))
 
 
 def _read_keys(txn: ReadTxn) -> tuple[set[str], dict[str, int]]:

@@ -144,7 +144,7 @@ async def _record_alarm(context: ControllerContext, alarm: ActivityAlarm) -> Non
     detail = _printable(alarm.reason)
     repository = RepositoryName(alarm.repository) if alarm.repository else None
     notice = Notice("activity.unusual", detail[:1000], resource=resource[:255], other_repository=repository)
-    await context.propose(RecordNotices((notice,)))
+    await context.propose_or_raise(RecordNotices((notice,)))
     UNUSUAL_ACTIVITY.labels(alarm.signal).inc()
 
 

@@ -35,7 +35,7 @@ from node.management.controllers import Controller, ControllerContext
 from node.management.operation import operation
 from node.management.services import Services
 from node.metadata.background_reads import LocalReader
-from node.metadata.outcomes import propose
+from node.metadata.outcomes import propose_or_raise
 from node.resources.keys import KEY_KIND, Keyring
 from node.schemas.api import ApiRequest, Time
 from node.schemas.base import Schema
@@ -142,7 +142,7 @@ async def sign_checkpoint(read_local: LocalReader, proposer: Proposer, keyring: 
 
     name = str(len(stored)) if len(stored) < MAX_CHECKPOINTS else next(iter(stored))
     write = ResourceWrite(CHECKPOINT_KIND, name, msgspec.json.encode(checkpoint))
-    await propose(proposer, WriteResources((write,)))
+    await propose_or_raise(proposer, WriteResources((write,)))
     return checkpoint
 
 
@@ -266,7 +266,7 @@ async def _private_key(read_local: LocalReader, proposer: Proposer, keyring: Key
     private = Ed25519PrivateKey.from_private_bytes(entropy.token_bytes(32))
     sealed = await keyring.encrypt(private.private_bytes_raw().hex(), f"{SIGNER_KIND}/{_public(private)}")
     spec = msgspec.json.encode({"private": sealed})
-    await propose(proposer, WriteResources((ResourceWrite(SIGNER_KIND, _public(private), spec),)))
+    await propose_or_raise(proposer, WriteResources((ResourceWrite(SIGNER_KIND, _public(private), spec),)))
     return private
 
 

@@ -74,7 +74,7 @@ async def export_events(context: ControllerContext) -> None:
         logs, cursor, has_more = await context.read_local(partial(_next_events, context.name))
         if logs:
             await _send(context.config, logs)
-            await context.propose(SaveCursor(context.name, cursor))
+            await context.propose_or_raise(SaveCursor(context.name, cursor))
         if not has_more:
             await asyncio.sleep(BATCH_SECONDS)
             await changes.wait()
@@ -82,7 +82,7 @@ async def export_events(context: ControllerContext) -> None:
     async for _ in context.every(DISABLED_SECONDS):  # The cursor of an earlier export must not delay trimming.
         saved, cursors = await context.read_local(lambda txn: (controller_cursor(txn, context.name), cursor_range(txn)))
         if saved not in (None, cursors.latest):
-            await context.propose(SaveCursor(context.name, cursors.latest))
+            await context.propose_or_raise(SaveCursor(context.name, cursors.latest))
 
 
 def _next_events(controller: str, txn: ReadTxn) -> tuple[_Logs, int, bool]:

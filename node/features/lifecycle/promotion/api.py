@@ -252,7 +252,7 @@ async def _commit(services: Services, preview: PromotionPreview, locations: list
     if result.violation:
         targets = [addition.repository for addition in preview.additions]
         async with services.registry.checks.recording_refusal(services.requester(Purpose.PROMOTION), targets):
-            raise errors.RuleViolated(result.violation, services.state.read_local(ReadTxn.rules))
+            raise errors.RuleViolated(result.violation, services.state.read_blocking(ReadTxn.rules))
     if result.digests:
         raise refusal_error(result.reason, result.digests[0])
     if result.reason is not ResultReason.RESOURCE_CHANGED:

@@ -210,5 +210,5 @@ async def _commit(services: Services, plan: _Plan) -> bool:
     """Propose the rename. Return False if the plan is out of date."""
     result = await services.proposer.propose(plan.command)
     if result.violation:
-        raise RuleViolated(result.violation, services.state.read_local(ReadTxn.rules))
+        raise RuleViolated(result.violation, services.state.read_blocking(ReadTxn.rules))
     return result.status is ResultStatus.DONE

@@ -221,7 +221,7 @@ def main() -> None:
     os.nice(19)
     request = msgspec.json.decode(sys.stdin.buffer.read(), type=PlanInputs)
     with closing(StateReader(Path(sys.argv[1]))) as reader:
-        plan = reader.read_local(partial(make_plan, request))
+        plan = reader.read_blocking(partial(make_plan, request))
         sys.stdout.buffer.write(msgspec.json.encode(plan))
 
 

@@ -85,7 +85,7 @@ class PullRecorder:
 
     def _without_ignored(self, buffer: _Buffer) -> _Buffer:
         """Leave out the pulls by principals that a cluster-wide policy of the repository has in `ignore_pulls_by`."""
-        policies = self._state.read_local(retention_policies)
+        policies = self._state.read_blocking(retention_policies)
         if not policies.all.compiled(_ignores_any_pulls):
             return buffer
 
@@ -194,7 +194,7 @@ async def log_pulls(context: ControllerContext) -> None:
             first_ms = await with_pulls_file(data_dir, partial(queries.first_pull_times, pulls=pulls))
             last_pulls = await context.read_local(partial(_with_renames, first_ms))
             for start in range(0, len(last_pulls), BATCH_SIZE):
-                await context.propose(RecordPulls(tuple(last_pulls[start : start + BATCH_SIZE])))
+                await context.propose_or_raise(RecordPulls(tuple(last_pulls[start : start + BATCH_SIZE])))
             await with_pulls_file(data_dir, partial(queries.forget_pulls, pulls=pulls))
             after = pulls[-1].key
 

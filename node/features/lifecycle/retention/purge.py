@@ -32,7 +32,7 @@ from node.features.placement.gc.erasure import MemberPurge, call_member, purge_b
 from node.management.operation import operation
 from node.management.reads import read_in_background
 from node.management.services import Services
-from node.metadata.outcomes import propose
+from node.metadata.outcomes import propose_or_raise
 from node.schemas.api import ApiRequest
 from node.schemas.base import Schema
 from node.schemas.replication import MAX_DIGESTS, DigestsRequest, DigestText
@@ -205,7 +205,9 @@ async def _fence(services: Services, request: PurgeRequest, repositories: set[st
     """Keep the pending records of members that did not answer from adding the digest to these repositories later."""
     blobs = (Digest.parse(request.digest),)
     selected = [RepositoryName(name) for name in repositories if globs.matches((request.repositories,), name)]
-    await run_all(propose(services.proposer, PurgeImages(repository, steps=(), blobs=blobs)) for repository in selected)
+    await run_all(
+        propose_or_raise(services.proposer, PurgeImages(repository, steps=(), blobs=blobs)) for repository in selected
+    )
 
 
 async def _apply(services: Services, purge: _Purge, digest: Digest, *, force: bool) -> None:
@@ -215,9 +217,9 @@ async def _apply(services: Services, purge: _Purge, digest: Digest, *, force: bo
         for start in range(0, len(steps), BATCH_STEPS):
             batch = tuple(steps[start : start + BATCH_STEPS])
             command = PurgeImages(repository, steps=batch, blobs=(), force=force, delete_only=delete_only)
-            await propose(services.proposer, command)
+            await propose_or_raise(services.proposer, command)
 
-    await propose(services.proposer, PurgeImages(repository, steps=(), blobs=(digest,)))
+    await propose_or_raise(services.proposer, PurgeImages(repository, steps=(), blobs=(digest,)))
 
 
 def _plan(

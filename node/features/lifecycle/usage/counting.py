@@ -167,7 +167,7 @@ class UsageRecorder:
     def _write_buffer(self, buffer: _Buffer) -> _Buffer | None:
         """Add the counts to the file, or return them if that fails."""
         try:
-            self._open().add(self._readers.read_local(buffer.counts))
+            self._open().add(self._readers.read_blocking(buffer.counts))
         except (sqlite.Error, StateRejected, OSError) as error:
             if not self._has_failed:
                 log.warning("usage_not_recorded", extra={"reason": str(error)})

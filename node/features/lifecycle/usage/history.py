@@ -36,7 +36,7 @@ async def trim_once(context: ControllerContext) -> None:
         has_old_counts = await context.read_local(partial(queries.has_counts_before, day=first_day))
         if not (ended or has_old_counts) or not await context.is_clock_in_sync():
             return
-        await context.propose(TrimUsage(first_day, ended[:MAX_COUNTS]))
+        await context.propose_or_raise(TrimUsage(first_day, ended[:MAX_COUNTS]))
         ended = ended[MAX_COUNTS:]
 
 

@@ -26,7 +26,7 @@ from node.features.lifecycle.usage.stored import measure_store
 from node.features.lifecycle.usage.usage_file import UsageFile
 from node.management.controllers import Controller, ControllerContext
 from node.management.services import Services
-from node.metadata.outcomes import propose
+from node.metadata.outcomes import propose_or_raise
 from node.runtime import threads
 from node.schemas.base import NoArguments, Schema
 
@@ -75,7 +75,7 @@ class UsageSender:
         while True:
             batch = await threads.run(self._worker, partial(self._file.next_batch, mark))
             sender = (batch.source, batch.sequence, member.member, member.region, member.store_id)
-            await propose(self._proposer, RecordUsage(*sender, batch.since_ms, batch.until_ms, batch.counts))
+            await propose_or_raise(self._proposer, RecordUsage(*sender, batch.since_ms, batch.until_ms, batch.counts))
             await threads.run(self._worker, partial(self._file.acknowledge, batch))
             if batch.until_ms == mark.time_ms and len(batch.counts) < MAX_COUNTS:
                 return

@@ -30,7 +30,7 @@ from node.management.operation import operation
 from node.management.projects import allows_in_project, authorize_in_project
 from node.management.reads import read_in_background
 from node.management.services import Services
-from node.metadata.outcomes import propose
+from node.metadata.outcomes import propose_or_raise
 from node.registry.purposes import Purpose
 from node.schemas.api import MAX_PAGE_SIZE, NameCursor, Page, Time, page_of
 from node.schemas.base import Schema
@@ -167,7 +167,9 @@ async def send_webhook_test(services: Services, request: WebhookRequest) -> Webh
     finally:
         await endpoint.close()
 
-    await propose(services.proposer, RecordDeliveries(stored.name, progress.generation, cursor=0, attempts=(attempt,)))
+    await propose_or_raise(
+        services.proposer, RecordDeliveries(stored.name, progress.generation, cursor=0, attempts=(attempt,))
+    )
     return _to_delivery(services, attempt)
 
 
@@ -188,7 +190,7 @@ async def replay_webhook(services: Services, request: ReplayRequest) -> WebhookS
         return cursor
 
     cursor = await services.read(check)
-    await propose(services.proposer, MoveWebhookCursor(request.qualified_name, cursor))
+    await propose_or_raise(services.proposer, MoveWebhookCursor(request.qualified_name, cursor))
     return await read_in_background(services, lambda txn: _status(txn, *_find(request.qualified_name, txn)))
 
 

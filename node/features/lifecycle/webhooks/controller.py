@@ -231,7 +231,9 @@ class _Sender:
             max_unsaved = 0 if clock.monotonic() - saved_at > IDLE_SAVE_SECONDS else IDLE_SAVE_EVENTS
             if attempts or passed > max_unsaved:
                 with suppress(ConsensusError, RegistryError):  # The next round tries again.
-                    await self._context.propose(RecordDeliveries(self._name, self.generation, cursor, attempts))
+                    await self._context.propose_or_raise(
+                        RecordDeliveries(self._name, self.generation, cursor, attempts)
+                    )
                     del self._unsaved_attempts[: len(attempts)]
                     self._saved_cursor = cursor
                     self._passed = 0

@@ -142,11 +142,11 @@ async def _run_when_due(context: ControllerContext) -> None:
             if is_due:
                 status = await _run(context, stored, previous)
                 write = ResourceWrite(STATUS_KIND, stored.name, msgspec.json.encode(status))
-                await context.propose(WriteResources((write,)))
+                await context.propose_or_raise(WriteResources((write,)))
                 break  # The other schedules may have changed in the meantime.
 
         for name in await context.read_local(_obsolete_statuses):
-            await context.propose(WriteResources((ResourceWrite(STATUS_KIND, name, None),)))
+            await context.propose_or_raise(WriteResources((ResourceWrite(STATUS_KIND, name, None),)))
 
         next_run_ms = min((schedule.status.next_run_ms for schedule in schedules), default=math.inf)
         await changes.wait((next_run_ms - clock.cluster_ms()) / 1000)

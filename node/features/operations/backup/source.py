@@ -61,7 +61,7 @@ class BackupSource:
 
         Stores that are not recorded as having the blob come last, because they can only have a cached copy.
         """
-        recorded = self.state.read_local(lambda txn: txn.blob_locations(grant.digest))
+        recorded = self.state.read_blocking(lambda txn: txn.blob_locations(grant.digest))
         remote_stores = sorted(self._remote, key=lambda store: store not in recorded)
         for store in (self.store.store_id, *remote_stores):
             yield self._read(store, grant.digest, size_bytes)

@@ -22,7 +22,7 @@ from node.features.operations.divergence.compare import HashesRequest, MemberHas
 from node.management.controllers import Controller, ControllerContext
 from node.management.operation import operation
 from node.management.services import Services
-from node.metadata.outcomes import propose
+from node.metadata.outcomes import propose_or_raise
 from node.schemas.api import ApiRequest
 from node.schemas.base import Schema
 
@@ -77,7 +77,7 @@ async def start_check(services: Services, _: ApiRequest) -> CheckReport:
     """
     if not services.config.cluster.members:
         raise Conflict(f"there is nothing to compare: {STANDALONE_REASON}")
-    result = await propose(services.proposer, CheckState())
+    result = await propose_or_raise(services.proposer, CheckState())
     return await get_check.handler(services, CheckIndex(index=result.index))
 
 
@@ -130,7 +130,7 @@ async def check_periodically(context: ControllerContext) -> None:
         async for _ in context.every(DUE_CHECK_SECONDS):
             latest = await asyncio.to_thread(read_check, context.config.data / "state")
             if abs(clock.cluster_ms() - latest.time_ms) > 1000 * INTERVAL_SECONDS:
-                await context.propose(CheckState())
+                await context.propose_or_raise(CheckState())
 
 
 CONTROLLER = Controller("state-check", check_periodically)

@@ -170,13 +170,13 @@ async def _watch(services: Services, process: subprocess.Popen[bytes], run_id: s
 def _is_interrupted(services: Services, run_id: str) -> bool:
     """Return whether the run was interrupted. A child that hangs must then not resume during the next drill."""
     with suppress(ManagementError):
-        return services.state.read_local(partial(find_run, run_id)).state == "interrupted"
+        return services.state.read_blocking(partial(find_run, run_id)).state == "interrupted"
     return False
 
 
 async def _interrupt(services: Services, run_id: str, reason: str) -> None:
     for _ in range(INTERRUPT_ATTEMPTS):
-        run = services.state.read_local(partial(find_run, run_id))
+        run = services.state.read_blocking(partial(find_run, run_id))
         if run.state != "running":
             return
         with suppress(StateUnconfirmed, LogError):  # An isolated member needs a moment to find the leader again.

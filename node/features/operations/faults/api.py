@@ -154,7 +154,7 @@ def _refusal(services: Services, request: FaultRequest, members: Sequence[str], 
 
     membership = services.members.membership
     voters = [voter.name for voter in membership.voters] if membership else []
-    drains = services.state.read_local(active_drains)  # A drained member may be stopped at any time.
+    drains = services.state.read_blocking(active_drains)  # A drained member may be stopped at any time.
     staying = {name for name, state in states.items() if state.up and state.region not in (request.region, *drains)}
     needed = membership.needed_voters(len(voters)) if membership else 1
     remaining = len(staying.intersection(voters))

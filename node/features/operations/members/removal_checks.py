@@ -167,4 +167,4 @@ async def _problem(context: ControllerContext, layout: Layout, name: str, blob: 
 
 async def _save(context: ControllerContext, name: str, progress: Verification | None) -> None:
     spec = msgspec.json.encode(progress) if progress else None
-    await context.propose(WriteResources((ResourceWrite(VERIFICATION_KIND, name, spec),)))
+    await context.propose_or_raise(WriteResources((ResourceWrite(VERIFICATION_KIND, name, spec),)))

@@ -279,7 +279,7 @@ async def get_cluster_status(services: Services, _: ApiRequest) -> ClusterStatus
     can_check_accounts = quorum.is_confirmed and config.auth.mode != "none"
     return ClusterStatus(
         cluster_id=membership.cluster_id if membership else config.cluster.id,
-        cluster_version=services.state.read_local(lambda txn: txn.cluster_version),
+        cluster_version=services.state.read_blocking(lambda txn: txn.cluster_version),
         reported_by=own_name,
         has_quorum=has_quorum,
         tolerated_failures=max(spare_voters(rows, needed), 0) if has_quorum else 0,
@@ -292,7 +292,7 @@ async def get_cluster_status(services: Services, _: ApiRequest) -> ClusterStatus
         links=_expected_links(links, rows),
         removed=alarm is not None and alarm.kind == "removed",
         needs_administrator=can_check_accounts and not await _has_administrator(services),
-        drained_regions=tuple(sorted(services.state.read_local(active_drains))),
+        drained_regions=tuple(sorted(services.state.read_blocking(active_drains))),
         engine=membership.engine if membership else "raft",
         engine_problem=quorum.problem,
         time_ms=clock.cluster_ms(),
@@ -314,7 +314,7 @@ async def get_cluster_summary(services: Services, _: ApiRequest) -> ClusterSumma
     reachable = {reply.region for reply in replies if not isinstance(reply, UnreachableMember)}
     members = known_members(services.config, services.members.membership)
     names = {services.config.node.region} | {member.region for member in members if member.region}
-    drains = services.state.read_local(active_drains)
+    drains = services.state.read_blocking(active_drains)
     regions = tuple(RegionSummary(name, reachable=name in reachable, drained=name in drains) for name in sorted(names))
     return ClusterSummary(quorum.is_confirmed, regions)
 

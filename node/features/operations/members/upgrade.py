@@ -72,7 +72,7 @@ async def version(context: MemberContext, request: NoArguments) -> MemberVersion
 async def get_cluster_version(services: Services, _: ApiRequest) -> ClusterVersion:
     """Get the cluster version, and query every member for the release that it is running."""
     members = await _member_versions(services.cluster)
-    current, held = services.state.read_local(_version_and_hold)
+    current, held = services.state.read_blocking(_version_and_hold)
     return ClusterVersion(cluster_version=current, held=held, members=members)
 
 
@@ -86,7 +86,7 @@ async def raise_version(context: ControllerContext) -> None:
         # Read the hold again, because querying the members can take seconds.
         current, held = await context.read_local(_version_and_hold)
         if supported > current and not held:
-            await context.propose(RaiseClusterVersion(supported))
+            await context.propose_or_raise(RaiseClusterVersion(supported))
             log.info("cluster_version_raised", extra={"version": supported})
 
         await asyncio.sleep(INTERVAL_SECONDS)

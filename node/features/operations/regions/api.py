@@ -112,8 +112,8 @@ class DrainStatus(Schema, frozen=True):
 async def list_regions(services: Services, _: ApiRequest) -> RegionList:
     """List the regions, with the address and the health of each voter and learner. This works without a quorum."""
     reports = await _query_members(services)
-    limited = services.state.read_local(limited_roles)
-    drains = services.state.read_local(active_drains)
+    limited = services.state.read_blocking(limited_roles)
+    drains = services.state.read_blocking(active_drains)
     own_report = reports[0]
 
     members_by_region: dict[str, list[RegionMember]] = {region: [] for region in drains}
@@ -168,7 +168,7 @@ async def get_drain(services: Services, request: RegionRequest) -> DrainStatus:
         await services.metadata.sync()
         leader = (await services.metadata.status()).leader
 
-    drains = services.state.read_local(active_drains)
+    drains = services.state.read_blocking(active_drains)
     membership = services.members.membership
     if region not in drains or membership is None:
         return _not_drained(region, {report.region for report in reports})

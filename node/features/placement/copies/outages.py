@@ -108,11 +108,11 @@ class OutageTracker:
             if intact[blob].issuperset(plan.kept):
                 released[plan.surplus[-1]].append(blob.digest)
         for store, digests in released.items():
-            await self._context.propose(DropBlobLocations(StoreId(store), tuple(digests), denied=True))
+            await self._context.propose_or_raise(DropBlobLocations(StoreId(store), tuple(digests), denied=True))
 
     async def _write(self, store: str, outage: StoreOutage | None) -> None:
         spec = msgspec.json.encode(outage) if outage else None
-        await self._context.propose(WriteResources((ResourceWrite(OUTAGE_KIND, store, spec),)))
+        await self._context.propose_or_raise(WriteResources((ResourceWrite(OUTAGE_KIND, store, spec),)))
 
 
 CONTROLLER = Controller("store-outages", follow_outages, since=SECOND_COPY_VERSION)

@@ -81,7 +81,7 @@ async def _expire_manifests(context: ControllerContext) -> None:
         before_ms = await context.read_local(partial(expiry_cutoff, before_ms=before_ms, now_ms=now_ms))
     while await context.read_local(partial(has_expired_manifests, before_ms=before_ms)):
         started = clock.monotonic()
-        await context.propose(ExpireManifests(before_ms, version))
+        await context.propose_or_raise(ExpireManifests(before_ms, version))
         await throttle(started)
 
 
@@ -95,7 +95,7 @@ async def _mark(context: ControllerContext, previous_index: int) -> None:
         unmarked = [blob for blob in page if blob.marked_ms is None or clock.is_future(blob.marked_ms, now_ms)]
         due = [blob for blob in unmarked if blob.mod_index <= previous_index]
         for repository, digests in _batch_by_repository((blob.repository, blob.digest) for blob in due):
-            await context.propose(MarkBlobs(repository, digests, previous_index))
+            await context.propose_or_raise(MarkBlobs(repository, digests, previous_index))
         await throttle(started)
 
 
@@ -111,7 +111,7 @@ async def _sweep_marked(context: ControllerContext, keep_seconds: float) -> None
         if page and settings.gc_grace_seconds != keep_seconds:
             return  # An operator who extends the grace period must not have to wait for the end of a long sweep.
         for repository, digests in _batch_by_repository((name, digest) for _, name, digest in page):
-            await context.propose(SweepBlobs(repository, digests, before_ms))
+            await context.propose_or_raise(SweepBlobs(repository, digests, before_ms))
         after = page[-1][0] if len(page) == PAGE_SIZE else None
         await throttle(started)
 

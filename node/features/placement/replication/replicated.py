@@ -83,7 +83,7 @@ class ReplicatedImageTracker:
         await self._confirm_candidates()
 
         if batch := tuple(islice(self._ready, MAX_TAGS)):
-            await self._context.propose(RecordReplicated(batch))
+            await self._context.propose_or_raise(RecordReplicated(batch))
             for reported in batch:
                 del self._ready[reported]
         return self._scanned != scanned_before or bool(self._due or self._waiting or self._sparse or self._ready)

@@ -192,7 +192,7 @@ async def _assign_sources(
         nearest = next((member for member, present in stored.items() if digest in present), "")
         assigned[nearest].append(digest)
 
-    all_limits = services.state.read_local(_bandwidth_limits)
+    all_limits = services.state.read_blocking(_bandwidth_limits)
     sources = []
     for reply in (own, *others):
         digests = assigned[reply.member]
@@ -216,8 +216,8 @@ async def _assign_sources(
 
 
 def _why_missing(services: Services, missing: list[str], replies: Sequence[PresenceReply]) -> str:
-    stores = services.state.read_local(lambda txn: txn.blob_locations(Digest.parse(missing[0])))
-    recorded = {record.member for record in services.state.read_local(published_stores) if record.store in stores}
+    stores = services.state.read_blocking(lambda txn: txn.blob_locations(Digest.parse(missing[0])))
+    recorded = {record.member for record in services.state.read_blocking(published_stores) if record.store in stores}
     silent = [reply for reply in replies if reply.presence is None]
     holders = [reply.member for reply in silent if reply.member in recorded or reply.store_id in stores]
 

@@ -21,7 +21,7 @@ from node.errors import InvalidRequest
 from node.features.security.inspection.model import FEED_REVISION
 from node.features.security.scanning import coverage
 from node.metadata.background_reads import LocalReader
-from node.metadata.outcomes import propose
+from node.metadata.outcomes import propose_or_raise
 from node.registry.artifacts import ArtifactWriter, descriptor
 from node.schemas.api import ApiRequest
 from node.schemas.base import Schema
@@ -139,6 +139,6 @@ async def change_feeds(read_local: LocalReader, proposer: Proposer, changes: Map
             old_manifests.append(old.manifest)
 
     if writes:
-        await propose(proposer, WriteResources(tuple(writes)))
+        await propose_or_raise(proposer, WriteResources(tuple(writes)))
     for manifest in old_manifests:  # A rule may refuse this, which only leaves an unused manifest.
         await proposer.propose(DeleteManifest(REPOSITORY, Digest.parse(manifest)))

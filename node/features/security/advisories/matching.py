@@ -74,7 +74,7 @@ class _Matcher:
                 await self._catch_up(changes)
                 failures = 0
                 if await self._has_failed():
-                    await self._context.propose(feeds.write_task(feeds.MATCHING, None))
+                    await self._context.propose_or_raise(feeds.write_task(feeds.MATCHING, None))
 
                 while True:
                     if not await self._match_new(self._digest):
@@ -116,7 +116,7 @@ class _Matcher:
 
     async def _back_off(self, changes: Subscription, failures: int, reason: str) -> None:
         task = feeds.AdvisoryTask(self._version, clock.cluster_ms(), failures, reason)
-        await self._context.propose(feeds.write_task(feeds.MATCHING, task))
+        await self._context.propose_or_raise(feeds.write_task(feeds.MATCHING, task))
         deadline = clock.monotonic() + backoff_seconds(failures, RETRY_SECONDS, MAX_RETRY_SECONDS)
         while clock.monotonic() < deadline and await self._has_failed():
             await self._use_previous_index()
@@ -187,9 +187,11 @@ class _Matcher:
 
         events = (*found, Notice("advisories.updated", detail))
         for start in range(0, len(events), NOTICES_PER_COMMAND):
-            await self._context.propose(RecordNotices(events[start : start + NOTICES_PER_COMMAND]))
+            await self._context.propose_or_raise(RecordNotices(events[start : start + NOTICES_PER_COMMAND]))
         if added:
-            await self._context.propose(feeds.write_task(feeds.ANNOUNCED, feeds.AdvisoryTask(time_ms=newest_ms)))
+            await self._context.propose_or_raise(
+                feeds.write_task(feeds.ANNOUNCED, feeds.AdvisoryTask(time_ms=newest_ms))
+            )
 
     async def _match_new(self, digest: str) -> bool:
         """Match one page of the packages that have no matches yet, and return whether there were any."""

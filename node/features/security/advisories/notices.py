@@ -81,7 +81,7 @@ async def report_scans(context: ControllerContext) -> None:
                 await changes.wait()
             if detail:
                 notice = Notice("scan.completed", detail, RepositoryName(event.repository), digest, event.resource)
-                await context.propose(RecordNotices((notice,)))
+                await context.propose_or_raise(RecordNotices((notice,)))
 
 
 CONTROLLER = Controller("scan-summaries", report_scans)

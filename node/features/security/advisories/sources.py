@@ -102,7 +102,7 @@ async def _remove_leftovers(context: ControllerContext, state: _State) -> None:
         await feeds.change_feeds(context.read_local, context.proposer, dict.fromkeys(orphans))
 
     for name in state.task_names - {*state.source_versions, feeds.MATCHING, feeds.ANNOUNCED}:
-        await context.propose(feeds.write_task(name, None))
+        await context.propose_or_raise(feeds.write_task(name, None))
 
 
 async def _sync_due_sources(context: ControllerContext, state: _State) -> float:
@@ -142,7 +142,7 @@ async def _sync_if_due(
             task = feeds.AdvisoryTask(version, now_ms, conditions=conditions, synced_ms=now_ms)
         except (OutboundError, InspectionFailed, RegistryError, StoreError, OSError) as error:
             task = replace(task, time_ms=clock.cluster_ms(), failures=task.failures + 1, error=f"cannot sync: {error}")
-        await context.propose(feeds.write_task(name, task))
+        await context.propose_or_raise(feeds.write_task(name, task))
     return task
 
 

@@ -193,7 +193,7 @@ class JobRun:
     async def _finish(self, outcome: _Outcome | None) -> None:
         job = self._job
         if outcome is None:
-            await self._context.propose(FinishJob(job, None))
+            await self._context.propose_or_raise(FinishJob(job, None))
             return
 
         detail = "".join(character if character.isprintable() else "?" for character in outcome.detail[:1000])
@@ -208,7 +208,7 @@ class JobRun:
 
         body = msgspec.msgpack.encode(outcome.result)
         claims = claims_by_subject(outcome.result) if isinstance(outcome.result, SignatureResult) else ()
-        await self._context.propose(FinishJob(job, body, outcome.packages, notices, claims))
+        await self._context.propose_or_raise(FinishJob(job, body, outcome.packages, notices, claims))
 
         is_failure = outcome.event in ("scan.failed", "signature.rejected")
         FINISHED_JOBS.labels(job.kind.value, "failed" if is_failure else "ok").inc()

@@ -176,7 +176,7 @@ class _Worker:
                 return
             if await self._context.read_local(partial(_is_far_above_limit, job)):
                 log.warning("scan_job_dropped", extra={"repository": job.repository.value, "digest": str(job.digest)})
-                await self._context.propose(FinishJob(job, None))
+                await self._context.propose_or_raise(FinishJob(job, None))
                 return
             await JobRun(self._context, job).run(is_last_attempt=is_last_attempt)
         except Exception as error:

@@ -37,5 +37,5 @@ def test_copy_is_recorded_only_if_its_blob_is_unchanged(
     copies = tuple(BlobCopy(blob, SECOND, images.state.applied) for blob in (LAYER, OTHER))
     images.run(*meanwhile, RecordCopies(copies))
 
-    recorded = images.views.read_local(lambda txn: txn.blobs_in_store(SECOND, [LAYER, OTHER]))
+    recorded = images.views.read_blocking(lambda txn: txn.blobs_in_store(SECOND, [LAYER, OTHER]))
     assert recorded == ({LAYER, OTHER} if is_recorded else {OTHER})

@@ -79,8 +79,8 @@ def test_every_read_of_both_names_changes_at_the_index_of_the_rename(node: Image
     node.run(checked_rename(node))
 
     assert cache.find(OLD, Tag("v1")).value is None
-    assert all(map(node.views.read_local, reads(NEW)))
-    assert not any(map(node.views.read_local, reads(OLD)))
+    assert all(map(node.views.read_blocking, reads(NEW)))
+    assert not any(map(node.views.read_blocking, reads(OLD)))
     assert set(map(node.mod_index, reads(OLD) + reads(NEW))) == {node.state.applied}
 
 

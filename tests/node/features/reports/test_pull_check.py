@@ -138,7 +138,7 @@ async def test_check_starts_no_scan_asks_no_upstream_and_counts_nothing(secured:
         document("Upstream", "hub", {"url": "https://upstream.invalid", "prefix": "hub"}),
         document("RateLimit", "slow", {"subjects": ["robot:ci"], "requests_per_second": 0.001, "burst": 1}),
     )
-    applied = secured.services.state.read_local(lambda txn: txn.applied)
+    applied = secured.services.state.read_blocking(lambda txn: txn.applied)
     secured.audited.clear()
 
     for repository, phrase in (("team/app", "not been scanned"), ("hub/alpine", "Upstream")):
@@ -146,7 +146,7 @@ async def test_check_starts_no_scan_asks_no_upstream_and_counts_nothing(secured:
         assert (answer["result"], phrase in answer["reason"]) == ("unknown", True), answer
     assert (await check(secured, root, "team/free", subject="robot:ci"))["allowed"]
 
-    assert secured.services.state.read_local(lambda txn: txn.applied) == applied
+    assert secured.services.state.read_blocking(lambda txn: txn.applied) == applied
     assert secured.audited == []
     assert await secured.pull("team/free", robot) == 200
 

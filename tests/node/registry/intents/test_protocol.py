@@ -62,11 +62,13 @@ async def layer(cluster: SharedLogCluster, ap: SharedLogMember) -> str:
 
 
 def is_linked(cluster: SharedLogCluster, digest: str, repository: str = APP) -> bool:
-    return cluster.state.read_local(lambda txn: txn.blob(RepositoryName(repository), Digest.parse(digest))) is not None
+    return (
+        cluster.state.read_blocking(lambda txn: txn.blob(RepositoryName(repository), Digest.parse(digest))) is not None
+    )
 
 
 def open_intents(cluster: SharedLogCluster) -> int:
-    return len(cluster.state.read_local(lambda txn: intents_on(txn, None)))
+    return len(cluster.state.read_blocking(lambda txn: intents_on(txn, None)))
 
 
 async def put_image(member: SharedLogMember, *layers: str, repository: str = APP) -> httpx.Response:
@@ -160,7 +162,7 @@ async def test_manifest_finds_a_pending_blob_whose_old_link_is_collected_during_
     repository = RepositoryName(APP)
     config = Digest.parse(digest_of(b"{}"))
     await eu.upload(APP, b"opens an intent")
-    applied = cluster.state.read_local(lambda txn: txn.applied)
+    applied = cluster.state.read_blocking(lambda txn: txn.applied)
     await cluster.direct.propose(MarkBlobs(repository, (config,), applied))
     await ap.upload(APP, b"{}")
     layer = await eu.upload(APP, b"layer")

@@ -17,7 +17,7 @@ from consensus.state.commands.events import TrimEvents
 from consensus.state.commands.manifests import DeleteManifest, ExpireManifests, MoveTags, PutManifest, TagMove
 from consensus.system import clock
 from node.features.content.history import changes, rollback
-from node.metadata.outcomes import propose
+from node.metadata.outcomes import propose_or_raise
 from node.telemetry.logs import timestamp
 from tests.support.access import advance_wall_clock
 from tests.support.gateway.node import index
@@ -94,12 +94,12 @@ async def test_rollback_restores_the_deleted_child_of_a_tag_that_has_not_moved(t
     async with managed_node(tmp_path) as api:
         child = await api.node.push_image("team/app", "*")
         repository = RepositoryName("team/app")
-        await propose(api.node.proposer, DeleteManifest(repository, Digest.parse(child)))
+        await propose_or_raise(api.node.proposer, DeleteManifest(repository, Digest.parse(child)))
         content = index(child)
         facts = parse_manifest(content, IMAGE_INDEX).facts
         digest = Digest.parse(digest_of(content))
         sparse = PutManifest(repository, digest, len(content), content, facts, (Tag("v1"),), sparse=True)
-        await propose(api.node.proposer, sparse)
+        await propose_or_raise(api.node.proposer, sparse)
         (change,) = (await api.post("/rollbacks", **V1, to=digest_of(index(child))))["changes"]
         assert (change["current"], change["restored_manifests"]) == (change["target"], 1)
         assert (await api.node.client.get(f"/v2/team/app/manifests/{child}")).status_code == 200

@@ -73,7 +73,7 @@ async def running(
 
 
 def saved_cursor(api: ManagedNode) -> int | None:
-    return api.services.state.read_local(lambda txn: controller_cursor(txn, "audit"))
+    return api.services.state.read_blocking(lambda txn: controller_cursor(txn, "audit"))
 
 
 async def test_files_are_sent_once_across_an_outage_and_restarts(api: ManagedNode, collector: Collector) -> None:

@@ -75,8 +75,8 @@ async def success(api: ManagedNode, *arguments: object, unsigned: int = 0) -> st
 def rewrite_history(api: ManagedNode) -> None:
     """Change the actor of event 2, and recompute all hashes."""
     previous, script = bytes(32), "UPDATE events SET actor = 'x' WHERE cursor = 2;"
-    changes = api.services.state.read_local(lambda txn: dict(txn.query("SELECT cursor, changes FROM events")))
-    for event in api.services.state.read_local(lambda txn: events.read_events(txn, 0, 100)).events:
+    changes = api.services.state.read_blocking(lambda txn: dict(txn.query("SELECT cursor, changes FROM events")))
+    for event in api.services.state.read_blocking(lambda txn: events.read_events(txn, 0, 100)).events:
         fields = (event._replace(actor="x") if event.cursor == 2 else event)[:-1]
         previous = events.chain_hash(previous, (*fields, changes[event.cursor]))
         script += f"UPDATE events SET hash = x'{previous.hex()}' WHERE cursor = {event.cursor};"
@@ -186,7 +186,7 @@ async def test_trimming_is_not_tampering(api: ManagedNode, tmp_path: Path) -> No
     await api.change_settings(history={"max_events": 2, "rollback_window": "0s"})
     for name in "de":
         await api.node.push_image(f"team/{name}", "v1")
-    plan = api.services.state.read_local(lambda txn: plan_trim(txn, (), 0))
+    plan = api.services.state.read_blocking(lambda txn: plan_trim(txn, (), 0))
     assert plan
     await api.services.proposer.propose(plan.command)
     assert "the events up to 12 have been trimmed" in await success(api, "verify", unsigned=2)
@@ -200,7 +200,7 @@ async def test_trimming_is_not_tampering(api: ManagedNode, tmp_path: Path) -> No
 
 
 async def trim(api: ManagedNode, upto: int) -> None:
-    version = api.services.state.read_local(lambda txn: txn.kind_mod_index(HISTORY_SETTINGS))
+    version = api.services.state.read_blocking(lambda txn: txn.kind_mod_index(HISTORY_SETTINGS))
     await api.services.proposer.propose(TrimEvents(upto, version))
 
 
@@ -341,7 +341,7 @@ async def test_new_secret_key_leads_to_a_new_signing_key(api: ManagedNode, lost:
     second = await api.post("/audit/checkpoints")
     assert (await api.get("/audit/checkpoints"))["keys"] == [first["key"], second["key"]]
     await success(api, "verify")
-    stored = api.services.state.read_local(lambda txn: list_resources(txn, checkpoints.SIGNER_KIND))
+    stored = api.services.state.read_blocking(lambda txn: list_resources(txn, checkpoints.SIGNER_KIND))
     assert all(":" in json.loads(each.spec)["private"] for each in stored)
 
 
@@ -365,12 +365,12 @@ async def test_controller_signs_only_after_changes(data_dir: Path, monkeypatch: 
         config = msgspec.structs.replace(context.config, auth=AuthConfig(mode="rbac"))
         task = asyncio.create_task(checkpoints.sign_periodically(replace(context, config=config)))
         await until(lambda: len(rounds) > 5)
-        assert api.services.state.read_local(events.latest_cursor) == 3
+        assert api.services.state.read_blocking(events.latest_cursor) == 3
         await api.change_settings(history={})
         rounds.clear()
         await until(lambda: len(rounds) > 5)
         task.cancel()
-        assert api.services.state.read_local(events.latest_cursor) == 5
+        assert api.services.state.read_blocking(events.latest_cursor) == 5
 
 
 async def test_list_accepts_login_names_and_rejects_unknown_types(api: ManagedNode) -> None:

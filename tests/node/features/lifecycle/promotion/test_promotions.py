@@ -163,7 +163,7 @@ async def test_replication_sees_all_images_of_one_promotion(
     monkeypatch.setattr(tag_events, "BATCH_SIZE", 2)
     for number in range(9):
         await api.node.push_image("stage/app", f"v{number}", str(number))
-    before = (read := api.node.state_reader.read_local)(lambda txn: txn.applied)
+    before = (read := api.node.state_reader.read_blocking)(lambda txn: txn.applied)
     await api.post("/promotions", images=pairs(*(f"stage/app:v{number} prod/app" for number in range(9))))
     after = read(lambda txn: txn.applied)
     policy = ReplicationPolicy(rules=(ReplicationRule(name="prod", repositories=("prod/**",), regions=("us",)),))

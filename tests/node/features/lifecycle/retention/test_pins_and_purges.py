@@ -44,7 +44,7 @@ async def test_each_principal_has_its_own_pins(tmp_path: Path, monkeypatch: pyte
         assert problems(await node.call(first, "POST", "/pins", images=[v1 | {"reference": "absent"}]), 404)
         listed = (await node.call(second, "GET", "/pins")).json()["items"]
         assert sorted(each["actor"] for each in listed) == ["robot:first", "robot:second"]
-        expired = node.admin.node.state_reader.read_local(partial(pins.expired_pins, clock.wall_ms() + 60_000))
+        expired = node.admin.node.state_reader.read_blocking(partial(pins.expired_pins, clock.wall_ms() + 60_000))
         assert expired
         assert [write.name for write in expired.writes] == [each["name"] for each in listed if each != pin]
         assert problems(await node.call(second, "DELETE", f"/pins/{pin['name']}"), 403)
@@ -79,7 +79,7 @@ async def test_interrupted_purge_can_be_repeated(
     assert problems(await repo.api.client.post("/purges", json={"digest": digest}), 503)
     await repo.api.post("/purges", digest=digest)
     remaining = "SELECT (SELECT count(*) FROM contents), (SELECT count(*) FROM links)"
-    assert repo.api.node.state_reader.read_local(lambda txn: txn.query(remaining)) == [(0, 0)]
+    assert repo.api.node.state_reader.read_blocking(lambda txn: txn.query(remaining)) == [(0, 0)]
 
 
 async def test_purge_of_a_layer_deletes_every_image_that_contains_it_for_good(repo: Repo) -> None:
@@ -102,7 +102,7 @@ async def test_purge_of_a_layer_deletes_every_image_that_contains_it_for_good(re
     for each in (repo, copy):
         assert (await client.get(f"/v2/{each.name}/blobs/{SECRET}")).status_code == 404
         assert problems(await repo.api.client.post("/rollbacks", json={"repositories": each.name, "tags": "v1"}), 409)
-    assert repo.api.node.state_reader.read_local(lambda txn: txn.query("SELECT count(*) FROM contents")) == [(1,)]
+    assert repo.api.node.state_reader.read_blocking(lambda txn: txn.query("SELECT count(*) FROM contents")) == [(1,)]
     assert problems(await repo.api.client.post("/purges", json={"digest": SECRET}), 404)
 
 

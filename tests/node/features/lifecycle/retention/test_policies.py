@@ -266,9 +266,9 @@ async def test_records_of_removed_tags_expire_with_the_rollback_window(repo: Rep
     await repo.api.apply(policy(keep_last=1))
     assert (await repo.run())["manifests"] == 0
     has_expired = partial(has_expired_manifests, before_ms=clock.wall_ms())
-    assert repo.api.node.state_reader.read_local(has_expired)
+    assert repo.api.node.state_reader.read_blocking(has_expired)
     await repo.api.node.proposer.propose(ExpireManifests(clock.wall_ms(), 0))
-    assert not repo.api.node.state_reader.read_local(has_expired)
+    assert not repo.api.node.state_reader.read_blocking(has_expired)
 
 
 async def test_undo_leaves_new_tags_alone_and_obeys_quotas(repo: Repo) -> None:

@@ -41,7 +41,9 @@ async def move_to_log(repo: Repo, monkeypatch: pytest.MonkeyPatch, remaining: in
     monkeypatch.setattr(pulls, "CHECK_SECONDS", 0.01)
     node = repo.api.node
     context = Mock(
-        config=node.config, propose=node.proposer.propose, read_local=AsyncMock(wraps=node.state_reader.read_local)
+        config=node.config,
+        propose_or_raise=node.proposer.propose,
+        read_local=AsyncMock(wraps=node.state_reader.read_blocking),
     )
     task = asyncio.create_task(pulls.log_pulls(cast("Any", context)))
     await until(lambda: pending(repo) == remaining)

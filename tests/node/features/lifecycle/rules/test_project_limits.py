@@ -123,7 +123,7 @@ async def test_default_quota_applies_to_each_project_and_counts_earlier_content(
     assert (await promote(api, "other/app:v1", "team/app:v2")).status_code == 409
     assert [item["name"] for item in await api.items("/quotas")] == ["other", "team"]
     assert (await project_status(api, "team"))["max_bytes"] == 10_240
-    reported = api.services.state.read_local(controller._statuses_to_report)
+    reported = api.services.state.read_blocking(controller._statuses_to_report)
     assert {status.name for status in reported if status.max_bytes} == {"other", "team"}
 
 
@@ -142,7 +142,7 @@ async def test_metrics_show_the_built_in_limits_of_the_fullest_projects(
         samples = [sample for family in gauge.collector.collect() for sample in family.samples]
         return {sample.labels["quota"]: sample.value for sample in samples if not math.isnan(sample.value)}
 
-    controller._report(api.services.state.read_local(controller._statuses_to_report))
+    controller._report(api.services.state.read_blocking(controller._statuses_to_report))
     assert reported(metrics.QUOTA_LIMIT_REPOSITORIES) == {"team": 10_000, "wordy": 10_000}
     assert reported(metrics.QUOTA_USED_REPOSITORIES)["team"] == 2
     limits = {"team": 2**30, "wordy": 2**30, "creator of wordy": 2**32}

@@ -138,7 +138,7 @@ async def test_usage_in_the_api_the_console_and_the_metrics(api: ManagedNode) ->
     (status,) = await api.items("/quotas")
     assert [status[name] for name in ("size_bytes", "saved_bytes", "tags")] == [used_bytes, used_bytes, 2]
     assert "Full" in Document(await Browser(api, "http://localhost").get("/ui/policies/quotas")).text
-    controller._report(api.node.state_reader.read_local(lambda txn: [*quota_statuses(txn, ["team"])]))
+    controller._report(api.node.state_reader.read_blocking(lambda txn: [*quota_statuses(txn, ["team"])]))
     gauge = QUOTA_LIMIT_BYTES.labels("team")._value
     assert gauge.get() == used_bytes
     controller._report(())

@@ -132,9 +132,9 @@ async def test_a_shared_blob_counts_once_and_in_full_for_each_project(
 async def test_a_report_without_new_counts_writes_nothing(api: ManagedNode) -> None:
     await Repo(api).image("v1")
     await api.get("/usage")
-    applied = api.node.state_reader.read_local(lambda txn: txn.applied)
+    applied = api.node.state_reader.read_blocking(lambda txn: txn.applied)
     await api.get("/usage")
-    assert api.node.state_reader.read_local(lambda txn: txn.applied) == applied
+    assert api.node.state_reader.read_blocking(lambda txn: txn.applied) == applied
 
 
 async def test_members_see_only_their_own_projects(tmp_path: Path) -> None:
@@ -298,9 +298,9 @@ async def test_history_outlives_its_member_until_it_is_too_old(
     await record(api, "old-disk", *counts, member="eu-0", until_day=TODAY - 5)
     await history.trim_once(controller_context(api))
 
-    (source,) = api.node.state_reader.read_local(queries.usage_sources)
+    (source,) = api.node.state_reader.read_blocking(queries.usage_sources)
     assert source.ended_ms
-    assert not api.node.state_reader.read_local(lambda txn: queries.has_counts_before(txn, TODAY - 99))
+    assert not api.node.state_reader.read_blocking(lambda txn: queries.has_counts_before(txn, TODAY - 99))
     report = await api.get("/usage/team", first_day=text(TODAY - 99))
     assert report["total"]["pulls"] == 2
     assert ("eu-0", text(TODAY - 5), text(TODAY)) in gaps(report)

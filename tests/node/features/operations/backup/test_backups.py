@@ -202,7 +202,7 @@ async def test_state_that_could_not_be_restored_is_not_backed_up(registry: Regis
     good = await registry.create()
     state_dir = registry.root / "state"
     if part == "manifest":
-        ((content,),) = registry.node.views.read_local(lambda txn: txn.query("SELECT bytes FROM contents"))
+        ((content,),) = registry.node.views.read_blocking(lambda txn: txn.query("SELECT bytes FROM contents"))
         damage.change_manifest(state_dir, content)
     elif part == "page":
         damage.zero_root_page(state_dir, "tags")
@@ -229,7 +229,7 @@ async def test_blobs_that_no_store_supplies_are_reported(registry: Registry) -> 
         await registry.restore()
     assert (await registry.restore(allow_missing=True)).missing_images == ["team/app:v2"]
     with closing(StateReader(registry.root / "new" / "state")) as reader:
-        assert reader.read_local(lambda txn: txn.blob(RepositoryName("team/app"), collected)) is None
+        assert reader.read_blocking(lambda txn: txn.blob(RepositoryName("team/app"), collected)) is None
 
 
 async def test_residency_rules_apply(registry: Registry) -> None:
@@ -459,14 +459,14 @@ async def test_backup_of_an_unsupported_version_is_named_and_hides_no_damage(reg
 async def test_rename_during_a_backup_leaves_it_complete(registry: Registry, monkeypatch: pytest.MonkeyPatch) -> None:
     async def rename(*_: object) -> None:
         registry.node.apply(RenameRepository(APP, 1, RepositoryName("shop/api")))
-        assert not registry.node.views.read_local(lambda txn: txn.blob(APP, blob))
+        assert not registry.node.views.read_blocking(lambda txn: txn.blob(APP, blob))
 
     blob = registry.push("v1")
     monkeypatch.setattr("node.features.operations.backup.create._wait_for_pruning", rename)
     assert (await registry.create()).manifest.blobs == 1
     await registry.restore()
     with closing(StateReader(registry.root / "new" / "state")) as reader:
-        assert reader.read_local(lambda txn: txn.blob(APP, blob))
+        assert reader.read_blocking(lambda txn: txn.blob(APP, blob))
 
 
 async def test_a_device_is_not_read_as_a_state(registry: Registry) -> None:

@@ -66,7 +66,7 @@ async def test_member_whose_damage_is_gone_does_not_halt_for_an_earlier_check(tm
     with closing(StateReader(state_dir)) as reader:
 
         async def read(query: Any) -> Any:
-            return reader.read_local(query)
+            return reader.read_blocking(query)
 
         context = Mock(this_member=Mock(member="eu", region="eu", state_dir=state_dir, read_local=read))
         assert (await compare.hashes.handler(context, compare.HashesRequest())).alarm == "damaged"

@@ -51,7 +51,7 @@ async def test_lost_images_are_listed_with_the_tags_of_their_indexes(
         assert report["images"] == [image | {"members": []}]
         values = ("team/app", Digest.parse(digest_of(index)).packed, 10)
         assert sorted(
-            size for _, size in node.services.state.read_local(lambda txn: txn.unobserved_rows(OWN_BLOBS, *values))
+            size for _, size in node.services.state.read_blocking(lambda txn: txn.unobserved_rows(OWN_BLOBS, *values))
         ) == [2, 4]
 
         monkeypatch.setattr(api, "MAX_EXAMINED_BLOBS", 0)
@@ -82,7 +82,7 @@ async def test_report_with_an_inventory_asks_the_members_only_about_advertised_b
 
 async def test_changed_blobs_are_found_without_a_scan(tmp_path: Path) -> None:
     async with managed_node(tmp_path) as node:
-        read = node.services.state.read_local
+        read = node.services.state.read_blocking
         await record_elsewhere(node, b"old")
         cursor, changed = read(partial(queries.changed_blobs, after=0, limit=10))
         await record_elsewhere(node, b"new")

@@ -40,7 +40,7 @@ async def test_new_denial_of_an_unknown_region_is_refused(cluster: InProcessClus
             reason = await refusal(eu, denial("ap", "apac"), dry_run=dry_run)
             assert "ResidencyRule hr denies the unknown region apac; the known regions are ap, eu." in reason
             assert "allowed_regions" in reason
-        assert eu.state_reader.read_local(ReadTxn.policy).policy == ReplicationPolicy()
+        assert eu.state_reader.read_blocking(ReadTxn.policy).policy == ReplicationPolicy()
         assert not await refusal(eu, denial("ap"))
 
 
@@ -54,7 +54,7 @@ async def test_stored_denial_of_an_unknown_region_stays_valid(cluster: InProcess
         assert "unknown region sa" in await refusal(eu, denial("sa", name="other"))
 
         assert not await refusal(eu, denial("ap", "sa", pattern="legal/**"), dry_run=False)
-        stored = eu.state_reader.read_local(ReadTxn.policy).policy.residency
+        stored = eu.state_reader.read_blocking(ReadTxn.policy).policy.residency
         assert stored == (ResidencyRule(repositories=("legal/**",), denied_regions=("ap", "sa")),)
 
 

@@ -199,7 +199,7 @@ async def test_image_is_not_complete_under_platforms_that_may_be_outdated(
     api: ManagedNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await api.apply(rule("linux/amd64"))
-    local_policy = api.node.state_reader.read_local(ReadTxn.policy)
+    local_policy = api.node.state_reader.read_blocking(ReadTxn.policy)
     monkeypatch.setattr(ReplicationStatus, "_active_policy", AsyncMock(return_value=(local_policy, False)))
     assert await status(api) == ("incomplete", [], 0, 1)
 

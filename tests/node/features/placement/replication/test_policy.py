@@ -76,7 +76,7 @@ async def dry_run_warnings(node: ClusterNode, *documents: Json) -> list[str]:
 
 
 def policy_of(node: ClusterNode) -> ReplicationPolicy:
-    return node.state_reader.read_local(ReadTxn.policy).policy
+    return node.state_reader.read_blocking(ReadTxn.policy).policy
 
 
 async def push_tags(node: ClusterNode, repository: str, *tags: str) -> None:

@@ -44,7 +44,7 @@ async def test_job_starts_while_hundreds_of_urgent_jobs_of_another_project_hang(
         assert len(started) == worker.CONCURRENCY[kind] + 1
 
         query = f"EXPLAIN QUERY PLAN {queries._NEXT_PROJECT}"
-        plan = node.api.services.state.read_local(lambda txn: txn.unobserved_rows(query, "", kind.value, 0, ""))
+        plan = node.api.services.state.read_blocking(lambda txn: txn.unobserved_rows(query, "", kind.value, 0, ""))
         assert [step for *_, step in plan if "jobs_by_project" not in step] == []
 
 
@@ -69,8 +69,8 @@ async def test_no_more_results_are_stored_far_above_the_limit_on_metadata(
         await node.push("team/app", python_image(flask="1.0"), "v1")
         await node.api.apply(document("Quota", "team", {"max_metadata_bytes": 100}))
         await node.api.post("/scans/team/app", reference="v1")
-        await until(lambda: not node.api.services.state.read_local(has_jobs))
-        assert node.api.services.state.read_local(lambda txn: txn.unobserved_rows("SELECT 1 FROM job_results")) == []
+        await until(lambda: not node.api.services.state.read_blocking(has_jobs))
+        assert node.api.services.state.read_blocking(lambda txn: txn.unobserved_rows("SELECT 1 FROM job_results")) == []
 
 
 async def test_one_pull_requests_a_bounded_number_of_jobs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -87,6 +87,6 @@ async def test_one_pull_requests_a_bounded_number_of_jobs(tmp_path: Path, monkey
         await node.advise(osv_record("PYSEC-0", "PyPI", "other"))
         assert (await node.pull("team/app", "v1")).status_code != 200
         query = "SELECT count(*) FROM jobs WHERE priority = ?"
-        assert node.api.services.state.read_local(
+        assert node.api.services.state.read_blocking(
             lambda txn: txn.unobserved_rows(query, JobPriority.REQUEST.value)
         ) == [(2,)]

@@ -47,7 +47,7 @@ class OnePass:
     async def read_local(self, query: Callable[[ReadTxn], Any]) -> Any:
         return self._state.read(query)
 
-    async def propose(self, command: Command) -> None:
+    async def propose_or_raise(self, command: Command) -> None:
         self._state.apply(command)
 
     async def is_clock_in_sync(self) -> bool:

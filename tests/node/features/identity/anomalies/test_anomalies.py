@@ -253,7 +253,7 @@ async def test_member_reads_each_record_once_and_skips_ahead(api: ManagedNode, m
 async def test_console_lists_the_reports(api: ManagedNode) -> None:
     browser, notice = Browser(api, "http://localhost"), Notice("activity.unusual", "<b> pulled", resource="mass-pull/a")
     assert "No recent activity was unusual" in Document(await browser.get("/ui/security/activity")).text
-    await controller_context(api).propose(RecordNotices((notice,)))
+    await controller_context(api).propose_or_raise(RecordNotices((notice,)))
     assert "<b> pulled" in Document(await browser.get("/ui/security/activity")).text
 
 

@@ -296,7 +296,7 @@ async def test_events_of_the_security_features_are_sent(api: ManagedNode, receiv
         Notice("advisories.updated", "text"),
         Notice("activity.unusual", "text", resource="denials/user:alice"),
     ]
-    await controller_context(api).propose(RecordNotices(tuple(notices)))
+    await controller_context(api).propose_or_raise(RecordNotices(tuple(notices)))
     async with delivering(api):
         await wait_for_status(api, pending=0, state="ok")
     assert json.loads(receiver.requests[-1].body)["subject"] == "denials/user:alice"

@@ -10,7 +10,6 @@ from typing import NoReturn
 
 import click
 
-from consensus.system import sqlite
 from node.config.loader import environment, load
 from node.config.schema import Config
 
@@ -18,7 +17,7 @@ from node.config.schema import Config
 @contextmanager
 def stopped_node(config: Config) -> Iterator[None]:
     """Lock the data directory of a stopped node, and report errors about its data as one line."""
-
+    from consensus.system import sqlite
     from node.runtime.identity import IdentityError
     from node.supervisor.handles import HandleUnavailable, lock_data_directory
 

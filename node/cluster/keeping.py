@@ -16,7 +16,7 @@ from functools import partial
 from typing import Any
 
 from consensus.errors import StateRejected
-from consensus.model.names import Digest, StoreId
+from consensus.model.names import Digest, RepositoryName, StoreId
 from consensus.model.projects import project_of
 from consensus.state.read.view import ReadTxn
 from consensus.system import clock, sqlite
@@ -58,8 +58,13 @@ async def keep(context: MemberContext, request: KeepRequest) -> KeepResponse:
     """Return which of the blobs the member stores durably, and fetch the others.
 
     If there are too many blobs to confirm in time, the reply lists some, and the caller asks again for the rest.
+
+    Raises:
+        InvalidName: the request has an invalid repository name.
     """
     this_member = context.this_member
+    if request.repository:
+        RepositoryName.parse(request.repository)
     reply = partial(KeepResponse, member=this_member.member, region=this_member.region, store_id=this_member.store_id)
     if exclusion := this_member.read_blocking(partial(own_exclusion, this_member.member, request.repository)):
         return reply(denied=True, reason=exclusion)
@@ -171,8 +176,9 @@ class _Copy:
 @peer_call("copies", processing_seconds=lambda request: request.wait_seconds)
 async def copies(context: MemberContext, request: Rc2CopiesRequest) -> KeepResponse:
     """Serve a durable push of 1.0.0rc2."""
+    repository = RepositoryName.parse(request.repository).value
     priority: CopyPriority = "demand" if request.wait_seconds else "none"
-    translated = KeepRequest(request.blobs, priority, repository=request.repository, wait_seconds=request.wait_seconds)
+    translated = KeepRequest(request.blobs, priority, repository=repository, wait_seconds=request.wait_seconds)
     return await keep.handler(context, translated)
 
 
@@ -190,7 +196,7 @@ async def request_copies(
 ) -> KeepResponse | UnreachableMember:
     """Send a request to a member, which may be this one. A reply from another store than its own counts as none."""
     try:
-        (reply,) = await _call(cluster, member.name, request)
+        reply = await _call(cluster, member.name, request)
     except (StoreError, StateRejected, sqlite.Error) as error:  # This member's own store or state has failed.
         return UnreachableMember(member.name, member.region, str(error))
 
@@ -199,14 +205,17 @@ async def request_copies(
     return reply
 
 
-async def _call(cluster: ClusterClient, name: str, request: KeepRequest) -> list[KeepResponse | UnreachableMember]:
+async def _call(cluster: ClusterClient, name: str, request: KeepRequest) -> KeepResponse | UnreachableMember:
     """Make the call that every member has. Before the version is raised, that is one which verifies nothing."""
     if cluster.this_member.read_blocking(lambda txn: txn.cluster_version) >= SECOND_COPY_VERSION:
-        return await cluster.call_each([name], keep, request)
-    if request.repository:
+        (reply,) = await cluster.call_each([name], keep, request)
+    elif request.repository:
         push = Rc2CopiesRequest(request.repository, request.blobs, request.wait_seconds)
-        return await cluster.call_each([name], copies, push)
-    return await cluster.call_each([name], keep_blobs, Rc2KeepRequest(request.blobs, request.priority != "none"))
+        (reply,) = await cluster.call_each([name], copies, push)
+    else:
+        background = Rc2KeepRequest(request.blobs, request.priority != "none")
+        (reply,) = await cluster.call_each([name], keep_blobs, background)
+    return reply
 
 
 def blob_sizes(blobs: Sequence[Blob]) -> tuple[tuple[str, int], ...]:

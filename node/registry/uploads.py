@@ -48,6 +48,7 @@ LOCK_WAIT_SECONDS = 5.0  # Long enough for a stalled request to release the uplo
 FINISH_WAIT_SECONDS = 30.0  # A repeated final request may also have to wait for the first one to commit the blob.
 KEEP_OPEN_SECONDS = 10.0  # How often a long upload keeps the write intent of its repository from ending.
 MAX_LOCK_WAITERS = 256  # Per gateway. Further requests for a locked upload fail immediately.
+MAX_UNFOLLOWED_BYTES = 32 * 1024  # The second copy of a blob up to this size is left to the push of its manifest.
 
 _MIN_POLL_SECONDS = 0.01
 _MAX_POLL_SECONDS = 0.25
@@ -463,7 +464,9 @@ class UploadService:
         async with self._checks.reserving(CONTINUATION, addition):
             started = clock.monotonic()
             fact = await upload.commit(digest)
-            listener = None if until_recorded else self._listener(repository, upload)
+            # Without an intent, the copy can be made while the upload waits for the log.
+            is_left_to_manifest = intent is not None and fact.size_bytes <= MAX_UNFOLLOWED_BYTES
+            listener = None if until_recorded or is_left_to_manifest else self._listener(repository, upload)
             if listener:
                 listener.on_committed(fact)
             command = RecordBlobs(repository, self._blobs.store_id, (fact,))

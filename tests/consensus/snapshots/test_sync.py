@@ -16,7 +16,7 @@ from consensus.db import files
 from consensus.db.snapshot import VerifiedSnapshot
 from consensus.errors import LogUnavailable
 from consensus.log.port import Entry, SnapshotTarget
-from consensus.model.members import Membership
+from consensus.model.members import Member, Membership
 from consensus.proposer import Proposer
 from consensus.raft import engine
 from consensus.raft.engine import RaftLog
@@ -43,6 +43,7 @@ class Members:
 
     def __init__(self, directory: Path, relays: dict[str, TcpRelay]) -> None:
         self.directory = directory
+        self.wiped: set[str] = set()  # These come back with a new id, as real members do.
         self.relays = relays
         self.replicas: dict[str, Replica] = {}
         self._stacks: dict[str, AsyncExitStack] = {}
@@ -73,14 +74,16 @@ class Members:
         self.relays[name].target = transport.address
         directory = self.directory / name
         state = StateMachine.open(directory / "state", CLUSTER_ID)
+        is_founder = name not in self.wiped
+        member = initial_voter(name) if is_founder else Member(name, f"new-{name}")
         log = RaftLog.open(
             directory / "wal",
             local_name=name,
             peers=tuple(peers),
             transport=transport,
             applied=state.applied,
-            identity=RaftIdentity(initial_voter(name)),
-            membership=state.membership() or voting_membership(self.relays),
+            identity=RaftIdentity(member),
+            membership=state.membership() or (voting_membership(self.relays) if is_founder else None),
             segment_bytes=16384,
         )
         snapshot_sync = SnapshotSync.open(log, directory / "snapshots", CLUSTER_ID, transport.channel)
@@ -160,6 +163,7 @@ async def test_member_behind_the_compacted_log_installs_a_snapshot(members: Memb
     await members.stop("c")
     if wiped:
         shutil.rmtree(members.directory / "c")
+        members.wiped.add("c")
     await fill(members, "a", 50, 600)
     await wait_for_compaction(members, "a", "b")
     await members.start("c")

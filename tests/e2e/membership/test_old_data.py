@@ -1,4 +1,4 @@
-"""A data directory or a backup from before the initial cluster version is refused, and no byte of it changes."""
+"""A data directory from before the initial cluster version is refused until it is converted, and stays as it is."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 from tests.support.cli import fails, meridian
 from tests.support.nodes import exit_reason, running_node
 
-ADVICE = "run `meridian image import URL`"
+ADVICE = "run `meridian admin convert`"
 
 
 def write_files(directory: Path, files: dict[str, str]) -> None:
@@ -71,11 +71,11 @@ def test_doctor_reports_an_old_data_directory(tmp_path: Path) -> None:
         assert ADVICE in result.stdout
 
 
-def test_restore_refuses_an_old_backup(tmp_path: Path) -> None:
+def test_restore_leaves_an_old_destination_without_a_backup_as_it_is(tmp_path: Path) -> None:
     backup = tmp_path / "backup"
     write_files(backup, {"meridian-backup.json": '{"format": 1}', "locks/create-1": ""})
     before = directory_contents(backup)
 
     with running_node(tmp_path / "node", gateways=1, start=False) as node:
-        assert ADVICE in fails(node.directory, 1, "backup", "restore", str(backup))
+        assert "has no finished backup" in fails(node.directory, 1, "backup", "restore", str(backup))
     assert directory_contents(backup) == before

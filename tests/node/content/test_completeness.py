@@ -55,11 +55,12 @@ WITHOUT_CONTENT = """
     usage usage-history usage-metrics flush_usage list_usage get_project_usage list_project_pulls
     start_authorization start_check start_device_login start_migration state-check store_key undrain_region
     update_member upgrade version delete_unknown_blobs get_unknown_blobs purge_blobs scan_store
-    write-intents commit_pending set_up_advisories get_scanners import_pull_times member_scanner
+    store-publisher write-intents commit_pending set_up_advisories get_scanners import_pull_times member_scanner
 """
 # Members copy blobs to each other by digest. tests/node/multiregion crosses these entry points with residency rules.
 BETWEEN_MEMBERS = """
     get_local_blob get_blob_batch get_upload_tail copies upload_mirrors fetches keep_blobs fetch_image blob-safety drain
+    keep store-outages
 """
 
 # The code that reaches content, with the number of its uses by module, and the authorization that precedes them.
@@ -103,12 +104,11 @@ CONTENT_USES: dict[str, tuple[int, str]] = {
     "gateway/cluster_wiring.py": (1, "opens the stores at start-up"),
     "gateway/process.py": (2, "opens the stores at start-up"),
     "maintenance/process.py": (1, "opens the stores at start-up"),
-    "features/placement/residency/enforcer.py": (1, "records locations, and adds nothing to a repository"),
     "features/placement/scrub/scrub.py": (2, "verifies files within the store"),
     "registry/artifacts.py": (4, "Purpose.OWN_ARTIFACT"),
-    "registry/blob_access.py": (1, "continues Registry.open_blob"),
+    "registry/blob_access.py": (2, "continues Registry.open_blob and redirect_url"),
+    "registry/integrity/verifier.py": (1, "verifies files within the store"),
     "registry/checks.py": (1, "creates the ReadGrant"),
-    "registry/durability/gate.py": (1, "records locations, and adds nothing to a repository"),
     "registry/fast_pull.py": (1, "ContentChecks.pullable_until"),
     "registry/intents/holder.py": (1, "continues an upload or a mount"),
     "registry/intents/pending.py": (1, "continues an upload or a mount"),

@@ -248,7 +248,7 @@ async def test_disconnect_midway_closes_the_file(node: InProcessNode, caplog: py
             assert digest.removeprefix("sha256:") in open_files()
         await until(lambda: len(node.recorder.finished) == 2)
     assert node.recorder.finished[-1].status == 499
-    assert digest.removeprefix("sha256:") not in open_files()
+    await until(lambda: digest.removeprefix("sha256:") not in open_files())  # The check of the copy runs to its end.
     assert [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING] == []
 
 
@@ -265,4 +265,5 @@ async def test_store_outage_at_the_first_read_is_a_503_without_a_traceback(
 
     assert (response.status_code, error_code(response)) == (503, "UNAVAILABLE")
     assert node.recorder.finished[-1].status == 503
-    assert caplog.messages == ["response_aborted"]
+    assert sorted(caplog.messages) == ["blob_unreadable", "response_aborted"]  # The first is from the copy's check.
+    assert not any(record.exc_info for record in caplog.records)

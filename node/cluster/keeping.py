@@ -207,7 +207,7 @@ async def request_copies(
 
 async def _call(cluster: ClusterClient, name: str, request: KeepRequest) -> KeepResponse | UnreachableMember:
     """Make the call that every member has. Before the version is raised, that is one which verifies nothing."""
-    if cluster.this_member.read_blocking(lambda txn: txn.cluster_version) >= SECOND_COPY_VERSION:
+    if cluster.this_member.has_cluster_version(SECOND_COPY_VERSION):
         (reply,) = await cluster.call_each([name], keep, request)
     elif request.repository:
         push = Rc2CopiesRequest(request.repository, request.blobs, request.wait_seconds)

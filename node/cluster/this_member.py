@@ -145,6 +145,7 @@ class ThisMember:
         self._readers = ReaderPool(state)
         self._read_turns = defaultdict[Executor | None, FairQueue](lambda: FairQueue(MAX_REQUEST_READS, share_limit=1))
         self._close_readers: asyncio.TimerHandle | None = None
+        self._cluster_version = 0  # As last read. It never falls.
         self.member = member
         self.region = region
         self.store_id = blobs.store_id
@@ -458,6 +459,12 @@ class ThisMember:
             if clock.monotonic() > deadline or reply.unknown or reply.denied or not self._replicator:
                 raise BlobNotFound(f"blob {missing[0]} could not be fetched to member {self.member}")
             await asyncio.sleep(FETCH_POLL_SECONDS)
+
+    def has_cluster_version(self, version: int) -> bool:
+        """Return whether the local state has reached a cluster version. It has the errors of `read_local`."""
+        if self._cluster_version < version:
+            self._cluster_version = self.read_blocking(lambda txn: txn.cluster_version)
+        return self._cluster_version >= version
 
     def read_blocking(self, query: Callable[[ReadTxn], T]) -> T:
         """Run a query that takes only microseconds on the event loop. It has the errors of `read_local`."""

@@ -65,6 +65,7 @@ from node.registry.upload_ids import UploadIds
 from node.registry.uploads import UploadLimits, UploadListener, UploadService
 from node.registry.upstreams import NO_UPSTREAMS, UpstreamAccess
 from replication.fetch.sources import BlobRequest
+from replication.placement.rules import denied_regions
 from replication.placement.scan import build_blob_request, is_allowed, is_denied
 from replication.stores import BlobReader, BlobStore, StoreUnavailable, UploadStore
 
@@ -406,13 +407,23 @@ class Registry:
             return is_allowed(txn, region, digest) or is_denied(txn, region, digest)
 
         is_restricted = region in self._views.read_resources(ReadTxn.policy).policy.restricted_regions
-        if is_restricted and not self._views.read_blocking(lambda txn: is_allowed(txn, region, digest)):
+        if is_restricted and not await self._is_allowed_or_pending(digest, region):
             with suppress(TimeoutError):
                 async with asyncio.timeout(LINK_WAIT_SECONDS):
                     await self._watch.until(reader_of(self._views), is_decided)
             if not self._views.read_blocking(lambda txn: is_allowed(txn, region, digest)):
                 raise RegionDenied(digest, region)
         return await self._access.open_for_member(digest)
+
+    async def _is_allowed_or_pending(self, digest: Digest, region: str) -> bool:
+        """Return whether a repository that is allowed in the region has the blob, or a pending upload of it."""
+        if self._views.read_blocking(lambda txn: is_allowed(txn, region, digest)):
+            return True
+        holder = self.intents.holder
+        records = await holder.find(await holder.read_local(partial(holder.own_intents, repository=None)), [digest])
+        policy = self._views.read_resources(ReadTxn.policy).policy
+        uploads = [record.pending for record in records if record.pending.source is None]
+        return any(region not in denied_regions(policy, upload.repository.value) for upload in uploads)
 
     async def delete_blob(
         self, repository: RepositoryName, digest: Digest, condition: Condition = UNCONDITIONAL

@@ -218,14 +218,19 @@ class UploadService:
 
                 body = self._body_writer(repository, upload, signed_id, span)
                 start = _start(upload, signed_id, span)
-                chunks = await self._authorized(
-                    requester, repository, digest, chunks, start=start, declared_bytes=declared_bytes
-                )
+                if declared_bytes:
+                    chunks = await self._authorized(
+                        requester, repository, digest, chunks, start=start, declared_bytes=declared_bytes
+                    )
+                else:  # Usually there is no data, and the commit makes the only check.
+                    chunks = self._within_quotas(
+                        requester, repository, digest, chunks, start=start, allowed_bytes=start
+                    )
                 try:
                     await self._receive(repository, upload, chunks, span, body=body)
                 finally:
                     body.record(acknowledged=False)
-                await self._commit_as_intended(repository, upload, digest)
+                await self._commit_as_intended(requester, repository, upload, digest)
         except (UploadUnknown, UploadNotFound) as error:
             await self._checks.authorize_add(requester, Addition(repository))
             self._upload_ids.verify(signed_id, repository)
@@ -391,16 +396,26 @@ class UploadService:
         declared_bytes: int,
     ) -> Chunks:
         """Check the chunks that follow the first `start` bytes of a blob. The result raises once they cannot fit."""
+        allowed_bytes = await self._authorize(requester, repository, ArrivingBlob(digest, start + declared_bytes))
+        return self._within_quotas(requester, repository, digest, chunks, start=start, allowed_bytes=allowed_bytes)
 
-        async def within_quotas(allowed_bytes: float) -> Chunks:
-            size_bytes = start
-            async for chunk in chunks:
-                size_bytes += len(chunk)
-                if size_bytes > allowed_bytes:
-                    allowed_bytes = await self._authorize(requester, repository, ArrivingBlob(digest, size_bytes))
-                yield chunk
-
-        return within_quotas(await self._authorize(requester, repository, ArrivingBlob(digest, start + declared_bytes)))
+    async def _within_quotas(
+        self,
+        requester: Requester,
+        repository: RepositoryName,
+        digest: Digest | None,
+        chunks: Chunks,
+        *,
+        start: int,
+        allowed_bytes: float,
+    ) -> Chunks:
+        """Yield the chunks, and check the blob again whenever it outgrows the size that was last allowed."""
+        size_bytes = start
+        async for chunk in chunks:
+            size_bytes += len(chunk)
+            if size_bytes > allowed_bytes:
+                allowed_bytes = await self._authorize(requester, repository, ArrivingBlob(digest, size_bytes))
+            yield chunk
 
     async def _receive(
         self,
@@ -438,21 +453,30 @@ class UploadService:
                 f"the chunk has {body.size_bytes} bytes, but Content-Range declares {span.length}"
             )
 
-    async def _commit_as_intended(self, repository: RepositoryName, upload: Upload, digest: Digest) -> None:
+    async def _commit_as_intended(
+        self, requester: Requester, repository: RepositoryName, upload: Upload, digest: Digest
+    ) -> None:
         """Commit the upload or, if the digest shows that its requests were meant differently, a corrected copy."""
         is_doubtful = len(upload.bodies) > 1 and not await upload.has_digest(digest)
         ranges = await find_intended_ranges(upload, digest) if is_doubtful else None
         if ranges is None:
-            await self._commit(repository, upload, digest)
+            await self._commit(repository, upload, digest, requester=requester)
             return
 
+        await self._checks.authorize_add(requester, Addition(repository))
         corrected = await self._sessions.begin(digest.algorithm, owner_of(upload.upload_id))
         await self._fill_and_commit(repository, corrected, read_ranges(upload, ranges), digest)
         with suppress(StoreError):
             await upload.abort()
 
     async def _commit(
-        self, repository: RepositoryName, upload: Upload, digest: Digest, *, until_recorded: bool = False
+        self,
+        repository: RepositoryName,
+        upload: Upload,
+        digest: Digest,
+        *,
+        requester: Requester = CONTINUATION,
+        until_recorded: bool = False,
     ) -> None:
         """Check residency and quotas again, commit the upload, and record the blob in the log or as pending.
 
@@ -461,7 +485,7 @@ class UploadService:
         """
         intent = None if until_recorded else await self._intents.stable_intent(repository, digest)
         addition = Addition(repository, arriving=ArrivingBlob(digest, upload.offset))
-        async with self._checks.reserving(CONTINUATION, addition):
+        async with self._checks.reserving(requester, addition):
             started = clock.monotonic()
             fact = await upload.commit(digest)
             # Without an intent, the copy can be made while the upload waits for the log.

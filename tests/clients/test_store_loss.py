@@ -16,9 +16,10 @@ from tests.clients.workspace import Workspace
 from tests.support.nodes import running_cluster, use_default_copies, wait_until_ready
 from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
-ROUNDS = int(os.environ.get("MERIDIAN_TEST_STORE_LOSSES", "34"))  # For each layout.
+CLUSTERS = 6  # For each layout. A replaced store fetches all earlier images, so each cluster has only a few rounds.
+ROUNDS = 6
 LAYOUTS = {
     "three-regions": (("eu-1", "us-1", "ap-1"), {}),
     "one-region": (("eu-1", "eu-2", "eu-3"), {}),
@@ -44,7 +45,7 @@ class Pusher:
     def push(self, node):
         number = next(self._numbers)
         images = Layout(self._directory / str(number))
-        sizes = (100, random.choice((20_000, 3_000_000)))
+        sizes = (100, random.choice((20_000, 1_500_000)))
         digest = images.tag("it", images.add_image(layers=[layer({"file": os.urandom(size)}) for size in sizes]))
         source = f"{images.directory}:it"
         image = f"team/{self._client}:v{number}"
@@ -84,7 +85,8 @@ def has_two_copies_of_everything(node):
 
 
 @pytest.mark.parametrize("layout", LAYOUTS)
-def test_every_acknowledged_image_survives_the_loss_of_a_store(tmp_path, layout):
+@pytest.mark.parametrize("repetition", range(CLUSTERS))
+def test_every_acknowledged_image_survives_the_loss_of_a_store(tmp_path, layout, repetition):
     names, roles = LAYOUTS[layout]
     pushers = [Pusher(tmp_path / client, client) for client in CLIENTS]
     with (
@@ -123,7 +125,7 @@ def test_every_acknowledged_image_survives_the_loss_of_a_store(tmp_path, layout)
             wait_until_ready(victim)
             for job in jobs:
                 job.result()  # A client may have retried until its member was back.
-            eventually(lambda: all(map(has_two_copies_of_everything, nodes)))
+            eventually(lambda: all(map(has_two_copies_of_everything, nodes)), seconds=180, poll_seconds=0.2)
             for pusher in pushers:
                 all_images |= pusher.acknowledged
                 pusher.acknowledged.clear()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from functools import partial
 
@@ -146,19 +146,19 @@ class DurabilityGate:
         self, repository: RepositoryName, facts: ManifestFacts, pending: Sequence[PendingBlob]
     ) -> dict[Digest, PushedBlob]:
         this_member = self._cluster.this_member
-        find = partial(_referenced_blobs, repository, facts)
+        uploads = [record for record in pending if record.source is None]  # The log has a blob that is mounted.
+        unrecorded = {
+            record.blob.digest: PushedBlob(record.blob.size_bytes, frozenset([record.store]), record.blob)
+            for record in uploads
+        }
+        find = partial(_referenced_blobs, repository, facts, unrecorded)
         is_quick = not facts.manifests and len(facts.blobs) <= MAX_INLINE_BLOBS
-        blobs = this_member.read_blocking(find) if is_quick else await this_member.read_local(find)
-
-        for record in pending:
-            if record.source is None:  # The log has a blob that is mounted.
-                known = blobs.get(record.blob.digest)
-                stores = known.stores if known else frozenset()
-                blobs[record.blob.digest] = PushedBlob(record.blob.size_bytes, stores | {record.store}, record.blob)
-        return blobs
+        return this_member.read_blocking(find) if is_quick else await this_member.read_local(find)
 
 
-def _referenced_blobs(repository: RepositoryName, facts: ManifestFacts, txn: ReadTxn) -> dict[Digest, PushedBlob]:
+def _referenced_blobs(
+    repository: RepositoryName, facts: ManifestFacts, unrecorded: Mapping[Digest, PushedBlob], txn: ReadTxn
+) -> dict[Digest, PushedBlob]:
     """Return all blobs that the manifest, its descendants and their referrers reference. Each manifest is read once.
 
     Raises:
@@ -181,8 +181,8 @@ def _referenced_blobs(repository: RepositoryName, facts: ManifestFacts, txn: Rea
                 f"{MAX_REFERENCES} references to them, the limits for a push that must be stored in several regions"
             )
 
-    records = {}
+    records = dict(unrecorded)
     for digest in digests:
-        if blob_facts := txn.blob_metadata(digest):
+        if digest not in records and (blob_facts := txn.blob_metadata(digest)):
             records[digest] = PushedBlob(blob_facts.size_bytes, frozenset(txn.blob_locations(digest)))
     return records

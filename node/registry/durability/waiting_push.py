@@ -198,6 +198,13 @@ class WaitingPush:
         store_domains: dict[str, str],
     ) -> None:
         """Send one request, and pass its result to the quorum. `store_domains` has the domain of each store so far."""
+        if not self._wait.is_required and self._is_uploaded_here(member, digests):
+            store_domains.setdefault(member.store, domain(member))
+            self._accept(
+                quorum, digests, KeepResponse(member.name, member.region, member.store, tuple(map(str, digests)))
+            )
+            return
+
         # A request without blobs only checks that the member is alive, and must not wait behind the others.
         async with self._request_slots[member.name] if digests else nullcontext():
             sent_at = clock.monotonic()
@@ -217,6 +224,11 @@ class WaitingPush:
             quorum.on_failure(member.name, digests, now, reason, excluded=True)
         else:
             self._accept(quorum, digests, reply)
+
+    def _is_uploaded_here(self, member: ClusterMember, digests: Sequence[Digest]) -> bool:
+        """Return whether the member is this one and has records of the blobs, so that it need not sync them again."""
+        is_this_member = member.name == self._this_member.member
+        return is_this_member and all(member.store in self._blobs[digest].stores for digest in digests)
 
     def _request(self, member: ClusterMember, digests: Sequence[Digest]) -> KeepRequest:
         blobs = [self._blobs[digest] for digest in digests]

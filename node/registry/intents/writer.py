@@ -92,8 +92,11 @@ class IntentWriter:
             if error:
                 raise error
 
-        if not await self._holder.read_local(partial(self._holder.own_intents, repository=repository)):
-            return None
+        is_in_use = any(batch[0].pending.repository == repository for batch in self._batches.values())
+        if not is_in_use:
+            intents = await self._holder.read_local(partial(self._holder.own_intents, repository=repository))
+            if not intents:
+                return None
         with suppress(StateUnconfirmed):  # The blob then waits for the log, which reports the problem.
             return await self._confirm(partial(self._find_intent, repository, digest))
         return None

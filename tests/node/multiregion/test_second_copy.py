@@ -96,6 +96,15 @@ async def test_denied_regions_and_edges_get_no_second_copy(cluster):
 
 
 @on_uvloop
+async def test_pending_layer_reaches_a_region_that_is_denied_only_to_other_repositories(cluster, monkeypatch):
+    monkeypatch.setattr("node.registry.intents.writer.BATCH_SECONDS", 600)
+    denial = ResidencyRule(repositories=("hr/**",), allowed_regions=("eu",))
+    async with default_cluster(cluster, residency=(denial,)) as (eu, us, ap):
+        assert await push(eu, b"is not recorded yet") == ""
+        assert await names_with(b"is not recorded yet", us, ap) == ["us"]
+
+
+@on_uvloop
 async def test_push_at_an_edge_gets_two_copies_elsewhere(cluster):
     async with default_cluster(cluster) as (eu, us, ap):
         await set_roles((eu, us, ap), eu="edge")

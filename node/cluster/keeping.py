@@ -36,7 +36,7 @@ from node.schemas.replication import (
 from node.storage.verification import verify_stored
 from replication.fetch.sources import BlobRequest, TransferError
 from replication.placement.planner import Blob, ClusterMember, Exclusion, Layout
-from replication.stores import StoreError
+from replication.stores import StoreError, StoreFailed, StoreFull, StoreUnavailable
 
 # The least time for confirming stored blobs. The caller times out a few seconds after the wait that it has requested.
 CONFIRM_SECONDS = 3.0
@@ -80,7 +80,9 @@ async def keep(context: MemberContext, request: KeepRequest) -> KeepResponse:
     stored = tuple(str(digest) for digest in copy.sizes if digest not in missing)
     is_fetching = missing and request.priority != "none"
     received_bytes = await this_member.received_bytes(missing) if is_fetching else 0
-    return reply(stored=stored, received_bytes=received_bytes, reason=copy.failure)
+    return reply(
+        stored=stored, received_bytes=received_bytes, reason=copy.failure, has_store_failed=copy.has_store_failed
+    )
 
 
 def own_exclusion(name: str, repository: str, txn: ReadTxn) -> Exclusion | None:
@@ -100,6 +102,7 @@ class _Copy:
         self.sizes = {Digest.parse(text): size_bytes for text, size_bytes in request.blobs}
         self.missing = set(self.sizes)
         self.failure = ""
+        self.has_store_failed = False
 
     async def discard_corrupt(self) -> None:
         for digest in self.sizes:
@@ -171,6 +174,7 @@ class _Copy:
             await self._confirm([fetch.digest])
         except (TransferError, StoreError) as error:
             self.failure = self.failure or f"{type(error).__name__}: {error}"
+            self.has_store_failed |= isinstance(error, StoreFull | StoreFailed | StoreUnavailable)
 
 
 @peer_call("copies", processing_seconds=lambda request: request.wait_seconds)

@@ -170,6 +170,7 @@ class KeepResponse(Schema, frozen=True):
         stored: The blobs that are durably stored at the member.
         received_bytes: The number of bytes received so far of the remaining blobs.
         reason: The reason why one of the remaining blobs cannot be fetched. Empty if none is known.
+        has_store_failed: Whether that reason is the member's own store, which may be full.
         denied: Whether copies at this member do not count, in which case it has done nothing.
     """
 
@@ -180,6 +181,7 @@ class KeepResponse(Schema, frozen=True):
     received_bytes: int = 0
     reason: str = ""
     denied: bool = False
+    has_store_failed: bool = False
 
 
 class UploadPrefetchRequest(Schema, frozen=True):

@@ -120,7 +120,7 @@ async def _is_read_back_by_helm(
 
 
 def _warning_headers(warning: str) -> tuple[Header, ...]:
-    """Return the Warning header for a policy that is not met but does not block this pull."""
+    """Return the Warning header of the OCI Distribution Specification, or no header for an empty text."""
     text = warning.replace("\\", "/").replace('"', "'").encode("ascii", "replace")
     return ((b"warning", b'299 - "%b"' % text),) if warning else ()
 
@@ -170,8 +170,7 @@ async def put_manifest(context: Context, request: Request, repository: Repositor
     ]
     if source_time:
         headers.append((_TAG_TIME_HEADER, source_time.applies_to.encode()))
-    if pushed.warning:  # The form of the OCI Distribution Specification, section "Warnings".
-        headers.append((b"warning", f'299 - "{pushed.warning}"'.encode()))
+    headers += _warning_headers(pushed.warning)
     if pushed.subject:
         headers.append((b"oci-subject", str(pushed.subject).encode()))
     return Response(201, [*headers, *_tag_headers(query_tags)])

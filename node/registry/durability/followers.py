@@ -33,8 +33,11 @@ MAX_FOLLOWED = 256  # Uploads per gateway.
 MAX_FOLLOWED_PER_REPOSITORY = 64
 LAG_SECONDS = 3.0  # The uploads of a repository may be ahead of their copies by what those receive in this time.
 MIN_LAG_BYTES = 2 * 1024 * 1024
-STALL_SECONDS = 5.0  # A member that receives nothing for this long no longer slows an upload down.
-MAX_PAUSE_SECONDS = 10.0  # The longest time for which the end of an upload waits.
+STALL_SECONDS = 5.0  # A copy that receives nothing for this long slows no upload down until it continues.
+# The sockets can buffer about this much, so the client may already be waiting for the response. The pauses within any
+# such part of an upload are therefore limited.
+BUFFERED_BYTES = 12 * 1024 * 1024
+MAX_PAUSE_SECONDS = 12.0
 PROGRESS_SECONDS = 0.05  # The pause between two questions about the progress, while a client waits.
 IDLE_PROGRESS_SECONDS = 0.5
 IDLE_SECONDS = 10.0  # A gateway forgets an upload that has not grown for this long.
@@ -84,19 +87,14 @@ class _Backlog:
         lag_bytes = sum(upload.lag_bytes for upload in self.uploads.values())
         return lag_bytes > max(MIN_LAG_BYTES, self._recent_bytes)
 
-    async def shorten(self) -> None:
-        """Wait until the backlog is short. If it makes no progress, its uploads stop waiting for their copies."""
-        started_at = clock.monotonic()
-        while self.is_too_long() and clock.monotonic() - started_at < MAX_PAUSE_SECONDS:
-            if clock.monotonic() - max(started_at, self.progressed_at) > STALL_SECONDS:
-                for upload in self.uploads.values():
-                    upload.is_paced = False
-                return
-
+    async def shorten(self, max_seconds: float) -> None:
+        """Wait until the backlog is short, or `max_seconds` have passed."""
+        deadline = clock.monotonic() + max_seconds
+        while self.is_too_long() and clock.monotonic() < deadline:
             self.has_waiters.set()
             self._changed.clear()
             with suppress(TimeoutError):
-                async with asyncio.timeout(KEEP_SECONDS):
+                async with asyncio.timeout(min(KEEP_SECONDS, deadline - clock.monotonic())):
                     await self._changed.wait()
 
 
@@ -108,21 +106,33 @@ class FollowedUpload:
         self.size_bytes = 0
         self.grown_at = clock.monotonic()
         self.blob: BlobDescriptor | None = None
-        self.is_paced = True
         self.received_bytes: dict[str, int] = {}  # By the members for which the client waits.
+        self._progressed_at = self.grown_at  # When the copies last grew, or were complete.
+        self._pauses: deque[tuple[int, float]] = deque()  # The offset and the seconds of each recent pause.
 
     @property
     def lag_bytes(self) -> int:
-        """The bytes that the slowest of those members lacks."""
-        if not self.is_paced:
-            return 0
+        """The bytes that the slowest of those members lacks, or 0 if the copies have stalled."""
+        return self._missing_bytes if clock.monotonic() - self._progressed_at < STALL_SECONDS else 0
+
+    @property
+    def _missing_bytes(self) -> int:
         return max(0, self.size_bytes - min(self.received_bytes.values(), default=self.size_bytes))
 
     async def on_growing(self, size_bytes: int) -> None:
         """Note the size of the upload, and wait while its copies are far behind."""
+        started_at = clock.monotonic()
+        if not self._missing_bytes:
+            self._progressed_at = started_at
         self.size_bytes = size_bytes
-        if self.is_paced and self.backlog.is_too_long():
-            await self.backlog.shorten()
+
+        if self.backlog.is_too_long():
+            while self._pauses and self._pauses[0][0] < size_bytes - BUFFERED_BYTES:
+                self._pauses.popleft()
+            allowed_seconds = MAX_PAUSE_SECONDS - sum(seconds for _, seconds in self._pauses)
+            if allowed_seconds > 0:
+                await self.backlog.shorten(allowed_seconds)
+                self._pauses.append((size_bytes, clock.monotonic() - started_at))
         self.grown_at = clock.monotonic()
 
     def on_committed(self, blob: BlobDescriptor) -> None:
@@ -141,6 +151,8 @@ class FollowedUpload:
         if member in self.received_bytes:
             added_bytes = max(0, received_bytes - self.received_bytes[member])
             self.received_bytes[member] += added_bytes
+            if added_bytes:
+                self._progressed_at = clock.monotonic()
             self.backlog.advance(added_bytes // len(self.received_bytes))
 
 
@@ -227,7 +239,7 @@ class UploadFollowers:
 
 
 class _Copy:
-    """The requests to one member about one upload. The methods return False if the member does not respond."""
+    """The requests to one member about one upload. The methods return False if the member has failed."""
 
     def __init__(
         self, cluster: ClusterClient, repository: str, signed_id: str, upload: FollowedUpload, member: ClusterMember
@@ -278,7 +290,7 @@ class _Copy:
         started_at = clock.monotonic()
         while clock.monotonic() - max(started_at, self.upload.backlog.progressed_at) < STALL_SECONDS:
             reply = await request_copies(self._cluster, self.member, request)
-            if isinstance(reply, UnreachableMember):
+            if isinstance(reply, UnreachableMember) or reply.has_store_failed:
                 return False
             self.upload.report(self.member.name, blob.size_bytes if reply.stored else reply.received_bytes)
             if reply.stored or reply.reason:

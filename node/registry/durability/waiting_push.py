@@ -116,7 +116,7 @@ class WaitingPush:
                 return self._result()
 
         await self._try(1, ranked, store_of)  # The copy of an edge does not count, so even one other is a gain.
-        reason = "no other store is reachable, or its bandwidth is limited"
+        reason = "no other store is reachable and has room, or its bandwidth is limited"
         if len(set(map(store_of, ranked))) < copies:
             reason = "no other store may have them"
         elif clock.monotonic() >= self._deadline:
@@ -217,7 +217,7 @@ class WaitingPush:
             quorum.on_failure(
                 member.name, digests, now, reply.reason, excluded=was_silent and not self._wait.is_required
             )
-        elif reply.denied:
+        elif reply.denied or (reply.has_store_failed and not self._wait.is_required):
             quorum.on_failure(member.name, digests, now, reply.reason, excluded=True)
         elif store_domains.setdefault(reply.store_id, domain(member)) != domain(member):
             reason = f"shares its store with region {store_domains[reply.store_id]}, so both count as one copy"

@@ -87,6 +87,18 @@ async def test_unreachable_store_is_replaced_and_without_any_the_push_warns(clus
 
 
 @on_uvloop
+async def test_full_store_is_replaced_by_one_of_the_same_region_and_is_not_waited_for(cluster, monkeypatch):
+    cluster.regions["ap"] = "eu"
+    async with default_cluster(cluster) as (eu, us, ap):
+        monkeypatch.setattr(us.blobs, "_min_free_bytes", 1 << 60)
+        assert await push(eu, b"finds room at home") == ""
+        assert await names_with(b"finds room at home", us, ap) == ["ap"]
+
+        monkeypatch.setattr(ap.blobs, "_min_free_bytes", 1 << 60)
+        assert "has room" in await push(eu, b"finds no room", "v2")
+
+
+@on_uvloop
 async def test_denied_regions_and_edges_get_no_second_copy(cluster):
     denial = ResidencyRule(repositories=ALL, denied_regions=("us",))
     async with default_cluster(cluster, residency=(denial,)) as (eu, us, ap):

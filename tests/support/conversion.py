@@ -21,7 +21,7 @@ PASSPHRASE = "the passphrase of the frozen backup"
 def unpack(directory):
     """Unpack the frozen cluster, whose members are `eu` and `us`."""
     with tarfile.open(FROZEN / "data.tar.xz") as archive:
-        archive.extractall(directory, filter="data")
+        archive.extractall(directory)
     return directory
 
 

@@ -32,7 +32,7 @@ def referenced_blobs(children: list[bytes], txn: ReadTxn) -> set[Digest]:
     facts = ManifestFacts(
         media_type=IMAGE_INDEX, artifact_type=None, subject=None, blobs=(), manifests=digests, annotations=()
     )
-    return set(gate._referenced_blobs(RepositoryName("a"), facts, txn))
+    return set(gate._referenced_blobs(RepositoryName("a"), facts, {}, txn))
 
 
 @pytest.fixture

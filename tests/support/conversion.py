@@ -21,6 +21,7 @@ PASSPHRASE = "the passphrase of the frozen backup"
 def unpack(directory):
     """Unpack the frozen cluster, whose members are `eu` and `us`."""
     with tarfile.open(FROZEN / "data.tar.xz") as archive:
+        archive.extraction_filter = lambda member, _: member
         archive.extractall(directory)
     return directory
 

@@ -168,7 +168,8 @@ class WaitingPush:
         tasks: set[asyncio.Task[None]] = set()
         store_domains: dict[str, str] = {}
         try:
-            while not quorum.is_complete(now := clock.monotonic()):
+            now = clock.monotonic()
+            while not quorum.is_complete(now):
                 if now >= self._deadline or quorum.is_impossible(now):
                     for name in quorum.lost_members(now):
                         self._given_up.add(name)
@@ -183,6 +184,7 @@ class WaitingPush:
                         )
                         tasks.add(asyncio.create_task(request))
                 tasks = await _wait_for_any(tasks, min(self._deadline, quorum.next_wakeup(now)) - now)
+                now = clock.monotonic()
             return True
         finally:
             for task in tasks:

@@ -24,7 +24,7 @@ _SET_BYTES = WAYS * _SLOT.size
 
 
 class CopyState(IntEnum):
-    """What is known about one stored copy of a blob."""
+    """The state of the check of one stored copy of a blob."""
 
     UNKNOWN = 0
     CHECKING = 1

@@ -18,7 +18,7 @@ from node.features.operations.backup import queries
 from node.features.operations.backup.streams import BackupError, DamagedContent
 from node.features.operations.convert.queries import position
 from node.features.operations.convert.report import OLD_RELEASE, ConversionRefused, Report
-from node.features.operations.convert.resources import Surroundings
+from node.features.operations.convert.resources import NodeInputs
 from node.features.operations.convert.state import convert_state, invalid_resources, require_convertible
 from node.resources.keys import id_of
 from node.resources.kinds import KindCatalog
@@ -39,7 +39,7 @@ def convert_if_old(path: Path, keys: Iterable[bytes], on_conversion: OnConversio
 
     converted = path.with_name("converted")
     try:
-        report = convert_state(path, converted, Surroundings({id_of(key): key for key in keys}, settings={}))
+        report = convert_state(path, converted, NodeInputs({id_of(key): key for key in keys}, settings={}))
     except (apsw.FullError, apsw.IOError, apsw.CantOpenError) as error:
         raise BackupError(
             f"cannot convert the state of {OLD_RELEASE} in {path.parent}: {error}. Check the free space of that disk"

@@ -31,7 +31,7 @@ from node.config.schema import Config
 from node.features.operations.convert import queries
 from node.features.operations.convert.config_file import Edits, OldConfig
 from node.features.operations.convert.report import OLD_RELEASE, ConversionRefused, Report
-from node.features.operations.convert.resources import Surroundings
+from node.features.operations.convert.resources import NodeInputs
 from node.features.operations.convert.state import convert_state, invalid_resources, require_convertible
 from node.pki.credentials import TLS_DIRECTORY
 from node.resources.keys import id_of
@@ -114,8 +114,8 @@ def convert_node(old_config: OldConfig, kinds: KindCatalog, confirm: Callable[[P
         old = _read_state(data)
         _require_applied_log(data, old, is_member=bool(identity.member))
         with swap_entries(data, _SET_ASIDE) as staging:
-            surroundings = Surroundings(_read_keys(data), old_config.cluster_settings())
-            report = _stage_state(old, staging, surroundings, kinds)
+            node_inputs = NodeInputs(_read_keys(data), old_config.cluster_settings())
+            report = _stage_state(old, staging, node_inputs, kinds)
             edits = old_config.edits(identity.member, old.membership)
             config = old_config.check(edits)
             _require_configured_files_stay(config)
@@ -219,13 +219,13 @@ def _require_configured_files_stay(config: Config) -> None:
                 )
 
 
-def _stage_state(old: _OldState, staging: Path, surroundings: Surroundings, kinds: KindCatalog) -> Report:
+def _stage_state(old: _OldState, staging: Path, node_inputs: NodeInputs, kinds: KindCatalog) -> Report:
     if old.path is None:
         return Report()
 
     make_directory(staging / "state")
     converted = staging / "state" / "converted"
-    report = convert_state(old.path, converted, surroundings)
+    report = convert_state(old.path, converted, node_inputs)
     problems = report.problems + invalid_resources(converted, kinds)
     if problems:
         lines = "".join(f"\n  {problem}" for problem in problems)

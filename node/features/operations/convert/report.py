@@ -1,4 +1,4 @@
-"""What a conversion tells the operator."""
+"""The report of a conversion for the operator."""
 
 from __future__ import annotations
 

@@ -48,8 +48,8 @@ _MAX_NAME_STEM = 58  # A name has at most 63 characters, and may get a number.
 _TOKEN_PURPOSE = "the identity provider's refresh token"  # noqa: S105
 
 
-class Surroundings(NamedTuple):
-    """What a conversion needs from outside the state.
+class NodeInputs(NamedTuple):
+    """The inputs of a conversion that come from the node's files, and not from its state.
 
     Attributes:
         keys: The secret keys by id.
@@ -60,11 +60,9 @@ class Surroundings(NamedTuple):
     settings: Spec
 
 
-def convert_resources(
-    old: Sequence[StoredResource], surroundings: Surroundings, report: Report
-) -> list[StoredResource]:
+def convert_resources(old: Sequence[StoredResource], node_inputs: NodeInputs, report: Report) -> list[StoredResource]:
     """Return the converted resources. Those that cannot be converted are added to the report's problems instead."""
-    return _Converter(old, surroundings, report).run()
+    return _Converter(old, node_inputs, report).run()
 
 
 def find_invalid(resources: Iterable[StoredResource], kinds: KindCatalog) -> list[str]:
@@ -90,12 +88,12 @@ def find_invalid(resources: Iterable[StoredResource], kinds: KindCatalog) -> lis
 
 
 class _Converter:
-    def __init__(self, old: Sequence[StoredResource], surroundings: Surroundings, report: Report) -> None:
+    def __init__(self, old: Sequence[StoredResource], node_inputs: NodeInputs, report: Report) -> None:
         self._old = defaultdict[str, list[StoredResource]](list)
         for resource in old:
             self._old[resource.kind].append(resource)
         self._taken = {(resource.kind, resource.name) for resource in old}
-        self._surroundings = surroundings
+        self._node_inputs = node_inputs
         self._report = report
         self._converted: list[StoredResource] = []
 
@@ -144,7 +142,7 @@ class _Converter:
 
     def _convert_settings(self) -> Spec:
         given = {field: value for field, value in self._singleton(SETTINGS_KIND).items() if value is not None}
-        settings = self._surroundings.settings | self._singleton("InitialSettings") | given
+        settings = self._node_inputs.settings | self._singleton("InitialSettings") | given
         sections = {section: self._singleton(kind) for kind, section in _SECTIONS.items()}
         sections["history"].setdefault("max_events", _OLD_MAX_EVENTS)
         sections["scan"].pop("use_syft", None)
@@ -213,7 +211,7 @@ class _Converter:
     def _convert_token(self, encrypted: str, issuer: str) -> str:
         """Remove the issuer from an encrypted refresh token. Without the token, its user must log in again."""
         key_id, _, _ = encrypted.partition(":")
-        key = self._surroundings.keys.get(key_id)
+        key = self._node_inputs.keys.get(key_id)
         if key is None:
             return ""
         try:

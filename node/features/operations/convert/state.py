@@ -10,7 +10,7 @@ from consensus.system import sqlite
 from consensus.version import CONVERTIBLE_CLUSTER_VERSION, INITIAL_CLUSTER_VERSION
 from node.features.operations.convert import queries
 from node.features.operations.convert.report import OLD_RELEASE, ConversionRefused, Report
-from node.features.operations.convert.resources import SUCCESSORS, Surroundings, convert_resources, find_invalid
+from node.features.operations.convert.resources import SUCCESSORS, NodeInputs, convert_resources, find_invalid
 from node.features.operations.convert.scans import convert_results
 from node.resources.kinds import KindCatalog
 
@@ -29,7 +29,7 @@ def require_convertible(cluster_version: int) -> None:
         )
 
 
-def convert_state(old: Path, new: Path, surroundings: Surroundings) -> Report:
+def convert_state(old: Path, new: Path, node_inputs: NodeInputs) -> Report:
     """Write the state `old`, which stays unchanged, to a new file at the same log index. The file is not synced.
 
     It has the initial cluster version, from which later releases upgrade it like any other.
@@ -45,7 +45,7 @@ def convert_state(old: Path, new: Path, surroundings: Surroundings) -> Report:
         with queries.without_triggers(connection):
             queries.copy_tables(connection, INITIAL_CLUSTER_VERSION)
         convert_results(connection)
-        _convert_resources(connection, surroundings, report)
+        _convert_resources(connection, node_inputs, report)
         connection.execute("COMMIT")
     return report
 
@@ -56,13 +56,13 @@ def invalid_resources(converted: Path, kinds: KindCatalog) -> list[str]:
         return find_invalid(queries.resources(connection), kinds)
 
 
-def _convert_resources(connection: sqlite.Connection, surroundings: Surroundings, report: Report) -> None:
+def _convert_resources(connection: sqlite.Connection, node_inputs: NodeInputs, report: Report) -> None:
     for old_kind, new_kind in SUCCESSORS.items():
         queries.rename_mod_indexes(connection, old_kind, new_kind)
 
     old = queries.resources(connection, "old")
     unchanged = set(old)
-    for resource in convert_resources(old, surroundings, report):
+    for resource in convert_resources(old, node_inputs, report):
         queries.add_resource(connection, resource)
         if resource not in unchanged:
             queries.touch(connection, resource)

@@ -1,4 +1,4 @@
-"""What must hold before a leaving member is removed: a quorum, and an intact copy elsewhere of each of its blobs.
+"""The conditions for removing a leaving member: a quorum, and an intact copy elsewhere of each of its blobs.
 
 Reading a large store takes hours, so the progress of the verification is in the log.
 """

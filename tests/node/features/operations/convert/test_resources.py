@@ -9,7 +9,7 @@ from consensus.model.manifest import MAX_INTEGER
 from consensus.model.resource_index import StoredResource
 from node.features.loaded import KIND_CATALOG
 from node.features.operations.convert.report import Report
-from node.features.operations.convert.resources import Surroundings, convert_resources, find_invalid
+from node.features.operations.convert.resources import NodeInputs, convert_resources, find_invalid
 from node.resources.keys import decrypt_with, encrypt_with, id_of
 
 ALL = {"repositories": ["**"]}
@@ -24,7 +24,7 @@ def convert(specs, settings=None):
     """Return the converted specs by `KIND/NAME`, and the problems."""
     old = [StoredResource(*key.split("/", 1), json.dumps(spec).encode(), 5, "", 0, "") for key, spec in specs.items()]
     report = Report()
-    new = convert_resources(old, Surroundings({id_of(KEY): KEY}, settings or {}), report)
+    new = convert_resources(old, NodeInputs({id_of(KEY): KEY}, settings or {}), report)
     converted = {f"{resource.kind}/{resource.name}": json.loads(resource.spec) for resource in new}
     return converted, report.problems + find_invalid(new, KIND_CATALOG)
 

@@ -46,7 +46,11 @@ class LeaseRequestInbox:
         if not isinstance(request, LeaseRequest) or request.node != member:
             raise InvalidMessage("the message is not a lease request from the calling member")
         with self._lock:
-            self._requests[member] = request
+            waiting = self._requests.get(member)
+            # A request on a stream that has been replaced can arrive after one on the new stream.
+            is_overtaken = waiting and waiting.incarnation == request.incarnation and waiting.nonce > request.nonce
+            if not is_overtaken:
+                self._requests[member] = request
         self._on_request()
 
     def take(self) -> list[LeaseRequest]:

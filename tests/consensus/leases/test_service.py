@@ -322,3 +322,11 @@ def test_confirmation_from_an_earlier_boot_is_aged_by_the_wall_clock(tmp_path: P
     rebooted = LastConfirmedFile(tmp_path / "last-confirmed", bytes([1] * 16))
     assert rebooted.read(3.0, 5_020_000) == (3.0 - 30.0, 7)
     assert rebooted.read(3.0, 4_000_000) == (NEVER, 0), "the age is unknown if the clock was set back"
+
+
+@pytest.mark.parametrize(("incarnation", "kept_index"), [(1, 50), (2, 49)], ids=["same process", "restarted"])
+def test_late_request_does_not_replace_a_newer_one_of_the_same_process(incarnation: int, kept_index: int) -> None:
+    inbox = LeaseRequestInbox(lambda: None)
+    inbox.put("a", encode(LeaseRequest("a", 1, 54, 1, 50, wants_lease=True, releases_lease=False)))
+    inbox.put("a", encode(LeaseRequest("a", incarnation, 53, 1, 49, wants_lease=True, releases_lease=False)))
+    assert [request.applied for request in inbox.take()] == [kept_index]

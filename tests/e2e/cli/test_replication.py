@@ -300,11 +300,11 @@ def test_wait_without_quorum_resolves_digests_but_not_tags(pair: ProcessCluster)
 
     assert wait(f"@{manifest}", "eu", timeout="60").returncode == 0
     nowhere = wait(f"@{manifest}", "ap")
-    assert nowhere.returncode == 3
-    assert "  ap: no reachable member is in this region" in nowhere.stderr
-    not_reached = meridian("region", "transfers", "--region", "ap", cwd=eu.directory)
-    assert (not_reached.returncode, not_reached.stdout) == (3, "")
-    assert not_reached.stderr == "meridian: no known member is in region ap; members not reached yet: us\n"
+    assert nowhere.returncode == 2  # The state has the region of every member, also of one that was never reached.
+    assert "unknown region or member ap; the regions are eu, us" in nowhere.stderr
+    assert wait(f"@{manifest}", "us").returncode == 3
+    unknown = meridian("region", "transfers", "--region", "ap", cwd=eu.directory)
+    assert (unknown.returncode, unknown.stdout) == (2, "")
     by_tag = wait(":v1", "eu")
     assert by_tag.returncode == 3
     assert "  cannot get the current progress from the node: " in by_tag.stderr

@@ -10,6 +10,7 @@ INITIAL_CLUSTER_VERSION = 15  # The version of an empty state, and the lowest on
 MAX_CLUSTER_VERSION = 16  # Each version above the initial one needs an entry in `consensus.db.upgrades.UPGRADES`.
 FIRST_RELEASES = {15: "1.0.0rc2", 16: "1.0.0rc3"}  # The release that introduced each cluster version.
 SECOND_COPY_VERSION = 16  # From this version on, pushes wait for a second copy, and copies can be verified.
+FIRST_BLOB_VERSION = 16  # From this version on, one entry records a blob and opens a write intent.
 
 CONVERTIBLE_CLUSTER_VERSION = 11  # The version of 1.0.0rc1, whose data `meridian admin convert` takes.
 CONVERT_ADVICE = (  # The remedy for data or a configuration from before the initial cluster version.

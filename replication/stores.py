@@ -17,7 +17,7 @@ The implementations are in `node.storage`. All of them must pass the shared test
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import AsyncIterator, Collection, Mapping
+from collections.abc import AsyncIterator, Callable, Collection, Mapping
 from contextlib import AbstractAsyncContextManager
 from typing import NamedTuple, Protocol
 
@@ -27,6 +27,9 @@ from replication.pieces import Pieces
 
 NO_OWNER = "0" * 8  # The owner ID of uploads that have no particular owner.
 MAX_RECEIVED_BODIES = 1024  # The longest list of request bodies that an upload can store.
+
+# Blocks while it makes a durable record of a blob, and returns whether it did.
+RecordBlob = Callable[[BlobDescriptor], bool]
 
 
 def owner_of(upload_id: str) -> str:
@@ -207,11 +210,12 @@ class Upload(Protocol):
                 The lock is still released, and `offset` is the number of bytes that remain.
         """
 
-    async def commit(self, digest: Digest) -> BlobDescriptor:
+    async def commit(self, digest: Digest, record: RecordBlob | None = None) -> BlobDescriptor:
         """Verify the upload, make the blob durable and visible, and return the facts to record in the log.
 
         The upload remembers a successful commit until `abort`, so repeating the commit after `resume` is cheap. The
-        lock is released whatever the result.
+        lock is released whatever the result. `record` is called next in the same thread, and its errors propagate. If
+        it returns true, the upload is removed.
 
         Raises:
             DigestMismatch: the content does not match `digest`. The upload is removed.
@@ -253,6 +257,9 @@ class UploadStore(Protocol):
             UploadBusy: another request holds the lock.
             StoreFailed: the upload could not be opened.
         """
+
+    async def require_space(self, size_bytes: int) -> None:
+        """Check that an upload can grow by this many bytes. Raises StoreFull and StoreFailed."""
 
     async def remove_expired(self, idle_seconds: float, owner: str = "") -> int:
         """Remove the uploads that have been idle for `idle_seconds`, and return how many were removed.

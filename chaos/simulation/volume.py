@@ -269,7 +269,7 @@ class SimulatedDisks:
             volume.truncate(descriptor)
         self._ftruncate(descriptor, length)
 
-    def _sync_directory(self, path: Path) -> None:
+    def _sync_directory(self, path: Path | str) -> None:
         if volume := self._find(f"{path}/"):
             volume.sync_directory(str(path))
 

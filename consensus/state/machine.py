@@ -87,7 +87,7 @@ from consensus.state.commands.images import (
     RemoveImages,
     RestoreImages,
 )
-from consensus.state.commands.intents import EndIntents, OpenIntent, RecordPendingBlobs
+from consensus.state.commands.intents import EndIntents, OpenIntent, RecordFirstBlob, RecordPendingBlobs
 from consensus.state.commands.manifests import (
     DeleteManifest,
     DeleteTag,
@@ -121,6 +121,7 @@ HANDLERS: dict[type[Command], Callable[[ApplyContext, Any], CommandResult]] = {
     MountBlob: blobs.mount_blob,
     DeleteBlob: blobs.delete_blob,
     OpenIntent: intents.open_intent,
+    RecordFirstBlob: intents.record_first_blob,
     EndIntents: intents.end_intents,
     RecordPendingBlobs: intents.record_pending_blobs,
     StageContent: manifests.stage,

@@ -11,13 +11,15 @@ from pathlib import Path
 
 from consensus.system import disk
 
+_TEMPORARY_SUFFIX = ".new"
+
 
 def temporary_path(path: Path) -> Path:
     """Return the file that `put` writes and then renames to `path`. If it exists, `put` keeps its inode."""
-    return path.with_name(f"{path.name}.new")
+    return path.with_name(path.name + _TEMPORARY_SUFFIX)
 
 
-def put(path: Path, content: bytes, *, mode: int = 0o600) -> None:
+def put(path: Path | str, content: bytes, *, mode: int = 0o600) -> None:
     """Replace the file at `path` with `content`, atomically and durably.
 
     Only one writer may replace a given file at a time.
@@ -25,10 +27,10 @@ def put(path: Path, content: bytes, *, mode: int = 0o600) -> None:
     Raises:
         OSError: the write failed. The file then has either the old or the new content.
     """
-    temp_path = temporary_path(path)
+    temp_path = f"{path}{_TEMPORARY_SUFFIX}"  # Each pushed blob writes such a file, and a Path takes longer than that.
     with open(temp_path, "wb", opener=partial(os.open, mode=mode)) as file:
         file.write(content)
         file.flush()
         disk.sync_file(file.fileno())
-    temp_path.replace(path)
-    disk.sync_directory(path.parent)
+    os.replace(temp_path, path)
+    disk.sync_directory(os.path.dirname(path) or os.curdir)

@@ -70,7 +70,7 @@ def sync_file(descriptor: int) -> None:
     os.fsync(descriptor)
 
 
-def sync_directory(path: Path) -> None:
+def sync_directory(path: Path | str) -> None:
     """Sync a directory, making created, renamed and removed entries durable. Raises OSError on failure."""
     if not hasattr(os, "O_DIRECTORY"):  # Windows, where only the CLI runs, cannot open a directory.
         return

@@ -72,7 +72,7 @@ def reports_https(headers: Headers) -> bool:
 
     The sender need not be trusted, because a false claim only turns the URLs in its own response into `https://` ones.
     """
-    if not any(name in (b"x-forwarded-proto", b"forwarded") for name, _ in headers):
+    if dict(headers).keys().isdisjoint((b"x-forwarded-proto", b"forwarded")):
         return False
     return any(hop.scheme == "https" for hop in (*_parse_x_forwarded(headers), *_parse_forwarded(headers)))
 

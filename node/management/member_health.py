@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Collection
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 
 from consensus.errors import LogUnavailable
@@ -15,6 +15,7 @@ from node.health.effects import faults
 from node.management.services import Services
 from node.schemas.base import Schema
 from node.schemas.status import CheckResult
+from node.storage.empty_uploads import EmptyUploads, table_path
 from node.storage.upload_session import last_modified
 
 ABANDONED_SECONDS = 30.0  # An upload that has been idle for this long no longer delays a drain.
@@ -96,4 +97,7 @@ def read_activity(uploads: Path, activity_file: Path | None) -> tuple[int, float
     idle = {upload: idle_seconds(last_modified(upload)) for upload in uploads.glob("*")}
     # A finished upload keeps its directory for a while, but has no data file.
     active = sum(seconds < ABANDONED_SECONDS and (upload / "data").exists() for upload, seconds in idle.items())
+    with closing(EmptyUploads(table_path(uploads))) as table:
+        empty = table.started_ms().values()
+    active += sum(idle_seconds(started_ms / 1000) < ABANDONED_SECONDS for started_ms in empty)
     return active, min(served_seconds, MAX_IDLE_SECONDS, *idle.values())

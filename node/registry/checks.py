@@ -7,6 +7,7 @@ Opening a blob needs the `ReadGrant` that only the first of them returns.
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import AsyncIterator, Callable, Collection, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass, field
@@ -32,6 +33,7 @@ from node.metadata.consistency import LinearizableReader
 from node.registry.admission import AdmissionCheck
 from node.registry.purposes import ContentCheck, Purpose, Requester
 from node.registry.rules import Addition, allowed_blob_bytes, check_additions, require_project
+from node.registry.unrestricted import UnrestrictedRepositories
 from node.telemetry.audit import AuditType
 from replication.placement.rules import denied_regions
 
@@ -81,6 +83,7 @@ class ContentChecks:
             read, such as the lookup of the content.
         confirm: Makes a linearizable read, with which a gateway confirms a refusal.
         admission: The source of verdicts. It can be None if only blobs are read, or if the purposes are exempt.
+        unrestricted: The repositories whose arriving blobs need no check of the state.
         reserved: The additions for which `reserving` is holding quota.
     """
 
@@ -88,6 +91,7 @@ class ContentChecks:
     read_local: LocalReader
     confirm: LinearizableReader | None = None
     admission: AdmissionCheck | None = None
+    unrestricted: UnrestrictedRepositories | None = None
     reserved: list[Addition] = field(default_factory=list)
 
     async def authorize_read(
@@ -158,8 +162,13 @@ class ContentChecks:
         for addition in additions:
             require_access(requester, addition.repository.value, *actions)
 
-        reserved = tuple(self.reserved)  # Requests that come later must count this one, and not the reverse.
         account = current_actor.get().name
+        is_upload = len(additions) == 1 and additions[0].is_only_blob and destination is HERE
+        known = self.unrestricted
+        if is_upload and known and known.includes(additions[0].repository, account, linearizable=linearizable):
+            return AddGrant(math.inf, {})
+
+        reserved = tuple(self.reserved)  # Requests that come later must count this one, and not the reverse.
         expects_manifest = requester.purpose is not Purpose.CACHE_BLOB
 
         def check_state(txn: ReadTxn) -> float:
@@ -307,9 +316,12 @@ def require_access(
     Raises:
         AccessDenied: an action is not allowed. The denial has been recorded.
     """
-    with _recording_denial(requester, "" if repositories == ALL_REPOSITORIES else repositories, destination, **names):
+    try:
         for action in actions:
             requester.caller.authorize(action, repositories)
+    except REFUSALS as error:
+        _record_denial(error, requester, "" if repositories == ALL_REPOSITORIES else repositories, destination, **names)
+        raise
 
 
 def record_read(

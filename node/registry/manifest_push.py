@@ -268,10 +268,7 @@ class ManifestPusher:
         previous_targets = list[Digest | None]()
         if is_required:
             previous_targets = await self._consistency.read(partial(_require_condition, repository, push, digest))
-            reserved = {record.blob.digest for record in pending}  # These count against the quotas already.
-            blobs = {
-                blob: parsed.sizes.get(blob, 0) for blob in lookup.facts.blobs[:_LOOKUP_BATCH] if blob not in reserved
-            }
+            blobs = {blob: parsed.sizes.get(blob, 0) for blob in lookup.facts.blobs[:_LOOKUP_BATCH]}
             addition = Addition(repository, dict.fromkeys(push.tags, digest), {digest: len(push.content)}, blobs)
             # A push that the state machine would refuse must not wait for copies.
             await self._checks.authorize_add(CONTINUATION.exempt(Exemption.MOVES_NO_BLOB_DATA), addition)

@@ -14,6 +14,8 @@ from consensus.model.names import Digest, RepositoryName, Tag
 from consensus.model.project_limits import QuotaLimits
 from consensus.model.projects import PROJECT_KIND, project_of
 from consensus.model.rules import TagChange, Violation
+from consensus.state.commands.intents import PendingBlob
+from consensus.state.read.intents import is_current
 from consensus.state.read.resources import get_resource
 from consensus.state.read.rules import history_usage, quotas
 from consensus.state.read.rules.limits import QuotaState, limits_on
@@ -29,11 +31,15 @@ MAX_PENDING_BLOBS = 20_000  # Per quota. This bounds the time of a check.
 
 
 class ArrivingBlob(NamedTuple):
-    """A blob of at least `size_bytes` that is uploaded or mounted. `is_start` means that no data has been sent yet."""
+    """A blob of at least `size_bytes` that is uploaded or mounted.
+
+    `is_start` means that no data has been sent yet. `pending` is its record, if it has been acknowledged with one.
+    """
 
     digest: Digest | None
     size_bytes: int
     is_start: bool = False
+    pending: PendingBlob | None = None
 
 
 class Addition(NamedTuple):
@@ -52,6 +58,11 @@ class Addition(NamedTuple):
     blobs: Mapping[Digest, int] = {}
     arriving: ArrivingBlob | None = None
     copies: Sequence[tuple[RepositoryName, Digest]] = ()
+
+    @property
+    def is_only_blob(self) -> bool:
+        """Whether the change adds no more than an arriving blob."""
+        return not (self.tags or self.manifests or self.blobs or self.copies)
 
 
 def limits_of(txn: ReadTxn, repository: str, account: str = "") -> list[QuotaState]:
@@ -195,9 +206,15 @@ def _check_deleted(txn: ReadTxn, quota: str, max_bytes: int, blobs: Collection[D
 def _reserved_sizes(txn: ReadTxn, quota: str, reserved: Sequence[Addition]) -> dict[bytes, int]:
     """Return the sizes of the reserved blobs that are new to a quota, by packed digest."""
     blobs = [addition.arriving for addition in reserved if project_of(addition.repository.value) == quota]
-    sizes = {blob.digest: blob.size_bytes for blob in blobs if blob and blob.digest}
+    sizes = {blob.digest: blob.size_bytes for blob in blobs if blob and blob.digest and _is_unrecorded(txn, blob)}
     counted = txn.inspect(partial(quotas.counted_blobs, name=quota, blobs=sizes))
     return {digest.packed: size_bytes for digest, size_bytes in sizes.items() if digest not in counted}
+
+
+def _is_unrecorded(txn: ReadTxn, blob: ArrivingBlob) -> bool:
+    """Return whether a reservation still counts. It can outlast its record, which any process may have committed."""
+    record = blob.pending
+    return record is None or (txn.blob(record.repository, record.blob.digest) is None and is_current(txn, record))
 
 
 def _allowed_bytes(

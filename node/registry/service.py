@@ -61,6 +61,7 @@ from node.registry.manifest_push import CopyWaiter, ManifestPush, ManifestPusher
 from node.registry.mounts import BlobMounts
 from node.registry.policy import PushWait, push_wait
 from node.registry.rules import check_tags_deletable
+from node.registry.unrestricted import UnrestrictedRepositories
 from node.registry.upload_ids import UploadIds
 from node.registry.uploads import UploadLimits, UploadListener, UploadService
 from node.registry.upstreams import NO_UPSTREAMS, UpstreamAccess
@@ -149,7 +150,9 @@ class Registry:
         self._region = config.node.region
         self._manifest_cache = ManifestCache(config.limits.manifest_cache_bytes)
 
-        self.checks = ContentChecks(self._region, reader_of(views), LinearizableReader(self._consistency), admission)
+        unrestricted = UnrestrictedRepositories(views, self._consistency, self._region)
+        confirm = LinearizableReader(self._consistency)
+        self.checks = ContentChecks(self._region, reader_of(views), confirm, admission, unrestricted)
         self.intents = create_intents(config, blobs, proposer, cluster, self.checks)
         mounts = BlobMounts(views, self.intents, self.checks, self._access.is_available)
         self.mount_blob = mounts.mount

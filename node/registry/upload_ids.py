@@ -85,8 +85,8 @@ class UploadIds:
 
     def owner(self, client: str) -> str:
         """Return the prefix of a client's upload IDs: eight hexadecimal digits that do not reveal the client."""
-        return hmac.new(self._secret, b"\0" + client.encode(), hashlib.sha256).hexdigest()[: len(NO_OWNER)]
+        return hmac.digest(self._secret, b"\0" + client.encode(), "sha256").hex()[: len(NO_OWNER)]
 
     def _mac(self, upload_id: str, node_id: str, repository: RepositoryName) -> str:
         message = "\0".join((upload_id, node_id, repository.value)).encode()
-        return hmac.new(self._secret, message, hashlib.sha256).hexdigest()[:_MAC_CHARACTERS]
+        return hmac.digest(self._secret, message, "sha256").hex()[:_MAC_CHARACTERS]

@@ -49,6 +49,7 @@ FINISH_WAIT_SECONDS = 30.0  # A repeated final request may also have to wait for
 KEEP_OPEN_SECONDS = 10.0  # How often a long upload keeps the write intent of its repository from ending.
 MAX_LOCK_WAITERS = 256  # Per gateway. Further requests for a locked upload fail immediately.
 MAX_UNFOLLOWED_BYTES = 32 * 1024  # The second copy of a blob up to this size is left to the push of its manifest.
+MAX_UNCHECKED_BYTES = 1024 * 1024  # For a body up to this size, the free space is checked only when it is written.
 
 _MIN_POLL_SECONDS = 0.01
 _MAX_POLL_SECONDS = 0.25
@@ -181,6 +182,7 @@ class UploadService:
             chunks = await self._authorized(
                 requester, repository, None, chunks, start=start, declared_bytes=declared_bytes
             )
+            await self._require_space(start + declared_bytes - upload.offset)
             try:
                 await self._receive(repository, upload, chunks, span, body=body)
                 is_received = True
@@ -222,6 +224,7 @@ class UploadService:
                     chunks = await self._authorized(
                         requester, repository, digest, chunks, start=start, declared_bytes=declared_bytes
                     )
+                    await self._require_space(start + declared_bytes - upload.offset)
                 else:  # Usually there is no data, and the commit makes the only check.
                     chunks = self._within_quotas(
                         requester, repository, digest, chunks, start=start, allowed_bytes=start
@@ -256,6 +259,7 @@ class UploadService:
         the state has the blob when it returns. No other store follows such an upload.
         """
         chunks = await self._authorized(requester, repository, digest, chunks, start=0, declared_bytes=declared_bytes)
+        await self._require_space(declared_bytes)
         upload = await self._begin(repository, digest.algorithm, client)
         if on_start:
             on_start(self._upload_ids.sign(upload.upload_id, repository))
@@ -331,6 +335,11 @@ class UploadService:
             await upload.abort()
             raise
         return upload
+
+    async def _require_space(self, size_bytes: int) -> None:
+        """Refuse new bytes that cannot fit on the disk before the client sends them. Raises StoreFull."""
+        if size_bytes > MAX_UNCHECKED_BYTES:
+            await self._sessions.require_space(size_bytes)
 
     @asynccontextmanager
     async def _locked(
@@ -487,14 +496,17 @@ class UploadService:
         addition = Addition(repository, arriving=ArrivingBlob(digest, upload.offset))
         async with self._checks.reserving(requester, addition):
             started = clock.monotonic()
-            fact = await upload.commit(digest)
+            pending = self._intents.pending_writer(intent, repository)
+            fact = await upload.commit(digest, pending.write if pending else None)
             # Without an intent, the copy can be made while the upload waits for the log.
             is_left_to_manifest = intent is not None and fact.size_bytes <= MAX_UNFOLLOWED_BYTES
             listener = None if until_recorded or is_left_to_manifest else self._listener(repository, upload)
             if listener:
                 listener.on_committed(fact)
             command = RecordBlobs(repository, self._blobs.store_id, (fact,))
-            if until_recorded:
+            if pending and pending.record:
+                self._intents.add(pending.record)
+            elif until_recorded:
                 await self._intents.record_now(command)
             else:
                 await self._intents.record(command, intent, repository, fact)

@@ -14,14 +14,18 @@ T = TypeVar("T")
 async def wait_for_result(future: Future[T]) -> T:
     """Wait for `future` and return its result. If the caller is cancelled, the job still runs to completion."""
     loop = asyncio.get_running_loop()
-    done = asyncio.Event()
+    done = loop.create_future()
+
+    def wake() -> None:
+        if not done.cancelled():
+            done.set_result(None)
 
     def notify(_: Future[T]) -> None:
         with suppress(RuntimeError):  # If the loop is closed, there is no waiter left to wake.
-            loop.call_soon_threadsafe(done.set)
+            loop.call_soon_threadsafe(wake)
 
     future.add_done_callback(notify)
-    await done.wait()
+    await done
     if future.cancelled():
         raise asyncio.CancelledError
     return future.result()

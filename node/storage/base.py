@@ -10,9 +10,9 @@ from __future__ import annotations
 import errno
 import os
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Mapping
 from concurrent.futures import Executor, ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, suppress
 from enum import StrEnum
 from functools import partial
 from pathlib import Path
@@ -79,19 +79,26 @@ async def require_not_erased(blobs: BlobStore, digest: Digest, size_bytes: int, 
         raise StoreUnavailable(f"{digest} was purged during this push: push it again")
 
 
-@contextmanager
-def disk_errors(operation: str) -> Iterator[None]:
-    """Translate an OSError into a store error whose message starts with `operation`.
+class disk_errors:  # noqa: N801  # It is used like a function, and a generator would cost three times as much.
+    """A context manager that translates an OSError into a store error whose message starts with `operation`.
 
     Raises:
         StoreFull: the disk is full, or a quota or file size limit was exceeded.
         StoreFailed: any other OSError occurred.
     """
-    try:
-        yield
-    except OSError as error:
-        error_type = StoreFull if error.errno in disk.FULL_ERRNOS else StoreFailed
-        raise error_type(f"{operation}: {error.strerror}") from error
+
+    __slots__ = ("_operation",)
+
+    def __init__(self, operation: str) -> None:
+        self._operation = operation
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:
+        if isinstance(error, OSError):
+            error_type = StoreFull if error.errno in disk.FULL_ERRNOS else StoreFailed
+            raise error_type(f"{self._operation}: {error.strerror}") from error
 
 
 class NodeStore(ABC):
@@ -112,6 +119,7 @@ class NodeStore(ABC):
     def __init__(self, directory: Path, min_free_bytes: int, threads: int = THREADS) -> None:
         self.directory = directory
         self.is_full_in_drill: Callable[[], bool] = lambda: False
+        self.staging = ExitStack()  # Closes the resources of uploads with the store.
         self._min_free_bytes = min_free_bytes
         self._scratch = memoryview(bytearray(CACHED_READ_MAX_BYTES))
         self._nowait_supported = True
@@ -129,6 +137,7 @@ class NodeStore(ABC):
         self.writers.shutdown()
         self.committers.shutdown()
         self.hashers.shutdown()
+        self.staging.close()
 
     @property
     @abstractmethod
@@ -295,7 +304,7 @@ class NodeStore(ABC):
         return await run_in_thread(self.committers, partial(self.confirm, digest, size_bytes))
 
     @abstractmethod
-    def adopt(self, source: Path, digest: Digest, size_bytes: int) -> None:
+    def adopt(self, source: Path | str, digest: Digest, size_bytes: int) -> None:
         """Durably turn the file `source` into the blob `digest`. Blocks.
 
         The caller must have verified the file, and synced it if `stores_locally` is true. If the blob has been stored

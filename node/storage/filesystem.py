@@ -242,25 +242,26 @@ class FilesystemStore(NodeStore):
 
     def confirm(self, digest: Digest, size_bytes: int) -> bool:
         """Return whether the blob is stored with this size. If so, touch it and sync its directory."""
-        path = self.path(digest)
-        with disk_errors(f"confirming {digest}"), self._lock_shard(path.parent):
+        path = self._path_string(digest)
+        with disk_errors(f"confirming {digest}"), self._lock_shard(path.rpartition("/")[0]):
             return _confirm(path, size_bytes)
 
-    def adopt(self, source: Path, digest: Digest, size_bytes: int) -> None:
+    def adopt(self, source: Path | str, digest: Digest, size_bytes: int) -> None:
         """Rename the verified and synced file `source` into the store, and sync the shard directory."""
-        path = self.path(digest)
-        with disk_errors(f"committing {digest}"), self._lock_shard(path.parent):
+        path = self._path_string(digest)
+        shard = path.rpartition("/")[0]
+        with disk_errors(f"committing {digest}"), self._lock_shard(shard):
             if _confirm(path, size_bytes):
-                source.unlink()
+                os.unlink(source)
                 return
-            source.rename(path)
+            os.rename(source, path)
             try:
-                sync_directory(path.parent)
+                sync_directory(shard)
             except OSError:
                 # The kernel reports a write failure only once, so a second sync would succeed without persisting the
                 # name. Undo the rename so that a retry creates the name again. No other commit can have relied on the
                 # name, because that requires the shard lock.
-                path.rename(source)
+                os.rename(path, source)
                 raise
 
     def list_shard(self, shard: int) -> list[Digest]:
@@ -561,12 +562,12 @@ def _remove_if_older(file: str, cutoff: float) -> int:
     return 0
 
 
-def _confirm(path: Path, size_bytes: int) -> bool:
+def _confirm(path: str, size_bytes: int) -> bool:
     try:
-        if path.stat().st_size != size_bytes:
+        if os.stat(path).st_size != size_bytes:
             return False
         os.utime(path)  # Refresh the timestamps, so that the blob does not look long unused.
     except FileNotFoundError:
         return False
-    sync_directory(path.parent)  # A process may have died after the rename and before syncing the directory.
+    sync_directory(os.path.dirname(path))  # A process may have died after the rename and before syncing the directory.
     return True

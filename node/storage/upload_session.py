@@ -3,8 +3,11 @@
 The directory contains `data`, the bytes received so far, and `state`, which describes them. After a commit, `data` has
 become the blob and only `state` remains, with the blob's digest.
 
-Everything here blocks and runs in threads, with one call at a time per upload. The lock is a flock, which the kernel
-releases when the process exits, so the death of a gateway frees its uploads.
+The directory is created with the first write, and replaces the upload's entry in `node.storage.empty_uploads` when that
+request ends. A small blob that is written and committed at once needs no directory, only the file `<uuid>.data`.
+
+Unless a method says otherwise, it blocks and runs in a thread, with one call at a time per upload. The lock is a flock,
+which the kernel releases when the process exits, so the death of a gateway frees its uploads.
 """
 
 from __future__ import annotations
@@ -14,9 +17,11 @@ import shutil
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
+from itertools import chain
 from pathlib import Path
 from typing import NoReturn
 
+from consensus.model import parts
 from consensus.model.names import Digest
 from consensus.model.parts import PartHasher, part_count, valid_part_digests
 from consensus.state.commands.blobs import BlobDescriptor
@@ -24,29 +29,34 @@ from consensus.system import clock
 from consensus.system.disk import SAFE_OPEN_FLAGS, sync_file
 from consensus.system.locks import flock
 from node.storage.base import NodeStore, disk_errors
+from node.storage.empty_uploads import CONTENDED_MS, EmptyUpload
 from node.storage.hashing import RunningHash, new_hash, restore_hash
-from node.storage.syscalls import start_write_back
-from node.storage.upload_state import UploadState
+from node.storage.syscalls import open_cached, start_write_back
+from node.storage.upload_state import MAX_STATE_BYTES, UploadState
 from replication.stores import (
     BlobNotFound,
     DigestMismatch,
     ReceivedBody,
+    RecordBlob,
     StoreError,
     StoreFailed,
     UploadBusy,
     UploadNotFound,
 )
 
+WHOLE_BLOB_SUFFIX = ".data"
+
 _READ_BYTES = 1024 * 1024
 _PARALLEL_HASH_MIN_BYTES = 1024 * 1024  # Smaller batches are not worth hashing in another thread.
 _MAX_IOVECS = 512  # Chunks per system call. The kernel's limit is 1,024.
 _WRITE_BACK_BYTES = 8 * 1024 * 1024
 _FILE_SERVER_SKEW_MS = 3_600_000  # On a network file system, the times of files come from another clock.
-_CONTENDED_MS = 1000
 _DATA_OPEN_FLAGS = os.O_RDWR | SAFE_OPEN_FLAGS
+_LOCK_OPEN_FLAGS = os.O_RDONLY | os.O_DIRECTORY | SAFE_OPEN_FLAGS
+_STATE_OPEN_FLAGS = os.O_RDONLY | os.O_NOATIME | SAFE_OPEN_FLAGS  # Updating the access time could wait for the disk.
 
 
-def lock_directory(directory: Path) -> int:
+def lock_directory(directory: Path | str) -> int:
     """Lock an upload's directory and return the file descriptor that holds the lock.
 
     Raises:
@@ -56,14 +66,14 @@ def lock_directory(directory: Path) -> int:
     """
     with disk_errors("locking an upload"):
         try:
-            lock = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | SAFE_OPEN_FLAGS)
+            lock = os.open(directory, _LOCK_OPEN_FLAGS)
         except (FileNotFoundError, NotADirectoryError):
-            raise UploadNotFound(directory.name) from None
+            raise UploadNotFound(os.path.basename(directory)) from None
         try:
             flock(lock, wait=False)
         except BlockingIOError:
             os.close(lock)
-            raise UploadBusy(directory.name) from None
+            raise UploadBusy(os.path.basename(directory)) from None
         except OSError:
             os.close(lock)
             raise
@@ -93,8 +103,11 @@ def discard(directory: Path, touched_before: float | None = None) -> bool:
 
 
 def _is_used_since(directory: Path, since: float) -> bool:
-    """Return whether an upload has changed since a Unix time in seconds, and not under a clock that was fast."""
-    modified = last_modified(directory)
+    return is_recent(last_modified(directory), since)
+
+
+def is_recent(modified: float, since: float) -> bool:
+    """Return whether a Unix time in seconds is not before `since`, and does not come from a clock that was fast."""
     now_ms = max(clock.wall_ms(), clock.cluster_ms())
     return modified >= since and not clock.is_future(1000 * modified, now_ms + _FILE_SERVER_SKEW_MS)
 
@@ -108,7 +121,7 @@ def last_modified(directory: Path) -> float:
     return latest
 
 
-def _remove(directory: Path) -> None:
+def _remove(directory: Path | str) -> None:
     with disk_errors("removing an upload"), suppress(FileNotFoundError):
         try:  # Most uploads are committed, so only the state file is left.
             os.unlink(f"{directory}/state")
@@ -124,55 +137,55 @@ def _hash_chunks(hasher: RunningHash, chunks: Sequence[bytes]) -> RunningHash:
 
 
 class LockedUpload:
-    """An upload that this process has locked. `offset` is the number of bytes written and hashed."""
+    """An upload that this process has locked. `offset` is the number of bytes written and hashed.
 
-    def __init__(self, store: NodeStore, incarnation: str, directory: Path, lock: int) -> None:
+    `entry` is its entry in the table of empty uploads, if it has one. `has_ended` means that it has been removed.
+    """
+
+    def __init__(
+        self, store: NodeStore, incarnation: str, directory: str, algorithm: str, entry: EmptyUpload | None = None
+    ) -> None:
+        self.directory = directory
+        self.upload_id = directory.rpartition("/")[2]
         self._store = store
         self._incarnation = incarnation
-        self._directory = directory
-        self._data_path = directory / "data"
-        self._state_path = directory / "state"
-        self._lock = lock
+        self._entry = entry
+        self._data_path = f"{directory}/data"
+        self._state_path = f"{directory}/state"
+        self._lock = -1  # The directory, once it exists.
         self._data = -1
-        self._hash: RunningHash = new_hash("sha256")
-        self._parts = PartHasher()
+        self._hash: RunningHash = new_hash(algorithm)
+        self._parts = PartHasher()  # It can be behind `offset`.
         self._committed: BlobDescriptor | None = None
         # The offset of the last check of the free space. The first write makes a check.
         self._space_checked_offset = -self._store.space_check_bytes
         self._write_back_offset = 0  # The offset up to which writeback has been started.
+        self._is_state_saved = False
+        self.has_ended = False
         self.failure: StoreError | None = None
         self.offset = 0
         self.bodies: list[ReceivedBody] = []
 
     @classmethod
-    def begin(cls, store: NodeStore, incarnation: str, directory: Path, algorithm: str) -> LockedUpload:
-        """Create a new upload in a new directory.
+    def begin(cls, store: NodeStore, incarnation: str, directory: str, algorithm: str) -> LockedUpload:
+        """Create an upload with its directory, because the table of empty uploads has no room.
 
         Raises:
             StoreFull: the disk is full.
             StoreFailed: the disk failed.
         """
-        store.require_free_space()
-        with disk_errors("creating an upload"):
-            directory.mkdir(mode=0o700)
+        upload = cls(store, incarnation, directory, algorithm)
         try:
-            upload = cls(store, incarnation, directory, lock_directory(directory))
-            try:
-                with disk_errors("creating an upload"):
-                    upload._data = os.open(upload._data_path, _DATA_OPEN_FLAGS | os.O_CREAT | os.O_EXCL, 0o640)
-            except StoreError:
-                upload._release()
-                raise
+            upload._create_data(needs_directory=True)
         except StoreError:
+            upload._release()
             shutil.rmtree(directory, ignore_errors=True)
             raise
-        upload._hash = new_hash(algorithm)
-        upload._space_checked_offset = 0
         return upload
 
     @classmethod
-    def resume(cls, store: NodeStore, incarnation: str, directory: Path) -> LockedUpload:
-        """Lock and reopen an existing upload.
+    def resume(cls, store: NodeStore, incarnation: str, directory: str) -> LockedUpload:
+        """Lock and reopen an upload that has a directory.
 
         Raises:
             UploadNotFound: the upload does not exist or is unusable.
@@ -180,13 +193,14 @@ class LockedUpload:
             StoreFull: the disk is full.
             StoreFailed: the disk failed.
         """
+        upload = cls(store, incarnation, directory, "sha256")
         try:
-            upload = cls(store, incarnation, directory, lock_directory(directory))
+            upload._lock = lock_directory(directory)
         except UploadBusy:
             # An access time in the future signals the lock's holder. It needs no disk space and has no other cause.
             now_ms = clock.wall_ms()
             with suppress(OSError):
-                os.utime(directory, ((now_ms + _CONTENDED_MS) / 1000, now_ms / 1000))
+                os.utime(directory, ((now_ms + CONTENDED_MS) / 1000, now_ms / 1000))
             raise
         try:
             upload._reopen(UploadState.read(upload._state_path))
@@ -195,15 +209,32 @@ class LockedUpload:
             raise
         return upload
 
+    @classmethod
+    def resume_if_cached(cls, store: NodeStore, incarnation: str, directory: str) -> LockedUpload | None:
+        """Return the result of `resume` without blocking, or None if that would wait for the disk or fail."""
+        upload = cls(store, incarnation, directory, "sha256")
+        with suppress(OSError, StoreError):
+            if not store.has_file_server and upload._reopen_cached():
+                return upload
+        upload._release()
+        return None
+
     @property
     def committed(self) -> bool:
         """Whether the upload has been committed as a blob."""
         return self._committed is not None
 
+    @property
+    def has_files(self) -> bool:
+        """Whether the upload is more than an entry in the table. If not, `suspend` and `abort` do not block."""
+        return self._lock >= 0 or self._data >= 0
+
     def is_contended(self) -> bool:
         """Return whether a `resume` has just failed. The directory is open, so this does not wait for the disk."""
+        if entry := self._entry:
+            return entry.is_contended()
         with suppress(OSError):
-            return 0 < os.fstat(self._lock).st_atime_ns // 1_000_000 - clock.wall_ms() <= _CONTENDED_MS
+            return 0 < os.fstat(self._lock).st_atime_ns // 1_000_000 - clock.wall_ms() <= CONTENDED_MS
         return False
 
     def read(self, offset: int, length: int) -> bytes:
@@ -245,8 +276,12 @@ class LockedUpload:
             if self.offset + size - self._space_checked_offset >= self._store.space_check_bytes:
                 self._store.require_free_space(size)
                 self._space_checked_offset = self.offset
+            if self._data < 0:
+                self._create_data(needs_directory=not last)
             with disk_errors("writing an upload"):
                 self._write(chunks)
+                if self.offset + size >= parts.MIN_MULTIPART_BYTES:
+                    self._hash_parts(chunks)
         except StoreError as error:
             self.failure = error
             with suppress(OSError):
@@ -254,9 +289,6 @@ class LockedUpload:
             raise
 
         self.offset += size
-        if not last or part_count(self.offset):
-            for chunk in chunks:
-                self._parts.update(chunk)
         if self._store.stores_locally and self.offset - self._write_back_offset >= _WRITE_BACK_BYTES:
             # Start writeback early. Otherwise the final sync of a large upload would have to write all its bytes.
             start_write_back(self._data, self._write_back_offset, self.offset - self._write_back_offset)
@@ -273,17 +305,23 @@ class LockedUpload:
             StoreFailed: the disk failed.
         """
         try:
-            if not self.committed:
+            if self.has_files and not self.committed:
                 with disk_errors("suspending an upload"):
                     self._save_state(None)
         finally:
             self._release()
 
-    def commit(self, digest: Digest) -> BlobDescriptor:
-        """Verify the upload and store it durably as the blob. The lock is released in every case."""
+    def commit(self, digest: Digest, record: RecordBlob | None = None) -> BlobDescriptor:
+        """Verify the upload and store it durably as the blob, as `Upload.commit` does. The lock is always released."""
         try:
-            return self._commit_again(digest) if self.committed else self._commit(digest)
+            blob = self._commit_again(digest) if self.committed else self._commit(digest)
+            if record and record(blob):
+                with suppress(StoreError):  # Upload expiry removes any leftovers.
+                    self._end()
+            return blob
         finally:
+            if self._lock < 0 and self._data >= 0 and not self.has_ended:
+                self._keep_for_retry(digest)
             self._release()
 
     def abort(self) -> None:
@@ -293,9 +331,63 @@ class LockedUpload:
             StoreFailed: the disk failed.
         """
         try:
-            _remove(self._directory)
+            self._end()
         finally:
             self._release()
+
+    def _create_data(self, *, needs_directory: bool) -> None:
+        if needs_directory or not self._store.stores_locally:
+            self._create_directory()
+        else:
+            self._data_path = self.directory + WHOLE_BLOB_SUFFIX
+        with disk_errors("creating an upload"):
+            self._data = os.open(self._data_path, _DATA_OPEN_FLAGS | os.O_CREAT | os.O_TRUNC, 0o640)
+
+    def _create_directory(self) -> None:
+        with disk_errors("creating an upload"):
+            try:
+                os.mkdir(self.directory, mode=0o700)
+            except FileExistsError:  # An earlier request failed before it had saved its state.
+                shutil.rmtree(self.directory)
+                os.mkdir(self.directory, mode=0o700)
+        self._lock = lock_directory(self.directory)
+
+    def _keep_for_retry(self, digest: Digest) -> None:
+        """Give a directory to an upload that was written and committed at once. If that fails, it stays empty."""
+        with suppress(OSError, StoreError):
+            self._create_directory()
+            with suppress(FileNotFoundError):  # It has become the blob.
+                os.rename(self._data_path, f"{self.directory}/data")
+            self._save_state(self._describe(digest))
+        with suppress(OSError):
+            os.unlink(self._data_path)
+
+    def _end(self) -> None:
+        self.has_ended = True
+        if self._lock >= 0:
+            _remove(self.directory)
+        elif self._data >= 0 and not self.committed:
+            with disk_errors("removing an upload"), suppress(FileNotFoundError):
+                os.unlink(self._data_path)
+
+    def _reopen_cached(self) -> bool:
+        """Lock and open an intact upload of this incarnation from the kernel's caches, and return whether it did."""
+        self._lock = open_cached(self.directory, _LOCK_OPEN_FLAGS) or -1
+        if self._lock < 0:
+            return False
+        flock(self._lock, wait=False)
+
+        state_file = open_cached(self._state_path, _STATE_OPEN_FLAGS)
+        if state_file is None:
+            return False
+        try:
+            content = self._store.read_cached(state_file, 0, MAX_STATE_BYTES)
+            state = UploadState.decode(content) if len(content) == os.fstat(state_file).st_size else None
+        finally:
+            os.close(state_file)
+
+        self._data = open_cached(self._data_path, _DATA_OPEN_FLAGS) or -1
+        return state is not None and os.fstat(self._data).st_size == state.offset and self._restore(state)
 
     def _reopen(self, state: UploadState | None) -> None:
         with disk_errors("resuming an upload"):
@@ -309,11 +401,21 @@ class LockedUpload:
                 self._discard_as_lost()
             if size_bytes > state.offset:
                 os.ftruncate(self._data, state.offset)
-            # Within one incarnation the page cache is intact. A later incarnation rehashes what is really on disk.
-            self._restore_hashes(state)
+            if self._restore(state):
+                return
+
+            self._hash = new_hash(state.algorithm)
+            for chunk in self._read_chunks(0, state.offset):
+                self._hash.update(chunk)
+                self._parts.update(chunk)
             if self._hash.hexdigest() != state.hexdigest:
                 self._discard_as_lost()
 
+    def _restore(self, state: UploadState) -> bool:
+        """Take over a state, and return whether that includes the hash, so that the data need not be read again.
+
+        Within one incarnation the page cache is intact. A later incarnation must hash what is really on the disk.
+        """
         self.offset = self._write_back_offset = state.offset
         self.bodies = [  # A request whose bytes could not all be stored has failed.
             ReceivedBody(start, min(stop, self.offset), acknowledged and stop <= self.offset)
@@ -321,66 +423,77 @@ class LockedUpload:
             if start < self.offset
         ]
 
-    def _restore_hashes(self, state: UploadState) -> None:
-        """Restore the blob hash and the part hashes, rereading any bytes that their saved state lacks.
+        saved_hash = state.hash_state if state.incarnation == self._incarnation else None
+        restored_hash = restore_hash(state.algorithm, saved_hash, state.offset)
+        if restored_hash is None or restored_hash.hexdigest() != state.hexdigest:
+            return False
+        self._hash = restored_hash
+        self._parts = PartHasher.resume(state.parts or b"", state.offset) or PartHasher()
+        return True
 
-        At least the incomplete last part has to be reread.
+    def _hash_parts(self, chunks: Sequence[bytes] = ()) -> None:
+        """Hash the chunks that follow `offset`, after reading any earlier bytes that the part digests lack.
+
+        These are the incomplete part of a resumed upload, and the start of one that was too small to have parts.
         """
-        saved_state = state.hash_state if state.incarnation == self._incarnation else None
-        restored_hash = restore_hash(state.algorithm, saved_state, state.offset)
-        parts = PartHasher.resume(state.parts, state.offset) if restored_hash and state.parts is not None else None
-        self._hash = restored_hash or new_hash(state.algorithm)
-        self._parts = parts or PartHasher()
-
-        reread_from = state.offset if self._parts.full else self._parts.offset
-        for chunk in self._read_chunks(reread_from, state.offset):
-            if not restored_hash:
-                self._hash.update(chunk)
+        hashed_bytes = self.offset if self._parts.full else self._parts.offset
+        for chunk in chain(self._read_chunks(hashed_bytes, self.offset), chunks):
             self._parts.update(chunk)
 
+    def _describe(self, digest: Digest) -> BlobDescriptor:
+        if not part_count(self.offset):
+            return BlobDescriptor(digest, self.offset)
+        with disk_errors("reading an upload"):
+            self._hash_parts()
+        return BlobDescriptor(digest, self.offset, self._parts.digests(self.offset))
+
     def _discard_as_lost(self) -> NoReturn:
-        _remove(self._directory)
-        raise UploadNotFound(self._directory.name)
+        self._end()
+        raise UploadNotFound(self.upload_id)
 
     def _reopen_committed(self, state: UploadState | None) -> None:
         with suppress(BlobNotFound):
             if state and state.digest and self._store.size_of(state.digest) == state.offset:
-                parts = state.parts if state.parts and valid_part_digests(state.parts, state.offset) else b""
-                self._committed = BlobDescriptor(state.digest, state.offset, parts)
+                digests = state.parts if state.parts and valid_part_digests(state.parts, state.offset) else b""
+                self._committed = BlobDescriptor(state.digest, state.offset, digests)
                 self.offset = state.offset
                 return
         self._discard_as_lost()
 
     def _commit(self, digest: Digest) -> BlobDescriptor:
-        fact = BlobDescriptor(digest, self.offset, self._parts.digests(self.offset))
-        with disk_errors("committing an upload"):
-            # Save the digest before moving the data. If this process dies, the state shows where the data went.
-            self._save_state(fact)
+        if self._data < 0 and self.failure is None:
+            self.append((), last=True)
+        blob = self._describe(digest)
+        if self._lock >= 0:
+            with disk_errors("committing an upload"):
+                # Save the digest before moving the data. If this process dies, the state shows where the data went.
+                self._save_state(blob)
         self._raise_if_failed()
 
-        actual = Digest(digest.algorithm, self._hash_with(digest.algorithm).hexdigest())
-        if actual != digest:
+        actual_hex = self._hash_with(digest.algorithm).hexdigest()
+        if actual_hex != digest.hex:
             with suppress(StoreError):
-                _remove(self._directory)
-            raise DigestMismatch(digest, actual)
+                self._end()
+            raise DigestMismatch(digest, Digest(digest.algorithm, actual_hex))
 
         if self._store.confirm(digest, self.offset):
             with disk_errors("removing the upload of an already stored blob"):
-                self._data_path.unlink()
+                os.unlink(self._data_path)
         else:
             if self._store.stores_locally:
                 self._sync()
             self._store.adopt(self._data_path, digest, self.offset)
-        return fact
+        self._committed = blob
+        return blob
 
     def _commit_again(self, digest: Digest) -> BlobDescriptor:
         committed = self._committed
         if committed and digest == committed.digest and self._store.confirm(digest, self.offset):
             return committed
-        _remove(self._directory)
+        self._end()
         if committed and digest != committed.digest:
             raise DigestMismatch(digest, committed.digest)
-        raise UploadNotFound(self._directory.name)
+        raise UploadNotFound(self.upload_id)
 
     def _sync(self) -> None:
         try:
@@ -389,7 +502,7 @@ class LockedUpload:
         except StoreError:
             # The kernel reports lost writes once and then marks the pages clean, so a retry would wrongly succeed.
             with suppress(StoreError):
-                _remove(self._directory)
+                self._end()
             raise
 
     def _raise_if_failed(self) -> None:
@@ -425,7 +538,7 @@ class LockedUpload:
                 if count:
                     vector[0] = memoryview(vector[0])[count:]
 
-    def _save_state(self, fact: BlobDescriptor | None) -> None:
+    def _save_state(self, blob: BlobDescriptor | None) -> None:
         hasher = self._hash
         state = UploadState(
             incarnation=self._incarnation,
@@ -433,14 +546,22 @@ class LockedUpload:
             offset=self.offset,
             hexdigest=hasher.hexdigest(),
             hash_state=hasher.state(),
-            digest=fact.digest if fact else None,
-            parts=fact.parts if fact else self._parts.finished,
+            digest=blob.digest if blob else None,
+            parts=blob.parts if blob else self._parts.finished,
             bodies=tuple(self.bodies),
         )
         state.write(self._state_path)
+        self._is_state_saved = True
 
     def _release(self) -> None:
         for descriptor in (self._data, self._lock):
             if descriptor >= 0:
                 os.close(descriptor)
         self._data = self._lock = -1
+
+        entry = self._entry
+        self._entry = None
+        if entry and (self._is_state_saved or self.has_ended):
+            entry.remove()
+        elif entry:
+            entry.release()

@@ -31,7 +31,7 @@ _CHECKSUM_BYTES = 16
 _BODIES_HEAD = struct.Struct("!II")  # The length and the CRC-32 of the items.
 _BODY = struct.Struct("!QQ?")
 _MAX_BODIES_BYTES = _BODIES_HEAD.size + MAX_RECEIVED_BODIES * _BODY.size
-_MAX_FILE_BYTES = _HEADER_BYTES + (MAX_PARTS + 1) * PART_DIGEST_BYTES + _MAX_BODIES_BYTES
+MAX_STATE_BYTES = _HEADER_BYTES + (MAX_PARTS + 1) * PART_DIGEST_BYTES + _MAX_BODIES_BYTES
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,7 +88,7 @@ class UploadState:
         except (ValueError, TypeError, InvalidName, msgpack.UnpackException):
             return None
 
-    def write(self, path: Path) -> None:
+    def write(self, path: Path | str) -> None:
         """Overwrite the previous state in place, which still works when the disk has become full.
 
         The write is not durable, because uploads are not guaranteed to survive a power loss.
@@ -108,12 +108,12 @@ class UploadState:
             os.close(descriptor)
 
     @classmethod
-    def read(cls, path: Path) -> UploadState | None:
+    def read(cls, path: Path | str) -> UploadState | None:
         """Read a state file, or return None if it is missing or unusable."""
         try:
             descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
             try:
-                return cls.decode(os.read(descriptor, _MAX_FILE_BYTES))
+                return cls.decode(os.read(descriptor, MAX_STATE_BYTES))
             finally:
                 os.close(descriptor)
         except OSError:

@@ -1,6 +1,7 @@
 """Storage for uploads, shared by all gateway processes of the node.
 
-Each upload is a subdirectory with two files: `<uuid>/data` and `<uuid>/state`.
+An upload starts as an entry in a table (`node.storage.empty_uploads`). Between later requests it is a subdirectory with
+two files, `<uuid>/data` and `<uuid>/state` (`node.storage.upload_session`).
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ import re
 from collections import Counter
 from collections.abc import Callable
 from concurrent.futures import Executor, Future
-from contextlib import suppress
+from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
 from threading import Lock
@@ -22,9 +23,10 @@ from consensus.state.commands.blobs import BlobDescriptor
 from consensus.system import clock, entropy
 from node.runtime import threads
 from node.storage.base import NodeStore, disk_errors
+from node.storage.empty_uploads import EmptyUploads, table_path
 from node.storage.hashing import ALGORITHMS
-from node.storage.upload_session import LockedUpload, discard
-from replication.stores import NO_OWNER, ReceivedBody, StoreError, UploadBusy, UploadNotFound, owner_of
+from node.storage.upload_session import WHOLE_BLOB_SUFFIX, LockedUpload, discard, is_recent
+from replication.stores import NO_OWNER, ReceivedBody, RecordBlob, StoreError, UploadBusy, UploadNotFound, owner_of
 
 BATCH_BYTES = 1024 * 1024
 BATCH_CHUNKS = 512  # Limits the per-chunk overhead, which for tiny chunks is many times their size.
@@ -45,9 +47,8 @@ class FilesystemUpload:
     uploads have buffered a lot of data, and may never send the rest, each chunk is written as soon as it is received.
     """
 
-    def __init__(self, uploads: FilesystemUploads, directory: Path, locked: LockedUpload) -> None:
+    def __init__(self, uploads: FilesystemUploads, locked: LockedUpload) -> None:
         self._uploads = uploads
-        self._directory = directory
         self._locked = locked
         self._has_lock = True
         self._offset = locked.offset
@@ -60,12 +61,12 @@ class FilesystemUpload:
     @property
     def upload_id(self) -> str:
         """The upload's UUID, which is also the name of its directory."""
-        return self._directory.name
+        return self._locked.upload_id
 
     @property
     def directory(self) -> Path:
         """The upload's directory. The content is in its file `data`."""
-        return self._directory
+        return Path(self._locked.directory)
 
     @property
     def written_bytes(self) -> int:
@@ -140,8 +141,10 @@ class FilesystemUpload:
             if is_memory_low:  # Wait for the write, so that this upload receives no more data meanwhile.
                 async with self._uploads.unbatched_slots:
                     await threads.wait_for_result(self._submit(self._locked.append))
-            else:
+            elif self._locked.has_files:
                 self._submit(self._locked.append)
+            else:  # Other members follow an upload from this size on, and must find its file.
+                await threads.wait_for_result(self._submit(self._locked.append))
         except StoreError:
             self._failure_reported = True
             raise
@@ -151,28 +154,41 @@ class FilesystemUpload:
         if not self._has_lock:
             return
         self._has_lock = False
+        if self._is_untouched:
+            self._locked.suspend()
+            return
         failure = await threads.wait_for_result(self._submit(partial(_suspend, self._locked)))
         if failure and not self._failure_reported:
             raise failure
 
-    async def commit(self, digest: Digest) -> BlobDescriptor:
+    async def commit(self, digest: Digest, record: RecordBlob | None = None) -> BlobDescriptor:
         """Verify the upload, store it durably as the blob, and return the facts to record in the log."""
         self._require_lock()
         self._has_lock = False
-        return await threads.wait_for_result(
-            self._submit(partial(_commit, self._locked, digest), self._uploads.store.committers)
-        )
+        job = partial(_commit, self._locked, digest, record)
+        blob = await threads.wait_for_result(self._submit(job, self._uploads.store.committers))
+        if self._locked.has_ended:
+            self._uploads.stop_counting(self.upload_id)
+        return blob
 
     async def abort(self) -> None:
         """Delete the upload and its data. Idempotent."""
-        if self._has_lock:
-            self._has_lock = False
+        had_lock = self._has_lock
+        self._has_lock = False
+        if had_lock and self._is_untouched:
+            self._locked.abort()
+        elif had_lock:
             await threads.wait_for_result(self._submit(lambda _: self._locked.abort()))
-        else:
+        elif not self._locked.has_ended:
             # Use the commit pool, because this job may wait for a commit whose caller was cancelled.
-            await threads.wait_for_result(
-                self._submit(lambda _: _discard_if_unlocked(self._directory), self._uploads.store.committers)
-            )
+            discard_unlocked = partial(self._uploads.discard_if_unlocked, self.upload_id)
+            await threads.wait_for_result(self._submit(lambda _: discard_unlocked(), self._uploads.store.committers))
+        self._uploads.stop_counting(self.upload_id)
+
+    @property
+    def _is_untouched(self) -> bool:
+        """Whether the upload is only an entry in the table, so that releasing it needs no thread."""
+        return not (self._buffer or self._last_job or self._locked.has_files)
 
     async def _after_writing(self, function: Callable[[], T]) -> T:
         """Write the buffered chunks, and then call `function` in the same thread."""
@@ -225,17 +241,11 @@ def _suspend(locked: LockedUpload, chunks: list[bytes]) -> StoreError | None:
     return locked.failure
 
 
-def _commit(locked: LockedUpload, digest: Digest, chunks: list[bytes]) -> BlobDescriptor:
+def _commit(locked: LockedUpload, digest: Digest, record: RecordBlob | None, chunks: list[bytes]) -> BlobDescriptor:
     if locked.failure is None and chunks:
         with suppress(StoreError):  # `commit` raises this error again.
             locked.append(chunks, last=True)
-    return locked.commit(digest)
-
-
-def _discard_if_unlocked(directory: Path) -> None:
-    # UploadNotFound: the upload is already deleted. UploadBusy: another request has resumed it and now owns it.
-    with suppress(UploadNotFound, UploadBusy):
-        discard(directory)
+    return locked.commit(digest, record)
 
 
 class FilesystemUploads:
@@ -249,10 +259,12 @@ class FilesystemUploads:
         self._queued_bytes_lock = Lock()
         self._directory = directory
         self._incarnation = incarnation
+        self._empty = store.staging.enter_context(closing(EmptyUploads(table_path(directory))))
         self._count: Counter[str] = Counter()
+        self._counted_ids: set[str] = set()
         self._counted_at = -_COUNT_CACHE_SECONDS
         self._creating: set[str] = set()  # Uploads whose directories may not exist yet.
-        self._recently_created: set[str] = set()  # Uploads created during or since the last directory listing.
+        self._recently_created: set[str] = set()  # Uploads created during or since the last listing.
 
     @classmethod
     def open(cls, directory: Path, store: NodeStore, *, incarnation: str) -> FilesystemUploads:
@@ -281,26 +293,60 @@ class FilesystemUploads:
 
     async def begin(self, algorithm: str = "sha256", owner: str = NO_OWNER) -> FilesystemUpload:
         """Create a new, empty upload. An unknown algorithm is treated as sha256."""
-        directory = self._directory / entropy.new_uuid(owner)
+        upload_id = entropy.new_uuid(owner)
         hint = algorithm if algorithm in ALGORITHMS else "sha256"
-        job = partial(LockedUpload.begin, self.store, self._incarnation, directory, hint)
         self._count[owner_of(owner)] += 1  # Count it at once, because other requests may be about to start uploads.
-        self._recently_created.add(directory.name)
-        self._creating.add(directory.name)
+        self._counted_ids.add(upload_id)
+        self._recently_created.add(upload_id)
+        self._creating.add(upload_id)
         try:
-            locked = await threads.acquire(self.store.writers, job, LockedUpload.abort)
+            await self.require_space(0)
+            arguments = (self.store, self._incarnation, f"{self._directory}/{upload_id}", hint)
+            if entry := self._empty.add(upload_id, hint):
+                return FilesystemUpload(self, LockedUpload(*arguments, entry))
+            job = partial(LockedUpload.begin, *arguments)
+            return FilesystemUpload(self, await threads.acquire(self.store.writers, job, LockedUpload.abort))
         finally:
-            self._creating.discard(directory.name)
-        return FilesystemUpload(self, directory, locked)
+            self._creating.discard(upload_id)
 
     async def resume(self, upload_id: str) -> FilesystemUpload:
         """Lock and reopen an upload. Any id is safe to pass: one that is not a UUID is not found."""
         if not _UPLOAD_ID.fullmatch(upload_id):
             raise UploadNotFound(upload_id[:64])
-        directory = self._directory / upload_id
-        job = partial(LockedUpload.resume, self.store, self._incarnation, directory)
-        locked = await threads.acquire(self.store.writers, job, LockedUpload.suspend)
-        return FilesystemUpload(self, directory, locked)
+        arguments = (self.store, self._incarnation, f"{self._directory}/{upload_id}")
+        if entry := self._empty.lock(upload_id):
+            return FilesystemUpload(self, LockedUpload(*arguments, entry.algorithm, entry))
+
+        locked = LockedUpload.resume_if_cached(*arguments)
+        if locked is None:
+            locked = await threads.acquire(
+                self.store.writers, partial(LockedUpload.resume, *arguments), LockedUpload.suspend
+            )
+        return FilesystemUpload(self, locked)
+
+    async def require_space(self, size_bytes: int) -> None:
+        """Raise StoreFull unless this many more bytes fit. A local disk answers from memory, so it needs no thread."""
+        if self.store.has_file_server:
+            await threads.run(self.store.writers, partial(self.store.require_free_space, size_bytes))
+        else:
+            self.store.require_free_space(size_bytes)
+
+    def stop_counting(self, upload_id: str) -> None:
+        """Take an upload that has ended out of the result of `count`."""
+        self._recently_created.discard(upload_id)
+        if upload_id in self._counted_ids:
+            self._counted_ids.remove(upload_id)
+            owner = owner_of(upload_id)
+            self._count[owner] -= 1
+            if not self._count[owner]:
+                del self._count[owner]
+
+    def discard_if_unlocked(self, upload_id: str) -> None:
+        """Delete an upload, unless it has ended or another request has resumed it. Blocks, and raises StoreFailed."""
+        with suppress(UploadNotFound, UploadBusy):
+            if entry := self._empty.lock(upload_id, is_request=False):
+                entry.remove()
+            discard(self._directory / upload_id)
 
     async def remove_expired(self, idle_seconds: float, owner: str = "") -> int:
         """Delete idle uploads, optionally only those of `owner`, and return their number."""
@@ -316,19 +362,44 @@ class FilesystemUploads:
             self._counted_at = clock.monotonic()
             self._recently_created = set(self._creating)
             listed_ids = await threads.run(self.store.readers, self._ids)
-            self._count = Counter(map(owner_of, self._recently_created.union(listed_ids)))
+            self._counted_ids = self._recently_created.union(listed_ids)
+            self._count = Counter(map(owner_of, self._counted_ids))
         return self._count
 
-    def _ids(self) -> list[str]:
+    def _ids(self) -> set[str]:
+        # The table is read first, because an upload gets its directory before it leaves the table.
+        return {*self._empty.started_ms(), *filter(_UPLOAD_ID.fullmatch, self._names())}
+
+    def _names(self) -> list[str]:
         with disk_errors("listing uploads"):
-            return [name for name in os.listdir(self._directory) if _UPLOAD_ID.fullmatch(name)]
+            return os.listdir(self._directory)
 
     def _remove_idle(self, before: float, owner: str) -> int:
-        removed = 0
-        for upload_id in self._ids():
-            if not upload_id.startswith(owner):
+        removed = set()
+        for upload_id, started_ms in self._empty.started_ms().items():
+            if upload_id.startswith(owner) and not is_recent(started_ms / 1000, before):
+                with suppress(UploadBusy):
+                    if entry := self._empty.lock(upload_id, is_request=False):
+                        entry.remove()
+                        removed.add(upload_id)
+
+        for name in self._names():
+            upload_id = name.removesuffix(WHOLE_BLOB_SUFFIX)
+            if not (upload_id.startswith(owner) and _UPLOAD_ID.fullmatch(upload_id)):
                 continue
             # The upload is locked, gone, or cannot be removed right now. A later round tries again.
-            with suppress(StoreError):
-                removed += discard(self._directory / upload_id, touched_before=before)
-        return removed
+            with suppress(StoreError, OSError):
+                if name != upload_id:
+                    self._remove_leftover(upload_id)
+                elif discard(self._directory / name, touched_before=before):
+                    removed.add(upload_id)
+        return len(removed)
+
+    def _remove_leftover(self, upload_id: str) -> None:
+        """Delete the file of a small blob whose request has crashed. Raises UploadBusy while the request runs."""
+        entry = self._empty.lock(upload_id, is_request=False)
+        try:
+            os.unlink(f"{self._directory}/{upload_id}{WHOLE_BLOB_SUFFIX}")
+        finally:
+            if entry:
+                entry.release()

@@ -105,3 +105,9 @@ def make_registry(
 
 def manifest_push(content: bytes, condition: Condition = UNCONDITIONAL, *, tag: Tag = V1) -> ManifestPush:
     return ManifestPush(content, PLAIN_MEDIA_TYPE, None, (tag,), condition)
+
+
+async def commit_pending_blobs(registry: Registry) -> None:
+    """Put all blobs that a node has acknowledged under a write intent into the log."""
+    holder = registry.intents.holder
+    await holder.commit(await holder.find(list(holder.records.intents())))

@@ -23,8 +23,9 @@ class SyncedDirectories:
         self.syncs = Counter[str]()
         self._synced: dict[Path, dict[Path, bytes | None]] = {}
 
-    def sync(self, directory: Path) -> None:
+    def sync(self, name: Path | str) -> None:
         """Replace `consensus.system.disk.sync_directory`. Raises FileNotFoundError as that does."""
+        directory = Path(name)
         if pending.DIRECTORY in (directory.name, directory.parent.name):
             self.syncs[directory.name] += 1
             paths = directory.iterdir()

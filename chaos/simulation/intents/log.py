@@ -22,17 +22,25 @@ from consensus.leases.shared_status import LeaseStatus
 from consensus.log.port import Entry
 from consensus.model.members import Member, Membership
 from consensus.state.commands.base import SYSTEM, Actor, Command, CommandResult, Envelope
-from consensus.state.commands.cluster import RegisterProposer
+from consensus.state.commands.cluster import RaiseClusterVersion, RegisterProposer
 from consensus.state.commands.codec import encode
+from consensus.state.commands.resources import ResourceWrite, WriteResources
 from consensus.state.machine import StateMachine
 from consensus.state.read.view import StateReader
 from consensus.system import clock
+from consensus.version import MAX_CLUSTER_VERSION
+from node.cluster.settings import SETTINGS_KIND
 
 _HEARTBEAT_SECONDS = 0.5
 _LOSS_PROBABILITY = 0.03  # Of a proposal, and also of its response.
 _DELAY_PROBABILITY = 0.1
 _MAX_DELAY_SECONDS = 2.0
-_FIRST_ENTRIES = (Entry(1, encode(Envelope(0, 0, 0, 1, RegisterProposer("setup")))),)
+_ONE_COPY = WriteResources((ResourceWrite(SETTINGS_KIND, "default", b'{"default_copies":1}'),))
+_FIRST_ENTRIES = (
+    Entry(1, encode(Envelope(0, 0, 0, 1, RegisterProposer("setup")))),
+    Entry(2, encode(Envelope(1, 1, 0, 1, RaiseClusterVersion(MAX_CLUSTER_VERSION)))),
+    Entry(3, encode(Envelope(1, 2, 0, 1, _ONE_COPY))),  # The model has no transfers.
+)
 
 
 @cache

@@ -10,7 +10,6 @@ from chaos.simulation.mutations.patches import Patch, edited
 from consensus.state.apply import blobs, removal
 from consensus.state.apply import intents as handlers
 from consensus.state.commands.intents import PendingBlob
-from consensus.state.read import intents as queries
 from node.features.placement.gc.erasure import BlobEraser
 from node.features.placement.intents.controller import IntentController
 from node.registry import manifest_push
@@ -37,10 +36,11 @@ def _without_fence(seed: int, module: ModuleType) -> IntentGuard:
 
 def _is_fenced(rows: Callable[..., list[Any]], record: PendingBlob) -> bool:
     """Replace `is_superseded`, without its check that the intent is open."""
-    fences = rows(queries._FENCE, record.repository.value, record.blob.digest.packed)
+    fences = rows(_FENCE, record.repository.value, record.blob.digest.packed)
     return any(entry > record.after_index for (entry,) in fences)
 
 
+_FENCE = "SELECT entry FROM repositories r CROSS JOIN intent_fences ON repository = r.id WHERE name = ? AND digest = ?"
 _PROPOSE_RECORD = "with acting_as(batch[0].actor):"
 _CLOSE_INTENTS = "await asyncio.to_thread(self.records.close_intents, intents)"
 _OWN_INTENTS = "intents = await self.read_local(lambda txn: self.own_intents(txn, None))"
@@ -48,13 +48,13 @@ _EMPTY_INTENTS = "[intent for intent in intents if not await self.find([intent])
 
 INTENT_GUARDS: dict[str, IntentGuard] = {
     "intents 2: the intent is stable before it is used": _edit(
-        19, IntentWriter, "_find_intent", "txn.observe(oldest.mod_index)", "txn.mod_index = 0"
+        19, IntentWriter, "_find_intent", "txn.observe(found.mod_index)", "txn.mod_index = 0"
     ),
     "intents 2: the blob's last deletion is stable": _edit(
-        18, IntentWriter, "_find_intent", "txn.observe(fence_index(txn, repository, digest))", "pass"
+        18, IntentWriter, "_find_intent", "txn.observe(found.fence_index)", "pass"
     ),
     "intents 2: the record is synced before the acknowledgement": _edit(
-        3, pending.PendingRecords, "add", "atomic_file.put(path, ", "path.write_bytes("
+        3, pending.PendingRecords, "add", "atomic_file.put(path, ", "Path(path).write_bytes("
     ),
     "intents 2: the record is removed only when its entry is stable": _edit(
         3, IntentHolder, "_commit_batch", _PROPOSE_RECORD, f"self.records.remove(batch)\n        {_PROPOSE_RECORD}"

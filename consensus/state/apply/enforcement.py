@@ -21,7 +21,7 @@ from consensus.state.apply.intents import residency_violation
 from consensus.state.apply.tags import TagRuleBroken
 from consensus.state.commands.base import Command, CommandResult, Limit, ResultReason, ResultStatus
 from consensus.state.commands.blobs import RecordBlobs
-from consensus.state.commands.intents import RecordPendingBlobs
+from consensus.state.commands.intents import RecordFirstBlob, RecordPendingBlobs
 from consensus.state.commands.manifests import PutManifest
 from consensus.state.read.rules import quotas
 from consensus.state.read.rules.limits import QuotaState, limits_on, project_exists
@@ -72,6 +72,8 @@ def _final_upload(command: Command) -> RecordBlobs | None:
     """Return the upload that a command records, unless the member proposes it again after a refusal."""
     if isinstance(command, RecordPendingBlobs) and len(command.pending) == 1:
         command = command.pending[0].ordinary_command()
+    elif isinstance(command, RecordFirstBlob):
+        command = command.first
     return command if isinstance(command, RecordBlobs) else None
 
 

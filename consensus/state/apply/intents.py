@@ -8,6 +8,7 @@ from collections.abc import Sequence
 import msgspec
 
 from consensus.model import globs
+from consensus.model.members import Membership
 from consensus.model.names import RepositoryName, StoreId
 from consensus.model.policy import RESIDENCY_KIND, ResidencyRule
 from consensus.model.residency import NONE_DENIED, DeniedRegions
@@ -16,7 +17,7 @@ from consensus.state.apply import blobs
 from consensus.state.apply.context import ApplyContext
 from consensus.state.commands.base import CommandResult, ResultReason, ResultStatus
 from consensus.state.commands.blobs import BlobDescriptor, MountBlob, RecordBlobs
-from consensus.state.commands.intents import EndIntents, OpenIntent, PendingBlob, RecordPendingBlobs
+from consensus.state.commands.intents import EndIntents, OpenIntent, PendingBlob, RecordFirstBlob, RecordPendingBlobs
 from consensus.state.read import cluster
 from consensus.state.read.intents import is_superseded
 from consensus.state.read.rows import ResourceRows
@@ -25,19 +26,31 @@ from consensus.state.read.rows import ResourceRows
 def open_intent(ctx: ApplyContext, command: OpenIntent) -> CommandResult:
     """Open an intent, unless its member has been removed or is leaving."""
     membership = cluster.stored_membership(ctx.connection)
-    member = membership.get(command.member) if membership else None
-    if member is None or member.leaving:
-        return ctx.done(ctx.index)
-
-    row = (command.intent, command.repository.value, command.member, command.store, ctx.index)
-    is_new = (
-        ctx.write(
-            "INSERT OR IGNORE INTO write_intents (id, repository, member, store, mod_index) VALUES (?, ?, ?, ?, ?)",
-            *row,
-        )
-        > 0
-    )
+    is_new = membership is not None and _is_staying(membership, command.member) and _insert_intent(ctx, command)
     return ctx.done(ctx.index, created=is_new)
+
+
+def record_first_blob(ctx: ApplyContext, command: RecordFirstBlob) -> CommandResult:
+    """Record or mount a blob, and open an intent unless its member has been removed or is leaving."""
+    first = command.first
+    result = blobs.record_blobs(ctx, first) if isinstance(first, RecordBlobs) else blobs.mount_blob(ctx, first)
+    membership = cluster.stored_membership(ctx.connection)
+    may_hold_intent = membership is None or _is_staying(membership, command.member)
+    if result.status is ResultStatus.DONE and may_hold_intent:
+        _insert_intent(ctx, command)
+        return ctx.done(ctx.index, created=result.created)
+    return result
+
+
+def _is_staying(membership: Membership, name: str) -> bool:
+    member = membership.get(name)
+    return member is not None and not member.leaving
+
+
+def _insert_intent(ctx: ApplyContext, command: OpenIntent | RecordFirstBlob) -> bool:
+    """Add an intent, and return whether it is new."""
+    statement = "INSERT OR IGNORE INTO write_intents (id, repository, member, store, mod_index) VALUES (?, ?, ?, ?, ?)"
+    return ctx.write(statement, command.intent, command.repository.value, command.member, command.store, ctx.index) > 0
 
 
 def end_intents(ctx: ApplyContext, command: EndIntents) -> CommandResult:

@@ -9,6 +9,7 @@ from msgspec import Meta
 from consensus.model.names import RepositoryName
 from consensus.state.commands.base import CHEAP, COSTLY, Command, CommandItem, Cost, Index, Label, Limit, Store
 from consensus.state.commands.blobs import BlobDescriptor, MountBlob, RecordBlobs
+from consensus.version import FIRST_BLOB_VERSION
 
 MAX_ENDED_INTENTS = 500  # Per command.
 
@@ -18,7 +19,7 @@ IntentId = Annotated[str, Meta(pattern=r"^[0-9a-f]{32}\Z")]
 class OpenIntent(Command, frozen=True):
     """A command that opens an intent of `member`, whose blobs are in `store`. The member chooses a random id.
 
-    It does nothing if the member does not belong to the cluster, or is leaving it.
+    It does nothing if the member does not belong to the cluster, or is leaving it. Only 1.0.0rc2 proposes it.
     """
 
     cost = CHEAP
@@ -28,6 +29,27 @@ class OpenIntent(Command, frozen=True):
     repository: RepositoryName
     member: Label
     store: Store
+
+
+class RecordFirstBlob(Command, frozen=True):
+    """A command that applies `first`, and if that succeeds opens an intent on its repository as `OpenIntent` does.
+
+    A standalone node can hold such an intent too.
+    """
+
+    since = FIRST_BLOB_VERSION
+    cost = CHEAP
+    limits = Limit.QUOTAS | Limit.DISK_SPACE
+
+    first: RecordBlobs | MountBlob
+    intent: IntentId
+    member: Label
+    store: Store
+
+    @property
+    def repository(self) -> RepositoryName:
+        """The repository of the blob and of the intent."""
+        return self.first.repository
 
 
 class EndIntents(Command, frozen=True):

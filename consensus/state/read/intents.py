@@ -14,7 +14,13 @@ from consensus.state.commands.intents import PendingBlob
 from consensus.state.read.view import ReadTxn
 
 _SELECT = "SELECT id, repository, member, mod_index FROM write_intents"
-_FENCE = "SELECT entry FROM repositories r CROSS JOIN intent_fences ON repository = r.id WHERE name = ? AND digest = ?"
+_USABLE = (
+    "SELECT i.id, i.mod_index, coalesce((SELECT entry FROM intent_fences WHERE repository = r.id AND digest = ?3), 0)"
+    " FROM write_intents i INDEXED BY write_intents_by_repository CROSS JOIN repositories r ON r.name = i.repository"
+    " WHERE i.repository = ?1 AND member = ?2"
+    " AND NOT EXISTS (SELECT 1 FROM blobs b WHERE digest = ?3 AND NOT EXISTS (SELECT 1 FROM links WHERE blob = b.id))"
+    " ORDER BY i.mod_index LIMIT 1"
+)
 _IS_CURRENT = (
     "SELECT 1 FROM write_intents i WHERE id = ? AND repository = ? AND NOT EXISTS (SELECT 1 FROM repositories r"
     " CROSS JOIN intent_fences f ON f.repository = r.id WHERE r.name = i.repository AND f.digest = ? AND f.entry > ?)"
@@ -28,6 +34,14 @@ class Intent(NamedTuple):
     repository: str
     member: str
     mod_index: int
+
+
+class UsableIntent(NamedTuple):
+    """An intent for a blob. `fence_index` is the entry that last deleted the blob from the repository, or 0."""
+
+    id: str
+    mod_index: int
+    fence_index: int
 
 
 def intents_on(txn: ReadTxn, repository: RepositoryName | None) -> list[Intent]:
@@ -53,10 +67,14 @@ def newest_intent_index(txn: ReadTxn, member: str) -> int:
     return newest[0].mod_index if newest else 0
 
 
-def fence_index(txn: ReadTxn, repository: RepositoryName, digest: Digest) -> int:
-    """Return the index of the entry that last deleted a blob from a repository that has intents, or 0."""
-    rows = txn.unobserved_rows(_FENCE, repository.value, digest.packed)
-    return int(rows[0][0]) if rows else 0
+def usable_intent(txn: ReadTxn, member: str, repository: RepositoryName, digest: Digest) -> UsableIntent | None:
+    """Return a member's oldest intent on a repository, unless the blob must go straight to the log.
+
+    That is so if the repository does not exist, because the log has refused its first blob. It is also so for a known
+    blob that no repository has: no other store would fetch it, because that could undo a deletion.
+    """
+    rows = txn.unobserved_rows(_USABLE, repository.value, member, digest.packed)
+    return UsableIntent._make(rows[0]) if rows else None
 
 
 def is_current(txn: ReadTxn, record: PendingBlob) -> bool:

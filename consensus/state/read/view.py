@@ -118,6 +118,14 @@ class ReferenceCheck(NamedTuple):
     sizes: dict[Digest, int]
 
 
+class StatePosition(NamedTuple):
+    """The indexes of a read transaction. `resources_version` stays equal only as long as no resource changes."""
+
+    applied: int
+    generation: int
+    resources_version: object
+
+
 class _Meta(NamedTuple):
     applied: int
     catalog_mod_index: int
@@ -564,8 +572,9 @@ class StateReader:
         self._compiled_from: sqlite.Connection | None = None  # The connection that filled that cache.
         self.version = self._reader.version
         self._results: dict[Callable[[ReadTxn], Any], Any] = {}  # Of `read_resources`.
-        self._results_read_at: tuple[object, int] = (None, 0)  # A database, and its `resources_mod_index`.
-        self._results_checked_at: tuple[object, int] = (None, 0)  # A result of `version`.
+        self._results_version: object = None
+        self._position = StatePosition(0, 0, None)
+        self._position_version: tuple[object, int] = (None, 0)  # A result of `version`.
         self.cluster_id = files.read_meta(self._reader.connection()).cluster_id
 
     def snapshot(self) -> ReadTxn:
@@ -585,19 +594,25 @@ class StateReader:
         with self.snapshot() as txn:
             return function(txn)
 
+    def position(self) -> StatePosition:
+        """Return the position of a transaction that would start now. This needs a query only after a commit."""
+        version = self.version()  # Read this first, so that a commit during the read is detected next time.
+        if version != self._position_version:
+            database, _ = version
+            with self.snapshot() as txn:
+                self._position = StatePosition(txn.applied, txn.generation, (database, txn.resources_mod_index))
+            self._position_version = version
+        return self._position
+
     def read_resources(self, function: Callable[[ReadTxn], T]) -> T:
         """Return the result of `read_blocking` for a function that depends only on resources, usually without a query.
 
         The result is kept until a resource changes, so `function` must be the same object in every call.
         """
-        version = self.version()  # Read this first, so that a commit during the read is detected next time.
-        if version != self._results_checked_at:
-            database, _ = version
-            read_at = database, self.read_blocking(lambda txn: txn.resources_mod_index)
-            if read_at != self._results_read_at:
-                self._results.clear()
-            self._results_read_at = read_at
-            self._results_checked_at = version
+        resources_version = self.position().resources_version
+        if resources_version != self._results_version:
+            self._results.clear()
+            self._results_version = resources_version
 
         if function not in self._results:
             self._results[function] = self.read_blocking(function)

@@ -1,4 +1,4 @@
-"""Write intents, with which a push waits for the other regions twice instead of once for each layer.
+"""Write intents, with which a push needs one or two log entries instead of one for each layer.
 
 The terms are:
 
@@ -7,7 +7,7 @@ The terms are:
 
 The docstrings in this package refer to these rules by number:
 
-1. A member records the first blob of a repository as usual, and opens an intent at the same time (`writer`).
+1. A member records the first blob of a repository and opens an intent with one entry (`writer`).
 2. Once the intent is stable, the member acknowledges a blob when the blob and its pending record are on its disk. It
    proposes the records together, with their manifest or after a second, and removes the files when the entry is
    stable (`writer`, `holder`).

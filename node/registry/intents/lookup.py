@@ -187,7 +187,7 @@ class IntentLookup:
         await _cancel(list(self._probes.values()))
 
     async def _ask(self, holder: AskedMember, digests: Sequence[Digest]) -> list[Violation]:
-        if holder.member == self._holder.member:
+        if holder.member == self._holder.member or not self._cluster.others:  # A standalone node can be renamed.
             return await self._holder.commit_blobs(holder.intents, digests)
 
         request = CommitRequest(holder.intents, tuple(map(str, digests)))

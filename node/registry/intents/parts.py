@@ -33,7 +33,7 @@ class WriteIntents(NamedTuple):
 def create_intents(
     config: Config, blobs: BlobStore, proposer: Proposer, cluster: ClusterClient, checks: ContentChecks
 ) -> WriteIntents:
-    """Create the parts, which read the state as `checks` does. On a standalone node, they find no intents."""
+    """Create the parts, which read the state as `checks` does."""
     confirm = checks.confirm or checks.read_local
     holder = IntentHolder(
         config.node.name, config.node.region, PendingRecords(config.data), blobs, proposer, checks.read_local

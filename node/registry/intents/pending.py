@@ -38,7 +38,7 @@ class PendingRecord(NamedTuple):
     pending: PendingBlob
     actor: Actor
     added_ms: int
-    path: Path
+    path: str
 
     @property
     def is_new(self) -> bool:
@@ -93,12 +93,12 @@ class PendingRecords:
         records = []
         for path in self._files(intents, digests, _PENDING):
             try:
-                stored = msgspec.msgpack.decode(path.read_bytes(), type=_StoredRecord)
+                stored = msgspec.msgpack.decode(_read(path), type=_StoredRecord)
                 command = decode_command(stored.command)
             except FileNotFoundError:  # It has just been recorded.
                 continue
             except (InvalidCommand, *DECODE_ERRORS):
-                path.unlink(missing_ok=True)  # A damaged record is lost, and must not keep its intent open.
+                Path(path).unlink(missing_ok=True)  # A damaged record is lost, and must not keep its intent open.
                 continue
             assert isinstance(command, RecordPendingBlobs)
             records.append(PendingRecord(command.pending[0], stored.actor, stored.added_ms, path))
@@ -109,8 +109,9 @@ class PendingRecords:
         for record in records:
             if refusal:
                 with suppress(OSError):  # The manifest then fails only because the blob is missing.
-                    self._new_path(record.pending, _REFUSED).write_bytes(msgspec.msgpack.encode(refusal))
-            record.path.unlink(missing_ok=True)
+                    Path(self._new_path(record.pending, _REFUSED)).write_bytes(msgspec.msgpack.encode(refusal))
+            with suppress(FileNotFoundError):
+                os.unlink(record.path)
 
     def refusals(self, intents: Collection[str], digests: Collection[Digest]) -> list[Violation]:
         """Return the reasons for which the log has refused records of the given blobs."""
@@ -121,7 +122,7 @@ class PendingRecords:
         violations = {}
         for path in self._files(intents, digests, _REFUSED):
             with suppress(FileNotFoundError, *DECODE_ERRORS):
-                violations[path] = msgspec.msgpack.decode(path.read_bytes(), type=Violation)
+                violations[Path(path)] = msgspec.msgpack.decode(_read(path), type=Violation)
         return violations
 
     def close_intents(self, intents: Collection[str]) -> list[str]:
@@ -131,21 +132,27 @@ class PendingRecords:
             disk.sync_directory(self._root)
         return closed
 
-    def _new_path(self, pending: PendingBlob, suffix: str) -> Path:
-        return self._root / pending.intent / f"{pending.blob.digest.hex}.{entropy.token_bytes(8).hex()}{suffix}"
+    def _new_path(self, pending: PendingBlob, suffix: str) -> str:
+        """Return a path as a string, because building a Path takes longer than writing the record."""
+        return f"{self._root}/{pending.intent}/{pending.blob.digest.hex}.{entropy.token_bytes(8).hex()}{suffix}"
 
-    def _files(self, intents: Collection[str], digests: Collection[Digest] | None, suffix: str) -> Iterator[Path]:
+    def _files(self, intents: Collection[str], digests: Collection[Digest] | None, suffix: str) -> Iterator[str]:
         wanted = None if digests is None else {digest.hex for digest in digests}
         for intent in intents:
-            for name in _names(self._root / intent):
+            for name in _names(f"{self._root}/{intent}"):
                 digest_hex, _, _ = name.partition(".")
                 if name.endswith(suffix) and (wanted is None or digest_hex in wanted):
-                    yield self._root / intent / name
+                    yield f"{self._root}/{intent}/{name}"
 
 
-def _names(directory: Path) -> list[str]:
+def _read(path: str) -> bytes:
+    with open(path, "rb", buffering=0) as file:
+        return file.readall()
+
+
+def _names(directory: Path | str) -> list[str]:
     try:
-        return sorted(os.listdir(directory))  # noqa: PTH208
+        return sorted(os.listdir(directory))
     except FileNotFoundError:
         return []
 

@@ -14,23 +14,20 @@ from typing import Any, NamedTuple, TypeVar
 from consensus.errors import LogError
 from consensus.model.names import Digest, RepositoryName
 from consensus.proposer import current_actor
-from consensus.state.commands.base import Actor, Command
-from consensus.state.commands.blobs import BlobDescriptor
-from consensus.state.commands.intents import OpenIntent, PendingBlob
-from consensus.state.read.cluster import get_membership
-from consensus.state.read.gc_queries import unlinked_and_unknown_blobs
-from consensus.state.read.intents import fence_index, intents_on
+from consensus.state.commands.base import Command, CommandResult, ResultStatus
+from consensus.state.commands.blobs import BlobDescriptor, MountBlob, RecordBlobs
+from consensus.state.commands.intents import PendingBlob, RecordFirstBlob
+from consensus.state.read.intents import usable_intent
 from consensus.state.read.view import ReadTxn
 from consensus.system.backoff import Backoff
-from consensus.version import SECOND_COPY_VERSION
+from consensus.version import FIRST_BLOB_VERSION
 from node.errors import StateUnconfirmed
 from node.metadata.background_reads import LocalReader
-from node.metadata.outcomes import propose_or_raise
+from node.metadata.outcomes import error_for_result, propose_or_raise
 from node.registry.checks import REFUSALS, ContentChecks
 from node.registry.intents.holder import IntentHolder
 from node.registry.intents.metrics import EARLY_BLOBS
 from node.registry.intents.pending import PendingRecord
-from node.registry.policy import push_wait
 from node.registry.purposes import CONTINUATION
 from node.registry.rules import Addition, ArrivingBlob
 from replication.stores import StoreError
@@ -55,6 +52,37 @@ class StableIntent(NamedTuple):
     read_index: int
 
 
+class PendingWriter:
+    """The writer of one blob's pending record. `record` is set once that is durable."""
+
+    def __init__(
+        self,
+        holder: IntentHolder,
+        require_space: Callable[[Command], None],
+        intent: StableIntent,
+        repository: RepositoryName,
+        source: RepositoryName | None,
+    ) -> None:
+        self._holder = holder
+        self._require_space = require_space
+        self._intent = intent
+        self._repository = repository
+        self._source = source
+        self._actor = current_actor.get()
+        self.record: PendingRecord | None = None
+
+    def write(self, blob: BlobDescriptor) -> bool:
+        """Store the record, or return False if the blob must wait for the log. Blocks, and raises LogFull."""
+        store = self._holder.blobs.store_id
+        pending = PendingBlob(self._intent.id, self._intent.read_index, self._repository, store, blob, self._source)
+        self._require_space(pending.ordinary_command())  # The log never refuses an acknowledged blob for lack of space.
+        try:
+            self.record = self._holder.records.add(pending, self._actor)
+        except OSError:  # Usually the intent has just been closed.
+            return False
+        return True
+
+
 class IntentWriter:
     """The recording of blobs in one gateway. Close it.
 
@@ -72,11 +100,12 @@ class IntentWriter:
         self._checks = checks
         self._confirm = confirm
         self._require_space = require_space
-        self._openings: dict[RepositoryName, asyncio.Task[LogError | None]] = {}
+        self._openings: dict[RepositoryName, asyncio.Task[CommandResult]] = {}
         self._batches: dict[str, list[PendingRecord]] = {}  # By intent, until they are proposed.
         self._tasks: set[asyncio.Task[Any]] = set()
         self._closing = asyncio.Event()
         self._pending_by_share = Counter[str]()
+        self._pending_by_repository = Counter[RepositoryName]()
 
     async def stable_intent(self, repository: RepositoryName, digest: Digest) -> StableIntent | None:
         """Return an intent under which a blob can be acknowledged. Call this before checking the blob's rules.
@@ -88,12 +117,10 @@ class IntentWriter:
         """
         if opening := self._openings.get(repository):
             await asyncio.wait([opening])
-            error = None if opening.cancelled() else opening.result()  # `close` cancels it.
-            if error:
-                raise error
+            if not opening.cancelled():  # `close` cancels it.
+                opening.result()
 
-        is_in_use = any(batch[0].pending.repository == repository for batch in self._batches.values())
-        if not is_in_use:
+        if not self._pending_by_repository[repository]:
             intents = await self._holder.read_local(partial(self._holder.own_intents, repository=repository))
             if not intents:
                 return None
@@ -101,9 +128,34 @@ class IntentWriter:
             return await self._confirm(partial(self._find_intent, repository, digest))
         return None
 
+    def pending_writer(
+        self, intent: StableIntent | None, repository: RepositoryName, source: RepositoryName | None = None
+    ) -> PendingWriter | None:
+        """Return the writer of a blob's record, or None if it must wait for the log. Pass the record to `add`."""
+        counts = self._pending_by_share
+        is_full = counts.total() >= MAX_PENDING or counts[current_actor.get().share] >= MAX_PENDING_PER_SHARE
+        if intent is None or is_full:
+            return None
+        return PendingWriter(self._holder, self._require_space, intent, repository, source)
+
+    def add(self, record: PendingRecord) -> None:
+        """Have a stored record committed in the background."""
+        pending = record.pending
+        self._checks.reserved.append(_reservation(record))
+        self._pending_by_share[record.actor.share] += 1
+        self._pending_by_repository[pending.repository] += 1
+        if pending.source:  # A mount does not wait, because it fails if its source is renamed or deleted first.
+            self._start(self._commit(pending.intent, [record]), Context())
+        elif pending.intent in self._batches:
+            self._batches[pending.intent].append(record)
+        else:
+            self._batches[pending.intent] = [record]
+            self._start(self._commit_batch(pending.intent), Context())
+        EARLY_BLOBS.inc()
+
     async def record(
         self,
-        command: Command,
+        command: RecordBlobs | MountBlob,
         intent: StableIntent | None,
         repository: RepositoryName,
         blob: BlobDescriptor,
@@ -117,9 +169,10 @@ class IntentWriter:
         """
         if intent is None and source is None:
             intent = await self._intent_opened_meanwhile(repository, blob.digest)
-        if intent:
-            pending = PendingBlob(intent.id, intent.read_index, repository, self._holder.blobs.store_id, blob, source)
-            if await self._record_later(pending):
+        if writer := self.pending_writer(intent, repository, source):
+            await asyncio.to_thread(writer.write, blob)
+            if writer.record:
+                self.add(writer.record)
                 return
 
         needs_intent = await self._holder.read_local(partial(self._needs_intent, repository))
@@ -127,10 +180,11 @@ class IntentWriter:
             await self.record_now(command)
             return
 
-        opening = self._openings[repository] = self._start(self._open_intent(repository))
-        opening.add_done_callback(lambda _: self._openings.pop(repository))
-        await self.record_now(command)
-        await asyncio.wait([opening])
+        opening = self._openings[repository] = self._start(self._record_and_open_intent(command))
+        opening.add_done_callback(partial(self._forget_opening, repository))
+        result = await asyncio.shield(opening)
+        if result.status is not ResultStatus.DONE:
+            raise error_for_result(command, result)
 
     async def record_now(self, command: Command) -> None:
         """Wait until the log has a command, without using or opening an intent. The errors are as for `record`."""
@@ -174,68 +228,35 @@ class IntentWriter:
                 return None
         return intent
 
-    def _may_hold_intent(self, repository: RepositoryName, txn: ReadTxn) -> bool:
-        """Return whether the repository's blobs may be acknowledged early."""
-        if get_membership(txn) is None or self._holder.is_stepping_down(txn):
-            return False
-        # A member of 1.0.0rc2 copies only recorded blobs.
-        return txn.cluster_version >= SECOND_COPY_VERSION or push_wait(txn, repository) is None
+    def _may_hold_intent(self, txn: ReadTxn) -> bool:
+        """Return whether blobs may be acknowledged early. A member of 1.0.0rc2 copies only recorded blobs."""
+        return txn.cluster_version >= FIRST_BLOB_VERSION and not self._holder.is_stepping_down(txn)
 
     def _find_intent(self, repository: RepositoryName, digest: Digest, txn: ReadTxn) -> StableIntent | None:
-        own = [intent for intent in intents_on(txn, repository) if intent.member == self._holder.member]
-        # The first blob creates the repository, unless the log refused it.
-        if not (own and self._may_hold_intent(repository, txn) and txn.has_repository(repository)):
+        found = usable_intent(txn, self._holder.member, repository, digest)
+        if found is None or not self._may_hold_intent(txn):
             return None
-        unlinked, _ = unlinked_and_unknown_blobs(txn, [digest])
-        if unlinked:  # No other store would fetch it, because that could undo a deletion.
-            return None
-
-        oldest = min(own, key=lambda intent: intent.mod_index)
-        txn.observe(oldest.mod_index)
+        txn.observe(found.mod_index)
         # A member that has not applied the blob's last deletion would find its old link, and would ask no holder.
-        txn.observe(fence_index(txn, repository, digest))
-        return StableIntent(oldest.id, txn.applied)
+        txn.observe(found.fence_index)
+        return StableIntent(found.id, txn.applied)
 
     def _needs_intent(self, repository: RepositoryName, txn: ReadTxn) -> bool:
-        return self._may_hold_intent(repository, txn) and not self._holder.own_intents(txn, repository)
+        return self._may_hold_intent(txn) and not self._holder.own_intents(txn, repository)
 
-    async def _open_intent(self, repository: RepositoryName) -> LogError | None:
-        """Try to open an intent, and return the error of the log if there is one. The next blob then tries again."""
+    async def _record_and_open_intent(self, command: RecordBlobs | MountBlob) -> CommandResult:
+        """Propose a command, together with a new intent unless its directory cannot be created. Raises LogError."""
+        holder = self._holder
         try:
-            with suppress(OSError):
-                intent = await asyncio.to_thread(self._holder.records.create_intent)
-                command = OpenIntent(intent, repository, self._holder.member, self._holder.blobs.store_id)
-                await self._holder.proposer.propose(command)
-        except LogError as error:
-            return error
-        return None
+            intent = await asyncio.to_thread(holder.records.create_intent)
+        except OSError:
+            return await holder.proposer.propose(command)
+        return await holder.proposer.propose(RecordFirstBlob(command, intent, holder.member, holder.blobs.store_id))
 
-    async def _record_later(self, pending: PendingBlob) -> bool:
-        """Store a pending record and add it to a batch. Return False if the caller must wait for the log instead."""
-        actor = current_actor.get()
-        pending_by_share = self._pending_by_share
-        if pending_by_share.total() >= MAX_PENDING or pending_by_share[actor.share] >= MAX_PENDING_PER_SHARE:
-            return False
-        try:
-            record = await asyncio.to_thread(self._store, pending, actor)
-        except OSError:  # Usually the intent has just been closed.
-            return False
-
-        self._checks.reserved.append(_reservation(record))
-        self._pending_by_share[actor.share] += 1
-        if pending.source:  # A mount does not wait, because it fails if its source is renamed or deleted first.
-            self._start(self._commit(pending.intent, [record]), Context())
-        elif pending.intent in self._batches:
-            self._batches[pending.intent].append(record)
-        else:
-            self._batches[pending.intent] = [record]
-            self._start(self._commit_batch(pending.intent), Context())
-        EARLY_BLOBS.inc()
-        return True
-
-    def _store(self, pending: PendingBlob, actor: Actor) -> PendingRecord:
-        self._require_space(pending.ordinary_command())  # The log never refuses an acknowledged blob for lack of space.
-        return self._holder.records.add(pending, actor)
+    def _forget_opening(self, repository: RepositoryName, opening: asyncio.Task[CommandResult]) -> None:
+        del self._openings[repository]
+        if not opening.cancelled():
+            opening.exception()  # Its client may have left.
 
     async def _commit_batch(self, intent: str) -> None:
         """Commit those records of the next BATCH_SECONDS that no manifest has carried to the log by then."""
@@ -252,6 +273,7 @@ class IntentWriter:
             for record in batch:
                 self._checks.reserved.remove(_reservation(record))
             self._pending_by_share -= Counter(record.actor.share for record in batch)
+            self._pending_by_repository -= Counter(record.pending.repository for record in batch)
 
     async def _commit_remaining(self, intent: str, digests: list[Digest]) -> None:
         backoff = Backoff(_MIN_RETRY_SECONDS, _MAX_RETRY_SECONDS)
@@ -263,4 +285,6 @@ class IntentWriter:
 
 def _reservation(record: PendingRecord) -> Addition:
     blob = record.pending.blob
-    return Addition(record.pending.repository, arriving=ArrivingBlob(blob.digest, blob.size_bytes))
+    return Addition(
+        record.pending.repository, arriving=ArrivingBlob(blob.digest, blob.size_bytes, pending=record.pending)
+    )

@@ -301,12 +301,13 @@ class BucketStore(NodeStore):
         """Return whether the blob is stored with this size. If its link is old, create a new one. Blocks."""
         return self.client.wait(self._confirm(digest, size_bytes))
 
-    def adopt(self, source: Path, digest: Digest, size_bytes: int) -> None:
+    def adopt(self, source: Path | str, digest: Digest, size_bytes: int) -> None:
         """Finish uploading `source`, create the blob's link, and delete the file. Blocks.
 
         The uploaded bytes were read back from the disk, so the file is checked for writeback errors before it is
         linked.
         """
+        source = Path(source)
         name = self.client.wait(self._send(source.parent, size_bytes))
         with disk_errors("checking a staged file for write errors"), source.open("rb") as file:
             try:

@@ -17,7 +17,7 @@ from node.runtime import threads
 from node.storage.bucket.multipart import MAX_CONCURRENT_PARTS
 from node.storage.bucket.store import BucketStore
 from node.storage.uploads import FilesystemUpload, FilesystemUploads
-from replication.stores import NO_OWNER, DigestMismatch, ReceivedBody
+from replication.stores import NO_OWNER, DigestMismatch, ReceivedBody, RecordBlob
 
 # `write` waits when more bytes than this are unsent. With large parts, the limit is one part more than can be in
 # flight.
@@ -35,7 +35,7 @@ class BucketUpload:
     `suspend`, `commit` and `abort` run to completion even if the caller is cancelled.
     """
 
-    def __init__(self, store: BucketStore, staged: FilesystemUpload, *, is_new: bool) -> None:
+    def __init__(self, store: BucketStore, staged: FilesystemUpload) -> None:
         self._store = store
         self._staged = staged
         self._has_lock = True
@@ -46,7 +46,7 @@ class BucketUpload:
         self._max_lag_bytes = max(MAX_LAG_BYTES, (MAX_CONCURRENT_PARTS + 1) * store.client.settings.part_bytes)
         self._stalled_at_bytes = -1  # The number of bytes that had been sent when a wait last timed out.
         store.multipart_uploads[staged.directory] = self._multipart
-        if not is_new:
+        if staged.offset:
             store.client.call_soon(self._multipart.load_progress, staged.offset)
 
     @property
@@ -86,9 +86,9 @@ class BucketUpload:
         """Save the progress and release the upload, so that any gateway can resume it."""
         await _shielded(self._suspend())
 
-    async def commit(self, digest: Digest) -> BlobDescriptor:
+    async def commit(self, digest: Digest, record: RecordBlob | None = None) -> BlobDescriptor:
         """Verify the upload, complete it in the bucket, and return the facts to record in the log."""
-        return await _shielded(self._commit(digest))
+        return await _shielded(self._commit(digest, record))
 
     async def abort(self) -> None:
         """Abort the multipart upload and delete the staging files. Idempotent."""
@@ -97,17 +97,17 @@ class BucketUpload:
     async def _suspend(self) -> None:
         if self._mark_released():
             try:
-                await self._run(self._multipart.drain(DRAIN_SECONDS))
+                await self._drain(DRAIN_SECONDS)
             finally:
                 self._unregister()
                 await self._staged.suspend()
 
-    async def _commit(self, digest: Digest) -> BlobDescriptor:
+    async def _commit(self, digest: Digest, record: RecordBlob | None) -> BlobDescriptor:
         if not self._mark_released():
             raise RuntimeError("this upload has already been suspended, committed or aborted")
         try:
-            await self._run(self._multipart.drain(COMMIT_SECONDS))  # Wait here, where it occupies no thread.
-            fact = await self._staged.commit(digest)
+            await self._drain(COMMIT_SECONDS)  # Wait here, where it occupies no thread.
+            fact = await self._staged.commit(digest, record)
         except DigestMismatch:
             self._store.client.submit(self._multipart.abort())
             raise
@@ -121,6 +121,10 @@ class BucketUpload:
             self._unregister()
             await self._run(self._multipart.abort())
         await self._staged.abort()
+
+    async def _drain(self, seconds: float) -> None:
+        if self._staged.written_bytes:  # Otherwise no part has been started.
+            await self._run(self._multipart.drain(seconds))
 
     def _mark_released(self) -> bool:
         """Mark the upload as released, and return whether this is the first call to do so."""
@@ -143,14 +147,15 @@ class BucketUploads:
     def __init__(self, store: BucketStore, staged: FilesystemUploads) -> None:
         self._store = store
         self._staged = staged
+        self.require_space = staged.require_space
 
     async def begin(self, algorithm: str = "sha256", owner: str = NO_OWNER) -> BucketUpload:
         """Create a new, empty upload."""
-        return BucketUpload(self._store, await self._staged.begin(algorithm, owner), is_new=True)
+        return BucketUpload(self._store, await self._staged.begin(algorithm, owner))
 
     async def resume(self, upload_id: str) -> BucketUpload:
         """Lock and reopen an upload, including its saved multipart progress."""
-        return BucketUpload(self._store, await self._staged.resume(upload_id), is_new=False)
+        return BucketUpload(self._store, await self._staged.resume(upload_id))
 
     async def remove_expired(self, idle_seconds: float, owner: str = "") -> int:
         """Delete idle uploads and return their number. The bucket cleanup removes their parts later."""

@@ -30,6 +30,7 @@ ALWAYS_IN_USE = {
     "certificate-renewal": "checks the member's certificate files",
     "hash-comparison": "compares the log with those of the other members",
     "quotas": "reports how close projects are to the built-in limits, which every cluster has",
+    "write-intents": "ends the intent that every push opens",
 }
 
 

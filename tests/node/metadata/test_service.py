@@ -268,6 +268,7 @@ def test_command_label_values_are_fixed() -> None:
         "raise_cluster_version",
         "check_state",
         "open_intent",
+        "record_first_blob",
         "rename_repository",
         "delete_repository",
         "restore_repository",

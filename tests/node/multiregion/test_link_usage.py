@@ -16,6 +16,7 @@ from tests.support.gateway.cluster import REPOSITORY, ClusterNode, InProcessClus
 from tests.support.gateway.node import image
 from tests.support.gateway.replication import EMPTY, durable, form_cluster, push_manifest, set_policy
 from tests.support.http_server import on_uvloop
+from tests.support.registries import commit_pending_blobs
 from tests.support.waiting import until
 
 LAYER = b"a layer that two projects share" * 1000
@@ -27,6 +28,7 @@ async def push_shared_layer(eu: ClusterNode, us: ClusterNode) -> None:
     await eu.push(LAYER, "twin/app")
     for content in (EMPTY, LAYER):
         await eu.push(content, REPOSITORY)
+        await commit_pending_blobs(eu.management.registry)
         await us.record_blob(content, eu.store_id)
 
 
@@ -73,6 +75,7 @@ async def test_repair_counts_for_each_project_that_has_the_blob(
     async with two_regions(cluster) as (eu, us):
         await push_shared_layer(eu, us)
         digest = await us.push(LAYER)
+        await commit_pending_blobs(us.management.registry)
         await us.blobs.delete(Digest.parse(digest))
         expected = {("team", "eu", "us"): len(LAYER), ("twin", "eu", "us"): len(LAYER)}
         assert await sent_bytes(eu, at_least=2 * len(LAYER)) == expected

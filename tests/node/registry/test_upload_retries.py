@@ -18,6 +18,7 @@ from hypothesis import strategies as st
 
 from consensus.errors import LogError
 from consensus.model.names import RepositoryName
+from consensus.proposer import Proposer
 from node.errors import ContentTooLarge, UploadOutOfOrder, UploadProgress
 from node.http.errors import ClientClosedRequest
 from node.registry import upload_retries, uploads
@@ -150,7 +151,7 @@ def memory_client(style: Style, blob_bytes: int = MIB) -> ModelClient:
     service = UploadService(
         MemoryUploads(blobs),
         blobs,
-        intents=AsyncMock(),
+        intents=AsyncMock(pending_writer=lambda *_: None),
         mount=lambda requester, repository, digest, source: asyncio.sleep(0, blobs.contains(digest)),
         upload_ids=UploadIds("1" * 32, b"s" * 32),
         limits=UploadLimits(1, 1, blob_bytes),
@@ -242,7 +243,7 @@ async def test_final_put_is_resent_after_log_failure(
     client = await client_of(node, style).begin()
     await client.patch(A, A)
     with monkeypatch.context() as failing:
-        failing.setattr(writer, "propose_or_raise", AsyncMock(side_effect=LogError("no quorum")))
+        failing.setattr(Proposer, "propose", AsyncMock(side_effect=LogError("no quorum")))
         for _ in range(2):
             with pytest.raises(LogError):
                 await client.put(A + A + B, B)
@@ -256,7 +257,7 @@ async def test_stalled_retry_of_final_put_releases_committed_upload(
     monkeypatch.setattr(upload_retries, "STALL_SECONDS", 0.05)
     client, has_started = await client_of(node, FOLLOWER).begin(), asyncio.Event()
     with monkeypatch.context() as failing, pytest.raises(LogError):  # noqa: PT012
-        failing.setattr(writer, "propose_or_raise", AsyncMock(side_effect=LogError("no quorum")))
+        failing.setattr(Proposer, "propose", AsyncMock(side_effect=LogError("no quorum")))
         await client.put(A, A)
 
     async def stalling() -> AsyncIterator[bytes]:

@@ -14,7 +14,7 @@ from node.storage import upload_tail
 from node.storage.downloads import FilesystemDownloads
 from node.storage.filesystem import FilesystemStore
 from node.storage.upload_tail import UploadTails
-from node.storage.uploads import FilesystemUploads
+from node.storage.uploads import BATCH_BYTES, FilesystemUploads
 from replication.stores import UploadNotFound
 from tests.support.content import noise, typed_digest
 from tests.support.storage.downloads import PIECE, fill
@@ -124,25 +124,26 @@ async def test_upload_is_readable_while_it_grows(store: FilesystemStore, monkeyp
     monkeypatch.setattr(upload_tail, "POLL_SECONDS", 0.001)
     uploads, tails = open_prefetches(store), UploadTails(store.directory.parent / "upload-mirrors", store)
     upload = await uploads.begin()
-    empty_reader = await tails.reader(upload.upload_id, 0, 0.0)
-    assert empty_reader.size_bytes == 0
-    empty_reader.close()
-    waiting = asyncio.create_task(tails.reader(upload.upload_id, 0, 3600.0))
+    await upload.write(bytes(BATCH_BYTES))
+    first_reader = await tails.reader(upload.upload_id, BATCH_BYTES, 0.0)
+    assert first_reader.size_bytes == BATCH_BYTES
+    first_reader.close()
+    waiting = asyncio.create_task(tails.reader(upload.upload_id, BATCH_BYTES, 3600.0))
     await upload.write(CONTENT)
     await upload.suspend()
     reader = await waiting
-    assert await reader.read(0, reader.size_bytes) == CONTENT[: reader.size_bytes] != b""
+    assert await reader.read(BATCH_BYTES, len(CONTENT)) == CONTENT[: reader.size_bytes - BATCH_BYTES] != b""
     reader.close()
-    waiting = asyncio.create_task(tails.reader(upload.upload_id, len(CONTENT), 3600.0))
+    waiting = asyncio.create_task(tails.reader(upload.upload_id, upload.offset, 3600.0))
     upload = await uploads.resume(upload.upload_id)
     await asyncio.sleep(0.01)  # Usually lets the reader start waiting. The result is the same if it has not.
-    await upload.commit(typed_digest(CONTENT))
+    await upload.commit(typed_digest(bytes(BATCH_BYTES) + CONTENT))
     with pytest.raises(UploadNotFound):
         await waiting
     for name in (upload.upload_id, "../../blobs", ""):
         with pytest.raises(UploadNotFound):
             await tails.reader(name, 0, 1.0)
-    prefetches = str(store.directory.parent / "upload-mirrors")
+    prefetches = f"{store.directory.parent}/upload-mirrors/"
     assert not [name for name in os.listdir("/proc/self/fd") if prefetches in _target(name)]
 
 

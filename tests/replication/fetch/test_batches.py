@@ -178,7 +178,7 @@ async def test_blob_is_synced_before_it_is_visible(store: FilesystemStore, monke
     async with batching_fetcher(store, source) as (fetcher, _):
         fetcher.prefetch([copy])
         await until_idle(fetcher)
-    assert syncs == [("file", False), (path.parent, True)]
+    assert syncs == [("file", False), (str(path.parent), True)]
 
 
 @pytest.mark.parametrize("stores_locally", [True, False])

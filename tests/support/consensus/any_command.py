@@ -57,7 +57,7 @@ from consensus.state.commands.images import (
     RestoreImages,
     TaggedImage,
 )
-from consensus.state.commands.intents import EndIntents, OpenIntent, PendingBlob, RecordPendingBlobs
+from consensus.state.commands.intents import EndIntents, OpenIntent, PendingBlob, RecordFirstBlob, RecordPendingBlobs
 from consensus.state.commands.manifests import (
     MAX_PARTS,
     DeleteManifest,
@@ -244,8 +244,10 @@ _FIELDS: dict[type[Command], tuple[st.SearchStrategy[Any], ...]] = {
     RaiseClusterVersion: (COUNTS,),
     CheckState: (),
 }
+_FIRST_BLOBS = st.builds(RecordBlobs, *_FIELDS[RecordBlobs]) | st.builds(MountBlob, *_FIELDS[MountBlob])
 COMMAND_STRATEGIES: dict[type[Command], st.SearchStrategy[Command]] = {
     StageContent: STAGES,
+    RecordFirstBlob: st.builds(RecordFirstBlob, _FIRST_BLOBS, INTENTS, LABELS, STORES),
     PutManifest: PUTS | PUTS.map(with_matching_content),
     **{command_type: st.builds(command_type, *fields) for command_type, fields in _FIELDS.items()},
 }

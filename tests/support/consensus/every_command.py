@@ -49,7 +49,7 @@ from consensus.state.commands.images import (
     RestoreImages,
     TaggedImage,
 )
-from consensus.state.commands.intents import EndIntents, OpenIntent, PendingBlob, RecordPendingBlobs
+from consensus.state.commands.intents import EndIntents, OpenIntent, PendingBlob, RecordFirstBlob, RecordPendingBlobs
 from consensus.state.commands.manifests import (
     ABSENT,
     DeleteManifest,
@@ -288,7 +288,8 @@ def _write_intents(log: LogWriter) -> None:
     log.propose(OpenIntent("4" * 32, resident, "ap-1", EU))
     denied = PendingBlob("4" * 32, log.last_index, resident, EU, blob("resident"))
     log.refuse(RecordPendingBlobs((denied,)), "residency")
-    log.propose(EndIntents((ended,)))
+    log.propose(RecordFirstBlob(RecordBlobs(CI, EU, (blob("first"),)), "5" * 32, "eu-1", EU))
+    log.propose(EndIntents((ended, "5" * 32)))
     log.change_members(membership.without("ap-1"))
 
 

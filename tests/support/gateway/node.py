@@ -6,6 +6,7 @@ The module also has helpers that build manifests and check error responses.
 from __future__ import annotations
 
 import asyncio
+import os
 import socket
 import tempfile
 from collections.abc import AsyncIterator, Sequence
@@ -44,6 +45,7 @@ from node.registry.upload_ids import UploadIds
 from node.resources.kinds import ResourceKind
 from node.runtime.identity import NodeIdentity
 from node.runtime.launch import ProcessSpec
+from node.storage.empty_uploads import EmptyUploads, table_path
 from node.storage.filesystem import FilesystemStore
 from node.storage.uploads import FilesystemUploads
 from node.telemetry.audit import Auditor, no_audit
@@ -51,6 +53,7 @@ from node.telemetry.records import RequestRecord
 from tests.support.consensus.state_node import create_state
 from tests.support.content import MIB
 from tests.support.gateway.controllers import watching
+from tests.support.registries import commit_pending_blobs
 
 DOCKER = "application/vnd.docker.distribution.manifest.v2+json"
 NODE_ID = "0" * 31 + "1"
@@ -128,8 +131,14 @@ class InProcessNode:
         return upload_path(response)
 
     def open_upload_count(self) -> int:
-        """Return the number of uploads that exist on disk."""
-        return len(list((self.directory / "uploads").iterdir()))
+        """Return the number of uploads that have files or are empty."""
+        directory = self.directory / "uploads"
+        with closing(EmptyUploads(table_path(directory))) as table:
+            return len({*table.started_ms(), *os.listdir(directory)})
+
+    async def commit_pending(self) -> None:
+        """Put the blobs that were acknowledged under a write intent into the log, which usually takes a second."""
+        await commit_pending_blobs(self.gateway.services.registry)
 
 
 @asynccontextmanager

@@ -21,9 +21,11 @@ from consensus.model.names import StoreId
 from consensus.proposer import Proposer
 from consensus.replica import Replica
 from consensus.state.commands.base import SYSTEM, Actor, Command, CommandResult
+from consensus.state.commands.cluster import RaiseClusterVersion
 from consensus.state.commands.resources import ResourceWrite, WriteResources
 from consensus.state.read.cluster import MEMBERSHIP_KIND
 from consensus.state.read.view import StateReader
+from consensus.version import MAX_CLUSTER_VERSION
 from node.access import UNRESTRICTED, NoAuthentication
 from node.api.oci.app import create_app
 from node.api.oci.context import AccessControl
@@ -32,6 +34,7 @@ from node.registry.intents.holder import CommitRequest, commit_pending
 from node.registry.service import Registry
 from replication.peers.directory import PeerUnreachable
 from replication.peers.messages import PeerRequest, PeerResponse
+from tests.support.consensus.images import resource
 from tests.support.gateway.node import remember
 from tests.support.registries import make_registry, standalone_replica
 from tests.support.storage.memory_store import MemoryStore
@@ -145,6 +148,8 @@ async def shared_log_cluster(directory: Path) -> AsyncIterator[SharedLogCluster]
     async with AsyncExitStack() as stack:
         replica, state = await stack.enter_async_context(standalone_replica(directory))
         cluster = SharedLogCluster(HeldLog(replica), Proposer(replica, "direct"), state)
+        await cluster.direct.propose(RaiseClusterVersion(MAX_CLUSTER_VERSION))
+        await cluster.direct.propose(resource("ClusterSettings", "default", default_copies=1))
         await cluster.set_membership()
 
         shared_store = MemoryStore(StoreId("b" * 32))

@@ -19,6 +19,7 @@ from replication.stores import (
     BlobNotFound,
     DigestMismatch,
     ReceivedBody,
+    RecordBlob,
     StoreFull,
     UploadBusy,
     UploadNotFound,
@@ -187,7 +188,7 @@ class MemoryUpload:
         if self._has_lock:
             self._release()
 
-    async def commit(self, digest: Digest) -> BlobDescriptor:
+    async def commit(self, digest: Digest, record: RecordBlob | None = None) -> BlobDescriptor:
         """Verify the upload, store it as the blob, and return the facts to record in the log."""
         self._require_lock()
         self._release()
@@ -204,6 +205,8 @@ class MemoryUpload:
             self._uploads.store.adopt(digest, content)
             self._session.content.clear()
             self._session.committed = fact
+        if record and record(fact):
+            self._uploads.remove(self._session)
         return fact
 
     async def abort(self) -> None:
@@ -240,6 +243,9 @@ class MemoryUploads:
         session = _Session(entropy.new_uuid(owner))
         self._sessions[session.upload_id] = session
         return MemoryUpload(self, session)
+
+    async def require_space(self, size_bytes: int) -> None:
+        """Do nothing, because memory is not limited."""
 
     async def resume(self, upload_id: str) -> MemoryUpload:
         """Lock and reopen an upload."""

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 from functools import partial
-from pathlib import Path
 from typing import NamedTuple
 
 from consensus.state.read.intents import newest_intent_index
@@ -34,7 +33,7 @@ class IntentController:
     def __init__(self, holder: IntentHolder) -> None:
         self._holder = holder
         self._uses: dict[str, _Use] = {}
-        self._known_records: set[Path] | None = None
+        self._known_records: set[str] | None = None
 
     async def run_round(self) -> bool:
         """Commit the records that the last round saw too, and end idle intents. Return whether there were any."""
@@ -67,10 +66,7 @@ class IntentController:
 
 
 async def keep_intents(context: ControllerContext) -> None:
-    """Run rounds until cancelled. A standalone node has no intents."""
-    if not context.config.cluster.members:
-        return
-
+    """Run rounds until cancelled."""
     intents_controller = IntentController(context.intents.holder)
     new_intents = context.watch(partial(newest_intent_index, member=context.config.node.name))
     while True:

@@ -21,6 +21,7 @@ from consensus.state.commands.intents import RecordPendingBlobs
 from consensus.state.commands.manifests import PutManifest
 from consensus.state.read.intents import intents_on
 from consensus.system import clock
+from consensus.version import MAX_CLUSTER_VERSION
 from node.features.placement.gc.erasure import BlobEraser
 from node.features.placement.intents import controller
 from node.features.placement.intents.controller import IntentController
@@ -127,10 +128,10 @@ async def test_manifest_may_overtake_the_record_of_its_blob(
     assert (await put_image(ap, layer)).status_code == 201
 
 
-async def test_parallel_uploads_and_their_manifest_take_three_entries(
+async def test_parallel_uploads_and_their_manifest_take_two_entries(
     cluster: SharedLogCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """They are the first blob, the intent, and the manifest with the other blobs."""
+    """They are the first blob with the intent, and the manifest with the other blobs."""
     monkeypatch.setattr(writer, "BATCH_SECONDS", 3600.0)
     ap = cluster.members["ap"]
     await ap.upload("team/other", b"registers the member with the log")
@@ -138,7 +139,7 @@ async def test_parallel_uploads_and_their_manifest_take_three_entries(
 
     _, *layers = await asyncio.gather(*(ap.upload(APP, content) for content in (b"{}", b"1", b"2", b"3", b"4", b"5")))
     assert (await put_image(ap, *layers)).status_code == 201
-    assert cluster.state.applied() - applied_before == 3
+    assert cluster.state.applied() - applied_before == 2
     holder = ap.registry.intents.holder
     assert not await holder.find(list(holder.records.intents()))
 
@@ -326,8 +327,10 @@ async def test_pending_blobs_use_quota(cluster: SharedLogCluster, ap: SharedLogM
     assert statuses == [201, 201, 403]
 
 
-async def test_blobs_wait_for_the_log_under_a_durability_rule(cluster: SharedLogCluster, ap: SharedLogMember) -> None:
-    await cluster.direct.propose(resource("DurabilityRule", repositories=["team/**"], copies=2, wait_on_push=True))
+async def test_blobs_wait_for_the_log_until_the_cluster_version_is_raised(
+    cluster: SharedLogCluster, ap: SharedLogMember, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(writer, "FIRST_BLOB_VERSION", MAX_CLUSTER_VERSION + 1)
     assert is_linked(cluster, await ap.upload(APP, b"layer"))
 
 

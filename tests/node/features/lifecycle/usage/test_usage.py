@@ -119,6 +119,7 @@ async def test_a_shared_blob_counts_once_and_in_full_for_each_project(
     monkeypatch.setattr(stored, "BLOBS_PER_STEP", 1)
     shared = await api.node.push_blob("a/one", b"s" * 1000)
     await api.node.push_blob("a/one", b"a" * 30)
+    await api.node.commit_pending()
     assert await stored_bytes(api) == {"a": 1030}
 
     for repository in ("a/two", "b/one"):

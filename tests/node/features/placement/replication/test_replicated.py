@@ -137,6 +137,7 @@ async def test_blob_that_a_client_uploads_later_is_noticed(member: Member) -> No
     await member.push_remote_image(b"layer", "v1")
     assert await member.reported() == []
     await put_blob(member.api, b"layer")
+    await member.api.node.commit_pending()
     assert await member.reported() == ["v1"]
 
 

@@ -123,6 +123,7 @@ async def test_a_preview_shows_what_a_shorter_grace_period_deletes(
         assert await removed(3600) == {}
 
         await node.node.client.post("/v2/app/blobs/uploads/", params={"digest": digest_of(b"layer")}, content=b"layer")
+        await node.node.commit_pending()
         assert await removed(3600) == {"blob": 1}
         assert await removed(2 * WEEK) == await removed(0) == {}
 

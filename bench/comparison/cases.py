@@ -11,10 +11,10 @@ from contextlib import closing
 from dataclasses import dataclass, replace
 from http.client import HTTPConnection
 
-from bench.comparison import dataset, skopeo, whole_pulls
+from bench.comparison import dataset, skopeo, small_pushes, whole_pulls
 from bench.comparison.dataset import REPOSITORY, TAG
 from bench.harness import load
-from bench.harness.credentials import LONG_LIST_REPOSITORY, SHORT_LIST_REPOSITORY
+from bench.harness.credentials import LONG_LIST_REPOSITORY, PUSHED_REPOSITORIES, SHORT_LIST_REPOSITORY
 from bench.harness.load import KB, MB, LoadResult, SyntheticBlob
 from bench.harness.servers import RunningServer, ServerSpec
 from chaos.harness import oci
@@ -31,6 +31,8 @@ TLS = "TLS"  # The first word in the name of every case that uses TLS and a toke
 TLS_CLIENTS = 16
 TLS_SECONDS = 2.0
 WHOLE_PULL = f"{TLS} whole pull x{TLS_CLIENTS}"
+SMALL_PUSH_SECONDS = 4.0
+LARGE_PULL_CLIENTS = 4
 LISTED_TAGS = 100  # The number of tags in each response of the tag lists over TLS.
 PAGED_TAGS = 1000  # The number of tags in the repository from which a page is read.
 
@@ -50,6 +52,7 @@ class BenchmarkCase:
     seconds: float = 1.0  # The approximate duration.
     supports_file_server: bool = True  # Whether a static file server can run this case too.
     written_bytes: int = 0  # The bytes written to each server in each round.
+    needs_go: bool = False  # Whether its load generator is written in Go.
 
     @property
     def has_tls(self) -> bool:
@@ -117,7 +120,32 @@ def all_cases() -> list[BenchmarkCase]:
         *blob_cases(),
         tag_list_case(),
         *push_cases(),
+        small_push_case("small images", patch=False),
+        small_push_case("small images with PATCH", patch=True),
+        small_push_case(f"{TLS} small images", patch=False),
+        small_push_case(f"{TLS} small images with PATCH", patch=True),
     ]
+
+
+def small_push_case(name: str, *, patch: bool) -> BenchmarkCase:
+    """Return a case in which each client pushes images of five new layers of 200 KB to a repository of its own."""
+    clients = len(PUSHED_REPOSITORIES)
+
+    def run(server: RunningServer, _: int) -> LoadResult:
+        return small_pushes.push_repeatedly(
+            server, PUSHED_REPOSITORIES, clients=clients, seconds=SMALL_PUSH_SECONDS, patch=patch
+        )
+
+    return BenchmarkCase(
+        f"{name} x{clients}",
+        "images/s",
+        run,
+        small_pushes.prepare,
+        SMALL_PUSH_SECONDS,
+        supports_file_server=False,
+        written_bytes=1000 * MB,
+        needs_go=True,
+    )
 
 
 def whole_pull_case() -> BenchmarkCase:
@@ -131,7 +159,7 @@ def whole_pull_case() -> BenchmarkCase:
     def run(server: RunningServer, _: int) -> LoadResult:
         return whole_pulls.pull_repeatedly(server, clients=TLS_CLIENTS, seconds=TLS_SECONDS)
 
-    return BenchmarkCase(WHOLE_PULL, "pulls/s", run, prepare, TLS_SECONDS)
+    return BenchmarkCase(WHOLE_PULL, "pulls/s", run, prepare, TLS_SECONDS, needs_go=True)
 
 
 def tls_tag_list_cases() -> Iterator[BenchmarkCase]:
@@ -165,13 +193,18 @@ def tls_cases() -> Iterator[BenchmarkCase]:
     """Yield the cases that repeat one request of a pull, over TLS and with a bearer token."""
     manifest_path = functools.partial(oci.manifest_path, REPOSITORY, TAG)
     yield tls_case("manifest by tag", manifest_path, len(dataset.image_manifest()), dataset.store_image)
-    for size_bytes in (200 * KB, 100 * MB):
+    for size_bytes, clients in ((200 * KB, TLS_CLIENTS), (100 * MB, TLS_CLIENTS), (1000 * MB, LARGE_PULL_CLIENTS)):
         store = functools.partial(dataset.store_blob, size_bytes=size_bytes)
-        yield tls_case(f"{format_size(size_bytes)} blob", functools.partial(blob_path, size_bytes), size_bytes, store)
+        path = functools.partial(blob_path, size_bytes)
+        yield tls_case(f"{format_size(size_bytes)} blob", path, size_bytes, store, clients)
 
 
 def tls_case(
-    name: str, path: Callable[[], str], size_bytes: int, store: Callable[[RunningServer], None]
+    name: str,
+    path: Callable[[], str],
+    size_bytes: int,
+    store: Callable[[RunningServer], None],
+    clients: int = TLS_CLIENTS,
 ) -> BenchmarkCase:
     """Return a case that reads one path, whose content has `size_bytes`, and that checks the responses.
 
@@ -179,7 +212,7 @@ def tls_case(
     that it received shows that the other responses carried the content.
     """
     seconds = TLS_SECONDS + 1 if size_bytes >= MB else TLS_SECONDS
-    read = read_load(path, TLS_CLIENTS, seconds=seconds, threads=2 if size_bytes >= MB else 1)
+    read = read_load(path, clients, seconds=seconds, threads=2 if size_bytes >= MB else 1)
 
     def prepare(server: RunningServer) -> None:
         store(server)
@@ -192,7 +225,7 @@ def tls_case(
         return result
 
     unit = "req/s" if size_bytes < 100 * KB else "MB/s"
-    return BenchmarkCase(f"{TLS} {name} x{TLS_CLIENTS}", unit, run, prepare, seconds)
+    return BenchmarkCase(f"{TLS} {name} x{clients}", unit, run, prepare, seconds)
 
 
 def check_access(server: RunningServer, path: str) -> None:

@@ -34,7 +34,7 @@ class Goal:
 
 GOALS = (
     Goal("TLS whole pull x16", "olareg", 0.8),
-    Goal("TLS whole pull x16", "zot", 1),
+    Goal("TLS whole pull x16", "zot", 1.5),
     Goal("TLS whole pull x16", "distribution", 1),
     Goal("TLS list of 100 tags x16", "olareg", 0.5),
     Goal("TLS page of 100 of 1,000 tags x16", "olareg", 0.5),
@@ -46,6 +46,8 @@ GOALS = (
         for size in ("200 KB", "100 MB")
         for registry in ("olareg", "zot", "distribution")
     ),
+    *(Goal(f"{prefix}small images x8", "distribution", 1.5) for prefix in ("", "TLS ")),
+    *(Goal("1 GB blob x4", registry, 1) for registry in ("olareg", "zot", "distribution")),
     Goal("manifest by tag x16", "docker-registry", 15),
     Goal("manifest by digest x16", "docker-registry", 15),
     Goal("4 KB blob x16", "docker-registry", 20),

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from bench.comparison import goals, memory, plot, report, rounds
-from bench.comparison.cases import TLS, WHOLE_PULL, BenchmarkCase, all_cases
+from bench.comparison.cases import TLS, BenchmarkCase, all_cases
 from bench.harness.load import MB, SyntheticBlob
 from bench.harness.run import BenchmarkRun, InvalidOption, require_space, scratch_directory
 from bench.harness.servers import (
@@ -34,10 +34,10 @@ CASES_WITH_GOALS = {goal.case for goal in goals.GOALS}
 def main(run: BenchmarkRun) -> None:
     options = run.options
     round_count = options.rounds or (1 if options.quick else ROUNDS)
-    cases = [case for case in all_cases() if options.only in case.name]
+    cases = [case for case in all_cases() if any(word in case.name for word in options.only.split("|"))]
     if not shutil.which("go", path=PATH):
-        print("Go is not installed, so the whole pulls are left out", flush=True)
-        cases = [case for case in cases if case.name != WHOLE_PULL]
+        print("Go is not installed, so the whole pulls and the small images are left out", flush=True)
+        cases = [case for case in cases if not case.needs_go]
     if options.quick:
         cases = [case for case in cases if case.name in CASES_WITH_GOALS]
 
@@ -72,7 +72,7 @@ def add_options(parser: argparse.ArgumentParser) -> None:
         "--only",
         default="",
         metavar="WORD",
-        help=f"run only the cases whose name contains WORD ('{TLS}' for the headline cases), or the 'memory' test",
+        help="run only the cases whose name contains WORD, or one of several that '|' separates, or the 'memory' test",
     )
     parser.add_argument("--rounds", type=int, help=f"number of times to run each case (default {ROUNDS})")
 

@@ -5,8 +5,8 @@ one speed ratio. The table shows the median ratio and its 95% confidence interva
 the interval does not contain 1.
 
 The current harness starts both versions, so the base must understand the current configuration keys. With
-`--cluster`, each version instead starts three regions with its own `meridian local up`, and the only case is the rate
-of pushes with five new layers each.
+`--cluster`, each version instead starts three regions with its own `meridian local up`, and the cases are the rate
+of pushes with five new layers each, and the pulls of a layer of 1 GB from another region.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from string import Template
 
-from bench.comparison import cluster_pushes, goals, rounds
+from bench.comparison import clusters, goals, rounds
 from bench.comparison.cases import BenchmarkCase, all_cases
 from bench.comparison.rounds import RoundResults
 from bench.harness.run import BenchmarkRun, InvalidOption, scratch_directory
@@ -83,7 +83,12 @@ def add_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--only", metavar="WORD", help="run the cases whose name contains WORD (default: the cases that have a goal)"
     )
-    parser.add_argument("--cluster", action="store_true", help="compare the pushes per second of three regions instead")
+    parser.add_argument("--cluster", action="store_true", help="compare clusters of three regions instead")
+    parser.add_argument(
+        "--base-waits",
+        action="store_true",
+        help="with --cluster, give the base a rule with wait_on_push, for a base whose pushes do not wait by default",
+    )
     parser.add_argument(
         "--rounds", type=int, default=ROUNDS, help=f"number of times to run each case (default {ROUNDS})"
     )
@@ -91,7 +96,10 @@ def add_options(parser: argparse.ArgumentParser) -> None:
 
 def main(run: BenchmarkRun) -> None:
     options = run.options
-    cases = [cluster_pushes.CASE] if options.cluster else select_cases(options.only)
+    cases = select_cases(options.only)
+    if options.cluster:
+        cases = clusters.cluster_cases(options.rounds, waiting=["base"] if options.base_waits else [])
+        cases = [case for case in cases if (options.only or "") in case.name]
     if not cases:
         raise InvalidOption(f"no case without TLS has {options.only!r} in its name")
 
@@ -99,7 +107,7 @@ def main(run: BenchmarkRun) -> None:
         base = meridian_from_tree("base", tree)
         products = [base, meridian_from_tree("change", ROOT)]
         if options.cluster:
-            results = cluster_pushes.run(run.directory, products, options.rounds)
+            results = clusters.run(run.directory, products, cases, options.rounds)
         else:
             check_base(base, options.base, run.directory)
             results = rounds.run(run.directory, products, cases, options.rounds)

@@ -44,7 +44,7 @@ type plan struct {
 
 type result struct {
 	Seconds     float64   `json:"seconds"`
-	PullSeconds []float64 `json:"pull_seconds"`
+	PullSeconds []float64 `json:"durations"`
 }
 
 // Go servers would otherwise negotiate a post-quantum key exchange, which costs more and which OpenSSL 3.0 lacks.

@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-import json
-import subprocess
 from pathlib import Path
 from urllib.parse import urlencode
 
-from bench.comparison import dataset
+from bench.comparison import dataset, go_loads
 from bench.comparison.dataset import REPOSITORY, WHOLE_PULL_TAG
-from bench.harness.load import LoadFailed, LoadResult, percentile
-from bench.harness.servers import RunningServer, program
+from bench.harness.load import LoadResult
+from bench.harness.servers import RunningServer
 from chaos.harness import oci
 from chaos.harness.images import IMAGE_MANIFEST, digest_of
 
@@ -25,7 +23,7 @@ def prepare(server: RunningServer) -> None:
         SubprocessError: the build failed.
     """
     dataset.store_whole_pull_image(server)
-    subprocess.run([program("go"), "build", "-o", _generator(server), SOURCE], check=True)
+    go_loads.build(SOURCE, server)
 
 
 def pull_repeatedly(server: RunningServer, *, clients: int, seconds: float) -> LoadResult:
@@ -42,35 +40,16 @@ def pull_repeatedly(server: RunningServer, *, clients: int, seconds: float) -> L
     plan = {
         "address": server.address,
         "clients": clients,
-        "seconds": seconds,
         "accept": f"{IMAGE_MANIFEST}, application/vnd.oci.image.index.v1+json, */*",
         "tagPath": oci.manifest_path(REPOSITORY, WHOLE_PULL_TAG),
         "contents": [{"path": path, "size": size_bytes} for path, size_bytes in sizes.items()],
         "token": server.token,
         "tokenForm": _token_form(*server.account) if server.account else "",
     }
-    process = subprocess.run(
-        [_generator(server)], input=json.dumps(plan), capture_output=True, text=True, timeout=seconds + 90, check=False
-    )
-    if process.returncode:
-        raise LoadFailed(f"a pull from {server.name} failed: {process.stderr.strip()}")
-
-    summary = json.loads(process.stdout)
-    durations = summary["pull_seconds"]
-    return LoadResult(
-        len(durations),
-        len(durations) * sum(sizes.values()),
-        summary["seconds"],
-        p50_ms=percentile(durations, 0.5) * 1e3,
-        p99_ms=percentile(durations, 0.99) * 1e3,
-    )
+    return go_loads.run(SOURCE, server, plan, seconds=seconds, size_bytes=sum(sizes.values()))
 
 
 def _token_form(username: str, password: str) -> str:
     """Return the form that containerd posts to /token."""
     client = {"client_id": "containerd-client", "grant_type": "password", "service": "meridian"}
     return urlencode({**client, "scope": f"repository:{REPOSITORY}:pull", "username": username, "password": password})
-
-
-def _generator(server: RunningServer) -> Path:
-    return server.directory / "whole-pulls"

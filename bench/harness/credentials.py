@@ -21,10 +21,12 @@ from node.supervisor.handles import runtime_directory
 REPOSITORY = "bench/image"
 SHORT_LIST_REPOSITORY = "bench/short-list"
 LONG_LIST_REPOSITORY = "bench/long-list"
+PUSHED_REPOSITORIES = tuple(f"bench/pushed-{number}" for number in range(8))
 BINDINGS = 1000
 TOKEN_SECONDS = 86400
 _ROBOT = "bench"
-_REPOSITORIES = (REPOSITORY, SHORT_LIST_REPOSITORY, LONG_LIST_REPOSITORY)  # The tokens can pull from and push to them.
+# The tokens can pull from these and push to them.
+_REPOSITORIES = (REPOSITORY, SHORT_LIST_REPOSITORY, LONG_LIST_REPOSITORY, *PUSHED_REPOSITORIES)
 
 
 class Access(NamedTuple):

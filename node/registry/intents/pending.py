@@ -3,6 +3,9 @@
 Each intent has a directory, and each record is a file in it. The file system arbitrates between a gateway that adds a
 record and a process that ends the intent: only an empty directory can be removed, no file can be created in a removed
 one, and a directory is never created twice. Every method blocks, and raises OSError if the disk fails.
+
+Allocating and freeing an inode and a block costs more than the rest of a small push's writes. The file of a removed
+record is therefore moved to a directory of spare files, and a later record overwrites it.
 """
 
 from __future__ import annotations
@@ -25,6 +28,8 @@ from consensus.state.commands.intents import PendingBlob, RecordPendingBlobs
 from consensus.system import atomic_file, clock, directories, disk, entropy
 
 DIRECTORY = "intents"
+SPARE_DIRECTORY = "intents.spare"
+MAX_SPARE_FILES = 256
 
 _PENDING = ".pending"
 _REFUSED = ".refused"
@@ -62,11 +67,17 @@ class PendingRecords:
 
     def __init__(self, data_dir: Path) -> None:
         self._root = data_dir / DIRECTORY
+        self._spare_root = data_dir / SPARE_DIRECTORY
+        # The numbers of the files that this process has made spare, and the others. Another process may use the same.
+        self._spare_numbers: list[int] = []
+        first = int(entropy.fraction() * MAX_SPARE_FILES)
+        self._unused_numbers = [*range(first, MAX_SPARE_FILES), *range(first)]
 
     def create_intent(self) -> str:
         """Durably create the directory of a new intent, and return the intent's id."""
         intent = entropy.token_bytes(16).hex()
         directories.make_directory(self._root / intent)
+        self._spare_root.mkdir(mode=0o700, exist_ok=True)
         return intent
 
     def intents(self) -> dict[str, int]:
@@ -85,6 +96,7 @@ class PendingRecords:
         """Durably store a record. Raises FileNotFoundError if its intent has been closed."""
         path = self._new_path(pending, _PENDING)
         stored = _StoredRecord(encode_command(RecordPendingBlobs((pending,))), actor, clock.wall_ms())
+        self._reuse_spare(path + atomic_file.TEMPORARY_SUFFIX)
         atomic_file.put(path, msgspec.msgpack.encode(stored))
         return PendingRecord(pending, actor, stored.added_ms, path)
 
@@ -98,10 +110,14 @@ class PendingRecords:
             except FileNotFoundError:  # It has just been recorded.
                 continue
             except (InvalidCommand, *DECODE_ERRORS):
+                command = None
+
+            # A file that was made spare while it was read, or before a power loss, can have another record.
+            pending = command.pending[0] if isinstance(command, RecordPendingBlobs) else None
+            if pending and path.startswith(self._path_prefix(pending)):
+                records.append(PendingRecord(pending, stored.actor, stored.added_ms, path))
+            else:
                 Path(path).unlink(missing_ok=True)  # A damaged record is lost, and must not keep its intent open.
-                continue
-            assert isinstance(command, RecordPendingBlobs)
-            records.append(PendingRecord(command.pending[0], stored.actor, stored.added_ms, path))
         return records
 
     def remove(self, records: Collection[PendingRecord], refusal: Violation | None = None) -> None:
@@ -110,8 +126,8 @@ class PendingRecords:
             if refusal:
                 with suppress(OSError):  # The manifest then fails only because the blob is missing.
                     Path(self._new_path(record.pending, _REFUSED)).write_bytes(msgspec.msgpack.encode(refusal))
-            with suppress(FileNotFoundError):
-                os.unlink(record.path)
+            if not self._make_spare(record.path):
+                Path(record.path).unlink(missing_ok=True)
 
     def refusals(self, intents: Collection[str], digests: Collection[Digest]) -> list[Violation]:
         """Return the reasons for which the log has refused records of the given blobs."""
@@ -132,9 +148,31 @@ class PendingRecords:
             disk.sync_directory(self._root)
         return closed
 
+    def _reuse_spare(self, path: str) -> None:
+        with suppress(IndexError, FileNotFoundError):
+            number = self._spare_numbers.pop()
+            self._unused_numbers.append(number)
+            os.rename(f"{self._spare_root}/{number}", path)
+
+    def _make_spare(self, path: str) -> bool:
+        try:
+            number = self._unused_numbers.pop()
+        except IndexError:
+            return False
+        try:
+            os.rename(path, f"{self._spare_root}/{number}")
+        except OSError:
+            self._unused_numbers.append(number)
+            return False
+        self._spare_numbers.append(number)
+        return True
+
     def _new_path(self, pending: PendingBlob, suffix: str) -> str:
-        """Return a path as a string, because building a Path takes longer than writing the record."""
-        return f"{self._root}/{pending.intent}/{pending.blob.digest.hex}.{entropy.token_bytes(8).hex()}{suffix}"
+        return f"{self._path_prefix(pending)}{entropy.token_bytes(8).hex()}{suffix}"
+
+    def _path_prefix(self, pending: PendingBlob) -> str:
+        """Return the start of the paths for a blob. Building a Path would take longer than writing the record."""
+        return f"{self._root}/{pending.intent}/{pending.blob.digest.hex}."
 
     def _files(self, intents: Collection[str], digests: Collection[Digest] | None, suffix: str) -> Iterator[str]:
         wanted = None if digests is None else {digest.hex for digest in digests}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any, cast
@@ -394,3 +395,39 @@ async def test_leaving_member_ends_its_intents_at_once(cluster: SharedLogCluster
     assert is_linked(cluster, await ap.upload(APP, b"layer"))
     await IntentController(restarted_holder(cluster, ap)).run_round()
     assert open_intents(cluster) == 0
+
+
+async def test_file_of_a_removed_record_is_reused_and_never_stands_for_its_old_blob(
+    cluster: SharedLogCluster, ap: SharedLogMember, layer: str
+) -> None:
+    records = ap.registry.intents.holder.records
+    (old,) = records.find(records.intents())
+    inode = os.stat(old.path).st_ino
+    records.remove([old])
+    await ap.upload(APP, b"next")
+    (new,) = records.find(records.intents())
+    assert os.stat(new.path).st_ino == inode
+
+    os.link(new.path, old.path)  # A power loss brings the old name back.
+    assert records.find(records.intents(), [Digest.parse(layer)]) == []
+    assert records.find(records.intents()) == [new]
+
+
+@pytest.mark.parametrize(
+    "rule",
+    [
+        resource(RESIDENCY_KIND, repositories=["team/**"], allowed_regions=["eu"]),
+        resource(QUOTA_KIND, "team", max_bytes=1),
+        resource(QUOTA_KIND, "team", max_metadata_bytes=1),
+    ],
+    ids=["residency", "bytes", "metadata"],
+)
+async def test_new_rule_applies_to_the_next_request_of_an_upload(
+    cluster: SharedLogCluster, ap: SharedLogMember, rule: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("node.registry.unrestricted.KEEP_SECONDS", 3600.0)
+    await cluster.direct.propose(resource(QUOTA_KIND, "other", max_bytes=1))
+    started = await ap.send(oci.start_upload(APP))
+    await cluster.direct.propose(rule)
+    finished = await ap.send(oci.finish_upload(started.headers["location"], digest_of(b"layer"), b"layer"))
+    assert finished.status_code == 403

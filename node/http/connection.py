@@ -68,6 +68,7 @@ class ConnectionServer(CycleServer, Protocol):
     connections: set[HttpConnection]
     extensions: Mapping[str, Any]
     fast_path: FastPath | None
+    large_buffers: set[SocketWriter]
     limits: LimitsConfig
     proxies: TrustedProxies
     scheme: str
@@ -130,9 +131,10 @@ class HttpConnection(asyncio.BufferedProtocol):
         """Verify the peer, register the connection, and reject it if a connection limit is exceeded."""
         self.transport = cast(asyncio.Transport, transport)
         self._last_activity_at = self.loop.time()  # A TLS handshake may have taken time since `__init__`.
-        self.writer = SocketWriter(self.transport, self._socket, self.server.writes)
         self._client = self.peer
         self.certificate = transport.get_extra_info("peercert") or {}
+        large_buffers = None if self.certificate else self.server.large_buffers  # Members are few, and trusted.
+        self.writer = SocketWriter(self.transport, self._socket, self.server.writes, large_buffers)
 
         app = self.server.app_for(self)
         if app is None:
@@ -156,6 +158,7 @@ class HttpConnection(asyncio.BufferedProtocol):
             cycle.fail()
         self._cycles.clear()
         self.writer.resume()
+        self.server.large_buffers.discard(self.writer)
         self._parser = None
 
     def eof_received(self) -> bool:
@@ -239,6 +242,7 @@ class HttpConnection(asyncio.BufferedProtocol):
 
     def on_response_complete(self, cycle: RequestCycle) -> None:
         """Move on after the response to the first queued request has been written."""
+        self.writer.end_response()
         if self.transport.is_closing() or not self._cycles:
             return
         if cycle.request_complete:

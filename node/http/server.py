@@ -22,6 +22,7 @@ from node.http.cycle import RequestCycle
 from node.http.forwarded import TrustedProxies
 from node.http.proxy_protocol import read_proxy_header
 from node.http.request import SEND_FILE, AsgiApp
+from node.http.writer import SocketWriter
 from node.runtime.fair_share import PerClientUsage
 
 VerifyPeer = Callable[[Mapping[str, Any]], bool]
@@ -86,6 +87,7 @@ class HttpServer:
         self._usage = PerClientUsage()  # Connections per client, including those being set up.
         self.backlog = InputBacklog()
         self.writes = Batch()  # The responses of the fast path.
+        self.large_buffers: set[SocketWriter] = set()
         self._timer: asyncio.TimerHandle | None = None
         timeouts = (limits.header_seconds, limits.idle_seconds, limits.body_stall_seconds)
         self._sweep_seconds = min(MAX_SWEEP_SECONDS, min(timeouts) / 4)

@@ -6,6 +6,11 @@ part of the unsent data.
 
 A file is sent with sendfile on a plain connection. With TLS, it is read and encrypted one piece at a time, so that
 little of it waits in this process when the client is slow.
+
+The kernel would accept up to 4 MB for a client that has stopped reading. TCP_NOTSENT_LOWAT limits the bytes that wait
+unsent, and not those in flight, so it does not limit the window of a distant client. A small limit does cost CPU time,
+and can leave a fast link idle while the gateway is busy. A few responses at a time therefore get large buffers, once
+their clients have proved to be reading.
 """
 
 from __future__ import annotations
@@ -14,14 +19,21 @@ import asyncio
 import os
 import struct
 from contextlib import suppress
-from socket import AF_UNIX, IPPROTO_TCP, MSG_MORE, SOL_SOCKET, TCP_INFO, socket
+from socket import AF_UNIX, IPPROTO_TCP, MSG_MORE, SOL_SOCKET, TCP_INFO, TCP_NOTSENT_LOWAT, socket
 
 from node.http.batch import Batch
 
 # Smaller pieces cost more CPU time. Larger ones save none, and OpenSSL keeps their buffer until the connection closes.
 TLS_PIECE_BYTES = 256 * 1024
+SMALL_TLS_PIECE_BYTES = 32 * 1024
+SMALL_UNSENT_BYTES = 32 * 1024
+LARGE_UNSENT_BYTES = 2 * 1024 * 1024
+MAX_LARGE_BUFFERS = 16  # Per server.
+READING_AFTER_BYTES = 1024 * 1024  # A client that has taken this much of a connection's files is reading.
+MAX_AT_ONCE_BYTES = 224 * 1024  # A response up to this size is written whether or not the client has room for it.
 
 _ACKNOWLEDGED = struct.Struct("120xQ")  # struct tcp_info (linux/tcp.h) up to tcpi_bytes_acked.
+_WINDOW = struct.Struct("228xI")  # The same up to tcpi_snd_wnd (Linux 5.4).
 _SO_MEMINFO = 55
 _MEMORY = struct.Struct("12xI4xI")  # SK_MEMINFO_SNDBUF and SK_MEMINFO_WMEM_QUEUED (linux/sock_diag.h).
 
@@ -33,7 +45,9 @@ class SocketWriter:
         "_acknowledged",
         "_batch",
         "_drain_waiter",
+        "_file_bytes",
         "_is_close_deferred",
+        "_large_buffers",
         "_pending",
         "_progress_at",
         "_socket",
@@ -43,8 +57,17 @@ class SocketWriter:
         "unsent_bytes",
     )
 
-    def __init__(self, transport: asyncio.Transport, transport_socket: socket, batch: Batch) -> None:
+    def __init__(
+        self,
+        transport: asyncio.Transport,
+        transport_socket: socket,
+        batch: Batch,
+        large_buffers: set[SocketWriter] | None,
+    ) -> None:
+        """Create the writer. `large_buffers` has the server's writers that have them. None means that all may."""
         self._batch = batch
+        self._large_buffers = large_buffers
+        self._file_bytes = 0
         self._pending = b""
         self._socket = transport_socket
         self.has_tls = transport.get_extra_info("ssl_object") is not None
@@ -56,6 +79,8 @@ class SocketWriter:
         self._drain_waiter: asyncio.Future[None] | None = None
         self.is_full = False  # Set when the transport pauses writing.
         self.unsent_bytes = 0
+        if large_buffers is not None:
+            self._limit_unsent(SMALL_UNSENT_BYTES)
 
     @property
     def is_idle(self) -> bool:
@@ -79,13 +104,21 @@ class SocketWriter:
             self._transport.write(content)
 
     def has_buffer_space(self, count: int) -> bool:
-        """Return whether the socket's send buffer has space for twice `count` bytes.
+        """Return whether the send buffer has space for twice `count` bytes, and few of them would wait for the client.
 
         Raises:
             OSError: the socket cannot be queried.
         """
         capacity, queued = self._send_buffer()
-        return queued + 2 * count <= capacity
+        if queued + 2 * count > capacity:
+            return False
+        return queued + count <= MAX_AT_ONCE_BYTES or queued + count <= self._window_bytes()
+
+    def end_response(self) -> None:
+        """Give up the large buffers, if this connection has them."""
+        if self._large_buffers and self in self._large_buffers:
+            self._large_buffers.remove(self)
+            self._limit_unsent(SMALL_UNSENT_BYTES)
 
     def write_with_file(self, head: bytes, file: int, offset: int, count: int) -> None:
         """Write a response head followed by part of a file, without blocking.
@@ -161,23 +194,46 @@ class SocketWriter:
         """
         if self._transport.get_write_buffer_size():
             return 0
+        has_large_buffers = self._try_large_buffers()
         if self.has_tls:
-            piece = read_file(file, min(count, TLS_PIECE_BYTES), offset)
+            piece = read_file(file, min(count, TLS_PIECE_BYTES if has_large_buffers else SMALL_TLS_PIECE_BYTES), offset)
             self._transport.write(piece)
-            return len(piece)
-        try:
-            return os.sendfile(self._socket.fileno(), file, offset, count)
-        except OSError:
-            return 0  # The fallback to an ordinary write will report any real error.
+            sent_bytes = len(piece)
+        else:
+            try:
+                sent_bytes = os.sendfile(self._socket.fileno(), file, offset, count)
+            except OSError:
+                return 0  # The fallback to an ordinary write will report any real error.
+        self._file_bytes += sent_bytes
+        return sent_bytes
+
+    def _try_large_buffers(self) -> bool:
+        if self._large_buffers is None or self in self._large_buffers:
+            return True
+        if self._file_bytes < READING_AFTER_BYTES or len(self._large_buffers) >= MAX_LARGE_BUFFERS:
+            return False
+        self._large_buffers.add(self)
+        self._limit_unsent(LARGE_UNSENT_BYTES)
+        return True
+
+    def _limit_unsent(self, size_bytes: int) -> None:
+        with suppress(OSError):  # It is a Unix socket, or has been closed.
+            self._socket.setsockopt(IPPROTO_TCP, TCP_NOTSENT_LOWAT, size_bytes)
+
+    def _window_bytes(self) -> int:
+        """Return the client's receive window, or 0 if it is unknown."""
+        with suppress(OSError, struct.error):
+            return int(_WINDOW.unpack(self._socket.getsockopt(IPPROTO_TCP, TCP_INFO, _WINDOW.size))[0])
+        return 0
 
     def _send_buffer(self) -> tuple[int, int]:
         """Return the capacity of the socket's send buffer and the part of it that is in use, in bytes."""
         return _MEMORY.unpack(self._socket.getsockopt(SOL_SOCKET, _SO_MEMINFO, _MEMORY.size))
 
     def _is_congested(self) -> bool:
-        """Return whether data may be waiting for the socket. Linux asks for more when a third of its buffer is free."""
-        capacity, queued = self._send_buffer()
-        return self._transport.get_write_buffer_size() > 0 or 2 * queued > capacity
+        """Return whether data may be waiting for the socket. Linux asks for more below half of the limit."""
+        _, queued = self._send_buffer()
+        return self._transport.get_write_buffer_size() > 0 or 2 * queued > SMALL_UNSENT_BYTES
 
     def _sample_progress(self) -> int:
         """Return a number that changes when the client takes data. A Unix socket has no acknowledgements to count."""

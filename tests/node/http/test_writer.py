@@ -27,7 +27,7 @@ def test_client_that_has_acknowledged_nothing_gets_full_stall_timeout() -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener, socket.create_connection(listener.getsockname()) as client:
         accepted, _ = listener.accept()
         with accepted:
-            socket_writer = SocketWriter(BackloggedTransport(), accepted, Batch())
+            socket_writer = SocketWriter(BackloggedTransport(), accepted, Batch(), set())
             assert not socket_writer.is_stalled(1000.0, 3.0)
             assert not socket_writer.is_stalled(1002.0, 3.0)
             assert socket_writer.is_stalled(1004.0, 3.0)
@@ -43,7 +43,7 @@ async def test_file_larger_than_socket_buffer_is_sent_whole_or_fails(tmp_path: P
     ours, theirs = socket.socketpair()
     ours.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 8192)
     transport, _ = await asyncio.get_running_loop().connect_accepted_socket(asyncio.Protocol, ours)
-    socket_writer = SocketWriter(transport, ours, Batch())
+    socket_writer = SocketWriter(transport, ours, Batch(), set())
     assert socket_writer.has_buffer_space(1000)
     assert not socket_writer.has_buffer_space(len(content))
     failing = pytest.raises(RuntimeError, match="truncated while it was being sent") if missing_bytes else nullcontext()
@@ -59,7 +59,7 @@ def test_stall_is_detected_on_a_unix_socket() -> None:
     transport = Mock()
     transport.get_write_buffer_size.return_value = 2000
     with socket.socket(socket.AF_UNIX) as unix_socket:
-        writer = SocketWriter(transport, unix_socket, Batch())
+        writer = SocketWriter(transport, unix_socket, Batch(), set())
         assert not writer.is_stalled(now=0, seconds=5)
 
         transport.get_write_buffer_size.return_value = 1000

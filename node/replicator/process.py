@@ -228,7 +228,7 @@ def _extend_report(
 
 
 def _with_rtt(member: MemberReport, peers: PeerClient) -> MemberReport:
-    seconds = peers.rtt_seconds(StoreId(member.store))
+    seconds = peers.request_seconds(StoreId(member.store))
     return msgspec.structs.replace(
         member,
         round_trip_seconds=seconds if math.isfinite(seconds) else None,

@@ -11,6 +11,7 @@ import math
 import os
 import socket
 import ssl
+from collections import defaultdict, deque
 from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Callable, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager, contextmanager
 from dataclasses import dataclass
@@ -61,7 +62,7 @@ from replication.peers.pool import MAX_HANDSHAKES, PeerConnector
 MAX_CONNECTIONS = 1024
 MAX_RESPONSE_BYTES = 256 * 1024
 MAX_SIZE_DIGITS = 20
-READ_AHEAD_BYTES = 256 * 1024
+READ_AHEAD_BYTES = 512 * 1024
 CONNECT_SECONDS = 4.0
 IDENTITY_SECONDS = 3.0
 STALL_SECONDS = 15.0
@@ -74,6 +75,8 @@ DISTANT_CONNECTIONS = 32  # Per distant member, for stripes. Fewer in a large cl
 MAX_DISTANT_CONNECTIONS = 384  # To all members. Every member applies this limit, so it also bounds those from them.
 REFRESH_SECONDS = 40.0  # The idle time after which those are used again. Leaves one WARM_SECONDS before they expire.
 MEMBER_POLL_SECONDS = 0.5
+PROXIED_SECONDS = 0.05
+REMEMBERED_ROUNDS = 10  # Of probes. A member that was fast in one of them is not behind a distant proxy.
 
 BLOBS_PATH = "/meridian/peer/v1/blobs"
 IDENTITY_PATH = "/meridian/peer/v1/identity"
@@ -151,7 +154,9 @@ class PeerClient:
             trust_env=False,
         )
         self.directory = PeerDirectory(self._addresses, self.identity)
-        self._rtt_seconds: dict[str, float] = {}
+        self._rtt_seconds: dict[str, float] = {}  # The duration of the fastest request of the last round of probes.
+        self._earlier_rtt_seconds = defaultdict[str, deque[float]](partial(deque, maxlen=REMEMBERED_ROUNDS))
+        self._kernel_rtt_seconds: dict[str, float] = {}
         # The members to which connections for stripes are kept open, with the kernel's round-trip time in seconds.
         self._distant_members: dict[str, float] = {}
 
@@ -178,7 +183,9 @@ class PeerClient:
                 "and its name or cluster ID is not the expected one"
             )
 
-        self._rtt_seconds.setdefault(member, clock.monotonic() - started_at)
+        if member not in self._rtt_seconds:
+            self._rtt_seconds[member] = clock.monotonic() - started_at
+            self._kernel_rtt_seconds[member] = self._connector.network_rtt_seconds(self._addresses.get(member, ""))
         return PeerIdentity(
             member, identity.node_id, StoreId(identity.store_id), identity.region, identity.shares_store
         )
@@ -319,9 +326,21 @@ class PeerClient:
         return await self.directory.store_of(member)
 
     def rtt_seconds(self, store: StoreId) -> float:
-        """Return the last measured round-trip time to the store's member, or infinity if it is unknown."""
-        member = self.directory.find_cached_by_store(store)
-        return self._rtt_seconds.get(member, math.inf) if member else math.inf
+        """Return the round-trip time of the network to the store's member, or infinity if it is unknown.
+
+        It comes from the kernel, because a busy member is not a distant one. A proxy beside a node hides the distance
+        from the kernel, so the duration of a request counts instead if it is at least PROXIED_SECONDS.
+        """
+        member = self.directory.find_cached_by_store(store) or ""
+        request_seconds = self._rtt_seconds.get(member, math.inf)
+        fastest_seconds = min(request_seconds, *self._earlier_rtt_seconds.get(member, ()), math.inf)
+        kernel_seconds = self._kernel_rtt_seconds.get(member, 0.0)
+        is_hidden = fastest_seconds >= PROXIED_SECONDS or not kernel_seconds or self._link_delay(member) > 0
+        return request_seconds if is_hidden or request_seconds == math.inf else kernel_seconds
+
+    def request_seconds(self, store: StoreId) -> float:
+        """Return the last measured duration of a request to the store's member, or infinity if it is unknown."""
+        return self._rtt_seconds.get(self.directory.find_cached_by_store(store) or "", math.inf)
 
     def network_rtt_seconds(self, member: str) -> float | None:
         """Return the kernel's round-trip time to a distant member, which excludes handshakes and busy processes.
@@ -380,9 +399,11 @@ class PeerClient:
         if not durations:
             return
         self._rtt_seconds[member] = min(durations)
+        self._earlier_rtt_seconds[member].append(min(durations))
 
         # A member that is only busy must not count as distant, because the handshakes would make it busier.
         network_seconds = self._connector.network_rtt_seconds(address) if address else 0.0
+        self._kernel_rtt_seconds[member] = network_seconds
         if not address or network_seconds < DISTANT_SECONDS:
             self._distant_members.pop(member, None)
             return

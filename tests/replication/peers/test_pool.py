@@ -16,6 +16,7 @@ from node.config.schema import LimitsConfig
 from node.http.request import Receive, Scope, Send
 from node.http.server import HttpServer
 from node.runtime.service import background
+from replication.fetch.scheduler import NEAR_SECONDS
 from replication.peers import client
 from replication.peers.client import DISTANT_CONNECTIONS, MAX_DISTANT_CONNECTIONS, WARM_CONNECTIONS, PeerClient
 from replication.peers.directory import DISTANT_SECONDS, PeerUnreachable
@@ -84,7 +85,7 @@ async def test_distant_member_has_open_connections_that_are_refreshed_only_when_
         await peers._warm("eu")
         network_seconds = peers.network_rtt_seconds("eu")
         assert network_seconds is not None
-        assert network_seconds < peers.rtt_seconds(STORE) / 2
+        assert network_seconds < peers.request_seconds(STORE) / 2
         opened = {*member.ports}
         assert len(opened) == DISTANT_CONNECTIONS > peers.max_stripes(STORE) > WARM_CONNECTIONS
         member.ports.clear()
@@ -100,9 +101,20 @@ async def test_near_member_has_few_connections_and_no_stripes_even_if_it_respond
     member = SlowMember()
     async with client_of(member, tmp_path) as peers:
         await peers._warm("eu")
-        assert peers.rtt_seconds(STORE) > DISTANT_SECONDS
+        assert peers.request_seconds(STORE) > DISTANT_SECONDS
         assert peers.max_stripes(STORE) == 1
     assert len({*member.ports}) == WARM_CONNECTIONS
+
+
+@pytest.mark.parametrize(("proxied_seconds", "is_near"), [(600.0, True), (0.02, False)], ids=["busy", "behind a proxy"])
+@on_uvloop
+async def test_distance_comes_from_the_kernel_unless_every_request_is_very_slow(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, proxied_seconds: float, is_near: bool
+) -> None:
+    monkeypatch.setattr(client, "PROXIED_SECONDS", proxied_seconds)
+    async with client_of(SlowMember(), tmp_path) as peers:
+        await peers._warm("eu")
+        assert (peers.rtt_seconds(STORE) < NEAR_SECONDS) == is_near
 
 
 @on_uvloop

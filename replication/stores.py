@@ -333,6 +333,9 @@ class Download(Protocol):
             StoreFailed: the data could not be read.
         """
 
+    def has_digest(self, digest: Digest) -> bool:
+        """Return whether the bytes that `hash_up_to` has hashed have the digest."""
+
     async def commit(self, digest: Digest) -> int:
         """Verify the complete download, make the blob durable and visible, and return its size.
 

@@ -25,7 +25,7 @@ from replication.fetch.verify import PartDigests, Verifier
 from replication.pieces import Pieces
 from replication.stores import DigestMismatch, StoreError, StoreFailed
 
-_READ_BYTES = 1024 * 1024
+_READ_BYTES = 256 * 1024  # It stays in the processor's cache between the read and the hash.
 _DATA_OPEN_FLAGS = os.O_RDWR | SAFE_OPEN_FLAGS
 
 
@@ -224,6 +224,10 @@ class LockedDownload:
                 self._hash.update(part)
                 self._hashed_bytes += len(part)
         return self._hashed_bytes
+
+    def has_digest(self, digest: Digest) -> bool:
+        """Return whether the bytes that have been hashed have the digest. This does not block."""
+        return self._hash.hexdigest() == digest.hex
 
     def commit(self, digest: Digest) -> int:
         """Verify the complete download, store it durably as the blob, and return its size in bytes.

@@ -49,6 +49,7 @@ class FilesystemDownload:
         self._store = store
         self._locked = locked
         self._check_allowed = check_allowed
+        self.has_digest = locked.has_digest
         self._jobs: set[Future[Any]] = set()
 
     @property

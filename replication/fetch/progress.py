@@ -27,7 +27,9 @@ class TransferProgress:
     def __init__(self, on_last_unsubscribe: Callable[[], None] = lambda: None) -> None:
         self.download: Download | None = None
         self.resumed_bytes = 0  # Bytes that were already present when the download was opened.
-        self.verified = False
+        self.verified = False  # The blob is stored.
+        self.streams_unverified = False  # Readers get all but the last byte of their range before `matches_digest`.
+        self.matches_digest = False
         self.failure: TransferError | StoreError | None = None
         self.subscriptions: set[RangeSubscription] = set()
         self.on_last_unsubscribe = on_last_unsubscribe
@@ -44,10 +46,12 @@ class TransferProgress:
 
         The reader may already read up to `position`, and its range ends at `stop`.
         """
-        if self.verified:
+        if self.verified or self.matches_digest:
             return stop
         if self.download is None:
             return position
+        if self.streams_unverified:
+            return max(position, min(self.download.pieces.received_extent(position), stop - 1))
         return max(position, min(self.download.pieces.verified_extent(position), stop))
 
     def needed_offsets(self, download: Download) -> list[int]:

@@ -6,6 +6,9 @@ readers are waiting for is then fetched in parallel too, and the end of the tran
 request. A small blob from a distant source is one span, which is fetched in stripes (`replication.fetch.stripes`).
 Readers see only verified bytes (`replication.fetch.verify`), and those never change.
 
+A very large blob has no part digests, and its readers would time out while they waited for all of it. They get its
+bytes as they arrive, except for the last one of their range, so a response with wrong bytes never completes.
+
 A corrupt part is fetched again. If a single source sent all of it, the other sources are used. Otherwise the transfer
 switches to requesting whole pieces, and fetches a piece with a corrupt part from one source only, so that the next
 corruption can be attributed.
@@ -23,6 +26,7 @@ from collections.abc import AsyncIterator, Callable, Collection, Coroutine
 from contextlib import aclosing, asynccontextmanager, suppress
 from typing import Any, NamedTuple
 
+from consensus.model import parts
 from consensus.model.names import StoreId
 from consensus.system import clock
 from consensus.system.coalesce import result_of
@@ -56,7 +60,9 @@ from replication.stores import (
 
 SPAN_BYTES = 1024 * 1024  # The size of a range request to a distant source.
 MAX_SPANS = 4096  # Very large blobs use larger spans to stay within this number.
-HASH_BYTES = 1024 * 1024  # Hashed at a time, as soon as that many contiguous bytes are available.
+HASH_BYTES = 1024 * 1024  # The hash continues as soon as this many contiguous bytes are available.
+MAX_HASH_BYTES = 16 * 1024 * 1024  # In one job.
+MAX_HELD_BACK_BYTES = 64 * 1024 * 1024  # A blob without part digests up to this size is verified before it is read.
 POLL_SECONDS = 0.25  # The time between two checks for slow requests.
 
 
@@ -197,11 +203,15 @@ class Transfer(TransferProgress):
         self.resumed_bytes = download.pieces.received_bytes
         self._unverified_sources.update((piece, {None}) for piece in download.pieces.unverified_pieces())
         self.download = download
+        self.streams_unverified = not download.pieces.verifiable and _is_too_large_to_wait_for(blob_request.size_bytes)
         self.notify()
 
         resumable = False
         try:
             await self._receive(download)
+            if self.streams_unverified:  # The readers need not wait for the store, which can take minutes.
+                self.matches_digest = download.has_digest(blob_request.digest)
+                self.notify()
             await download.commit(blob_request.digest)
         except DigestMismatch as error:
             if len(self.used_sources) == 1 and not self.resumed_bytes:
@@ -519,13 +529,17 @@ class Transfer(TransferProgress):
                 pieces = download.pieces
                 extent = pieces.verified_extent(hashed) if pieces.verifiable else pieces.received_extent(hashed)
                 if extent - hashed >= HASH_BYTES or extent == size_bytes:
-                    hashed = self.hashed_bytes = await download.hash_up_to(min(extent, hashed + HASH_BYTES))
+                    hashed = self.hashed_bytes = await download.hash_up_to(min(extent, hashed + MAX_HASH_BYTES))
                 else:
                     await changed.wait()
         except StoreError as error:
             self._disk_failure = error
             self._wakeup.set()
             raise
+
+
+def _is_too_large_to_wait_for(size_bytes: int) -> bool:
+    return size_bytes > MAX_HELD_BACK_BYTES or not parts.part_count(size_bytes)
 
 
 def _set_span_size(download: Download, scheduler: RangeScheduler, span_bytes: int) -> None:

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from array import array
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from contextlib import ExitStack
 from typing import Any
 
 from consensus.model.parts import PART_BYTES
@@ -142,16 +144,24 @@ class BlobBody:
             length = min(FILE_CHUNK_BYTES, part.stop - offset)
             if isinstance(self._reader, CheckedReader):
                 await self._reader.wait_sendable(offset + length)
-            file = self._source
-            if use_sendfile and isinstance(file, FileReader) and _is_cached(file, offset, length):
-                message: Message = {"type": SEND_FILE, "file": file.fileno(), "offset": offset, "count": length}
-            else:
-                chunk = await self._read(offset, length)
-                message = {"type": "http.response.body", "body": chunk}
-                length = len(chunk)
-            offset += length
-            is_sent = offset >= part.stop
-            await request.send({**message, "more_body": not is_sent or bool(self._boundary)})
+            file: BlobReader | None = self._source
+            if use_sendfile and isinstance(file, DownloadReader):
+                file, length = file.take_readable(offset, length)
+
+            with ExitStack() as stack:
+                if use_sendfile and isinstance(file, FileReader) and _is_cached(file, offset, length):
+                    descriptor = file.fileno()
+                    if self._is_remote:  # The reader may close its file meanwhile, when the download ends.
+                        descriptor = os.dup(descriptor)
+                        stack.callback(os.close, descriptor)
+                    message: Message = {"type": SEND_FILE, "file": descriptor, "offset": offset, "count": length}
+                else:
+                    chunk = await self._read(offset, length)
+                    message = {"type": "http.response.body", "body": chunk}
+                    length = len(chunk)
+                offset += length
+                is_sent = offset >= part.stop
+                await request.send({**message, "more_body": not is_sent or bool(self._boundary)})
             request.bytes_out += length
 
     async def _read(self, offset: int, length: int) -> bytes:

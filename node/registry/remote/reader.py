@@ -77,6 +77,13 @@ class DownloadReader:
         self.has_served_bytes = True
         return await self._reader.read(offset, min(length, limit - offset))
 
+    def take_readable(self, offset: int, length: int) -> tuple[FileReader | None, int]:
+        """Return the file and the number of its bytes at `offset`, up to `length`, that may be sent now, or None."""
+        if self._limit <= offset or not isinstance(self._reader, FileReader):
+            return None, length
+        self.has_served_bytes = True
+        return self._reader, min(length, self._limit - offset)
+
     def close(self) -> None:
         """Stop receiving progress and close the file. Idempotent."""
         self._task.cancel()

@@ -216,6 +216,38 @@ async def test_corrupt_data_is_neither_served_nor_stored(cluster: InProcessClust
         assert len(ap.offsets) == requests_before
 
 
+@pytest.mark.parametrize("is_corrupt", [False, True])
+@on_uvloop
+async def test_blob_that_is_too_large_for_part_digests_starts_at_once_and_completes_only_if_it_is_intact(
+    cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch, is_corrupt: bool
+) -> None:
+    monkeypatch.setattr("consensus.model.parts.MAX_PARTS", 2)
+    content = noise(5 * MIB, "model")
+    sent = bytes([content[0] ^ is_corrupt]) + content[1:]
+
+    async def pause(request: RangeRequest) -> None:
+        if request.offset == 0:
+            await request.send_partial(sent, MIB)
+            await request.resume.wait()
+            await request.send_rest(sent)
+        else:
+            await request.resume.wait()
+            await request.send_all(sent)
+
+    async with fake_peer(cluster, "ap", pause) as ap, two_regions(cluster) as (_, us):
+        digest = await us.record_blob(content, ap.store)
+        received = b""
+        with pytest.raises(httpx.TransportError) if is_corrupt else contextlib.nullcontext():
+            async with us.client.stream("GET", blob_url(digest)) as answer:
+                async for chunk in answer.aiter_raw():
+                    received += chunk
+                    ap.resume.set()
+        assert sent[: len(received)] == received != b""
+        assert (len(received) == len(content)) != is_corrupt
+        await us.wait_for_downloads()
+        assert await us.has_blob(digest) != is_corrupt
+
+
 @on_uvloop
 async def test_valid_range_of_corrupt_blob_is_served(cluster: InProcessCluster) -> None:
     content = noise(2 * MIB, "range right")

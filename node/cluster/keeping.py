@@ -9,8 +9,9 @@ protects it from garbage collection for an hour.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Iterator, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import closing, suppress
+from contextvars import ContextVar
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -46,6 +47,9 @@ POLL_SECONDS = 0.1  # The longest pause between two looks at the store or the st
 MIN_VERIFY_BYTES_PER_SECOND = 2_000_000  # The caller's timeout assumes this rate.
 MAX_VERIFY_BYTES = 256 * 1024 * 1024  # In one request, unless it has only one blob.
 
+# It is called with the project and the size in bytes of each blob that arrives within a request.
+count_content: ContextVar[Callable[[str, int], None]] = ContextVar("count_content", default=lambda *_: None)
+
 
 def _processing_seconds(request: KeepRequest) -> float:
     verified_bytes = sum(size_bytes for _, size_bytes in request.blobs) if request.verify else 0
@@ -74,6 +78,7 @@ async def keep(context: MemberContext, request: KeepRequest) -> KeepResponse:
         await copy.discard_corrupt()
     with suppress(TimeoutError):
         async with asyncio.timeout(max(request.wait_seconds, CONFIRM_SECONDS)):
+            await copy.store_contents()
             await copy.confirm_and_fetch()
 
     missing = copy.missing.copy()
@@ -108,8 +113,19 @@ class _Copy:
         for digest in self.sizes:
             await verify_stored(self._this_member.store, digest)
 
+    async def store_contents(self) -> None:
+        contents = {Digest.parse(text): content for text, content in self._request.contents.items()}
+        await run_all(self._store(digest, content) for digest, content in contents.items() if digest in self.missing)
+
+    async def _store(self, digest: Digest, content: bytes) -> None:
+        """Store a blob. After a failure it is fetched, which reports the reason."""
+        count_content.get()(project_of(self._request.repository), len(content))
+        with suppress(StoreError):
+            await self._this_member.store_content(digest, content)
+            self.missing.discard(digest)
+
     async def confirm_and_fetch(self) -> None:
-        digests = list(self.sizes)
+        digests = [digest for digest in self.sizes if digest in self.missing]
         for start in range(0, len(digests), BATCH_SIZE):
             batch = await self._confirm(digests[start : start + BATCH_SIZE])
             if batch and self._request.priority == "background":
@@ -220,6 +236,15 @@ async def _call(cluster: ClusterClient, name: str, request: KeepRequest) -> Keep
         background = Rc2KeepRequest(request.blobs, request.priority != "none")
         (reply,) = await cluster.call_each([name], keep_blobs, background)
     return reply
+
+
+async def read_contents(this_member: ThisMember, digests: Iterable[Digest]) -> dict[str, bytes]:
+    """Return the value of `KeepRequest.contents` for small blobs. Those that this member cannot read are left out."""
+    contents = {}
+    for digest in digests:
+        with suppress(StoreError), closing(await this_member.store.open(digest)) as reader:
+            contents[str(digest)] = await reader.read(0, reader.size_bytes)
+    return contents
 
 
 def blob_sizes(blobs: Sequence[Blob]) -> tuple[tuple[str, int], ...]:

@@ -1,7 +1,7 @@
 """This member's side of the management API and the peer API: its own store, state and replicator.
 
-Nothing in this module contacts another node's gateways. Only `confirm`, `move_leader` and the methods that fetch blobs
-have side effects.
+Nothing in this module contacts another node's gateways. Only `confirm`, `move_leader` and the methods that fetch or
+store blobs have side effects.
 """
 
 from __future__ import annotations
@@ -55,8 +55,8 @@ from replication.fetch.sources import BlobRequest, Priority
 from replication.peers.messages import RemoteUpload
 from replication.placement.backlog import PlannedFetch
 from replication.placement.scan import PolicyScan, is_denied
-from replication.reports import PullStatsReport, ReplicatorReport
-from replication.stores import BlobNotFound
+from replication.reports import MemberReport, PullStatsReport, ReplicatorReport
+from replication.stores import BlobNotFound, StoreError, UploadStore
 
 MAX_CONCURRENT_STATS = 8
 MAX_COPY_REPOSITORIES = 64  # A copy belongs to a project if that many of the blob's repositories all do.
@@ -65,6 +65,7 @@ CONFIRMS_PER_JOB = 16  # Passing a job to a thread costs more than looking for a
 MAX_GATEWAY_FETCHES = 4  # The fetches with the priority of a pull that other members' pushes have in this gateway.
 MAX_NODE_FETCHES = MAX_TRANSFERS // 3  # Across all gateways. This leaves half of a project's part for client pulls.
 ROUND_TRIP_SECONDS = 10.0  # How long the replicator's measurements are used.
+MAX_NEAR_REQUEST_SECONDS = 0.1  # A busy member needs this long too.
 PLAN_SECONDS = 15.0
 PLAN_BATCH_SIZE = 256  # The number of manifests scanned per batch.
 MAX_PLAN_BLOBS = 250_000
@@ -128,10 +129,11 @@ class MetadataApi(Protocol):
 class ThisMember:
     """This member of the cluster. Without a replicator and a metadata client, it is a standalone node.
 
-    `gateways` is the number of the node's gateways, which share the limit on fetches for pushes.
+    `gateways` is the number of the node's gateways, which share the limit on fetches for pushes. `store_content` needs
+    `uploads`.
     """
 
-    def __init__(
+    def __init__(  # noqa: PLR0913
         self,
         member: str,
         region: str,
@@ -141,6 +143,7 @@ class ThisMember:
         replicator: ReplicatorApi | None,
         metadata: MetadataApi | None = None,
         gateways: int = 1,
+        uploads: UploadStore | None = None,
     ) -> None:
         self._readers = ReaderPool(state)
         self._read_turns = defaultdict[Executor | None, FairQueue](lambda: FairQueue(MAX_REQUEST_READS, share_limit=1))
@@ -152,10 +155,12 @@ class ThisMember:
         self.listing = StoreListing(blobs)
         self.state_dir = state
         self._blobs = blobs
+        self._uploads = uploads
         self._replicator = replicator
         self._metadata = metadata
         self._fetch_slots = asyncio.Semaphore(max(1, min(MAX_GATEWAY_FETCHES, MAX_NODE_FETCHES // gateways)))
         self._round_trips: dict[str, float] = {}
+        self.near_members: set[str] = set()  # As of the last call of `round_trips`.
         self._round_trips_expire_at = -math.inf
 
     @property
@@ -271,6 +276,17 @@ class ThisMember:
 
         await run_all(worker() for _ in batches[:MAX_CONCURRENT_CONFIRMS])
 
+    async def store_content(self, digest: Digest, content: bytes) -> None:
+        """Verify a small blob that another member has sent, and store it durably. Raises StoreError."""
+        assert self._uploads
+        upload = await self._uploads.begin(digest.algorithm)
+        try:
+            await upload.write(content)
+            await upload.commit(digest, lambda _: True)  # The caller records the copy.
+        finally:
+            with suppress(StoreError):
+                await upload.abort()
+
     async def queue_copies(self, requests: Sequence[BlobRequest]) -> None:
         """Queue blobs behind those that the policy requires, and under the same bandwidth limits."""
 
@@ -378,6 +394,7 @@ class ThisMember:
             for peer in report.members if report else ():
                 if peer.round_trip_seconds is not None:
                     self._round_trips[peer.member] = peer.round_trip_seconds
+            self.near_members = {peer.member for peer in report.members if _is_near(peer)} if report else set()
             if len(self._round_trips) < len(self.read_blocking(members)) - 1:
                 self._round_trips_expire_at = now + ROUND_TRIP_SECONDS / 10
         return self._round_trips
@@ -520,6 +537,11 @@ class ThisMember:
     def _blob_request(self, digest: Digest, record: BlobRecord) -> BlobRequest:
         locations = tuple(store for store in record.locations if store != self.store_id)
         return BlobRequest(digest, record.facts.size_bytes, locations, record.facts.parts, record.facts.pushed_ms)
+
+
+def _is_near(peer: MemberReport) -> bool:
+    """Return whether a member is not distant by the kernel's measure, and is not behind a distant proxy either."""
+    return peer.network_round_trip_seconds is None and (peer.round_trip_seconds or math.inf) < MAX_NEAR_REQUEST_SECONDS
 
 
 def _scan_batch(scan: PolicyScan, max_index: int, txn: ReadTxn) -> tuple[list[tuple[str, PlannedFetch]], int]:

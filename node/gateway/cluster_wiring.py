@@ -26,6 +26,7 @@ from node.runtime.identity import NodeIdentity
 from node.runtime.launch import ProcessSpec
 from node.storage.base import NodeStore
 from node.storage.downloads import DOWNLOADS_DIRECTORY, FilesystemDownloads
+from node.storage.factory import open_uploads
 from node.storage.upload_tail import UploadTails
 from node.telemetry import metrics
 from replication.fetch.passthrough import PassthroughManager
@@ -80,6 +81,7 @@ async def connect(
         replicator=replicator,
         metadata=metadata,
         gateways=config.node.gateway_count,
+        uploads=await asyncio.to_thread(open_uploads, launch, blobs),
     )
     cluster = ClusterClient(this_member, members, peers)
 

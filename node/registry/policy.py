@@ -14,6 +14,7 @@ from replication.placement.planner import SAFE_COPIES
 from replication.placement.rules import cluster_durability_of, denied_regions, durability_of, waits_by_default
 
 DEFAULT_WAIT_SECONDS = 15  # Docker and containerd give up after about 30 s without a response.
+MAX_SENT_BYTES = 32 * 1024  # A blob up to this size travels within the request for its manifest's copies.
 
 
 class PushWait(NamedTuple):

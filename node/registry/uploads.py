@@ -29,6 +29,7 @@ from node.errors import (
 )
 from node.registry.checks import ContentChecks
 from node.registry.intents.writer import IntentWriter
+from node.registry.policy import MAX_SENT_BYTES
 from node.registry.purposes import CONTINUATION, Requester
 from node.registry.rules import Addition, ArrivingBlob
 from node.registry.upload_ids import UploadIds, opener_of, split_offset
@@ -48,7 +49,6 @@ LOCK_WAIT_SECONDS = 5.0  # Long enough for a stalled request to release the uplo
 FINISH_WAIT_SECONDS = 30.0  # A repeated final request may also have to wait for the first one to commit the blob.
 KEEP_OPEN_SECONDS = 10.0  # How often a long upload keeps the write intent of its repository from ending.
 MAX_LOCK_WAITERS = 256  # Per gateway. Further requests for a locked upload fail immediately.
-MAX_UNFOLLOWED_BYTES = 32 * 1024  # The second copy of a blob up to this size is left to the push of its manifest.
 MAX_UNCHECKED_BYTES = 1024 * 1024  # For a body up to this size, the free space is checked only when it is written.
 
 _MIN_POLL_SECONDS = 0.01
@@ -499,7 +499,7 @@ class UploadService:
             pending = self._intents.pending_writer(intent, repository)
             fact = await upload.commit(digest, pending.write if pending else None)
             # Without an intent, the copy can be made while the upload waits for the log.
-            is_left_to_manifest = intent is not None and fact.size_bytes <= MAX_UNFOLLOWED_BYTES
+            is_left_to_manifest = intent is not None and fact.size_bytes <= MAX_SENT_BYTES
             listener = None if until_recorded or is_left_to_manifest else self._listener(repository, upload)
             if listener:
                 listener.on_committed(fact)

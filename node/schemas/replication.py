@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Annotated, Literal
 
-from msgspec import Meta
+from msgspec import Meta, field
 
 from consensus.model.parts import valid_part_digests
 from consensus.model.policy import ReplicationPolicy
@@ -137,6 +137,7 @@ class KeepRequest(Schema, frozen=True):
         wait_seconds: How long the member waits for the fetches.
         verify: Whether the member first reads the stored blobs, and discards the corrupt ones.
         unrecorded: Those of the blobs that the member fetches from `source_store`, whether or not the log has them.
+        contents: The bytes of small blobs by digest. They save the round trip and the work of a fetch.
     """
 
     blobs: BlobSizes
@@ -146,6 +147,7 @@ class KeepRequest(Schema, frozen=True):
     verify: bool = False
     unrecorded: Annotated[tuple[UnrecordedBlob, ...], Meta(max_length=MAX_DIGESTS)] = ()
     source_store: Annotated[str, Meta(max_length=32)] = ""
+    contents: Annotated[dict[DigestText, bytes], Meta(max_length=MAX_DIGESTS)] = field(default_factory=dict)
 
 
 class Rc2CopiesRequest(Schema, frozen=True):

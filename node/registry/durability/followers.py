@@ -9,8 +9,10 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Coroutine
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from typing import Any
+
+from msgspec.structs import replace
 
 from consensus.errors import StateRejected
 from consensus.model.names import Digest, RepositoryName, StoreId
@@ -20,7 +22,7 @@ from consensus.state.commands.blobs import BlobDescriptor
 from consensus.system import clock, sqlite, tracing
 from node.cluster.calls import MemberContext, peer_call
 from node.cluster.client import ClusterClient, UnreachableMember
-from node.cluster.keeping import own_exclusion, request_copies
+from node.cluster.keeping import own_exclusion, read_contents, request_copies
 from node.registry.durability.targets import PushTargets, is_limited
 from node.registry.durability.waiting_push import region_of, store_of
 from node.registry.policy import PushWait
@@ -230,7 +232,7 @@ class UploadFollowers:
         name = copy.member.name
         copy.upload.received_bytes[name] = 0
         try:
-            has_responded = await copy.follow() and await copy.complete()
+            has_responded = await copy.follow() and await copy.complete(self._targets)
         finally:
             copy.upload.received_bytes.pop(name, None)
         if not has_responded:
@@ -269,7 +271,7 @@ class _Copy:
                     await upload.backlog.has_waiters.wait()
         return True
 
-    async def complete(self) -> bool:
+    async def complete(self, targets: PushTargets) -> bool:
         """Have the member store the blob that the upload has become, for as long as that makes progress."""
         blob = self.upload.blob
         if blob is None:
@@ -288,8 +290,12 @@ class _Copy:
             source_store=self._this_member.store_id,
         )
         started_at = clock.monotonic()
+        sends_content = blob.size_bytes <= targets.max_sent_bytes(self.member)
         while clock.monotonic() - max(started_at, self.upload.backlog.progressed_at) < STALL_SECONDS:
-            reply = await request_copies(self._cluster, self.member, request)
+            async with targets.sending(blob.digest) if sends_content else nullcontext():
+                contents = await read_contents(self._this_member, [blob.digest] if sends_content else [])
+                reply = await request_copies(self._cluster, self.member, replace(request, contents=contents))
+            sends_content = False
             if isinstance(reply, UnreachableMember) or reply.has_store_failed:
                 return False
             self.upload.report(self.member.name, blob.size_bytes if reply.stored else reply.received_bytes)

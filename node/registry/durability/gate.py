@@ -139,6 +139,7 @@ class DurabilityGate:
         ):
             blobs = await self._find_blobs(repository, facts, pending)
             with self._blobs.reserve(account, len(blobs), "blobs"):
+                await self._targets.until_sent(blobs)
                 waiter = WaitingPush(self._cluster, self._targets, repository, wait, blobs)
                 return await (waiter.require_copies() if wait.is_required else waiter.try_second_copy())
 

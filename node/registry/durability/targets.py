@@ -4,18 +4,25 @@ from __future__ import annotations
 
 import asyncio
 import math
+from collections.abc import AsyncIterator, Iterable
+from contextlib import asynccontextmanager
 from contextvars import Context
 from functools import partial
 
+from consensus.model.names import Digest
 from consensus.model.policy import TrafficClass
 from consensus.system import clock
 from node.cluster.client import ClusterClient, UnreachableMember
 from node.cluster.keeping import request_copies
 from node.cluster.members import members, read_layout
+from node.registry.policy import MAX_SENT_BYTES
 from node.schemas.replication import KeepRequest
 from replication.placement.planner import ClusterMember, Exclusion, Layout, rank_members
 
 PROBE_SECONDS = 0.5  # The pause between two attempts to reach a member that has failed.
+MAX_SENT_NEAR_BYTES = 256 * 1024  # At a distant member, such a blob arrives sooner if it is fetched in stripes.
+MAX_SENDING = 4  # Uploads per gateway. No window protects the log from these requests on a thin link.
+SENDING_WAIT_SECONDS = 1.0
 
 
 class PushTargets:
@@ -25,6 +32,8 @@ class PushTargets:
         self._cluster = cluster
         self._this_member = cluster.this_member
         self._probes: dict[str, asyncio.Task[None]] = {}  # Of the unreachable members.
+        self._sending_slots = asyncio.Semaphore(MAX_SENDING)
+        self._sending: dict[Digest, asyncio.Future[None]] = {}
 
     async def layout(self) -> Layout:
         """Return the current layout. This contacts no other member."""
@@ -41,6 +50,27 @@ class PushTargets:
         own_store = self._this_member.store_id
         ranked = rank_members(layout, eligible, repository, [own_store])
         return sorted(ranked, key=lambda member: (member.name != self._this_member.member, member.store != own_store))
+
+    def max_sent_bytes(self, member: ClusterMember) -> int:
+        """Return the size up to which a blob is sent to a member, and not fetched by it."""
+        return MAX_SENT_NEAR_BYTES if member.name in self._this_member.near_members else MAX_SENT_BYTES
+
+    @asynccontextmanager
+    async def sending(self, digest: Digest) -> AsyncIterator[None]:
+        """Wait for a turn to send an uploaded blob within a request."""
+        sent = self._sending[digest] = asyncio.get_running_loop().create_future()
+        try:
+            async with self._sending_slots:
+                yield
+        finally:
+            sent.set_result(None)
+            if self._sending.get(digest) is sent:
+                del self._sending[digest]
+
+    async def until_sent(self, digests: Iterable[Digest]) -> None:
+        """Wait briefly for the blobs that this gateway is sending, so that a member does not fetch them as well."""
+        if sending := [self._sending[digest] for digest in digests if digest in self._sending]:
+            await asyncio.wait(sending, timeout=SENDING_WAIT_SECONDS)
 
     def report_failure(self, name: str) -> None:
         """Let the following pushes skip a member that does not respond."""

@@ -18,17 +18,18 @@ from consensus.model.names import Digest, RepositoryName, StoreId
 from consensus.state.commands.blobs import BlobDescriptor
 from consensus.system import clock
 from node.cluster.client import ClusterClient, UnreachableMember
-from node.cluster.keeping import request_copies
+from node.cluster.keeping import read_contents, request_copies
 from node.errors import WriteQuorumNotMet
 from node.registry.durability.targets import PushTargets, bandwidth_limit, is_limited
 from node.registry.manifest_push import PushCopies
-from node.registry.policy import PushWait
+from node.registry.policy import MAX_SENT_BYTES, PushWait
 from node.schemas.replication import MAX_DIGESTS, MAX_WAIT_SECONDS, KeepRequest, KeepResponse, UnrecordedBlob
 from replication.durability.quorum import UNRESPONSIVE_SECONDS, QuorumCandidate, WriteQuorum
 from replication.placement.planner import ClusterMember, Layout
 
 ONE_COPY = "some layers are in only one store until they have been copied"
 MAX_MEMBER_REQUESTS = 2  # Per push and member, at the same time. More would time out before they had fetched anything.
+MAX_SENT_TOTAL_BYTES = 128 * 1024  # Of the blobs within one request.
 WAIT_FRACTION = 0.25  # The longest wait of one request, as a fraction of the deadline of a rule.
 DEFAULT_POLL_SECONDS = 1.0  # The same without a rule. It is short, so that a silent member is soon replaced.
 RESPONSE_MARGIN_SECONDS = 1.0  # Allowed for a response, in addition to the requested wait.
@@ -79,6 +80,7 @@ class WaitingPush:
         self._received_bytes: dict[str, int] = {}  # As last reported by each member.
         self._stored = defaultdict[str, set[Digest]](set)  # The blobs that each store has confirmed.
         self._given_up: set[str] = set()  # The members that this push asks no more, unless a rule requires copies.
+        self._sent_to: set[str] = set()
         self._request_slots = defaultdict[str, asyncio.Semaphore](partial(asyncio.Semaphore, MAX_MEMBER_REQUESTS))
 
     async def require_copies(self) -> PushCopies:
@@ -209,8 +211,9 @@ class WaitingPush:
 
         # A request without blobs only checks that the member is alive, and must not wait behind the others.
         async with self._request_slots[member.name] if digests else nullcontext():
+            request = await self._request(member, digests)
             sent_at = clock.monotonic()
-            reply = await request_copies(self._cluster, member, self._request(member, digests))
+            reply = await request_copies(self._cluster, member, request)
 
         now = clock.monotonic()
         if isinstance(reply, UnreachableMember):
@@ -232,7 +235,7 @@ class WaitingPush:
         is_this_member = member.name == self._this_member.member
         return is_this_member and all(member.store in self._blobs[digest].stores for digest in digests)
 
-    def _request(self, member: ClusterMember, digests: Sequence[Digest]) -> KeepRequest:
+    async def _request(self, member: ClusterMember, digests: Sequence[Digest]) -> KeepRequest:
         blobs = [self._blobs[digest] for digest in digests]
         is_held_back = not self._wait.is_required and is_limited(self._layout, self._this_member.region, member.region)
         return KeepRequest(
@@ -242,7 +245,26 @@ class WaitingPush:
             wait_seconds=self._poll_seconds if digests else 0.0,
             unrecorded=tuple(UnrecordedBlob.of(blob.unrecorded) for blob in blobs if blob.unrecorded),
             source_store=self._this_member.store_id,
+            contents=await read_contents(self._this_member, self._choose_sent(member, digests)),
         )
+
+    def _choose_sent(self, member: ClusterMember, digests: Sequence[Digest]) -> list[Digest]:
+        """Return the blobs to send within the first request to a member: the small ones that no follower has copied."""
+        own = self._this_member
+        is_first = member.name not in self._sent_to
+        self._sent_to.add(member.name)
+        if not is_first or member.store == own.store_id or is_limited(self._layout, own.region, member.region):
+            return []
+
+        chosen = []
+        total_bytes = 0
+        for digest in digests:
+            blob = self._blobs[digest]
+            is_new = blob.unrecorded is not None and blob.size_bytes <= MAX_SENT_BYTES
+            if is_new and total_bytes + blob.size_bytes <= MAX_SENT_TOTAL_BYTES:
+                chosen.append(digest)
+                total_bytes += blob.size_bytes
+        return chosen
 
     def _accept(self, quorum: WriteQuorum, digests: Sequence[Digest], reply: KeepResponse) -> None:
         stored_names = set(reply.stored)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from contextlib import closing
 
 import pytest
@@ -32,14 +33,17 @@ async def push_shared_layer(eu: ClusterNode, us: ClusterNode) -> None:
         await us.record_blob(content, eu.store_id)
 
 
-async def sent_bytes(node: ClusterNode, *, at_least: int) -> dict[tuple[str, str, str], int]:
-    """Wait until a node has counted this many bytes, and return them by project, source and destination."""
+async def sent_bytes(*nodes: ClusterNode, at_least: int) -> dict[tuple[str, str, str], int]:
+    """Wait until the nodes have counted this many bytes, and return them by project, source and destination."""
 
     def read() -> dict[tuple[str, str, str], int]:
         query = "SELECT project, subject, detail, sum(amount) FROM usage_counts WHERE kind = ? GROUP BY 1, 2, 3"
-        with closing(sqlite.connect(node.directory / USAGE_FILE)) as connection:
-            rows = connection.execute(query, (UsageKind.MOVED_BYTES,)).fetchall()
-        return {(project, source, destination): size_bytes for project, source, destination, size_bytes in rows}
+        sizes = Counter[tuple[str, str, str]]()
+        for node in nodes:
+            with closing(sqlite.connect(node.directory / USAGE_FILE)) as connection:
+                rows = connection.execute(query, (UsageKind.MOVED_BYTES,)).fetchall()
+            sizes.update({(project, source, destination): size for project, source, destination, size in rows})
+        return sizes
 
     await until(lambda: sum(read().values()) >= at_least)
     return read()
@@ -62,7 +66,7 @@ async def test_copy_for_a_durable_push_counts_for_the_project_that_pushes(cluste
         await set_policy([eu, us], durable())
         await push_shared_layer(eu, us)
         await push_manifest(eu, image(LAYER))
-        assert await sent_bytes(eu, at_least=IMAGE_BYTES) == {("team", "eu", "us"): IMAGE_BYTES}
+        assert await sent_bytes(eu, us, at_least=IMAGE_BYTES) == {("team", "eu", "us"): IMAGE_BYTES}
 
 
 @on_uvloop

@@ -7,7 +7,7 @@ import pytest
 from chaos.harness.images import digest_of
 from consensus.model.names import Digest
 from consensus.model.policy import BandwidthLimit, DurabilityRule, ReplicationPolicy, ResidencyRule
-from node.registry.durability import gate
+from node.registry.durability import gate, targets
 from tests.support.content import MIB, noise
 from tests.support.gateway.cluster import REPOSITORY, set_roles
 from tests.support.gateway.node import image
@@ -15,6 +15,7 @@ from tests.support.gateway.replication import (
     EMPTY,
     blob_locations,
     copy_requests,
+    peer_routes,
     put_manifest,
     set_policy,
     three_regions,
@@ -174,3 +175,17 @@ async def test_layer_that_is_pushed_again_after_its_deletion_is_recorded_at_once
         assert (await eu.client.delete(f"/v2/{REPOSITORY}/blobs/{digest}")).status_code == 202
         await eu.push(b"deleted and pushed again")
         assert eu.state_reader.read_blocking(lambda txn: txn.repositories_with(Digest.parse(digest), 1)) == [REPOSITORY]
+
+
+@pytest.mark.parametrize(("size_bytes", "is_near"), [(20_000, False), (200_000, True)])
+@on_uvloop
+async def test_small_layers_travel_within_the_request_for_their_copies(cluster, monkeypatch, size_bytes, is_near):
+    monkeypatch.setattr("node.cluster.this_member._is_near", lambda _: is_near)
+    monkeypatch.setattr(targets, "SENDING_WAIT_SECONDS", 600.0)
+    async with default_cluster(cluster) as (eu, us, _):
+        member = eu.management.this_member
+        member.near_members = {"us"} if is_near else set()
+        layer = noise(size_bytes, "sent")
+        assert await push(eu, layer) == ""
+        assert await names_with(layer, us) == ["us"]
+        assert "peer_blob" not in peer_routes(eu)

@@ -26,6 +26,7 @@ from consensus.state.apply.usage import MAX_DAILY_NAMES
 from consensus.state.commands.usage import DAY_MS, UsageCount, UsageKind
 from consensus.state.read.view import ReadTxn
 from consensus.system import clock, sqlite
+from node.cluster.keeping import count_content, keep
 from node.features.lifecycle.usage import queries
 from node.features.lifecycle.usage.usage_file import UsageFile
 from node.management.hooks import GatewayHooks, HookContext
@@ -217,6 +218,9 @@ def with_traffic_counts(recorder: UsageRecorder, own_region: str, app: ASGIApp) 
         if scope.get("path") == BLOB_BATCH_PATH:
             return await app(scope, receive, _with_batch_counts(recorder, scope, own_region, send))
 
+        if scope.get("path") == keep.path:
+            count_content.set(partial(_count_content, recorder, scope, own_region))
+
         traffic = traffic_of(scope, own_region) if scope["type"] == "http" else None
         if traffic is None:
             return await app(scope, receive, send)
@@ -244,10 +248,20 @@ def with_traffic_counts(recorder: UsageRecorder, own_region: str, app: ASGIApp) 
     return serve
 
 
+def _other_region(scope: Scope, own_region: str) -> str | None:
+    region = dict(scope["headers"]).get(REGION_HEADER.encode(), b"").decode("latin-1")
+    return region if region and region != own_region and _LABEL.fullmatch(region) else None
+
+
+def _count_content(recorder: UsageRecorder, scope: Scope, own_region: str, project: str, size_bytes: int) -> None:
+    if region := _other_region(scope, own_region):
+        recorder.count_traffic(LinkTraffic(region, own_region, project), size_bytes)
+
+
 def _with_batch_counts(recorder: UsageRecorder, scope: Scope, own_region: str, send: Send) -> Send:
     """Return a `send` that counts each blob of a batch as if it had been requested alone."""
-    region = dict(scope["headers"]).get(REGION_HEADER.encode(), b"").decode("latin-1")
-    if not region or region == own_region or not _LABEL.fullmatch(region):
+    region = _other_region(scope, own_region)
+    if region is None:
         return send
 
     async def counting_send(message: Message) -> None:

@@ -1,11 +1,17 @@
-"""Makes a node's processes record their SQL calls and fsyncs. Python imports this module when it starts.
+"""Makes a node's processes record their SQL calls, fsyncs and jobs in threads. Python imports it at its start.
 
 Each record is a line in the file that WORK_FILE names: the process's title, the kind of work and a detail, separated by
 tabs. The product has no support for this, so it also counts the work of code that is added later.
+
+With COUNT_CALLS, each process also counts its Python calls in the file WORK_FILE.PID, which slows it down.
 """
 
+import mmap
 import os
+import sys
+import threading
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Any
 
@@ -33,6 +39,29 @@ def _sync(function: Callable[[int], None], descriptor: int) -> None:
     function(descriptor)
 
 
+def _submit(
+    pool: ThreadPoolExecutor, /, *arguments: Any, submit: Any = ThreadPoolExecutor.submit, **options: Any
+) -> Any:
+    _record("job", pool._thread_name_prefix)
+    return submit(pool, *arguments, **options)
+
+
+def _count_calls() -> None:
+    with open(f"{os.environ['WORK_FILE']}.{os.getpid()}", "w+b") as file:
+        file.truncate(8)
+        count = memoryview(mmap.mmap(file.fileno(), 8)).cast("Q")
+
+    def profile(frame: Any, event: str, _: Any) -> None:
+        if event == "call" and frame.f_code.co_filename != __file__:
+            count[0] += 1
+
+    sys.setprofile(profile)
+    threading.setprofile(profile)
+
+
+if os.environ.get("COUNT_CALLS"):
+    os.register_at_fork(after_in_child=_count_calls)  # The fork server starts the processes that serve.
+ThreadPoolExecutor.submit = _submit
 sqlite.Connection.execute = _recording(sqlite.Connection.execute)
 sqlite.Connection.executemany = _recording(sqlite.Connection.executemany)
 os.fsync = partial(_sync, os.fsync)

@@ -8,10 +8,12 @@ from consensus.model.members import Member, Membership
 from consensus.model.names import RepositoryName
 from consensus.model.policy import RESIDENCY_KIND
 from consensus.state.commands.base import Envelope, ResultReason, ResultStatus
-from consensus.state.commands.blobs import BlobDescriptor, DeleteBlob
+from consensus.state.commands.blobs import BlobDescriptor, DeleteBlob, MountBlob, RecordBlobs
+from consensus.state.commands.cluster import RaiseClusterVersion
 from consensus.state.commands.codec import encode
 from consensus.state.commands.images import PurgeImages
-from consensus.state.commands.intents import EndIntents, OpenIntent, PendingBlob, RecordPendingBlobs
+from consensus.state.commands.intents import EndIntents, OpenIntent, PendingBlob, RecordFirstBlob, RecordPendingBlobs
+from consensus.version import FIRST_BLOB_VERSION
 from tests.support.consensus.images import BLOB_BYTES, ImageNode, digest, manifest, resource
 from tests.support.consensus.state_node import STORES
 
@@ -115,3 +117,23 @@ def test_manifest_that_fails_records_no_blob(images: ImageNode, upload: PendingB
     conflicting = replace(IMAGE, pending=(upload,), expected=digest("other"))
     assert images.refuse(conflicting).reason is ResultReason.TAG_MOVED
     assert count(images, "blobs") == 0
+
+
+@pytest.mark.parametrize("membership", [None, MEMBERSHIP], ids=["standalone", "member"])
+def test_first_blob_opens_an_intent_only_if_it_is_recorded(images: ImageNode, membership: Membership | None) -> None:
+    if membership:
+        change_members(images, membership)
+    images.run(RaiseClusterVersion(FIRST_BLOB_VERSION))
+    unknown = RecordFirstBlob(MountBlob(APP, LAYER.digest, SOURCE), INTENT, HOLDER.name, STORES[0])
+    assert images.refuse(unknown).reason is ResultReason.BLOB_UNKNOWN
+    assert count(images, "write_intents") == 0
+
+    images.run(replace(unknown, first=RecordBlobs(APP, STORES[0], (LAYER,))))
+    assert (count(images, "links"), count(images, "write_intents")) == (1, 1)
+
+
+def test_first_blob_of_a_removed_member_opens_no_intent(images: ImageNode) -> None:
+    change_members(images, MEMBERSHIP)
+    first = RecordBlobs(APP, STORES[0], (LAYER,))
+    images.run(RaiseClusterVersion(FIRST_BLOB_VERSION), RecordFirstBlob(first, INTENT, "removed", STORES[0]))
+    assert (count(images, "links"), count(images, "write_intents")) == (1, 0)

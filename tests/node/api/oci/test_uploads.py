@@ -336,6 +336,24 @@ async def test_full_disk_rejects_uploads_but_serves_pulls(data_dir: Path) -> Non
     assert node.open_upload_count() == 0
 
 
+@pytest.mark.parametrize("method", ["POST", "PATCH", "PUT"])
+async def test_upload_that_cannot_fit_on_the_disk_is_refused_before_its_body_is_read(
+    data_dir: Path, method: str
+) -> None:
+    async def body() -> AsyncIterator[bytes]:
+        pytest.fail("the body was requested")
+        yield b""
+
+    async with in_process_node(data_dir, limits={"blob_bytes": 2**50}) as node:
+        location = "/v2/a/blobs/uploads/" if method == "POST" else await node.start_upload("a")
+        headers = {"content-length": str(2**49)}
+        response = await node.client.request(
+            method, f"{location}?digest={digest_of(ONE)}", content=body(), headers=headers
+        )
+        assert (response.status_code, error_code(response)) == (507, "STORAGE_FULL")
+        assert node.open_upload_count() == (method != "POST")
+
+
 # An unavailable log
 
 

@@ -273,6 +273,8 @@ class RequestCycle:
 
         body = message.get("body", b"")
         more = message.get("more_body", False)
+        if more:
+            self._connection.writer.on_streaming(len(body))
         self._write_body(body, more=more)
         if not more:
             self.response_complete = True

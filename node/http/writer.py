@@ -16,6 +16,7 @@ their clients have proved to be reading.
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 import struct
 from contextlib import suppress
@@ -26,11 +27,11 @@ from node.http.batch import Batch
 # Smaller pieces cost more CPU time. Larger ones save none, and OpenSSL keeps their buffer until the connection closes.
 TLS_PIECE_BYTES = 256 * 1024
 SMALL_TLS_PIECE_BYTES = 32 * 1024
-SMALL_UNSENT_BYTES = 32 * 1024
+SMALL_UNSENT_BYTES = 32 * 1024  # While a body is streamed.
 LARGE_UNSENT_BYTES = 2 * 1024 * 1024
 MAX_LARGE_BUFFERS = 16  # Per server.
-READING_AFTER_BYTES = 1024 * 1024  # A client that has taken this much of a connection's files is reading.
-MAX_AT_ONCE_BYTES = 224 * 1024  # A response up to this size is written whether or not the client has room for it.
+READING_AFTER_BYTES = 1024 * 1024  # A client that has taken this much of a connection's bodies is reading.
+MAX_AT_ONCE_BYTES = 224 * 1024  # The kernel takes a response up to this size whether or not the client has room for it.
 
 _ACKNOWLEDGED = struct.Struct("120xQ")  # struct tcp_info (linux/tcp.h) up to tcpi_bytes_acked.
 _WINDOW = struct.Struct("228xI")  # The same up to tcpi_snd_wnd (Linux 5.4).
@@ -45,13 +46,14 @@ class SocketWriter:
         "_acknowledged",
         "_batch",
         "_drain_waiter",
-        "_file_bytes",
         "_is_close_deferred",
         "_large_buffers",
         "_pending",
         "_progress_at",
         "_socket",
+        "_streamed_bytes",
         "_transport",
+        "_unsent_limit",
         "has_tls",
         "is_full",
         "unsent_bytes",
@@ -67,7 +69,7 @@ class SocketWriter:
         """Create the writer. `large_buffers` has the server's writers that have them. None means that all may."""
         self._batch = batch
         self._large_buffers = large_buffers
-        self._file_bytes = 0
+        self._streamed_bytes = 0
         self._pending = b""
         self._socket = transport_socket
         self.has_tls = transport.get_extra_info("ssl_object") is not None
@@ -79,8 +81,8 @@ class SocketWriter:
         self._drain_waiter: asyncio.Future[None] | None = None
         self.is_full = False  # Set when the transport pauses writing.
         self.unsent_bytes = 0
-        if large_buffers is not None:
-            self._limit_unsent(SMALL_UNSENT_BYTES)
+        self._unsent_limit = math.inf
+        self._limit_unsent(MAX_AT_ONCE_BYTES)
 
     @property
     def is_idle(self) -> bool:
@@ -114,11 +116,17 @@ class SocketWriter:
             return False
         return queued + count <= MAX_AT_ONCE_BYTES or queued + count <= self._window_bytes()
 
-    def end_response(self) -> None:
-        """Give up the large buffers, if this connection has them."""
-        if self._large_buffers and self in self._large_buffers:
-            self._large_buffers.remove(self)
+    def on_streaming(self, size_bytes: int) -> None:
+        """Choose the buffers for a body that is sent in parts. Call this before writing each part."""
+        if not self._try_large_buffers():
             self._limit_unsent(SMALL_UNSENT_BYTES)
+        self._streamed_bytes += size_bytes
+
+    def end_response(self) -> None:
+        """Return to the buffers for short responses."""
+        self._limit_unsent(MAX_AT_ONCE_BYTES)
+        if self._large_buffers:
+            self._large_buffers.discard(self)
 
     def write_with_file(self, head: bytes, file: int, offset: int, count: int) -> None:
         """Write a response head followed by part of a file, without blocking.
@@ -204,19 +212,22 @@ class SocketWriter:
                 sent_bytes = os.sendfile(self._socket.fileno(), file, offset, count)
             except OSError:
                 return 0  # The fallback to an ordinary write will report any real error.
-        self._file_bytes += sent_bytes
+        self._streamed_bytes += sent_bytes
         return sent_bytes
 
     def _try_large_buffers(self) -> bool:
         if self._large_buffers is None or self in self._large_buffers:
             return True
-        if self._file_bytes < READING_AFTER_BYTES or len(self._large_buffers) >= MAX_LARGE_BUFFERS:
+        if self._streamed_bytes < READING_AFTER_BYTES or len(self._large_buffers) >= MAX_LARGE_BUFFERS:
             return False
         self._large_buffers.add(self)
         self._limit_unsent(LARGE_UNSENT_BYTES)
         return True
 
     def _limit_unsent(self, size_bytes: int) -> None:
+        if self._large_buffers is None or size_bytes == self._unsent_limit:
+            return
+        self._unsent_limit = size_bytes
         with suppress(OSError):  # It is a Unix socket, or has been closed.
             self._socket.setsockopt(IPPROTO_TCP, TCP_NOTSENT_LOWAT, size_bytes)
 
@@ -232,8 +243,8 @@ class SocketWriter:
 
     def _is_congested(self) -> bool:
         """Return whether data may be waiting for the socket. Linux asks for more below half of the limit."""
-        _, queued = self._send_buffer()
-        return self._transport.get_write_buffer_size() > 0 or 2 * queued > SMALL_UNSENT_BYTES
+        capacity, queued = self._send_buffer()
+        return self._transport.get_write_buffer_size() > 0 or 2 * queued > min(capacity, self._unsent_limit)
 
     def _sample_progress(self) -> int:
         """Return a number that changes when the client takes data. A Unix socket has no acknowledgements to count."""

@@ -25,6 +25,7 @@ from replication.fetch.passthrough import Passthrough
 from replication.stores import BlobReader, StoreFailed
 
 CHUNK_BYTES = 512 * 1024
+FIRST_CHUNK_BYTES = 64 * 1024  # Chunks grow from this size, so that a client which never reads holds little memory.
 FILE_CHUNK_BYTES = 2 * 1024 * 1024  # Per SEND_FILE message, for which the server holds at most a small part in memory.
 # Ranges that are at most this far apart are read as one, because each request to a bucket or a peer takes a round trip.
 MAX_GAP_BYTES = 128 * 1024
@@ -156,7 +157,7 @@ class BlobBody:
                         stack.callback(os.close, descriptor)
                     message: Message = {"type": SEND_FILE, "file": descriptor, "offset": offset, "count": length}
                 else:
-                    chunk = await self._read(offset, length)
+                    chunk = await self._read(offset, min(length, max(FIRST_CHUNK_BYTES, request.bytes_out // 2)))
                     message = {"type": "http.response.body", "body": chunk}
                     length = len(chunk)
                 offset += length

@@ -18,7 +18,7 @@ from consensus.model.projects import project_of
 from consensus.state.read.view import StateReader
 from consensus.system.tasks import first_result
 from node.access import ReadGrant
-from node.cluster.members import published_stores
+from node.cluster.members import read_layout
 from node.config.schema import NodeConfig
 from node.errors import BlobNotOnNode
 from node.health.checks import Check
@@ -134,11 +134,7 @@ class BlobAccess:
             download = partial(self._remote.open, request, start, stop)
             reader = await replicator.run(download, partial(pass_through, start, stop), _close)
         except SourcesUnreachable as error:
-            names = {
-                record.member
-                for record in self._views.read_blocking(published_stores)
-                if record.store in request.sources
-            }
+            names = self._views.read_blocking(partial(read_layout, {})).names_of(request.sources)
             if not names:
                 raise
             raise HoldersUnreachable(

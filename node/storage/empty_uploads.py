@@ -26,9 +26,10 @@ from replication.stores import UploadBusy
 MAX_ENTRIES = 1024  # Further uploads get their files at once.
 CONTENDED_MS = 1000  # How long a failed attempt to lock an upload is reported to the request that has the lock.
 
-# The Unix time of the start in milliseconds, the index in ALGORITHMS, and the id. The id comes last and has no zero
-# byte, so the first run of zeros that is as long as an entry is a free entry.
-_ENTRY = struct.Struct("<QI36s")
+# The Unix time of the start in milliseconds, the index in ALGORITHMS, `may_have_files` and the id. The id comes
+# last and has no zero byte, so the first run of zeros that is as long as an entry is a free entry.
+_ENTRY = struct.Struct("<QB?2x36s")
+_FILES_FLAG_OFFSET = 9
 _TIME = struct.Struct("<Q")  # The entries are followed by the time at which each one last failed to be locked.
 _ID_BYTES = 36
 _FREE = bytes(_ENTRY.size)
@@ -57,8 +58,17 @@ class EmptyUpload:
     @property
     def algorithm(self) -> str:
         """The digest algorithm that the client is expected to use."""
-        _, algorithm, _ = _ENTRY.unpack_from(self._memory, self._offset)
+        _, algorithm, *_ = _ENTRY.unpack_from(self._memory, self._offset)
         return ALGORITHMS[int(algorithm) % len(ALGORITHMS)]
+
+    @property
+    def may_have_files(self) -> bool:
+        """Whether a request has begun to create files. They remain if it crashes, and none of them is acknowledged."""
+        return bool(self._memory[self._offset + _FILES_FLAG_OFFSET])
+
+    @may_have_files.setter
+    def may_have_files(self, value: bool) -> None:
+        self._memory[self._offset + _FILES_FLAG_OFFSET] = value
 
     def is_contended(self) -> bool:
         """Return whether another request has just failed to lock the upload."""
@@ -96,7 +106,8 @@ class EmptyUploads:
             offset = free + -free % _ENTRY.size  # An entry may be half written at the moment.
             if self._try_lock(offset):
                 if memory[offset : offset + _ENTRY.size] == _FREE:
-                    _ENTRY.pack_into(memory, offset, clock.wall_ms(), ALGORITHMS.index(algorithm), upload_id.encode())
+                    fields = (clock.wall_ms(), ALGORITHMS.index(algorithm), False, upload_id.encode())
+                    _ENTRY.pack_into(memory, offset, *fields)
                     return EmptyUpload(self, memory, offset)
                 self.unlock(offset)
             offset += _ENTRY.size
@@ -144,7 +155,7 @@ class EmptyUploads:
 
     def _entries(self) -> Iterator[tuple[int, bytes]]:
         memory = self._map()
-        for time_ms, _, upload_id in _ENTRY.iter_unpack(memory[:_ENTRIES_BYTES] if memory else b""):
+        for time_ms, *_, upload_id in _ENTRY.iter_unpack(memory[:_ENTRIES_BYTES] if memory else b""):
             if 0 not in upload_id:
                 yield time_ms, upload_id
 

@@ -210,6 +210,19 @@ class LockedUpload:
         return upload
 
     @classmethod
+    def reset(cls, store: NodeStore, incarnation: str, directory: str, entry: EmptyUpload) -> LockedUpload:
+        """Return an empty upload, after deleting the files of its first request, which failed. Raises StoreFailed."""
+        try:
+            _remove(directory)
+            with disk_errors("removing an upload"), suppress(FileNotFoundError):
+                os.unlink(directory + WHOLE_BLOB_SUFFIX)
+        except StoreError:
+            entry.release()
+            raise
+        entry.may_have_files = False
+        return cls(store, incarnation, directory, entry.algorithm, entry)
+
+    @classmethod
     def resume_if_cached(cls, store: NodeStore, incarnation: str, directory: str) -> LockedUpload | None:
         """Return the result of `resume` without blocking, or None if that would wait for the disk or fail."""
         upload = cls(store, incarnation, directory, "sha256")
@@ -336,6 +349,8 @@ class LockedUpload:
             self._release()
 
     def _create_data(self, *, needs_directory: bool) -> None:
+        if self._entry:
+            self._entry.may_have_files = True
         if needs_directory or not self._store.stores_locally:
             self._create_directory()
         else:
@@ -345,11 +360,7 @@ class LockedUpload:
 
     def _create_directory(self) -> None:
         with disk_errors("creating an upload"):
-            try:
-                os.mkdir(self.directory, mode=0o700)
-            except FileExistsError:  # An earlier request failed before it had saved its state.
-                shutil.rmtree(self.directory)
-                os.mkdir(self.directory, mode=0o700)
+            os.mkdir(self.directory, mode=0o700)
         self._lock = lock_directory(self.directory)
 
     def _keep_for_retry(self, digest: Digest) -> None:

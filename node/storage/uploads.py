@@ -314,15 +314,14 @@ class FilesystemUploads:
         if not _UPLOAD_ID.fullmatch(upload_id):
             raise UploadNotFound(upload_id[:64])
         arguments = (self.store, self._incarnation, f"{self._directory}/{upload_id}")
-        if entry := self._empty.lock(upload_id):
+        entry = self._empty.lock(upload_id)
+        if entry and not entry.may_have_files:
             return FilesystemUpload(self, LockedUpload(*arguments, entry.algorithm, entry))
+        if not entry and (cached := LockedUpload.resume_if_cached(*arguments)):
+            return FilesystemUpload(self, cached)
 
-        locked = LockedUpload.resume_if_cached(*arguments)
-        if locked is None:
-            locked = await threads.acquire(
-                self.store.writers, partial(LockedUpload.resume, *arguments), LockedUpload.suspend
-            )
-        return FilesystemUpload(self, locked)
+        job = partial(LockedUpload.reset, *arguments, entry) if entry else partial(LockedUpload.resume, *arguments)
+        return FilesystemUpload(self, await threads.acquire(self.store.writers, job, LockedUpload.suspend))
 
     async def require_space(self, size_bytes: int) -> None:
         """Raise StoreFull unless this many more bytes fit. A local disk answers from memory, so it needs no thread."""

@@ -118,6 +118,11 @@ class Layout:
         """Return the member with this name, or None."""
         return next((member for member in self.members if member.name == name), None)
 
+    def names_of(self, stores: Collection[str]) -> set[str]:
+        """Return the members that use the stores or, if none does, those that did. A name can be in use again."""
+        current = {member.name for member in self.members_using(stores)}
+        return current or {name for store, name in self.former.items() if store in stores}
+
     def members_using(self, stores: Collection[str]) -> list[ClusterMember]:
         """Return the members that use one of the stores."""
         return [member for member in self.members if member.store in stores]

@@ -84,8 +84,10 @@ class IntentHolder:
             with disk_errors("removing a pending record"):
                 await asyncio.to_thread(self.records.remove, records, refusal)
 
-    async def commit_blobs(self, intents: Collection[str] | None, digests: Collection[Digest]) -> list[Violation]:
-        """Commit the pending records of some blobs, and return the reasons for which the log refused any of them.
+    async def commit_blobs(
+        self, intents: Collection[str] | None, digests: Collection[Digest] | None
+    ) -> list[Violation]:
+        """Commit the pending records of some blobs, or of all for None, and return the reasons of the log's refusals.
 
         The other records of the same intents are committed too, because they are usually needed next.
         None stands for all intents. This must not read the state, which can lack an intent after a power loss.
@@ -146,10 +148,11 @@ def _report_dropped(record: PendingRecord, reason: str) -> None:
 
 
 class CommitRequest(Schema, frozen=True):
-    """A request to commit the pending records of some blobs under the given intents, or under all for None."""
+    """A request to commit the pending records of some blobs, or `everything`, under the given intents or under all."""
 
     intents: tuple[IntentId, ...] | None
     digests: Annotated[tuple[DigestText, ...], Meta(max_length=MAX_DIGESTS)]
+    everything: bool = False
 
 
 class CommitReply(Schema, frozen=True):
@@ -163,7 +166,8 @@ class CommitReply(Schema, frozen=True):
 @peer_call("intents/commits", processing_seconds=lambda _: COMMIT_SECONDS)
 async def commit_pending(holder: IntentHolder, request: CommitRequest) -> CommitReply:
     """Commit the member's pending records of some blobs (rule 3)."""
-    refusals = await holder.commit_blobs(request.intents, [Digest.parse(text) for text in request.digests])
+    digests = None if request.everything else [Digest.parse(text) for text in request.digests]
+    refusals = await holder.commit_blobs(request.intents, digests)
     return CommitReply(holder.member, holder.region, tuple(refusals[:1]))
 
 

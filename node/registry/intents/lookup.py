@@ -143,6 +143,19 @@ class IntentLookup:
         await run_all(map(ask, sorted({intent.member for intent in intents})))
         return {intent.repository for intent in intents if intent.member in unreachable}
 
+    async def commit_repository(self, repository: RepositoryName) -> None:
+        """Have the reachable holders commit all pending records of a repository, whose name is about to change."""
+
+        async def ask(holder: AskedMember) -> None:
+            if self._is_own(holder):
+                await self._holder.commit_blobs(holder.intents, None)
+            else:
+                await self._cluster.call(
+                    holder.member, commit_pending, CommitRequest(holder.intents, (), everything=True)
+                )
+
+        await run_all(map(ask, await self._confirm(partial(holders_of, repository=repository))))
+
     async def commit_in_store(self, digests: Sequence[Digest]) -> bool:
         """Have the members that use this store commit their pending records of blobs. Return whether any was asked."""
         members = await self._confirm(partial(members_writing_to, store=self._holder.blobs.store_id))
@@ -186,8 +199,11 @@ class IntentLookup:
         """Stop trying to reach the holders that did not answer."""
         await _cancel(list(self._probes.values()))
 
+    def _is_own(self, holder: AskedMember) -> bool:
+        return holder.member == self._holder.member or not self._cluster.others  # A standalone node can be renamed.
+
     async def _ask(self, holder: AskedMember, digests: Sequence[Digest]) -> list[Violation]:
-        if holder.member == self._holder.member or not self._cluster.others:  # A standalone node can be renamed.
+        if self._is_own(holder):
             return await self._holder.commit_blobs(holder.intents, digests)
 
         request = CommitRequest(holder.intents, tuple(map(str, digests)))
@@ -199,7 +215,7 @@ class IntentLookup:
     async def _ask_if_reachable(self, holder: AskedMember, digests: Sequence[Digest]) -> list[Violation]:
         """Ask a holder, unless it has not responded since an earlier request timed out."""
         member = holder.member
-        if member == self._holder.member:
+        if self._is_own(holder):
             return await self._ask(holder, digests)
 
         if member not in self._probes:

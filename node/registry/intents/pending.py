@@ -129,8 +129,8 @@ class PendingRecords:
             if not self._make_spare(record.path):
                 Path(record.path).unlink(missing_ok=True)
 
-    def refusals(self, intents: Collection[str], digests: Collection[Digest]) -> list[Violation]:
-        """Return the reasons for which the log has refused records of the given blobs."""
+    def refusals(self, intents: Collection[str], digests: Collection[Digest] | None) -> list[Violation]:
+        """Return the reasons for which the log has refused records of the given blobs, or of all for None."""
         return list(self.refusal_files(intents, digests).values())
 
     def refusal_files(self, intents: Collection[str], digests: Collection[Digest] | None) -> dict[Path, Violation]:

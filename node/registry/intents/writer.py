@@ -17,6 +17,7 @@ from consensus.proposer import current_actor
 from consensus.state.commands.base import Command, CommandResult, ResultStatus
 from consensus.state.commands.blobs import BlobDescriptor, MountBlob, RecordBlobs
 from consensus.state.commands.intents import PendingBlob, RecordFirstBlob
+from consensus.state.read.cluster import get_membership
 from consensus.state.read.intents import usable_intent
 from consensus.state.read.view import ReadTxn
 from consensus.system.backoff import Backoff
@@ -228,13 +229,18 @@ class IntentWriter:
                 return None
         return intent
 
-    def _may_hold_intent(self, txn: ReadTxn) -> bool:
-        """Return whether blobs may be acknowledged early. A member of 1.0.0rc2 copies only recorded blobs."""
-        return txn.cluster_version >= FIRST_BLOB_VERSION and not self._holder.is_stepping_down(txn)
+    def _may_hold_intent(self, repository: RepositoryName, txn: ReadTxn) -> bool:
+        """Return whether a repository's blobs may be acknowledged early."""
+        if txn.cluster_version < FIRST_BLOB_VERSION:  # A member of 1.0.0rc2 copies only recorded blobs.
+            return False
+        if get_membership(txn) is None:
+            # A gateway does not see the pending records of the others. Without a WAN, an exact quota is worth the wait.
+            return txn.project_limits().of(repository.value).max_bytes is None
+        return not self._holder.is_stepping_down(txn)
 
     def _find_intent(self, repository: RepositoryName, digest: Digest, txn: ReadTxn) -> StableIntent | None:
         found = usable_intent(txn, self._holder.member, repository, digest)
-        if found is None or not self._may_hold_intent(txn):
+        if found is None or not self._may_hold_intent(repository, txn):
             return None
         txn.observe(found.mod_index)
         # A member that has not applied the blob's last deletion would find its old link, and would ask no holder.
@@ -242,7 +248,7 @@ class IntentWriter:
         return StableIntent(found.id, txn.applied)
 
     def _needs_intent(self, repository: RepositoryName, txn: ReadTxn) -> bool:
-        return self._may_hold_intent(txn) and not self._holder.own_intents(txn, repository)
+        return self._may_hold_intent(repository, txn) and not self._holder.own_intents(txn, repository)
 
     async def _record_and_open_intent(self, command: RecordBlobs | MountBlob) -> CommandResult:
         """Propose a command, together with a new intent unless its directory cannot be created. Raises LogError."""

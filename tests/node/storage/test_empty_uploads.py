@@ -3,6 +3,7 @@
 import os
 from collections.abc import Iterator
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -112,16 +113,30 @@ async def test_blob_whose_record_fails_need_not_be_sent_again(files: FileStores)
     assert names(files) == []
 
 
-async def test_files_of_a_first_request_that_crashed_are_replaced_or_removed(files: FileStores) -> None:
-    upload_id = await start(files)
-    files.upload_directory(upload_id).mkdir()
-    (files.upload_directory(upload_id) / "data").write_bytes(b"never acknowledged")
-    (files.data / "uploads" / f"{upload_id}.data").write_bytes(b"never acknowledged")
+async def crash_during_first_request(files: FileStores) -> str:
+    """Leave an upload as a gateway does that dies just before it answers, and return its id."""
+    upload = await files.uploads().resume(await start(files))
+    await upload.write(b"never acknowledged")
+    with mock.patch.object(empty_uploads.EmptyUpload, "remove", empty_uploads.EmptyUpload.release):
+        await upload.suspend()
+    (files.data / "uploads" / f"{upload.upload_id}.data").write_bytes(b"never acknowledged")
+    return upload.upload_id
 
-    upload = await files.uploads().resume(upload_id)
+
+async def test_upload_is_empty_again_after_its_first_request_has_crashed(files: FileStores) -> None:
+    upload = await files.uploads().resume(await crash_during_first_request(files))
+    assert (upload.offset, names(files)) == (0, [])
     await upload.write(CONTENT)
     await upload.suspend()
-    assert await files.uploads().remove_expired(3600) == 0
-    assert names(files) == [upload_id]
-    await (await files.uploads().resume(upload_id)).commit(DIGEST)
+    await (await files.uploads().resume(upload.upload_id)).commit(DIGEST)
     assert await pull(files.store(), DIGEST) == CONTENT
+
+
+@pytest.mark.parametrize("ending", ["cancelled", "expired"])
+async def test_files_of_a_first_request_that_crashed_end_with_the_upload(files: FileStores, ending: str) -> None:
+    upload_id = await crash_during_first_request(files)
+    if ending == "cancelled":
+        await (await files.uploads().resume(upload_id)).abort()
+    else:
+        assert await files.uploads().remove_expired(-1) == 1
+    assert (names(files), await files.uploads().count()) == ([], {})

@@ -159,3 +159,8 @@ def test_removal_is_refused_with_the_reason(layout: Layout, blobs: list[Blob], r
     refusal = removal_refusal(layout.with_leaving("eu-1"), "eu-1", VOTERS, blobs)
     assert reason in refusal
     assert bool(refusal) == bool(reason)
+
+
+def test_former_member_is_named_only_if_no_current_store_has_the_blob() -> None:
+    layout = Layout((EU, US), former={"old": "eu-1"})
+    assert (layout.names_of({"old", "us"}), layout.names_of({"old"})) == ({"us-1"}, {"eu-1"})

@@ -19,6 +19,7 @@ from consensus.state.commands.repositories import RenameRepository
 from consensus.state.read.repository_names import MAX_RENAMES, name_periods
 from consensus.state.read.rules import quotas
 from consensus.state.read.view import ReadTxn
+from consensus.system.tasks import run_all
 from node import errors
 from node.access import Action, Caller, Forbidden
 from node.auth.principal import Principal
@@ -87,6 +88,7 @@ async def rename_repository(services: Services, request: RenameRequest) -> Renam
     require_removable(services.config, old.value)
 
     for _ in range(MAX_ATTEMPTS):
+        await run_all(map(services.registry.intents.lookup.commit_repository, (old, new)))
         plan = await read_in_background(services, partial(_plan, services, old, new))
         await _authorize_content(services, plan)
 

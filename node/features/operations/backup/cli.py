@@ -88,7 +88,7 @@ def backup() -> None:
 def create(destination: str, region: str, passphrase: str, path: Path | None, as_json: bool) -> None:
     """Back up the whole cluster through a running node.
 
-    Run this on the node's machine, as the node's user. The backup has every write that was acknowledged before it
+    Run this on the node's machine, as the node's user. The backup has every image that was acknowledged before it
     began. Blobs that the destination already has are not copied again. If no reachable member has some blobs, the
     command lists their images and exits with code 1. Without a passphrase, the secrets of resources are left out.
 

@@ -266,8 +266,7 @@ class _MissingBlobs:
             if manifests:
                 self.blobs[state] += 1
 
-            members = {member.name for member in self._layout.members_using(blob.stores)}
-            members |= {name for store, name in self._layout.former.items() if store in blob.stores}
+            members = self._layout.names_of(blob.stores)
             for repository, digest in manifests:
                 self._add_image(txn, repository, digest, state, members)
 

@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
+from functools import partial
 from pathlib import Path
 
 import apsw
 import pytest
 
 from chaos.harness.images import digest_of
-from consensus.model.names import RepositoryName
+from consensus.model.names import Digest, RepositoryName
+from consensus.model.rules import QUOTA_KIND
+from consensus.state.read.view import ReadTxn
 from node.access import ALL_REPOSITORIES, Action, Caller
 from node.registry import uploads
+from tests.support.consensus.images import resource
 from tests.support.gateway.node import InProcessNode, error_code, in_process_node
 
 BASE = "http://registry"
@@ -459,3 +463,11 @@ async def test_mount_with_invalid_parameter_starts_upload(node: InProcessNode) -
     digest = await node.push_blob("b", WHOLE)
     for query in (f"mount={digest}&from=NO", "mount=nonsense&from=b"):
         assert (await node.client.post(f"/v2/a/blobs/uploads/?{query}")).status_code == 202
+
+
+async def test_standalone_node_records_each_blob_at_once_under_a_quota_on_bytes(data_dir: Path) -> None:
+    async with in_process_node(data_dir) as node:
+        await node.gateway.inputs.proposer.propose(resource(QUOTA_KIND, "limited", max_bytes=10**9))
+        for content in (ONE, TWO):
+            digest = Digest.parse(await node.push_blob("limited/app", content))
+            assert node.state_reader.read_blocking(partial(ReadTxn.blob_metadata, digest=digest))

@@ -431,3 +431,18 @@ async def test_new_rule_applies_to_the_next_request_of_an_upload(
     await cluster.direct.propose(rule)
     finished = await ap.send(oci.finish_upload(started.headers["location"], digest_of(b"layer"), b"layer"))
     assert finished.status_code == 403
+
+
+@pytest.mark.parametrize("name", ["ap", "us"])
+async def test_records_of_a_repository_are_committed_before_its_rename(
+    cluster: SharedLogCluster, ap: SharedLogMember, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(writer, "BATCH_SECONDS", 3600.0)
+    digest = await ap.upload(APP, b"layer")
+    committing = asyncio.create_task(
+        cluster.members[name].registry.intents.lookup.commit_repository(RepositoryName(APP))
+    )
+    await until(lambda: cluster.log.held)
+    cluster.log.release()
+    await committing
+    assert is_linked(cluster, digest)

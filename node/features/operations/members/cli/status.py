@@ -169,7 +169,9 @@ def _image_lines(blobs: BlobSafety | None) -> Iterator[str]:
         return
 
     count = f"{len(blobs.images)} or more" if blobs.truncated else len(blobs.images)
-    yield f"images that cannot be pulled: {count}. Push them again: see docs/how-to/repair-blobs.md"
+    is_any_lost = any(image.state == "lost" for image in blobs.images)
+    advice = "Push them again: see docs/how-to/repair-blobs.md" if is_any_lost else "Start the members that have them"
+    yield f"images that cannot be pulled: {count}. {advice}"
     for image in blobs.images[:MAX_SHOWN_IMAGES]:
         reference = f":{image.tags[0]}" if image.tags else f"@{image.digest}"
         yield f"  {image.repository}{reference} is {image.state} ({', '.join(image.members)})"

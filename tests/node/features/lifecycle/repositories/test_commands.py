@@ -16,7 +16,7 @@ from tests.support.console.client import Browser, console_node
 from tests.support.identity.team import Team, push
 from tests.support.identity.team import team as team
 from tests.support.lifecycle.retention import Repo, signature_tag
-from tests.support.management import Json, document, problems
+from tests.support.management import Json, document, managed_node, problems
 from tests.support.terminal import terminal as terminal
 
 AT_OLD = {"repositories": ["pay/app"]}
@@ -252,3 +252,15 @@ async def test_index_is_listed_deleted_and_restored_as_one_image(team: Team) -> 
     assert not {arm, sbom} & await repo.manifests()
     await undo(team, output)
     assert {arm, sbom} <= await repo.manifests()
+
+
+async def test_rename_takes_a_blob_that_was_uploaded_a_moment_ago(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("node.registry.intents.writer.BATCH_SECONDS", 3600.0)
+    async with managed_node(tmp_path) as api:
+        await api.node.push_image("pay/app", "v1")
+        digest = await api.node.push_blob("pay/app", b"of the next image")
+        await api.post("/repository-renames/pay/app", target="shop/api")
+        responses = [await api.node.client.get(f"/v2/{name}/blobs/{digest}") for name in ("pay/app", "shop/api")]
+        assert [response.status_code for response in responses] == [404, 200]

@@ -48,3 +48,11 @@ def test_status_with_many_problems_fits_one_screen(count: int, prefix: str) -> N
     assert max(map(len, lines)) <= 100
     for expected in ("others may have a quorum", "cannot be pulled: 50", "no route"):
         assert expected in "\n".join(lines)
+
+
+@pytest.mark.parametrize(("state", "advice"), [("lost", "Push them again"), ("unreachable", "Start the members")])
+def test_status_advises_a_new_push_only_for_lost_images(state, advice: str) -> None:
+    status = ClusterStatus("0" * 32, 1, "eu-1", True, 0, {}, ())
+    image = AffectedImage("team/app", ("v1",), f"sha256:{'0' * 64}", state, ("us-1",))
+    blobs = BlobSafety(1, 1, 1, 0, 0, (), (image,), truncated=False, default_copies=2)
+    assert f"cannot be pulled: 1. {advice}" in "\n".join(format_status(status, blobs, ()))

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import os
+import struct
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
 
 from consensus.system import sqlite
+
+_FLOCK = struct.Struct("hhqqi4x")  # struct flock: type, whence, start, length, pid
 
 
 def flock(descriptor: int, *, shared: bool = False, wait: bool = True) -> None:
@@ -21,6 +24,14 @@ def flock(descriptor: int, *, shared: bool = False, wait: bool = True) -> None:
 
     mode = fcntl.LOCK_SH if shared else fcntl.LOCK_EX
     fcntl.flock(descriptor, mode if wait else mode | fcntl.LOCK_NB)
+
+
+def set_byte_lock(descriptor: int, offset: int, *, is_locked: bool) -> None:
+    """Take or release an open file description lock on one byte. Raises OSError if it is taken. Linux only."""
+    import fcntl
+
+    lock_type = fcntl.F_WRLCK if is_locked else fcntl.F_UNLCK
+    fcntl.fcntl(descriptor, fcntl.F_OFD_SETLK, _FLOCK.pack(lock_type, os.SEEK_SET, offset, 1, 0))
 
 
 @contextmanager

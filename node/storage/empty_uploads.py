@@ -10,7 +10,6 @@ exits.
 
 from __future__ import annotations
 
-import fcntl
 import mmap
 import os
 import struct
@@ -20,6 +19,7 @@ from pathlib import Path
 
 from consensus.system import clock
 from consensus.system.disk import SAFE_OPEN_FLAGS
+from consensus.system.locks import set_byte_lock
 from node.storage.hashing import ALGORITHMS
 from replication.stores import UploadBusy
 
@@ -35,7 +35,6 @@ _ID_BYTES = 36
 _FREE = bytes(_ENTRY.size)
 _ENTRIES_BYTES = MAX_ENTRIES * _ENTRY.size
 _TABLE_BYTES = _ENTRIES_BYTES + MAX_ENTRIES * _TIME.size
-_FLOCK = struct.Struct("hhqqi4x")  # struct flock: type, whence, start, length, pid
 
 
 def table_path(uploads_directory: Path) -> Path:
@@ -150,7 +149,7 @@ class EmptyUploads:
 
     def unlock(self, offset: int) -> None:
         """Release the lock of the entry at `offset`."""
-        fcntl.fcntl(self._descriptor, fcntl.F_OFD_SETLK, _FLOCK.pack(fcntl.F_UNLCK, os.SEEK_SET, offset, 1, 0))
+        set_byte_lock(self._descriptor, offset, is_locked=False)
         del self._locked[offset]
 
     def _entries(self) -> Iterator[tuple[int, bytes]]:
@@ -164,7 +163,7 @@ class EmptyUploads:
         if self._locked.setdefault(offset, token) is not token:
             return False
         try:
-            fcntl.fcntl(self._descriptor, fcntl.F_OFD_SETLK, _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, offset, 1, 0))
+            set_byte_lock(self._descriptor, offset, is_locked=True)
         except OSError:
             del self._locked[offset]
             return False

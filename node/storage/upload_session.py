@@ -52,8 +52,9 @@ _MAX_IOVECS = 512  # Chunks per system call. The kernel's limit is 1,024.
 _WRITE_BACK_BYTES = 8 * 1024 * 1024
 _FILE_SERVER_SKEW_MS = 3_600_000  # On a network file system, the times of files come from another clock.
 _DATA_OPEN_FLAGS = os.O_RDWR | SAFE_OPEN_FLAGS
-_LOCK_OPEN_FLAGS = os.O_RDONLY | os.O_DIRECTORY | SAFE_OPEN_FLAGS
-_STATE_OPEN_FLAGS = os.O_RDONLY | os.O_NOATIME | SAFE_OPEN_FLAGS  # Updating the access time could wait for the disk.
+# The CLI imports this module on systems that lack these flags. Updating an access time could wait for the disk.
+_LOCK_OPEN_FLAGS = os.O_RDONLY | getattr(os, "O_DIRECTORY", 0) | SAFE_OPEN_FLAGS
+_STATE_OPEN_FLAGS = os.O_RDONLY | getattr(os, "O_NOATIME", 0) | SAFE_OPEN_FLAGS
 
 
 def lock_directory(directory: Path | str) -> int:

@@ -19,7 +19,6 @@ _USABLE = (
     " FROM write_intents i INDEXED BY write_intents_by_repository CROSS JOIN repositories r ON r.name = i.repository"
     " WHERE i.repository = ?1 AND member = ?2"
     " AND NOT EXISTS (SELECT 1 FROM blobs b WHERE digest = ?3 AND NOT EXISTS (SELECT 1 FROM links WHERE blob = b.id))"
-    " ORDER BY i.mod_index LIMIT 1"
 )
 _IS_CURRENT = (
     "SELECT 1 FROM write_intents i WHERE id = ? AND repository = ? AND NOT EXISTS (SELECT 1 FROM repositories r"
@@ -74,7 +73,7 @@ def usable_intent(txn: ReadTxn, member: str, repository: RepositoryName, digest:
     blob that no repository has: no other store would fetch it, because that could undo a deletion.
     """
     rows = txn.unobserved_rows(_USABLE, repository.value, member, digest.packed)
-    return UsableIntent._make(rows[0]) if rows else None
+    return min(map(UsableIntent._make, rows), key=lambda intent: intent.mod_index, default=None)
 
 
 def is_current(txn: ReadTxn, record: PendingBlob) -> bool:

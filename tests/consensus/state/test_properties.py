@@ -18,7 +18,7 @@ from consensus.state.commands.base import Command, CommandResult, Envelope, Resu
 from consensus.state.commands.cluster import RaiseClusterVersion
 from consensus.state.commands.codec import decode, encode
 from consensus.state.machine import StateMachine
-from consensus.version import MAX_CLUSTER_VERSION
+from consensus.version import INITIAL_CLUSTER_VERSION, MAX_CLUSTER_VERSION
 from tests.support.consensus import invariants
 from tests.support.consensus.any_command import ENVELOPES
 from tests.support.consensus.strategies import logs
@@ -131,12 +131,17 @@ def test_duplicate_proposal_changes_nothing_and_returns_the_same_result(
 def test_any_command_that_encodes_can_be_applied(
     entries: list[Entry], envelopes: list[tuple[Envelope[Command], int]]
 ) -> None:
-    """The one exception is a cluster version that this build does not support, at which apply has to stop."""
+    """The exceptions are a cluster version that this build does not support, and a command of a later version than
+    the cluster's. Apply has to stop at both.
+    """
     entries = list(entries)
     for sequence, (envelope, has_session) in enumerate(envelopes, 1000):
         command = envelope.command
         if isinstance(command, RaiseClusterVersion):
             command = RaiseClusterVersion(min(command.version, MAX_CLUSTER_VERSION))
+        if command.since > INITIAL_CLUSTER_VERSION:
+            raise_version = Envelope(1, sequence + 1000, 0, 0, RaiseClusterVersion(command.since))
+            entries.append(Entry(len(entries) + 1, encode(raise_version)))
         session = {"proposer": 1, "sequence": sequence, "acknowledged": 0} if has_session else {}
         entries.append(Entry(len(entries) + 1, encode(replace(envelope, command=command, **session))))
     apply_each(entries)

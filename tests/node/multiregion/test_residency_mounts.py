@@ -13,6 +13,7 @@ from chaos.harness.images import IMAGE_INDEX, IMAGE_MANIFEST, descriptor_of, dig
 from consensus.model.policy import ReplicationPolicy, ReplicationRule, ResidencyRule
 from consensus.state.commands.base import Command, CommandResult
 from consensus.state.commands.blobs import BlobDescriptor, MountBlob
+from consensus.state.commands.intents import RecordFirstBlob
 from tests.support.content import typed_digest
 from tests.support.gateway.cluster import ClusterNode, InProcessCluster, two_regions
 from tests.support.gateway.node import InProcessNode, image, in_process_node, index
@@ -129,8 +130,9 @@ async def test_rule_that_is_committed_just_before_the_mount_prevents_it(
     propose = node.proposer.propose
 
     async def add_rule_first(command: Command) -> CommandResult:
-        assert isinstance(command, MountBlob)
-        assert command.residency_version is not None
+        assert isinstance(command, RecordFirstBlob)
+        assert isinstance(command.first, MountBlob)
+        assert command.first.residency_version is not None
         await propose(replace_policy(node.state_reader, POLICY))
         return await propose(command)
 

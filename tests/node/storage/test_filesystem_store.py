@@ -56,8 +56,10 @@ async def test_blob_is_stored_as_one_file_with_restricted_permissions(files: Fil
     previous = os.umask(0o022)
     try:
         digest = await push(files.stores(), b"content")
-        assert modes(files.data) == {f"blobs/sha256/{digest.hex[:2]}/{digest.hex}": 0o640, "blobs/STORE": 0o640}
+        blob = f"blobs/sha256/{digest.hex[:2]}/{digest.hex}"
+        assert modes(files.data) == {blob: 0o640, "blobs/STORE": 0o640, "uploads.table": 0o600}
         upload = await files.uploads().begin()
+        await upload.write(b"more")
         await upload.suspend()
         directory = files.upload_directory(upload.upload_id)
         assert stat.S_IMODE(directory.stat().st_mode) == 0o700
@@ -242,7 +244,6 @@ async def test_low_free_space_rejects_uploads_but_allows_pulls(files: FileStores
         await upload.suspend()
     assert upload.offset == 0
     upload = await uploads.resume(begun.upload_id)
-    await upload.write(noise(2 * MIB))
     with pytest.raises(StoreFull):
         await upload.write(noise(2 * MIB))
     with pytest.raises(StoreFull):

@@ -42,6 +42,7 @@ class Site:
 
     async def restrict(self) -> None:
         """End the preparations: apply the restrictions, and forget the audit records so far."""
+        await self.node.admin.node.commit_pending()
         if self.restrictions:
             await self.node.admin.apply(*self.restrictions)
         self.node.audited.clear()

@@ -167,7 +167,7 @@ async def in_process_node(
         state = stack.enter_context(closing(StateMachine.open(directory / "state", CLUSTER_ID)))
         log = StandaloneLog.open(directory / "wal")
         stack.push_async_callback(log.close)
-        replica = await stack.enter_async_context(Replica.open(log, state))
+        replica = await stack.enter_async_context(Replica.open(log, state, region=config.node.region))
         state_watch = await stack.enter_async_context(watching(replica, directory / "state"))
         await replica.sync()
 

@@ -81,11 +81,11 @@ async def test_interrupted_upload_resumes_from_received_offset(
     location = await node.start_upload("a")
     whole = b"".join([chunk async for chunk in large_body(4 * MIB)])
     body = whole if "Length" in framing else b"%x\r\n%b\r\n" % (len(whole), whole)
-    (data,) = (node.directory / "uploads").glob("*/data")
+    uploads = node.directory / "uploads"
     async with serving(node) as port:
         async with raw_connection(port) as (_, writer):
             writer.write(f"PATCH {location} HTTP/1.1\r\nHost: here\r\n{framing}\r\n\r\n".encode() + body)
-            await until(lambda: data.stat().st_size >= MIB)
+            await until(lambda: sum(data.stat().st_size for data in uploads.glob("*/data")) >= MIB)
         await wait_for_records(node, 2)
     assert node.recorder.finished[-1].status == 499
     offset = int((await node.client.get(location)).headers["range"].removeprefix("0-")) + 1

@@ -16,6 +16,7 @@ from consensus.model.names import Digest, RepositoryName
 from consensus.proposer import Proposer
 from consensus.state.commands.base import Command, CommandResult
 from consensus.state.commands.blobs import RecordBlobs
+from consensus.state.commands.intents import RecordFirstBlob
 from consensus.system import clock
 from node.features.lifecycle.retention import pins, purge
 from node.storage.base import ERASE_DELAY_SECONDS
@@ -172,7 +173,7 @@ async def test_push_is_not_acknowledged_if_a_purge_erases_its_blob(repo: Repo, m
     propose = Proposer.propose
 
     async def purge_first(proposer: Proposer, command: Command) -> CommandResult:
-        if isinstance(command, RecordBlobs):
+        if isinstance(command, RecordBlobs | RecordFirstBlob):
             await repo.api.post("/purges", digest=SECRET)
         return await propose(proposer, command)
 

@@ -66,6 +66,7 @@ class OutagePlan:
     outage_seconds: float = 6.0  # The length of a partition or freeze.
     round_trip_seconds: float = 0.0  # Between any two regions.
     lossy: bool = False
+    etcd_endpoints: tuple[str, ...] = ()  # Of the etcd that has the log, which no outage affects. Empty for Raft.
 
 
 @dataclass(slots=True)
@@ -97,6 +98,8 @@ async def run_outage_test(plan: OutagePlan, work_dir: Path, echo: Callable[[str]
     """
     started = monotonic()
     with loopback_cluster(work_dir, mount=LossyMount if plan.lossy else None, seed=plan.seed) as cluster:
+        if plan.etcd_endpoints:
+            cluster.use_etcd(plan.etcd_endpoints)
         test = _OutageTest(plan, cluster, echo)
         try:
             await test.run()

@@ -9,6 +9,7 @@ import pytest
 
 from chaos.crash.cluster import OutagePlan, run_outage_test
 from chaos.disk.control import fuse_unavailable_reason
+from tests.support.consensus.etcd import running_etcd
 from tests.support.seeds import SEED
 
 pytestmark = pytest.mark.timeout(300)
@@ -38,3 +39,13 @@ async def test_acknowledged_writes_survive_outage_in_every_region(tmp_path: Path
     assert report.acknowledged > 10 * plan.rounds
     if plan.kinds in {("leader",), ("cut-leader",)}:
         assert len(report.elections) == plan.rounds
+
+
+@pytest.mark.parametrize("kind", ["follower", "all", pytest.param("power", marks=needs_fuse)])
+async def test_acknowledged_writes_survive_crashes_on_etcd(tmp_path: Path, kind: str) -> None:
+    with running_etcd(tmp_path) as etcd:
+        plan = make_plan(2, (kind,), seed=SEED + 4, lossy=kind == "power", etcd_endpoints=tuple(etcd.endpoints))
+        report = await run_outage_test(plan, tmp_path / "regions", print)
+    assert report.violations == ()
+    assert report.rounds == plan.rounds
+    assert report.acknowledged > 10 * plan.rounds

@@ -21,7 +21,6 @@ from itertools import chain
 from pathlib import Path
 from typing import NoReturn
 
-from consensus.model import parts
 from consensus.model.names import Digest
 from consensus.model.parts import PartHasher, part_count, valid_part_digests
 from consensus.state.commands.blobs import BlobDescriptor
@@ -294,7 +293,8 @@ class LockedUpload:
                 self._create_data(needs_directory=not last)
             with disk_errors("writing an upload"):
                 self._write(chunks)
-                if self.offset + size >= parts.MIN_MULTIPART_BYTES:
+                # A download can adopt the parts of an unfinished upload, however short it is.
+                if not last or part_count(self.offset + size):
                     self._hash_parts(chunks)
         except StoreError as error:
             self.failure = error
@@ -446,7 +446,7 @@ class LockedUpload:
     def _hash_parts(self, chunks: Sequence[bytes] = ()) -> None:
         """Hash the chunks that follow `offset`, after reading any earlier bytes that the part digests lack.
 
-        These are the incomplete part of a resumed upload, and the start of one that was too small to have parts.
+        These are the incomplete part of a resumed upload.
         """
         hashed_bytes = self.offset if self._parts.full else self._parts.offset
         for chunk in chain(self._read_chunks(hashed_bytes, self.offset), chunks):

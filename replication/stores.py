@@ -237,12 +237,13 @@ class Upload(Protocol):
 class UploadStore(Protocol):
     """Storage for uploads between requests."""
 
-    async def begin(self, algorithm: str = "sha256", owner: str = NO_OWNER) -> Upload:
+    async def begin(self, algorithm: str = "sha256", owner: str = NO_OWNER, *, on_disk: bool = False) -> Upload:
         """Start a new, empty upload.
 
         `algorithm` is the expected digest algorithm; a correct hint avoids a second hashing pass. `owner` is eight
         hexadecimal digits that identify the client, and becomes the prefix of the upload ID. A hyphen and four more
-        digits may follow, which `owner_of` ignores.
+        digits may follow, which `owner_of` ignores. With `on_disk`, the upload gets its files at once, which reveals a
+        disk that reports free space and refuses writes.
 
         Raises:
             StoreFull: the store has no space.

@@ -184,6 +184,10 @@ class ContentChecks:
             blob_bytes = await self._decide(check_state, linearizable=linearizable)
         return AddGrant(blob_bytes, await self._admit_copies(requester, additions))
 
+    def may_wait(self, repository: RepositoryName) -> bool:
+        """Return whether a linearizable check of an upload may have to wait until the local state has caught up."""
+        return self.unrestricted is None or not self.unrestricted.is_current(repository, current_actor.get().name)
+
     @asynccontextmanager
     async def reserving(self, requester: Requester, addition: Addition) -> AsyncIterator[None]:
         """Call `authorize_add` for an arriving blob, and hold its quota in this process while the block commits it."""

@@ -58,6 +58,10 @@ class UnrestrictedRepositories:
         self._consistency.record_fast_read()
         return True
 
+    def is_current(self, repository: RepositoryName, account: str) -> bool:
+        """Return whether the local state is known to have every acknowledged rule for the repository."""
+        return self._consistency.try_fast_read(partial(self._look_up, repository, account)) is not None
+
     def _look_up(self, repository: RepositoryName, account: str) -> CachedLookup[bool]:
         position = self._views.position()
         if position.resources_version != self._resources_version:

@@ -327,7 +327,8 @@ class UploadService:
         if count[owner] >= self._limits.uploads_per_client:
             raise TooManyUploads(self._limits.uploads_per_client, "a single client")
 
-        upload = await self._sessions.begin(algorithm, f"{owner}-{opener_of(authorization)}")
+        may_wait = self._checks.may_wait(repository)
+        upload = await self._sessions.begin(algorithm, f"{owner}-{opener_of(authorization)}", on_disk=may_wait)
         try:
             await self._checks.authorize_add(CONTINUATION, Addition(repository), linearizable=True)
             self._check_accepting()

@@ -168,7 +168,7 @@ class LockedUpload:
 
     @classmethod
     def begin(cls, store: NodeStore, incarnation: str, directory: str, algorithm: str) -> LockedUpload:
-        """Create an upload with its directory, because the table of empty uploads has no room.
+        """Create an upload with its directory, and without an entry in the table of empty uploads.
 
         Raises:
             StoreFull: the disk is full.

@@ -291,7 +291,9 @@ class FilesystemUploads:
         with self._queued_bytes_lock:
             self._queued_bytes += size_bytes
 
-    async def begin(self, algorithm: str = "sha256", owner: str = NO_OWNER) -> FilesystemUpload:
+    async def begin(
+        self, algorithm: str = "sha256", owner: str = NO_OWNER, *, on_disk: bool = False
+    ) -> FilesystemUpload:
         """Create a new, empty upload. An unknown algorithm is treated as sha256."""
         upload_id = entropy.new_uuid(owner)
         hint = algorithm if algorithm in ALGORITHMS else "sha256"
@@ -302,7 +304,7 @@ class FilesystemUploads:
         try:
             await self.require_space(0)
             arguments = (self.store, self._incarnation, f"{self._directory}/{upload_id}", hint)
-            if entry := self._empty.add(upload_id, hint):
+            if not on_disk and (entry := self._empty.add(upload_id, hint)):
                 return FilesystemUpload(self, LockedUpload(*arguments, entry))
             job = partial(LockedUpload.begin, *arguments)
             return FilesystemUpload(self, await threads.acquire(self.store.writers, job, LockedUpload.abort))

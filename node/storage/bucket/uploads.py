@@ -149,9 +149,9 @@ class BucketUploads:
         self._staged = staged
         self.require_space = staged.require_space
 
-    async def begin(self, algorithm: str = "sha256", owner: str = NO_OWNER) -> BucketUpload:
+    async def begin(self, algorithm: str = "sha256", owner: str = NO_OWNER, *, on_disk: bool = False) -> BucketUpload:
         """Create a new, empty upload."""
-        return BucketUpload(self._store, await self._staged.begin(algorithm, owner))
+        return BucketUpload(self._store, await self._staged.begin(algorithm, owner, on_disk=on_disk))
 
     async def resume(self, upload_id: str) -> BucketUpload:
         """Lock and reopen an upload, including its saved multipart progress."""

@@ -238,7 +238,7 @@ class MemoryUploads:
         self.store = store
         self._sessions: dict[str, _Session] = {}
 
-    async def begin(self, algorithm: str = "sha256", owner: str = NO_OWNER) -> MemoryUpload:
+    async def begin(self, algorithm: str = "sha256", owner: str = NO_OWNER, *, on_disk: bool = False) -> MemoryUpload:
         """Create a new, empty upload. The `algorithm` hint is ignored."""
         session = _Session(entropy.new_uuid(owner))
         self._sessions[session.upload_id] = session

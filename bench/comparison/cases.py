@@ -143,7 +143,7 @@ def small_push_case(name: str, *, patch: bool) -> BenchmarkCase:
         small_pushes.prepare,
         SMALL_PUSH_SECONDS,
         supports_file_server=False,
-        written_bytes=1000 * MB,
+        written_bytes=500 * MB,  # On average over the servers.
         needs_go=True,
     )
 

@@ -11,7 +11,7 @@ from consensus.model.names import Digest, StoreId
 from consensus.state.commands.blobs import BlobDescriptor
 from consensus.system import entropy
 from node.storage.base import ERASE_DELAY_SECONDS
-from replication.stores import BlobNotFound, ReceivedBody
+from replication.stores import BlobNotFound, ReceivedBody, RecordBlob
 
 
 class SimulatedStore:
@@ -52,8 +52,9 @@ class SimulatedStore:
         """Return no open uploads, because the simulation does not test their limits."""
         return Counter()
 
-    async def begin(self, _: str, owner: str) -> _Upload:
-        """Start an upload."""
+    async def begin(self, _: str, owner: str, *, on_disk: bool) -> _Upload:
+        """Start an upload. There is no disk that could be full."""
+        del on_disk
         return _Upload(self, owner + entropy.token_bytes(8).hex())
 
 
@@ -67,9 +68,12 @@ class _Upload:
     async def write(self, chunk: bytes) -> None:
         self.offset += len(chunk)
 
-    async def commit(self, digest: Digest) -> BlobDescriptor:
+    async def commit(self, digest: Digest, record: RecordBlob | None) -> BlobDescriptor:
+        blob = BlobDescriptor(digest, self.offset)
         await asyncio.to_thread(self.store.adopt, digest, self.offset)
-        return BlobDescriptor(digest, self.offset)
+        if record:  # A real store does this in the same job, but other threads can run between the two steps.
+            await asyncio.to_thread(record, blob)
+        return blob
 
     async def abort(self) -> None:
         self.bodies.clear()

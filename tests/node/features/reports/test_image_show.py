@@ -45,7 +45,9 @@ def test_reasons_for_storing_an_image(fields: dict[str, Any], expected: list[str
 
 
 @pytest.mark.usefixtures("cheap_passwords")
-async def test_reader_sees_a_blocked_index_and_nothing_of_other_projects(terminal: Terminal) -> None:
+async def test_reader_sees_a_blocked_index_and_nothing_of_other_projects(
+    terminal: Terminal, monkeypatch: pytest.MonkeyPatch
+) -> None:
     node = terminal.node
     await ScanningNode(node.admin).push("secret/app", IMAGE, "v1")
     index = await ScanningNode(node.admin).push("team/app", index_of(IMAGE), "v1")
@@ -58,9 +60,13 @@ async def test_reader_sees_a_blocked_index_and_nothing_of_other_projects(termina
     await terminal.log_in(await node.robot("ci", "reader", "team/**"))
 
     text = await terminal.run("image show team/app:v1")
-    for expected in (index, "ago by", "DurabilityRule two", "ReplicationRule releases", "blocked", "strict"):
+    for expected in (index, "ago by", "pushed here", "ReplicationRule releases", "blocked", "strict"):
         assert expected in text
     assert max(map(len, text.splitlines())) <= 100
+
+    with monkeypatch.context() as patch:
+        patch.setattr("node.features.reports.queries.push_region", lambda *_: "us")
+        assert "DurabilityRule two keeps 2 copies" in await terminal.run("image show team/app:v1")
 
     child = await terminal.json(f"image show team/app@{IMAGE.digest}")
     assert child["indexes"] == [index]

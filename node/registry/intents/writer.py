@@ -11,7 +11,7 @@ from contextvars import Context
 from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
-from consensus.errors import LogError
+from consensus.errors import LogError, LogUnavailable
 from consensus.model.names import Digest, RepositoryName
 from consensus.proposer import current_actor
 from consensus.state.commands.base import Command, CommandResult, ResultStatus
@@ -183,7 +183,10 @@ class IntentWriter:
 
         opening = self._openings[repository] = self._start(self._record_and_open_intent(command))
         opening.add_done_callback(partial(self._forget_opening, repository))
-        result = await asyncio.shield(opening)
+        await asyncio.wait([opening])
+        if opening.cancelled():
+            raise LogUnavailable("the gateway stopped before the log responded")
+        result = opening.result()
         if result.status is not ResultStatus.DONE:
             raise error_for_result(command, result)
 

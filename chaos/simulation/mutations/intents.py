@@ -48,7 +48,7 @@ _EMPTY_INTENTS = "[intent for intent in intents if not await self.find([intent])
 
 INTENT_GUARDS: dict[str, IntentGuard] = {
     "intents 2: the intent is stable before it is used": _edit(
-        19, IntentWriter, "_find_intent", "txn.observe(found.mod_index)", "txn.mod_index = 0"
+        78, IntentWriter, "_find_intent", "txn.observe(found.mod_index)", "txn.mod_index = 0"
     ),
     "intents 2: the blob's last deletion is stable": _edit(
         18, IntentWriter, "_find_intent", "txn.observe(found.fence_index)", "pass"
@@ -62,42 +62,42 @@ INTENT_GUARDS: dict[str, IntentGuard] = {
     "intents 3: a lookup asks the holders": _edit(3, IntentLookup, "read", "result is None and holders", "False"),
     "intents 3: a lookup reads again after an answer": _edit(3, IntentLookup, "read", "read_again, is_opt", "is_opt"),
     "intents 3: a lookup fails if a holder does not answer": _edit(
-        16, IntentLookup, "commit", "unreachable and not is_optional", "False"
+        8, IntentLookup, "commit", "unreachable and not is_optional", "False"
     ),
     "intents 3: a manifest asks the holders": _edit(
-        2, manifest_push, "_find", "holders_of(txn, repository) if absent else []", "[]"
+        1, manifest_push, "_find", "holders_of(txn, repository) if absent else []", "[]"
     ),
     "intents 3: a rejected manifest is looked up again": _edit(
-        60, manifest_push.ManifestPusher, "_push", "suppress(ManifestIncomplete)", "suppress()"
+        238, manifest_push.ManifestPusher, "_push", "suppress(ManifestIncomplete)", "suppress()"
     ),
     "intents 3: a holder does not rely on its own state": _edit(
-        3, IntentHolder, "commit_blobs", "if intents is None:", f"{_OWN_INTENTS}\n        if False:"
+        8, IntentHolder, "commit_blobs", "if intents is None:", f"{_OWN_INTENTS}\n        if False:"
     ),
     "intents 3: pending records are committed before an erasure": _edit(
         77, BlobEraser, "release", "await self.intents.commit_in_store(digests)", "False"
     ),
-    "intents 4: a deletion leaves a fence": _without_fence(1, blobs),
-    "intents 4: a purge leaves a fence": _without_fence(14, removal),
+    "intents 4: a deletion leaves a fence": _without_fence(12, blobs),
+    "intents 4: a purge leaves a fence": _without_fence(94, removal),
     "intents 4: the holder does not report a superseded record": _edit(
-        5, IntentLookup, "pending_size", " if is_current(txn, record.pending)", ""
+        12, IntentLookup, "pending_size", " if is_current(txn, record.pending)", ""
     ),
     "intents 4: the records of an ended intent are refused": IntentGuard(
-        5, lambda: [(handlers, "is_superseded", _is_fenced)]
+        76, lambda: [(handlers, "is_superseded", _is_fenced)]
     ),
     "intents 5: the directory is closed before the intent ends": _edit(
-        2,
+        5,
         IntentHolder,
         "end",
         _CLOSE_INTENTS,
         f"{_EMPTY_INTENTS}; asyncio.get_running_loop().call_later(3, self.records.close_intents, closed)",
     ),
     "intents 5: only an empty intent ends": _edit(
-        9, pending, "_remove_unless_pending", "any(name.endswith(_PENDING) for name in names)", "False"
+        21, pending, "_remove_unless_pending", "any(name.endswith(_PENDING) for name in names)", "False"
     ),
     "intents 5: the controller commits abandoned records": _edit(
-        4, IntentController, "run_round", "await self._commit_old_records(list(versions))", "pass"
+        16, IntentController, "run_round", "await self._commit_old_records(list(versions))", "pass"
     ),
     "intents 5: an intent without a directory ends": _edit(
-        9, IntentController, "run_round", "if intent not in versions]", "if False]"
+        2, IntentController, "run_round", "if intent not in versions]", "if False]"
     ),
 }

@@ -16,7 +16,7 @@ from chaos.harness.images import digest_of
 from consensus.model.names import Digest, RepositoryName
 from consensus.model.policy import RESIDENCY_KIND
 from consensus.model.rules import QUOTA_KIND
-from consensus.state.commands.blobs import DeleteBlob, MarkBlobs, SweepBlobs
+from consensus.state.commands.blobs import DeleteBlob, MarkBlobs, RecordBlobs, SweepBlobs
 from consensus.state.commands.images import PurgeImages
 from consensus.state.commands.intents import RecordPendingBlobs
 from consensus.state.commands.manifests import PutManifest
@@ -263,6 +263,26 @@ async def test_late_record_does_not_undo_a_deletion(
 
     await ap.upload(APP, b"layer")
     assert (await put_image(ap, layer)).status_code == 201
+
+
+async def test_intent_is_used_for_a_deleted_blob_only_once_its_deletion_is_stable(
+    cluster: SharedLogCluster, ap: SharedLogMember, layer: str
+) -> None:
+    holder = restarted_holder(cluster, ap)
+    (record,) = await holder.find(list(holder.records.intents()))
+    blob = record.pending.blob
+    repository = RepositoryName(APP)
+    await cluster.direct.propose(RecordPendingBlobs((record.pending,)))
+    await cluster.direct.propose(RecordBlobs(RepositoryName("team/other"), record.pending.store, (blob,)))
+    deletion = await cluster.direct.propose(DeleteBlob(repository, Digest.parse(layer)))
+    observed = []
+
+    async def confirm(query: Any) -> Any:
+        return await holder.read_local(lambda txn: (query(txn), observed.append(txn.mod_index))[0])
+
+    intents = writer.IntentWriter(holder, cast("Any", None), confirm, lambda _: None)
+    assert await intents.stable_intent(repository, blob.digest)
+    assert observed == [deletion.index]
 
 
 @pytest.mark.parametrize("name", ["ap", "us"])

@@ -8,7 +8,6 @@ objectives:
   push_rto_seconds: 25
   rpo_seconds: 5
   lost_tags: 0
-  lost_blobs: null  # The blobs without a second copy are lost. The recovery point limits their age.
   error_rate: 0.15
   failback_seconds: 60
 abort: {pull_outage_seconds: 40, push_outage_seconds: 60}

@@ -6,7 +6,12 @@ All of it is UTF-8, with or without the byte order mark that Windows editors wri
 from __future__ import annotations
 
 import errno
+import re
 from pathlib import Path
+
+# The variables of shells, Kubernetes, Windows, CI systems and template engines. A bare `$NAME` must be in upper case,
+# because a password may well start with a dollar sign.
+_PLACEHOLDER = re.compile(r"\$\{.+\}|\$\(.+\)|\{\{.+\}\}|\$[A-Z_][A-Z0-9_]+|%[A-Z_][A-Z0-9_]+%|\$env:\w+")
 
 
 def decode(content: bytes, origin: Path | str) -> str:
@@ -35,6 +40,11 @@ def without_line_ending(text: str) -> str:
 def read_secret(path: Path | str) -> str:
     """Return the secret in a file, without its final line ending. Raises OSError."""
     return without_line_ending(read(path))
+
+
+def is_placeholder(secret: str) -> bool:
+    """Return whether a secret is only a variable that nothing has substituted, such as `${NAME}`."""
+    return _PLACEHOLDER.fullmatch(secret.strip()) is not None
 
 
 def ascii_pem(text: str) -> str:

@@ -16,6 +16,7 @@ from ipaddress import ip_network
 from pathlib import Path
 from urllib.parse import unquote_to_bytes, urlsplit
 
+from consensus.system.text import read_pem
 from consensus.system.tls import verifying_context
 from node.config.addresses import parse_ip
 from node.config.loader import ConfigError, environment
@@ -174,7 +175,7 @@ def check_ca_file(settings: OutboundConfig) -> None:
 def _load_ca_file(context: ssl.SSLContext, settings: OutboundConfig) -> None:
     try:
         if settings.ca_file:
-            context.load_verify_locations(settings.ca_file)
+            context.load_verify_locations(cadata=read_pem(settings.ca_file))
     except OSError as error:
         raise ConfigError(f"[outbound] ca_file: cannot load {settings.ca_file}: {error.strerror}") from None
 

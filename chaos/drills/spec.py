@@ -9,6 +9,7 @@ import msgspec
 import yaml
 from msgspec import Meta
 
+from consensus.system.text import decode
 from node.config.unit_fields import convert_with_units
 from node.runtime.faults import ProcessName
 
@@ -204,7 +205,7 @@ def load_drill(path: Path) -> Drill:
             content = file.read(MAX_FILE_BYTES + 1)
         if len(content) > MAX_FILE_BYTES:
             raise InvalidDrill(f"{path}: the file is larger than {MAX_FILE_BYTES} bytes")
-        return convert_with_units(yaml.safe_load(content), Drill)
+        return convert_with_units(yaml.safe_load(decode(content, path)), Drill)
     except (OSError, ValueError, RecursionError, yaml.YAMLError, msgspec.ValidationError) as error:
         raise InvalidDrill(f"{path}: {' '.join(str(error).split())}") from error
 

@@ -19,6 +19,7 @@ from chaos.lab.errors import TopologyError
 from consensus.errors import InvalidName
 from consensus.model.members import Role
 from consensus.model.names import Region
+from consensus.system.text import read
 from node.config.unit_fields import convert_with_units
 
 DEFAULT_TOPOLOGY = Path(__file__).with_name("world.toml")
@@ -167,8 +168,8 @@ def load_topology(path: Path = DEFAULT_TOPOLOGY) -> Topology:
         TopologyError: the file is unreadable or invalid. The message names the file.
     """
     try:
-        return parse_topology(path.read_text("utf-8"))
-    except (OSError, UnicodeDecodeError, TopologyError) as error:
+        return parse_topology(read(path))
+    except (OSError, TopologyError) as error:
         raise TopologyError(f"{path}: {error}") from error
 
 

@@ -7,7 +7,6 @@ import re
 from collections.abc import AsyncGenerator, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any
 
 import grpc
@@ -15,6 +14,7 @@ import grpc.aio
 
 from consensus.errors import LogCompacted, LogFull, LogUnavailable
 from consensus.etcd import api_pb2 as api
+from consensus.system.text import read_first_line, read_pem
 from consensus.transport.faults import CUT, LinkDelay, no_delay
 
 CALL_SECONDS = 5.0
@@ -72,8 +72,8 @@ class EtcdConnection:
         access = self._access
         scheme, _, address = self.endpoint.partition("://")
         try:
-            paths = access.ca, access.key, access.certificate, access.password_file
-            ca, key, certificate, password = await asyncio.to_thread(_read_files, paths)
+            ca, key, certificate = await asyncio.to_thread(_read_pems, (access.ca, access.key, access.certificate))
+            password = await asyncio.to_thread(read_first_line, access.password_file) if access.password_file else ""
         except OSError as error:
             raise LogUnavailable(f"cannot read the etcd credentials in {error.filename}: {error.strerror}") from error
 
@@ -85,8 +85,7 @@ class EtcdConnection:
             self._channel = grpc.aio.insecure_channel(address, _OPTIONS)
 
         if access.username:
-            first_line = (password or b"").decode(errors="replace").partition("\n")[0].rstrip("\r")
-            request = api.AuthenticateRequest(name=access.username, password=first_line)
+            request = api.AuthenticateRequest(name=access.username, password=password)
             try:
                 reply = await self._call("Auth/Authenticate", request, api.AuthenticateResponse, seconds)
                 self._metadata += (("token", reply.token),)
@@ -261,5 +260,5 @@ def _serialize(message: Any) -> bytes:
     return bytes(message.SerializeToString())
 
 
-def _read_files(paths: Sequence[str]) -> list[bytes | None]:
-    return [Path(path).read_bytes() if path else None for path in paths]
+def _read_pems(paths: Sequence[str]) -> list[bytes | None]:
+    return [read_pem(path).encode() if path else None for path in paths]

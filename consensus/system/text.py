@@ -9,9 +9,12 @@ import errno
 import re
 from pathlib import Path
 
+BYTE_ORDER_MARK = "\ufeff"
+
 # The variables of shells, Kubernetes, Windows, CI systems and template engines. A bare `$NAME` must be in upper case,
 # because a password may well start with a dollar sign.
-_PLACEHOLDER = re.compile(r"\$\{.+\}|\$\(.+\)|\{\{.+\}\}|\$[A-Z_][A-Z0-9_]+|%[A-Z_][A-Z0-9_]+%|\$env:\w+")
+_VARIABLE = r"\$\{.+\}|\$\(.+\)|\{\{.+\}\}|\$[A-Z_][A-Z0-9_]+|%[A-Z_][A-Z0-9_]+%|\$env:\w+"
+_PLACEHOLDER = re.compile(f"(?i:bearer |basic |token )?(?:{_VARIABLE})")
 
 
 def decode(content: bytes, origin: Path | str) -> str:
@@ -42,6 +45,17 @@ def read_secret(path: Path | str) -> str:
     return without_line_ending(read(path))
 
 
+def read_first_line(path: Path | str) -> str:
+    """Return the first line of a file, without its ending. Raises OSError."""
+    first_line, _, _ = read(path).partition("\n")
+    return without_line_ending(first_line)
+
+
+def clean_secret(secret: str) -> str:
+    """Treat a secret that was copied from a file, into a variable or a document, as `read_secret` treats the file."""
+    return without_line_ending(secret.removeprefix(BYTE_ORDER_MARK))
+
+
 def is_placeholder(secret: str) -> bool:
     """Return whether a secret is only a variable that nothing has substituted, such as `${NAME}`."""
     return _PLACEHOLDER.fullmatch(secret.strip()) is not None
@@ -53,5 +67,8 @@ def ascii_pem(text: str) -> str:
 
 
 def read_pem(path: Path | str) -> str:
-    """Return the text of a PEM file as ASCII. Raises OSError."""
-    return ascii_pem(read(path))
+    """Return the text of a PEM file as ASCII. Raises OSError, also if the file has no PEM block."""
+    pem = ascii_pem(read(path))
+    if "-----BEGIN " not in pem:
+        raise OSError(errno.EINVAL, "expected the PEM format, with a line that starts with -----BEGIN", str(path))
+    return pem

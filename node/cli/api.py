@@ -10,6 +10,7 @@ import click
 import msgspec
 
 from consensus.errors import DECODE_ERRORS
+from consensus.system.text import decode
 from node.client.api import SLOW_TIMEOUT_SECONDS, ApiClient
 from node.client.connection import pass_client
 from node.client.output import show_json
@@ -62,7 +63,7 @@ def api(
         body = dict(map(_split_field, strings)) | typed_fields
     if file:
         try:
-            body = msgspec.json.decode(file.read())
+            body = msgspec.json.decode(decode(file.read(), file.name))
         except DECODE_ERRORS as error:
             raise click.BadParameter(str(error), param_hint="'--input'") from error
 

@@ -8,7 +8,6 @@ import functools
 import os
 import ssl
 from collections.abc import Iterator, Sequence
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 from urllib.parse import quote
 
@@ -17,6 +16,7 @@ import msgspec
 
 from consensus.errors import DECODE_ERRORS
 from consensus.system import clock
+from consensus.system.text import ascii_pem, read, read_pem
 from consensus.system.tls import verifying_context
 from node import network
 from node.access import Action, LoginTooOld
@@ -129,9 +129,8 @@ class ApiClient:
             # Loading the system's CAs takes tens of milliseconds, so it is done only when they are needed.
             self.tls = tls or ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
             if scheme == "https" and not tls:
-                saved_ca = login.ca if login and login.ca else None
-                has_own_ca = ca or saved_ca  # The credentials are then sent only to a server that this CA vouches for.
-                self.tls = verifying_context(cafile=ca, cadata=saved_ca) if has_own_ca else network.new_client_context()
+                own_cas = self._own_cas()  # The credentials are then sent only to a server that these vouch for.
+                self.tls = verifying_context(cadata=own_cas) if own_cas else network.new_client_context()
             base_url = httpx.URL("http://localhost" if scheme == "unix" else self.server)
             transport = httpx.HTTPTransport(verify=self.tls, uds=self.socket_path, proxy=self._choose_proxy())
             self._http = httpx.Client(base_url=base_url, transport=transport, trust_env=False)
@@ -141,10 +140,15 @@ class ApiClient:
     def context_with_system_cas(self) -> ssl.SSLContext:
         """Return a TLS context that trusts the server's CA, if one was given, and the CAs of other hosts."""
         context = network.new_client_context()
-        saved_ca = self.login.ca if self.login else ""
-        if self.ca or saved_ca:
-            context.load_verify_locations(self.ca, cadata=saved_ca or None)
+        if own_cas := self._own_cas():
+            context.load_verify_locations(cadata=own_cas)
         return context
+
+    def _own_cas(self) -> str:
+        """Return the PEM certificates of the option --ca and of the saved login, or "" if there are none."""
+        given = read_pem(self.ca) if self.ca else ""
+        saved = ascii_pem(self.login.ca) if self.login else ""
+        return f"{given}\n{saved}".strip()
 
     def _choose_proxy(self) -> httpx.Proxy | None:
         import httpx
@@ -202,7 +206,7 @@ class ApiClient:
                 saved = None  # Another login has taken the name.
 
             if login.token_file:
-                token = Path(login.token_file).read_text().strip()
+                token = read(login.token_file).strip()
                 self.request_tokens("password", username=login.username, password=token)
             else:
                 newest = saved or login

@@ -12,6 +12,7 @@ from typing import Any, Concatenate, NamedTuple, ParamSpec
 import click
 import msgspec
 
+from consensus.system.text import clean_secret
 from node import network
 from node.client.api import ApiClient, Password
 from node.client.docker_config import find_credentials
@@ -123,7 +124,7 @@ def default_server() -> str:
 
 def _password_from_environment() -> Password | None:
     username = environment().get("MERIDIAN_USERNAME", "")
-    password = environment().get("MERIDIAN_PASSWORD", "")
+    password = clean_secret(environment().get("MERIDIAN_PASSWORD", ""))
     if bool(username) != bool(password):
         raise ConfigError("MERIDIAN_USERNAME and MERIDIAN_PASSWORD: expected both or neither")
     return Password(username, password) if username else None

@@ -16,6 +16,7 @@ import msgspec
 
 from consensus.errors import DECODE_ERRORS
 from consensus.system import atomic_file, clock
+from consensus.system.text import read
 from node.access import IDENTITY_TOKEN
 from node.client.docker_config import NOT_FOUND, docker_config_file
 from node.client.logins import DOCKER_PREFIX, SavedLogin, edit_logins, read_logins, require_encryption, server_url
@@ -93,7 +94,7 @@ def register_helper(host: str) -> Path:
     path = docker_config_file()
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     try:
-        settings = json.loads(path.read_bytes() or b"{}") if path.exists() else {}
+        settings = json.loads(read(path) or "{}") if path.exists() else {}
         settings.setdefault("credHelpers", {})[host] = "meridian"
     except (ValueError, TypeError, AttributeError) as error:
         raise click.ClickException(f"{path} is not a valid Docker configuration: {error}") from error

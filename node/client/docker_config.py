@@ -10,6 +10,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from consensus.system.text import read
 from node.access import IDENTITY_TOKEN
 from node.client.output import warn
 from node.config.loader import environment
@@ -72,7 +73,7 @@ def _sources() -> Iterator[tuple[str, Path | None]]:
 
 def _read(path: Path) -> str:
     try:
-        return path.read_text("utf-8-sig", "replace")
+        return read(path)
     except (FileNotFoundError, NotADirectoryError, PermissionError):  # A service account may have no usable home.
         return ""
     except OSError as error:

@@ -15,6 +15,7 @@ import msgspec
 
 from consensus.system import atomic_file, clock
 from consensus.system.locks import flock
+from consensus.system.text import read, read_secret
 
 DEFAULT_DATA = "./.meridian"
 ADMIN = "admin"
@@ -45,7 +46,7 @@ class RegionDirectory:
     def url(self) -> str:
         """Return the URL of the registry as of the region's last start, or "" if that is unknown."""
         with contextlib.suppress(OSError, ValueError, KeyError):
-            return f"http://{tomllib.loads(self.config_file.read_text('utf-8'))['listen']['address']}"
+            return f"http://{tomllib.loads(read(self.config_file))['listen']['address']}"
         return ""
 
     def supervisor_pid(self) -> int | None:
@@ -142,7 +143,7 @@ class ClusterDirectory:
     def admin_password(self) -> str:
         """Return the password of the user `admin`, or "" if its file is missing or unreadable."""
         with contextlib.suppress(OSError, ValueError):
-            return self.password_file.read_text("utf-8").rstrip("\r\n")
+            return read_secret(self.password_file)
         return ""
 
     def save_admin_password(self, password: str) -> None:

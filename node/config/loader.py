@@ -21,6 +21,7 @@ from typing import Any, get_type_hints
 
 import msgspec
 
+from consensus.system.text import read, read_first_line
 from consensus.version import CONVERT_ADVICE
 from node.config.addresses import has_port, is_loopback, member_addresses, split_address
 from node.config.contacts import with_contacts
@@ -215,14 +216,12 @@ def _quoting_hint(text: str) -> str:
 
 def _read_file(path: Path) -> tuple[Values, dict[str, str]]:
     try:
-        text = path.read_text("utf-8")
+        text = read(path)
         document = tomllib.loads(text)
     except OSError as error:
         raise ConfigError(f"{path}: cannot be read: {error.strerror}") from error
     except tomllib.TOMLDecodeError as error:
         raise ConfigError(f"{path}: not valid TOML: {error}{_quoting_hint(text)}") from error
-    except UnicodeDecodeError as error:
-        raise ConfigError(f"{path}: not valid TOML: {error}") from error
 
     values: Values = {}
     origins: dict[str, str] = {}
@@ -338,9 +337,9 @@ def read_initial_password(config: Config) -> str:
     if not path:
         return ""
     try:
-        password = Path(path).read_text("utf-8-sig").partition("\n")[0]
-    except (OSError, UnicodeDecodeError) as error:
-        raise ConfigError(f"[auth] initial_admin_password_file: cannot read {path}: {error}") from error
+        password = read_first_line(path)
+    except OSError as error:
+        raise ConfigError(f"[auth] initial_admin_password_file: cannot read {path}: {error.strerror}") from error
     if not MIN_PASSWORD_CHARACTERS <= len(password) <= MAX_PASSWORD_CHARACTERS:
         raise ConfigError(
             f"[auth] initial_admin_password_file: expected a password of {MIN_PASSWORD_CHARACTERS} to "

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from consensus.system.text import is_placeholder
+
 MIN_SCORE = 3  # On the scale of zxcvbn, this means at least 10^8 guesses.
 RATED_CHARACTERS = 32  # The worst input of this length takes 0.7 s, and one of twice the length takes 3 s.
 
@@ -12,6 +14,9 @@ def why_guessable(password: str, username: str) -> str:
     Only one thread may call this at a time, because the library keeps its input in a global variable.
     """
     from zxcvbn import zxcvbn  # Its word lists take 18 MB.
+
+    if is_placeholder(password):
+        return "the password is only a placeholder, such as ${NAME}. Give the value of the variable instead."
 
     rated = password[:RATED_CHARACTERS].replace("\n", " ")  # The library takes "123\n" for a number, and fails.
     if zxcvbn(rated, [username, "meridian"])["score"] >= MIN_SCORE:

@@ -20,6 +20,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from consensus.system import clock, entropy
+from consensus.system.text import read_pem
 from consensus.transport.handshake import dns_name
 from node.pki.certificates import cluster_id_of, utc_now
 
@@ -93,7 +94,9 @@ class CertificateAuthority:
             CertificateAuthorityError: the files are missing or invalid, or the key does not match the certificate.
         """
         try:
-            return cls.parse((directory / CA_CERTIFICATE).read_bytes(), (directory / CA_KEY).read_bytes(), directory)
+            certificate_pem = read_pem(directory / CA_CERTIFICATE)
+            key_pem = read_pem(directory / CA_KEY)
+            return cls.parse(certificate_pem.encode(), key_pem.encode(), directory)
         except OSError as error:
             raise CertificateAuthorityError(f"no CA in {directory}: {error}") from error
 

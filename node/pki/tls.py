@@ -5,6 +5,7 @@ from __future__ import annotations
 import ssl
 from pathlib import Path
 
+from consensus.system.text import read_pem
 from node.config.schema import ListenConfig
 from node.pki.reloading import Reloading
 from node.pki.reloading import TlsConfigError as TlsConfigError  # noqa: PLC0414
@@ -39,7 +40,7 @@ def tls_context(certificate: Path, key: Path) -> ssl.SSLContext:
     context.set_alpn_protocols(["http/1.1"])
     try:
         for file in (certificate, key):
-            file.open("rb").close()  # OpenSSL does not report which file it could not read.
+            read_pem(file)  # OpenSSL does not report which file it could not read, or why.
         # Without the callback, OpenSSL would block on a passphrase prompt at an unattended terminal.
         context.load_cert_chain(certificate, key, password=_refuse_passphrase)
     except ssl.SSLError as error:

@@ -12,7 +12,6 @@ import logging
 from collections.abc import AsyncIterator, Sequence
 from datetime import UTC, datetime, timedelta
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 import requests
@@ -24,6 +23,7 @@ from azure.identity import DefaultAzureCredential
 from azure.storage.blob import BlobBlock, BlobClient, BlobServiceClient, UserDelegationKey, generate_blob_sas
 
 from consensus.system import clock, entropy
+from consensus.system.text import read_secret
 from node.config.buckets import AzureConfig
 from node.storage.bucket.blocking import BlockingClient
 from node.storage.bucket.client import (
@@ -257,7 +257,7 @@ def _now() -> datetime:
 
 def _read_account_key(file: str) -> str:
     try:
-        key = Path(file).read_text("ascii").strip()
+        key = read_secret(file).strip()
         if base64.b64decode(key, validate=True):
             return key
     except OSError as error:

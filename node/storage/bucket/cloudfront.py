@@ -6,7 +6,6 @@ S3's own presigned URLs do not work through CloudFront, because their signature 
 from __future__ import annotations
 
 from datetime import UTC, datetime
-from pathlib import Path
 from urllib.parse import quote
 
 from botocore.signers import CloudFrontSigner
@@ -16,6 +15,7 @@ from cryptography.hazmat.primitives.asymmetric import padding, rsa
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
 from consensus.system import clock
+from consensus.system.text import read_pem
 from node.config.schema import S3Config
 from replication.stores import InvalidStore
 
@@ -25,7 +25,7 @@ class CloudFront:
 
     def __init__(self, settings: S3Config) -> None:
         try:
-            key = load_pem_private_key(Path(settings.cloudfront_key).read_bytes(), None)
+            key = load_pem_private_key(read_pem(settings.cloudfront_key).encode(), None)
         except (OSError, ValueError, TypeError, UnsupportedAlgorithm) as error:
             raise InvalidStore(f"cannot load s3.cloudfront_key {settings.cloudfront_key}: {error}") from error
         if not isinstance(key, rsa.RSAPrivateKey):

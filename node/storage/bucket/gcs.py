@@ -6,6 +6,7 @@ composes them into the object, which copies no bytes, and then deletes them.
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import AsyncIterator, Sequence
 from contextlib import suppress
@@ -23,6 +24,7 @@ from google.cloud import storage
 from google.oauth2 import service_account
 
 from consensus.system import entropy
+from consensus.system.text import read
 from node.config.buckets import GcsConfig
 from node.storage.bucket.blocking import BlockingClient
 from node.storage.bucket.client import (
@@ -262,7 +264,8 @@ def _load_credentials(file: str, request: Any) -> Any:
     """Load the service account key in `file`, or else the Application Default Credentials. Raises InvalidStore."""
     try:
         if file:
-            credentials = service_account.Credentials.from_service_account_file(file, scopes=SCOPES)
+            key = json.loads(read(file))
+            credentials = service_account.Credentials.from_service_account_info(key, scopes=SCOPES)
         else:
             credentials, _ = google.auth.default(SCOPES, request=request)
     except (GoogleAuthError, OSError, ValueError, AttributeError) as error:

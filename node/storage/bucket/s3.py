@@ -7,8 +7,8 @@ import base64
 import hashlib
 import os
 import zlib
-from collections.abc import AsyncIterator, Iterable, Sequence
-from pathlib import Path
+from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext
 from typing import Any
 
 import aioboto3
@@ -16,8 +16,10 @@ import aiohttp
 from aiobotocore.config import AioConfig
 from aiobotocore.session import AioSession
 from botocore import handlers
-from botocore.exceptions import BotoCoreError, ClientError
+from botocore.exceptions import BotoCoreError, ClientError, ConfigParseError
 
+from consensus.system import linux
+from consensus.system.text import read
 from node.config.schema import S3Config
 from node.storage.bucket.aws_session import AwsSession
 from node.storage.bucket.client import (
@@ -297,31 +299,44 @@ async def _load_credentials(session: AioSession, settings: S3Config) -> None:
     reason = "none were found"
     try:
         session.set_config_variable("region", settings.region)  # Needed by services that issue credentials.
-        if file:
-            _use_only_credentials_file(session, file)
-        if await session.get_credentials():
-            return
+        with _only_credentials_file(session, file) if file else nullcontext():
+            if await session.get_credentials():
+                return
+    except ConfigParseError:
+        reason = "expected the format of ~/.aws/credentials, with a section [default]"
     except BotoCoreError as error:
         reason = str(error)
     raise InvalidStore(f"cannot load S3 credentials from {file or 'the default AWS locations'}: {reason}")
 
 
-def _use_only_credentials_file(session: AioSession, file: str) -> None:
-    """Make `session` use only the credentials in `file`.
+@contextmanager
+def _only_credentials_file(session: AioSession, file: str) -> Iterator[None]:
+    """Make `session` use only the credentials in `file`. It must load them within the block.
 
     Credentials from the environment or the machine may be intended for something else.
 
     Raises:
-        InvalidStore: the file does not exist.
+        InvalidStore: the file cannot be read.
         BotoCoreError: botocore rejected the configuration.
     """
-    if not Path(file).is_file():
-        raise InvalidStore(f"s3.credentials: the file {file} does not exist")
-    for variable, value in (("credentials_file", file), ("config_file", file), ("profile", "default")):
-        session.set_config_variable(variable, value)
-    resolver = session.get_component("credential_provider")
-    for method in OTHER_CREDENTIAL_PROVIDERS:
-        resolver.remove(method)
+    try:
+        content = read(file)
+    except FileNotFoundError as error:
+        raise InvalidStore(f"s3.credentials: the file {file} does not exist") from error
+    except OSError as error:
+        raise InvalidStore(f"s3.credentials: cannot read {file}: {error.strerror}") from error
+
+    # botocore takes only a path, and cannot parse a file that has a byte order mark.
+    with open(linux.memfd_create("s3-credentials"), "w", encoding="locale") as decoded:
+        decoded.write(content)
+        decoded.flush()
+        path = f"/proc/self/fd/{decoded.fileno()}"
+        for variable, value in (("credentials_file", path), ("config_file", path), ("profile", "default")):
+            session.set_config_variable(variable, value)
+        resolver = session.get_component("credential_provider")
+        for method in OTHER_CREDENTIAL_PROVIDERS:
+            resolver.remove(method)
+        yield
 
 
 def _remember_attempt(response: Any, caught_exception: Exception | None, **_: Any) -> None:

@@ -19,6 +19,7 @@ import msgspec
 import yaml
 
 from consensus.errors import DECODE_ERRORS
+from consensus.system.text import BYTE_ORDER_MARK, decode
 from node.resources.kinds import schema_of
 from node.resources.validation import explain
 from node.schemas.resources import MAX_DOCUMENTS, ResourceDocument
@@ -29,6 +30,8 @@ MAX_DEPTH = 32
 MAX_NUMBER_LENGTH = 100
 SUFFIXES = (".yaml", ".yml", ".json")
 
+# Notepad and TextEdit add .txt to the name that a user types, and the file manager hides that.
+_READ_SUFFIXES = (*SUFFIXES, *(f"{suffix}.txt" for suffix in SUFFIXES))
 _TAG = "tag:yaml.org,2002:"
 _TOO_DEEP = f"the document is nested more than {MAX_DEPTH} levels deep"
 
@@ -99,7 +102,7 @@ def _files(path: Path, parents: tuple[Path, ...]) -> Iterator[Path]:
         yield path
     elif path.resolve() not in parents:  # Symbolic links can form a cycle.
         for child in sorted(path.iterdir()):
-            if not child.name.startswith(".") and (child.suffix in SUFFIXES or child.is_dir()):
+            if not child.name.startswith(".") and (child.name.lower().endswith(_READ_SUFFIXES) or child.is_dir()):
                 yield from _files(child, (*parents, path.resolve()))
 
 
@@ -141,9 +144,10 @@ class _Reader:
         if len(content) > MAX_FILE_BYTES:
             raise self._invalid(content.count(b"\n") + 1, f"the file exceeds the limit of {MAX_FILE_BYTES} bytes")
         try:
-            text = content.decode().removeprefix("\ufeff")
-        except UnicodeDecodeError as error:
-            raise self._invalid(content.count(b"\n", 0, error.start) + 1, "the file is not valid UTF-8") from error
+            text = decode(content, self._file)
+        except OSError as error:
+            raise InvalidDocuments(f"{self._file}: {error.strerror}") from error
+        text = text.replace(f"\n{BYTE_ORDER_MARK}", "\n")  # Each of several concatenated files can have one.
         self._is_json = False
         with suppress(*DECODE_ERRORS):
             self._is_json = bool(msgspec.json.decode(text, type=msgspec.Raw))

@@ -9,6 +9,7 @@ from pathlib import Path
 import click
 import msgspec
 
+from consensus.system.text import clean_secret, decode, read_pem
 from node.client.docker_config import find_credentials
 from node.client.logins import require_encryption, server_url
 from node.config.loader import environment
@@ -31,11 +32,14 @@ def source_registry(
             "is below a path, start the URL with https://"
         )
 
-    password = sys.stdin.read(65536).rstrip("\r\n") if has_stdin else environment().get("MERIDIAN_SOURCE_PASSWORD", "")
+    if has_stdin:
+        password = clean_secret(decode(sys.stdin.buffer.read(65536), "standard input"))
+    else:
+        password = clean_secret(environment().get("MERIDIAN_SOURCE_PASSWORD", ""))
     if bool(username) != bool(password):
         raise click.UsageError("give both --source-username and --source-password-stdin or $MERIDIAN_SOURCE_PASSWORD")
 
-    fields = {"url": url, "token_hosts": token_hosts, "ca_certificate": ca.read_text("ascii", "replace") if ca else ""}
+    fields = {"url": url, "token_hosts": token_hosts, "ca_certificate": read_pem(ca) if ca else ""}
     try:
         spec = msgspec.convert(fields | {"timeout_seconds": TIMEOUT_SECONDS}, RemoteRegistry)
         if not username and (ecr := _ECR_REGION.fullmatch(url)):

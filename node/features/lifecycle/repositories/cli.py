@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TextIO
+from typing import BinaryIO
 
 import click
 from msgspec.structs import replace
@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from consensus.model import globs
 from consensus.model.names import Digest, RepositoryName
 from consensus.state.commands.repositories import MAX_README_CHARACTERS
+from consensus.system.text import decode
 from node.client.api import SLOW_TIMEOUT_SECONDS, ApiClient
 from node.client.connection import pass_client
 from node.client.options import can_ask, yes_option
@@ -30,7 +31,7 @@ _dry_run_option = click.option("--dry-run", is_flag=True, help="Show the consequ
 @click.option("--description", metavar="TEXT", help="Set the description: one line of up to 200 characters.")
 @click.option(
     "--readme",
-    type=click.File(encoding="utf-8-sig"),
+    type=click.File("rb"),
     metavar="FILE",
     help="Set the README from a Markdown file of up to 30,000 characters, or from standard input with -.",
 )
@@ -38,7 +39,13 @@ _dry_run_option = click.option("--dry-run", is_flag=True, help="Show the consequ
 @pass_client
 @json_option
 def update(
-    client: ApiClient, *, repository: str, description: str | None, readme: TextIO | None, dry_run: bool, as_json: bool
+    client: ApiClient,
+    *,
+    repository: str,
+    description: str | None,
+    readme: BinaryIO | None,
+    dry_run: bool,
+    as_json: bool,
 ) -> None:
     """Set the description and the README of a repository.
 
@@ -320,13 +327,16 @@ def _tag(client: ApiClient, text: str) -> tags.SelectedTag:
     return tags.SelectedTag(parts.repository, parts.tag, parts.digest or None)
 
 
-def _read_readme(file: TextIO) -> str:
-    try:
-        text = file.read(MAX_README_CHARACTERS + 1)
-    except UnicodeDecodeError as error:
-        raise click.UsageError("the README is not UTF-8 text") from error
+def _read_readme(file: BinaryIO) -> str:
+    too_long = click.UsageError(f"the README has more than {MAX_README_CHARACTERS:,} characters")
+    max_bytes = 4 * (MAX_README_CHARACTERS + 1)  # A character takes up to 4 bytes, and a byte order mark 3.
+    content = file.read(max_bytes + 1)
+    if len(content) > max_bytes:
+        raise too_long
+
+    text = decode(content, "the README").replace("\r\n", "\n")
     if len(text) > MAX_README_CHARACTERS:
-        raise click.UsageError(f"the README has more than {MAX_README_CHARACTERS:,} characters")
+        raise too_long
     return text
 
 

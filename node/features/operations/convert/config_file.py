@@ -15,6 +15,7 @@ import tomlkit
 
 from consensus.model.members import Membership
 from consensus.system import atomic_file
+from consensus.system.text import read
 from node.config.addresses import peer_api_addresses, reachable_address
 from node.config.loader import RC1_KEYS, ConfigError, load
 from node.config.schema import Config, NodeConfig
@@ -185,7 +186,7 @@ def _peer_addresses(member: str, listed: tuple[str, ...], membership: Membership
 
 def _read_keys(path: Path) -> dict[str, Any]:
     try:
-        document = tomllib.loads(path.read_text("utf-8"))
+        document = tomllib.loads(read(path))
     except OSError as error:
         raise ConfigError(f"{path}: cannot be read: {error.strerror}") from error
     except ValueError as error:
@@ -195,7 +196,7 @@ def _read_keys(path: Path) -> dict[str, Any]:
 
 
 def _edited(path: Path, edits: Edits) -> bytes:
-    text = path.read_text("utf-8")
+    text = read(path).replace("\r\n", "\n")
     for name, value in edits.items():  # tomlkit handles dotted keys reliably only with one change at a time.
         section, _, key = name.partition(".")
         document: Any = tomlkit.parse(text)

@@ -18,7 +18,6 @@ import ssl
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Annotated, Self
 
 import msgspec
@@ -26,6 +25,7 @@ from msgspec import Meta
 
 from consensus.errors import DECODE_ERRORS
 from consensus.model.members import JoinRole, MemberName
+from consensus.system.text import clean_secret, read_secret
 from node.config.addresses import split_address
 from node.schemas.base import Schema
 
@@ -65,7 +65,7 @@ class Token(msgspec.Struct, frozen=True, array_like=True):
     @classmethod
     def decode(cls, text: str) -> Self:
         """Decode the result of `encode`, or a secret that an operator has generated. Raises EnrollmentFailed."""
-        text = text.strip()
+        text = clean_secret(text).strip()
         if text.startswith(_PREFIX):
             try:
                 return msgspec.msgpack.decode(base64.urlsafe_b64decode(text.removeprefix(_PREFIX) + "=="), type=cls)
@@ -84,7 +84,7 @@ class Token(msgspec.Struct, frozen=True, array_like=True):
     def read(cls, token_file: str) -> Self:
         """Read the token in `cluster.token_file`. Raises EnrollmentFailed."""
         try:
-            return cls.decode(Path(token_file).read_text("utf-8", "replace"))
+            return cls.decode(read_secret(token_file))
         except OSError as error:
             raise EnrollmentFailed(f"cannot read cluster.token_file {token_file}: {error.strerror}") from error
         except EnrollmentFailed as error:

@@ -224,7 +224,7 @@ def import_files(client: ApiClient, paths: tuple[Path, ...], no_wait: bool, as_j
 def _files_in(path: Path) -> list[Path]:
     files = []
     for file in directory.list_files(path):
-        if file.suffix in directory.SUFFIXES:
+        if file.suffix.lower() in directory.SUFFIXES:
             files.append(file)
         else:
             warn(f"{file} is ignored, because its name does not end in {', '.join(directory.SUFFIXES)}")

@@ -12,6 +12,7 @@ from typing import Any, get_args
 import click
 import msgspec
 
+from consensus.system.text import clean_secret, decode, read_pem
 from node.auth.kinds import ActionName
 from node.client.api import SLOW_TIMEOUT_SECONDS, ApiClient, ApiError, NotLoggedIn, RequestFailed
 from node.client.connection import ca_option, default_server, load_outbound_settings, open_client, pass_client
@@ -42,7 +43,8 @@ def read_password(prompt: str, *, from_stdin: bool, confirm: bool = False) -> st
     """Read one line from standard input, or ask for a password without showing it."""
     if not from_stdin:
         return _ask(prompt, "--password-stdin", hide_input=True, confirmation_prompt=confirm)
-    if password := sys.stdin.readline().rstrip("\r\n"):
+    line = decode(sys.stdin.buffer.readline(), "standard input")
+    if password := clean_secret(line):
         return password
     raise click.UsageError(f"expected the {prompt.lower()} on standard input")
 
@@ -128,7 +130,7 @@ def _new_login(server: str, name: str | None, ca: str | None) -> SavedLogin:
 
     new.name = name or new.name or new.host
     if ca:
-        new.ca = Path(ca).read_text()
+        new.ca = read_pem(ca)
     return new
 
 

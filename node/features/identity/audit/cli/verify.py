@@ -11,6 +11,7 @@ import msgspec
 
 from consensus.errors import DECODE_ERRORS
 from consensus.model.rules import SETTINGS_KIND
+from consensus.system.text import decode
 from node.client.api import NOT_READY, ApiClient, ApiError, ApiUnavailable
 from node.client.connection import pass_client
 from node.client.output import warn
@@ -220,6 +221,6 @@ def _exported_chain(lines: Iterable[bytes]) -> Iterator[AuditRecord]:
 
 def _decode(line: bytes, line_type: type[T], location: str) -> T:
     try:
-        return msgspec.json.decode(line, type=line_type)
+        return msgspec.json.decode(decode(line, location), type=line_type)
     except DECODE_ERRORS as error:
         raise click.ClickException(f"{location} is malformed: {error}") from error

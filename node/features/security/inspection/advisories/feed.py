@@ -1,5 +1,6 @@
 """The conversion of OSV records (https://ossf.github.io/osv-schema/), EPSS scores or the KEV catalog into a feed."""
 
+import codecs
 import gzip
 import json
 import re
@@ -77,7 +78,7 @@ def _split_zip(archive: zipfile.ZipFile) -> Iterator[bytes]:
 def _split_text(file: Any) -> Iterator[bytes]:
     """Split a JSON array, the KEV catalog, a single JSON record, or lines of JSON or CSV."""
     file.seek(0)
-    head = file.read(MAX_RECORD_BYTES).lstrip()
+    head = file.read(MAX_RECORD_BYTES).removeprefix(codecs.BOM_UTF8).lstrip()
     if head.startswith(b"["):
         return _split_array(head.decode("latin-1"), file)
 
@@ -93,7 +94,7 @@ def _split_text(file: Any) -> Iterator[bytes]:
 
 def _split_lines(file: Any) -> Iterator[bytes]:
     file.seek(0)
-    while line := file.readline(MAX_RECORD_BYTES):
+    while line := file.readline(MAX_RECORD_BYTES).removeprefix(codecs.BOM_UTF8):
         is_epss_header = line.startswith((b"#", b"cve,"))
         if line.strip() and not is_epss_header:
             yield line

@@ -71,7 +71,7 @@ def test_malformed_input_is_reported_with_its_line(spec: str, line: int, message
 
 
 def test_invalid_utf8_is_reported_with_its_line() -> None:
-    assert errors(b"kind: Quota\nname: \xff\n") == ("f.yaml:2: the file is not valid UTF-8",)
+    assert errors(b"kind: Quota\nname: \xff\n") == ("f.yaml: line 2 is not UTF-8 text: save it as UTF-8",)
 
 
 def test_too_many_documents_are_rejected(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -63,7 +63,7 @@ def api(
         body = dict(map(_split_field, strings)) | typed_fields
     if file:
         try:
-            body = msgspec.json.decode(decode(file.read(), file.name))
+            body = msgspec.json.decode(decode(file.read(), "--input"))
         except DECODE_ERRORS as error:
             raise click.BadParameter(str(error), param_hint="'--input'") from error
 

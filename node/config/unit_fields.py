@@ -5,6 +5,9 @@ document is read. Everything after that, including the log, has only numbers.
 
 In the spec of a resource, a duration must have a unit, so its name has none: the document's `deadline: 5m` is stored as
 `deadline_seconds: 300`. `parse_spec` and `format_spec` convert between the two forms.
+
+A field that holds a time also takes a date alone, which stands for the start of that day in UTC. Text that
+was copied from a file loses its byte order mark.
 """
 
 from __future__ import annotations
@@ -18,11 +21,13 @@ from typing import Any, NamedTuple, TypeVar
 import msgspec
 from msgspec import inspect
 
+from consensus.system.text import BYTE_ORDER_MARK
 from node.units import DURATION_PATTERN, SIZE_PATTERN, exact_duration, exact_size, parse_duration, parse_size
 
 T = TypeVar("T")
 
 _MAX_SHOWN_CHARACTERS = 50
+_DATE = re.compile("[0-9]{4}-[0-9]{2}-[0-9]{2}")
 _NUMBER_KEYWORDS = ("type", "minimum", "exclusiveMinimum", "maximum", "exclusiveMaximum", "multipleOf")
 type_info: Callable[[Any], inspect.Type] = cache(inspect.type_info)
 
@@ -167,6 +172,10 @@ def _convert_quantities(value: Any, expected: inspect.Type, convert: _Converter,
                 _convert_quantities(entry, variant.item_type, convert, f"{path}[{index}]")
                 for index, entry in enumerate(value)
             ]
+        elif isinstance(variant, inspect.DateTimeType) and isinstance(value, str) and _DATE.fullmatch(value):
+            value = f"{value}T00:00:00Z"
+        elif isinstance(variant, inspect.StrType) and isinstance(value, str):
+            value = value.removeprefix(BYTE_ORDER_MARK)
     return value
 
 

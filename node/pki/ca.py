@@ -97,8 +97,10 @@ class CertificateAuthority:
             certificate_pem = read_pem(directory / CA_CERTIFICATE)
             key_pem = read_pem(directory / CA_KEY)
             return cls.parse(certificate_pem.encode(), key_pem.encode(), directory)
-        except OSError as error:
+        except FileNotFoundError as error:
             raise CertificateAuthorityError(f"no CA in {directory}: {error}") from error
+        except OSError as error:
+            raise CertificateAuthorityError(f"cannot read the CA in {error.filename}: {error.strerror}") from error
 
     @classmethod
     def parse(cls, certificate_pem: bytes, key_pem: bytes, directory: Path = Path()) -> Self:

@@ -75,6 +75,11 @@ def schema_of(struct_type: type[msgspec.Struct]) -> dict[str, Any]:
     return {**schema, "$defs": definitions} if definitions else schema
 
 
+def secret_fields_of(schema: Mapping[str, Any]) -> tuple[str, ...]:
+    """Return the names of the fields of type `Secret` in the JSON Schema of a spec."""
+    return tuple(name for name, field_schema in schema["properties"].items() if field_schema.get("writeOnly"))
+
+
 @dataclass(frozen=True, slots=True)
 class Review:
     """A proposed change, to which a kind's `review` function adds warnings and notes.
@@ -201,7 +206,7 @@ class ResourceKind(Generic[S]):
     @cached_property
     def secret_fields(self) -> tuple[str, ...]:
         """The names of the fields of type `Secret`."""
-        return tuple(name for name, schema in self.schema["properties"].items() if schema.get("writeOnly"))
+        return secret_fields_of(self.schema)
 
     @cached_property
     def has_selector(self) -> bool:

@@ -61,9 +61,8 @@ class Wanted:
 class Pruning:
     """The resources to delete unless the request has them.
 
-    Without a project, those of a named owner are pruned everywhere, and those without an owner only if they belong to
-    no project. `lacks_owner` means that the request seems to have omitted the owner by mistake, so it must fail rather
-    than prune anything.
+    It has an owner, a project or both. Without a project, the owner's resources are pruned everywhere. `lacks_owner`
+    means that the request seems to have omitted the owner by mistake, so it must fail rather than prune anything.
     """
 
     owner: str
@@ -72,8 +71,7 @@ class Pruning:
 
     def selects(self, project: str, owner: str) -> bool:
         """Return whether a resource with this project and owner is pruned."""
-        is_everywhere = bool(self.owner) and not self.project
-        return owner == self.owner and (is_everywhere or project == self.project)
+        return owner == self.owner and self.project in ("", project)
 
 
 @dataclass(slots=True)

@@ -111,6 +111,8 @@ class ResourceService:
             if not request.project:
                 raise Forbidden(f"access denied: {caller.name} may prune only one project; name it with --project")
             caller.authorize(Action.GRANT, repositories_of(request.project))
+        if request.prune and not (request.owner or request.project):
+            raise InvalidRequest(Problem("pruning needs an owner or a project, which limit what it deletes", "owner"))
 
         cluster_version = await self._read(lambda txn: txn.cluster_version)
         wanted = await self._validate(request, path, cluster_version, caller)
@@ -511,8 +513,7 @@ class ResourceService:
 def _lacks_owner(request: ApplyRequest) -> bool:
     """Return whether the documents suggest that the request was meant to name an owner."""
     owners = {document.owner for document in request.resources}
-    if request.project:  # Every export of a project has documents with this owner.
-        owners.discard(MANUAL_OWNER)
+    owners.discard(MANUAL_OWNER)  # Every export of a project has documents with this owner.
     return bool(owners) and "" not in owners and not request.owner
 
 

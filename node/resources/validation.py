@@ -14,6 +14,7 @@ from consensus.model.globs import CLASS_ADVICE
 from consensus.model.project_limits import ADVISORY_REPOSITORY
 from consensus.model.projects import PROJECT_KIND, PROJECT_PATTERN, is_within, repositories_of
 from consensus.model.rules import QUOTA_KIND
+from consensus.system.text import ascii_pem, clean_secret, is_placeholder
 from node.config.unit_fields import parse_spec, spec_field_name, type_info
 from node.errors import InvalidRequest, NotFound, Problem
 from node.resources.kinds import SINGLETON_NAME, ResourceKind
@@ -26,6 +27,15 @@ K = TypeVar("K")
 
 _LOCATION = re.compile(r"(.*?)(?: - at `(?:key` in `)?\$\.?(.*)`)?", re.DOTALL)
 _FIELD_ERROR = re.compile(r"Object (contains unknown|missing required) field `(.*)`", re.DOTALL)
+_TYPE_ERROR = re.compile(r"Expected `([a-z |]+)`, got `([a-z]+)`")
+_ADVICE_BY_TYPE = {
+    "str": "write one value, in quotes if it has brackets, braces or a colon",
+    "int": "write a whole number, without quotes",
+    "float": "write a number, without quotes",
+    "bool": "write true or false, without quotes",
+    "array": "write a list, such as [a] or [a, b]",
+    "object": "write fields with their values, such as {name: value}",
+}
 
 
 def validate(
@@ -50,7 +60,7 @@ def validate(
     if kind.singleton and document.name != SINGLETON_NAME:
         raise InvalidRequest(Problem(f"a cluster has one {kind.name}, which must be named {SINGLETON_NAME}", "name"))
 
-    given_spec = document.spec
+    given_spec = _clean_text(document.spec, kind)
     if kind.singleton:
         given_spec = without_resets(given_spec, kind.effective_spec({}))
     if document.project:
@@ -91,6 +101,32 @@ def validate(
     canonical: dict[str, Any] = msgspec.json.decode(encoded)  # This turns tuples into lists, as in a stored spec.
     _check_version(canonical, type_info(kind.spec_type), cluster_version, "spec")
     return canonical
+
+
+def is_secret_reference(value: object) -> bool:
+    """Return whether a field's value has the form `{from_env: NAME}` or `{from_file: PATH}`."""
+    return isinstance(value, dict) and ("from_env" in value or "from_file" in value)
+
+
+def _clean_text(spec: dict[str, Any], kind: ResourceKind[Any]) -> dict[str, Any]:
+    """Remove what comes along with a secret or a CA from a file. Refuse a secret that has not been filled in."""
+    cleaned = dict(spec)
+    for name, value in spec.items():
+        is_secret = name in kind.secret_fields
+        if is_secret_reference(value):
+            rule = "only the CLI reads them; give the value" if is_secret else "this is not a secret field"
+            raise InvalidRequest(Problem(f"from_env and from_file are refused, because {rule}", f"spec.{name[:80]}"))
+        if not isinstance(value, str):
+            continue
+
+        if name == "ca_certificate":
+            cleaned[name] = ascii_pem(value) or value  # Text without any ASCII must be refused, and not dropped.
+        if is_secret:
+            cleaned[name] = clean_secret(value)
+        if is_secret and is_placeholder(cleaned[name]):
+            message = "the secret is only a placeholder, which nothing replaces; write {from_env: NAME} or the value"
+            raise InvalidRequest(Problem(message, f"spec.{name}"))
+    return cleaned
 
 
 def _written_fields(value: object, written: Any) -> Any:
@@ -201,6 +237,11 @@ def explain(error: msgspec.ValidationError, schema: Mapping[str, Any]) -> Proble
         message = unknown if match[1] == "contains unknown" else "this field is required"
         return Problem(message, f"{path}.{name}".lstrip("."))
 
+    if "datetime" in message:
+        return Problem("expected a date such as 2027-06-30, or a time such as 2027-06-30T12:00:00Z", path)
+    if match := _TYPE_ERROR.fullmatch(message):
+        expected, given = match.groups()
+        return Problem(f"expected {expected}, got {given}; {_type_advice(expected, given)}", path)
     if "matching regex" in message:
         return Problem(_expected_format(message, schema), path)
     if message.startswith("Invalid enum value"):
@@ -214,6 +255,16 @@ def explain(error: msgspec.ValidationError, schema: Mapping[str, Any]) -> Proble
     if first_word.istitle():  # The name of a kind, such as ReplicationRule, keeps its capitals.
         message = f"{message[0].lower()}{message[1:]}"
     return Problem(message[:300].replace("`", ""), path)
+
+
+def _type_advice(expected: str, given: str) -> str:
+    """Return what to write in place of a value of the wrong type. The arguments are msgspec's names of the types."""
+    if given == "null":
+        return "give a value, or leave the field out"
+    first_type, _, _ = expected.partition(" | ")
+    if first_type == "str" and given in ("int", "float", "bool"):
+        return "put the value in quotes"
+    return _ADVICE_BY_TYPE.get(first_type, "`meridian explain` describes the field")
 
 
 def _expected_format(message: str, schema: object) -> str:

@@ -82,7 +82,8 @@ class ApplyRequest(ApiRequest, frozen=True):
 
     Attributes:
         owner: The owner of the resources that do not name one.
-        prune: Whether to delete the resources that have the owner `owner` and are not in the request.
+        prune: Whether to delete the resources that have the owner `owner` and are not in the request. It needs
+            `owner` or `project`.
         dry_run: Whether to only report the changes.
         project: The project of the resources that do not name one. Nothing outside it is changed or pruned.
     """

@@ -150,7 +150,7 @@ def test_access_is_set_up_once_and_follows_auth(machine: Machine) -> None:
     password = machine.cluster.admin_password()
     assert machine.cluster.password_file.stat().st_mode & 0o777 == 0o600
     (machine.directory / "group.yaml").write_text("{kind: Group, name: devs, spec: {members: []}}")
-    assert machine.cli("apply", "-f", "group.yaml", "--prune") == "Group/devs created\n"
+    assert machine.cli("apply", "-f", "group.yaml", "--owner", "git", "--prune") == "Group/devs created\n"
     with machine.client(1) as client:
         push_image(client, "v1")
         assert client.get("/v2/_catalog").is_success

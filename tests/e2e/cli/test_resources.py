@@ -137,9 +137,9 @@ def test_prune_deletes_only_the_resources_of_its_owner(node: NodeProcess) -> Non
         )
     pruned = apply(node, rule("kept"), "--prune", "--owner", "a")
     assert pruned.stdout == "ReplicationRule/kept unchanged\nReplicationRule/old deleted\n"
-    changes = json.loads(apply(node, rule("new"), "--prune", "--json").stdout)["changes"]
-    assert [(each["name"], each["action"]) for each in changes] == [("new", "created"), ("unowned", "deleted")]
-    assert stored(node) == ["ReplicationRule/kept", "ReplicationRule/new", "ReplicationRule/other"]
+    changes = json.loads(apply(node, rule("new"), "--prune", "--owner", "b", "--json").stdout)["changes"]
+    assert [(each["name"], each["action"]) for each in changes] == [("new", "created"), ("other", "deleted")]
+    assert stored(node) == ["ReplicationRule/kept", "ReplicationRule/new", "ReplicationRule/unowned"]
 
 
 def test_edit_of_an_outdated_version_is_a_conflict(node: NodeProcess) -> None:

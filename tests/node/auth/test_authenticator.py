@@ -64,7 +64,8 @@ async def use_secrets(node: SecuredNode) -> tuple[list[str], list[httpx.Response
         responses.append(await node.refresh(f"{secret}x"))
     paths = ("/resources", "/events", "/users", "/tokens", "/robots/ci/keys", "/audit/chain")
     responses += [(await node.call(session, "GET", path)).raise_for_status() for path in paths]
-    responses.append(await node.call(session, "POST", "/apply", resources=[], prune=True, dry_run=True))
+    adopted = [{**resource, "owner": "git"} for resource in await node.admin.items("/resources")]
+    responses.append((await node.call(session, "POST", "/apply", resources=adopted, dry_run=True)).raise_for_status())
     parts = [each[-40:] for each in secrets] + [headers_of(alice)["authorization"][6:]]
     return [*parts, "too-short", "the-client-secret", pem.splitlines()[2]], responses
 

@@ -195,7 +195,7 @@ def test_missing_or_binary_file_is_rejected(file: Path) -> None:
     with pytest.raises(ConfigError, match="cannot be read: No such file"):
         load(file, {})
     file.write_bytes(b"\xff")
-    with pytest.raises(ConfigError, match="not valid TOML"):
+    with pytest.raises(ConfigError, match="line 1 is not UTF-8 text: save it as UTF-8"):
         load(file, {})
 
 

@@ -97,10 +97,10 @@ async def test_each_kind_reports_its_creation_and_deletion(repo: Repo) -> None:
     ]
     for resource, created, deleted in cases:
         assert await preview(repo.api, resource) == created, resource
-        assert (await repo.api.apply(resource))["impact"] is None
+        assert (await repo.api.apply(resource, owner="git"))["impact"] is None
         assert await preview(repo.api, resource) == [], resource
-        assert await preview(repo.api, prune=True) == deleted, resource
-        await repo.api.apply(prune=True)
+        assert await preview(repo.api, owner="git", prune=True) == deleted, resource
+        await repo.api.apply(owner="git", prune=True)
 
 
 async def test_copies_and_residency_in_several_regions(repo: Repo, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -143,9 +143,9 @@ async def test_admission_previews_leave_out_the_advisories(repo: Repo) -> None:
 
 async def test_new_quota_is_measured_as_the_state_machine_does(repo: Repo) -> None:
     await Repo(repo.api, "team/copy").images("v1")
-    await repo.api.apply(quota(max_tags=100))
+    await repo.api.apply(quota(max_tags=100), owner="git")
     (status,) = await repo.api.items("/quotas")
-    await repo.api.apply(prune=True)
+    await repo.api.apply(owner="git", prune=True)
     assert await preview(repo.api, quota(max_bytes=status["size_bytes"])) == [("restrict", 2)]
     assert await preview(repo.api, quota(max_bytes=status["size_bytes"] + 1)) == []
 
@@ -191,7 +191,7 @@ async def test_image_without_a_tag_counts(repo: Repo) -> None:
 async def test_ending_any_protection_from_retention_removes_images(repo: Repo) -> None:
     assert await preview(repo.api, policy(keep_last=1)) == [("remove", 3)]
     pin = document("Pin", "pin", {"repository": repo.name, "digest": (await repo.tags())["ci-1"], "expires": FUTURE})
-    await repo.api.apply(pin, policy("keep", keep_tags=["v1"]), rule("TagRule", immutable=["v2"]))
+    await repo.api.apply(pin, policy("keep", keep_tags=["v1"]), rule("TagRule", immutable=["v2"]), owner="git")
     assert await preview(repo.api, policy(keep_last=1)) == []
 
     await repo.api.apply(policy(keep_last=1))
@@ -202,8 +202,8 @@ async def test_ending_any_protection_from_retention_removes_images(repo: Repo) -
         "/resources/TagRule/rule",
     ):
         assert ("remove", 1) in await preview_deletion(repo.api, path)
-    assert ("remove", 3) in await preview(repo.api, policy(keep_last=1), prune=True)
-    await repo.api.apply(policy(keep_last=1), prune=True)
+    assert ("remove", 3) in await preview(repo.api, policy(keep_last=1), owner="git", prune=True)
+    await repo.api.apply(policy(keep_last=1), owner="git", prune=True)
     assert (await repo.run())["tags"] == 3
 
 
@@ -319,7 +319,7 @@ async def test_endless_query_is_interrupted_and_delays_no_change(repo: Repo, mon
     dry_run = asyncio.create_task(repo.api.apply(quota(max_tags=100), dry_run=True))
     try:
         assert await asyncio.to_thread(started.wait, 30)
-        await repo.api.apply(quota(max_tags=100))
+        await repo.api.apply(quota(max_tags=100), owner="git")
     finally:
         applied.set()
     assert "ran out of time" in (await dry_run)["impact"]["unchecked"][0]

@@ -95,9 +95,10 @@ async def test_pipeline_prunes_only_its_project_and_keeps_itself(node: SecuredNo
     assert await rules(node) == [("", "all"), ("pay-eu", "old"), ("pay", "new")]
 
 
-async def test_pruning_the_cluster_leaves_the_resources_of_projects(node: SecuredNode) -> None:
+async def test_pruning_a_project_needs_the_owner_if_all_documents_have_one(node: SecuredNode) -> None:
     await node.admin.apply(rule("releases", project="pay"))
-    await node.admin.apply(document("Project", "pay"), prune=True)
+    refused = await node.admin.try_apply(rule("other") | {"owner": "git"}, project="pay", prune=True)
+    assert (refused.status_code, refused.json()["errors"][0]["field"]) == (400, "owner")
     assert await rules(node) == [("pay", "releases")]
 
 

@@ -146,10 +146,10 @@ async def test_dry_run_creates_no_key(api: ManagedNode, data_dir: Path) -> None:
 
 
 async def test_key_cannot_be_listed_or_pruned(api: ManagedNode) -> None:
-    await api.apply(hook(token=SECRET))
+    await api.apply(hook(token=SECRET), owner="git")
     assert [each["kind"] for each in await api.items("/resources")] == ["Hook"]
     assert problems(await api.client.get("/resources/SecretKey"), 404)
-    assert await change(api, hook(), prune=True) == ("unchanged", [])
+    assert await change(api, hook(), owner="git", prune=True) == ("unchanged", [])
 
 
 async def test_secret_can_be_supplied_again_after_its_key_is_lost(api: ManagedNode, data_dir: Path) -> None:

@@ -140,12 +140,12 @@ async def test_version_is_a_condition_for_the_whole_request(api: ManagedNode) ->
 
 
 async def test_dry_run_reports_the_same_changes_but_makes_none(api: ManagedNode) -> None:
-    await api.apply(toy("changed"), toy("pruned"))
+    await api.apply(toy("changed"), toy("pruned"), owner="git")
     applied, documents = api.services.state.applied(), (toy("changed", 2), toy("new"))
-    preview = await api.apply(*documents, prune=True, dry_run=True)
+    preview = await api.apply(*documents, owner="git", prune=True, dry_run=True)
     assert (preview["dry_run"], api.services.state.applied()) == (True, applied)
     assert problems(await api.try_apply(toy("changed", version=0), dry_run=True), 409)
-    result = await api.apply(*documents, prune=True)
+    result = await api.apply(*documents, owner="git", prune=True)
     assert actions(result) == {"changed": "updated", "new": "created", "pruned": "deleted"}
     for change in result["changes"][:2]:
         del change["after"]["version"]
@@ -158,8 +158,7 @@ async def test_prune_deletes_only_the_resources_of_its_owner_in_any_kind(api: Ma
     assert actions(await api.apply(toy("red-1"), owner="red")) == {"red-1": "unchanged"}
     result = await api.apply(toy("red-1"), owner="red", prune=True)
     assert actions(result) == {"red-1": "unchanged", "red-2": "deleted", "rule": "deleted"}
-    assert actions(await api.apply(prune=True)) == {"unowned": "deleted"}
-    assert [*await sizes(api)] == ["blue", "red-1"]
+    assert [*await sizes(api)] == ["blue", "red-1", "unowned"]
 
 
 async def test_owner_stays_until_another_is_named(api: ManagedNode) -> None:
@@ -175,9 +174,9 @@ async def test_taking_over_a_resource_is_warned_about(api: ManagedNode) -> None:
     assert (await api.apply(toy("a", 7)))["warnings"] == ["Toy a belongs to the owner blue"]
 
 
-async def test_prune_without_an_owner_is_refused_if_all_documents_have_one(api: ManagedNode) -> None:
+async def test_prune_without_an_owner_or_a_project_is_refused(api: ManagedNode) -> None:
     await api.apply(toy("unowned"))
-    assert [*problems(await api.try_apply(toy("a", owner="red"), prune=True))] == ["owner"]
+    assert [*problems(await api.try_apply(toy("a"), prune=True))] == ["owner"]
     assert [*await sizes(api)] == ["unowned"]
 
 
@@ -197,9 +196,9 @@ def test_kind_with_a_secret_that_would_not_be_encrypted_is_refused(field_type: t
 
 async def test_count_of_a_kind_is_limited_after_pruning(api: ManagedNode) -> None:
     a, b, c = (document("Scarce", name) for name in "abc")
-    await api.apply(a, b)
+    await api.apply(a, b, owner="git")
     assert "at most 2" in problems(await api.try_apply(a, c))["resources[1].kind"]
-    await api.apply(a, c, prune=True)
+    await api.apply(a, c, owner="git", prune=True)
     assert [*await sizes(api)] == ["a", "c"]
 
 

@@ -1,136 +1,38 @@
-"""The commands `apply`, `get`, `edit`, `delete` and `export`, which manage resources of any kind."""
+"""The commands `get`, `edit`, `delete` and `export`, which manage resources of any kind."""
 
 from __future__ import annotations
 
-import difflib
 import re
 import tempfile
-import textwrap
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 import click
 import msgspec
-import yaml
 
-from consensus.model.projects import NO_PROJECT, PROJECT_KIND, qualified_name
+from consensus.model.projects import NO_PROJECT, PROJECT_KIND
 from consensus.model.rules import QUOTA_KIND
-from node.client.api import SLOW_TIMEOUT_SECONDS, ApiClient, ApiError
+from node.client.api import SLOW_TIMEOUT_SECONDS, ApiClient
 from node.client.connection import pass_client
 from node.client.options import yes_option
-from node.client.output import format_age, json_option, show_json, show_table, warn
-from node.client.previews import confirm_impact, dry_run_option, show_impact
+from node.client.output import format_age, json_option, show_json, show_table
+from node.client.previews import confirm_impact, dry_run_option
 from node.errors import NotFound
 from node.features.content.resources import api
-from node.features.content.resources.blocked_tags import BlockedTags, find_blocked_tags, show_blocked_tags
+from node.features.content.resources.apply import load_documents, send_documents
 from node.features.content.resources.documents import (
     InvalidDocuments,
-    SourceDocument,
     describe_values,
-    read_documents,
-    to_mapping,
 )
 from node.features.content.resources.options import project_option, resolve_name
+from node.features.content.resources.output import format_reference, show_result, to_yaml, without_metadata
 from node.features.content.resources.states import describe_state, read_with_states
 from node.resources.kinds import SINGLETON_NAME
 from node.resources.singletons import with_resets
 from node.resources.validation import find_kind
 from node.schemas.api import ApiRequest
-from node.schemas.resources import ApplyRequest, ApplyResult, ResourceChange, ResourceDocument
-
-_DIFF_COLORS = {"+": "green", "-": "red", "@": "cyan"}
-
-
-@click.command("apply")
-@click.option(
-    "--filename",
-    "-f",
-    "paths",
-    multiple=True,
-    required=True,
-    type=click.Path(exists=True, allow_dash=True, path_type=Path),
-    help="A YAML or JSON file, a directory, or - for standard input. Can be repeated.",
-)
-@dry_run_option
-@yes_option
-@click.option("--prune", is_flag=True, help="Delete the resources of this owner that are not in the input.")
-@click.option("--owner", metavar="NAME", default="", help="The owner of the documents that do not name one.")
-@project_option("The project of the documents that do not name one. Nothing outside it is changed or pruned.")
-@pass_client
-@json_option
-def apply(
-    client: ApiClient,
-    *,
-    paths: Sequence[Path],
-    dry_run: bool,
-    yes: bool,
-    prune: bool,
-    owner: str,
-    project: str,
-    as_json: bool,
-) -> None:
-    """Create or replace resources from files.
-
-    All documents take effect together, or none does. A directory stands for the *.yaml, *.yml and *.json files in it
-    and below it, except hidden ones. `meridian explain` describes the kinds, and has an example of each.
-
-    A document that has a `version` is applied only if the resource still has that version. A secret field that a
-    document omits keeps its value. Without --owner, --prune deletes only resources that have no owner. Those of a
-    project are then pruned only with --project.
-
-    --dry-run shows a diff, each spec with its defaults, and the images that the change would block, remove, copy or
-    expose. It also lists every tag that an AdmissionPolicy in the input would block if it were enforced. On a
-    terminal, the command asks before a change that blocks or removes images. Scripts are not asked, but they get the
-    same list on standard error if the input has an AdmissionPolicy.
-
-    \b
-    Example document:
-      kind: ReplicationRule
-      name: releases
-      spec: {repositories: ["team/**"], tags: ["v*"], regions: [eu, us]}
-
-    \b
-    Examples:
-      meridian apply -f rules.yaml --dry-run
-      meridian apply -f resources/ --owner platform --prune
-      meridian apply -f registry/ --project payments --prune
-      meridian export --server 127.0.0.1:5101 | meridian apply -f -
-    """
-    try:
-        documents = read_documents(paths)
-        if prune and not documents:  # The program that produces the input may have failed.
-            raise click.ClickException("the input has no documents, so --prune is refused; use `meridian delete`")
-        resources = tuple(document.resource for document in documents)
-        request = ApplyRequest(resources=resources, owner=owner, prune=prune, dry_run=dry_run, project=project)
-        result = _apply(client, request, documents, yes=yes)
-    except InvalidDocuments as error:
-        click.echo("\n".join(error.args), err=True)
-        raise click.ClickException("nothing was applied") from error
-
-    blocked = find_blocked_tags(client, result.changes) if dry_run else None
-    _show_result(result, blocked, as_json=as_json)
-
-
-def _apply(client: ApiClient, request: ApplyRequest, documents: Sequence[SourceDocument], *, yes: bool) -> ApplyResult:
-    """Send the request. Raises InvalidDocuments if the server reports errors in specific documents."""
-    if not documents:
-        return ApplyResult(dry_run=request.dry_run, changes=(), warnings=(), notes=())
-    client.timeout = SLOW_TIMEOUT_SECONDS
-    has_policy = any(resource.kind == "AdmissionPolicy" for resource in request.resources)
-    try:
-        if not request.dry_run:
-            confirm_impact(client, api.apply_resources, request, skip=yes, always_show=has_policy)
-        return client.call(api.apply_resources, request)
-    except ApiError as error:
-        lines = []
-        for problem in error.problems:
-            match = re.fullmatch(r"resources\[([0-9]+)\]\.?(.*)", problem.field, re.DOTALL)
-            if not match:
-                raise
-            position, field = match.groups()
-            lines.append(documents[int(position)].error(field, problem.message))
-        raise InvalidDocuments(*lines) from error
+from node.schemas.resources import ApplyRequest, ResourceDocument
 
 
 @click.command("get")
@@ -169,7 +71,7 @@ def get(client: ApiClient, kind: str | None, name: str | None, *, output: str, p
     if output == "json":
         show_json(documents if name is None else documents[0])
     elif output == "yaml":
-        click.echo(_to_yaml(document for document in documents if name or not document.read_only), nl=False)
+        click.echo(to_yaml(document for document in documents if name or not document.read_only), nl=False)
     else:
         _show_documents(documents)
 
@@ -196,7 +98,7 @@ def edit(client: ApiClient, *, kind: str, name: str | None, project: str, yes: b
     kind, project, name = _split_reference(kind, name, project)
     summary = _find_kind(client, kind)
     current = _editable_document(client, summary, project, name)
-    original = _to_yaml([msgspec.structs.replace(current, updated="", updated_by="")]).encode()
+    original = to_yaml([msgspec.structs.replace(current, updated="", updated_by="")]).encode()
     with tempfile.NamedTemporaryFile(prefix="meridian-edit-", suffix=".yaml", delete=False) as file:
         file.write(original)
 
@@ -225,25 +127,25 @@ def _editable_document(client: ApiClient, kind: api.KindSummary, project: str, n
         document = client.call(api.get_resource, api.ResourceQuery(kind=kind.name, name=name, project=project))
 
     if document.read_only:
-        raise click.ClickException(f"only an administrator can change {_reference(document)}")
+        raise click.ClickException(f"only an administrator can change {format_reference(document)}")
     return document
 
 
 def _apply_edit(client: ApiClient, kind: api.KindSummary, current: ResourceDocument, path: Path, *, yes: bool) -> None:
     """Apply the edited file, provided that the resource still has the version of `current`."""
-    documents = read_documents([path])
-    resources = [_without_metadata(document.resource) for document in documents]
-    if resources in ([], [_without_metadata(current)]):
-        click.echo(f"{_reference(current)} unchanged")
+    documents = load_documents(client, [path])
+    resources = [without_metadata(document.resource) for document in documents]
+    if resources in ([], [without_metadata(current)]):
+        click.echo(f"{format_reference(current)} unchanged")
         return
-    if list(map(_reference, resources)) != [_reference(current)]:
+    if list(map(format_reference, resources)) != [format_reference(current)]:
         raise click.ClickException("an edit cannot add a document, or change the kind, the project or the name")
 
     edited = msgspec.structs.replace(resources[0], version=current.version)
     if kind.singleton:  # The editor showed every field, so the user has deleted those that are missing.
         edited = msgspec.structs.replace(edited, spec=with_resets(current.spec, edited.spec))
-    result = _apply(client, ApplyRequest(resources=(edited,)), documents, yes=yes)
-    _show_result(result, as_json=False)
+    result = send_documents(client, ApplyRequest(resources=(edited,)), documents, yes=yes)
+    show_result(result, as_json=False)
 
 
 @click.command("delete")
@@ -283,7 +185,7 @@ def delete(
     client.timeout = SLOW_TIMEOUT_SECONDS
     deletion = api.ResourceDeletion(kind=kind, name=name, project=project, version=version, dry_run=dry_run)
     confirm_impact(client, api.delete_resource, deletion, skip=yes or dry_run)
-    _show_result(client.call(api.delete_resource, deletion), as_json=as_json)
+    show_result(client.call(api.delete_resource, deletion), as_json=as_json)
 
 
 @click.command("export")
@@ -314,11 +216,11 @@ def export(client: ApiClient, kinds: Sequence[str], output: str, project: str) -
         client.call(api.get_resource, api.ResourceQuery(kind=PROJECT_KIND, name=project))
 
     found = {(resource.kind, resource.project, resource.name): resource for resource in resources}
-    documents = [_without_metadata(found[key]) for key in sorted(found) if not found[key].read_only]
+    documents = [without_metadata(found[key]) for key in sorted(found) if not found[key].read_only]
     if output == "json":
         show_json(documents)
     else:
-        click.echo(_to_yaml(documents), nl=False)
+        click.echo(to_yaml(documents), nl=False)
 
 
 def _split_reference(kind: str, name: str | None, project: str) -> tuple[str, str, str | None]:
@@ -343,15 +245,11 @@ def _find_kind(client: ApiClient, text: str) -> api.KindSummary:
         raise click.ClickException(str(error)) from error
 
 
-def _reference(resource: ResourceChange | ResourceDocument) -> str:
-    return f"{resource.kind}/{qualified_name(resource.project, resource.name)}"
-
-
 def _show_kinds(kinds: Sequence[api.KindSummary], output: str) -> None:
     if output == "json":
         show_json(kinds)
     elif output == "yaml":
-        click.echo(_to_yaml(kinds), nl=False)
+        click.echo(to_yaml(kinds), nl=False)
     else:
         rows = [{"kind": kind.name, "description": _first_sentence(kind.schema)} for kind in kinds]
         show_table(["kind", "description"], rows)
@@ -371,47 +269,6 @@ def _show_documents(documents: Sequence[ResourceDocument]) -> None:
     if any(document.state for document in documents):
         columns.append("state")
     show_table(columns, rows)
-
-
-def _show_result(result: ApplyResult, blocked: BlockedTags | None = None, *, as_json: bool) -> None:
-    if as_json:
-        admission = {"admission": blocked} if blocked else {}
-        show_json(msgspec.structs.asdict(result) | admission)
-    else:
-        for change in result.changes:
-            click.echo(f"{_reference(change)} {change.action}{' (dry run)' if result.dry_run else ''}")
-            if result.dry_run:
-                _show_diff(change)
-        has_changes = any(change.action != "unchanged" for change in result.changes)
-        if has_changes:
-            show_impact(result.impact)
-        if blocked:
-            show_blocked_tags(blocked)
-        for note in result.notes:
-            click.echo(f"note: {note}")
-    for warning in result.warnings:
-        warn(warning)
-
-
-def _show_diff(change: ResourceChange) -> None:
-    old = _to_yaml([_without_metadata(change.before)]) if change.before else ""
-    new = _to_yaml([_without_metadata(change.after)]) if change.after else ""
-    name = _reference(change)
-    for line in difflib.unified_diff(old.splitlines(), new.splitlines(), f"current/{name}", f"new/{name}", lineterm=""):
-        click.secho(line, fg=_DIFF_COLORS.get(line[0]))  # click removes the colors unless it writes to a terminal.
-    for secret in change.changed_secrets:
-        click.echo(f"secret spec.{secret} changes (its value is not shown)")
-    if change.effective_spec and change.action != "unchanged":
-        click.echo("effective spec, with defaults:")
-        click.echo(textwrap.indent(change.effective_yaml(), "  "), nl=False)
-
-
-def _without_metadata(document: ResourceDocument) -> ResourceDocument:
-    return msgspec.structs.replace(document, version=None, updated="", updated_by="")
-
-
-def _to_yaml(documents: Iterable[msgspec.Struct]) -> str:
-    return yaml.safe_dump_all(map(to_mapping, documents), sort_keys=False, width=120)
 
 
 def _first_sentence(schema: dict[str, Any]) -> str:

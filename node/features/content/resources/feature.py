@@ -26,7 +26,8 @@ def _server_parts() -> ServerParts:
 
 FEATURE = Feature(
     commands=(
-        CliCommand("apply", f"{__package__}.cli:apply", "Create or replace resources from files.", "Resources"),
+        CliCommand("apply", f"{__package__}.apply:apply", "Create or replace resources from files.", "Resources"),
+        CliCommand("diff", f"{__package__}.diff:diff", "Show how the cluster differs from files.", "Resources"),
         CliCommand(
             "get",
             f"{__package__}.cli:get",

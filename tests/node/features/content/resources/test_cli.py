@@ -11,7 +11,7 @@ from tests.support.scripted_server import server as server
 @pytest.mark.parametrize("content", ["", "\n# only a comment\n", "null\n", "[]"])
 def test_empty_input_changes_nothing_and_cannot_prune(server: ScriptedServer, content: str) -> None:
     assert server.run("apply -f -", content).exit_code == 0
-    refused = server.run("apply -f - --prune", content)
+    refused = server.run("apply -f - --owner git --prune", content)
     assert (refused.exit_code, server.requests) == (1, [])
     assert "--prune is refused" in refused.stderr
 

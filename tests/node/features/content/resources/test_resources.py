@@ -70,9 +70,9 @@ async def test_pages_have_no_gaps_or_repeats_across_kinds(api: ManagedNode, subt
 
 
 async def test_cursor_survives_the_deletion_of_its_resource(api: ManagedNode) -> None:
-    await api.apply(*(document("Toy", name) for name in "bcde"))
+    await api.apply(*(document("Toy", name) for name in "bcde"), owner="git")
     cursor = (await api.get("/resources", limit=2))["next"]
-    await api.apply(*(document("Toy", name) for name in "adef"), prune=True)
+    await api.apply(*(document("Toy", name) for name in "adef"), owner="git", prune=True)
     assert [each["name"] for each in await api.items("/resources", after=cursor)] == ["d", "e", "f"]
 
 

@@ -19,7 +19,7 @@ pytestmark = pytest.mark.e2e
 
 PASSWORD = "a new and long password"
 DISABLED = {"disabled": True}
-PRUNING = {"resources": [document("User", "alice", DISABLED), document("User", "bob")], "prune": True}
+PRUNING = {"resources": [document("User", "alice", DISABLED), document("User", "bob")], "owner": "git", "prune": True}
 
 
 @contextmanager
@@ -65,6 +65,7 @@ async def test_an_administrator_revokes_a_user_who_keeps_creating_tokens(
 ) -> None:
     await secured.admin.apply(document("User", "bob"))
     alice = await secured.user("alice")
+    await secured.admin.apply(document("User", "alice"), owner="git")
     tokens = [await new_token(secured, alice, "first")]
 
     async def create_token() -> None:

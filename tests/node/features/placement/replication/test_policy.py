@@ -104,14 +104,14 @@ async def test_residency_rule_warns_about_images_that_become_unpullable(cluster:
         both = residency("hr/**", "us"), residency("tools", "eu", "us", name="tools")
         assert await dry_run_warnings(eu, *both) == [no_region_for("tools"), in_us, everywhere]
         assert policy_of(eu) == ReplicationPolicy()
-        assert (await apply(eu, residency("hr/**", "us")))["warnings"] == [in_us]
+        assert (await apply(eu, residency("hr/**", "us"), owner="git"))["warnings"] == [in_us]
         # Only a region that is newly denied causes a warning, but the earlier rule counts towards "every region".
         assert await dry_run_warnings(eu, residency("hr/a", "us", name="again")) == []
         assert await dry_run_warnings(eu, residency("hr/a", "eu", name="last")) == [
             no_region_for("hr/a"),
             "images become unpullable in every region: 2 tags in hr/a",
         ]
-        assert (await apply(eu, prune=True))["warnings"] == []
+        assert (await apply(eu, owner="git", prune=True))["warnings"] == []
         assert policy_of(eu) == ReplicationPolicy()
 
 

@@ -46,7 +46,8 @@ async def test_only_null_resets_a_setting(tmp_path: Path) -> None:
             assert "history.rollback_window" in response.text
         assert "unknown field" in (await node.try_apply(document(**spec, histroy=None))).text
 
-        pruned = await node.apply({"kind": "User", "name": "ada", "spec": {}}, prune=True)
+        await node.apply(document(**spec), owner="git")
+        pruned = await node.apply({"kind": "User", "name": "ada", "spec": {}}, owner="git", prune=True)
         assert "is not pruned" in pruned["warnings"][0]
         assert (await node.get(PATH))["spec"] == spec
 

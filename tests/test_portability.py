@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import mmap
 import os
 import ssl
 from pathlib import Path
@@ -14,6 +15,8 @@ from consensus.system import linux
 from consensus.system.coalesce import Coalescer
 from consensus.system.tls import verifying_context
 from deploy.select_requirements import select_requirements
+from node.registry.integrity.table import SETS, CopyState, CopyTable
+from node.storage.empty_uploads import EmptyUploads
 
 LOCK = """\
 old==1 ; python_full_version < '3.12' \\
@@ -84,3 +87,25 @@ async def test_shared_call_that_fails_after_a_caller_has_left_logs_nothing(caplo
     with pytest.raises(ConnectionError):
         await staying
     assert not caplog.records
+
+
+def test_no_search_reaches_the_end_of_a_mapping(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """In Python 3.11.2, which Debian 12 has, such a search reads the next page, and the process can crash."""
+
+    class Mapping(mmap.mmap):
+        def find(self, wanted: bytes, start: int, end: int | None = None) -> int:
+            assert end is not None
+            assert end < len(self)
+            return super().find(wanted, start, end)
+
+    monkeypatch.setattr(mmap, "mmap", Mapping)
+    table = CopyTable(tmp_path / "copies", "salt")
+    key_of_last_set = (SETS - 1).to_bytes(8)
+    assert table.get(key_of_last_set) is CopyState.UNKNOWN
+    table.put(key_of_last_set, CopyState.INTACT, 60)
+    assert table.get(key_of_last_set) is CopyState.INTACT
+
+    uploads = EmptyUploads(tmp_path / "uploads.table")
+    assert uploads.add("a" * 36, "sha256")
+    assert uploads.lock("b" * 36) is None
+    uploads.close()

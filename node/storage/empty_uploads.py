@@ -120,7 +120,7 @@ class EmptyUploads:
         """
         memory = self._map()
         key = upload_id.encode()
-        position = memory.find(key, 0) if memory else -1
+        position = memory.find(key, 0, _ENTRIES_BYTES) if memory else -1
         if memory is None or position < 0:
             return None
 

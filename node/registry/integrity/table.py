@@ -57,11 +57,13 @@ class CopyTable:
     def get(self, key: bytes) -> CopyState:
         """Return the state of a copy, which is UNKNOWN once its entry has expired."""
         start = _set_offset(key)
-        offset = self._memory.find(key, start, start + _SET_BYTES)
+        # In Python 3.11.2, `mmap.find` reads one byte past its range, which crashes the process in the last set.
+        slots = self._memory[start : start + _SET_BYTES]
+        offset = slots.find(key)
         if offset < 0 or offset % _SLOT.size:
             return CopyState.UNKNOWN
-        found, expires_at, state = _SLOT.unpack_from(self._memory, offset)
-        is_valid = found == key and clock.monotonic() < expires_at and state < len(_STATES)
+        _, expires_at, state = _SLOT.unpack_from(slots, offset)
+        is_valid = clock.monotonic() < expires_at and state < len(_STATES)
         return _STATES[int(state)] if is_valid else CopyState.UNKNOWN
 
     def put(self, key: bytes, state: CopyState, seconds: float = 0.0) -> None:

@@ -26,6 +26,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from urllib.parse import urljoin, urlsplit
 from weakref import WeakValueDictionary
 
+from cachetools import TTLCache
+
 from consensus.system import clock
 from node import network
 from node.config.addresses import is_loopback, parse_ip
@@ -66,7 +68,8 @@ _PROJECT_PROXY_REFUSAL = f"{_PROJECT_REFUSAL}, or the name to outbound.allowed_h
 _DOCTOR_ADVICE = "An administrator can run `meridian doctor` for the reason"
 _CA_FILE_FAILURE = f"[outbound] ca_file: cannot load the file. {_DOCTOR_ADVICE}"  # Clients must not see its path.
 _lookup_threads = WeakValueDictionary[str, ThreadPoolExecutor]()  # By project.
-_lookups: dict[tuple[str, str], tuple[float, list[str]]] = {}  # The expiry and the addresses, by project and name.
+# The addresses, by project and name.
+_lookups = TTLCache[tuple[str, str], list[str]](MAX_CACHED_LOOKUPS, LOOKUP_CACHE_SECONDS, clock.monotonic)
 _is_proxied = ContextVar("is_proxied", default=False)  # The sockets of this task's request lead to the proxy.
 
 
@@ -263,8 +266,8 @@ class Outbound:
             return [str(literal)]
 
         key = (self._project, host)
-        expires_at, addresses = _lookups.get(key, (0.0, []))
-        if clock.monotonic() < expires_at:
+        addresses = _lookups.get(key)
+        if addresses is not None:
             return addresses
 
         try:
@@ -273,10 +276,7 @@ class Outbound:
         except OSError:
             results = []
         addresses = sorted((result["host"] for result in results), key=lambda address: ":" in address)
-
-        if len(_lookups) >= MAX_CACHED_LOOKUPS:
-            _lookups.clear()
-        _lookups[key] = (clock.monotonic() + LOOKUP_CACHE_SECONDS, addresses)
+        _lookups[key] = addresses
         return addresses
 
     def _open_socket(self, address_info: tuple[Any, ...]) -> socket.socket:

@@ -13,6 +13,7 @@ from functools import cached_property
 from typing import NamedTuple
 
 import msgspec
+from cachetools import FIFOCache
 
 from consensus.model import globs
 from consensus.model.projects import NO_PROJECT, can_match_project, repositories_of, split_name
@@ -297,14 +298,12 @@ class Permissions:
         self._subjects = subjects
         self._possible_subjects = subjects.union(possible_groups) if possible_groups else subjects
         self._public = public
-        self._cache: dict[tuple[Action, str], bool] = {}
+        self._cache = FIFOCache[tuple[Action, str], bool](MAX_CACHED_DECISIONS)
 
     def allows(self, action: Action, target: str) -> bool:
         """Return the result of `decide`, from a cache if possible."""
         allowed = self._cache.get((action, target))
         if allowed is None:
-            if len(self._cache) >= MAX_CACHED_DECISIONS:
-                self._cache.clear()
             allowed = self._cache[action, target] = self.decide(action, target).allowed
         return allowed
 

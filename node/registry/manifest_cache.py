@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import OrderedDict
+from cachetools import LRUCache
 
 from consensus.model.names import Digest
 
@@ -14,23 +14,17 @@ class ManifestCache:
     """An LRU cache that holds at most `limit_bytes`."""
 
     def __init__(self, limit_bytes: int) -> None:
-        self._limit_bytes = limit_bytes
-        self._contents: OrderedDict[Digest, bytes] = OrderedDict()
-        self._bytes = 0
+        self._contents = LRUCache[Digest, bytes](limit_bytes, _entry_bytes)
 
     def get(self, digest: Digest) -> bytes | None:
         """Return the manifest's content, or None if it is not cached."""
-        content = self._contents.get(digest)
-        if content is not None:
-            self._contents.move_to_end(digest)
-        return content
+        return self._contents.get(digest)
 
     def put(self, digest: Digest, content: bytes) -> None:
         """Cache a manifest and evict the least recently used ones as needed. Large manifests are not cached."""
-        if digest in self._contents or len(content) + _ENTRY_OVERHEAD_BYTES > self._limit_bytes // _MAX_ENTRY_DIVISOR:
-            return
-        self._contents[digest] = content
-        self._bytes += len(content) + _ENTRY_OVERHEAD_BYTES
-        while self._bytes > self._limit_bytes:
-            _, evicted = self._contents.popitem(last=False)
-            self._bytes -= len(evicted) + _ENTRY_OVERHEAD_BYTES
+        if _entry_bytes(content) <= self._contents.maxsize // _MAX_ENTRY_DIVISOR:
+            self._contents[digest] = content
+
+
+def _entry_bytes(content: bytes) -> int:
+    return len(content) + _ENTRY_OVERHEAD_BYTES

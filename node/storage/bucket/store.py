@@ -14,13 +14,14 @@ data object at once.
 from __future__ import annotations
 
 import asyncio
-from collections import OrderedDict
 from collections.abc import AsyncIterator, Collection, Coroutine, Iterable, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, TypeVar
+
+from cachetools import TTLCache
 
 from consensus.model.names import Digest, StoreId
 from consensus.system import clock, entropy
@@ -64,7 +65,6 @@ class _CachedLink:
     """The lookup of a blob's link, which may still be running, and the URL that was signed for it, if any."""
 
     lookup: Future[Link]
-    expires_at: float
     url: str = ""
 
 
@@ -96,7 +96,7 @@ class BucketStore(NodeStore):
         self._part_budget = PartMemoryBudget(client.settings.part_bytes)
         self._read_ahead_budget = ReadAheadBudget()
         self.listing = BucketListing(client, directory / SCRATCH_DIRECTORY / LISTING_FILE)
-        self._link_cache: OrderedDict[Digest, _CachedLink] = OrderedDict()
+        self._link_cache = TTLCache[Digest, _CachedLink](LINK_CACHE_SIZE, LINK_CACHE_SECONDS, clock.monotonic)
 
     @property
     def store_id(self) -> StoreId:
@@ -382,18 +382,15 @@ class BucketStore(NodeStore):
     async def _look_up(self, digest: Digest) -> _CachedLink:
         """Return a lookup that has found the blob. Callers share it for LINK_CACHE_SECONDS from its start."""
         cached = self._link_cache.get(digest)
-        if cached and cached.expires_at > clock.monotonic():
+        if cached:
             if not cached.lookup.done():
                 with suppress(BlobNotFound):  # The blob may have been stored since that lookup started.
                     await threads.wait_for_result(cached.lookup)
             if cached.lookup.exception() is None:
                 return cached
 
-        cached = _CachedLink(self.client.submit(self._newest_link(digest)), clock.monotonic() + LINK_CACHE_SECONDS)
+        cached = _CachedLink(self.client.submit(self._newest_link(digest)))
         self._link_cache[digest] = cached
-        self._link_cache.move_to_end(digest)
-        if len(self._link_cache) > LINK_CACHE_SIZE:
-            self._link_cache.popitem(last=False)
         await threads.wait_for_result(cached.lookup)
         return cached
 

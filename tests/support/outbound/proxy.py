@@ -105,7 +105,7 @@ def direct_network(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     for name in ("HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY"):
         monkeypatch.delenv(name, raising=False)
         monkeypatch.delenv(name.lower(), raising=False)
-    monkeypatch.setattr(outbound, "_lookups", {})
+    outbound._lookups.clear()
     network.configure(OutboundConfig())
     yield
     network.configure(OutboundConfig())

@@ -19,6 +19,7 @@ from urllib.parse import urlencode
 from weakref import WeakValueDictionary
 
 import msgspec
+from cachetools import LRUCache
 
 from consensus.errors import DECODE_ERRORS
 from consensus.system import clock
@@ -130,8 +131,8 @@ class RegistrySession:
         self._http = http
         self._headers = {"User-Agent": f"meridian/{RELEASE}", "Accept-Encoding": "identity", **headers}
         self._challenge: dict[str, str] | None = None  # The parameters of the last challenge, and its "scheme".
-        self._authorizations: dict[str, _Authorization] = {}  # By scope.
-        self._demanded_scopes: dict[str, str] = {}  # The scope that the registry has demanded instead of each one.
+        self._authorizations = LRUCache[str, _Authorization](MAX_TOKENS)  # By scope.
+        self._demanded_scopes = LRUCache[str, str](MAX_TOKENS)  # The scope that the registry has demanded instead.
         self._locks = WeakValueDictionary[str, asyncio.Lock]()
 
     @asynccontextmanager
@@ -279,8 +280,6 @@ class RegistrySession:
         if authorization and response.status == 401 and self._read_challenge(response):
             response.release()
             if demanded := _challenges(response).get("bearer", {}).get("scope"):
-                if len(self._demanded_scopes) >= MAX_TOKENS:
-                    self._demanded_scopes.clear()
                 self._demanded_scopes[scope] = demanded
             authorization = await self._authorize(scope, authorization)
             response = await self._send(method, url, _with_authorization(headers, authorization), body)
@@ -352,8 +351,6 @@ class RegistrySession:
         async with asyncio.timeout(2 * self.spec.timeout_seconds), self._locks.setdefault(scope, asyncio.Lock()):
             known = self._authorizations.get(scope)
             if known is None or known.header == rejected or clock.monotonic() > known.expires_at:
-                if len(self._authorizations) >= MAX_TOKENS:
-                    self._authorizations.clear()
                 known = await self._log_in(self._challenge, scope)
                 self._authorizations[scope] = known
         return known.header

@@ -12,6 +12,7 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
+from cachetools import FIFOCache
 from msgspec.structs import replace
 
 from consensus.model.names import Digest, Reference, RepositoryName, Tag
@@ -79,7 +80,7 @@ class UpstreamCache(UpstreamAccess):
         self._replicator = context.replicator
         self._uploads = UploadTails(context.launch.config.data / "uploads", context.blobs)
         self._prefetches = UploadTails(context.launch.config.data / "upload-mirrors", context.blobs)
-        self._fresh_until: dict[_Key, float] = {}
+        self._fresh_until = FIFOCache[_Key, float](MAX_FRESH)
         self._calls: dict[_Key, asyncio.Task[JobReply]] = {}
         self._unreachable_until: dict[str, float] = {}
 
@@ -281,9 +282,6 @@ class UpstreamCache(UpstreamAccess):
         self._fresh_until.pop(key, None)
         if seconds and key.request.type in ("manifest", "attachments"):
             self._fresh_until[key] = clock.monotonic() + seconds
-        if len(self._fresh_until) > MAX_FRESH:
-            oldest = next(iter(self._fresh_until))
-            del self._fresh_until[oldest]
 
     async def _poll(self, route: UpstreamRoute, request: JobRequest) -> JobReply:
         members = self._state.read_blocking(lambda txn: route.members(txn, request.repository))

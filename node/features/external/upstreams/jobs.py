@@ -10,12 +10,12 @@ import logging
 from bisect import bisect_right
 from collections import deque
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple
 
 import msgspec
+from cachetools import FIFOCache
 
 from consensus.errors import ConsensusError, InvalidManifest, LogBusy
 from consensus.model.names import Digest, RepositoryName, parse_reference
@@ -88,12 +88,11 @@ class UpstreamJobs:
     def __init__(self, services: Services) -> None:
         self._services = services
         self._running: dict[_Key, _Job] = {}
-        self._finished: dict[_Key, _Job] = {}
-        self._finished_size = 0
+        self._finished = FIFOCache[_Key, _Job](MAX_FINISHED, _size)
         # A response that has served the bytes of a download needs its result, even if the job has been repeated since.
         self._recent_downloads = deque[_Job](maxlen=MAX_RUNNING)
         # The jobs that failed because of a blob. A client that already has the manifest may retry only that blob.
-        self._incomplete: dict[tuple[str, str], set[JobRequest]] = {}
+        self._incomplete = FIFOCache[tuple[str, str], set[JobRequest]](MAX_RUNNING)
         self._transfers: dict[tuple[str, bytes], UpstreamTransfers] = {}
 
     @ipc_call()
@@ -189,8 +188,6 @@ class UpstreamJobs:
             job.fresh_until = job.started_at + await self._perform(job, route, request)
         except _BlobFailed as error:
             job.failure = error.failure
-            if len(self._incomplete) >= MAX_RUNNING:
-                self._incomplete.clear()
             self._incomplete.setdefault((request.repository, error.digest), set()).add(request)
         except _ERRORS as error:
             job.failure = _describe(route, request, error)
@@ -252,16 +249,8 @@ class UpstreamJobs:
         del self._running[key]
         if key.type == "blob":
             self._recent_downloads.append(job)
-        self._forget(key)
+        self._finished.pop(key, None)
         self._finished[key] = job
-        self._finished_size += _size(job)
-        while self._finished_size > MAX_FINISHED and len(self._finished) > 1:
-            oldest = next(iter(self._finished))
-            self._forget(oldest)
-
-    def _forget(self, key: _Key) -> None:
-        with suppress(KeyError):
-            self._finished_size -= _size(self._finished.pop(key))
 
     async def _close_unused(self, routes: list[UpstreamRoute]) -> None:
         running_routes = [job.route for job in self._running.values()]
@@ -308,7 +297,7 @@ def _key(route: UpstreamRoute, request: JobRequest) -> _Key:
 
 
 def _size(job: _Job) -> int:
-    return 10 + len(job.tags)
+    return min(10 + len(job.tags), MAX_FINISHED)  # The largest job must fit, because its caller polls for it.
 
 
 def _status_for(error: RemoteError) -> int:

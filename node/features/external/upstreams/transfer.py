@@ -15,6 +15,7 @@ from functools import partial
 from weakref import WeakValueDictionary
 
 import msgspec
+from cachetools import FIFOCache
 
 from consensus.errors import DECODE_ERRORS, InvalidManifest
 from consensus.model.manifest import parse_manifest
@@ -81,7 +82,7 @@ class UpstreamTransfers:
         self._client: RegistryClient | None = None
         self._slots = FairQueue(MAX_DOWNLOADS)
         self._downloads = WeakValueDictionary[Digest, _Download]()
-        self._delivered: dict[Digest, RepositoryName] = {}  # The repository into which each blob was downloaded.
+        self._delivered = FIFOCache[Digest, RepositoryName](MAX_DELIVERED)  # The repository that each blob went into.
         self._quota_locks = WeakValueDictionary[str, asyncio.Lock]()
 
     async def client(self) -> RegistryClient:
@@ -233,9 +234,6 @@ class UpstreamTransfers:
         detail = f"from upstream {self.route.name}"
         self.services.audit(AuditType.BLOB_PUSHED, ACTOR, "", repository.value, digest=str(digest), detail=detail)
         self._delivered[digest] = repository
-        if len(self._delivered) > MAX_DELIVERED:
-            oldest = next(iter(self._delivered))
-            del self._delivered[oldest]
 
 
 class _ImageFetch:

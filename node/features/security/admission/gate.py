@@ -16,6 +16,7 @@ from typing import NamedTuple
 from weakref import WeakValueDictionary
 
 from consensus.errors import LogError
+from consensus.model.caches import make_room
 from consensus.model.names import Digest, RepositoryName
 from consensus.model.projects import project_of
 from consensus.proposer import Proposer
@@ -178,9 +179,7 @@ class AdmissionGate:
             verdict = verdict._replace(expires_ms=min(verdict.expires_ms, retry_ms))
             await self._request_jobs(verdict.missing[:MAX_REQUESTED_JOBS])
 
-        if len(self._verdicts) >= MAX_CACHED:
-            oldest = next(iter(self._verdicts))
-            del self._verdicts[oldest]
+        make_room(self._verdicts, MAX_CACHED, lambda cached_key, _: cached_key.project)
         self._verdicts[key] = _CachedVerdict(version, verdict)
         return verdict
 

@@ -171,3 +171,20 @@ async def test_maintainer_previews_only_the_project_and_has_no_expressions(tmp_p
             resource = in_project(project, "AdmissionPolicy", **costly)
             assert (await node.call(lead, "POST", "/apply", resources=[resource])).is_client_error
         assert compile_expression.cache_info() == compilations
+
+
+async def test_project_evicts_only_its_own_verdicts(node: ScanningNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    decided = []
+    decide = gate.decide
+    monkeypatch.setattr(gate, "MAX_CACHED", 4)
+    monkeypatch.setattr(gate, "decide", lambda *arguments: decided.append(arguments[1].value) or decide(*arguments))
+    blocked = {"repositories": ["**"], "blocked_digests": [f"sha256:{'0' * 64}"]}
+    await node.api.apply(document("AdmissionPolicy", "all", blocked))
+    crowd = [f"team/app-{number}" for number in range(8)]
+    await node.push("other/plain", python_image(six="1.0"), "v1")
+    for repository in crowd:
+        await node.push(repository, IMAGE, "v1")
+
+    for repository in ("other/plain", *crowd, "other/plain"):
+        assert not await node.refusal(repository, "v1")
+    assert decided == ["other/plain", *crowd]

@@ -50,6 +50,8 @@ class TagDetails(TagSummary, frozen=True, kw_only=True):
     scan: ScanState
     findings: dict[Severity, int]
     signature: SignatureState
+    suppressed: int = 0
+    stale_advisories: tuple[str, ...] = ()
     pulls: int | None
     last_pull: Time | None
     missing_members: tuple[str, ...]

@@ -52,6 +52,8 @@ class ImageVerdict(Schema, frozen=True):
         scan: "not_applicable" for a chart, a model or a build cache. Otherwise, unless this is "complete", the image
             may have findings that `findings` does not count.
         findings: The number of findings by severity, without zeros and without suppressed findings.
+        suppressed: The number of findings that an exception or a VEX statement suppresses.
+        stale_advisories: The age of the advisories behind the findings and the verdict, where it is above the limit.
         signature: "verified" if a signer that a policy trusts has signed the image, and "attested" if such a signer
             made only an attestation. "unverified" if one is merely attached. "unknown" if there are too many to read.
     """
@@ -63,6 +65,8 @@ class ImageVerdict(Schema, frozen=True):
     scan: ScanState
     findings: dict[Severity, int]
     signature: SignatureState
+    suppressed: int = 0
+    stale_advisories: tuple[str, ...] = ()
 
     @property
     def is_admitted(self) -> bool:
@@ -138,12 +142,16 @@ def _summarize(reader: ManifestReader, digest: Digest, criteria: Criteria, verdi
     signature: SignatureState = "unknown"
     scan: ScanState = "failed"
     findings = {}
+    suppressed = 0
+    stale_advisories: tuple[str, ...] = ()
     with suppress(TooLarge):
         signature = _signature_state(reader, digest, criteria)
     with suppress(TooLarge):
         report = ReportBuilder(reader, digest, criteria.settings, criteria.now_ms).build()
         scan = scan_state(report)
         findings = {severity: count for severity, count in report.counts.items() if count}
+        suppressed = len(report.suppressed)
+        stale_advisories = tuple(gap.detail for gap in report.gaps if gap.reason == "stale_feed")
 
     return ImageVerdict(
         digest=str(digest),
@@ -153,6 +161,8 @@ def _summarize(reader: ManifestReader, digest: Digest, criteria: Criteria, verdi
         scan=scan,
         findings=findings,
         signature=signature,
+        suppressed=suppressed,
+        stale_advisories=stale_advisories,
     )
 
 

@@ -50,6 +50,10 @@ def list_tags(client: ApiClient, repository: str, brief: bool, as_json: bool) ->
     else:
         show_table(["tag", "digest", "size", "updated", "updated by"], [_brief_row(tag) for tag in found])
 
+    if not as_json:
+        for age in sorted({age for tag in details for age in tag.stale_advisories}):
+            warn(age)
+
     missing = sorted({member for tag in details for member in tag.missing_members})
     if missing and not as_json:
         warn(f"recent pulls are missing for members that did not respond: {', '.join(missing)}")
@@ -60,18 +64,22 @@ def _brief_row(tag: catalog.TagSummary) -> dict[str, object]:
     return row_of(tag, tag=tag.name, size=format_size(tag.size_bytes), updated=updated)
 
 
-def format_findings(counts: Mapping[Severity, int], scan: ScanState) -> str:
-    """Summarize the findings of an image. The result is "none" only if the scan is complete."""
+def format_findings(counts: Mapping[Severity, int], scan: ScanState, suppressed: int) -> str:
+    """Summarize the findings of an image. The result is "none" only if the scan is complete and has found nothing."""
     findings = _format_counts(counts)
-    if not findings:
+    if not findings and not suppressed:
         return {"complete": "none", "incomplete": "unknown", "failed": "scan failed"}.get(scan, scan.replace("_", " "))
-    return findings if scan == "complete" else f"{findings} (incomplete)"
+
+    notes = [f"{suppressed} suppressed"] if suppressed else []
+    if scan != "complete":
+        notes.append("incomplete")
+    return f"{findings or 0} ({', '.join(notes)})" if notes else findings
 
 
 def _detail_cells(tag: tags.TagDetails) -> dict[str, object]:
     verdict = tag.verdict.replace("_", " ")
     most_severe = dict(islice(tag.findings.items(), 1))
-    findings = format_findings(most_severe, tag.scan)
+    findings = format_findings(most_severe, tag.scan, tag.suppressed)
     if tag.admitted_until:
         verdict += f", ends {format_age(tag.admitted_until)}"
     return {"digest": short_digest(tag.digest), "verdict": verdict, "findings": findings}

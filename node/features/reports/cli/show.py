@@ -94,9 +94,11 @@ def _fields(report: ImageReport) -> Iterator[tuple[str, str]]:
 
     security = report.security
     yield "signed", _SIGNATURES[security.signature]
-    yield "vulnerabilities", format_findings(security.findings, security.scan)
+    yield "vulnerabilities", format_findings(security.findings, security.scan, security.suppressed)
     yield "admitted", _VERDICTS[security.verdict]
     yield "reason", security.reason
+    for age in security.stale_advisories:
+        yield "warning", age
     yield "grace period ends", format_age(security.admitted_until)
 
 

@@ -59,7 +59,7 @@ async def test_tag_list_follows_scans_policies_and_time(
     await node.push("team/app", python_image(six="1.0"), "new")
     assert await column(node, "verdict") == {"bad": "blocked", "good": "admitted", "new": "pending"}
     assert await column(node, "scan") == {"bad": "complete", "good": "complete", "new": "not_scanned"}
-    assert "blocked 1 critical attested" in " ".join((await terminal.run("tag list team/app")).split())
+    assert "blocked 1 critical (1 suppressed) attested" in " ".join((await terminal.run("tag list team/app")).split())
 
     await node.api.apply(document("AdmissionPolicy", "safe", {"vulnerabilities": {"grace_period": "25s"}, **TEAM}))
     async with node.controllers():
@@ -70,6 +70,26 @@ async def test_tag_list_follows_scans_policies_and_time(
 
     monkeypatch.setattr("node.features.reports.verdicts.PAGE_SECONDS", -1)
     assert [len(page) for page in await node.api.pages(TAGS)] == [1, 1, 1]
+
+
+async def test_summaries_count_suppressed_findings_and_give_the_age_of_stale_advisories(
+    terminal: Terminal, node: ScanningNode
+) -> None:
+    exception = {
+        "vulnerabilities": ["CVE-2024-1", "CVE-2024-2"],
+        "owner": "shop",
+        "reason": "unused",
+        "expires": "2099-01-01",
+        **TEAM,
+    }
+    await node.api.apply(document("VulnerabilityException", "jinja", exception))
+    async with node.controllers():
+        await set_up_shop(node)
+    assert "admitted 0 (3 suppressed) " in " ".join((await terminal.run("tag list team/app")).split())
+
+    await node.api.change_settings(scan={"max_advisory_age": "1h"})
+    for command in ("tag list team/app", "image show team/app:bad", "image check team/app:bad"):
+        assert "PyPI are stale: they are 24 h old, and the limit is 1 h" in await terminal.run(command)
 
 
 async def test_brief_tag_list_has_whole_digests_and_no_verdicts(terminal: Terminal, node: ScanningNode) -> None:

@@ -79,6 +79,7 @@ nav:
           - how-to/set-up-single-sign-on.md
       - Configure:
           - how-to/manage-resources.md
+          - how-to/keep-configuration-in-git.md
           - how-to/grant-access.md
           - how-to/set-a-replication-policy.md
           - how-to/set-quotas.md

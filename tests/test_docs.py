@@ -30,7 +30,7 @@ from node.errors import InvalidRequest
 from node.features.content.history.events import EventRecord
 from node.features.loaded import KINDS, OPERATIONS
 from node.management.operation import PREFIX
-from node.resources.validation import validate
+from node.resources.validation import is_secret_reference, validate
 from node.schemas.resources import ResourceDocument
 
 ROOT = Path(__file__).parent.parent
@@ -78,7 +78,12 @@ def _resource_examples(markdown: str) -> Iterator[object]:
 def _resource_error(example: object) -> str | None:
     """Return the reason why a cluster would reject a resource document, or None if it is valid."""
     try:
-        validate(msgspec.convert(example, ResourceDocument), {kind.name: kind for kind in KINDS}, MAX_CLUSTER_VERSION)
+        document = msgspec.convert(example, ResourceDocument)
+        kinds = {kind.name: kind for kind in KINDS}
+        for field in kinds[document.kind].secret_fields if document.kind in kinds else ():
+            if is_secret_reference(document.spec.get(field)):  # The CLI replaces it.
+                document.spec[field] = "the value of the secret"
+        validate(document, kinds, MAX_CLUSTER_VERSION)
     except (msgspec.ValidationError, InvalidRequest) as error:
         return str(error)
     return None

@@ -105,7 +105,7 @@ async def verify_password(credential: Credential | None, password: str) -> bool:
     """Return whether the password is correct. Without a credential this takes equally long, and returns False."""
     from argon2.exceptions import VerificationError
 
-    if credential is None:
+    if credential is None or not credential.hash:  # A backup without secrets restores passwords without hashes.
         await new_password(password, creator="")
         return False
     with suppress(VerificationError):

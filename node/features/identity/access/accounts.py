@@ -81,7 +81,7 @@ async def list_users(services: Services, query: UsersQuery) -> Page[UserSummary]
             provider=account.provider,
             groups=state.grants(account).groups,
             disabled=bool(account.spec.get("disabled")),
-            has_password=account.credential("password") is not None,
+            has_password=any(login.type == "password" and login.hash for login in account.credentials.values()),
             password_set_by=next(reversed(password_creators(account)), ""),
             tokens=sum(credential.type == "key" for credential in account.credentials.values()),
         )

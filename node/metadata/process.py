@@ -47,7 +47,7 @@ from node.metadata.stored_state import LAST_CONFIRMED_FILE
 from node.runtime import event_loop, malloc
 from node.runtime.alarm import Alarm, raise_alarm, read_alarm, set_damage_alarm
 from node.runtime.faults import FaultFile
-from node.runtime.identity import IdentityError, NodeIdentity
+from node.runtime.identity import LOG_CREATED_FILE, IdentityError, NodeIdentity
 from node.runtime.launch import ProcessSpec
 from node.runtime.service import unless_stopped
 from node.schemas.leases import lease_report
@@ -55,7 +55,6 @@ from node.telemetry import metrics
 from node.telemetry.heartbeat import start_heartbeat
 from node.telemetry.logs import configure_logging
 
-LOG_CREATED_FILE = "log-created"  # Exists in the data directory once a standalone node has had a log.
 METRICS_INTERVAL_SECONDS = 1.0
 WATCH_SECONDS = 1.0  # The interval between checks for an alarm, for damage and for a new certificate.
 

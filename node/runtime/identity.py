@@ -29,6 +29,7 @@ RESTORE_DIRECTORY = "restoring"  # Exists in the data directory until a backup h
 ADOPT_STORE_FILE = "adopt-store"  # Lets the node take over its blob store from another cluster, once.
 STORE_REFUSAL_FILE = "store-refusal"  # Holds the reason while the node refuses its blob store.
 CONVERTED_FILE = "converted"  # Has the log index of a converted member, until that creates or joins a cluster.
+LOG_CREATED_FILE = "log-created"  # Exists in the data directory once a standalone node has had a log.
 IDENTITY_FILE = "identity"
 
 _METADATA_SUBDIRECTORIES = ("wal", "state")

@@ -91,8 +91,10 @@ def check_advisories(status: AdvisoryStatus) -> Iterator[Finding]:
 
 
 def check_states(kind: str, states: Sequence[Mapping[str, Any]]) -> Iterator[Finding]:
-    """Report the resources of a kind whose state has an error. One that belongs to a project is only a warning."""
+    """Report the errors and the `warnings` in the states of a kind. An error in a project is only a warning."""
     for state in states:
+        for warning in state.get("warnings", ()):
+            yield Finding("warning", "jobs", f"{kind} {state['name']}: {warning['problem']}", warning["fix"])
         if not state.get("error") or state.get("state") == "paused":
             continue
         project = state.get("project", "")

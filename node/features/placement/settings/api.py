@@ -36,7 +36,6 @@ class MemberSettings(Schema, frozen=True):
             "audit.otlp_endpoint": config.audit.otlp_endpoint,
             "outbound.allowed_networks": sorted(config.outbound.allowed_networks),
             "outbound.allowed_networks_for_projects": sorted(config.outbound.allowed_networks_for_projects),
-            "storage.backup_destinations": sorted(config.storage.backup_destinations),
         }
         hashes = {key: hashlib.sha256(msgspec.json.encode(value)).hexdigest() for key, value in leader_keys.items()}
         return cls(config.node.name, config.node.region, hashes)

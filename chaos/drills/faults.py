@@ -19,6 +19,7 @@ from chaos.drills.spec import ClusterNotReady, DrillAborted
 from chaos.drills.targets import Outage, Target, run_command, run_meridian
 from chaos.harness.node import KILL_ON_PARENT_EXIT, NodeNotReady, NodeProcess
 from chaos.harness.ports import free_ports
+from consensus.system import entropy
 from consensus.system.clock import monotonic
 from node.config.addresses import split_address
 from node.config.loader import load
@@ -178,7 +179,10 @@ async def _prepare_restore(target: Target, region: str, prober: Prober, undo: As
     config_file, prefix = target.node_of(region)
     config = load(config_file, {})
     meridian = partial(run_meridian, prefix=prefix)
-    await meridian("backup", "create", directory / "backup", "--config", config_file)
+    passphrase_file = directory / "passphrase"
+    passphrase_file.write_text(entropy.token_bytes(32).hex())
+    backup = (directory / "backup", f"--passphrase-file={passphrase_file}")
+    await meridian("backup", "create", *backup, "--config", config_file)
 
     host, _ = split_address(config.listen.address)
     settings = {"node.region": region, "node.gateways": 1, "auth.mode": config.auth.mode}
@@ -195,7 +199,7 @@ async def _prepare_restore(target: Target, region: str, prober: Prober, undo: As
         for client in prober.clients:
             undo.callback(client.pin, None)
             client.pin(Route(f"http://{node.address}", "restored"))
-        await meridian("backup", "restore", directory / "backup", "--config", node.config_file)
+        await meridian("backup", "restore", *backup, "--config", node.config_file)
         node.start()
         try:
             await node.wait_ready()

@@ -130,8 +130,8 @@ def _backup_ignores_residency() -> None:
 
     authorize = BackupSource.authorize
 
-    async def authorize_own_region(source: BackupSource, _: str, *arguments: Any) -> Any:
-        return await authorize(source, source.config.node.region, *arguments)
+    async def authorize_own_region(source: BackupSource, _: object, *arguments: Any) -> Any:
+        return await authorize(source, [source.config.node.region], *arguments)
 
     BackupSource.authorize = authorize_own_region  # type: ignore[method-assign,assignment]
 

@@ -52,7 +52,7 @@ class SystemCluster:
 
     @property
     def backups(self) -> Path:
-        """The destination of the backups."""
+        """The parent of the backups' destinations."""
         return self.directory / "backups"
 
     @property
@@ -126,7 +126,9 @@ def _member_settings(cluster: SystemCluster, member: str, s3: SeaweedSetup) -> S
         "outbound.allowed_networks": [cluster.host],
         "outbound.allowed_networks_for_projects": [cluster.host],
         "registry.max_staleness_seconds": scenario.MAX_STALE_SECONDS,
-        "storage.backup_destinations": [str(cluster.backups)],
+        "storage.backup_destinations": [
+            str(cluster.backups / name) for name in (scenario.REGULAR_BACKUPS, scenario.DENIED_BACKUPS)
+        ],
         "limits.upload_idle_seconds": 60,
         "limits.manifest_cache_bytes": 256 * 1024,
         "audit.max_bytes": 1024**2,

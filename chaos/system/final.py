@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import subprocess
 import sys
 from dataclasses import dataclass
@@ -24,6 +25,7 @@ from chaos.system.monitor import check_log_line
 from chaos.system.recorder import PATIENCE_SECONDS, Stalled, eventually
 from chaos.system.scenario import APP, CACHE, MEMBERS, PRODUCTION, VAULT
 from chaos.system.validation import Replay, webhook_cursors
+from node.features.operations.backup.archive import open_archive
 
 _BACKUP_LOCK_SECONDS = 600  # A backup waits this long for the lock of a leader that was killed while pruning.
 _STORED_REPOSITORIES = tuple(repository for repository in scenario.REPOSITORIES if repository != CACHE)
@@ -33,19 +35,20 @@ async def take_last_backup(cluster: SystemCluster, client: SystemClient) -> int:
     """Make the schedule take a complete backup while the clients are running, and return its log index."""
     await eventually("the events", client.read_events)
     acknowledged_index = client.recorder.history.events[-1].index
-    schedule = scenario.backup_schedule(str(cluster.backups), interval_seconds=86400)
+    schedule = scenario.backup_schedule(cluster.backups, interval_seconds=86400)
     await client.manage("/apply", {"resources": [schedule]})
     stored = await client.manage(f"/resources/BackupSchedule/{schedule['name']}")
 
     async def new_status() -> scenario.Json | None:
-        (status,) = (await client.manage("/backup-schedules"))["schedules"]
+        statuses = (await client.manage("/backup-schedules"))["schedules"]
+        (status,) = (status for status in statuses if status["name"] == schedule["name"])
         return status if status["version"] == stored["version"] else None
 
     status = await eventually("the last backup", new_status, PATIENCE_SECONDS + _BACKUP_LOCK_SECONDS)
     if status["error"]:
         raise Stalled(f"the last backup failed: {status['error']}")
-    description = (cluster.backups / "backups" / status["backup"]).read_text().splitlines()[0]
-    index: int = json.loads(description)["index"]
+    async with open_archive(schedule["spec"]["destination"], scenario.BACKUP_PASSPHRASE) as archive:
+        index = (await archive.manifest(status["backup"])).index
     if index < acknowledged_index:
         client.recorder.report(Finding("restore", status["backup"], f"it lacks log entry {acknowledged_index}"))
     return index
@@ -126,10 +129,11 @@ async def check_restore(cluster: SystemCluster, client: SystemClient, log_index:
     """Restore the newest backup to a new node, and compare that node with the model's state at `log_index`."""
     settings = {**cluster.access_settings, "node.region": "eu", "node.gateways": 1}
     node = NodeProcess(cluster.directory / "restored", settings, prefix=KILL_ON_PARENT_EXIT)
-    command = [sys.executable, "-m", "node.cli", "backup", "restore", str(cluster.backups)]
-    command += ["--config", str(node.config_file), "--allow-missing"]  # Residency keeps the blobs of VAULT out.
+    command = [sys.executable, "-m", "node.cli", "backup", "restore", str(cluster.backups / scenario.REGULAR_BACKUPS)]
+    command += ["--config", str(node.config_file), "--allow-missing"]  # The schedule leaves the blobs of VAULT out.
+    environment = {**os.environ, "MERIDIAN_PASSPHRASE": scenario.BACKUP_PASSPHRASE}
     result = await asyncio.to_thread(
-        subprocess.run, command, capture_output=True, text=True, check=False, timeout=PATIENCE_SECONDS
+        subprocess.run, command, env=environment, capture_output=True, text=True, check=False, timeout=PATIENCE_SECONDS
     )
     if result.returncode:
         raise Stalled(f"the restore failed: {result.stdout}{result.stderr}")

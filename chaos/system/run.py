@@ -170,7 +170,9 @@ class _Run:
         rules = scenario.lifecycle_rules(self._workload.signer.public_key, durable=self._is_durable)
         await self._client.manage("/apply", {"resources": [*rules, *scenario.integrations(external_url)]})
         await self._workload.prepare()
-        await self._client.manage("/apply", {"resources": [scenario.backup_schedule(str(self._cluster.backups))]})
+        backups = self._cluster.backups
+        schedules = [scenario.backup_schedule(backups), scenario.denied_backup_schedule(backups)]
+        await self._client.manage("/apply", {"resources": schedules})
         self._recorder.note("the clients are running")
 
     async def _create_accounts(self) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Any
 
 Json = dict[str, Any]
@@ -11,6 +12,9 @@ BUCKET_MEMBERS = ("us-1", "us-2")  # These share a bucket. The others store thei
 LONG_LIVED_MEMBERS = ("eu-1", "us-1")  # No fault restarts their processes, so a leak in them accumulates.
 USUAL_LEADER = "eu-1"
 DENIED_REGION = "ap"  # The residency rule of VAULT denies it, and the backups count as stored in it.
+REGULAR_BACKUPS = "regular"  # The name of a schedule, and of its directory.
+DENIED_BACKUPS = "denied"
+BACKUP_PASSPHRASE = "the passphrase of a test run"  # noqa: S105
 
 # Each project has a robot of the same name. GUEST is a robot whose access to BASE is granted and revoked.
 PROJECTS = ("shop", "tools", "vault", "batch")
@@ -106,7 +110,16 @@ def integrations(url: str) -> list[Json]:
     ]
 
 
-def backup_schedule(destination: str, interval_seconds: int = 60) -> Json:
-    """Return the backup schedule. Any change to it starts a backup."""
-    spec = {"destination": destination, "interval": f"{interval_seconds}s", "keep": 2, "region": DENIED_REGION}
-    return resource("BackupSchedule", "regular", **spec)
+def backup_schedule(backups: Path, interval_seconds: int = 60) -> Json:
+    """Return the schedule whose backups must succeed. Any change to it starts a backup."""
+    spec = {"interval": f"{interval_seconds}s", "passphrase": BACKUP_PASSPHRASE, "except_repositories": [VAULT]}
+    return _schedule(backups, REGULAR_BACKUPS, spec)
+
+
+def denied_backup_schedule(backups: Path) -> Json:
+    """Return a schedule from which only the residency rule keeps VAULT. Its files are named after their blobs."""
+    return _schedule(backups, DENIED_BACKUPS, {"interval": "60s", "without_secrets": True})
+
+
+def _schedule(backups: Path, name: str, spec: Json) -> Json:
+    return resource("BackupSchedule", name, destination=str(backups / name), keep=2, region=DENIED_REGION, **spec)

@@ -1,4 +1,4 @@
-# Scheduled backups. The leader writes them to one bucket, and modules/region/templates/monitor.py reports the results.
+# Scheduled backups. A member writes them to one bucket, and modules/region/templates/monitor.py reports the results.
 
 locals {
   has_backups       = var.backups != null

@@ -136,7 +136,7 @@ def test_backup_to_a_cloud_is_verified(cluster: ProcessCluster, services: Servic
     with cluster[region].client() as client:
         push_image(client, "backed-up")
     destination = backup_url(buckets.with_new_prefix(services[region].settings))
-    command(cluster[region], "backup", "create", destination)
+    command(cluster[region], "backup", "create", destination, "--without-secrets")
     command(cluster[region], "backup", "verify", destination)
 
 

@@ -132,7 +132,7 @@ def test_dashboards_have_data_and_alerts_follow_the_cluster(tmp_path: Path) -> N
                 "name": "prod",
                 "spec": {"repositories": ["prod/**"], "copies": 2, "wait_on_push": True},
             },
-            {"kind": "BackupSchedule", "name": "daily", "spec": {"destination": backups}},
+            {"kind": "BackupSchedule", "name": "daily", "spec": {"destination": backups, "passphrase": "secret"}},
         )
 
         def load() -> None:

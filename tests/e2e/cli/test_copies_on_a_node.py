@@ -63,7 +63,7 @@ def test_restore_of_one_repository(node: NodeProcess, client: httpx.Client, tmp_
     untagged = digest_of(push_image(client, "untagged"))
     client.delete("/v2/team/app/manifests/untagged").raise_for_status()
     push_image(client, "v1", "team/other")
-    report_of(node, "backup", "create", tmp_path / "backups")
+    report_of(node, "backup", "create", tmp_path / "backups", "--without-secrets")
 
     for name in (f"app/manifests/{deleted}", f"app/manifests/{untagged}", "other/manifests/v1"):
         client.delete(f"/v2/team/{name}").raise_for_status()

@@ -303,7 +303,9 @@ def test_forced_removal_and_restore_keep_accounts_and_revoke_tokens(tmp_path: Pa
         accounts = create_user(eu, "alice", "writer"), create_robot(eu, "ci", "writer")
         issued = [request_token(client, each) for each in accounts]
         checkpoint = call(eu, "POST", "/audit/checkpoints")
-        succeeds(eu.directory, "backup", "create", str(tmp_path / "backup"))
+        (tmp_path / "passphrase").write_text("secret")
+        backup = (str(tmp_path / "backup"), f"--passphrase-file={tmp_path / 'passphrase'}")
+        succeeds(eu.directory, "backup", "create", *backup)
 
         ap.kill()
         assert call(us, "POST", "/cluster/members/ap/removal", force=True)["removed"]
@@ -313,7 +315,7 @@ def test_forced_removal_and_restore_keep_accounts_and_revoke_tokens(tmp_path: Pa
         assert [status_at(us, log_in(client, each)) for each in accounts] == [200, 200]
 
     with running_node(tmp_path / "new", gateways=1, settings=RBAC, start=False) as node, node.client() as client:
-        succeeds(node.directory, "backup", "restore", str(tmp_path / "backup"))
+        succeeds(node.directory, "backup", "restore", *backup)
         node.start_and_wait()
         assert [status_at(node, log_in(client, each), LAYER) for each in accounts] == [200, 200]
         assert [status_at(node, each) for each in (*map(bearer, issued), {})] == [401] * 3

@@ -19,7 +19,7 @@ from chaos.harness.node import NodeProcess
 from consensus.system import entropy
 from tests.support.cli import meridian
 from tests.support.content import MIB, noise
-from tests.support.nodes import blobs_at, exit_reason, running_cluster, running_node, set_policy
+from tests.support.nodes import blobs_at, running_cluster, running_node, set_policy
 from tests.support.oci_client import push_image, push_layers
 from tests.support.runbooks import runbook
 from tests.support.storage.buckets import BUCKET, node_settings, settings
@@ -106,6 +106,34 @@ def test_back_up_under_load_destroy_every_node_and_restore(tmp_path: Path) -> No
         assert f"{damaged.relative_to(destination)}: the content fails authentication" in report
 
 
+@pytest.mark.timeout(300)
+def test_scheduled_backup_is_whole_or_fails_whichever_member_leads(tmp_path: Path) -> None:
+    shared = str(tmp_path / "backups")
+    allowed = {name: {"storage.backup_destinations": [shared]} for name in ("eu", "us", "ap")}
+    with running_cluster(tmp_path, "eu", "us", "ap", gateways=1, relayed=(), settings=allowed) as cluster:
+        eu = cluster["eu"]
+
+        def run_schedule(**fields: object) -> dict[str, object]:
+            spec = {"destination": shared, "passphrase": "secret", **fields}
+            eu.apply({"kind": "BackupSchedule", "name": "daily", "spec": spec})
+            version = eu.api("/resources/BackupSchedule/daily").json()["version"]
+            eventually(lambda: _schedules(eu)["daily"]["version"] == version)
+            return _schedules(eu)["daily"]
+
+        set_policy(eu, residency=[{"repositories": ["team/app"], "denied_regions": ["eu", "ap"]}])
+        with cluster["us"].client() as client:
+            push_image(client, "v1")
+        _run(eu, "admin", "move-leader", "eu")
+
+        whole = run_schedule(region="vault")
+        assert (whole["error"], whole["member"], whole["denied_images"]) == ("", "us", 0)
+        assert "lacks 1 images (team/app:v1)" in str(run_schedule()["error"])
+        eventually(lambda: 'backup_last_run_failed{schedule="daily"} 1' in eu.admin("/metrics").text)
+        assert "team/app:v1" in _run(eu, "doctor", code=1).stdout
+        scoped = run_schedule(except_repositories=["team/**"])
+        assert (scoped["error"], scoped["excluded_images"]) == ("", 1)
+
+
 @pytest.mark.slow
 def test_encrypted_backup_in_s3_and_a_restore_to_s3(tmp_path: Path, s3_server: SeaweedServer) -> None:
     run, layer = entropy.token_bytes(4).hex(), noise(11 * MIB)
@@ -122,25 +150,26 @@ def test_encrypted_backup_in_s3_and_a_restore_to_s3(tmp_path: Path, s3_server: S
         with cluster["ap"].client() as client:
             push_layers(client, "large", b"{}", layer)
             push_image(client, "v1", "only/ap")
-        denied = _run(cluster["eu"], "backup", "create", *target, "--region", "ap")
+        denied = _run(cluster["eu"], "backup", "create", *target, "--region", "ap", code=1)
         assert "denied by a residency rule: team/app:large" in denied.stdout
         assert "the backup lacks 2 images" in denied.stderr
-        partial = json.loads(_run(cluster["us"], "backup", "create", *target, "--json").stdout)
-        assert (partial["denied_images"], partial["copied_bytes"]) == (["only/ap:v1"], len(layer) + 2)
+        scoped = _run(cluster["us"], "backup", "create", *target, "--except-repository=only/*", "--json")
+        partial = json.loads(scoped.stdout)
+        assert (partial["excluded_images"], partial["copied_bytes"]) == (["only/ap:v1"], len(layer) + 2)
         assert json.loads(_run(cluster["ap"], "backup", "create", *target, "--json").stdout)["complete"]
         assert not blobs_at(cluster["eu"])
 
         cluster["ap"].kill()
         set_policy(cluster["us"])
-        incomplete = _run(cluster["eu"], "backup", "create", str(tmp_path / "directory"), code=1)
+        incomplete = _run(cluster["eu"], "backup", "create", str(tmp_path / "directory"), "--without-secrets", code=1)
         assert "unavailable: only/ap:v1" in incomplete.stdout
 
     in_bucket = {**node_settings(settings(s3_server, f"{run}/store/")), "node.region": "ap"}
     with running_node(tmp_path / "new", gateways=1, settings=in_bucket, start=False) as node:
         assert "is encrypted" in _run(node, "backup", "restore", url, code=1).stderr
-        node.start()
-        assert "has not finished" in exit_reason(node)
-        _run(node, "backup", "verify", *target)
+        assert not (node.data_dir / "restoring").exists()
+        report = _run(node, "backup", "verify", *target, code=1).stdout
+        assert (report.count("is incomplete"), "damaged or missing files: 0" in report) == (1, True)
         _run(node, "backup", "restore", *target)
         node.start_and_wait()
         _assert_pulls(node, ["large"])

@@ -99,7 +99,7 @@ def test_cluster_is_recovered_and_then_restored_into_a_waiting_node(cluster: Pro
     eu, us, ap = cluster.nodes.values()
     create(cluster, "eu")
     push_tag(us, "v1")
-    succeeds(us.directory, "backup", "create", str(tmp_path / "backups"))
+    succeeds(us.directory, "backup", "create", str(tmp_path / "backups"), "--without-secrets")
     eventually(lambda: list(us.data_dir.glob("keys/*")))
 
     cluster.kill(cluster.nodes)

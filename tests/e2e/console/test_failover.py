@@ -92,7 +92,8 @@ def test_start_page_reports_a_region_that_is_down(page: Page, tmp_path: Path) ->
         log_in(page, create_user(cluster["eu"], "ada", "auditor"))
         expect(heading(page)).to_have_text("All 3 regions respond")
 
-        cluster["eu"].apply({"kind": "BackupSchedule", "name": "daily", "spec": {"destination": "/nowhere"}})
+        schedule = {"destination": "/nowhere", "without_secrets": True}
+        cluster["eu"].apply({"kind": "BackupSchedule", "name": "daily", "spec": schedule})
         page.reload()
         expect(page.locator("#problems")).to_contain_text("Error: backup schedule daily does not work")
         expect(page.locator("#problems")).not_to_contain_text("not checked completely")

@@ -163,7 +163,8 @@ def test_standalone_node_serves_what_is_intact_and_names_the_cure(tmp_path: Path
         assert node.admin("/readyz").status_code == 200
 
         destination = tmp_path / "backups"
-        backup = meridian("backup", "create", str(destination), f"--config={node.config_file}", cwd=node.directory)
+        options = (f"--config={node.config_file}", "--without-secrets")
+        backup = meridian("backup", "create", str(destination), *options, cwd=node.directory)
         assert (backup.returncode, "does not match its digest" in backup.stderr) == (1, True)
         assert not [*destination.glob("backups/*"), *destination.glob("states/*")]
 

@@ -46,7 +46,8 @@ def assert_stored_times_are_right(node: NodeProcess, shift: timedelta, destinati
         schedules = node.api("/backup-schedules").json()["schedules"]
         return next(int(schedule["last_success_ms"]) for schedule in schedules if schedule["name"] == name)
 
-    node.apply({"kind": "BackupSchedule", "name": name, "spec": {"destination": str(destination)}})
+    spec = {"destination": str(destination), "without_secrets": True}
+    node.apply({"kind": "BackupSchedule", "name": name, "spec": spec})
     succeeded = datetime.fromtimestamp(eventually(last_success_ms) / 1000, UTC)
     assert abs(succeeded - datetime.now(UTC)) < TOLERANCE
 

@@ -55,6 +55,7 @@ WITHOUT_CONTENT = """
     usage usage-history usage-metrics flush_usage list_usage get_project_usage list_project_pulls
     start_authorization start_check start_device_login start_migration state-check store_key undrain_region
     update_member upgrade version delete_unknown_blobs get_unknown_blobs purge_blobs scan_store
+    backup-report backup_destination
     store-publisher write-intents commit_pending set_up_advisories get_scanners import_pull_times member_scanner
 """
 # Members copy blobs to each other by digest. tests/node/multiregion crosses these entry points with residency rules.

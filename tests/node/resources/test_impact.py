@@ -87,7 +87,11 @@ async def test_each_kind_reports_its_creation_and_deletion(repo: Repo) -> None:
         (rule("RoleBinding", subjects=["anonymous"], role="reader"), [("expose", 4)], [("block", 4)]),
         (document("Project", "team", {"public": True}), [("expose", 4)], [("block", 4)]),
         (document("Upstream", "hub", upstream), [("remove", 4)], [("block", 4), ("restrict", 4)]),
-        (document("BackupSchedule", "daily", {"destination": "/backups"}), [("copy", 5)], [("restrict", 5)]),
+        (
+            document("BackupSchedule", "daily", {"destination": "/backups", "passphrase": "a"}),
+            [("copy", 5)],
+            [("restrict", 5)],
+        ),
         (document("ClusterSettings", "default", {"default_quota": {"max_tags": 2}}), [("restrict", 1)], []),
         (
             document("ClusterSettings", "default", {"default_quota": None, "require_project": True}),

@@ -21,7 +21,8 @@ from node.features.lifecycle.webhooks.controller import deliver_webhooks
 from node.features.loaded import KIND_CATALOG
 from node.features.operations.backup.archive import BackupArchive, open_archive
 from node.features.operations.backup.create import CreatedBackup, create_backup
-from node.features.operations.backup.restore import restore_backup
+from node.features.operations.backup.restore import restore_backup, restoring
+from node.features.operations.backup.scope import BackupScope
 from node.features.operations.backup.source import BackupSource
 from node.features.security.scanning.jobs import JobRun
 from tests.support.console.client import Browser
@@ -140,7 +141,8 @@ async def restore(site: Site) -> bool:
     site.node.audited.clear()
     node = NodeConfig(data_dir=str(site.directory / "restored"), region="us")
     config = Config(node=node, storage=StorageConfig(min_free_bytes=0))
-    await restore_backup(config, archive, created.manifest, lambda *_: None, kinds=KIND_CATALOG, allow_missing=True)
+    with restoring(config):
+        await restore_backup(config, archive, created.manifest, lambda *_: None, kinds=KIND_CATALOG, allow_missing=True)
     return any(path.read_bytes() == LAYER for path in (config.data / "blobs").rglob("*") if path.is_file())
 
 
@@ -342,7 +344,9 @@ async def _back_up(site: Site, region: str) -> tuple[BackupArchive, CreatedBacku
         services.config, services.state, site.node.admin.node.blobs, services.cluster, audit=services.audit
     )
     archive = await site.stack.enter_async_context(open_archive(str(site.directory / "backup"), "", create=True))
-    return archive, await create_backup(source, archive, lambda *_: None, kinds=KIND_CATALOG, region=region)
+    return archive, await create_backup(
+        source, archive, lambda *_: None, kinds=KIND_CATALOG, scope=BackupScope((region,))
+    )
 
 
 async def _run_job(site: Site, kind: JobKind, scanner: str = "") -> None:

@@ -6,6 +6,7 @@
     objects/<xx>/<name>    a blob, named by its digest or, with a passphrase, by a keyed hash of it
     damaged/<xx>/<name>    an empty file from `verify`, which makes the next backup copy that blob again
     locks/<kind>-<random>  an empty file that a running backup or pruning keeps rewriting
+    scratch-<node>/        in a directory, the temporary files of a node whose own disk is full
 
 Everything that is read from a destination is untrusted.
 """
@@ -29,7 +30,7 @@ from consensus.system import entropy
 from node.config.buckets import bucket_type
 from node.features.operations.backup import old_states, state
 from node.features.operations.backup.destination import Destination, DirectoryDestination
-from node.features.operations.backup.encryption import SALT_BYTES, BackupCipher, encrypted_size
+from node.features.operations.backup.encryption import SALT_BYTES, BackupCipher, encrypted_size, spellings_of
 from node.features.operations.backup.scratch import FileTable, scratch_directory
 from node.features.operations.backup.streams import (
     BackupError,
@@ -54,7 +55,8 @@ MAX_JSON_BYTES = 16 * 1024 * 1024
 LOCK_RENEW_SECONDS = 60.0
 LOCK_EXPIRY_SECONDS = 600.0
 
-_ID = re.compile(r"[0-9]{8}T[0-9]{6}\.[0-9]{3}Z-[0-9a-f]{8}")
+ID_PATTERN = r"[0-9]{8}T[0-9]{6}\.[0-9]{3}Z-[0-9a-f]{8}"
+_ID = re.compile(ID_PATTERN)
 
 
 class _Header(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -67,10 +69,12 @@ class BackupManifest(msgspec.Struct, frozen=True, kw_only=True):
     """The description of a backup. Its id has the time by the node's clock, so only `in_log_order` gives its age.
 
     `blobs` and `size_bytes` count what the backup holds. It lacks `unavailable_blobs`, which no member could supply,
-    and `denied_blobs`, which a residency rule kept out. `lost_secrets` names the secrets whose key is not in `keys`.
+    `denied_blobs`, which a residency rule kept out, and `excluded_blobs`, which only `except_repositories` need.
+    `lost_secrets` names the secrets whose key is not in `keys`. A backup `without_secrets` has no keys, and lacks the
+    passwords and access keys of `accounts_without_credentials` accounts.
     `generation` counts how often the cluster's log has gone back, as it does when a disk is restored from a snapshot.
-    `region` is the region that the destination counted as for residency rules, and `source_region` is that of the node
-    that took the backup.
+    `region` is the region that the destination counted as for residency rules, or "" if there were several.
+    `source_region` is that of the node that took the backup.
     """
 
     id: str
@@ -88,6 +92,21 @@ class BackupManifest(msgspec.Struct, frozen=True, kw_only=True):
     denied_blobs: int = 0
     lost_secrets: tuple[str, ...] = ()
     keys: tuple[bytes, ...] = ()
+    except_repositories: tuple[str, ...] = ()
+    excluded_blobs: int = 0
+    without_secrets: bool = False
+    accounts_without_credentials: int = 0
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether the backup lacks nothing, not even on purpose."""
+        lacks_blobs = self.unavailable_blobs or self.denied_blobs or self.excluded_blobs
+        return not (lacks_blobs or self.lost_secrets or self.accounts_without_credentials)
+
+    @property
+    def unavailable_secrets(self) -> tuple[str, ...]:
+        """The `lost_secrets` that were not left out on purpose."""
+        return () if self.without_secrets else self.lost_secrets
 
 
 def in_log_order(manifests: Iterable[BackupManifest]) -> list[BackupManifest]:
@@ -328,14 +347,15 @@ async def _unlock(destination: Destination, location: str, passphrase: str) -> B
     if header.salt and not passphrase:
         raise BackupError(f"{location} is encrypted: give its passphrase")
     if passphrase and not header.salt:
-        raise BackupError(f"{location} is not encrypted: omit the passphrase, or use a new destination")
+        raise BackupError(f"{location} is not encrypted: use a new destination, or omit the passphrase")
 
     if not passphrase:
         return None
-    cipher = await asyncio.to_thread(BackupCipher, passphrase, header.salt)
-    if cipher.derive("check") != header.check:
-        raise BackupError(f"the passphrase of {location} is wrong, or its {HEADER_FILE} is damaged")
-    return cipher
+    for spelling in spellings_of(passphrase):
+        cipher = await asyncio.to_thread(BackupCipher, spelling, header.salt)
+        if cipher.derive("check") == header.check:
+            return cipher
+    raise BackupError(f"the passphrase of {location} is wrong, or its {HEADER_FILE} is damaged")
 
 
 async def _read_small(chunks: Chunks) -> bytes:

@@ -16,7 +16,8 @@ from node.access import ReadGrant
 from node.errors import RegionDenied
 from node.features.operations.backup import state
 from node.features.operations.backup.archive import DAMAGED, OBJECTS, BackupArchive, damage_marker
-from node.features.operations.backup.queries import Blobs
+from node.features.operations.backup.queries import Blobs, repository_of
+from node.features.operations.backup.scope import BackupScope
 from node.features.operations.backup.scratch import FileTable
 from node.features.operations.backup.source import BackupSource
 from node.features.operations.backup.streams import DamagedContent, Progress, ShowProgress, for_each_blob, verified
@@ -47,7 +48,7 @@ class LackingBlobs:
 
 @dataclass
 class BlobCopier:
-    """The blobs of the state at `path`, on their way to a destination in `region`. Hold the destination's lock.
+    """The blobs of the state at `path`, on their way to a destination. Hold the destination's lock.
 
     Attributes:
         allowed: The result of `state.allowed_repositories`.
@@ -55,17 +56,19 @@ class BlobCopier:
         copied: Those of them that were new to the destination.
         unavailable: The blobs that no member supplied.
         denied: The blobs that a residency rule keeps out.
+        excluded: The blobs that only the images outside the scope need.
     """
 
     source: BackupSource
     archive: BackupArchive
     path: Path
-    region: str
+    scope: BackupScope
     allowed: Mapping[int, RepositoryName]
     stored: BlobTotal = field(default_factory=BlobTotal)
     copied: BlobTotal = field(default_factory=BlobTotal)
     unavailable: LackingBlobs = field(default_factory=LackingBlobs)
     denied: LackingBlobs = field(default_factory=LackingBlobs)
+    excluded: LackingBlobs = field(default_factory=LackingBlobs)
 
     async def run(self, show: ShowProgress) -> None:
         """Copy the blobs that are neither denied nor in the destination already, and fill in the results."""
@@ -147,10 +150,16 @@ class BlobCopier:
         repositories = await self._repositories_of(sizes)
         images_by_blob = await asyncio.to_thread(state.images_of, self.path, sizes)
         for digest, images in images_by_blob.items():
+            wanted = {image for image in images if self.scope.includes(repository_of(image))}
+            self.excluded.images.update(set(images) - wanted)
+            if not wanted:
+                self.excluded.blobs += 1
+                continue
+
             grant = await self._grant_for(digest, repositories.get(digest, []))
             lacking = self.unavailable if grant else self.denied
             lacking.blobs += 1
-            lacking.images.update(images)
+            lacking.images.update(wanted)
 
     async def _repositories_of(self, sizes: Mapping[Digest, int]) -> dict[Digest, list[RepositoryName]]:
         return await asyncio.to_thread(state.repositories_by_blob, self.path, sizes, self.allowed)
@@ -159,5 +168,5 @@ class BlobCopier:
         """Return a grant from any of the blob's repositories, or None if the current rules deny all of them."""
         for repository in repositories:
             with suppress(RegionDenied):
-                return await self.source.authorize(self.region, repository, digest)
+                return await self.source.authorize(self.scope.regions, repository, digest)
         return None

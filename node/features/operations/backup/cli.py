@@ -7,14 +7,14 @@ import sys
 from collections.abc import Coroutine, Iterator, Sequence
 from contextlib import closing, contextmanager
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, BinaryIO, TypeVar
 
 import click
 import msgspec
 
 from consensus.model.globs import RepositoryGlob
 from consensus.model.policy import RegionName
-from consensus.system import sqlite
+from consensus.system import sqlite, text
 from node.client.api import ApiClient
 from node.client.connection import load_config, load_outbound_settings, open_client, pass_client, use_outbound_settings
 from node.client.node import stopped_node
@@ -25,11 +25,12 @@ from node.features.external.imports.cli import CONCURRENCY, glob_option
 from node.features.operations.backup.archive import BackupManifest, open_archive
 from node.features.operations.backup.create import CreatedBackup, create_backup
 from node.features.operations.backup.prune import clean_destination
-from node.features.operations.backup.restore import RestoredBackup, begin_restore, choose_backup, restore_backup
+from node.features.operations.backup.restore import RestoredBackup, choose_backup, restore_backup, restoring
 from node.features.operations.backup.schedule import list_backup_schedules
+from node.features.operations.backup.scope import BackupScope
 from node.features.operations.backup.source import open_source
 from node.features.operations.backup.streams import BackupError, ShowProgress
-from node.features.operations.backup.verify import DamagedFile, remedy_for, verify_backups
+from node.features.operations.backup.verify import DamagedFile, incomplete_backups, remedy_for, verify_backups
 from node.schemas.api import ApiRequest
 from node.units import format_size
 from replication.stores import StoreError
@@ -37,13 +38,32 @@ from replication.stores import StoreError
 T = TypeVar("T")
 
 
-def _read_passphrase(_: click.Context, __: click.Parameter, file: Any) -> str:
+def _read_passphrase(_: click.Context, __: click.Parameter, file: BinaryIO | None) -> str:
+    """Return the passphrase, or "" if none was given. An existing destination may have one that looks empty."""
     if file is None:
-        return environment().get("MERIDIAN_PASSPHRASE", "")
+        given = environment().get("MERIDIAN_PASSPHRASE", "")
+        return text.clean_secret(given) or given
+
     with closing(file):
-        if passphrase := str(file.read()).rstrip("\r\n"):
-            return passphrase
-    raise click.BadParameter("the file is empty")
+        content = file.read()
+    if not content.strip(b"\r\n"):
+        raise click.BadParameter("the file is empty")
+    return text.without_line_ending(text.decode(content, getattr(file, "name", "-"))) or text.BYTE_ORDER_MARK
+
+
+def _check_new_passphrase(passphrase: str, *, without_secrets: bool) -> None:
+    if not passphrase and not without_secrets:
+        raise click.UsageError(
+            "a backup needs a passphrase to hold the secrets: give --passphrase-file or set MERIDIAN_PASSPHRASE. For a "
+            "backup without passwords, access keys and the secrets of resources, give --without-secrets"
+        )
+    if passphrase and not text.clean_secret(passphrase).strip():
+        raise click.UsageError("the passphrase is empty")
+    if text.is_placeholder(passphrase):
+        raise click.UsageError(
+            "the passphrase is only a placeholder, which nothing has substituted: give the real passphrase. If the "
+            "destination was encrypted with the placeholder, also choose a new destination"
+        )
 
 
 def _check_region(_: click.Context, __: click.Parameter, region: str) -> str:
@@ -56,7 +76,7 @@ def _check_region(_: click.Context, __: click.Parameter, region: str) -> str:
 _passphrase_option = click.option(
     "--passphrase-file",
     "passphrase",
-    type=click.File(encoding="utf-8"),
+    type=click.File("rb"),
     callback=_read_passphrase,
     help="File with the passphrase that encrypts the destination. Defaults to the value of $MERIDIAN_PASSPHRASE.",
 )
@@ -82,49 +102,68 @@ def backup() -> None:
     callback=_check_region,
     help="The region of the destination, for residency rules. Defaults to the node's region.",
 )
+@click.option(
+    "--except-repository",
+    "except_repositories",
+    help="Leave out the blobs of these repositories. Repeatable.",
+    **glob_option(RepositoryGlob),
+)
+@click.option(
+    "--without-secrets",
+    is_flag=True,
+    help="Leave out passwords, access keys and the secrets of resources. Such a backup needs no passphrase.",
+)
 @_passphrase_option
 @config_option
 @json_option
-def create(destination: str, region: str, passphrase: str, path: Path | None, as_json: bool) -> None:
+def create(  # noqa: PLR0913
+    destination: str,
+    *,
+    region: str,
+    except_repositories: tuple[str, ...],
+    without_secrets: bool,
+    passphrase: str,
+    path: Path | None,
+    as_json: bool,
+) -> None:
     """Back up the whole cluster through a running node.
 
     Run this on the node's machine, as the node's user. The backup has every image that was acknowledged before it
-    began. Blobs that the destination already has are not copied again. If no reachable member has some blobs, the
-    command lists their images and exits with code 1. Without a passphrase, the secrets of resources are left out.
+    began. Blobs that the destination already has are not copied again. If the backup lacks an image or a secret that
+    no option leaves out, the command names it and exits with code 1.
 
     \b
     Examples:
-      meridian backup create /mnt/backups/meridian
-      meridian backup create s3://backups/meridian --passphrase-file /etc/meridian/passphrase
+      meridian backup create /mnt/backups/meridian --passphrase-file /etc/meridian/passphrase
+      meridian backup create s3://backups/meridian --without-secrets --except-repository 'eu-only/**'
     """
+    _check_new_passphrase(passphrase, without_secrets=without_secrets)
     config = load_config(path)
+    scope = BackupScope((region or config.node.region,), except_repositories, without_secrets)
 
     async def run(show: ShowProgress) -> CreatedBackup:
         async with open_source(config) as source, open_archive(destination, passphrase, create=True) as archive:
-            return await create_backup(source, archive, show, kinds=resource_kinds(), region=region)
+            return await create_backup(source, archive, show, kinds=resource_kinds(), scope=scope)
 
     with _progress("copying") as show:
         result = _run(run(show))
     manifest = result.manifest
+    failures = result.failures("use a node and a destination in an allowed region, or give --except-repository")
     if as_json:
         outcome = {name: value for name, value in result._asdict().items() if name != "manifest"}
         show_json(_describe(manifest) | outcome)
     else:
-        click.echo(f"created {_summary(manifest)}, of which {format_size(result.copied_bytes)} were new")
+        created = "created the incomplete" if failures else "created"
+        click.echo(f"{created} {_summary(manifest)}, of which {format_size(result.copied_bytes)} were new")
         _show_each("denied by a residency rule", result.denied_images)
         _show_each("unavailable", result.unavailable_images)
+        if result.excluded_images:
+            click.echo(f"images left out by --except-repository: {len(result.excluded_images)}")
 
-    _warn_about_secrets(manifest, "cannot be restored from this backup")
-    if result.denied_images:
-        warn(
-            f"the backup lacks {len(result.denied_images)} images, because a residency rule denies them in the node's "
-            "or the destination's region. For a complete backup, use a node and a destination in an allowed region"
-        )
-    if result.unavailable_images:
-        raise click.ClickException(
-            f"the backup lacks {len(result.unavailable_images)} images, because no reachable member has their blobs: "
-            "start the members that are down or push the images again, and back up again"
-        )
+    if without_secrets:
+        _warn_about_secrets(manifest)
+    if failures:
+        raise click.ClickException("; ".join(failures))
 
 
 @backup.command("list")
@@ -172,32 +211,39 @@ def list_backups(client: ApiClient, destination: str | None, passphrase: str, as
 def verify(destination: str, backup_id: str, passphrase: str, as_json: bool) -> None:
     """Read every backup in a destination, and name each damaged file.
 
-    The exit code is 1 if a file is damaged or missing. Damaged blobs are marked in the destination, so that the next
-    backup copies them again. This command needs no node.
+    The exit code is 1 if a file is damaged or missing, or if a backup lacks something that was not left out on purpose.
+    Damaged blobs are marked in the destination, so that the next backup copies them again. This command needs no node.
 
     \b
     Example:
       meridian backup verify /mnt/backups/meridian
     """
 
-    async def run(show: ShowProgress) -> tuple[list[str], list[DamagedFile]]:
+    async def run(show: ShowProgress) -> tuple[list[str], list[DamagedFile], dict[str, str]]:
         async with open_archive(destination, passphrase) as archive:
             ids = await archive.select(backup_id)
-            return ids, await verify_backups(archive, ids, show)
+            return ids, await verify_backups(archive, ids, show), await incomplete_backups(archive, ids)
 
     with _progress("verifying") as show:
-        ids, damaged = _run(run(show))
+        ids, damaged, incomplete = _run(run(show))
     if as_json:
-        show_json({"backups": ids, "damaged": damaged})
+        show_json({"backups": ids, "damaged": damaged, "incomplete": incomplete})
     else:
         for file in damaged:
             click.echo(f"{file.file}: {file.reason}")
             _show_each("  backup", file.backups)
             _show_each("  image", file.images)
+        for incomplete_id, lack in incomplete.items():
+            click.echo(f"backup {incomplete_id} is incomplete: {lack}")
         click.echo(f"backups verified: {len(ids)}; damaged or missing files: {len(damaged)}")
     if damaged:
         remedy = remedy_for(damaged)
         raise click.ClickException(f"{destination} has damaged or missing files: {remedy}. See docs/how-to/back-up.md")
+    if incomplete:
+        raise click.ClickException(
+            f"{destination} has incomplete backups: take a backup that succeeds, and then delete backups/ID of each "
+            "incomplete one. To verify only one backup, give --id"
+        )
 
 
 @click.command("clean-backups")
@@ -275,14 +321,13 @@ def restore(  # noqa: PLR0913
     use_outbound_settings(config)
 
     async def run(show: ShowProgress) -> RestoredBackup:
-        begin_restore(config)
         async with open_archive(destination, passphrase) as archive:
             manifest = await choose_backup(archive, backup_id)
             return await restore_backup(
                 config, archive, manifest, show, kinds=resource_kinds(), allow_missing=allow_missing
             )
 
-    with stopped_node(config), _progress("restoring") as show:
+    with stopped_node(config), _reported_errors(), restoring(config), _progress("restoring") as show:
         manifest, cluster_id, missing, notes = _run(run(show))
     if as_json:
         show_json({"backup": _describe(manifest), "cluster_id": cluster_id, "missing_images": missing})
@@ -293,7 +338,7 @@ def restore(  # noqa: PLR0913
         click.echo(f"{config.data} now holds a standalone node of the new cluster {cluster_id}; {next_step}")
     for note in notes:
         warn(note)
-    _warn_about_secrets(manifest, "must be applied again")
+    _warn_about_secrets(manifest)
 
 
 def _restore_repositories(  # noqa: PLR0913
@@ -351,12 +396,15 @@ def _show_schedules(client: ApiClient, as_json: bool) -> None:
         for schedule in result.schedules
     ]
     show_table(["name", "last success", "next run", "member", "backup", "denied images", "error"], rows)
+    for schedule in result.schedules:
+        for warning in schedule.warnings:
+            warn(f"{schedule.name}: {warning.problem}. {warning.fix}")
 
 
 def _describe(manifest: BackupManifest) -> dict[str, Any]:
     """Return the fields of a manifest that may be shown, which excludes the secret keys."""
     fields = {name: value for name, value in msgspec.structs.asdict(manifest).items() if name != "keys"}
-    return fields | {"complete": not (manifest.unavailable_blobs or manifest.denied_blobs)}
+    return fields | {"complete": manifest.is_complete}
 
 
 def _summary(manifest: BackupManifest) -> str:
@@ -369,7 +417,11 @@ def _show_each(label: str, names: Sequence[str]) -> None:
         click.echo(f"{label}: {name}")
 
 
-def _warn_about_secrets(manifest: BackupManifest, consequence: str) -> None:
+def _warn_about_secrets(manifest: BackupManifest) -> None:
     if manifest.lost_secrets:
-        reason = "their key is not in the backup, which holds keys only under a passphrase"
-        warn(f"these secrets {consequence}, because {reason}: {', '.join(manifest.lost_secrets)}")
+        warn(f"the backup lacks these secrets, so apply them again after a restore: {', '.join(manifest.lost_secrets)}")
+    if manifest.accounts_without_credentials:
+        warn(
+            f"the backup lacks the passwords and keys of {manifest.accounts_without_credentials} accounts. After a "
+            "restore, set new ones on the node's machine, with `meridian user update` and `meridian robot rotate`"
+        )

@@ -8,14 +8,13 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+from collections.abc import Iterable
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-from consensus.db import files
-from consensus.system import clock, disk, entropy
-from node.config.schema import Config
+from consensus.system import clock, entropy
 from node.features.operations.backup import state
 from node.features.operations.backup.archive import (
     STATES,
@@ -23,18 +22,17 @@ from node.features.operations.backup.archive import (
     BackupManifest,
 )
 from node.features.operations.backup.blobs import BlobCopier
-from node.features.operations.backup.scratch import remove_leftovers, scratch_directory
+from node.features.operations.backup.scope import BackupScope
+from node.features.operations.backup.scratch import choose_scratch, scratch_directory
 from node.features.operations.backup.source import BackupSource
 from node.features.operations.backup.streams import (
     BackupError,
     DamagedContent,
     ShowProgress,
+    name_some,
     read_file,
 )
 from node.resources.kinds import KindCatalog
-from node.runtime.disk_space import SpaceLimit
-from node.runtime.launch import SCRATCH_DIRECTORY
-from node.units import format_size
 
 LOCK_POLL_SECONDS = 0.5
 
@@ -46,6 +44,27 @@ class CreatedBackup(NamedTuple):
     copied_bytes: int
     unavailable_images: list[str]
     denied_images: list[str]
+    excluded_images: list[str]
+
+    def failures(self, denial_remedy: str) -> list[str]:
+        """Describe what the backup lacks of its scope, with the remedies. It has failed unless the list is empty."""
+        failures = []
+        if self.denied_images:
+            failures.append(
+                f"the backup lacks {len(self.denied_images)} images ({name_some(self.denied_images)}), because a "
+                f"residency rule denies them in the region of the destination or of the node: {denial_remedy}"
+            )
+        if self.unavailable_images:
+            failures.append(
+                f"the backup lacks {len(self.unavailable_images)} images ({name_some(self.unavailable_images)}), "
+                "because no reachable member has their blobs: start the members that are down, or push the images again"
+            )
+        if secrets := self.manifest.unavailable_secrets:
+            failures.append(
+                f"the backup lacks {len(secrets)} secrets ({name_some(secrets)}), because no reachable member has "
+                "their key: start the members that are down, or apply the secrets again"
+            )
+        return failures
 
 
 class _StateFile(NamedTuple):
@@ -59,31 +78,30 @@ async def create_backup(
     show: ShowProgress,
     *,
     kinds: KindCatalog,
-    region: str = "",
+    scope: BackupScope,
     schedule: str = "",
 ) -> CreatedBackup:
-    """Back up to a destination in `region`, by default the node's. Several backups may run at once.
+    """Take a backup. It has no secrets if the destination is not encrypted. Several backups may run at once.
 
-    A backup that lacks blobs is finished all the same, so the caller must check the result.
+    A backup that lacks a part of its scope is finished all the same, so the caller must check its `failures`.
 
     Raises:
         BackupError, OSError, StoreError, sqlite.Error: the backup was not finished.
     """
-    region = region or source.config.node.region
+    without_secrets = scope.without_secrets or archive.cipher is None
     earlier, _ = await archive.manifests()
-    scratch = source.config.data / SCRATCH_DIRECTORY
-    await asyncio.to_thread(remove_leftovers, scratch)
-    await asyncio.to_thread(_require_space, source.config)
+    scratch = await asyncio.to_thread(choose_scratch, source.config, archive.destination)
 
     with scratch_directory(scratch) as directory:
         path = directory / "state"
         backup_id = _new_backup_id()
         cluster_id, index = await asyncio.to_thread(state.copy_state, source.config.data / "state", path)
-        allowed = await state.allowed_repositories(path, partial(source.authorize, region))
-        blobs = BlobCopier(source, archive, path, region, allowed)
+        allowed = await state.allowed_repositories(path, partial(source.authorize, scope.regions), scope.includes)
+        blobs = BlobCopier(source, archive, path, scope, allowed)
 
         key_ids = await asyncio.to_thread(state.secret_key_ids, path, kinds)
-        keys = await _fetch_keys(source, set(key_ids.values())) if archive.cipher else {}
+        keys = {} if without_secrets else await _fetch_keys(source, path, key_ids.values())
+        accounts = await asyncio.to_thread(state.remove_credentials, path, kinds) if without_secrets else 0
 
         async with archive.lock("create") as lock:
             await _wait_for_pruning(archive, lock)
@@ -94,7 +112,7 @@ async def create_backup(
                 id=backup_id,
                 cluster_id=cluster_id,
                 schedule=schedule,
-                region=region,
+                region=scope.regions[0] if len(scope.regions) == 1 else "",
                 source_region=source.config.node.region,
                 generation=_generation(earlier, cluster_id, index),
                 index=index,
@@ -106,24 +124,20 @@ async def create_backup(
                 denied_blobs=blobs.denied.blobs,
                 lost_secrets=tuple(sorted(name for name, key_id in key_ids.items() if key_id not in keys)),
                 keys=tuple(keys.values()),
+                except_repositories=scope.except_repositories,
+                excluded_blobs=blobs.excluded.blobs,
+                without_secrets=without_secrets,
+                accounts_without_credentials=accounts,
             )
             await archive.write_manifest(manifest)
 
-    unavailable_images = sorted(blobs.unavailable.images)
-    denied_images = sorted(blobs.denied.images)
-    return CreatedBackup(manifest, blobs.copied.size_bytes, unavailable_images, denied_images)
-
-
-def _require_space(config: Config) -> None:
-    """Raise BackupError if a copy of the state would leave too little space for the node to accept uploads."""
-    database = files.current(config.data / "state")
-    state_bytes = database.stat().st_size if database else 0
-    lacking_bytes = state_bytes + SpaceLimit.UPLOADS.bytes_for(config) - disk.free_bytes(config.data)
-    if lacking_bytes > 0:
-        raise BackupError(
-            f"no backup was made, because a temporary copy of the state needs {format_size(lacking_bytes)} more free "
-            f"space in {config.data}. Free some space, or back up on another member"
-        )
+    return CreatedBackup(
+        manifest,
+        blobs.copied.size_bytes,
+        unavailable_images=sorted(blobs.unavailable.images),
+        denied_images=sorted(blobs.denied.images),
+        excluded_images=sorted(blobs.excluded.images),
+    )
 
 
 def _new_backup_id() -> str:
@@ -131,10 +145,11 @@ def _new_backup_id() -> str:
     return f"{time:%Y%m%dT%H%M%S}.{time.microsecond // 1000:03}Z-{entropy.token_bytes(4).hex()}"
 
 
-async def _fetch_keys(source: BackupSource, key_ids: set[str]) -> dict[str, bytes]:
-    """Return the secret keys by id, without those that no reachable member has."""
+async def _fetch_keys(source: BackupSource, path: Path, used_ids: Iterable[str]) -> dict[str, bytes]:
+    """Return the secret keys of a state by id, without those that no reachable member has."""
+    recorded_ids = await asyncio.to_thread(state.recorded_key_ids, path)
     keys = {}
-    for key_id in key_ids:
+    for key_id in recorded_ids.union(used_ids):
         if key := await source.key(key_id):
             keys[key_id] = key
     return keys

@@ -28,6 +28,8 @@ class ListedFile(NamedTuple):
 class Destination(Protocol):
     """Files with relative names such as `a/b`. Every method raises OSError or StoreError if the destination fails."""
 
+    directory: Path | None = None  # Where the files are, if they are in this machine's file system.
+
     def read(self, name: str) -> Chunks:
         """Yield the content of a file. Raises DamagedContent if it is missing or unreadable."""
 
@@ -49,7 +51,7 @@ class DirectoryDestination(Destination):
     """A `Destination` in a local or mounted directory."""
 
     def __init__(self, root: Path) -> None:
-        self._root = root
+        self.directory = self._root = root
         self._durable: set[Path] = set()  # A directory that merely exists may be from a backup that was killed.
 
     def read(self, name: str) -> Chunks:

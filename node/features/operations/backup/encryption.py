@@ -8,12 +8,14 @@ construction, as in age). Truncating, reordering and swapping files therefore al
 from __future__ import annotations
 
 import hmac
+from itertools import product
 
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.kdf.scrypt import Scrypt
 
 from consensus.system import entropy
+from consensus.system.text import BYTE_ORDER_MARK
 from node.features.operations.backup.streams import Chunks, DamagedContent, regroup
 
 SCRYPT_COST = 2**17  # Needs 128 MiB of memory. Like the sizes below, it is part of the format.
@@ -65,6 +67,18 @@ class BackupCipher:
 
     def _file_cipher(self, name: str, salt: bytes) -> AESGCM:
         return AESGCM(self.derive("file", salt + name.encode()))
+
+
+def spellings_of(passphrase: str) -> list[str]:
+    """Return a passphrase, and then the forms in which an existing destination may have received it.
+
+    1.0.0rc2 kept the byte order mark of a file, turned its line endings into LF, and removed all of those at its end.
+    It took a variable or a resource's field unchanged.
+    """
+    unchanged_lines = passphrase.removeprefix(BYTE_ORDER_MARK)
+    unix_lines = unchanged_lines.replace("\r\n", "\n").replace("\r", "\n").rstrip("\n")
+    forms = product(("", "\n", "\r\n", "\r"), ("", BYTE_ORDER_MARK), (unchanged_lines, unix_lines))
+    return list(dict.fromkeys([passphrase, *(mark + lines + ending for ending, mark, lines in forms)]))
 
 
 def encrypted_size(size_bytes: int) -> int:

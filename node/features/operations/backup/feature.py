@@ -4,13 +4,14 @@ from node.features.declaration import CliCommand, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
-    from node.features.operations.backup import impact, metrics, pages, schedule
+    from node.features.operations.backup import impact, kinds, members, metrics, pages, schedule
     from node.resources.kinds import InternalKind
 
     return ServerParts(
-        kinds=(schedule.BACKUP_SCHEDULE,),
+        kinds=(kinds.BACKUP_SCHEDULE,),
         impact_checks=(impact.CHECK,),
-        controllers=(schedule.CONTROLLER,),
+        controllers=(schedule.CONTROLLER, schedule.REPORTER),
+        peer_calls=(members.backup_destination,),
         operations=(schedule.list_backup_schedules,),
         metrics=metrics.METRICS,
         pages=(pages.PAGES,),

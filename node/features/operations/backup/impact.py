@@ -9,8 +9,7 @@ import msgspec
 from consensus.model.policy import RESIDENCY_KIND
 from consensus.state.read.resources import list_resources
 from consensus.state.read.view import ReadTxn
-from node.features.operations.backup.schedule import BACKUP_SCHEDULE, BackupSchedule
-from node.registry.checks import is_region_allowed
+from node.features.operations.backup.kinds import BACKUP_SCHEDULE, BackupSchedule
 from node.resources.comparison import Comparison, Effect, ImpactCheck
 
 _COPIED = Effect("copy", "backups would copy {}")
@@ -28,12 +27,12 @@ def _compare(comparison: Comparison) -> None:
             comparison.add(_PRUNED, schedule.destination, [reason], count=old.keep - schedule.keep, unit="older backup")
 
     def destinations(txn: ReadTxn, schedules: Iterable[BackupSchedule], repository: str) -> set[str]:
-        found = set()
-        for schedule in schedules:
-            regions = [schedule.region] if schedule.region else comparison.regions  # Any region can have the leader.
-            if any(is_region_allowed(txn.policy().policy, repository, region) for region in regions):
-                found.add(schedule.destination)
-        return found
+        policy = txn.policy().policy
+        return {
+            schedule.destination
+            for schedule in schedules
+            if schedule.scope(txn, comparison.regions).is_copied(policy, repository)
+        }
 
     for repository in comparison.repositories():
         old_urls = destinations(comparison.before, before.values(), repository.name)

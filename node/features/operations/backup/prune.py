@@ -32,7 +32,7 @@ log = logging.getLogger(__name__)
 async def prune_backups(archive: BackupArchive, cluster_id: str, schedule: str, keep: int, scratch: Path) -> list[str]:
     """Keep the last `keep` backups of one cluster's schedule in log order, and return the ids of the removed ones.
 
-    The newest backup without unavailable blobs is always kept. Nothing is removed while another process writes to the
+    Failed backups never displace the last successful one. Nothing is removed while another process writes to the
     destination, because a running backup relies on the blobs that it found there. The states of the backups are
     downloaded into `scratch`, one at a time.
 
@@ -107,11 +107,12 @@ def _superseded(manifests: list[BackupManifest], cluster_id: str, schedule: str,
     """Select from backups in log order. Earlier generations stay, because they have writes that the log has lost."""
     own = [manifest for manifest in manifests if (manifest.cluster_id, manifest.schedule) == (cluster_id, schedule)]
     current = [manifest for manifest in own if manifest.generation == own[-1].generation]
-    complete = [manifest for manifest in current if not manifest.unavailable_blobs]
-    protected = complete[-1:]
-    if complete and complete[-1].denied_blobs:
-        # The leader may have moved to a region that cannot back up what the previous leaders could.
-        newest_by_regions = {(backup.source_region, backup.region): backup for backup in complete}
+    available = [manifest for manifest in current if not manifest.unavailable_blobs]
+    successful = [manifest for manifest in available if not (manifest.denied_blobs or manifest.unavailable_secrets)]
+    protected = successful[-1:] + available[-1:]
+    if available and available[-1].denied_blobs:
+        # A member in another region may have backed up images that this one cannot.
+        newest_by_regions = {(backup.source_region, backup.region): backup for backup in available}
         protected += newest_by_regions.values()
     return [manifest for manifest in current[:-keep] if manifest not in protected]
 

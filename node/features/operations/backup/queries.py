@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from enum import Enum
 from typing import NamedTuple
 
@@ -129,6 +129,25 @@ def images_with_blob(connection: sqlite.Connection, blob: Digest) -> list[str]:
     return sorted(
         f"{repository}:{tag}" if tag else f"{repository}@{Digest.from_bytes(packed)}"
         for repository, tag, packed in connection.execute(_IMAGES, (blob.packed,))
+    )
+
+
+def repository_of(image: str) -> str:
+    """Return the repository of an image that `images_with_blob` has named."""
+    return image.partition("@")[0].partition(":")[0]
+
+
+def replace_specs(connection: sqlite.Connection, specs: Mapping[tuple[str, str], bytes]) -> None:
+    """Replace the specs of resources, given by kind and name. With `overwrite_deleted_rows`, no old byte remains.
+
+    The whole table is written anew, because the unused part of a page can hold a copy of a row that has moved.
+    """
+    columns = "kind, name, spec, version, owner, time_ms, actor"
+    rows = connection.execute(f"SELECT {columns} FROM resources").fetchall()  # noqa: S608
+    connection.execute("DELETE FROM resources")
+    connection.executemany(
+        f"INSERT INTO resources ({columns}) VALUES (?, ?, ?, ?, ?, ?, ?)",  # noqa: S608
+        ((kind, name, specs.get((kind, name), spec), *rest) for kind, name, spec, *rest in rows),
     )
 
 

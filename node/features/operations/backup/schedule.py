@@ -1,86 +1,69 @@
-"""Scheduled backups: the resource kind, its controller, and its status."""
+"""Scheduled backups: their controllers and their status."""
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import math
 from collections.abc import Sequence
-from contextlib import AbstractAsyncContextManager
-from typing import Annotated, NamedTuple
+from contextlib import AbstractAsyncContextManager, suppress
+from typing import NamedTuple
 
 import msgspec
-from msgspec import Meta
 from msgspec.structs import replace
 
-from consensus.errors import ConsensusError, LogUnavailable
-from consensus.model.history import DAY_SECONDS, MAX_SECONDS
-from consensus.model.policy import RegionName
+from consensus.errors import ConsensusError, LogFull, LogUnavailable
 from consensus.model.resource_index import StoredResource
-from consensus.model.spec import ResourceSpec
 from consensus.state.commands.resources import ResourceWrite, WriteResources
 from consensus.state.read.resources import get_resource, list_resources
 from consensus.state.read.view import ReadTxn
-from consensus.system import clock, sqlite
+from consensus.system import clock, sqlite, text
 from node.access import Action
 from node.errors import SecretUnavailable
 from node.features.operations.backup.archive import BackupArchive, open_archive
-from node.features.operations.backup.create import create_backup
+from node.features.operations.backup.create import CreatedBackup, create_backup
+from node.features.operations.backup.kinds import BACKUP_SCHEDULE, BackupSchedule
+from node.features.operations.backup.members import is_chosen, may_write, members_without_backup
 from node.features.operations.backup.metrics import BACKUP_FAILED, BACKUP_INTERVAL, BACKUP_LAST_SUCCESS
 from node.features.operations.backup.prune import prune_backups
+from node.features.operations.backup.scratch import choose_scratch
 from node.features.operations.backup.source import open_source
 from node.features.operations.backup.streams import BackupError
 from node.management.controllers import Controller, ControllerContext
 from node.management.operation import operation
 from node.management.services import Services
-from node.resources.kinds import KindGroup, ResourceKind, Secret
-from node.runtime.launch import SCRATCH_DIRECTORY
+from node.metadata.watch import LEADERSHIP
+from node.resources.keys import Keyring
 from node.schemas.api import ApiRequest
 from node.schemas.base import Schema
-from node.schemas.resources import StateSource
 from replication.stores import StoreError
 
 RETRY_SECONDS = 900
 STATUS_KIND = "BackupStatus"  # An internal kind, with one resource for each schedule that has run.
 
+_DENIAL_REMEDY = (
+    "set `region` to that of a destination in an allowed region, which a running member of an allowed region lists in "
+    "storage.backup_destinations, or name the repositories in `except_repositories`"
+)
 
 log = logging.getLogger(__name__)
 
 
-class BackupSchedule(ResourceSpec, frozen=True):
-    """A backup that the leader takes at an interval, and whenever this resource changes."""
+class ScheduleWarning(Schema, frozen=True):
+    """A problem that does not make a schedule fail, and its remedy."""
 
-    destination: Annotated[
-        str,
-        Meta(pattern="^(/|(s3|az|gs)://)", max_length=1024, examples=["s3://backups/meridian"]),
-        Meta(
-            description="An s3://, az:// or gs:// URL, or a directory on whichever member leads. It must be listed in "
-            "storage.backup_destinations on every voter."
-        ),
-    ]
-    interval_seconds: Annotated[
-        int, Meta(ge=60, le=MAX_SECONDS), Meta(description="The time between the starts of two backups.")
-    ] = DAY_SECONDS
-    keep: Annotated[
-        int,
-        Meta(ge=1, le=1000),
-        Meta(description="The number of this schedule's backups to keep."),
-        Meta(title="Backups to keep"),
-    ] = 7
-    region: Annotated[
-        RegionName | None,
-        Meta(description="The region of the destination, for residency rules. By default, the leader's region."),
-    ] = None
-    passphrase: Annotated[Secret, Meta(description="The passphrase that encrypts the destination.")] = ""
+    problem: str
+    fix: str
 
 
-BACKUP_SCHEDULE = ResourceKind(
-    "BackupSchedule",
-    BackupSchedule,
-    group=KindGroup.CLUSTER,
-    max_count=16,
-    secret_scope=("destination",),
-    state=StateSource("backup-schedules", items_field="schedules"),
-    main_fields=("destination", "interval", "keep", "passphrase"),
+_UNENCRYPTED = ScheduleWarning(
+    "it has no passphrase, so its backups are not encrypted and leave out passwords, access keys and the secrets of "
+    "resources",
+    "Set `passphrase` and a new destination, or write `without_secrets: true`.",
+)
+_PLACEHOLDER = ScheduleWarning(
+    "its passphrase is only a placeholder, so anyone can guess it and read the secrets in its backups",
+    "Set a real `passphrase` and a new destination.",
 )
 
 
@@ -92,7 +75,10 @@ class ScheduleStatus(Schema, frozen=True):
         member: The member that ran it.
         backup: The id of the backup, if one was finished.
         error: Why the run failed, or "" if it succeeded.
-        denied_images: The number of images that residency rules kept out of the backup.
+        denied_images: The number of images that residency rules kept out of the backup, which made it fail.
+        excluded_images: The number of images that `except_repositories` left out.
+        without_secrets: Whether the backup was taken without secrets.
+        warnings: The problems of the schedule that do not make it fail.
     """
 
     name: str
@@ -103,6 +89,9 @@ class ScheduleStatus(Schema, frozen=True):
     denied_images: int = 0
     last_success_ms: int = 0
     next_run_ms: int = 0
+    excluded_images: int = 0
+    without_secrets: bool = False
+    warnings: tuple[ScheduleWarning, ...] = ()
 
 
 class ScheduleStatuses(Schema, frozen=True):
@@ -115,80 +104,134 @@ class _Schedule(NamedTuple):
     resource: StoredResource
     status: ScheduleStatus
 
+    @property
+    def spec(self) -> BackupSchedule:
+        """The spec, with its passphrase encrypted."""
+        return msgspec.json.decode(self.resource.spec, type=BackupSchedule)
+
+    def is_due(self, now_ms: int) -> bool:
+        """Return whether the schedule has changed since its last run, or its next run is due."""
+        return self.resource.version != self.status.version or now_ms >= self.status.next_run_ms
+
+    async def passphrase(self, keyring: Keyring) -> str:
+        """Return the passphrase, or "" if there is none. Raises SecretUnavailable."""
+        encrypted = self.spec.passphrase
+        purpose = BACKUP_SCHEDULE.secret_purpose(self.resource.name, "passphrase")
+        return await keyring.decrypt(encrypted, purpose) if encrypted else ""
+
 
 @operation("GET", "/backup-schedules", Action.INSPECT)
 async def list_backup_schedules(services: Services, _: ApiRequest) -> ScheduleStatuses:
     """Show the result of each backup schedule's last run."""
-    schedules = await services.read(_schedules)
-    return ScheduleStatuses(schedules=tuple(schedule.status for schedule in schedules))
+    statuses = []
+    for schedule in await services.read(_schedules):
+        warnings = await _warnings_of(schedule, services.keyring)
+        statuses.append(replace(schedule.status, warnings=warnings))
+    return ScheduleStatuses(schedules=tuple(statuses))
+
+
+async def _warnings_of(schedule: _Schedule, keyring: Keyring) -> tuple[ScheduleWarning, ...]:
+    """Describe what only a schedule of 1.0.0rc2 can have."""
+    with suppress(SecretUnavailable):  # The next run reports that.
+        passphrase = await schedule.passphrase(keyring)
+        if not passphrase and not schedule.spec.without_secrets:
+            return (_UNENCRYPTED,)
+        if text.is_placeholder(text.clean_secret(passphrase)):
+            return (_PLACEHOLDER,)
+    return ()
 
 
 async def run_schedules(context: ControllerContext) -> None:
-    """Run each schedule when it is due, one at a time."""
+    """Run each schedule for which this member is chosen when it is due, one at a time."""
+    changes = context.watch(BACKUP_SCHEDULE, STATUS_KIND, LEADERSHIP)
+    unsaved: dict[str, ScheduleStatus] = {}  # A full log must not make a schedule run again and again.
+    while True:
+        await _save_statuses(context, unsaved)
+        now_ms = clock.cluster_ms()
+        next_run_ms = math.inf
+        for stored in await context.read_local(_schedules):
+            schedule = _Schedule(stored.resource, unsaved.get(stored.resource.name, stored.status))
+            if not schedule.is_due(now_ms):
+                next_run_ms = min(next_run_ms, schedule.status.next_run_ms)
+            elif await is_chosen(context, schedule.spec) and await _is_current(context, stored):
+                unsaved[stored.resource.name] = await _run(context, schedule)
+                break  # The other schedules may have changed in the meantime.
+        else:
+            await changes.wait((next_run_ms - clock.cluster_ms()) / 1000)
+
+
+async def report_schedules(context: ControllerContext) -> None:
+    """Keep the metrics up to date, and remove the statuses of deleted schedules."""
     try:
-        await _run_when_due(context)
+        async for _ in context.watch(BACKUP_SCHEDULE, STATUS_KIND):
+            _report(await context.read_local(_schedules))
+            for name in await context.read_local(_obsolete_statuses):
+                await context.propose_or_raise(WriteResources((ResourceWrite(STATUS_KIND, name, None),)))
     finally:
         _report(())  # The next leader reports the schedules.
 
 
-async def _run_when_due(context: ControllerContext) -> None:
-    changes = context.watch(BACKUP_SCHEDULE, STATUS_KIND)
-    while True:
-        schedules = await context.read_local(_schedules)
-        _report(schedules)
-
-        for stored, previous in schedules:
-            is_due = stored.version != previous.version or clock.cluster_ms() >= previous.next_run_ms
-            if is_due:
-                status = await _run(context, stored, previous)
-                write = ResourceWrite(STATUS_KIND, stored.name, msgspec.json.encode(status))
-                await context.propose_or_raise(WriteResources((write,)))
-                break  # The other schedules may have changed in the meantime.
-
-        for name in await context.read_local(_obsolete_statuses):
-            await context.propose_or_raise(WriteResources((ResourceWrite(STATUS_KIND, name, None),)))
-
-        next_run_ms = min((schedule.status.next_run_ms for schedule in schedules), default=math.inf)
-        await changes.wait((next_run_ms - clock.cluster_ms()) / 1000)
-
-
 def _report(schedules: Sequence[_Schedule]) -> None:
     statuses = [schedule.status for schedule in schedules]
-    specs = {stored.name: msgspec.json.decode(stored.spec, type=BackupSchedule) for stored, _ in schedules}
-    BACKUP_INTERVAL.replace_series({name: spec.interval_seconds for name, spec in specs.items()})
+    intervals = {schedule.resource.name: schedule.spec.interval_seconds for schedule in schedules}
+    BACKUP_INTERVAL.replace_series(intervals)
     BACKUP_LAST_SUCCESS.replace_series({status.name: status.last_success_ms / 1000 for status in statuses})
     BACKUP_FAILED.replace_series({status.name: bool(status.error) for status in statuses})
 
 
-async def _run(context: ControllerContext, stored: StoredResource, previous: ScheduleStatus) -> ScheduleStatus:
-    name = stored.name
+async def _save_statuses(context: ControllerContext, unsaved: dict[str, ScheduleStatus]) -> None:
+    for name, status in list(unsaved.items()):
+        with suppress(LogFull, LogUnavailable):
+            write = ResourceWrite(STATUS_KIND, name, msgspec.json.encode(status))
+            await context.propose_or_raise(WriteResources((write,)))
+            await context.metadata.sync()
+            del unsaved[name]
+
+
+async def _is_current(context: ControllerContext, schedule: _Schedule) -> bool:
+    """Return whether a quorum confirms that no other member has run the schedule, and that it is unchanged."""
+    try:
+        await context.metadata.sync()
+    except LogUnavailable:
+        return False
+    return schedule in await context.read_local(_schedules)
+
+
+async def _run(context: ControllerContext, schedule: _Schedule) -> ScheduleStatus:
+    name = schedule.resource.name
+    spec = schedule.spec
     started_ms = clock.cluster_ms()
-    spec = msgspec.json.decode(stored.spec, type=BackupSchedule)
     status = ScheduleStatus(
-        name=name, version=stored.version, member=context.config.node.name, last_success_ms=previous.last_success_ms
+        name=name,
+        version=schedule.resource.version,
+        member=context.config.node.name,
+        last_success_ms=schedule.status.last_success_ms,
     )
 
+    failures = []
     try:
-        destination = await _open_destination(context, name, spec)
+        scope = await context.read_local(lambda txn: spec.scope(txn, [context.config.node.region]))
+        destination = await _open_destination(context, schedule)
         async with destination as archive, open_source(context.config) as source:
             created = await create_backup(
-                source, archive, lambda *_: None, region=spec.region or "", kinds=context.kinds, schedule=name
+                source, archive, lambda *_: None, kinds=context.kinds, scope=scope, schedule=name
             )
-            status = replace(status, backup=created.manifest.id, denied_images=len(created.denied_images))
-            if images := created.unavailable_images:
-                reason = f"no reachable member has the blobs of {len(images)} images, such as {images[0]}"
-                status = replace(status, error=reason)
-            scratch = context.config.data / SCRATCH_DIRECTORY
+            status = _with_backup(status, created)
+            failures += created.failures(_DENIAL_REMEDY)
+            failures += await _check_directory(context, spec.destination, status.backup)
+
+            scratch = await asyncio.to_thread(choose_scratch, context.config, archive.destination)
             await prune_backups(archive, created.manifest.cluster_id, name, spec.keep, scratch)
     except (BackupError, SecretUnavailable, ConsensusError, StoreError, sqlite.Error, OSError) as error:
         if isinstance(error, LogUnavailable) and not status.backup:
-            raise  # Usually the leader has changed. The schedule stays due, so the next leader runs it at once.
-        status = replace(status, error=f"cannot remove old backups: {error}" if status.backup else str(error))
+            raise  # Usually the leader has changed. The schedule stays due, so it runs again at once.
+        failures.append(f"cannot remove old backups: {error}" if status.backup else str(error))
 
-    if status.error:
+    if failures:
+        status = replace(status, error="; ".join(failures))
         log.warning("backup_failed", extra={"schedule": name, "reason": status.error})
     else:
-        log.info("backup_completed", extra={"schedule": name, "backup": status.backup, "denied": status.denied_images})
+        log.info("backup_completed", extra={"schedule": name, "backup": status.backup})
         status = replace(status, last_success_ms=started_ms)
 
     if status.backup:  # Early retries of a finished backup would soon displace the older backups.
@@ -196,18 +239,37 @@ async def _run(context: ControllerContext, stored: StoredResource, previous: Sch
     return replace(status, next_run_ms=clock.cluster_ms() + 1000 * min(spec.interval_seconds, RETRY_SECONDS))
 
 
-async def _open_destination(
-    context: ControllerContext, name: str, spec: BackupSchedule
-) -> AbstractAsyncContextManager[BackupArchive]:
-    # Without this check, any client of the API could write files as the node's user, or send the secret keys anywhere.
-    if spec.destination not in context.config.storage.backup_destinations:
-        raise BackupError(
-            f"{context.config.node.name} may not write to {spec.destination}: add it to storage.backup_destinations"
-        )
+def _with_backup(status: ScheduleStatus, created: CreatedBackup) -> ScheduleStatus:
+    return replace(
+        status,
+        backup=created.manifest.id,
+        denied_images=len(created.denied_images),
+        excluded_images=len(created.excluded_images),
+        without_secrets=created.manifest.without_secrets,
+    )
 
-    purpose = BACKUP_SCHEDULE.secret_purpose(name, "passphrase")
-    passphrase = await context.keyring.decrypt(spec.passphrase, purpose) if spec.passphrase else ""
-    return open_archive(spec.destination, passphrase, create=True)
+
+async def _check_directory(context: ControllerContext, destination: str, backup_id: str) -> list[str]:
+    others = await members_without_backup(context, destination, backup_id)
+    if not others:
+        return []
+    return [
+        f"the backup is in {destination} on {context.config.node.name}, but not in that directory on "
+        f"{', '.join(others)}: mount one shared directory on these members, use a bucket, or list the directory in "
+        "storage.backup_destinations on only one member"
+    ]
+
+
+async def _open_destination(
+    context: ControllerContext, schedule: _Schedule
+) -> AbstractAsyncContextManager[BackupArchive]:
+    destination = schedule.spec.destination
+    if not may_write(context.config, destination):
+        raise BackupError(
+            f"{context.config.node.name} may not write to {destination}: add it to storage.backup_destinations, or "
+            "start a member that has it there"
+        )
+    return open_archive(destination, await schedule.passphrase(context.keyring), create=True)
 
 
 def _schedules(txn: ReadTxn) -> list[_Schedule]:
@@ -222,6 +284,9 @@ def _status_of(txn: ReadTxn, schedule: StoredResource) -> ScheduleStatus:
     if stored is None:
         return ScheduleStatus(name=schedule.name)
     status = msgspec.json.decode(stored.spec, type=ScheduleStatus)
+    if status.denied_images and not status.error:  # 1.0.0rc2 recorded such a run as a success.
+        error = f"the backup lacks {status.denied_images} images that a residency rule denies: {_DENIAL_REMEDY}"
+        status = replace(status, error=error)
 
     now_ms = clock.cluster_ms()
     interval_seconds = msgspec.json.decode(schedule.spec, type=BackupSchedule).interval_seconds
@@ -238,4 +303,5 @@ def _obsolete_statuses(txn: ReadTxn) -> list[str]:
     return [name for name in names if get_resource(txn, BACKUP_SCHEDULE.name, name) is None]
 
 
-CONTROLLER = Controller("backup", run_schedules)
+CONTROLLER = Controller("backup", run_schedules, on_every_member=True)
+REPORTER = Controller("backup-report", report_schedules)

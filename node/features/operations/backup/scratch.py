@@ -12,11 +12,18 @@ from typing import Any
 
 import msgspec
 
-from consensus.system import entropy, sqlite
+from consensus.db import files
+from consensus.system import disk, entropy, sqlite
 from consensus.system.locks import has_flock, locked_directory
+from node.config.schema import Config
 from node.features.operations.backup import streams
+from node.features.operations.backup.destination import Destination
+from node.runtime.disk_space import SpaceLimit, fit_to_volume
+from node.runtime.launch import SCRATCH_DIRECTORY
+from node.units import format_size
 
 SCRATCH_PREFIX = "meridian-backup-"
+SPARE_BYTES = 64 * 1024**2  # The most that must stay free beside a copy of the state, if space is short everywhere.
 
 _ADD = "INSERT OR REPLACE INTO files SELECT key, value FROM json_each(?)"
 _FIND = "SELECT name, size_bytes FROM files WHERE name IN (SELECT value FROM json_each(?))"
@@ -36,6 +43,50 @@ def scratch_directory(parent: Path | None) -> Iterator[Path]:
         else nullcontext(),  # A node that restarts then leaves it alone.
     ):
         yield Path(directory)
+
+
+def choose_scratch(config: Config, destination: Destination) -> Path:
+    """Return a parent for `scratch_directory` that has room for a copy of the node's state. This blocks.
+
+    That is the node's own, if the node can then still accept uploads. Otherwise it is $TMPDIR or the destination, if
+    they are on another disk. The node's reserve is the last resort.
+
+    Raises:
+        BackupError: none of them has room.
+    """
+    config = fit_to_volume(config)
+    own = config.data / SCRATCH_DIRECTORY
+    in_destination = [destination.directory / f"scratch-{config.node.name}"] if destination.directory else []
+    for parent in (own, *in_destination):
+        remove_leftovers(parent)
+
+    database = files.current(config.data / "state")
+    state_bytes = sum(path.stat().st_size for path in database.parent.glob(f"{database.name}*")) if database else 0
+    free_bytes = disk.free_bytes(config.data)
+    if free_bytes >= state_bytes + SpaceLimit.UPLOADS.bytes_for(config):
+        return own
+
+    needed_bytes = state_bytes + min(SPARE_BYTES, SpaceLimit.SNAPSHOTS.bytes_for(config))
+    with suppress(OSError):  # No temporary directory may be writable.
+        temporary = Path(tempfile.gettempdir())
+        remove_leftovers(temporary)
+        if _is_other_disk_with_room(temporary, config, needed_bytes):
+            return temporary
+    for parent in in_destination:
+        if _is_other_disk_with_room(parent.parent, config, needed_bytes):
+            return parent
+    if free_bytes >= needed_bytes:
+        return own
+
+    raise streams.BackupError(
+        f"no backup was made, because a temporary copy of the state needs {format_size(needed_bytes - free_bytes)} "
+        f"more free space in {config.data}. Free some space, or set TMPDIR to a directory on another disk"
+    )
+
+
+def _is_other_disk_with_room(directory: Path, config: Config, needed_bytes: int) -> bool:
+    is_other_disk = directory.stat().st_dev != config.data.stat().st_dev
+    return is_other_disk and disk.free_bytes(directory) >= needed_bytes
 
 
 def remove_leftovers(parent: Path) -> None:

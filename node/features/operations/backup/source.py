@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, closing
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
@@ -66,17 +66,24 @@ class BackupSource:
         for store in (self.store.store_id, *remote_stores):
             yield self._read(store, grant.digest, size_bytes)
 
-    async def authorize(self, region: str, repository: RepositoryName, blob: Digest | None = None) -> ReadGrant:
-        """Authorize copying a repository, or one of its blobs, to `region`. Only the repository gets an audit record.
+    async def authorize(
+        self, regions: Sequence[str], repository: RepositoryName, blob: Digest | None = None
+    ) -> ReadGrant:
+        """Authorize copying a repository, or one of its blobs, to a destination in any of `regions`.
+
+        Only the repository gets an audit record.
 
         Raises:
-            RegionDenied: the current rules deny that region, or this node's, through which the blobs pass.
+            RegionDenied: the current rules deny one of the regions, or this node's, through which the blobs pass.
         """
         requester = Requester(Purpose.BACKUP, SystemCaller("backup"), self.audit)
         if blob:
             requester = requester.exempt(Exemption.RECORDED_BY_REQUEST)
         checks = ContentChecks(self.config.node.region, reader_of(self.state))
-        return await checks.authorize_read(requester, repository, blob=blob, destination=ContentDestination(region))
+        first, *others = map(ContentDestination, regions)
+        for other in others:
+            await checks.authorize_read(requester, repository, blob=blob, destination=other, dry_run=True)
+        return await checks.authorize_read(requester, repository, blob=blob, destination=first)
 
     async def key(self, key_id: str) -> bytes | None:
         """Return a secret key from this node or another member, or None if no reachable member has it."""

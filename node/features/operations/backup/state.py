@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import TypeVar
 
 import msgspec
+from msgspec.structs import replace
 
 from consensus.db import files
 from consensus.db.compiled_resources import CompiledCache
@@ -26,12 +27,14 @@ from consensus.state.read.resources import list_resources
 from consensus.state.read.view import ReadTxn
 from consensus.system import clock, sqlite
 from consensus.version import INITIAL_CLUSTER_VERSION
+from node.auth.credentials import credentials_of, with_credentials
 from node.errors import RegionDenied
 from node.features.operations.backup import queries, streams
 from node.features.operations.backup.queries import Blobs
 from node.features.operations.backup.streams import BackupError, DamagedContent
 from node.registry.checks import ContentChecks
-from node.resources.kinds import KindCatalog
+from node.resources.keys import KEY_KIND
+from node.resources.kinds import HIDDEN_FIELD, KindCatalog
 
 T = TypeVar("T")
 
@@ -132,9 +135,11 @@ def mark_missing(path: Path, blobs: Iterable[Digest]) -> None:
 
 
 async def allowed_repositories(
-    path: Path, authorize: Callable[[RepositoryName], Awaitable[object]]
+    path: Path,
+    authorize: Callable[[RepositoryName], Awaitable[object]],
+    is_wanted: Callable[[str], bool] = lambda _: True,
 ) -> dict[int, RepositoryName]:
-    """Authorize each repository that has blobs, and return those that no residency rule denies, by id."""
+    """Authorize each wanted repository that has blobs, and return those that no residency rule denies, by id."""
 
     def read() -> dict[int, RepositoryName]:
         with _open(path) as connection:
@@ -142,9 +147,10 @@ async def allowed_repositories(
 
     allowed = {}
     for repository_id, repository in (await asyncio.to_thread(read)).items():
-        with suppress(RegionDenied):
-            await authorize(repository)
-            allowed[repository_id] = repository
+        if is_wanted(repository.value):
+            with suppress(RegionDenied):
+                await authorize(repository)
+                allowed[repository_id] = repository
         await asyncio.sleep(0)
     return allowed
 
@@ -208,6 +214,35 @@ def secret_key_ids(path: Path, kinds: KindCatalog) -> dict[str, str]:
                         key_id, _, _ = value.partition(":")
                         key_ids[kind.secret_purpose(stored.name, field)] = key_id
     return key_ids
+
+
+def recorded_key_ids(path: Path) -> set[str]:
+    """Return the ids of the cluster's secret keys, which also encrypt parts of internal resources."""
+    with open_transaction(path) as txn:
+        return {stored.name for stored in list_resources(txn, KEY_KIND)}
+
+
+def remove_credentials(path: Path, kinds: KindCatalog) -> int:
+    """Remove all access keys and password hashes, and return the number of accounts that had any.
+
+    A password stays without its hash, because its id is what identifies the user as the creator of a CI identity.
+    """
+    specs = {}
+    with open_transaction(path) as txn:
+        for kind in kinds.restored_names:
+            for stored in list_resources(txn, kind):
+                if HIDDEN_FIELD.encode() not in stored.spec:
+                    continue
+                spec = msgspec.json.decode(stored.spec)
+                credentials = credentials_of(spec)
+                kept = [replace(credential, hash="") for credential in credentials if credential.type != "key"]
+                if kept != credentials:
+                    specs[kind, stored.name] = msgspec.json.encode(with_credentials(spec, kept))
+
+    with _open(path) as connection, sqlite.transaction(connection):
+        queries.overwrite_deleted_rows(connection)
+        queries.replace_specs(connection, specs)
+    return len(specs)
 
 
 def detach(path: Path, kinds: KindCatalog, store_id: str = "", cluster_id: str = "") -> None:

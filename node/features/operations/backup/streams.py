@@ -6,7 +6,7 @@ import asyncio
 import hashlib
 import os
 import stat
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import BinaryIO
@@ -19,6 +19,7 @@ from node.runtime import threads
 CHUNK_BYTES = 1024 * 1024
 CONCURRENCY = 6
 BATCH_SIZE = 2000  # The blobs or file names that are in memory at a time.
+MAX_NAMES = 10  # In one message.
 
 Chunks = AsyncIterator[bytes]
 ShowProgress = Callable[[int, int], None]  # Receives the bytes done and the total.
@@ -34,6 +35,11 @@ class DamagedContent(BackupError):
 
 class UnsupportedBackup(BackupError):
     """A backup has a cluster version that needs another release. It is not damaged, so it must be kept."""
+
+
+def name_some(names: Sequence[str]) -> str:
+    """Return the first names of a list, for a message."""
+    return ", ".join([*names[:MAX_NAMES], "..."] if len(names) > MAX_NAMES else names)
 
 
 async def stream_of(content: bytes) -> Chunks:

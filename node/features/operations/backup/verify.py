@@ -51,6 +51,23 @@ def remedy_for(damaged: Sequence[DamagedFile]) -> str:
     return "delete them and take a new backup, which replaces them"
 
 
+async def incomplete_backups(archive: BackupArchive, ids: Sequence[str]) -> dict[str, str]:
+    """Describe what each of these backups lacks of its scope, by id. Whole and unreadable backups are left out."""
+    manifests, _ = await archive.manifests()
+    incomplete = {}
+    for manifest in manifests:
+        secrets = manifest.unavailable_secrets if archive.cipher else ()  # Only encrypted backups ever had secrets.
+        counts = {
+            "blobs that a residency rule denied": manifest.denied_blobs,
+            "blobs that no member had": manifest.unavailable_blobs,
+            "secrets whose key no member had": len(secrets),
+        }
+        lacking = [f"{count} {description}" for description, count in counts.items() if count]
+        if lacking and manifest.id in ids:
+            incomplete[manifest.id] = f"it lacks {' and '.join(lacking)}"
+    return incomplete
+
+
 async def verify_backups(archive: BackupArchive, ids: Sequence[str], show: ShowProgress) -> list[DamagedFile]:
     """Read every file of these backups once, and return the damaged ones. Raises if the destination fails."""
     damaged: dict[str, DamagedFile] = {}

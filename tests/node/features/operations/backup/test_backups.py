@@ -7,25 +7,20 @@ import gc
 import hashlib
 import json
 import os
-from collections.abc import AsyncIterator
 from contextlib import closing
-from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, cast
 
 import msgspec
 import pytest
 from click.testing import CliRunner
 
-from chaos.harness.images import descriptor_of
 from consensus.db.damage import read_damage
 from consensus.db.reader import open_reader
 from consensus.log.port import Entry
-from consensus.model.manifest import OCI_MANIFEST
-from consensus.model.names import Digest, RepositoryName, StoreId
+from consensus.model.names import Digest, RepositoryName
 from consensus.model.rules import Violation
 from consensus.state.commands.base import Envelope
-from consensus.state.commands.blobs import BlobDescriptor, DeleteBlob, RecordBlobs
+from consensus.state.commands.blobs import DeleteBlob
 from consensus.state.commands.cluster import RegisterProposer
 from consensus.state.commands.codec import encode
 from consensus.state.commands.repositories import RenameRepository
@@ -34,98 +29,21 @@ from consensus.state.machine import StateMachine
 from consensus.state.read.rules import quotas
 from consensus.state.read.view import StateReader
 from consensus.system import clock, sqlite
-from node.config.schema import Config, NodeConfig, StorageConfig
-from node.features.loaded import KIND_CATALOG
 from node.features.operations.backup import cli
-from node.features.operations.backup.archive import STATES, BackupArchive, open_archive
-from node.features.operations.backup.create import CreatedBackup, create_backup
-from node.features.operations.backup.prune import prune_backups
-from node.features.operations.backup.restore import RestoredBackup, choose_backup, restore_backup
+from node.features.operations.backup.archive import STATES, open_archive
+from node.features.operations.backup.restore import choose_backup
 from node.features.operations.backup.scratch import SCRATCH_PREFIX, scratch_directory
-from node.features.operations.backup.source import BackupSource, open_source
+from node.features.operations.backup.source import open_source
 from node.features.operations.backup.streams import BackupError, DamagedContent
-from node.features.operations.backup.verify import DamagedFile, verify_backups
 from node.resources.keys import KeyFiles, id_of
 from node.runtime.identity import STORE_REFUSAL_FILE, IdentityError, NodeIdentity
-from node.storage.filesystem import FilesystemStore
 from tests.support.access import advance_wall_clock
+from tests.support.backups import KEY, Registry, node_config
 from tests.support.consensus import damage
 from tests.support.consensus.images import manifest
 from tests.support.consensus.invariants import recount_quotas
-from tests.support.consensus.manifests import APP, apply_manifest
-from tests.support.consensus.state_node import StateNode
-from tests.support.content import typed_digest
+from tests.support.consensus.manifests import APP
 from tests.support.waiting import until
-
-STORE = StoreId("a" * 32)
-KEY = bytes(range(32))
-
-
-def _config(directory: Path, region: str = "eu") -> Config:
-    return Config(node=NodeConfig(data_dir=str(directory), region=region), storage=StorageConfig(min_free_bytes=0))
-
-
-@dataclass
-class Registry:
-    """A state, a store and a destination."""
-
-    root: Path
-    node: StateNode
-    store: FilesystemStore
-    archive: BackupArchive
-
-    def push(self, tag: str) -> Digest:
-        """Push an image whose only blob is its tag, which must have two characters."""
-        self._store(tag.encode())
-        apply_manifest(self.node, OCI_MANIFEST, {"config": descriptor_of(tag.encode()), "layers": []}, tag)
-        return typed_digest(tag.encode())
-
-    def upload(self, content: bytes) -> Digest:
-        self.node.apply(RecordBlobs(APP, STORE, (BlobDescriptor(self._store(content), len(content)),)))
-        return typed_digest(content)
-
-    def put_resource(self, kind: str, **spec: object) -> None:
-        self.node.apply(WriteResources((ResourceWrite(kind, "a", msgspec.json.encode(spec)),)))
-
-    def file_of(self, digest: Digest) -> Path:
-        return self.root / "backup" / self.archive.object_name(digest)
-
-    async def create(self, **options: str) -> CreatedBackup:
-        source = BackupSource(_config(self.root), self.node.views, self.store, cast("Any", None))
-        return await create_backup(source, self.archive, lambda *_: None, kinds=KIND_CATALOG, **options)
-
-    async def verify(self) -> list[DamagedFile]:
-        return await verify_backups(self.archive, await self.archive.ids(), lambda *_: None)
-
-    async def prune(self, keep: int, cluster_id: str = "cluster") -> list[str]:
-        return await prune_backups(self.archive, cluster_id, "daily", keep, self.root / "scratch")
-
-    async def restore(self, region: str = "eu", *, allow_missing: bool = False) -> RestoredBackup:
-        config, manifest = _config(self.root / "new", region), await choose_backup(self.archive)
-        return await restore_backup(
-            config, self.archive, manifest, lambda *_: None, kinds=KIND_CATALOG, allow_missing=allow_missing
-        )
-
-    def _store(self, content: bytes) -> Digest:
-        path = self.store.path(typed_digest(content))
-        path.parent.mkdir(parents=True, exist_ok=True)
-        path.write_bytes(content)
-        return typed_digest(content)
-
-
-@pytest.fixture
-async def registry(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
-) -> AsyncIterator[Registry]:
-    monkeypatch.setattr("node.features.operations.backup.encryption.SCRYPT_COST", 16)
-    monkeypatch.setattr("node.features.operations.backup.create.LOCK_POLL_SECONDS", 0.01)
-    with (
-        closing(StateNode(tmp_path / "state")) as node,
-        closing(FilesystemStore(tmp_path / "blobs", STORE, 0)) as store,
-    ):
-        async with open_archive(str(tmp_path / "backup"), getattr(request, "param", ""), create=True) as archive:
-            yield Registry(tmp_path, node, store, archive)
-
 
 both_formats = pytest.mark.parametrize("registry", ["", "passphrase"], indirect=True, ids=["plain", "encrypted"])
 
@@ -133,7 +51,7 @@ both_formats = pytest.mark.parametrize("registry", ["", "passphrase"], indirect=
 @both_formats
 async def test_restore_has_the_data_but_not_the_old_cluster(registry: Registry) -> None:
     blobs = [registry.push("v1"), registry.upload(b"")]
-    KeyFiles(_config(registry.root)).store(KEY)
+    KeyFiles(node_config(registry.root)).store(KEY)
     registry.put_resource("BackupSchedule", destination="/backups", passphrase=f"{id_of(KEY)}:sealed")
     registry.put_resource("ExternalUser", subject="the owner of the name")
     registry.put_resource("SomeInternalKind", key="private-to-the-cluster")
@@ -146,7 +64,7 @@ async def test_restore_has_the_data_but_not_the_old_cluster(registry: Registry) 
 
     restored, data = await registry.restore(), registry.root / "new"
     identity = NodeIdentity.load_or_create(data)
-    assert KeyFiles(_config(data)).load(id_of(KEY)) == (KEY if encrypted else None)
+    assert KeyFiles(node_config(data)).load(id_of(KEY)) == (KEY if encrypted else None)
     with closing(StateReader(data / "state")) as reader, reader.snapshot() as txn:
         assert reader.cluster_id == identity.cluster_id == restored.cluster_id != created.manifest.cluster_id
         assert txn.applied == registry.node.state.applied
@@ -428,7 +346,7 @@ async def test_lock_from_a_fast_clock_expires_and_an_unlisted_lock_is_an_error(r
 async def test_node_that_refuses_its_store_is_not_backed_up(tmp_path: Path) -> None:
     (tmp_path / STORE_REFUSAL_FILE).write_text("the store belongs to another cluster")
     with pytest.raises(BackupError, match="another cluster"):
-        async with open_source(_config(tmp_path)):
+        async with open_source(node_config(tmp_path)):
             pass
 
 
@@ -479,17 +397,12 @@ async def test_a_device_is_not_read_as_a_state(registry: Registry) -> None:
             pass
 
 
-async def test_copy_of_the_state_is_in_the_data_directory_and_leaves_its_reserve(registry: Registry) -> None:
+async def test_copy_of_the_state_is_in_the_data_directory(registry: Registry) -> None:
     async with registry.archive.lock("prune"):
         creation = asyncio.create_task(registry.create())
         await until(lambda: list(registry.root.glob("scratch/*/state")))
     await creation
     assert list(registry.root.glob("scratch/*")) == []
-
-    config = msgspec.structs.replace(_config(registry.root), storage=StorageConfig(min_free_bytes=2**60))
-    source = BackupSource(config, registry.node.views, registry.store, cast("Any", None))
-    with pytest.raises(BackupError, match="more free space"):
-        await create_backup(source, registry.archive, lambda *_: None, kinds=KIND_CATALOG)
 
 
 async def test_backup_removes_the_copy_that_a_killed_one_has_left(registry: Registry) -> None:

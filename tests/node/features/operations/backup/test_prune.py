@@ -11,11 +11,11 @@ from node.features.operations.backup.prune import _superseded
     [
         pytest.param([("eu", 0), ("eu", 0), ("us", 3), ("us", 3)], [0, 2], id="leader in a denied region"),
         pytest.param([("eu", 0), ("us", 3), ("eu", 0)], [0, 1], id="leader has returned"),
-        pytest.param([("eu", 0), ("eu", 3)], [0], id="new rule"),
+        pytest.param([("eu", 0), ("eu", 3), ("eu", 3)], [1], id="new rule"),
     ],
 )
 @pytest.mark.parametrize("destination_region", ["", "eu"])
-def test_a_change_of_leader_does_not_remove_the_last_backup_of_restricted_images(
+def test_failed_backups_do_not_remove_the_last_backup_of_restricted_images(
     regions_and_denied_blobs: list[tuple[str, int]], removed: list[int], destination_region: str
 ) -> None:
     backups = [

@@ -19,7 +19,7 @@ from node.features.loaded import KIND_CATALOG
 from node.features.operations.backup import old_states
 from node.features.operations.backup.archive import open_archive
 from node.features.operations.backup.prune import clean_destination
-from node.features.operations.backup.restore import choose_backup, restore_backup
+from node.features.operations.backup.restore import choose_backup, restore_backup, restoring
 from node.features.operations.backup.state import open_transaction
 from node.features.operations.backup.streams import BackupError, DamagedContent
 from node.features.operations.convert import queries
@@ -36,7 +36,8 @@ async def test_encrypted_backup_is_restored_and_its_files_are_needed(frozen, tmp
     config = Config(node=NodeConfig(data_dir=str(tmp_path / "data"), region="eu"))
     async with open_archive(str(destination), PASSPHRASE) as archive:
         manifest = await choose_backup(archive)
-        restored = await restore_backup(config, archive, manifest, lambda *_: None, kinds=KIND_CATALOG)
+        with restoring(config):
+            restored = await restore_backup(config, archive, manifest, lambda *_: None, kinds=KIND_CATALOG)
         assert await clean_destination(archive, delete=False) == []
 
     assert restored.missing_images == []

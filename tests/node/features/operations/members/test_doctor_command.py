@@ -55,7 +55,7 @@ async def test_resources_that_do_not_work_are_errors(terminal: Terminal, monkeyp
     await terminal.log_in(await terminal.node.robot("operator", "admin"))
     closed = "http://127.0.0.1:1"
     await terminal.node.admin.apply(
-        {"kind": "BackupSchedule", "name": "daily", "spec": {"destination": "/backups"}},
+        {"kind": "BackupSchedule", "name": "daily", "spec": {"destination": "/backups", "passphrase": "a"}},
         {
             "kind": "ExternalScanner",
             "name": "trivy",

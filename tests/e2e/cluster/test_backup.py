@@ -14,6 +14,7 @@ import pytest
 import yaml
 
 from bench.harness.s3_server import SeaweedServer
+from chaos.harness.cluster import can_isolate
 from chaos.harness.images import digest_of
 from chaos.harness.node import NodeProcess
 from consensus.system import entropy
@@ -132,6 +133,19 @@ def test_scheduled_backup_is_whole_or_fails_whichever_member_leads(tmp_path: Pat
         assert "team/app:v1" in _run(eu, "doctor", code=1).stdout
         scoped = run_schedule(except_repositories=["team/**"])
         assert (scoped["error"], scoped["excluded_images"]) == ("", 1)
+
+
+@pytest.mark.slow
+def test_schedule_fails_if_the_members_do_not_share_its_directory(tmp_path: Path) -> None:
+    if not can_isolate():
+        pytest.skip("needs mount namespaces")
+    destination = str(tmp_path / "eu/backups")
+    allowed = {name: {"storage.backup_destinations": [destination]} for name in ("eu", "us")}
+    with running_cluster(tmp_path, "eu", "us", gateways=1, relayed=(), settings=allowed, isolated=True) as cluster:
+        spec = {"destination": destination, "without_secrets": True}
+        cluster["eu"].apply({"kind": "BackupSchedule", "name": "daily", "spec": spec})
+        error = eventually(lambda: _schedules(cluster["eu"])["daily"]["error"])
+        assert "on eu, but not in that directory on us" in str(error)
 
 
 @pytest.mark.slow

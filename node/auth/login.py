@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import hashlib
 import hmac
 import re
@@ -17,6 +16,7 @@ from node.access import ANONYMOUS, IDENTITY_TOKEN, InvalidCredentials, RateLimit
 from node.auth import signing_keys, tokens
 from node.auth.credentials import KEY_FORMAT, Credential, hash_key, new_id, verify_password
 from node.auth.external import ExternalLogins, WorkloadRefused
+from node.auth.key_chooser import KeyChooser, PrivateKey
 from node.auth.key_uses import KeyUses
 from node.auth.passwords import PasswordThrottle
 from node.auth.principal import LOCAL_PASSWORDS_REFUSED, Login, Principal, accepts_local_passwords
@@ -54,13 +54,6 @@ class IssuedTokens(NamedTuple):
     login: Login
 
 
-class _PrivateKey(NamedTuple):
-    """A decrypted signing key."""
-
-    id: str
-    pem: str
-
-
 class Logins:
     """One gateway's login service. `address` is always the client's IP address.
 
@@ -79,20 +72,19 @@ class Logins:
         keyring: Keyring,
         throttle: Throttle,
         audit: Auditor,
+        signing_seed: bytes,
     ) -> None:
         self.external = ExternalLogins(config, read, proposer, keyring)
         self.passwords = PasswordThrottle(throttle)
         self.key_uses = KeyUses(config.data)
         self._config = config.auth
         self._load = partial(read, cache.load)
-        self._create_key = partial(signing_keys.rotate, read, proposer, keyring, only_first=True)
-        self._keyring = keyring
+        create_key = partial(signing_keys.rotate, read, proposer, keyring, only_first=True)
+        self._keys = KeyChooser(config.node.name, signing_seed, keyring, self._load, create_key)
         self._throttle = throttle
         self._audit = audit
         self._salt = entropy.token_bytes(32)
         self._verified: dict[str, bytes] = {}  # For each user, a salted hash of the last correct password.
-        self._signing_key = _PrivateKey(id="", pem="")  # The last key that was used.
-        self._key_lock = asyncio.Lock()
 
     async def with_basic(self, state: AccessState, username: str, secret: str, address: str) -> Principal:
         """Log in with a password, a key, a workload's token or a refresh token."""
@@ -179,7 +171,7 @@ class Logins:
         Raises:
             SecretUnavailable: the signing key cannot be created or decrypted now.
         """
-        key = await self._active_key(principal.state)
+        key = await self._keys.get(principal.state)
         granted: tuple[tokens.AccessEntry, ...] = ()
         async for scope in paced(scopes, principal.account.share if principal.account else ANONYMOUS):
             granted += tokens.grant(principal, [scope])
@@ -195,7 +187,7 @@ class Logins:
             SecretUnavailable: the signing key cannot be created or decrypted now.
         """
         assert principal.scope is None, "the new token would cover more than the caller's"
-        key = await self._active_key(principal.state)
+        key = await self._keys.get(principal.state)
         expires_ms = clock.cluster_ms() + 1000 * min(seconds, self._config.session_seconds)
         login = Login(principal.name, principal.login.credential, principal.login.session, expires_ms)
         return tokens.encode(key.id, key.pem, tokens.ACCESS, login, (tokens.API,))
@@ -203,18 +195,18 @@ class Logins:
     def try_issue(
         self, principal: Principal, scopes: Iterable[tokens.AccessEntry], *, offline: bool, secret: str
     ) -> IssuedTokens | None:
-        """Return the result of `issue`, or None if the active signing key must be decrypted first.
+        """Return the result of `issue`, or None if the signing key must be loaded first.
 
         This does not yield to other requests, so pass only a few scopes.
         """
-        stored_key = principal.state.keys.get(self._signing_key.id)
-        if stored_key is None or not stored_key.private:
+        key = self._keys.try_get(principal.state)
+        if key is None:
             return None
-        return self._sign(self._signing_key, principal, tokens.grant(principal, scopes), offline=offline, secret=secret)
+        return self._sign(key, principal, tokens.grant(principal, scopes), offline=offline, secret=secret)
 
     def _sign(
         self,
-        key: _PrivateKey,
+        key: PrivateKey,
         principal: Principal,
         granted: tuple[tokens.AccessEntry, ...],
         *,
@@ -319,20 +311,6 @@ class Logins:
         if is_correct := await verify_password(credential, password):
             self._verified[username] = proof
         return is_correct
-
-    async def _active_key(self, state: AccessState) -> _PrivateKey:
-        if not state.keys:
-            async with self._key_lock:
-                if not (await self._load()).keys:
-                    with acting_as(Actor("system:login")):
-                        await self._create_key()
-            state = await self._load()
-
-        key_id = next(key_id for key_id, key in state.keys.items() if key.private)
-        if self._signing_key.id != key_id:
-            pem = await self._keyring.decrypt(state.keys[key_id].private, signing_keys.PURPOSE)
-            self._signing_key = _PrivateKey(key_id, pem)
-        return self._signing_key
 
 
 def _login_of_key(state: AccessState, secret: str, username: str | None) -> Login:

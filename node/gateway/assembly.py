@@ -122,7 +122,12 @@ async def assemble_gateway(inputs: GatewayInputs, stack: AsyncExitStack) -> Gate
 
         throttle_file = Path(launch.runtime, THROTTLE_FILE)
         services, issue_token = with_authentication(
-            services, inputs.consistency, stack, throttle_file, inputs.identity.upload_secret
+            services,
+            inputs.consistency,
+            stack,
+            throttle_file,
+            inputs.identity.upload_secret,
+            signing_seed=launch.signing_seed,
         )
 
     for hook in hooks:

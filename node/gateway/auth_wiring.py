@@ -16,9 +16,15 @@ from node.metadata.consistency import Consistency
 
 
 def with_authentication(
-    services: Services, consistency: Consistency, stack: AsyncExitStack, throttle_file: Path, secret: bytes
+    services: Services,
+    consistency: Consistency,
+    stack: AsyncExitStack,
+    throttle_file: Path,
+    secret: bytes,
+    *,
+    signing_seed: bytes,
 ) -> tuple[Services, TokenEndpoint]:
-    """Return the services with an authenticator, and the handler of /token. The last two arguments are `Throttle`'s."""
+    """Return the services with an authenticator, and the handler of /token. `Throttle` gets the file and `secret`."""
     throttle = Throttle(throttle_file, secret)
     logins = Logins(
         services.config,
@@ -28,6 +34,7 @@ def with_authentication(
         keyring=services.keyring,
         throttle=throttle,
         audit=services.audit,
+        signing_seed=signing_seed,
     )
     stack.push_async_callback(logins.external.close)
 

@@ -153,6 +153,7 @@ async def _open_context(
         uploads=await asyncio.to_thread(open_uploads, launch, blobs),
         is_clock_in_sync=clocks.is_in_sync,
         started_ms=launch.started_ms,
+        signing_seed=launch.signing_seed,
         inventory=inventory_file(config, launch.incarnation) if config.cluster.members else None,
         kinds=KIND_CATALOG,
         audit=stack.enter_context(open_auditor(config, launch.name)),

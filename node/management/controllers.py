@@ -11,7 +11,7 @@ import asyncio
 import logging
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
@@ -91,7 +91,7 @@ class ControllerContext:
     `read_local` queries this node's state. `is_clock_in_sync` returns whether a majority of the members agree with
     this node's clock; check it before deleting anything by age. `controllers` and `kinds` are those of this build.
     `inventory` is the file of `node.cluster.inventory_db`, which a standalone node does not have. `started_ms` is
-    the Unix time at which the node started.
+    the Unix time at which the node started, and `signing_seed` is that of `ProcessSpec`.
     """
 
     config: Config
@@ -108,6 +108,7 @@ class ControllerContext:
     artifacts: ArtifactWriter
     inventory: Path | None
     started_ms: int
+    signing_seed: bytes = field(repr=False)
     kinds: KindCatalog
     audit: Auditor
     controllers: tuple[Controller, ...] = ()
@@ -249,6 +250,7 @@ def create_context(  # noqa: PLR0913
     kinds: KindCatalog,
     inventory: Path | None = None,
     audit: Auditor = no_audit,
+    signing_seed: bytes = b"",
 ) -> ControllerContext:
     """Assemble the context that a node's controllers share. The caller owns the arguments, and closes them."""
     proposer = Proposer(metadata, f"{config.node.name}/maintenance")
@@ -267,6 +269,7 @@ def create_context(  # noqa: PLR0913
         artifacts=ArtifactWriter(uploads, blobs, proposer, ContentChecks(config.node.region, read_local)),
         inventory=inventory,
         started_ms=started_ms,
+        signing_seed=signing_seed,
         kinds=kinds,
         audit=audit,
     )

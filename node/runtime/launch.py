@@ -42,7 +42,7 @@ class ProcessSpec(msgspec.Struct, frozen=True, kw_only=True):
     """The name, configuration and inherited file descriptors of one process.
 
     `incarnation` is a random id that is generated each time the supervisor starts. `number` is the index of a gateway,
-    starting at 0.
+    starting at 0. `signing_seed` is a secret of each start, which must never reach a disk (`node.auth.signing_keys`).
 
     The `*_descriptor` fields are valid in the process that holds the spec, and -1 means that there is none. Only
     cluster members have `lease_status_descriptor` (see `consensus.leases.shared_status`).
@@ -54,6 +54,7 @@ class ProcessSpec(msgspec.Struct, frozen=True, kw_only=True):
     incarnation: str
     started_ms: int
     ready_descriptor: int
+    signing_seed: bytes = b""
     number: int = 0
     registry_descriptor: int = -1
     admin_descriptor: int = -1

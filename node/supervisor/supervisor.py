@@ -157,6 +157,7 @@ class NodeSupervisor:
         self._fork_server = ForkServer(config.node.name, modules_to_preload(config), environment)
         self._health = HealthTable(handles.health_descriptor)
         self._incarnation = entropy.token_bytes(16).hex()
+        self._signing_seed = entropy.token_bytes(32)
         self._started_ms = clock.wall_ms()
         self._tasks = asyncio.TaskGroup()
         self._stopping = asyncio.Event()
@@ -329,6 +330,7 @@ class NodeSupervisor:
             config=fit_to_volume(config),
             runtime=str(self._handles.runtime),
             incarnation=self._incarnation,
+            signing_seed=self._signing_seed,
             started_ms=self._started_ms,
             ready_descriptor=ready_descriptor,
             lease_status_descriptor=self._handles.lease_status_descriptor,

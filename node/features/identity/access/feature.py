@@ -65,6 +65,7 @@ def _server_parts() -> ServerParts:
         impact_checks=(impact.CHECK,),
         controllers=(
             signing.CONTROLLER,
+            signing.MEMBER_CONTROLLER,
             accounts.CONTROLLER,
             first_admin.CONTROLLER,
             last_use.CONTROLLER,

@@ -242,7 +242,7 @@ async def revoke_access(services: Services, name: str) -> list[str]:
             f"before another node joins as {name}"
         )
     if await services.read(signing_keys.read_keys):
-        await signing_keys.rotate(services.read, services.proposer, services.keyring, revoke=True)
+        await signing_keys.rotate(services.read, services.proposer, services.keyring, revoke=signing_keys.Revoke.ALL)
         warnings.append("the token signing key was replaced, so users who logged in before must log in again")
     return warnings
 

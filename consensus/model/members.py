@@ -211,6 +211,11 @@ class Membership(msgspec.Struct, frozen=True, omit_defaults=True):
         """Return whether a certificate for `name` that became valid at Unix time `not_before` is revoked."""
         return not_before < self.revoked.get(name, 0)
 
+    @property
+    def revocation_mark(self) -> int:
+        """A number that starts at 0, and grows whenever the certificates of a removed member are revoked."""
+        return sum(self.revoked.values())
+
     def joins_as_voter(self, role: JoinRole) -> bool:
         """Return whether a new node that asks for `role` is meant to become a voter."""
         voters = sum(member.voter or member.promote for member in self.members)

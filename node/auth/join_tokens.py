@@ -21,7 +21,8 @@ class StoredToken(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True)
         secret: The encrypted secret.
         expires_ms: None if it does not expire.
         creators: The caller that created it, and the principals behind that caller's key.
-        ca: For a single-use token, the fingerprint of the CA. The token is valid only while that CA signs.
+        revocation_mark: That of the membership at its creation. A member that is removed later has the secret.
+        ca: For a single-use token, the id of the CA. The token is valid only until an operator replaces that CA.
         creator_credential: For a single-use token, the credential of `created_by`, or "" if there was no login. The
             token is valid only while that credential has the permission manage.
         name, region: The member that a single-use token is for, or that has used it.
@@ -34,6 +35,7 @@ class StoredToken(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True)
     role: JoinRole = "auto"
     created_by: str = ""
     creators: tuple[str, ...] = ()
+    revocation_mark: int | None = None
     ca: str = ""
     creator_credential: str = ""
     name: str = ""

@@ -34,6 +34,7 @@ KEY = "node.key"
 
 _SKEW = timedelta(minutes=5)  # Backdate certificates so that a node whose clock is behind accepts them.
 _CA_START = datetime(1970, 1, 2, tzinfo=UTC)  # A CA that is created under a fast clock is valid after its correction.
+_GENERATED_NAME = "Meridian cluster authority"
 _MEMBER = re.compile(r"(?=.{1,63}\Z)[a-z0-9]([a-z0-9-]*[a-z0-9])?(\.[a-z0-9]([a-z0-9-]*[a-z0-9])?)*", re.ASCII)
 _CLUSTER_ID = re.compile(r"[0-9a-f]{32}", re.ASCII)
 
@@ -76,7 +77,7 @@ class CertificateAuthority:
         key = key or generate_key()
         # During a rotation, two CAs are trusted. TLS libraries look them up by name, so their names must differ.
         key_id = x509.SubjectKeyIdentifier.from_public_key(key.public_key()).digest[:4].hex()
-        name = _name(f"Meridian cluster authority {key_id}", cluster_id)
+        name = _name(f"{_GENERATED_NAME} {key_id}", cluster_id)
         builder = _builder(name, name, key.public_key(), _CA_START, _expiry(CA_VALIDITY_DAYS))
         certificate = (
             builder.add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
@@ -174,6 +175,12 @@ class CertificateAuthority:
             .sign(self.key, hashes.SHA256())
         )
         return _pem(certificate)
+
+
+def is_generated(certificate: x509.Certificate) -> bool:
+    """Return whether a CA certificate has the name that `CertificateAuthority.create` gives it."""
+    names = certificate.subject.get_attributes_for_oid(NameOID.COMMON_NAME)
+    return any(str(name.value).startswith(_GENERATED_NAME) for name in names)
 
 
 def valid_from(revoked: int = 0) -> datetime:

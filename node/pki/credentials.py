@@ -23,6 +23,7 @@ TLS_DIRECTORY = "tls"
 TRUSTED_FILE = "ca.crt"
 MEMBER_FILE = "member.pem"  # The certificate and its key are one file, so that they are replaced together.
 NEW_CA_FILE = "new-ca.pem"  # The CA of a new cluster with its key, until the node has stored it in the log.
+SUPPLIED_CA_FILE = "new-ca-supplied"  # Exists beside that file if an operator has supplied the CA.
 NEW_TOKEN_FILE = "new-token"  # noqa: S105  # The secret of a new cluster's reusable token, likewise.
 
 _RUNBOOK = "See docs/how-to/manage-certificates.md"

@@ -3,6 +3,7 @@
 The keys are files in `<data>/keys`, so neither the log nor a snapshot contains them. The first secret creates the first
 key. A new key is sent to every member over mutual TLS, and only then is its id recorded in the log, which makes it the
 active key. Old keys stay for old values. A member that lacks a key, for example on a new disk, fetches it from a peer.
+The key that follows the removal of a member needs to reach only a quorum.
 """
 
 from __future__ import annotations
@@ -10,7 +11,6 @@ from __future__ import annotations
 import asyncio
 import base64
 import hashlib
-from collections.abc import Container
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -21,9 +21,9 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from msgspec import Meta
 
+from consensus.model.members import Membership
 from consensus.proposer import Proposer
 from consensus.state.commands.resources import ResourceWrite, WriteResources
-from consensus.state.read.cluster import get_membership
 from consensus.state.read.resources import list_resources
 from consensus.system import atomic_file, entropy
 from consensus.system.directories import make_directory
@@ -38,7 +38,7 @@ from node.resources.kinds import ResourceKind, S
 from node.schemas.base import Schema
 
 KEY_KIND = "SecretKey"  # An internal kind, which the API does not expose. The name of a resource is a key id.
-KEYLESS_KIND = "KeylessNode"  # Also internal. A resource is named after a new node that has not received a key yet.
+KEYLESS_KIND = "KeylessNode"  # Also internal. Only earlier releases write and read it.
 KEY_BYTES = 32
 NONCE_BYTES = 12
 
@@ -192,17 +192,31 @@ class Keyring:
                     f"unreachable ({reply.reason})"
                 )
 
-        await self.record_holders([reply.member for reply in replies])
-        await asyncio.to_thread(self._files.store, key)
-        await propose_or_raise(self._proposer, WriteResources((ResourceWrite(KEY_KIND, id_of(key), b"{}"),)))
+        await self._activate(key)
         return key
 
-    async def record_holders(self, members: Container[str]) -> None:
-        """Record that these members may have keys, so that their removal replaces the keys."""
-        keyless = await self._read_local(lambda txn: list_resources(txn, KEYLESS_KIND))
-        deletions = tuple(ResourceWrite(KEYLESS_KIND, node.name, None) for node in keyless if node.name in members)
-        if deletions:
-            await propose_or_raise(self._proposer, WriteResources(deletions))
+    async def rotate_with_quorum(self, membership: Membership) -> bytes:
+        """Like `rotate`, but send the key only to the members of `membership`. Those that are down fetch it later.
+
+        Raises:
+            SecretUnavailable: too few voters are reachable. The active key is unchanged.
+        """
+        key = entropy.token_bytes(KEY_BYTES)
+        others = [name for name in self._cluster.others if membership.get(name)]  # That list may have a removed member.
+        replies = await asyncio.gather(*(self._cluster.call(name, store_key, KeyDelivery(key=key)) for name in others))
+
+        holders = {self._files.config.node.name} | {reply.member for reply in replies if isinstance(reply, KeyReply)}
+        missing = [voter.name for voter in membership.voters if voter.name not in holders]
+        voters = len(membership.voters)
+        if voters - len(missing) < membership.needed_voters(voters):
+            raise SecretUnavailable(f"a new secret key must reach a quorum, but it did not reach {', '.join(missing)}")
+
+        await self._activate(key)
+        return key
+
+    async def _activate(self, key: bytes) -> None:
+        await asyncio.to_thread(self._files.store, key)
+        await propose_or_raise(self._proposer, WriteResources((ResourceWrite(KEY_KIND, id_of(key), b"{}"),)))
 
     async def fetch_missing(self) -> bool:
         """Fetch the recorded keys that this member lacks, and return whether it now has all of them."""
@@ -214,12 +228,6 @@ class Keyring:
     async def _find(self, key_id: str) -> bytes | None:
         if key := self._files.load(key_id):
             return key
-
-        own_name = self._files.config.node.name
-        membership = await self._read_local(get_membership)
-        if self._files.config.cluster.members and membership and not membership.get(own_name):
-            return None  # The state is older than this node's join, so it may lack the node's record of KEYLESS_KIND.
-        await self.record_holders([own_name])
 
         for reply in await self._cluster.call_others(fetch_key, KeyRequest(key_id=key_id)):
             if isinstance(reply, KeyReply) and id_of(reply.key) == key_id:

@@ -446,7 +446,7 @@ def check_fault_operations(call: ValidatingClient) -> None:
 
 def check_membership_operations(call: ValidatingClient, pair: ProcessCluster) -> None:
     """Make eu a learner, and then kill and replace it."""
-    for path in ("/cluster/status", "/cluster/blobs", "/backup-schedules"):
+    for path in ("/cluster/status", "/cluster/blobs", "/cluster/exposed-keys", "/backup-schedules"):
         call(f"GET {path}", 200)
     index = call("POST /cluster/check", 200, {})["index"]
     call(f"GET /cluster/check?index={index}", 200, until=lambda content: content["result"] == "consistent")

@@ -110,7 +110,7 @@ _OPERATION_GROUPS = {
     """put_resource delete_resource apply_resources roll_back_tags
        create_robot_key list_robot_keys delete_robot_key""": MAINTAINERS,
     "list_key_warnings": MAINTAINERS | INSPECTORS,
-    "list_join_tokens": INSPECTORS,
+    "list_join_tokens get_exposed_keys": INSPECTORS,
     "update_user delete_join_token": ADMINS,
     "get_advisory_status": INSPECTORS,
     "set_up_advisories upload_feed_part publish_feeds remove_feed": ADMINS,

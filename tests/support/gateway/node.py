@@ -57,6 +57,7 @@ from tests.support.registries import commit_pending_blobs
 
 DOCKER = "application/vnd.docker.distribution.manifest.v2+json"
 NODE_ID = "0" * 31 + "1"
+SIGNING_SEED = b"s" * 32
 STORE_ID = StoreId("a" * 32)
 CLUSTER_ID = "c" * 32
 
@@ -299,5 +300,11 @@ def gateway_spec(directory: Path, *, free_bytes: int = 0) -> ProcessSpec:
         storage=StorageConfig(min_free_bytes=free_bytes),
     )
     return ProcessSpec(
-        name="gateway-0", config=config, runtime=str(directory), incarnation="0", started_ms=0, ready_descriptor=-1
+        name="gateway-0",
+        config=config,
+        runtime=str(directory),
+        incarnation="0",
+        started_ms=0,
+        ready_descriptor=-1,
+        signing_seed=SIGNING_SEED,
     )

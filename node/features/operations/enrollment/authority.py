@@ -6,12 +6,16 @@ and the leader takes the next one only when every member's files reflect the pre
 1. The members trust both CAs.
 2. The new CA signs, and each member replaces its certificate.
 3. The members stop trusting the old CA.
+
+The rotation after the removal of a member (`key_replacement`) is automatic. Nobody is watching it, so it also waits for
+edges that are switched off, and nodes can join while it runs.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+from contextlib import suppress
 from pathlib import Path
 from typing import Literal, Self
 
@@ -27,16 +31,19 @@ from consensus.state.read.cluster import get_membership
 from consensus.state.read.resources import get_resource
 from consensus.state.read.view import ReadTxn
 from consensus.system import clock
+from consensus.system.backoff import Backoff
 from node.access import Action
 from node.cluster.calls import peer_call
 from node.cluster.client import ClusterClient, UnreachableMember
 from node.cluster.roles import edge_names
 from node.config.schema import Config
 from node.errors import Conflict, SecretUnavailable
+from node.features.operations.enrollment.reservations import RESERVATION_KIND, joining_names
 from node.management.controllers import Controller, ControllerContext
 from node.management.operation import operation
 from node.management.services import Services
-from node.pki.ca import CA_CERTIFICATE, CA_KEY, CertificateAuthority
+from node.metadata.watch import MEMBERSHIP
+from node.pki.ca import CA_CERTIFICATE, CA_KEY, CertificateAuthority, is_generated
 from node.pki.certificates import cluster_id_of, fingerprint
 from node.pki.credentials import NEW_CA_FILE, TLS_DIRECTORY, read_certificate
 from node.pki.reloading import TlsConfigError
@@ -49,17 +56,26 @@ NAME = "default"
 STEP_SECONDS = 0.5  # The pause in each step of a rotation. Longer than the metadata server needs to load new files.
 NEW_CA_SECONDS = 20.0  # How long a request waits for a new cluster to store its CA.
 REPLACEMENT_SECONDS = 60.0  # How long a rotation waits for the successor of a replaced member.
+MAX_CHECK_SECONDS = 5.0  # The longest pause while a rotation waits for a member that is down.
+NOT_RESPONDING = "it is not responding; start it, or remove it from the cluster"
 
 _PURPOSE = "the key of the cluster's CA"
 
 log = logging.getLogger(__name__)
 
 
-class StoredCa(msgspec.Struct, frozen=True):
-    """A CA's PEM certificate and its encrypted key."""
+class StoredCa(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A CA's PEM certificate and its encrypted key.
+
+    Attributes:
+        supplied: Whether it came from `cluster create --ca-dir`. Earlier releases did not record that.
+        inherited_id: The `token_id` of the CA that it has replaced in an automatic rotation, or "".
+    """
 
     pem: str
     key: str
+    supplied: bool = False
+    inherited_id: str = ""
 
     @classmethod
     async def encrypt(cls, authority: CertificateAuthority, keyring: Keyring) -> Self:
@@ -77,6 +93,16 @@ class StoredCa(msgspec.Struct, frozen=True):
     def certificate(self) -> x509.Certificate:
         """The parsed certificate."""
         return x509.load_pem_x509_certificate(self.pem.encode())
+
+    @property
+    def is_supplied(self) -> bool:
+        """Whether an operator has supplied it, so that the cluster must not replace it by itself."""
+        return self.supplied or not is_generated(self.certificate)
+
+    @property
+    def token_id(self) -> str:
+        """The id that a single-use token must have. Only a rotation that an operator requests changes it."""
+        return self.inherited_id or fingerprint(self.certificate)
 
 
 class Authority(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -103,11 +129,21 @@ class Authority(msgspec.Struct, frozen=True, omit_defaults=True):
         return bool(self.next or self.previous)
 
     @property
+    def is_automatic(self) -> bool:
+        """Whether a rotation is in progress that no operator has requested."""
+        return self.is_rotating and bool(self.trusted[-1].inherited_id)
+
+    @property
     def rotation_step(self) -> Literal["trust", "reissue", "done"]:
         """The step of the rotation that the members are taking."""
         if self.next:
             return "trust"
         return "reissue" if self.previous else "done"
+
+    def requested(self) -> Authority:
+        """Return the rotation in progress as one that an operator has requested."""
+        newest = replace(self.trusted[-1], inherited_id="")
+        return replace(self, next=newest) if self.next else replace(self, signer=newest)
 
     def advanced(self) -> Authority:
         """Return the CAs for the next step of the rotation."""
@@ -125,11 +161,14 @@ def get_authority(txn: ReadTxn, cluster_id: str) -> Authority | None:
     return authority if cluster_id_of(authority.signer.certificate) == cluster_id else None
 
 
-async def store_authority(proposer: Proposer, authority: Authority) -> None:
-    """Store the CA. If it has a `version`, raise Conflict unless the stored one still has that version."""
+async def store_authority(proposer: Proposer, authority: Authority, unchanged: dict[str, int] | None = None) -> None:
+    """Store the CA. If it has a `version`, raise Conflict unless the stored one still has that version.
+
+    `unchanged` is that of `WriteResources`.
+    """
     spec = msgspec.json.encode(replace(authority, version=0))
     write = ResourceWrite(KIND, NAME, spec, authority.version or None)
-    result = await proposer.propose(WriteResources((write,)))
+    result = await proposer.propose(WriteResources((write,), unchanged or {}))
     if result.status is not ResultStatus.DONE:
         raise Conflict("the cluster's CA was changed by another request; try again")
 
@@ -186,23 +225,29 @@ def _own_trust(config: Config) -> MemberTrust:
 
 
 async def waiting_for(authority: Authority, config: Config, cluster: ClusterClient) -> dict[str, str]:
-    """Return the members whose files do not reflect `authority`, each with the reason."""
-    trusted = tuple(fingerprint(ca.certificate) for ca in authority.trusted)
+    """Return the members whose files do not reflect `authority`, and the nodes that are joining, with the reasons.
+
+    A rotation that an operator has requested leaves out the edges that are switched off. Those have to join again.
+    """
+    membership, joining, edges = await cluster.this_member.read_local(
+        lambda txn: (get_membership(txn), joining_names(txn), edge_names(txn))
+    )
+    replies = [_own_trust(config), *await cluster.call_others(member_trust, NoArguments())]
+
     waiting = {}
-    for reply in await _ask_members(config, cluster):
+    if authority.is_rotating:
+        members = {member.name for member in membership.members} if membership else set()
+        not_asked = members - {reply.member for reply in replies}
+        waiting = dict.fromkeys(sorted(joining | not_asked), "it is joining the cluster")
+
+    trusted = tuple(fingerprint(ca.certificate) for ca in authority.trusted)
+    for reply in replies:
         if isinstance(reply, UnreachableMember):
-            waiting[reply.member] = "it is not responding; start it, or remove it from the cluster"
+            if authority.is_automatic or reply.member not in edges:
+                waiting[reply.member] = NOT_RESPONDING
         elif reply.trusted != trusted or reply.issuer != fingerprint(authority.signer.certificate):
             waiting[reply.member] = "it has not updated its certificates yet"
     return waiting
-
-
-async def _ask_members(config: Config, cluster: ClusterClient) -> list[MemberTrust | UnreachableMember]:
-    """Return the reply of each member, except for the edges that are switched off. Those may have to join again."""
-    replies = await cluster.call_others(member_trust, NoArguments())
-    edges = await cluster.this_member.read_local(edge_names)
-    needed = [reply for reply in replies if isinstance(reply, MemberTrust) or reply.member not in edges]
-    return [_own_trust(config), *needed]
 
 
 class CaStatus(Schema, frozen=True):
@@ -227,9 +272,15 @@ async def get_ca(services: Services, _: ApiRequest) -> CaStatus:
 
 @operation("POST", "/cluster/ca/rotation", Action.MANAGE, Conflict, SecretUnavailable)
 async def rotate_ca(services: Services, _: ApiRequest) -> CaStatus:
-    """Start replacing the cluster's CA and all member certificates, unless a rotation is in progress."""
+    """Start replacing the cluster's CA and all member certificates, unless a rotation is in progress.
+
+    A rotation that has followed the removal of a member then stops waiting for edges that are switched off.
+    """
     authority = await require_authority(services)
-    if not authority.is_rotating:
+    if authority.is_automatic:
+        authority = authority.requested()
+        await store_authority(services.proposer, authority)
+    elif not authority.is_rotating:
         new = await StoredCa.encrypt(CertificateAuthority.create(services.config.cluster.id), services.keyring)
         authority = replace(authority, next=new)
         await store_authority(services.proposer, authority)
@@ -252,15 +303,23 @@ async def advance_rotation(context: ControllerContext) -> None:
         authority = get_authority(txn, config.cluster.id)
         return authority if authority and authority.is_rotating else None
 
+    changes = context.watch(KIND, MEMBERSHIP)
+    backoff = Backoff(STEP_SECONDS, MAX_CHECK_SECONDS)
     while config.cluster.members:
         authority = await context.until(rotating_authority, KIND)
-        is_due = not await waiting_for(authority, config, context.cluster)
+        reservations = await context.read_local(lambda txn: txn.kind_mod_index(RESERVATION_KIND))
+        waiting = await waiting_for(authority, config, context.cluster)
+        if NOT_RESPONDING in waiting.values():  # An edge may be switched off for months.
+            await changes.wait(backoff.next_delay())
+            continue
+        backoff.reset()
         await asyncio.sleep(STEP_SECONDS)
 
-        if is_due and not is_replacing_a_member(await context.read_local(get_membership), clock.cluster_ms()):
+        if not waiting and not is_replacing_a_member(await context.read_local(get_membership), clock.cluster_ms()):
             advanced = authority.advanced()
-            await store_authority(context.proposer, advanced)
-            log.info("ca_rotation_advanced", extra={"finished": not advanced.is_rotating})
+            with suppress(Conflict):  # A node has received a certificate, or an operator has changed the rotation.
+                await store_authority(context.proposer, advanced, {RESERVATION_KIND: reservations})
+                log.info("ca_rotation_advanced", extra={"finished": not advanced.is_rotating})
 
 
 def is_replacing_a_member(membership: Membership | None, now_ms: int) -> bool:

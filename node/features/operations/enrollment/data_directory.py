@@ -20,6 +20,7 @@ from node.pki.credentials import (
     MEMBER_FILE,
     NEW_CA_FILE,
     NEW_TOKEN_FILE,
+    SUPPLIED_CA_FILE,
     TLS_DIRECTORY,
     TRUSTED_FILE,
     create_credentials,
@@ -102,6 +103,7 @@ def install_new_cluster(
     config: Config, identity: NodeIdentity, authority: CertificateAuthority | None, token: Token | None
 ) -> None:
     """Make the node the only member of a new cluster, with all of its data. The cluster registers `token`."""
+    is_supplied = authority is not None
     authority = authority or CertificateAuthority.create(identity.cluster_id)
     contacts = Contacts(identity.cluster_id)
     remove_tls_file(config, JOIN_KEY_FILE)
@@ -109,6 +111,8 @@ def install_new_cluster(
         former = state.membership()
         revoked = former.revoked.get(config.node.name, 0) if former else 0
         create_credentials(staging, authority, config.node.name, revoked)
+        if is_supplied:
+            store_file(staging, SUPPLIED_CA_FILE, b"")
         if token:
             store_file(staging, NEW_TOKEN_FILE, token.secret)
         store_contacts(staging, contacts)
@@ -123,7 +127,7 @@ def install_membership(config: Config, token: Token, reply: JoinReply, key_pem: 
     if any((config.data / name).exists() for name in ("wal", "state", CONVERTED_FILE)):
         offline.rejoin(config)
 
-    for name in (NEW_CA_FILE, NEW_TOKEN_FILE):
+    for name in (NEW_CA_FILE, SUPPLIED_CA_FILE, NEW_TOKEN_FILE):
         remove_tls_file(config, name)
     store_file(config.data, TRUSTED_FILE, reply.trusted)
     store_file(config.data, MEMBER_FILE, reply.certificate + key_pem)

@@ -5,11 +5,20 @@ from node.features.declaration import CliCommand, Feature, ServerParts
 
 def _server_parts() -> ServerParts:
     from node.auth.join_tokens import TOKEN_KIND
-    from node.features.operations.enrollment import authority, join, metrics, renewal, tokens
+    from node.features.operations.enrollment import (
+        authority,
+        join,
+        key_replacement,
+        metrics,
+        renewal,
+        reservations,
+        tokens,
+    )
+    from node.features.operations.members import exposed_keys
     from node.resources.kinds import InternalKind
 
     return ServerParts(
-        controllers=(authority.CONTROLLER, renewal.CONTROLLER),
+        controllers=(authority.CONTROLLER, key_replacement.CONTROLLER, renewal.CONTROLLER),
         operations=(
             tokens.list_join_tokens,
             tokens.create_tokens,
@@ -17,11 +26,16 @@ def _server_parts() -> ServerParts:
             tokens.replace_member,
             authority.get_ca,
             authority.rotate_ca,
+            key_replacement.get_exposed_keys,
         ),
         metrics=metrics.METRICS,
         peer_calls=(authority.member_trust,),
         gateway_hooks=join.gateway_hooks,
-        internal_kinds=(InternalKind(TOKEN_KIND), InternalKind(join.RESERVATION_KIND)),
+        internal_kinds=(
+            InternalKind(TOKEN_KIND),
+            InternalKind(reservations.RESERVATION_KIND),
+            InternalKind(exposed_keys.KIND),
+        ),
     )
 
 

@@ -26,12 +26,12 @@ from consensus.model.members import LIMITED_ROLES, Member, Membership, change_re
 from consensus.proposer import current_actor
 from consensus.state.commands.base import ResultStatus
 from consensus.state.commands.resources import ResourceWrite, WriteResources
-from consensus.state.read.resources import list_resources
 from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.auth.join_tokens import TOKEN_KIND, StoredToken
 from node.config.addresses import member_addresses
 from node.errors import Conflict, InvalidRequest, ManagementError, NotFound, RegistryError, TooLarge
+from node.features.operations.enrollment.authority import KIND as AUTHORITY_KIND
 from node.features.operations.enrollment.authority import Authority, require_authority
 from node.features.operations.enrollment.protocol import (
     JOIN_PATH,
@@ -41,6 +41,12 @@ from node.features.operations.enrollment.protocol import (
     JoinRequest,
     Proven,
     connect,
+)
+from node.features.operations.enrollment.reservations import (
+    RESERVATION_KIND,
+    RESERVATION_MS,
+    Reservation,
+    read_reservations,
 )
 from node.features.operations.enrollment.tokens import (
     decrypt_token,
@@ -56,13 +62,9 @@ from node.http.response import Response, json_response, send_response
 from node.management.hooks import GatewayHooks, HookContext
 from node.management.services import Services
 from node.pki.ca import RENEWED_VALIDITY_DAYS, CertificateAuthorityError, check_member_name, valid_from
-from node.pki.certificates import fingerprint
 from node.pki.credentials import read_certificate
-from node.resources.keys import KEYLESS_KIND
 from node.schemas.api import ApiRequest
 
-RESERVATION_KIND = "JoinReservation"  # An internal kind. The name of a resource is the member name that it reserves.
-RESERVATION_MS = 10 * 60 * 1000
 MAX_REQUEST_BYTES = 4096
 SILENCE_SECONDS = 4.0  # The time between the two checks that a member does not respond. It outlasts a restart.
 
@@ -74,16 +76,8 @@ T = TypeVar("T")
 log = logging.getLogger(__name__)
 
 
-class Reservation(msgspec.Struct, frozen=True):
-    """A name that is kept for a node which has received a certificate: its key's hash and that certificate's start."""
-
-    key: str
-    not_before: int
-    until_ms: int
-
-
 class JoinState(NamedTuple):
-    """The tokens by id, the reservations by name, the mod indexes of both kinds, and the membership."""
+    """The tokens by id, the reservations by name, the mod indexes of those kinds and of the CA, and the membership."""
 
     tokens: dict[str, StoredToken]
     reservations: dict[str, Reservation]
@@ -92,13 +86,8 @@ class JoinState(NamedTuple):
 
 
 def _read_join_state(txn: ReadTxn) -> JoinState:
-    reservations = {}
-    for stored in list_resources(txn, RESERVATION_KIND):
-        reservation = msgspec.json.decode(stored.spec, type=Reservation)
-        is_extended = clock.is_future(stored.time_ms, clock.cluster_ms())  # A fast clock has written it.
-        reservations[stored.name] = replace(reservation, until_ms=0) if is_extended else reservation
-    mod_indexes = {kind: txn.kind_mod_index(kind) for kind in (TOKEN_KIND, RESERVATION_KIND)}
-    return JoinState(read_tokens(txn), reservations, mod_indexes, require_membership(txn))
+    mod_indexes = {kind: txn.kind_mod_index(kind) for kind in (TOKEN_KIND, RESERVATION_KIND, AUTHORITY_KIND)}
+    return JoinState(read_tokens(txn), read_reservations(txn), mod_indexes, require_membership(txn))
 
 
 async def serve_join(services: Services, scope: Scope, receive: Receive, send: Send) -> None:
@@ -228,8 +217,7 @@ def _reserve_name(state: JoinState, token: StoredToken, request: JoinRequest, ke
             f"{name} is already a member: choose another node.name, or see `meridian node replace` if it is lost"
         )
     earlier = state.reservations.get(name)
-    is_reserved = earlier and earlier.until_ms > now_ms and not membership.is_revoked(name, earlier.not_before)
-    if earlier and is_reserved and earlier.key != key:
+    if earlier and earlier.holds(name, membership) and earlier.key != key:
         raise Conflict(f"the name {name} was given to another node in the last 10 minutes: choose another node.name")
 
     promote = membership.joins_as_voter(token.role)
@@ -245,7 +233,7 @@ def _reserve_name(state: JoinState, token: StoredToken, request: JoinRequest, ke
 def _join_writes(
     state: JoinState, token_id: str, request: JoinRequest, reservation: Reservation
 ) -> tuple[ResourceWrite, ...]:
-    """Return the writes that reserve the name, spend a single-use token, and note that a new name has no keys."""
+    """Return the writes that reserve the name, and spend a single-use token."""
     name = request.name
     writes = [ResourceWrite(RESERVATION_KIND, name, msgspec.json.encode(reservation))]
     for other, earlier in state.reservations.items():
@@ -258,9 +246,6 @@ def _join_writes(
         spent = replace(token, name=name, region=request.region, expires_ms=expires_ms)
         spent = replace(spent, key=reservation.key, not_before=reservation.not_before)
         writes.append(ResourceWrite(TOKEN_KIND, token_id, msgspec.json.encode(spent)))
-
-    if name not in state.membership.revoked and not state.membership.last_removed(name):
-        writes.append(ResourceWrite(KEYLESS_KIND, name, b"{}"))
     return tuple(writes)
 
 
@@ -294,11 +279,11 @@ async def _remove_silent_member(services: Services, observed: Membership, name: 
 
 
 async def _signing_authority(services: Services, membership: Membership, token: StoredToken, name: str) -> Authority:
-    """Return the CA. A rotation delays every join except a replacement, for which the rotation itself waits."""
+    """Return the CA. A requested rotation delays every join except a replacement, for which it waits."""
     removal = membership.last_removed(name)
     is_replacement = removal is not None and removal.replaced
     authority = await (require_authority(services) if is_replacement else settled_authority(services))
-    if not token.reusable and token.ca != fingerprint(authority.signer.certificate):
+    if not token.reusable and token.ca != authority.signer.token_id:
         raise InvalidRequest("the token is for an earlier CA: create another with `meridian cluster token create`")
     return authority
 

@@ -11,6 +11,7 @@ import logging
 from dataclasses import dataclass
 
 from cryptography import x509
+from msgspec.structs import replace
 
 from consensus.errors import ConsensusError
 from consensus.proposer import Proposer
@@ -30,6 +31,7 @@ from node.features.operations.enrollment.authority import (
 from node.features.operations.enrollment.metrics import CERTIFICATE_EXPIRY
 from node.features.operations.enrollment.protocol import Token
 from node.features.operations.enrollment.tokens import register_first_token
+from node.features.operations.members.exposed_keys import KeyReplacement, store_replacement
 from node.management.controllers import Controller, ControllerContext
 from node.metadata.background_reads import LocalReader
 from node.metadata.rpc import MetadataClient
@@ -81,16 +83,23 @@ class Renewal:
         return has_all_keys
 
     async def _store_new_ca(self) -> None:
+        membership = await self.read_local(get_membership)
+        revocation_mark = membership.revocation_mark if membership else 0
+        if revocation_mark:  # The other members of a converted cluster count as removed only until they join again.
+            await store_replacement(self.proposer, KeyReplacement(revocation_mark))
+
         path = new_ca_file(self.config)
         token_file = path.with_name(credentials.NEW_TOKEN_FILE)
         if token_file.exists():
-            await register_first_token(Token(token_file.read_bytes()), self.proposer, self.keyring)
+            await register_first_token(Token(token_file.read_bytes()), revocation_mark, self.proposer, self.keyring)
             remove_file(token_file)
 
         pem = path.read_bytes()
+        supplied_file = path.with_name(credentials.SUPPLIED_CA_FILE)
         new = await StoredCa.encrypt(CertificateAuthority.parse(pem, pem, path.parent), self.keyring)
-        await store_authority(self.proposer, Authority(new))
+        await store_authority(self.proposer, Authority(replace(new, supplied=supplied_file.exists())))
         remove_file(path)
+        supplied_file.unlink(missing_ok=True)
 
     async def _follow_authority(self) -> None:
         own = credentials.read_certificate(self.config)

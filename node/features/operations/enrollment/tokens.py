@@ -27,7 +27,6 @@ from node.features.operations.members.removal import declare_lost, latest_member
 from node.features.operations.members.status import get_cluster_status
 from node.management.operation import operation
 from node.management.services import Services
-from node.pki.certificates import fingerprint
 from node.resources.keys import Keyring
 from node.schemas.api import ApiRequest, Page, Time
 from node.schemas.base import Schema
@@ -43,11 +42,19 @@ Ttl = Annotated[int, Meta(ge=1, le=7 * 86400, description="The time, in seconds,
 
 
 def read_tokens(txn: ReadTxn) -> dict[str, StoredToken]:
-    """Return all tokens by id. A single-use token that its creator could no longer create counts as expired."""
+    """Return all tokens by id, of which some count as expired.
+
+    Those are the single-use tokens that their creators could no longer create, or with which a member that has since
+    been removed could join under any name.
+    """
     access = StateCache().load(txn)
+    membership = get_membership(txn)
+    revocation_mark = membership.revocation_mark if membership else 0
     tokens = stored_tokens(txn)
     for token_id, token in tokens.items():
-        if not _has_creator(access, token):
+        is_for_any_node = not (token.reusable or token.name)
+        is_exposed = token.revocation_mark not in (None, revocation_mark)
+        if (is_for_any_node and is_exposed) or not _has_creator(access, token):
             tokens[token_id] = replace(token, expires_ms=0)
     return tokens
 
@@ -70,9 +77,10 @@ async def _token_write(token: Token, stored: StoredToken, keyring: Keyring) -> R
     return ResourceWrite(TOKEN_KIND, token.id, msgspec.json.encode(replace(stored, secret=secret)))
 
 
-async def register_first_token(token: Token, proposer: Proposer, keyring: Keyring) -> None:
+async def register_first_token(token: Token, revocation_mark: int, proposer: Proposer, keyring: Keyring) -> None:
     """Store the token with which the cluster was created, as a reusable one that does not expire."""
-    write = await _token_write(token, StoredToken(reusable=True, created_by="operator"), keyring)
+    stored = StoredToken(reusable=True, created_by="operator", revocation_mark=revocation_mark)
+    write = await _token_write(token, stored, keyring)
     await proposer.propose(WriteResources((write,)))
 
 
@@ -171,7 +179,8 @@ def _expiry(token: StoredToken) -> Time | None:
 async def create_tokens(services: Services, request: TokenRequest) -> NewTokens:
     """Create tokens with which new nodes join the cluster.
 
-    The caller must have logged in within the last five minutes. Single-use tokens end if the caller's credentials do.
+    The caller must have logged in within the last five minutes. Single-use tokens end if the caller's credentials do,
+    or if a member is removed.
     """
     services.caller.require_recent_login()
     stored = StoredToken(reusable=request.reusable, role=request.role)
@@ -218,7 +227,7 @@ async def _require_stopped(services: Services, name: str) -> None:
 async def settled_authority(services: Services) -> Authority:
     """Return the CA, or raise Conflict if no node can join at the moment."""
     authority = await require_authority(services)
-    if authority.is_rotating:
+    if authority.is_rotating and not authority.is_automatic:
         raise Conflict(
             "no node can join while the CA is being rotated: `meridian cluster rotate-ca` shows the progress. "
             "If it waits for a lost member, remove that member with `meridian node remove --force`"
@@ -236,9 +245,11 @@ async def _create(services: Services, authority: Authority, stored: StoredToken,
     stored = replace(stored, created_by=caller.name, creators=creator_fields(caller)["creators"])
     if not stored.reusable:
         credential_id = caller.login.credential if isinstance(caller, Principal) else ""
-        stored = replace(stored, ca=fingerprint(authority.signer.certificate), creator_credential=credential_id)
+        stored = replace(stored, ca=authority.signer.token_id, creator_credential=credential_id)
 
-    contacts = _contacts(await services.read(require_membership), services.config.node.name)
+    membership = await services.read(require_membership)
+    stored = replace(stored, revocation_mark=membership.revocation_mark)
+    contacts = _contacts(membership, services.config.node.name)
     new = [Token(entropy.token_bytes(SECRET_BYTES), contacts) for _ in range(count)]
     writes = [await _token_write(token, stored, services.keyring) for token in new]
     deletions = [ResourceWrite(TOKEN_KIND, token_id, None) for token_id in expired]

@@ -14,6 +14,7 @@ from node.config.addresses import is_loopback, member_addresses, split_address
 from node.config.loader import unreachable_listeners
 from node.config.schema import Config
 from node.features.identity.access.key_status import KeyStatus
+from node.features.operations.members.exposed_keys import ExposedKeys
 from node.features.operations.members.findings import Finding, Severity
 from node.features.operations.members.link_diagnosis import check_links
 from node.features.operations.members.links import PortProbe
@@ -32,6 +33,7 @@ from node.schemas.status import CheckResult
 SLOW_SYNC_SECONDS = 0.05
 EXPIRY_WARNING_DAYS = 14
 SINGLE_COPY_SECONDS = 600.0  # The time that a new blob gets to reach a second region.
+MAX_NAMED_SECRETS = 10
 QUORUM_GUIDE = "docs/how-to/troubleshoot.md#no-quorum"
 _UNKNOWN_CURE = "If this lasts for a minute, read the log of that node, and see docs/how-to/troubleshoot.md."
 
@@ -301,6 +303,42 @@ def check_keys(keys: Sequence[KeyStatus]) -> Iterator[Finding]:
     """Report the keys whose creator has been removed, and the keys that are in use and expire soon."""
     for key in keys:
         yield Finding("warning", "keys", key.problem, f"{key.remedy[:1].upper()}{key.remedy[1:]}.")
+
+
+def check_exposed_keys(exposed: ExposedKeys) -> Iterator[Finding]:
+    """Report the keys and secrets that a removed member has, and that are still in use."""
+    if exposed.cluster_keys:
+        problem = "the secret key and the signing key that a removed member has are not replaced yet"
+        fix = "The leader replaces them by itself. If this lasts for a minute, correct the other errors in this list."
+        yield Finding("warning", "keys", problem, fix)
+
+    problem = "a removed member has the key of the cluster's CA"
+    if exposed.ca_is_supplied:
+        fix = "You supplied this CA, so it was kept. Replace it with a generated one: `meridian cluster rotate-ca`."
+        yield Finding("warning", "keys", problem, fix)
+    elif exposed.unreachable:
+        fix = (
+            "Start or remove those members, and the rotation continues. To go on without edges, which must then join "
+            "again, run `meridian cluster rotate-ca`."
+        )
+        yield Finding("warning", "keys", f"{problem}, whose rotation waits for {', '.join(exposed.unreachable)}", fix)
+    elif exposed.ca:
+        yield Finding("hint", "keys", f"{problem}, which is being rotated", "Check again in a minute.")
+
+    # Only the operator knows whether the disk still exists, and the cluster cannot replace these by itself.
+    if exposed.join_tokens:
+        problem = f"a removed member has join tokens that still work: {', '.join(exposed.join_tokens)}"
+        fix = (
+            "Unless its disk is wiped, run `meridian cluster token revoke ID`, and put a new token into each "
+            "cluster.token_file."
+        )
+        yield Finding("hint", "keys", problem, fix)
+    if exposed.secrets:
+        problem = f"a removed member has the secrets of {', '.join(exposed.secrets[:MAX_NAMED_SECRETS])}"
+        if len(exposed.secrets) > MAX_NAMED_SECRETS:
+            problem += f" and of {len(exposed.secrets) - MAX_NAMED_SECRETS} more resources"
+        fix = "Unless its disk is wiped, change each secret where it was issued, and apply the new one."
+        yield Finding("hint", "keys", problem, fix)
 
 
 def check_scanners(scanners: Scanners) -> Iterator[Finding]:

@@ -6,11 +6,14 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Any, Protocol
 
+import msgspec
+
 from consensus.model.rules import PIN_KIND
 from consensus.system import clock
+from consensus.version import SAFE_DEFAULTS_VERSION
 from node.features.content.resources.api import ResourcesQuery, list_kinds, list_resources
 from node.features.identity.access.key_status import list_key_warnings
-from node.features.operations.members import diagnosis
+from node.features.operations.members import diagnosis, exposed_keys
 from node.features.operations.members.findings import Finding
 from node.features.operations.members.status import ClusterStatus
 from node.features.placement.copies.api import get_blob_safety
@@ -63,11 +66,19 @@ async def check_through_api(api: Api, status: ClusterStatus, errors: tuple[type[
         run("blobs", check(get_unknown_blobs, UnknownCountQuery(saved=True), diagnosis.check_unknown_blobs)),
         run("settings", check(get_cluster_settings, ApiRequest(), diagnosis.check_cluster_settings)),
         run("keys", check(list_key_warnings, ProjectRequest(), lambda keys: diagnosis.check_keys(keys.items))),
+        run("keys", _check_exposed_keys(api, status)),
         run("jobs", _check_jobs(api)),
         run("scanners", check(get_scanners, ApiRequest(), diagnosis.check_scanners)),
         run("advisories", check(get_advisory_status, ApiRequest(), diagnosis.check_advisories)),
     )
     return findings + [finding for result in results for finding in result]
+
+
+async def _check_exposed_keys(api: Api, status: ClusterStatus) -> list[Finding]:
+    if status.cluster_version < SAFE_DEFAULTS_VERSION:
+        return []
+    exposed = msgspec.convert(await api.get(exposed_keys.PATH, {}), exposed_keys.ExposedKeys)
+    return list(diagnosis.check_exposed_keys(exposed))
 
 
 async def _check_jobs(api: Api) -> list[Finding]:

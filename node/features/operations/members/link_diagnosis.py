@@ -69,8 +69,8 @@ def _port_fix(failure: PortProbe, sources: Sequence[str], links: Sequence[PortPr
         )
     if failure.is_certificate_problem:
         return (
-            "Run `meridian doctor` on both nodes. A member that was switched off while the CA was rotated must join "
-            "again: see docs/how-to/manage-members.md#replace-a-member."
+            "Run `meridian doctor` on both nodes. A node that was removed, or switched off while the CA was rotated, "
+            "must join again: see docs/how-to/manage-members.md#replace-a-member."
         )
     if others := sorted(link.source for link in working if link.target == target):
         return (

@@ -2,7 +2,7 @@
 
 A request only marks the member as leaving. The `copies` feature then copies the blobs that only this member has. The
 controller verifies the copies that remain and removes the member, so a removal does not depend on the client that
-started it. A forced removal copies and verifies nothing.
+started it. A forced removal copies and verifies nothing. Every removal is followed by new keys (`exposed_keys`).
 """
 
 from __future__ import annotations
@@ -18,13 +18,14 @@ from consensus.model.members import Member, Membership
 from consensus.state.commands.cluster import RemoveLeaseHolder
 from consensus.state.read.cluster import get_membership
 from consensus.state.read.intents import intents_of
-from consensus.state.read.resources import get_resource, list_resources
 from consensus.state.read.view import ReadTxn
 from consensus.system import clock
+from consensus.version import SAFE_DEFAULTS_VERSION
 from node.access import Action
 from node.auth import signing_keys
 from node.auth.join_tokens import reusable_tokens, short_id
 from node.errors import Conflict, InvalidRequest, MemberUnknown, SecretUnavailable
+from node.features.operations.members.exposed_keys import replace_keys
 from node.features.operations.members.members import (
     change_membership,
     current_membership,
@@ -46,7 +47,6 @@ from node.management.operation import operation
 from node.management.services import Services
 from node.metadata.background_reads import LocalReader
 from node.metadata.watch import MEMBERSHIP
-from node.resources.keys import KEY_KIND, KEYLESS_KIND
 from node.runtime.alarm import read_alarm
 from node.schemas.api import ApiRequest
 from node.schemas.base import Schema
@@ -159,7 +159,7 @@ async def cancel_removal(services: Services, request: MemberRequest) -> Removal:
 
 
 async def _remove_by_force(services: Services, request: RemovalRequest) -> Removal:
-    """Remove a lost member. Repeating this replaces the keys and lists the images again."""
+    """Remove a lost member. Repeating this lists the images again."""
     name = request.member
     observed = await current_membership(services.read, services.metadata)
     membership = await declare_lost(services, observed, name)
@@ -221,29 +221,15 @@ def latest_member(membership: Membership, name: str) -> Member:
 
 
 async def revoke_access(services: Services, name: str) -> list[str]:
-    """End a lost member's read lease, replace the secret and signing keys, and return warnings for the operator.
-
-    The first call for a node that never received the keys does not replace them.
-    """
+    """End a lost member's read lease, and return warnings for the operator. The leader replaces the keys."""
     await services.proposer.propose(RemoveLeaseHolder(name))
 
     warnings = await services.read(token_warnings)
-    if await services.read(lambda txn: get_resource(txn, KEYLESS_KIND, name)):
-        await services.keyring.record_holders([name])
-        kept = f"{name} never received the keys, so they were not replaced; if it was stolen, repeat this command"
-        return [*warnings, kept]
-
-    try:
-        if await services.read(lambda txn: list_resources(txn, KEY_KIND, limit=1)):
-            await services.keyring.rotate()
-    except SecretUnavailable:
-        warnings.append(
-            "the secret key was not replaced, because a member is unreachable: repeat this command later, "
-            f"before another node joins as {name}"
-        )
-    if await services.read(signing_keys.read_keys):
-        await signing_keys.rotate(services.read, services.proposer, services.keyring, revoke=signing_keys.Revoke.ALL)
-        warnings.append("the token signing key was replaced, so users who logged in before must log in again")
+    cluster_version, membership = await services.read(lambda txn: (txn.cluster_version, get_membership(txn)))
+    if membership and cluster_version < SAFE_DEFAULTS_VERSION:  # The leader may run a release that replaces nothing.
+        await replace_keys(services.read, services.proposer, services.keyring, membership)
+        if await services.read(signing_keys.read_keys):
+            warnings.append("the token signing key was replaced, so users who logged in before must log in again")
     return warnings
 
 

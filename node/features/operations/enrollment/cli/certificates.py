@@ -25,8 +25,8 @@ _ROTATION_STEPS = {
 def rotate_ca(client: ApiClient) -> None:
     """Replace the cluster's CA and all member certificates, without downtime.
 
-    Every member must take part, so the rotation waits for one that is down. It continues if you interrupt the command.
-    Run the command again to follow it.
+    The rotation waits for a member that is down, except for an edge, which must then join again. It continues if you
+    interrupt the command. Run the command again to follow it.
 
     \b
     Example:

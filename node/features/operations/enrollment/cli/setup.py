@@ -105,7 +105,7 @@ def create_token(client: ApiClient, *, count: int, reusable: bool, role: Any, tt
     """Create tokens with which new nodes join the cluster.
 
     Prints one token per line. A token gives full access to the cluster's data, so keep it secret. Without --reusable,
-    it works once, and is revoked if you are deleted or disabled, or if your password changes.
+    it works once, and is revoked if a member is removed, if you are deleted or disabled, or if your password changes.
 
     \b
     Example:
@@ -171,7 +171,7 @@ def replace(client: ApiClient, member: str, ttl: int, as_json: bool) -> None:
     node remove`, which copies them. The other voters must have a quorum. The node that joins with the token needs
     the member's name and region, and takes over its role. With a reusable token, that node does not need this command.
 
-    Unless the member never received the keys, this replaces them, so users must log in again.
+    The cluster replaces the keys that the member had, in the background. `meridian doctor` reports what remains.
 
     \b
     Example:

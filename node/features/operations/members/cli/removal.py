@@ -36,6 +36,8 @@ def remove(client: ApiClient, *, member: str, force: bool, cancel: bool, as_json
 
     Use --force for a member that will not come back. The command then lists the images that must be pushed again.
 
+    The cluster replaces the keys that the member had, in the background. `meridian doctor` reports what remains.
+
     \b
     Examples:
       meridian node remove sa-1

@@ -61,7 +61,6 @@ from node.management.services import Services
 from node.pki.ca import CertificateAuthority, generate_key
 from node.pki.credentials import create_credentials, read_certificate
 from node.pki.peer_tls import client_context, server_context
-from node.resources.keys import KEY_KIND
 from tests.support.access import advance_wall_clock
 from tests.support.management import api_client, managed_node
 from tests.support.waiting import until
@@ -223,17 +222,10 @@ async def test_reusable_token_is_listed_and_revoked_with_the_person_who_created_
         await cluster.redeem(token, request_for("us-3"))
 
 
-@pytest.mark.parametrize("has_keys", [False, True])
-async def test_removal_replaces_only_keys_that_the_node_has_received(cluster: Cluster, has_keys: bool) -> None:
-    services = cluster.services
+async def test_removal_names_the_reusable_tokens(cluster: Cluster) -> None:
     token = await cluster.token(reusable=True)
-    await cluster.redeem(token)
-    if has_keys:
-        await services.keyring.record_holders(["us-1"])
-
-    warnings = await revoke_access(services, "us-1")
+    warnings = await revoke_access(cluster.services, "us-1")
     assert token.id[:12] in warnings[0]
-    assert len(await services.read(lambda txn: list_resources(txn, KEY_KIND))) == 1 + has_keys
 
 
 async def test_state_has_neither_the_secret_nor_the_ca_key(cluster: Cluster) -> None:

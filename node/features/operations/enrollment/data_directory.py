@@ -24,12 +24,15 @@ from node.pki.credentials import (
     TLS_DIRECTORY,
     TRUSTED_FILE,
     create_credentials,
+    read_certificate,
     store_file,
 )
 from node.runtime.identity import CONVERTED_FILE, IDENTITY_FILE, RESTORE_DIRECTORY, NodeIdentity
 from node.storage.factory import BUCKET_RECORD_FILE
 
-JOIN_KEY_FILE = "join.pem"  # The key of an unfinished join, with which a single-use token can be used again.
+# The key of an unfinished join, with which a single-use token can be used again. Its certificate has the cluster id of
+# an unfinished creation, which the bucket may already have stored.
+JOIN_KEY_FILE = "join.pem"
 JOINED_FILE = "joined"  # The id of the token with which the node has joined.
 
 
@@ -53,6 +56,13 @@ def has_joined_with(config: Config, token: Token) -> bool:
     return bool(config.cluster.members) and marker.exists() and marker.read_text() == token.id
 
 
+def has_created_with(config: Config, ca_pem: bytes) -> bool:
+    """Return whether the node is a member that has created its cluster, and trusts the CA in `ca_pem` if there is one."""
+    if not config.cluster.members or (config.data / TLS_DIRECTORY / JOINED_FILE).exists():
+        return False
+    return not ca_pem or x509.load_pem_x509_certificate(ca_pem) in read_certificate(config).trusted
+
+
 def former_cluster_id(config: Config) -> str:
     """Return the id of the cluster whose data a joining node has, or "" if it has no data. This needs no lock.
 
@@ -73,8 +83,10 @@ def former_cluster_id(config: Config) -> str:
     return NodeIdentity.load_or_create(config.data, cluster_id=identity.cluster_id, member=config.node.name).cluster_id
 
 
-def founder_identity(config: Config, authority: CertificateAuthority | None) -> NodeIdentity:
+def founder_identity(config: Config, authority: CertificateAuthority | None, cluster_id: str = "") -> NodeIdentity:
     """Return the identity with which the node creates a cluster, by default with a new CA.
+
+    `cluster_id` is the id to use if neither the data nor `authority` has one. By default it is a new one.
 
     Raises:
         EnrollmentFailed: the node is a member, unless it has just been converted, or its data and `authority` have
@@ -86,7 +98,7 @@ def founder_identity(config: Config, authority: CertificateAuthority | None) -> 
         discard_unused_identity(config)
     identity = NodeIdentity.load(config.data)
     identity = identity or NodeIdentity.load_or_create(
-        config.data, cluster_id=authority.cluster_id if authority else ""
+        config.data, cluster_id=authority.cluster_id if authority else cluster_id
     )
 
     if identity.member and converted_index(config) is None:

@@ -42,7 +42,7 @@ from node.http.request import AsgiApp, Receive, Request, Scope, Send
 from node.http.response import Response, send_response
 from node.http.server import HttpServer
 from node.pki.ca import CertificateAuthority, CertificateAuthorityError, check_member_name, encode_key
-from node.pki.certificates import utc_now
+from node.pki.certificates import cluster_id_of, utc_now
 from node.pki.credentials import TLS_DIRECTORY, store_file
 from node.runtime.identity import NodeIdentity
 from node.storage.factory import open_store
@@ -80,7 +80,9 @@ class NewNode:
             pem = key_file.read_bytes()
             self._tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
             self._tls.load_cert_chain(key_file)
-        self._certificate = x509.load_pem_x509_certificate(pem).public_bytes(Encoding.DER)
+        certificate = x509.load_pem_x509_certificate(pem)
+        self._certificate = certificate.public_bytes(Encoding.DER)
+        self._new_cluster_id = cluster_id_of(certificate)  # Every attempt to create a cluster uses the same id.
         self._key: Any = load_pem_private_key(pem, None)
 
     @asynccontextmanager
@@ -128,7 +130,7 @@ class NewNode:
             with self._lock():
                 if load_contacts(config.data):
                     raise EnrollmentFailed("no cluster was created, because this node has just joined one")
-                identity = data_directory.founder_identity(config, authority)
+                identity = data_directory.founder_identity(config, authority, self._new_cluster_id)
                 await self._check_bucket(identity)
                 await asyncio.to_thread(data_directory.install_new_cluster, config, identity, authority, token)
         finally:

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from contextlib import closing, nullcontext
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -51,11 +53,12 @@ def create(path: Path | None, ca_dir: Path | None, no_start: bool) -> None:
     Example:
       meridian cluster create --config /etc/meridian/meridian.toml
     """
+    from node.features.operations.enrollment.data_directory import has_created_with
     from node.features.operations.enrollment.waiting import Command
 
     path, config = _load(path)
     command = Command(ca=_read_ca(ca_dir) if ca_dir else b"")
-    is_running = _send_to_waiting_node(config, command)
+    is_running = _send_to_running_node(config, command, partial(has_created_with, ca_pem=command.ca))
     if not is_running:
         with stopped_node(config):
             if not with_contacts(config).cluster.members:
@@ -209,6 +212,7 @@ def join(text: str | None, path: Path | None, no_start: bool) -> None:
     Example:
       meridian cluster join TOKEN --config /etc/meridian/meridian.toml
     """
+    from node.features.operations.enrollment.data_directory import has_joined_with
     from node.features.operations.enrollment.protocol import EnrollmentFailed, Token
     from node.features.operations.enrollment.waiting import Command
 
@@ -221,7 +225,7 @@ def join(text: str | None, path: Path | None, no_start: bool) -> None:
         raise click.UsageError(str(error)) from error
 
     command = Command(token=parsed.encode())
-    is_running = _send_to_waiting_node(config, command)
+    is_running = _send_to_running_node(config, command, partial(has_joined_with, token=parsed))
     if not is_running:
         with stopped_node(config):
             if _must_join(with_contacts(config), parsed):
@@ -275,11 +279,12 @@ def _read_ca(directory: Path) -> bytes:
         raise click.ClickException(str(error)) from error
 
 
-def _send_to_waiting_node(config: Config, command: Command) -> bool:
-    """Let the running node carry out a command. Return False if the node is stopped."""
+def _send_to_running_node(config: Config, command: Command, is_done: Callable[[Config], bool]) -> bool:
+    """Let the running node carry out a command, unless it has done so before. Return False if the node is stopped."""
     import httpx
 
     from node.features.operations.enrollment.waiting import COMMAND_PATH
+    from node.runtime.alarm import read_alarm
     from node.runtime.launch import API_SOCKET
     from node.supervisor.handles import runtime_directory
 
@@ -291,11 +296,13 @@ def _send_to_waiting_node(config: Config, command: Command) -> bool:
     except httpx.ConnectError:
         return False
     except httpx.TransportError as error:
-        raise click.ClickException("the node closed the connection: see `meridian status`, and its log") from error
+        raise click.ClickException("the node closed the connection: see its log, and repeat this command") from error
 
     if response.status_code == httpx.codes.CONFLICT:
         raise click.ClickException(msgspec.json.decode(response.content, type=ErrorResponse).errors[0].message)
-    if response.is_error:
+    alarm = read_alarm(config.data)
+    is_removed = alarm is not None and alarm.kind == "removed"
+    if response.is_error and (is_removed or not is_done(with_contacts(config))):
         cluster_id = config.cluster.id
         state = (
             f"as a member of cluster {cluster_id}, and is not waiting for one"

@@ -86,11 +86,13 @@ def adopt_store(path: Path | None, yes: bool) -> None:
     """
 
     config = load(find_config(path), environment())
-    if not (config.data / STORE_REFUSAL_FILE).exists():
-        raise click.ClickException(f"{config.node.name} has not refused its store, so there is nothing to adopt")
-    if not yes:
-        click.confirm("Two clusters on one store delete each other's blobs. Is the other cluster gone?", abort=True)
-    atomic_file.put(config.data / ADOPT_STORE_FILE, b"")
+    is_repeated = (config.data / ADOPT_STORE_FILE).exists()  # The node has yet to record itself as the owner.
+    if not is_repeated:
+        if not (config.data / STORE_REFUSAL_FILE).exists():
+            raise click.ClickException(f"{config.node.name} has not refused its store, so there is nothing to adopt")
+        if not yes:
+            click.confirm("Two clusters on one store delete each other's blobs. Is the other cluster gone?", abort=True)
+        atomic_file.put(config.data / ADOPT_STORE_FILE, b"")
     click.echo(f"{config.node.name} may now use its store; `meridian admin gc unknown` shows the old blobs")
 
 

@@ -399,6 +399,15 @@ class ClusterConfig(ConfigSection, frozen=True):
             "has fewer than three. A node that replaces a member takes over that member's role."
         ),
     ] = "auto"
+    create_wait_seconds: Annotated[
+        float,
+        Meta(ge=0, le=600),
+        Meta(
+            description="The time, in seconds, for which a node listens on its cluster ports before it creates a "
+            "cluster. It refuses if a member of an existing cluster connects. Use 0 only where the cluster is known "
+            "to be new, as in tests."
+        ),
+    ] = 10.0
     congestion_control: Annotated[
         str,
         Meta(pattern=r"^[a-z0-9_-]{0,15}\Z"),

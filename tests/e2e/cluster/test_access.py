@@ -11,7 +11,7 @@ import signal
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from functools import partial
 from pathlib import Path
 from threading import Event
@@ -26,6 +26,8 @@ from chaos.harness.images import digest_of
 from chaos.harness.node import NodeProcess
 from chaos.network.control import LinkShape
 from consensus.raft.identity import Fingerprint
+from consensus.state.read.view import StateReader
+from node.auth.signing_keys import SigningKey, read_keys
 from tests.support.cli import succeeds
 from tests.support.consensus.etcd import ENGINE
 from tests.support.nodes import running_cluster, running_node, wait_until_ready
@@ -296,12 +298,20 @@ def test_partitioned_region_issues_tokens_and_serves_pulls(cluster: ProcessClust
     assert status_at(node, issued_there) == 401
 
 
+def stored_signing_keys(node: NodeProcess) -> dict[str, SigningKey]:
+    with closing(StateReader(node.data_dir / "state")) as reader:
+        return reader.read_blocking(read_keys)
+
+
 @pytest.mark.slow
-def test_forced_removal_and_restore_keep_accounts_and_revoke_tokens(tmp_path: Path) -> None:
+def test_forced_removal_keeps_sessions_and_a_restore_keeps_only_accounts(tmp_path: Path) -> None:
     with secured_cluster(tmp_path / "old", gateways=1, relayed=()) as old, old["eu"].client() as client:
         eu, us, ap = old.nodes.values()
         accounts = create_user(eu, "alice", "writer"), create_robot(eu, "ci", "writer")
-        issued = [request_token(client, each) for each in accounts]
+        eventually(lambda: {key.member for key in stored_signing_keys(eu).values()} == {"", "eu", "us", "ap"})
+        (shared_key,) = (key_id for key_id, key in stored_signing_keys(eu).items() if key.private)
+        with ap.client() as removed_client:
+            issued = [request_token(removed_client, each) for each in accounts]
         checkpoint = call(eu, "POST", "/audit/checkpoints")
         (tmp_path / "passphrase").write_text("secret")
         backup = (str(tmp_path / "backup"), f"--passphrase-file={tmp_path / 'passphrase'}")
@@ -309,9 +319,10 @@ def test_forced_removal_and_restore_keep_accounts_and_revoke_tokens(tmp_path: Pa
 
         ap.kill()
         assert call(us, "POST", "/cluster/members/ap/removal", force=True)["removed"]
-        assert [status_at(node, bearer(each)) for node in (eu, us) for each in issued] == [401] * 4
+        eventually(lambda: shared_key not in stored_signing_keys(eu) | stored_signing_keys(us))
+        assert [status_at(node, bearer(each)) for node in (eu, us) for each in issued] == [200] * 4
         form = {"grant_type": "refresh_token", "refresh_token": issued[0].json()["refresh_token"]}
-        assert client.post("/token", data=form).status_code == 401
+        assert client.post("/token", data=form).status_code == 200
         assert [status_at(us, log_in(client, each)) for each in accounts] == [200, 200]
 
     with running_node(tmp_path / "new", gateways=1, settings=RBAC, start=False) as node, node.client() as client:

@@ -50,6 +50,7 @@ def machine(tmp_path: Path) -> Iterator[Machines]:
             raft, peer_api = free_addresses(2)
             settings = {"node.gateways": 1, "node.name": f"{region}-1", "node.region": region}
             settings |= {"listen.raft": raft, "listen.peer_api": peer_api, "cluster.address": "127.0.0.1"}
+            settings |= {"cluster.create_wait_seconds": 0}
             node = NodeProcess(tmp_path / name, settings, prefix=KILL_ON_PARENT_EXIT)
             stack.callback(node.kill)
             return node
@@ -189,7 +190,7 @@ def test_new_cluster_takes_back_a_removed_member_and_one_whose_certificate_has_e
     launch(us, setup, "cluster join", eu.api("/cluster/tokens", {"role": "learner"}).json()["tokens"][0])
     wait_ready(us)
     push(us, "v1")
-    eventually(lambda: list(us.data_dir.glob("keys/*")))  # Otherwise its replacement does not replace the keys.
+    eventually(lambda: list(us.data_dir.glob("keys/*")))
     us.kill()
     (token,) = eu.api("/cluster/replacements", {"member": "us-1"}).json()["tokens"]
     launch(us, read_runbook("manage-members.md", "Replace a member"), "cluster join", token)
@@ -211,28 +212,50 @@ def test_new_cluster_takes_back_a_removed_member_and_one_whose_certificate_has_e
     assert check_credentials(config_of(us)) == []
 
 
-def test_replacement_reports_a_secret_key_that_it_kept_and_replaces_it_when_repeated(machine: Machines) -> None:
+def test_removal_replaces_the_keys_and_the_ca_once_a_stopped_edge_returns(machine: Machines) -> None:
     eu, us, ap = map(machine, ("eu", "us", "ap"))
     with runbook("set-up-a-cluster.md", "Create the cluster") as book:
         launch(eu, book, "cluster create")
         wait_ready(eu)
-        first, second = succeeds(eu.directory, *book.arguments("cluster token"), "--role=learner").split()
+        first, second = succeeds(eu.directory, *book.arguments("cluster token"), "--role=edge").split()
         launch(us, book, "cluster join", first)
         launch(ap, book, "cluster join", second)
     wait_ready(us, ap)
-    eventually(lambda: list(us.data_dir.glob("keys/*")))
+    assert "is a member of cluster" in succeeds(eu.directory, "cluster", "create")
+    assert "has its certificate" in succeeds(ap.directory, "cluster", "join", second)
     us.stop()
     ap.stop()
-    old_keys = set(eu.data_dir.glob("keys/*"))
+    old_keys, old_ca = set(eu.data_dir.glob("keys/*")), eu.api("/cluster/ca").json()["fingerprint"]
 
-    assert "the secret key was not replaced" in meridian("node", "replace", "us-1", cwd=eu.directory).stderr
-    assert set(eu.data_dir.glob("keys/*")) == old_keys
-
-    ap.start()
-    wait_ready(ap)
-    revoked = "all earlier certificates for us-1 are revoked, so its replacement must use this token"
-    eventually(lambda: eu.api("/cluster/replacements", {"member": "us-1"}).json().get("warnings") == [revoked])
+    (token,) = eu.api("/cluster/replacements", {"member": "us-1"}).json()["tokens"]
+    eventually(lambda: eu.api("/cluster/exposed-keys").json()["unreachable"] == ["ap-1"])
     assert set(eu.data_dir.glob("keys/*")) > old_keys
+    assert "whose rotation waits for ap-1" in meridian("doctor", cwd=eu.directory).stdout
+    launch(us, read_runbook("manage-members.md", "Replace a member"), "cluster join", token)
+    wait_ready(us)
+
+    eu.kill()
+    for node in (eu, ap):
+        node.start()
+        wait_ready(node)
+    eventually(lambda: eu.api("/cluster/exposed-keys").json().get("ca") is False)
+    assert eu.api("/cluster/ca").json()["fingerprint"] != old_ca
+    push(eu, "v1")
+    assert_pulls("v1", us, ap)
+
+
+def test_wiped_first_host_creates_no_second_cluster(machine: Machines) -> None:
+    eu, us = map(machine, ("eu", "us"))
+    setup = read_runbook("set-up-a-cluster.md", "Create the cluster")
+    launch(eu, setup, "cluster create")
+    wait_ready(eu)
+    launch(us, setup, "cluster join", eu.api("/cluster/tokens", {"role": "learner"}).json()["tokens"][0])
+    wait_ready(us)
+
+    eu.kill()
+    eu.wipe()
+    eu.configure({"cluster.create_wait_seconds": 10})
+    assert "belongs to the member eu-1 of cluster" in fails(eu.directory, 1, "cluster", "create", "--no-start")
 
 
 def test_running_member_with_an_unreachable_peer_api_is_replaced_only_after_its_removal(machine: Machines) -> None:

@@ -57,7 +57,7 @@ def has_joined_with(config: Config, token: Token) -> bool:
 
 
 def has_created_with(config: Config, ca_pem: bytes) -> bool:
-    """Return whether the node is a member that has created its cluster, and trusts the CA in `ca_pem` if there is one."""
+    """Return whether the node has created its cluster, and trusts the CA in `ca_pem` if there is one."""
     if not config.cluster.members or (config.data / TLS_DIRECTORY / JOINED_FILE).exists():
         return False
     return not ca_pem or x509.load_pem_x509_certificate(ca_pem) in read_certificate(config).trusted

@@ -1,13 +1,15 @@
 """A node that is not a member yet, and its two ways to become one.
 
 Such a node listens on both of its cluster ports with a certificate that it has made itself. The cluster can thus check
-that it reaches the node, and another node can ask whether it is waiting.
+that it reaches the node, and another node can ask whether it is waiting. If the host has been a member and has lost its
+disk, the other members keep connecting to those ports, which shows that its cluster still exists.
 """
 
 from __future__ import annotations
 
 import asyncio
 import hmac
+import math
 import re
 import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -22,6 +24,8 @@ from cryptography.hazmat.primitives.serialization import Encoding, load_pem_priv
 
 from consensus.errors import DECODE_ERRORS
 from consensus.model.members import LIMITED_ROLES
+from consensus.system import clock
+from consensus.transport.handshake import SUFFIX
 from node.config.addresses import DEFAULT_PEER_API_PORT, has_port, member_addresses
 from node.config.contacts import load_contacts
 from node.config.schema import Config
@@ -50,6 +54,7 @@ from node.supervisor.handles import listening
 from replication.stores import StoreError
 
 MAX_VALIDITY_WAIT_SECONDS = 3.0  # A certificate for the name of a member that was just removed starts in the future.
+CHECK_SECONDS = 0.05
 
 _INDEX_QUERY = re.compile(rb"index=[0-9]{1,19}")  # The log index of a converted member that creates a cluster.
 
@@ -67,6 +72,8 @@ class NewNode:
         self._config = config
         self._lock = lock
         self._is_creating = False
+        self._quiet_since = -math.inf  # When the node began to listen, or a member of a cluster last connected.
+        self._expected_member = ""  # The host name for which that member has asked.
 
         try:
             check_member_name(config.node.name)
@@ -80,6 +87,7 @@ class NewNode:
             pem = key_file.read_bytes()
             self._tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
             self._tls.load_cert_chain(key_file)
+            self._tls.sni_callback = self._note_server_name
         certificate = x509.load_pem_x509_certificate(pem)
         self._certificate = certificate.public_bytes(Encoding.DER)
         self._new_cluster_id = cluster_id_of(certificate)  # Every attempt to create a cluster uses the same id.
@@ -93,7 +101,28 @@ class NewNode:
                 server = HttpServer(asgi_app(self._respond), self._config.limits, tls=self._tls)
                 await server.start(stack.enter_context(listening(address)))
                 stack.push_async_callback(server.drain, 0)
+            self._quiet_since = clock.monotonic()
             yield
+
+    def _note_server_name(self, connection: object, server_name: str | None, context: object) -> None:
+        """Note a member's connection. Its TLS handshake names the member that it expects, and fails afterwards."""
+        if server_name and server_name.endswith(SUFFIX):
+            self._expected_member = server_name
+            self._quiet_since = clock.monotonic()
+
+    async def _require_no_cluster(self) -> None:
+        """Wait until no member has connected for `cluster.create_wait_seconds`. Raise EnrollmentFailed if one does."""
+        quiet_since = self._quiet_since
+        deadline = quiet_since + self._config.cluster.create_wait_seconds
+        while clock.monotonic() < deadline:
+            await asyncio.sleep(CHECK_SECONDS)
+            if self._quiet_since != quiet_since:
+                member, _, cluster_id = printable(self._expected_member.encode()).removesuffix(SUFFIX).rpartition(".")
+                raise EnrollmentFailed(
+                    f"no cluster was created, because this address belongs to the member {member} of cluster "
+                    f"{cluster_id}, whose other members are running. Run `meridian node replace {member}` on one of "
+                    "them, and join with the token that it prints. To give up that cluster, stop its members first"
+                )
 
     async def _respond(self, request: Request) -> Response:
         if self._is_creating:
@@ -109,7 +138,8 @@ class NewNode:
         """Make this node the first member of a new cluster, by default with a new CA.
 
         Raises:
-            EnrollmentFailed: another node of `cluster.join` is not waiting, or the data or the store is unsuitable.
+            EnrollmentFailed: another node of `cluster.join` is not waiting, a member of a cluster connects, or the data
+                or the store is unsuitable.
             IdentityError, HandleUnavailable, OSError: the data directory is incomplete, in use or failing.
         """
         config = self._config
@@ -127,6 +157,7 @@ class NewNode:
                     "no cluster was created, because every other node in cluster.join must be running and waiting for "
                     f"one: {'; '.join(filter(None, problems))}"
                 )
+            await self._require_no_cluster()
             with self._lock():
                 if load_contacts(config.data):
                     raise EnrollmentFailed("no cluster was created, because this node has just joined one")

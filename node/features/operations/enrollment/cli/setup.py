@@ -46,6 +46,8 @@ def create(path: Path | None, ca_dir: Path | None, no_start: bool) -> None:
     Run this once, on one node, whose configuration needs a [cluster] section. Every other node in cluster.join must be
     running and waiting. The token in cluster.token_file becomes a reusable token, so those nodes then join.
 
+    The node first listens for up to ten seconds, and refuses if a running cluster has a member at its address.
+
     A node that is waiting continues as the first member. A stopped node is started in the foreground, also if it is a
     member already. A standalone or restored node keeps all of its data.
 

@@ -114,7 +114,9 @@ def node_config(directory: Path, *join_addresses: str) -> Config:
         node=NodeConfig(name="us-1", region="us", data_dir=str(directory)),
         listen=ListenConfig(raft=raft, peer_api=peer_api),
         auth=AuthConfig(mode="none"),
-        cluster=ClusterConfig(address=f"{raft}/{peer_api.rpartition(':')[2]}", join=join_addresses),
+        cluster=ClusterConfig(
+            address=f"{raft}/{peer_api.rpartition(':')[2]}", join=join_addresses, create_wait_seconds=0
+        ),
     )
 
 

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Self
 
 from cryptography import x509
+from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, load_pem_private_key
@@ -35,6 +36,7 @@ KEY = "node.key"
 _SKEW = timedelta(minutes=5)  # Backdate certificates so that a node whose clock is behind accepts them.
 _CA_START = datetime(1970, 1, 2, tzinfo=UTC)  # A CA that is created under a fast clock is valid after its correction.
 _GENERATED_NAME = "Meridian cluster authority"
+_REMOVAL_PREFIX = b"meridian removed member "
 _MEMBER = re.compile(r"(?=.{1,63}\Z)[a-z0-9]([a-z0-9-]*[a-z0-9])?(\.[a-z0-9]([a-z0-9-]*[a-z0-9])?)*", re.ASCII)
 _CLUSTER_ID = re.compile(r"[0-9a-f]{32}", re.ASCII)
 
@@ -175,6 +177,21 @@ class CertificateAuthority:
             .sign(self.key, hashes.SHA256())
         )
         return _pem(certificate)
+
+    def sign_removal(self, member_id: str) -> bytes:
+        """Return a proof that the member with this id has been removed, for `is_removal_signed`."""
+        return self.key.sign(_REMOVAL_PREFIX + member_id.encode(), ec.ECDSA(hashes.SHA256()))
+
+
+def is_removal_signed(authority: x509.Certificate, member_id: str, signature: bytes) -> bool:
+    """Return whether a signature is the result of `sign_removal` for this CA and member."""
+    key = authority.public_key()
+    assert isinstance(key, ec.EllipticCurvePublicKey)
+    try:
+        key.verify(signature, _REMOVAL_PREFIX + member_id.encode(), ec.ECDSA(hashes.SHA256()))
+    except InvalidSignature:
+        return False
+    return True
 
 
 def is_generated(certificate: x509.Certificate) -> bool:

@@ -243,6 +243,14 @@ def test_removal_replaces_the_keys_and_the_ca_once_a_stopped_edge_returns(machin
     push(eu, "v1")
     assert_pulls("v1", us, ap)
 
+    ap.kill()
+    eu.api("/cluster/members/ap-1/removal", {"force": True}).raise_for_status()
+    eventually(lambda: eu.api("/cluster/exposed-keys").json().get("ca") is False)
+    ap.prefix = KILL_ON_PARENT_EXIT
+    ap.start()
+    ap.wait_for("member_halted")
+    assert "has since replaced its CA" in (ap.data_dir / "alarm").read_text()
+
 
 def test_wiped_first_host_creates_no_second_cluster(machine: Machines) -> None:
     eu, us = map(machine, ("eu", "us"))

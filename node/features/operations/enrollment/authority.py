@@ -106,11 +106,15 @@ class StoredCa(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Authority(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The CA that signs, and during a rotation the `next` or the `previous` one. `version` is that of the resource."""
+    """The CA that signs, and during a rotation the `next` or the `previous` one. `version` is that of the resource.
+
+    `removal_proofs` has, for the id of each removed member, the signature of the CA that this member still trusts.
+    """
 
     signer: StoredCa
     next: StoredCa | None = None
     previous: StoredCa | None = None
+    removal_proofs: dict[str, bytes] = {}  # noqa: RUF012
     version: int = 0
 
     @property
@@ -148,8 +152,8 @@ class Authority(msgspec.Struct, frozen=True, omit_defaults=True):
     def advanced(self) -> Authority:
         """Return the CAs for the next step of the rotation."""
         if self.next:
-            return Authority(self.next, previous=self.signer, version=self.version)
-        return Authority(self.signer, version=self.version)
+            return replace(self, signer=self.next, next=None, previous=self.signer)
+        return replace(self, previous=None)
 
 
 def get_authority(txn: ReadTxn, cluster_id: str) -> Authority | None:
@@ -315,11 +319,23 @@ async def advance_rotation(context: ControllerContext) -> None:
         backoff.reset()
         await asyncio.sleep(STEP_SECONDS)
 
-        if not waiting and not is_replacing_a_member(await context.read_local(get_membership), clock.cluster_ms()):
-            advanced = authority.advanced()
+        membership = await context.read_local(get_membership)
+        if not waiting and not is_replacing_a_member(membership, clock.cluster_ms()):
+            proofs = await removal_proofs(authority, membership, context.keyring)
+            advanced = replace(authority.advanced(), removal_proofs=proofs)
             with suppress(Conflict):  # A node has received a certificate, or an operator has changed the rotation.
                 await store_authority(context.proposer, advanced, {RESERVATION_KIND: reservations})
                 log.info("ca_rotation_advanced", extra={"finished": not advanced.is_rotating})
+
+
+async def removal_proofs(authority: Authority, membership: Membership | None, keyring: Keyring) -> dict[str, bytes]:
+    """Return a proof for each removed member. The CA that is being replaced signs those that are missing."""
+    removed_ids = [removal.member.id for removal in membership.removed] if membership else []
+    known = {member_id: proof for member_id, proof in authority.removal_proofs.items() if member_id in removed_ids}
+    with suppress(SecretUnavailable):  # A CA whose key has been lost must still be replaced.
+        old = await authority.trusted[0].decrypt(keyring)
+        known |= {member_id: old.sign_removal(member_id) for member_id in removed_ids if member_id not in known}
+    return known
 
 
 def is_replacing_a_member(membership: Membership | None, now_ms: int) -> bool:

@@ -10,6 +10,7 @@ def _server_parts() -> ServerParts:
         join,
         key_replacement,
         metrics,
+        removal_proof,
         renewal,
         reservations,
         tokens,
@@ -18,7 +19,7 @@ def _server_parts() -> ServerParts:
     from node.resources.kinds import InternalKind
 
     return ServerParts(
-        controllers=(authority.CONTROLLER, key_replacement.CONTROLLER, renewal.CONTROLLER),
+        controllers=(authority.CONTROLLER, key_replacement.CONTROLLER, removal_proof.CONTROLLER, renewal.CONTROLLER),
         operations=(
             tokens.list_join_tokens,
             tokens.create_tokens,

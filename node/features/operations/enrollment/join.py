@@ -35,6 +35,7 @@ from node.features.operations.enrollment.authority import KIND as AUTHORITY_KIND
 from node.features.operations.enrollment.authority import Authority, require_authority
 from node.features.operations.enrollment.protocol import (
     JOIN_PATH,
+    REMOVAL_PATH,
     STATE_PATH,
     EnrollmentFailed,
     JoinReply,
@@ -42,6 +43,7 @@ from node.features.operations.enrollment.protocol import (
     Proven,
     connect,
 )
+from node.features.operations.enrollment.removal_proof import removal_proof
 from node.features.operations.enrollment.reservations import (
     RESERVATION_KIND,
     RESERVATION_MS,
@@ -107,6 +109,8 @@ async def serve_join(services: Services, scope: Scope, receive: Receive, send: S
 async def _respond(services: Services, request: Request) -> Response:
     if (request.method, request.path) == ("GET", STATE_PATH.encode()):
         raise Conflict("it is a member of a cluster")
+    if (request.method, request.path) == ("GET", REMOVAL_PATH.encode()):
+        return Response(200, body=await removal_proof(services, request.query.decode("latin-1")))
     if (request.method, request.path) != ("POST", JOIN_PATH.encode()):
         raise NotFound("the peer API requires a member's certificate")
 

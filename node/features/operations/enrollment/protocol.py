@@ -31,6 +31,7 @@ from node.schemas.base import Schema
 
 STATE_PATH = "/meridian/join/v3/state"  # The status is 200 only on an empty node that is waiting for a cluster.
 JOIN_PATH = "/meridian/join/v3/certificate"
+REMOVAL_PATH = "/meridian/join/v3/removal"  # The query is a member id, and the response the proof of its removal.
 SECRET_BYTES = 16
 MAX_RESPONSE_BYTES = 65536
 CONNECT_SECONDS = 5.0

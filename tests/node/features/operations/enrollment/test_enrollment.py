@@ -36,6 +36,7 @@ from node.features.operations.enrollment.authority import (
     Authority,
     StoredCa,
     is_replacing_a_member,
+    removal_proofs,
     require_authority,
     store_authority,
 )
@@ -50,6 +51,7 @@ from node.features.operations.enrollment.protocol import (
     Token,
     connect,
 )
+from node.features.operations.enrollment.removal_proof import is_removal_proven
 from node.features.operations.enrollment.renewal import Renewal
 from node.features.operations.enrollment.tokens import TokenRequest, create_tokens
 from node.features.operations.members.removal import revoke_access
@@ -228,6 +230,22 @@ async def test_removal_names_the_reusable_tokens(cluster: Cluster) -> None:
     token = await cluster.token(reusable=True)
     warnings = await revoke_access(cluster.services, "us-1")
     assert token.id[:12] in warnings[0]
+
+
+async def test_removed_member_gets_a_proof_from_the_ca_that_it_trusts(cluster: Cluster, tmp_path: Path) -> None:
+    services = cluster.services
+    new = await StoredCa.encrypt(CertificateAuthority.create(CLUSTER_ID), services.keyring)
+    rotating = replace(await require_authority(services), next=new)
+    membership = cluster.membership.with_member(Member("us-1", "removed")).without("us-1")
+    proofs = await removal_proofs(rotating, membership, services.keyring)
+    await store_authority(services.proposer, replace(rotating, removal_proofs=proofs).advanced().advanced())
+
+    addresses = [cluster.membership.members[0].peer_address]
+    assert await is_removal_proven(services.config, "removed", addresses)
+    assert not await is_removal_proven(services.config, "1", addresses)
+    stranger = node_config(tmp_path / "stranger")
+    create_credentials(stranger.data, CertificateAuthority.create(CLUSTER_ID), "us-1")
+    assert not await is_removal_proven(stranger, "removed", addresses)
 
 
 async def test_state_has_neither_the_secret_nor_the_ca_key(cluster: Cluster) -> None:

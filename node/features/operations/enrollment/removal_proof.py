@@ -9,7 +9,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable
+from contextlib import suppress
 
+from consensus.errors import ConsensusError
 from consensus.raft.identity import MEMBER_FILE, load_identity
 from consensus.state.read.cluster import get_membership
 from node.cluster.client import UnreachableMember
@@ -24,6 +26,7 @@ from node.management.services import Services
 from node.metadata.watch import LEADERSHIP
 from node.pki.ca import is_removal_signed
 from node.pki.credentials import read_certificate
+from node.pki.reloading import TlsConfigError
 from node.runtime.alarm import raise_alarm, read_alarm
 from node.schemas.base import NoArguments
 
@@ -60,10 +63,11 @@ async def halt_if_removed(context: ControllerContext) -> None:
     config = context.config
     changes = context.watch(LEADERSHIP)
     while config.cluster.members:
-        is_running = (config.data / "wal" / MEMBER_FILE).exists() and read_alarm(config.data) is None
-        if is_running and await _is_removed(context):
-            reason = "it was removed from the cluster, which has since replaced its CA"
-            await asyncio.to_thread(raise_alarm, config.data, "removed", reason)
+        with suppress(ConsensusError, TlsConfigError, OSError):  # The health checks report a failing disk.
+            is_running = (config.data / "wal" / MEMBER_FILE).exists() and read_alarm(config.data) is None
+            if is_running and await _is_removed(context):
+                reason = "it was removed from the cluster, which has since replaced its CA"
+                await asyncio.to_thread(raise_alarm, config.data, "removed", reason)
         await changes.wait(CHECK_SECONDS if context.state_watch.leadership.leader else LEADERLESS_CHECK_SECONDS)
 
 

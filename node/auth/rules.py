@@ -62,10 +62,11 @@ class Rule:
         if action not in self.actions or action in CLUSTER_ACTIONS or not globs.has_wildcard(target):
             return self.covers(action, target)
         start = globs.literal_prefix(target)
-        return any(
-            prefix.startswith(start) or (start.startswith(prefix) and prefix != glob)
-            for glob, prefix in zip(self.repositories, self._prefixes, strict=True)
-        )
+        for glob, prefix in zip(self.repositories, self._prefixes, strict=True):
+            starts_alike = prefix.startswith(start) or (start.startswith(prefix) and prefix != glob)
+            if starts_alike and _can_match_below(glob, start):
+                return True
+        return False
 
     @cached_property
     def _prefixes(self) -> tuple[str, ...]:
@@ -371,6 +372,18 @@ def _globs_by_role(bindings: Mapping[str, Binding]) -> dict[str, set[str]]:
 def _can_match_in(glob: str, project: str) -> bool:
     """Return whether a glob can match a repository of a project. A name without a slash is in none."""
     return ("/" in glob or "**" in glob) and can_match_project(glob, project)
+
+
+def _can_match_below(glob: str, start: str) -> bool:
+    """Return whether a glob can match a name that begins with the complete segments of `start`."""
+    *segments, _ = start.split("/")
+    for segment in segments:
+        if not _can_match_in(glob, segment):
+            return False
+        first, _, glob = glob.partition("/")
+        if "**" in first:
+            break
+    return True
 
 
 def _is_public_action(subjects: frozenset[str], action: Action) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 
 import msgspec
+import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
@@ -44,6 +45,26 @@ def test_covers_and_overlaps_are_sound(repositories: list[str], target: str) -> 
         assert covers == overlaps == globs.matches(rule.repositories, target)
     assert not rule.covers(Action.PUSH, target)
     assert not rule.overlaps(Action.PUSH, target)
+
+
+@pytest.mark.parametrize(
+    ("denied", "target", "overlaps"),
+    [
+        ("[xy]secret/**", "team/**", False),
+        ("?secret/**", "team/**", False),
+        ("*-secret/**", "team/**", False),
+        ("t[xy]/**", "team/**", False),
+        ("*", "team/**", False),
+        ("team/[xy]secret/**", "team/app/**", False),
+        ("[st]eam/**", "team/**", True),
+        ("*/secret", "team/**", True),
+        ("**/secret", "team/app/**", True),
+        ("team/[xy]secret/**", "team/**", True),
+        ("[xy]secret/**", "**", True),
+    ],
+)
+def test_a_deny_rule_with_a_wildcard_overlaps_only_what_it_can_match(denied: str, target: str, overlaps: bool) -> None:
+    assert Rule("", frozenset({Action.GRANT}), (denied,)).overlaps(Action.GRANT, target) == overlaps
 
 
 def test_decisions() -> None:

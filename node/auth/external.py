@@ -24,7 +24,7 @@ from consensus.errors import LogError
 from consensus.model.resource_index import StoredResource
 from consensus.proposer import Proposer
 from consensus.system import clock
-from node.access import InvalidCredentials
+from node.access import InvalidCredentials, RateLimited
 from node.auth.credentials import Credential, Spec, credentials_of, new_id, update_resource, with_credentials
 from node.auth.principal import Login
 from node.auth.providers.identity import AccountRefused, ExternalIdentity
@@ -38,6 +38,8 @@ from node.auth.providers.kinds import (
 from node.auth.providers.ldap import LdapClient
 from node.auth.providers.oidc import OidcClient
 from node.auth.state import EXTERNAL_USER, AccessState, Account, accounts_with_identity
+from node.auth.throttle import Throttle
+from node.auth.write_limits import AccountWriteType, count_write
 from node.config.schema import Config
 from node.errors import InvalidRequest, Problem, ProviderBusy, ProviderUnavailable, RegistryError
 from node.metadata.consistency import LinearizableReader
@@ -89,7 +91,9 @@ class ExternalLogins:
     The methods raise InvalidCredentials if a provider refuses, and ProviderUnavailable if it cannot be asked.
     """
 
-    def __init__(self, config: Config, read: LinearizableReader, proposer: Proposer, keyring: Keyring) -> None:
+    def __init__(
+        self, config: Config, read: LinearizableReader, proposer: Proposer, keyring: Keyring, throttle: Throttle
+    ) -> None:
         self.oidc = OidcClient(config)
         self._ldap = LdapClient(config)
         # Anyone can keep the clients above busy. That must not look like an outage, which would extend logins.
@@ -99,6 +103,7 @@ class ExternalLogins:
         self._read = read
         self._proposer = proposer
         self._keyring = keyring
+        self._throttle = throttle
         self._rechecks = WeakValueDictionary[str, _Rechecks]()
 
     async def close(self) -> None:
@@ -179,10 +184,14 @@ class ExternalLogins:
             return updated
 
         update = partial(update_resource, self._read, self._proposer, EXTERNAL_USER, name, change)
-        if not account or any(account.spec.get(key) != fields.get(key) for key in _ACCESS_FIELDS):
+        if not account:
+            await update()
+        elif any(account.spec.get(key) != fields.get(key) for key in _ACCESS_FIELDS):
+            count_write(self._throttle, account.name, AccountWriteType.IDENTITY_CHANGE)
             await update()
         elif _is_record_due(account, token, is_recheck=is_recheck) and not is_stale_request():
-            with suppress(LogError, RegistryError):  # The login does not depend on this write.
+            with suppress(LogError, RegistryError, RateLimited):  # The login does not depend on this write.
+                count_write(self._throttle, account.name, AccountWriteType.PROVIDER_CHECK)
                 await update()
         assert credential
         _check_groups(state.providers[provider], identity.groups)  # A refused user has lost the former groups too.

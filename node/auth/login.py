@@ -12,7 +12,7 @@ from typing import NamedTuple
 from consensus.proposer import Proposer, acting_as
 from consensus.state.commands.base import Actor
 from consensus.system import clock, entropy
-from node.access import ANONYMOUS, IDENTITY_TOKEN, InvalidCredentials, RateLimited
+from node.access import ANONYMOUS, IDENTITY_TOKEN, Caller, InvalidCredentials, RateLimited
 from node.auth import signing_keys, tokens
 from node.auth.credentials import KEY_FORMAT, Credential, hash_key, new_id, verify_password
 from node.auth.external import ExternalLogins, WorkloadRefused
@@ -25,6 +25,7 @@ from node.auth.providers.kinds import LDAP_PROVIDER, WORKLOAD_IDENTITY
 from node.auth.providers.redirects import require_known_sender
 from node.auth.state import AccessState, StateCache
 from node.auth.throttle import Rate, Throttle
+from node.auth.write_limits import AccountWriteType, count_write
 from node.config.addresses import client_key
 from node.config.schema import Config
 from node.metadata.consistency import LinearizableReader
@@ -74,7 +75,7 @@ class Logins:
         audit: Auditor,
         signing_seed: bytes,
     ) -> None:
-        self.external = ExternalLogins(config, read, proposer, keyring)
+        self.external = ExternalLogins(config, read, proposer, keyring, throttle)
         self.passwords = PasswordThrottle(throttle)
         self.key_uses = KeyUses(config.data)
         self._config = config.auth
@@ -162,6 +163,11 @@ class Logins:
         if seconds := self._throttle.delay(key, PROVIDER_REQUESTS):
             raise RateLimited("too many single sign-on requests from this address", seconds)
         self._throttle.charge(key, PROVIDER_REQUESTS)
+
+    def count_own_write(self, caller: Caller, write_type: AccountWriteType) -> None:
+        """Count a caller's change to its own account, or raise RateLimited. A role that can write lifts the limit."""
+        if isinstance(caller, Principal) and not caller.grants.permissions.has_writing_role():
+            count_write(self._throttle, caller.name, write_type)
 
     async def issue(
         self, principal: Principal, scopes: Iterable[tokens.AccessEntry], *, offline: bool, secret: str

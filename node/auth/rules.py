@@ -317,6 +317,11 @@ class Permissions:
         """Return whether one of this principal's own rules grants the action on the target, whatever the deny rules."""
         return bool(self._policy.find_grant(self._subjects, action, target))
 
+    def has_writing_role(self) -> bool:
+        """Return whether one of this principal's own rules grants a change to some repository or to the cluster."""
+        actions = (*WRITING_ACTIONS, Action.MANAGE)
+        return any(self._policy.grants_somewhere(self._subjects, action) for action in actions)
+
     def is_writer_in(self, project: str) -> bool:
         """Return whether a rule of this principal names the project without a wildcard, and allows changes in it."""
         return self._policy.names_as_writer(self._subjects, project)

@@ -22,6 +22,7 @@ from node.auth.principal import Principal
 from node.auth.providers.kinds import LDAP_PROVIDER, OIDC_PROVIDER
 from node.auth.providers.redirects import has_several_issuers, own_redirect_uri
 from node.auth.state import EXTERNAL_USER, Account
+from node.auth.write_limits import AccountWriteType
 from node.errors import Conflict, NotFound
 from node.management.controllers import Controller, ControllerContext
 from node.management.operation import operation
@@ -116,6 +117,12 @@ async def find_account(services: Services, principal: str) -> Account:
     if account is None:
         raise NotFound(f"{principal.replace(':', ' ', 1)} not found")
     return account
+
+
+def count_own_write(services: Services, write_type: AccountWriteType) -> None:
+    """Count a write that needs only a login, or raise RateLimited."""
+    if services.logins:
+        services.logins.count_own_write(services.caller, write_type)
 
 
 async def change_credentials(

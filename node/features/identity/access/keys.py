@@ -17,8 +17,15 @@ from node.auth.credentials import Credential, new_key
 from node.auth.kinds import ROBOT, ActionName
 from node.auth.principal import Principal
 from node.auth.state import Account
+from node.auth.write_limits import AccountWriteType
 from node.errors import Conflict, InvalidRequest, NotFound, Problem
-from node.features.identity.access.accounts import AccountChanged, UserName, change_credentials, find_account
+from node.features.identity.access.accounts import (
+    AccountChanged,
+    UserName,
+    change_credentials,
+    count_own_write,
+    find_account,
+)
 from node.features.identity.access.delegation import key_fields
 from node.features.identity.access.key_status import Key, expiry_of, status_of
 from node.features.identity.access.last_use import find_last_uses
@@ -159,6 +166,7 @@ async def create_personal_token(services: Services, request: PersonalTokenReques
     if reason := why_too_long(request.repositories):
         raise InvalidRequest(Problem(reason, "repositories"))
 
+    count_own_write(services, AccountWriteType.NEW_TOKEN)
     expires_ms = clock.cluster_ms() + 1000 * request.ttl_seconds
     key, secret = new_key(
         name=request.name,

@@ -32,6 +32,7 @@ from node.auth.kinds import USER
 from node.auth.principal import Principal
 from node.auth.providers.kinds import WORKLOAD_IDENTITY
 from node.auth.state import EXTERNAL_USER, AccessState, Account, programs_in
+from node.auth.write_limits import AccountWriteType
 from node.config.passwords import why_guessable
 from node.config.schema import MAX_PASSWORD_CHARACTERS, MIN_PASSWORD_CHARACTERS
 from node.errors import Conflict, InvalidRequest, NotFound, Problem
@@ -39,6 +40,7 @@ from node.features.identity.access.accounts import (
     AccountChanged,
     UserName,
     change_credentials,
+    count_own_write,
     find_account,
     password_creators,
 )
@@ -190,6 +192,7 @@ async def set_password(services: Services, change: PasswordChange) -> UserChange
     account = await find_account(services, principal)
     if reason := await why_guessable_in_thread(change.password, change.name, caller.name):
         raise InvalidRequest(Problem(reason, "password"))
+    count_own_write(services, AccountWriteType.NEW_PASSWORD)
     hashed = await new_password(change.password, caller.name)
     password = replace(hashed, creators=creator_fields(caller)["creators"])
     replaced_types = ("password", "key") if is_reset else ("password",)

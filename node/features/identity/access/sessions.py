@@ -19,9 +19,10 @@ from node.auth.providers.kinds import OIDC_PROVIDER
 from node.auth.providers.redirects import own_redirect_uri
 from node.auth.rules import Decision
 from node.auth.state import AccessState
+from node.auth.write_limits import AccountWriteType
 from node.config.schema import MAX_SESSION_SECONDS
 from node.errors import Conflict, NotFound
-from node.features.identity.access.accounts import AccountChanged, change_credentials, find_account
+from node.features.identity.access.accounts import AccountChanged, change_credentials, count_own_write, find_account
 from node.management.operation import operation
 from node.management.services import Services
 from node.schemas.api import ApiRequest, Page
@@ -176,6 +177,10 @@ async def log_out(services: Services, request: LogoutRequest) -> AccountChanged:
         return AccountChanged(principal=caller.name)
 
     login = caller.login
+    if not (login.session or request.everywhere):  # Basic authentication has no session to end.
+        return AccountChanged(principal=caller.name)
+
+    count_own_write(services, AccountWriteType.LOGOUT_EVERYWHERE if request.everywhere else AccountWriteType.LOGOUT)
     now_ms = clock.cluster_ms()
 
     def end_session(credential: Credential) -> Credential:
@@ -185,8 +190,7 @@ async def log_out(services: Services, request: LogoutRequest) -> AccountChanged:
         ended = {session: until_ms for session, until_ms in credential.ended_sessions.items() if until_ms > now_ms}
         if request.everywhere or len(ended) >= MAX_ENDED_SESSIONS:
             return credential.replacing(credential)
-        if login.session:
-            ended[login.session] = now_ms + 1000 * MAX_SESSION_SECONDS
+        ended[login.session] = now_ms + 1000 * MAX_SESSION_SECONDS
         return replace(credential, ended_sessions=ended)
 
     replaced_types = ("password", "external") if request.everywhere else None

@@ -13,9 +13,10 @@ from consensus.model import rules
 from consensus.model.globs import RepositoryGlob
 from consensus.model.history import HistorySettings
 from consensus.model.rules import DefaultQuota
-from consensus.model.spec import ResourceSpec, choices_from
+from consensus.model.spec import ResourceSpec, choices_from, since
 from consensus.state.read.rows import ResourceRows
 from consensus.state.read.view import ReadTxn
+from consensus.version import SAFE_DEFAULTS_VERSION
 
 SETTINGS_KIND = rules.SETTINGS_KIND
 
@@ -80,6 +81,16 @@ class AccessSettings(ResourceSpec, frozen=True):
         Meta(description="The age at which every robot key and personal access token expires, also an existing one."),
         Meta(title="Longest lifetime of a key"),
     ] = None
+    provider_key_lifetime_seconds: Annotated[
+        int,
+        Meta(ge=0, le=10 * 366 * 86_400),
+        Meta(
+            description="The age at which a robot key expires if the user of an identity provider created it. A "
+            "change also applies to existing keys. 0s means never."
+        ),
+        Meta(title="Lifetime of the robot keys of a provider's users"),
+        since(SAFE_DEFAULTS_VERSION),
+    ] = 90 * 86_400
     local_password_networks: Annotated[
         Annotated[tuple[Annotated[str, Meta(max_length=49)], ...], Meta(max_length=64)] | None,
         Meta(

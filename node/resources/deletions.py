@@ -1,4 +1,4 @@
-"""The changes to grants that accompany a deletion (see `ResourceKind.on_delete`).
+"""The changes to grants and keys that accompany a deletion (see `ResourceKind.on_delete`).
 
 They are normally part of the deletion's command. Those resources can belong to other projects, though, which must not
 be able to delay a revocation by changing or enlarging them. Whatever that command did not cover therefore follows it.
@@ -7,13 +7,18 @@ be able to delay a revocation by changing or enlarging them. Whatever that comma
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
+from functools import partial
+from typing import Any
 
 from consensus.proposer import Proposer
+from consensus.state.commands.base import CommandResult, ResultStatus
 from consensus.state.commands.resources import ResourceWrite, WriteResources
 from consensus.state.read.view import ReadTxn
+from node.access import Caller
 from node.metadata.consistency import LinearizableReader
-from node.resources.plan import Key
+from node.resources.kinds import DeletionEffects, ResourceKind
+from node.resources.plan import Key, Plan
 
 MAX_BATCH_BYTES = 128 * 1024
 ATTEMPTS = 3
@@ -22,18 +27,25 @@ OnDelete = Callable[[ReadTxn, list[Key]], list[ResourceWrite]]
 
 
 class AccompanyingWrites:
-    """The writes that accompany some deletions. They leave out the resources in `excluded`."""
+    """The writes that accompany some deletions."""
 
-    def __init__(
-        self, read: LinearizableReader, deleted: Mapping[Key, OnDelete], excluded: Collection[Key] = ()
-    ) -> None:
+    def __init__(self, read: LinearizableReader, deleted: Mapping[Key, OnDelete]) -> None:
         self._read = read
         self._deleted = deleted
-        self._excluded = excluded
 
-    async def first_batch(self) -> tuple[ResourceWrite, ...]:
-        """Return the writes to make together with the deletions."""
-        return next(_batches(await self._remaining()), ())
+    async def commit(
+        self, propose: Callable[[tuple[ResourceWrite, ...]], Awaitable[CommandResult]], written: Collection[Key] = ()
+    ) -> CommandResult:
+        """Make the deletions, if possible together with the first batch of writes. Call `finish` afterwards.
+
+        `propose` proposes the deletions and the writes that it is given. Its command already writes `written`.
+        """
+        writes = [write for write in await self._remaining() if Key(write.kind, write.name) not in written]
+        first_batch = next(_batches(writes), ())
+        result = await propose(first_batch)
+        if first_batch and result.status is not ResultStatus.DONE:
+            return await propose(())
+        return result
 
     async def finish(self, proposer: Proposer) -> bool:
         """Make the writes that remain after the deletions have been committed, and return whether none is left.
@@ -61,7 +73,22 @@ class AccompanyingWrites:
         writes = []
         for on_delete in dict.fromkeys(self._deleted.values()):
             writes += on_delete(txn, [key for key, function in self._deleted.items() if function is on_delete])
-        return [write for write in writes if Key(write.kind, write.name) not in self._excluded]
+        return writes
+
+
+async def deletion_warnings(
+    read: LinearizableReader, kinds: Mapping[str, ResourceKind[Any]], plan: Plan, caller: Caller
+) -> list[str]:
+    """Return what the deletions of a plan end besides the resources themselves."""
+    deleted = defaultdict[DeletionEffects, list[Key]](list)
+    for key in plan.deleted:
+        if describe := kinds[key.kind].describe_deletion:
+            deleted[describe].append(key)
+
+    warnings = []
+    for describe, keys in deleted.items():
+        warnings += await read(partial(describe, deleted=keys, caller=caller))
+    return warnings
 
 
 def _batches(writes: Iterable[ResourceWrite]) -> Iterator[tuple[ResourceWrite, ...]]:

@@ -126,6 +126,13 @@ class ProblemSearch(Protocol):
         """Return one sentence for each problem."""
 
 
+class DeletionEffects(Protocol):
+    """A function that describes what the deletion of some resources ends besides them."""
+
+    def __call__(self, txn: ReadTxn, deleted: list[Key], caller: Caller) -> list[str]:
+        """Return one sentence for each effect that the caller may see."""
+
+
 @dataclass(frozen=True)
 class ResourceKind(Generic[S]):
     """A kind of resource.
@@ -152,7 +159,8 @@ class ResourceKind(Generic[S]):
         is_reviewed_per_project: Whether `review` can check a project's resources without the cluster-wide ones of this
             kind, so that a change in a project does not read them all.
         on_delete: A function of the keys of deleted resources. It returns the writes to other resources that accompany
-            the deletion. They are not authorized or reported. Kinds that share a function are passed to it together.
+            the deletion. They are not authorized. Kinds that share a function are passed to it together.
+        describe_deletion: A function that reports such writes, as warnings of the change and of its dry run.
         authorize: A function that sees all changes of a request by a caller without the permission manage, if the
             request writes this kind. It raises Forbidden to reject them.
         set_credentials: A function that returns the spec to store for a put, with the new value of HIDDEN_FIELD.
@@ -180,6 +188,7 @@ class ResourceKind(Generic[S]):
     is_account: bool = False
     is_reviewed_per_project: bool = False
     on_delete: Callable[[ReadTxn, list[Key]], list[ResourceWrite]] | None = None
+    describe_deletion: DeletionEffects | None = None
     authorize: Callable[[Caller, list[ResourceChange]], None] | None = None
     set_credentials: Callable[[AccountWrite], dict[str, Any]] | None = None
     find_problems: ProblemSearch | None = None

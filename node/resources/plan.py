@@ -90,6 +90,11 @@ class Plan:
     revocations: dict[Key, ResourceMerge] = field(default_factory=dict)
     warnings: list[str] = field(default_factory=list)
 
+    @property
+    def deleted(self) -> list[Key]:
+        """The resources that the change deletes."""
+        return [key for key, write in self.writes.items() if write.spec is None]
+
     def specs_after(self) -> dict[Key, bytes]:
         """Return the specs of the resources that were read, as they will be after the change."""
         specs: dict[Key, bytes | None] = {key: stored.spec for key, stored in self.current.items()}

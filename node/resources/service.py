@@ -26,7 +26,7 @@ from node.config.unit_fields import parse_spec
 from node.errors import Conflict, InvalidRequest, NotFound, Problem, SecretUnavailable, TooLarge
 from node.metadata.consistency import LinearizableReader
 from node.resources import glob_limits, origins, revocations
-from node.resources.deletions import AccompanyingWrites
+from node.resources.deletions import AccompanyingWrites, deletion_warnings
 from node.resources.impact import ImpactEstimator
 from node.resources.keys import Keyring
 from node.resources.kinds import HIDDEN_FIELD, ORIGIN_FIELD, KindGroup, ResourceKind, Review
@@ -175,10 +175,11 @@ class ResourceService:
         while True:
             plan = await self._plan(wanted, pruning, caller, dry_run=dry_run)
             reviews = await self._review(plan, wanted, caller, dry_run=dry_run)
+            plan.warnings += await deletion_warnings(self._read, self.kinds, plan, caller)
             if dry_run:
                 return await self._preview(plan, wanted, reviews, caller)
             old_problems = await self._find_problems(plan)
-            if not plan.writes or await self._commit(plan, wanted):
+            if not plan.writes or await self._commit(plan):
                 plan.warnings += sorted(await self._find_problems(plan) - old_problems)
                 return _result(plan, wanted, reviews, dry_run=dry_run)
 
@@ -479,15 +480,11 @@ class ResourceService:
             reviews.append(review)
         return reviews
 
-    async def _commit(self, plan: Plan, wanted: dict[Key, Wanted]) -> bool:
+    async def _commit(self, plan: Plan) -> bool:
         """Propose the writes and record their version in the plan. Return False if the plan is out of date."""
-        deleted = [key for key, write in plan.writes.items() if write.spec is None]
-        functions = {key: on_delete for key in deleted if (on_delete := self.kinds[key.kind].on_delete)}
-        accompanying = AccompanyingWrites(self._read, functions, excluded={*wanted, *plan.writes})
-        first_batch = await accompanying.first_batch()
-        result = await self._propose(plan, first_batch)
-        if first_batch and result.status is not ResultStatus.DONE:
-            result = await self._propose(plan, ())
+        functions = {key: on_delete for key in plan.deleted if (on_delete := self.kinds[key.kind].on_delete)}
+        accompanying = AccompanyingWrites(self._read, functions)
+        result = await accompanying.commit(partial(self._propose, plan), plan.writes)
         if result.status is ResultStatus.DONE and not await accompanying.finish(self._proposer):
             plan.warnings.append("some resources still name what was deleted, because other clients keep changing them")
 

@@ -253,7 +253,10 @@ class RbacAuthenticator:
 def _basis(state: AccessState, login: Login, username: str) -> object:
     """Return everything in the state on which the verification of a header depends."""
     local_user = state.accounts.get(f"user:{username}") if username else None  # It hides an LDAP user of that name.
-    return state.login_version, state.accounts.get(login.principal), local_user
+    account = state.accounts.get(login.principal)
+    credential = account.credentials.get(login.credential) if account else None
+    expiry_ms = state.expiry_ms(account, credential) if account and credential else 0  # It depends on other keys.
+    return state.login_version, account, local_user, expiry_ms
 
 
 class _Unconfirmed(Principal):

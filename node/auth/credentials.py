@@ -51,6 +51,11 @@ class Credential(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         creators: The principal that created it, after the creators of that principal's key if it is a program. A CI
             identity also has those of its earlier versions.
         creator_ids: The `Account.id` of each creator that is a user. A later user of that name has another.
+        parent_keys: The ids of the key that created this key, and of those from which that one descends. This key
+            ends with each of them.
+        inherited_ms: The creation time of the first key in that chain, from which the longest lifetime counts, or 0.
+        provider_key_ms: The time at which the user of an identity provider created this robot key, or the first one
+            in its chain, or 0.
         first_id: The id of the user's first password or login, if this credential has replaced that one.
         ended_sessions: The ids of the sessions that have logged out, with the times at which they would have expired.
     """
@@ -66,6 +71,9 @@ class Credential(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     allowed_networks: tuple[str, ...] = ()
     creators: tuple[str, ...] = ()
     creator_ids: dict[str, str] = {}
+    parent_keys: tuple[str, ...] = ()
+    inherited_ms: int = 0
+    provider_key_ms: int = 0
     first_id: str = ""
     ended_sessions: dict[str, int] = {}
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import chain
@@ -256,8 +256,16 @@ class AccessState:
     def expiry_ms(self, account: Account, credential: Credential) -> int:
         """Return the Unix time from which a credential is refused, or 0 if it does not expire."""
         deadlines_ms = [account.expires_ms, credential.expires_ms]
-        if credential.type == "key" and self.settings.max_key_lifetime_seconds:
-            deadlines_ms.append(credential.created_ms + 1000 * self.settings.max_key_lifetime_seconds)
+        for parent_id in credential.parent_keys:
+            if owner := self.owners.get(parent_id):
+                deadlines_ms += [owner.expires_ms, owner.credentials[parent_id].expires_ms]
+
+        settings = self.settings
+        if credential.type == "key" and settings.max_key_lifetime_seconds:
+            start_ms = credential.inherited_ms or credential.created_ms
+            deadlines_ms.append(start_ms + 1000 * settings.max_key_lifetime_seconds)
+        if credential.provider_key_ms and settings.provider_key_lifetime_seconds:
+            deadlines_ms.append(credential.provider_key_ms + 1000 * settings.provider_key_lifetime_seconds)
         return min(filter(None, deadlines_ms), default=0)
 
     def lost_creator(self, account: Account, credential: Credential) -> str:
@@ -385,6 +393,11 @@ def programs_in(txn: ReadTxn, state: AccessState, project: str | None) -> list[A
     identity_names = identities.all if project is None else identities.in_project(project)
     workloads = filter(None, map(state.workloads.get, identity_names))
     return [*robot_accounts.values(), *(workload.account for workload in workloads)]
+
+
+def all_robots(txn: ReadTxn) -> Iterable[Account]:
+    """Return the robots of all projects, and those without one."""
+    return txn.indexed(_ROBOTS).all.values()
 
 
 def _stored(txn: ReadTxn, kind: str) -> dict[str, StoredResource]:

@@ -192,7 +192,9 @@ def test_the_credentials_of_a_removed_person(cluster: ProcessCluster, removal: s
         assert person.abilities(cluster, person.own) == {name: {REFUSED} for name in person.own}
         assert person.join_refusals() == ["the token is unknown, revoked or expired"] * 3
         remaining = MANAGES if removal == "reset" else PUSHES  # A person whose password is reset has not left.
-        assert person.abilities(cluster, person.programs) == {name: {remaining} for name in person.programs}
+        for name, abilities in person.abilities(cluster, person.programs).items():
+            is_revoked = removal.startswith("delete") and "CI identity" not in name
+            assert abilities == {REFUSED if is_revoked else remaining}, name
 
         assert {key["state"] for key in remove(revoke_keys=True)["keys"]} == {"revoked"}
         assert person.abilities(cluster, everything) == {name: {REFUSED} for name in everything}
@@ -203,7 +205,7 @@ def test_doctor_names_the_limited_keys_and_those_in_use_that_expire(cluster: Pro
     expires = (datetime.now(UTC) + timedelta(days=3)).isoformat()
     apply(node, document("Robot", "limited"), document("Robot", "expiring", {"expires": expires}))
     post(node, create_user(node, "leaver", "admin"), "/robots/limited/keys")
-    call(node, "DELETE", "/users", user="leaver")
+    call(node, "DELETE", "/users", user="leaver", keep_keys=True)
     key = call(node, "POST", "/robots/expiring/keys")
     send(cluster["ap"], (key["username"], key["secret"]), "GET", "/v2/").raise_for_status()
 

@@ -160,6 +160,15 @@ async def change_credentials(
     await update_resource(services.read, services.proposer, account.kind, account.resource, update, merge=merge)
 
 
+async def remove_credential(services: Services, account: Account, credential_id: str) -> None:
+    """Revoke one credential of an account, if it still has it. It raises the errors of `change_credentials`."""
+
+    def remove(credentials: list[Credential]) -> list[Credential]:
+        return [credential for credential in credentials if credential.id != credential_id]
+
+    await change_credentials(services, account, remove, replaced_types=())
+
+
 async def review_providers(review: Review) -> None:
     """Require unique names, which are part of the names of users and groups, and warn about likely mistakes."""
     for name, count in Counter(name for _, name, _ in review.after).items():

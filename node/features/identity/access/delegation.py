@@ -1,4 +1,6 @@
-"""The rule that nobody hands out more than they have, in actions or in time. Administrators are exempt from it.
+"""The rule that nobody hands out more than they have, in actions or in time.
+
+Administrators are exempt from it, except that no key outlives the key that made it.
 
 `Principal.why_not_manage` checks the actions of each resource. This module limits the credentials that a caller
 creates, and checks what depends on the caller's lifetime or on the difference that a change makes.
@@ -14,6 +16,7 @@ import msgspec
 
 from consensus.model.projects import PROJECT_KIND, qualified_name, repositories_of, split_name
 from consensus.system import clock
+from consensus.version import SAFE_DEFAULTS_VERSION
 from node.access import ANONYMOUS, Action, Caller, Forbidden
 from node.auth.credentials import Credential, Spec, credentials_of, with_credentials
 from node.auth.kinds import REPOSITORY_ACTIONS, ROBOT, ROLE_BINDING
@@ -30,20 +33,47 @@ MAX_AUTHORS = 12  # Of a CI identity. This leaves room for the keys that it crea
 _Spec = Mapping[str, Any]
 
 
-def key_fields(caller: Caller, robot: Account) -> dict[str, Any]:
+def key_fields(caller: Caller, robot: Account, cluster_version: int) -> dict[str, Any]:
     """Return the fields of `Credential` that name the creators of a robot's new key, and limit it to what they have.
 
     Raises:
-        Forbidden: the caller's own key is the last of too long a chain of keys.
+        Forbidden: the caller's own key is the last of too long a chain of keys, or descends from a key of the robot.
     """
-    if not isinstance(caller, Principal) or caller.allows(Action.MANAGE):
-        return creator_fields(caller)
+    fields = creator_fields(caller)
+    if not (isinstance(caller, Principal) and caller.account and caller.credential):
+        return fields
 
-    fields = creator_fields(caller) | _inherited_limits(caller, robot.project)
-    assert caller.account
-    if caller.account.kind == WORKLOAD_IDENTITY.name:
-        return fields | {"expires_ms": clock.cluster_ms() + 1000 * caller.account.spec["session_seconds"]}
-    return fields | {"expires_ms": _deadline_ms(caller)}
+    is_administrator = caller.allows(Action.MANAGE)
+    if not is_administrator:
+        fields |= _inherited_limits(caller, robot.project)
+    if caller.credential.type == "key":
+        fields |= _inherited_lifetime(caller, robot)
+    elif caller.account.kind == WORKLOAD_IDENTITY.name and not is_administrator:
+        fields["expires_ms"] = clock.cluster_ms() + 1000 * caller.account.spec["session_seconds"]
+
+    # A provider does not report that a person has left, so only an expiry ends that person's keys.
+    comes_from_provider = any(name.startswith("user:") and "/" in name for name in fields["creators"])
+    if comes_from_provider and cluster_version >= SAFE_DEFAULTS_VERSION:
+        fields["provider_key_ms"] = caller.credential.provider_key_ms or clock.cluster_ms()
+    return fields
+
+
+def _inherited_lifetime(caller: Principal, robot: Account) -> dict[str, Any]:
+    """Return the fields that end a new key with the caller's key. A robot's own new key takes the place of that key."""
+    parent = caller.credential
+    assert parent
+    if not robot.credentials.keys().isdisjoint(parent.parent_keys):
+        raise Forbidden(
+            f"access denied: your key was made with a key of {robot.name}, and would end with it; let a person rotate "
+            "that robot"
+        )
+
+    parent_keys = parent.parent_keys if caller.name == robot.name else (*parent.parent_keys, parent.id)
+    return {
+        "expires_ms": _deadline_ms(caller),
+        "parent_keys": parent_keys,
+        "inherited_ms": parent.inherited_ms or parent.created_ms,
+    }
 
 
 def workload_credentials(write: AccountWrite) -> Spec:
@@ -216,7 +246,11 @@ def _managed_robot(caller: Principal, subject: str, changed: Mapping[str, _Spec 
 
 
 def _deadline_ms(caller: Principal) -> int:
-    """Return the Unix time at which the caller's account or key expires, or 0. The end of a session does not count."""
+    """Return the Unix time at which the caller's account or key expires, or 0.
+
+    The end of a session does not count. Neither do the cluster's lifetimes of keys, under which no pipeline could
+    otherwise apply a role binding.
+    """
     assert caller.account
     assert caller.credential
     return min(filter(None, (caller.account.expires_ms, caller.credential.expires_ms)), default=0)

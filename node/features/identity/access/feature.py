@@ -13,15 +13,16 @@ if TYPE_CHECKING:
 def _kinds() -> tuple["ResourceKind[Any]", ...]:
     from node.auth import kinds
     from node.auth.providers.kinds import LDAP_PROVIDER, OIDC_PROVIDER, WORKLOAD_IDENTITY
-    from node.features.identity.access import accounts, delegation, grants, key_status, offboarding
+    from node.features.identity.access import accounts, delegation, descendants, key_status, offboarding
 
     providers = (OIDC_PROVIDER, LDAP_PROVIDER)
     provider_names = tuple(kind.name for kind in providers)
     granting = partial(replace, authorize=delegation.authorize_changes)
     removing_people = partial(replace, find_problems=key_status.limit_warnings)
+    ending_access = partial(replace, on_delete=descendants.end_access, describe_deletion=descendants.describe_deletion)
     reviewed_providers = [
         removing_people(
-            kind,
+            ending_access(kind),
             review=accounts.review_providers,
             related=provider_names,
             set_credentials=delegation.provider_credentials,
@@ -30,14 +31,14 @@ def _kinds() -> tuple["ResourceKind[Any]", ...]:
     ]
 
     return (
-        granting(kinds.PROJECT, on_delete=grants.remove_grants),
-        removing_people(kinds.USER, on_delete=grants.remove_grants, set_credentials=offboarding.user_credentials),
-        granting(kinds.ROBOT, on_delete=grants.remove_grants),
+        granting(ending_access(kinds.PROJECT)),
+        removing_people(ending_access(kinds.USER), set_credentials=offboarding.user_credentials),
+        granting(ending_access(kinds.ROBOT)),
         removing_people(kinds.GROUP),
         removing_people(kinds.ROLE),
         removing_people(granting(kinds.ROLE_BINDING)),
         kinds.RATE_LIMIT,
-        granting(WORKLOAD_IDENTITY, on_delete=grants.remove_grants, set_credentials=delegation.workload_credentials),
+        granting(ending_access(WORKLOAD_IDENTITY), set_credentials=delegation.workload_credentials),
         *reviewed_providers,
     )
 

@@ -17,13 +17,16 @@ from node.auth.providers.kinds import LDAP_PROVIDER, OIDC_PROVIDER, WORKLOAD_IDE
 from node.auth.rules import BINDINGS
 from node.auth.state import AccessState, Account, StateCache
 from node.cluster.settings import SETTINGS_KIND
+from node.features.identity.access.descendants import descendants_of
 from node.management.projects import allows_in_project
 from node.resources.comparison import Comparison, Effect, ImpactCheck
+from node.resources.plan import Key
 
 _PUBLIC = Effect("expose", "{} would be open to anyone, without a login")
 _GRANTED = Effect("expose", "more accounts would have access to {}")
 _BLOCKED = Effect("block", "some clients could no longer pull {}")
 _READ_ONLY = Effect("restrict", "some clients could no longer change {}")
+_REVOKED = Effect("block", "{} would be revoked")
 
 _PULL_ACTIONS = {Action.PULL, Action.PULL_UNVERIFIED}
 _ACTIONS = (*_PULL_ACTIONS, Action.PUSH, Action.DELETE)
@@ -65,6 +68,10 @@ def _valid_keys(state: AccessState, account: Account) -> set[str]:
 
 def _compare(comparison: Comparison) -> None:
     caller = comparison.caller
+    deleted = [Key(write.kind, write.name) for write in comparison.writes if write.spec is None]
+    for title in descendants_of(comparison.before, deleted).titles(caller):
+        comparison.add(_REVOKED, title, ["the account that made it is deleted"], unit="key")
+
     before = StateCache().load(comparison.before)
     after = StateCache().load(comparison.after)
     accounts = {*_changed_accounts(comparison, before), *_changed_accounts(comparison, after)}
@@ -116,7 +123,7 @@ def _differences(
     if Action.PULL in old & new and not _covers(after.networks, before.networks):
         yield _BLOCKED, f"{subject} is refused outside its new allowed_networks"
     if Action.PULL in (old & new) - public and before.valid_keys - after.valid_keys:
-        yield _BLOCKED, f"{subject} has a key that is older than max_key_lifetime"
+        yield _BLOCKED, f"{subject} has a key that is older than its new lifetime"
 
 
 def _covers(outer: set[str], inner: set[str]) -> bool:

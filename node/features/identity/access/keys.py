@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
+from functools import partial
 from typing import Annotated
 
 from msgspec import Meta
@@ -25,8 +27,10 @@ from node.features.identity.access.accounts import (
     change_credentials,
     count_own_write,
     find_account,
+    remove_credential,
 )
 from node.features.identity.access.delegation import key_fields
+from node.features.identity.access.descendants import KEYS_KEEP_CHANGING, REVOCATION_ROUNDS, key_titles, keys_made_with
 from node.features.identity.access.key_status import Key, expiry_of, status_of
 from node.features.identity.access.last_use import find_last_uses
 from node.management.operation import operation
@@ -113,7 +117,8 @@ class KeySummary(Schema, frozen=True):
 class NewKey(Schema, frozen=True):
     """The user name and the secret with which to log in. The secret cannot be shown again.
 
-    `registry` is the host in the node's `http.external_url`, or "".
+    `registry` is the host in the node's `http.external_url`, or "". `warnings` names the keys of other robots that
+    end with the replaced keys.
     """
 
     username: str
@@ -121,19 +126,30 @@ class NewKey(Schema, frozen=True):
     id: str
     expires: Time | None
     registry: str = ""
+    warnings: tuple[str, ...] = ()
+
+
+class KeyRevoked(AccountChanged, frozen=True):
+    """The owner of a revoked key. `warnings` names the robot keys that were made with it, and have ended with it."""
+
+    warnings: tuple[str, ...] = ()
 
 
 @operation("POST", "/robots/{name}/keys", Action.MANAGE, NotFound, Conflict, delegated=Action.GRANT)
 async def create_robot_key(services: Services, request: RobotKeyRequest) -> NewKey:
     """Create a key for a robot, and let its other keys expire after an overlap.
 
-    The caller must have logged in within the last five minutes. Unless it has the permission manage, the key is limited
-    to the caller's own address ranges and lifetime, and to the actions of a maintainer. It has the action grant only in
-    the robot's own project, but it can pull, push and delete wherever a role binding allows the robot to.
+    The caller must have logged in within the last five minutes. A key that is made with another key, or with a personal
+    access token, ends with that one. A key from the user of an identity provider expires after 90 days by default.
+
+    Unless the caller has the permission manage, the key is limited to the caller's own address ranges, and to the
+    actions of a maintainer. It has the action grant only in the robot's own project, but it can pull, push and delete
+    wherever a role binding allows the robot to.
     """
     account = await _find_robot(services, request.qualified_name)
     services.caller.require_recent_login()
-    key, secret = new_key(**key_fields(services.caller, account))
+    cluster_version = await services.read(lambda txn: txn.cluster_version)
+    key, secret = new_key(**key_fields(services.caller, account, cluster_version))
     deadline_ms = key.created_ms + 1000 * request.overlap_seconds
 
     def rotate(credentials: list[Credential]) -> list[Credential]:
@@ -142,8 +158,18 @@ async def create_robot_key(services: Services, request: RobotKeyRequest) -> NewK
         kept = [replace(old, expires_ms=min(old.expires_ms or deadline_ms, deadline_ms)) for old in credentials]
         return _with_key(kept, key)
 
+    descendants = await services.read(partial(keys_made_with, account.credentials))
+    if not request.overlap_seconds:
+        await _revoke(services, descendants)  # These come first, so that a failed request can be repeated.
     await change_credentials(services, account, rotate, replaced_types=None if request.overlap_seconds else ("key",))
-    return await _new_key(services, Key(account, key), secret)
+    rotated = await find_account(services, account.name)
+    await _revoke_descendants(services, account.credentials.keys() - rotated.credentials.keys())
+    if services.caller.name != account.name:
+        await services.reauthenticate()  # A concurrent revocation of the caller may have missed the new key.
+
+    titles = key_titles(descendants, services.caller)
+    warnings = tuple(f"{title} ends with the old key that made it; rotate that robot too" for title in titles)
+    return replace(await _new_key(services, Key(account, key), secret), warnings=warnings)
 
 
 @operation("GET", "/robots/{name}/keys", Action.MANAGE, NotFound, delegated=Action.GRANT)
@@ -153,8 +179,8 @@ async def list_robot_keys(services: Services, query: RobotQuery) -> Page[KeySumm
 
 
 @operation("DELETE", "/robots/{name}/keys/{id}", Action.MANAGE, NotFound, Conflict, delegated=Action.GRANT)
-async def delete_robot_key(services: Services, deletion: RobotKeyDeletion) -> AccountChanged:
-    """Revoke one key of a robot, together with the tokens that were issued for it."""
+async def delete_robot_key(services: Services, deletion: RobotKeyDeletion) -> KeyRevoked:
+    """Revoke one key of a robot, together with the tokens that were issued for it and the keys that it made."""
     return await _delete_key(services, await _find_robot(services, deletion.qualified_name), deletion.id)
 
 
@@ -186,8 +212,8 @@ async def list_personal_tokens(services: Services, query: PersonalTokensQuery) -
 
 
 @operation("DELETE", "/tokens/{name}", Action.CONNECT, NotFound, Conflict)
-async def delete_personal_token(services: Services, deletion: PersonalTokenDeletion) -> AccountChanged:
-    """Revoke a personal access token, together with the tokens that were issued for it."""
+async def delete_personal_token(services: Services, deletion: PersonalTokenDeletion) -> KeyRevoked:
+    """Revoke a personal access token, together with the tokens that were issued for it and the keys that it made."""
     return await _delete_key(services, await _find_user(services, deletion.user), deletion.name)
 
 
@@ -242,7 +268,7 @@ def _with_key(credentials: list[Credential], key: Credential) -> list[Credential
     return [*in_original_order, key]
 
 
-async def _delete_key(services: Services, account: Account, id_or_name: str) -> AccountChanged:
+async def _delete_key(services: Services, account: Account, id_or_name: str) -> KeyRevoked:
     def is_requested(credential: Credential) -> bool:
         return credential.type == "key" and id_or_name in (credential.id, credential.name)
 
@@ -252,8 +278,29 @@ async def _delete_key(services: Services, account: Account, id_or_name: str) -> 
             raise NotFound(f"{account.name} has no such key or token")
         return kept
 
+    key_ids = [credential.id for credential in account.credentials.values() if is_requested(credential)]
+    descendants = await services.read(partial(keys_made_with, key_ids))
+    await _revoke(services, descendants)  # These come first, so that a failed request can be repeated.
     await change_credentials(services, account, delete, replaced_types=())
-    return AccountChanged(principal=account.name)
+    await _revoke_descendants(services, key_ids)
+
+    titles = key_titles(descendants, services.caller)
+    return KeyRevoked(account.name, tuple(f"{title} ends with the key that made it" for title in titles))
+
+
+async def _revoke_descendants(services: Services, key_ids: Collection[str]) -> None:
+    """Revoke the robot keys that remain of some removed keys, or raise Conflict if they keep creating others."""
+    for _ in range(REVOCATION_ROUNDS):
+        keys = await services.read(partial(keys_made_with, key_ids))
+        if not keys:
+            return
+        await _revoke(services, keys)
+    raise Conflict(KEYS_KEEP_CHANGING)
+
+
+async def _revoke(services: Services, keys: list[Key]) -> None:
+    for key in keys:
+        await remove_credential(services, key.account, key.credential.id)
 
 
 async def _list_keys(services: Services, account: Account) -> Page[KeySummary]:

@@ -1,8 +1,8 @@
 """The operations that end a person's access: deleting or disabling a user, and resetting a password.
 
-The person's own credentials end at once. The robot keys, CI identities and reusable join tokens that the person created
-belong to a team, so they are listed, and revoked only on request. `AccessState.lost_creator` limits the first two in
-the meantime.
+The person's own credentials end at once. A deletion also ends the robot keys and reusable join tokens that the person
+created. Otherwise those are listed, as the person's CI identities always are, and revoked only on request.
+`AccessState.lost_creator` limits the keys and CI identities in the meantime.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ from consensus.model.merges import ResourceMerge
 from consensus.model.projects import split_name
 from consensus.model.resource_index import StoredResource
 from consensus.model.spec import ResourceName
+from consensus.state.commands.base import CommandResult
 from consensus.state.commands.resources import ResourceWrite, WriteResources
 from consensus.state.read.resources import get_resource
 from consensus.state.read.view import ReadTxn
@@ -36,6 +37,7 @@ from node.auth.write_limits import AccountWriteType
 from node.config.passwords import why_guessable
 from node.config.schema import MAX_PASSWORD_CHARACTERS, MIN_PASSWORD_CHARACTERS
 from node.errors import Conflict, InvalidRequest, NotFound, Problem
+from node.features.content.resources.api import DryRun
 from node.features.identity.access.accounts import (
     AccountChanged,
     UserName,
@@ -43,8 +45,10 @@ from node.features.identity.access.accounts import (
     count_own_write,
     find_account,
     password_creators,
+    remove_credential,
 )
 from node.features.identity.access.delegation import creator_fields
+from node.features.identity.access.descendants import KEYS_KEEP_CHANGING, REVOCATION_ROUNDS, end_access
 from node.features.identity.access.grants import remove_grants
 from node.features.identity.access.key_status import Key, KeyStatus, keys_of, status_of
 from node.features.identity.access.queries import last_changed_by
@@ -58,7 +62,6 @@ from node.runtime import threads
 from node.schemas.api import ApiRequest
 from node.schemas.resources import MANUAL_OWNER
 
-REVOCATION_ROUNDS = 5
 MAX_NAMES = 5  # In one warning.
 
 _RATING_THREAD = ThreadPoolExecutor(1, thread_name_prefix="zxcvbn")
@@ -74,10 +77,20 @@ KeyFilter = Callable[[AccessState, Key], bool]
 
 
 class UserDeletion(ApiRequest, frozen=True):
-    """A request to delete a user. With `revoke_keys`, the user may have been deleted already."""
+    """A request to delete a user. If it has keys to revoke, the user may have been deleted already."""
 
     user: UserName
-    revoke_keys: RevokeKeys = False
+    revoke_keys: Annotated[bool, Meta(description="Whether to delete the CI identities that the user created too.")] = (
+        False
+    )
+    keep_keys: Annotated[
+        bool,
+        Meta(
+            description="Whether to keep the robot keys and reusable join tokens that the user created. The keys can "
+            "then only list, pull and push."
+        ),
+    ] = False
+    dry_run: DryRun = False
 
 
 class UserUpdate(ApiRequest, frozen=True):
@@ -103,43 +116,66 @@ class PasswordChange(ApiRequest, frozen=True):
 class UserChanged(AccountChanged, frozen=True):
     """A changed user. `keys` has the robot keys and CI identities that the user created, also through other keys.
 
-    `join_tokens` has the ids of the reusable join tokens that the user created.
+    `join_tokens` has the ids of the reusable join tokens that the user created. A dry run shows the keys
+    that would end as revoked.
     """
 
     keys: tuple[KeyStatus, ...] = ()
     join_tokens: tuple[str, ...] = ()
     warnings: tuple[str, ...] = ()
 
+    @property
+    def revoked_keys(self) -> list[KeyStatus]:
+        """The keys and CI identities that the change has ended."""
+        return [key for key in self.keys if key.state == "revoked"]
+
 
 @operation("DELETE", "/users", Action.MANAGE, NotFound, Conflict)
 async def delete_user(services: Services, deletion: UserDeletion) -> UserChanged:
-    """Delete a user, which revokes all of the user's tokens, and takes the user out of role bindings and groups.
+    """Delete a user, with its tokens, its grants, and the robot keys and reusable join tokens that it created.
 
     The user of an identity provider can log in again if the provider allows it. Disabling the user prevents that.
     """
+    if deletion.keep_keys and deletion.revoke_keys:
+        raise InvalidRequest(Problem("it cannot be combined with revoke_keys", "keep_keys"))
+
+    def is_ended(key: KeyStatus) -> bool:
+        is_robot_key = bool(key.id)
+        return deletion.revoke_keys or (is_robot_key and not deletion.keep_keys)
+
     principal = f"user:{deletion.user}"
-    try:
-        account = await find_account(services, principal)
-    except NotFound:
-        result = await _result(services, principal, revoke_keys=deletion.revoke_keys)
-        if deletion.revoke_keys and (result.keys or result.join_tokens):
-            return result
-        raise
+    keys = await _keys_from(services, principal, revoke=False)
+    ended_keys = tuple(_as_revoked(key) for key in keys if is_ended(key))
+    join_tokens = await _created_join_tokens(services, principal, revoke=False)
+    ended_tokens = () if deletion.keep_keys else join_tokens
+    if not (ended_keys or ended_tokens):  # Otherwise the request may repeat one that failed half-way.
+        await find_account(services, principal)
+    if deletion.dry_run:
+        kept_keys = [key for key in keys if not is_ended(key)]
+        return UserChanged(principal=principal, keys=(*ended_keys, *kept_keys), join_tokens=join_tokens)
 
-    if account.kind == EXTERNAL_USER:
-        write = ResourceWrite(account.kind, account.resource, None)
-        await services.proposer.propose(WriteResources((write,), changes_access=True))
-    else:
-        await services.resources.delete(account.kind, account.resource, None, dry_run=False, caller=services.caller)
-    result = await _result(services, principal, revoke_keys=deletion.revoke_keys)
+    await _delete_account(services, deletion)
+    remaining = await _result(services, principal, revoke_keys=deletion.revoke_keys)
+    kept_keys = [key for key in remaining.keys if not is_ended(key)]
+    warnings = (*_revoked_token_warnings(ended_tokens), *remaining.warnings)
+    return UserChanged(principal=principal, keys=(*ended_keys, *kept_keys), join_tokens=join_tokens, warnings=warnings)
 
-    remaining = AccompanyingWrites(services.read, {plan.Key(account.kind, account.resource): remove_grants})
-    if not await remaining.finish(services.proposer):
+
+async def _delete_account(services: Services, deletion: UserDeletion) -> None:
+    """Delete a user's record, if there is one, together with its grants and the keys that end with it."""
+    key = plan.Key(EXTERNAL_USER if "/" in deletion.user else USER.name, deletion.user)
+    write = ResourceWrite(key.kind, key.name, None)
+
+    async def propose(writes: tuple[ResourceWrite, ...]) -> CommandResult:
+        return await services.proposer.propose(WriteResources((write, *writes), changes_access=True))
+
+    accompanying = AccompanyingWrites(services.read, {key: remove_grants if deletion.keep_keys else end_access})
+    await accompanying.commit(propose)
+    if not await accompanying.finish(services.proposer):
         raise Conflict(
-            f"{account.name} was deleted, but some role bindings or groups still name it, because they keep changing "
-            "or the user has logged in again; remove the name from them"
+            f"user:{deletion.user} was deleted, but some of its grants or keys remain, because they keep changing or "
+            "the user has logged in again; repeat the command, and remove the name from role bindings and groups"
         )
-    return result
 
 
 @operation("PUT", "/users", Action.MANAGE, NotFound, Conflict)
@@ -240,11 +276,11 @@ def _with_ended_credentials(before: Spec, after: Spec) -> Spec:
 
 async def _result(services: Services, principal: str, *, revoke_keys: bool) -> UserChanged:
     """List or revoke the keys that a user created, and warn about everything that the user may still know."""
-    keys = await created_keys(services, None, lambda _, key: principal in key.credential.creators, revoke=revoke_keys)
+    keys = await _keys_from(services, principal, revoke=revoke_keys)
     warnings = key_advice(principal, keys)
     join_tokens = await _created_join_tokens(services, principal, revoke=revoke_keys)
-    if join_tokens and revoke_keys:
-        warnings.append(f"no node can join with the revoked tokens {_some(join_tokens)} any more; replace them")
+    if revoke_keys:
+        warnings += _revoked_token_warnings(join_tokens)
     elif join_tokens:
         warnings.append(
             f"{principal} may still be able to add a node with the reusable join tokens {_some(join_tokens)}; revoke "
@@ -258,6 +294,16 @@ async def _result(services: Services, principal: str, *, revoke_keys: bool) -> U
         warnings.append(f"{principal} set the current password of {_some(known)}, which should be changed")
     warnings += await connection_warnings(services, None, principal)
     return UserChanged(principal=principal, keys=keys, join_tokens=join_tokens, warnings=tuple(warnings))
+
+
+async def _keys_from(services: Services, principal: str, *, revoke: bool) -> tuple[KeyStatus, ...]:
+    return await created_keys(services, None, lambda _, key: principal in key.credential.creators, revoke=revoke)
+
+
+def _revoked_token_warnings(join_tokens: Sequence[str]) -> list[str]:
+    if not join_tokens:
+        return []
+    return [f"no node can join with the revoked tokens {_some(join_tokens)} any more; replace them"]
 
 
 async def _created_join_tokens(services: Services, principal: str, *, revoke: bool) -> tuple[str, ...]:
@@ -316,21 +362,21 @@ async def created_keys(
                 raise Forbidden(f"access denied: {services.caller.name} may not revoke {key.title}: {reason}")
         for key in keys:
             await _revoke(services, key)
-        revoked += [replace(status, state="revoked", problem="", remedy="") for status in statuses]
-    raise Conflict("some keys were revoked, but they keep creating others; disable their robots, and retry")
+        revoked += map(_as_revoked, statuses)
+    raise Conflict(KEYS_KEEP_CHANGING)
+
+
+def _as_revoked(status: KeyStatus) -> KeyStatus:
+    return replace(status, state="revoked", problem="", remedy="")
 
 
 async def _revoke(services: Services, key: Key) -> None:
     account = key.account
-    if key.credential.type != "key":
-        with suppress(NotFound):
-            await services.resources.delete(account.kind, account.resource, None, dry_run=False, caller=services.caller)
+    if key.credential.type == "key":
+        await remove_credential(services, account, key.credential.id)
         return
-
-    def without_key(credentials: list[Credential]) -> list[Credential]:
-        return [credential for credential in credentials if credential.id != key.credential.id]
-
-    await change_credentials(services, account, without_key, replaced_types=())
+    with suppress(NotFound):
+        await services.resources.delete(account.kind, account.resource, None, dry_run=False, caller=services.caller)
 
 
 def key_advice(creator: str, keys: Sequence[KeyStatus]) -> list[str]:
@@ -340,8 +386,8 @@ def key_advice(creator: str, keys: Sequence[KeyStatus]) -> list[str]:
     warnings = []
     if remaining:
         warnings.append(
-            f"{creator} may still be able to log in as {_some(remaining)}; rotate those keys, or revoke them with "
-            "--revoke-keys"
+            f"{creator} may still be able to log in as {_some(remaining)}; rotate those keys and check those CI "
+            "identities, or revoke them with --revoke-keys"
         )
     if limited:
         warnings.append(

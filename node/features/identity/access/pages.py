@@ -32,6 +32,8 @@ from node.telemetry.logs import timestamp
 
 MAX_DAYS = 3650
 
+_REVOCATION = "Every region refuses it at once, and any robot key that was made with it."
+
 PAGES = PageGroup(
     __file__,
     Tab("My tokens", "/access", position=10),
@@ -63,11 +65,11 @@ async def create_token(view: View) -> Response:
 async def revoke_token(view: View) -> Response:
     """Revoke a personal access token."""
     name = view["name"]
-    if question := view.confirm(f"Revoke the token {name}?", "Revoke", "/access", ["Every region refuses it at once."]):
+    if question := view.confirm(f"Revoke the token {name}?", "Revoke", "/access", [_REVOCATION]):
         return question
 
-    await view.api.call(keys.delete_personal_token, keys.PersonalTokenDeletion(name=name))
-    return view.redirect("/access", f"Revoked the token {name}.")
+    result = await view.api.call(keys.delete_personal_token, keys.PersonalTokenDeletion(name=name))
+    return view.redirect("/access", with_warnings(f"Revoked the token {name}.", result.warnings))
 
 
 @PAGES.post("/access/password")
@@ -136,12 +138,12 @@ async def rotate_robot(view: View) -> Response:
     """Create a new key for a robot, and show it once."""
     project, name = split_name(view["name"])
     back = _robots_path(project)
-    effects = ["The old one expires in 24 hours."]
+    effects = ["The old one expires in 24 hours, and so does any robot key that was made with it."]
     if question := view.confirm(f"Replace the secret of {view['name']}?", "Replace", back, effects):
         return question
 
     key = await view.api.call(keys.create_robot_key, keys.RobotKeyRequest(name, project=project))
-    return _show_robot_key(view, view["name"], key)
+    return _show_robot_key(view, view["name"], key, key.warnings)
 
 
 @PAGES.post("/access/robots/revoke")
@@ -150,11 +152,11 @@ async def revoke_robot_key(view: View) -> Response:
     project, name = split_name(view["name"])
     back = _robots_path(project)
     key = f"the key {view['id']} of {view['name']}"
-    if question := view.confirm(f"Revoke {key}?", "Revoke", back, ["Every region refuses it at once."]):
+    if question := view.confirm(f"Revoke {key}?", "Revoke", back, [_REVOCATION]):
         return question
 
-    await view.api.call(keys.delete_robot_key, keys.RobotKeyDeletion(name, view["id"], project=project))
-    return view.redirect(back, f"Revoked {key}.")
+    result = await view.api.call(keys.delete_robot_key, keys.RobotKeyDeletion(name, view["id"], project=project))
+    return view.redirect(back, with_warnings(f"Revoked {key}.", result.warnings))
 
 
 @PAGES.post("/access/robots/delete")
@@ -162,12 +164,15 @@ async def delete_robot(view: View) -> Response:
     """Delete a robot and its grants."""
     project, name = split_name(view["name"])
     back = _robots_path(project)
-    effects = ["Every region refuses its keys at once.", "It is taken out of all role bindings and groups."]
+    effects = [
+        "Every region refuses its keys at once, and the keys that it made.",
+        "It is taken out of all role bindings and groups.",
+    ]
     if question := view.confirm(f"Delete the robot {view['name']}?", "Delete", back, effects):
         return question
 
-    await view.api.call(resources.delete_resource, resources.ResourceDeletion("Robot", name, project=project))
-    return view.redirect(back, f"Deleted the robot {view['name']}.")
+    result = await view.api.call(resources.delete_resource, resources.ResourceDeletion("Robot", name, project=project))
+    return view.redirect(back, with_warnings(f"Deleted the robot {view['name']}.", result.warnings))
 
 
 @PAGES.get("/access/users")
@@ -203,21 +208,15 @@ async def save_user(view: View) -> Response:
 
 @PAGES.post("/access/users/delete")
 async def delete_user(view: View) -> Response:
-    """Delete a user and its grants."""
+    """Delete a user, its grants and, unless they are to be kept, the robot keys that it created."""
     name = view["name"]
-    back = "/access/users"
-    effects = ["Every region refuses the user's sessions and tokens at once."]
-    effects.append("The user is taken out of all projects, role bindings and groups, except for deny rules.")
-    effects.append("The robot keys that the user created can only list, pull and push until they are rotated.")
-    if "/" in name:
-        effects.append("The user can log in again if the identity provider allows it.")
-    if view.identity and view.identity.username == name:
-        effects.append("This is your own account.")
-    if question := view.confirm(f"Delete the user {name}?", "Delete", back, effects):
-        return question
+    if not view.form.get("confirmed"):
+        preview = await view.api.call(offboarding.delete_user, offboarding.UserDeletion(name, dry_run=True))
+        return view.render("delete_user", name=name, preview=preview)
 
-    change = await view.api.call(offboarding.delete_user, offboarding.UserDeletion(name))
-    return view.redirect(back, with_warnings(f"Deleted the user {name}.", change.warnings))
+    deletion = offboarding.UserDeletion(name, keep_keys=bool(view["keep_keys"]))
+    change = await view.api.call(offboarding.delete_user, deletion)
+    return view.redirect("/access/users", with_warnings(f"Deleted the user {name}.", change.warnings))
 
 
 @PAGES.get("/access/bindings")

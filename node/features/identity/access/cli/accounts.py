@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, redirect_stdout
 from typing import Any, get_args
 
 import click
@@ -17,8 +18,9 @@ from node.client.api import SLOW_TIMEOUT_SECONDS, ApiClient, ApiError, Password
 from node.client.connection import pass_client
 from node.client.local_cluster import ADMIN, find_local_cluster
 from node.client.logins import edit_logins, require_encryption
-from node.client.options import Duration
+from node.client.options import Duration, yes_option
 from node.client.output import format_age, json_option, row_of, show_json, show_table, warn
+from node.client.previews import dry_run_option, is_interactive
 from node.client.references import parse_repositories
 from node.config.loader import environment
 from node.config.schema import MIN_PASSWORD_CHARACTERS
@@ -26,9 +28,9 @@ from node.errors import Conflict
 from node.features.content.resources import api
 from node.features.content.resources.options import project_option, resolve_name
 from node.features.identity.access import accounts, keys, offboarding, sessions
+from node.features.identity.access.cli.key_format import check_format, format_option, show_pull_secret
 from node.features.identity.access.cli.login import password_stdin_option, read_password
 from node.features.identity.access.key_status import KeyStatus
-from node.features.identity.access.pull_secret import pull_secret, secret_name
 from node.schemas.api import ApiRequest
 from node.schemas.resources import MANUAL_OWNER, ApplyRequest, ResourceDocument
 from node.telemetry.logs import timestamp
@@ -53,15 +55,6 @@ revoke_keys_option = click.option(
     "--revoke-keys",
     is_flag=True,
     help="Revoke the robot keys, CI identities and reusable join tokens that the person created.",
-)
-
-
-_format_option = click.option(
-    "--format",
-    "key_format",
-    type=click.Choice(["text", "kubernetes"]),
-    default="text",
-    help="With kubernetes, print a Secret for imagePullSecrets, which `kubectl apply -f -` accepts.",
 )
 
 
@@ -132,6 +125,8 @@ def _show_change(change: offboarding.UserChanged, message: str, as_json: bool) -
     else:
         click.echo(message)
         show_created_keys(change.keys)
+        if change.join_tokens:
+            click.echo(f"\nReusable join tokens: {', '.join(change.join_tokens)}")
     for warning in change.warnings:
         warn(warning)
 
@@ -150,25 +145,6 @@ def _show_key(key: keys.NewKey, as_json: bool) -> None:
     else:
         click.echo(f"username: {key.username}\nsecret:   {key.secret}\nexpires:  {key.expires or 'never'}")
         click.echo("Store the secret now, because it cannot be shown again.")
-
-
-def _check_format(client: ApiClient, key_format: str, as_json: bool) -> None:
-    if key_format != "kubernetes":
-        return
-    if as_json:
-        raise click.UsageError("--format kubernetes cannot be combined with --json")
-    if client.socket_path and not (client.config and client.config.http.external_url):
-        raise click.UsageError("a Secret needs the registry's name: set http.external_url, or give --server")
-
-
-def _show_pull_secret(client: ApiClient, robot_name: str, key: keys.NewKey) -> None:
-    """Print a Secret for the registry's public name, and for the address that this command has used."""
-    used_host = "" if client.socket_path else client.server.rstrip("/").partition("://")[2]
-    hosts = [host for host in dict.fromkeys((key.registry, used_host)) if host]
-    click.echo(pull_secret(robot_name, key.username, key.secret, hosts), nl=False)
-
-    usage = f"imagePullSecrets: [{{name: {secret_name(robot_name)}}}]"
-    click.echo(f"To pull from {' or '.join(hosts)}, apply this Secret and give each pod `{usage}`.", err=True)
 
 
 def _new_password(client: ApiClient, *, from_stdin: bool) -> str:
@@ -299,27 +275,50 @@ def _set_password(
 
 @user.command("delete")
 @click.argument("name")
-@revoke_keys_option
+@click.option("--keep-keys", is_flag=True, help="Keep the robot keys and reusable join tokens that the user created.")
+@click.option("--revoke-keys", is_flag=True, help="Also delete the CI identities that the user created.")
+@dry_run_option
+@yes_option
 @pass_client
 @json_option
-def delete_user(client: ApiClient, name: str, revoke_keys: bool, as_json: bool) -> None:
-    """Delete a user, with its tokens and grants.
+def delete_user(
+    client: ApiClient, name: str, *, keep_keys: bool, revoke_keys: bool, dry_run: bool, yes: bool, as_json: bool
+) -> None:
+    """Delete a user, with its tokens, its grants and the robot keys that it created.
 
     NAME is a local user, or PROVIDER/USER. The user is taken out of all projects, role bindings and groups, except for
     deny rules. The user of an identity provider can log in again if the provider allows it, so disable it instead.
 
-    The command lists the robot keys and CI identities that the user created. They can only list, pull and push until
-    they are rotated. To revoke them, give --revoke-keys, which also works after the user has been deleted.
+    The user's reusable join tokens end too. On a terminal, the command lists what would end, and asks. Keys that you
+    keep, and the user's CI identities, can only list, pull and push until they are rotated or applied again. To revoke
+    them later, repeat the command.
 
     \b
-    Example:
+    Examples:
+      meridian user delete bob --dry-run
       meridian user delete bob
     """
+    if keep_keys and revoke_keys:
+        raise click.UsageError("--keep-keys cannot be combined with --revoke-keys")
     client.timeout = SLOW_TIMEOUT_SECONDS
     if client.call(sessions.get_identity, ApiRequest()).principal == f"user:{name}":
         raise click.ClickException("you cannot delete yourself; use another administrator, or --config on a node")
-    change = client.call(offboarding.delete_user, offboarding.UserDeletion(name, revoke_keys))
-    _show_change(change, f"user:{name} deleted", as_json)
+
+    deletion = offboarding.UserDeletion(name, revoke_keys, keep_keys, dry_run)
+    if not (dry_run or yes or keep_keys) and is_interactive():
+        _confirm_deletion(client, deletion)
+    change = client.call(offboarding.delete_user, deletion)
+    _show_change(change, f"user:{name} deleted{' (dry run)' if dry_run else ''}", as_json)
+
+
+def _confirm_deletion(client: ApiClient, deletion: offboarding.UserDeletion) -> None:
+    preview = client.call(offboarding.delete_user, msgspec.structs.replace(deletion, dry_run=True))
+    if not (preview.revoked_keys or preview.join_tokens):
+        return
+    with redirect_stdout(sys.stderr):
+        _show_change(preview, f"Deleting user:{deletion.user} revokes what the user created.", as_json=False)
+    if not click.confirm("Make this change?", err=True):
+        raise click.ClickException("nothing was changed")
 
 
 @click.group("robot")
@@ -343,7 +342,7 @@ def robot() -> None:
     multiple=True,
     help="Accept the robot only from this address range, such as 10.1.0.0/16. Can be repeated.",
 )
-@_format_option
+@format_option
 @pass_client
 @json_option
 def create_robot(  # noqa: PLR0913
@@ -372,7 +371,7 @@ def create_robot(  # noqa: PLR0913
       meridian robot create ci --role writer --repository 'team/**' --ttl 90d
       meridian robot create deploy --project payments --role reader --format kubernetes
     """
-    _check_format(client, key_format, as_json)
+    check_format(client, key_format, as_json)
     repositories = tuple(parse_repositories(client, text) for text in repositories)
     project, name = resolve_name(name, project)
     if project and repositories and not role:
@@ -389,7 +388,7 @@ def create_robot(  # noqa: PLR0913
         key = client.call(keys.create_robot_key, keys.RobotKeyRequest(name=name, project=project))
 
     if key_format == "kubernetes":
-        _show_pull_secret(client, account.qualified_name, key)
+        show_pull_secret(client, account.qualified_name, key)
     else:
         _show_key(key, as_json)
 
@@ -419,25 +418,29 @@ def list_robots(client: ApiClient, project: str, as_json: bool) -> None:
     show_default=True,
     help="How long the other keys stay valid. With 0, they are refused at once.",
 )
-@_format_option
+@format_option
 @pass_client
 @json_option
 def rotate_robot(client: ApiClient, name: str, project: str, overlap: int, *, key_format: str, as_json: bool) -> None:
     """Create a new key for the robot NAME, and let its other keys expire.
 
+    The keys that those have made for other robots expire with them, and the command names them.
+
     \b
     Example:
       meridian robot rotate ci --overlap 7d
     """
-    _check_format(client, key_format, as_json)
+    check_format(client, key_format, as_json)
     client.timeout = SLOW_TIMEOUT_SECONDS
     project, name = resolve_name(name, project)
     key = client.call(keys.create_robot_key, keys.RobotKeyRequest(name=name, project=project, overlap_seconds=overlap))
 
     if key_format == "kubernetes":
-        _show_pull_secret(client, qualified_name(project, name), key)
+        show_pull_secret(client, qualified_name(project, name), key)
     else:
         _show_key(key, as_json)
+    for warning in key.warnings:
+        warn(warning)
 
 
 @robot.command("show")
@@ -470,14 +473,16 @@ def _robot_fields(document: ResourceDocument) -> dict[str, Any]:
 @_project_option
 @pass_client
 def revoke_key(client: ApiClient, name: str, key_id: str, project: str) -> None:
-    """Revoke one key of the robot NAME, and the tokens issued for it.
+    """Revoke one key of the robot NAME, and the tokens and keys made with it.
 
     `meridian robot show NAME` shows each KEY_ID.
     """
     client.timeout = SLOW_TIMEOUT_SECONDS
     project, name = resolve_name(name, project)
-    client.call(keys.delete_robot_key, keys.RobotKeyDeletion(name=name, project=project, id=key_id))
+    result = client.call(keys.delete_robot_key, keys.RobotKeyDeletion(name=name, project=project, id=key_id))
     click.echo(f"key {key_id} of robot:{qualified_name(project, name)} revoked")
+    for warning in result.warnings:
+        warn(warning)
 
 
 @robot.command("delete")
@@ -487,8 +492,9 @@ def revoke_key(client: ApiClient, name: str, key_id: str, project: str) -> None:
 def delete_robot(client: ApiClient, name: str, project: str) -> None:
     """Delete a robot, with its keys and its grants.
 
-    Once the command returns, every region refuses the robot's keys and tokens. The robot is taken out of all role
-    bindings and groups, and a binding without other subjects is deleted. Deny rules are kept.
+    Once the command returns, every region refuses the robot's keys and tokens, and the keys that it made for other
+    robots. The robot is taken out of all role bindings and groups, and a binding without other subjects is deleted.
+    Deny rules are kept.
 
     \b
     Example:
@@ -560,12 +566,14 @@ def list_tokens(client: ApiClient, username: str, as_json: bool) -> None:
 @_user_option
 @pass_client
 def revoke_token(client: ApiClient, name: str, username: str) -> None:
-    """Revoke the token NAME in every region.
+    """Revoke the token NAME in every region, and the robot keys made with it.
 
     \b
     Example:
       meridian token revoke laptop
     """
     client.timeout = SLOW_TIMEOUT_SECONDS
-    client.call(keys.delete_personal_token, keys.PersonalTokenDeletion(name=name, user=username))
+    result = client.call(keys.delete_personal_token, keys.PersonalTokenDeletion(name=name, user=username))
     click.echo(f"token {name} revoked")
+    for warning in result.warnings:
+        warn(warning)

@@ -93,7 +93,7 @@ async def test_a_deny_rule_follows_the_maintainer(secured: SecuredNode, lead: Cr
     for _ in range(2):
         for program in programs:
             assert [await secured.pull(name, program) for name in ("shared/absent", "shared/secret")] == [404, 401]
-        await secured.admin.client.delete("/resources/User/team-lead")
+        await secured.admin.client.delete("/users?user=team-lead&keep_keys=true")
 
 
 async def test_a_key_has_the_limits_of_the_token_that_created_it(

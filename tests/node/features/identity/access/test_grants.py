@@ -58,7 +58,7 @@ async def test_deleting_a_user_lifts_no_deny_rule_from_the_keys_that_it_created(
         binding("deny", "group:contractors", "reader", "shared/secret", effect="deny"),
     )
     key = await new_key(secured, lead, "team/ci")
-    (await secured.admin.client.delete("/users?user=team-lead")).raise_for_status()
+    (await secured.admin.client.delete("/users?user=team-lead&keep_keys=true")).raise_for_status()
     assert [await secured.pull(name, key) for name in ("shared/absent", "shared/secret")] == [404, 401]
 
 

@@ -50,8 +50,7 @@ async def gitops(team: Team) -> Credentials:
 
 
 REMOVALS: dict[str, Callable[[Team], Awaitable[str]]] = {
-    "delete": lambda team: team.run("root", "user delete bob"),
-    "delete the resource": lambda team: team.run("root", "delete User bob --yes"),
+    "delete": lambda team: team.run("root", "user delete bob --keep-keys"),
     "disable": lambda team: team.run("root", "user update bob --disable"),
     "remove the group": lambda team: team.run("carol", "project remove-member pay group:staff --yes"),
     "demote the group": lambda team: team.run("carol", "project add-member pay group:staff --role writer --yes"),
@@ -82,7 +81,7 @@ async def test_the_project_and_its_page_name_limited_keys(team: Team, gitops: Cr
     browser = await Browser(team.node).log_in(team.users["carol"])
     assert "can only list" not in (await browser.get("/ui/projects/pay")).text
 
-    await team.run("root", "user delete bob")
+    await team.run("root", "user delete bob --keep-keys")
     assert "robot:pay/gitops can only list" in (await browser.get("/ui/projects/pay")).text
     assert "robot:pay/gitops can only list" in await team.run("carol", "project show pay")
     assert "comes from user:bob" in await team.run("root", "auth can-i grant pay/app --as robot:pay/gitops", code=1)
@@ -109,7 +108,7 @@ async def test_a_name_that_comes_back_revives_nothing(team: Team, gitops: Creden
     session, refresh_token = await node.log_in(team.users["bob"])
     token = await team.json("bob", "token create laptop")
     if comeback == "create":
-        await team.run("root", "user delete bob")
+        await team.run("root", "user delete bob --keep-keys")
     else:
         await node.admin.apply(document("User", "bob", {"disabled": True}))
     bob = await node.user("bob", "maintainer", "pay/**") if comeback == "create" else team.users["bob"]
@@ -199,7 +198,7 @@ async def test_a_ci_identity_is_limited_until_a_person_applies_it(team: Team, gi
     shorter = {**IDENTITY, "spec": {**IDENTITY["spec"], "session": "10m"}}
     assert await apply(node, team.users["carol"], shorter) == 200  # This adds her to the authors.
 
-    await team.run("root", "user delete bob")
+    await team.run("root", "user delete bob --keep-keys")
     assert await abilities(node, job) == ["push"]
     assert await apply(node, team.users["carol"], shorter) == 200
     assert await abilities(node, job) == ["push", "delete", "grant"]

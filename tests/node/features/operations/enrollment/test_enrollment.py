@@ -220,7 +220,7 @@ async def test_reusable_token_is_listed_and_revoked_with_the_person_who_created_
     for name in ("us-1", "us-2"):
         await cluster.redeem(token, request_for(name))
 
-    result = await delete_user.handler(services, UserDeletion(user="ada", revoke_keys=True))
+    result = await delete_user.handler(services, UserDeletion(user="ada"))
     assert result.join_tokens == (token.id[:12],)
     with pytest.raises(InvalidRequest, match="unknown, revoked or expired"):
         await cluster.redeem(token, request_for("us-3"))

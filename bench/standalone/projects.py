@@ -190,7 +190,7 @@ def change_binding(case: Case) -> int:
     client = case.clients[-1]
     with closing(load.connect(case.node.address)) as connection, case.node.api_client() as api:
         for _ in range(CHANGES):
-            guest = access.binding("guest", f"user:guest-{next(case.serials)}", "reader", f"{project}/**")
+            guest = access.binding("guest", f"group:guest-{next(case.serials)}", "reader", f"{project}/**")
             guest["project"] = project if case.has_projects else ""
             api.post("/apply", json={"resources": [guest]}).raise_for_status()
             client.call(connection, oci.get_manifest(client.repository, "latest"))

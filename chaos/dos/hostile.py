@@ -196,7 +196,7 @@ class HostileProject:
 
     def _change_resources(self, number: int) -> int:
         rule = resource("TagRule", f"churn-{number % 8}", {"immutable": [f"never-{number}"]}, PROJECT)
-        member = {"subjects": [f"user:nobody-{number}"], "role": "reader"}
+        member = {"subjects": [f"group:nobody-{number}"], "role": "reader"}
         binding = resource("RoleBinding", f"churn-{number % 8}", member, PROJECT)
         status, _ = self._maintainer.send(apply(rule if number % 2 else binding), number)
         return status

@@ -119,6 +119,20 @@ class AccountWrite:
     dry_run: bool
 
 
+@dataclass(frozen=True, slots=True)
+class Reference:
+    """A resource that a field of a document needs.
+
+    `problem` is the error if it is missing. `is_new` is false if the stored document has the same reference, which may
+    then stay although the resource is missing.
+    """
+
+    key: Key
+    field: str
+    problem: str
+    is_new: bool
+
+
 class ProblemSearch(Protocol):
     """A function that describes the current problems of a project, or of all projects for None."""
 
@@ -163,6 +177,7 @@ class ResourceKind(Generic[S]):
         describe_deletion: A function that reports such writes, as warnings of the change and of its dry run.
         authorize: A function that sees all changes of a request by a caller without the permission manage, if the
             request writes this kind. It raises Forbidden to reject them.
+        references: A function that returns the resources that a put names, and that must exist after the change.
         set_credentials: A function that returns the spec to store for a put, with the new value of HIDDEN_FIELD.
         find_problems: A search that runs before and after a change. The new problems become the change's warnings.
         field_hints: The advice for each unknown field that users are likely to write, such as one of a similar kind.
@@ -190,6 +205,7 @@ class ResourceKind(Generic[S]):
     on_delete: Callable[[ReadTxn, list[Key]], list[ResourceWrite]] | None = None
     describe_deletion: DeletionEffects | None = None
     authorize: Callable[[Caller, list[ResourceChange]], None] | None = None
+    references: Callable[[Caller, ResourceChange], list[Reference]] | None = None
     set_credentials: Callable[[AccountWrite], dict[str, Any]] | None = None
     find_problems: ProblemSearch | None = None
     field_hints: Mapping[str, str] = field(default_factory=dict, hash=False)

@@ -31,6 +31,7 @@ from node.resources.impact import ImpactEstimator
 from node.resources.keys import Keyring
 from node.resources.kinds import HIDDEN_FIELD, ORIGIN_FIELD, KindGroup, ResourceKind, Review
 from node.resources.plan import Key, Plan, Pruning, Wanted, read_plan
+from node.resources.references import check_references
 from node.resources.singletons import omitted_fields
 from node.resources.validation import find_kind, validate
 from node.runtime.pacing import paced
@@ -175,6 +176,7 @@ class ResourceService:
         while True:
             plan = await self._plan(wanted, pruning, caller, dry_run=dry_run)
             reviews = await self._review(plan, wanted, caller, dry_run=dry_run)
+            await check_references(self._read, self.kinds, plan, wanted, caller)
             plan.warnings += await deletion_warnings(self._read, self.kinds, plan, caller)
             if dry_run:
                 return await self._preview(plan, wanted, reviews, caller)

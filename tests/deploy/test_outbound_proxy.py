@@ -130,9 +130,9 @@ def node(tmp_path_factory: pytest.TempPathFactory, site: Site, variables: dict[s
     try:
         with in_namespace(site.inside):
             node.start_and_wait()
-            apply_resource(node, "RoleBinding", "all", role="admin", subjects=["workload:ci"], repositories=["**"])
             claims = {"sub": ["id-1"]}
             apply_resource(node, "WorkloadIdentity", "ci", issuer=site.issuer.url, audience=CLIENT_ID, claims=claims)
+            apply_resource(node, "RoleBinding", "all", role="admin", subjects=["workload:ci"], repositories=["**"])
             yield node
         assert PASSWORD not in node.log_file.read_text()
     finally:

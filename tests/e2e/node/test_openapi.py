@@ -336,6 +336,7 @@ def check_webhook_operations(call: ValidatingClient) -> None:
 
 def check_project_operations(call: ValidatingClient) -> None:
     project = "/projects/{project}"
+    call("POST /apply", 200, {"resources": [document("User", "bob"), document("User", "carol")]})
     for status in (200, 409):
         call("POST /projects", status, {"name": "pay", "maintainers": ["user:carol"]})
     call(f"PUT {project}", 200, {"description": "Payments"}, project="pay")
@@ -508,7 +509,7 @@ def test_every_operation_of_a_cluster_responds_as_documented(pair: ProcessCluste
         call(
             "POST /apply",
             200 if has_quorum else 503,
-            {"resources": [document("Group", "devs", {"members": ["user:ada"]})]},
+            {"resources": [document("Group", "devs", {"members": ["user:corp/ada"]})]},
         )
         call(f"GET {IMAGE}", 200, repository="team/app", reference=digest_of(manifest))
         call(f"GET {BLOB}", 200, digest=layer)

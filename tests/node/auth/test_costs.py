@@ -77,12 +77,12 @@ async def test_project_does_not_count_against_the_cluster_wide_totals(
 ) -> None:
     limit = kinds.ROLE_BINDING.max_per_project
     await secured.admin.apply(*(grant(f"old-{number}", "team/a") for number in range(1250)))  # They use every point.
-    members = [binding(f"m{number}", f"user:u{number}", "writer", "team/**") for number in range(limit - 1)]
+    members = [binding(f"m{number}", f"user:corp/u{number}", "writer", "team/**") for number in range(limit - 1)]
     assert (await secured.call(lead, "POST", "/apply", resources=members, project="team")).status_code == 200
 
     responses = [
         await secured.call(lead, "PUT", "/projects/team/members", subject=subject, role="writer")
-        for subject in ("user:last", "user:excess")
+        for subject in ("user:corp/last", "user:corp/excess")
     ]
     assert [response.status_code for response in responses] == [200, 400]
     assert f"at most {limit} resources" in responses[1].text

@@ -125,6 +125,7 @@ async def test_revocation_is_not_delayed_by_other_changes(
 async def test_pipeline_of_administrators_is_not_delayed_by_a_project(
     node: SecuredNode, monkeypatch: pytest.MonkeyPatch, prune: bool
 ) -> None:
+    await node.admin.apply(document("User", "lead"), document("User", "former"), owner="people")
     files = [document("Project", "pay"), member("pay", "lead", "user:lead", "maintainer")]
     await node.admin.apply(*files, member("pay", "former", "user:former", "reader"), owner="platform")
     proposer = node.services.proposer

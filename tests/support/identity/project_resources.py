@@ -20,5 +20,6 @@ def projects(*names: str) -> list[Json]:
 
 async def maintainer_of(node: SecuredNode, project: str) -> Credentials:
     """Create the user `lead`, who maintains an existing project."""
+    lead = await node.user("lead")
     await node.admin.apply(in_project(project, "RoleBinding", "lead", subjects=["user:lead"], role="maintainer"))
-    return await node.user("lead")
+    return lead

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 def _kinds() -> tuple["ResourceKind[Any]", ...]:
     from node.auth import kinds
     from node.auth.providers.kinds import LDAP_PROVIDER, OIDC_PROVIDER, WORKLOAD_IDENTITY
-    from node.features.identity.access import accounts, delegation, descendants, key_status, offboarding
+    from node.features.identity.access import accounts, delegation, descendants, grants, key_status, offboarding
 
     providers = (OIDC_PROVIDER, LDAP_PROVIDER)
     provider_names = tuple(kind.name for kind in providers)
@@ -34,9 +34,9 @@ def _kinds() -> tuple["ResourceKind[Any]", ...]:
         granting(ending_access(kinds.PROJECT)),
         removing_people(ending_access(kinds.USER), set_credentials=offboarding.user_credentials),
         granting(ending_access(kinds.ROBOT)),
-        removing_people(kinds.GROUP),
+        removing_people(kinds.GROUP, references=grants.granted_accounts),
         removing_people(kinds.ROLE),
-        removing_people(granting(kinds.ROLE_BINDING)),
+        removing_people(granting(kinds.ROLE_BINDING), references=grants.granted_accounts),
         kinds.RATE_LIMIT,
         granting(ending_access(WORKLOAD_IDENTITY), set_credentials=delegation.workload_credentials),
         *reviewed_providers,

@@ -263,7 +263,7 @@ async def delete_project(services: Services, deletion: ProjectDeletion) -> Apply
 async def set_project_member(services: Services, request: ProjectMemberRole) -> ApplyResult:
     """Add a member to a project, or replace the role that it has on the whole project.
 
-    The subject does not have to exist yet. The response then has a warning.
+    A local account must exist. The user of an identity provider need not have logged in, but then causes a warning.
     """
     project = request.project
     _authorize_maintainer(services.caller, project)

@@ -19,7 +19,7 @@ from tests.support.management import Json, document
 @pytest.fixture
 async def node(tmp_path: Path) -> AsyncIterator[SecuredNode]:
     async with secured_node(tmp_path, outbound={"allowed_networks": ["127.0.0.1"]}) as node:
-        await node.admin.apply(document("Project", "team"), binding("ci", "workload:team/ci", "reader", "team/**"))
+        await node.admin.apply(document("Project", "team"))
         await node.admin.node.push_image("team/app", "v1")
         yield node
 
@@ -46,6 +46,7 @@ async def test_logins_last_as_long_as_the_registration(
 
     await node.admin.apply(registration(issuer, jwks_url=f"{issuer.url}/keys", jwks_bearer_token="of-the-admin"))
     (await apply_identity(node, lead, issuer)).raise_for_status()
+    await node.admin.apply(binding("ci", "workload:team/ci", "reader", "team/**"))
     job = ("workload+team/ci", issuer.token())
     session, refresh_token = await node.log_in(job)
     docker_login = await node.client.get("/token?client_id=docker&offline_token=true", auth=job)
@@ -82,6 +83,7 @@ async def test_an_issuer_with_two_sets_of_keys_needs_a_registration_of_its_own(
     job = ("workload+team/ci", issuer.token())
     await node.admin.apply(registration(issuer, "cluster-b", **rule))
     (await apply_identity(node, lead, issuer)).raise_for_status()
+    await node.admin.apply(binding("ci", "workload:team/ci", "reader", "team/**"))
     assert await node.pull("team/app", job) == 200
 
     await node.admin.apply(registration(issuer, "cluster-a", jwks=other_keys, **rule))

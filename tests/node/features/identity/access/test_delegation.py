@@ -79,7 +79,7 @@ async def test_a_maintainer_cannot_create_anything_wider(secured: SecuredNode, l
 async def test_a_maintainer_cannot_see_or_take_over_other_resources(secured: SecuredNode, lead: Credentials) -> None:
     others = [
         binding("admins", "group:admins", "admin"),
-        binding("confined", "user:x", "reader", "team/a"),
+        binding("confined", "user:corp/x", "reader", "team/a"),
         binding("deny", "user:x", "reader", "team/a", effect="deny"),
         robot("free"),
         robot("confined", "team/a"),
@@ -154,13 +154,13 @@ async def test_roles_must_exist_and_built_in_ones_cannot_change(secured: Secured
     await secured.admin.apply(document("Role", "r", {"actions": ["pull"]}), binding("b", "user:x", "r", effect="deny"))
     for response in (
         await secured.admin.client.delete("/resources/Role/r"),  # This would disable the deny rule.
-        await secured.admin.try_apply(binding("c", "user:x", "absent")),
+        await secured.admin.try_apply(binding("c", "user:corp/x", "absent")),
         await secured.admin.try_apply(document("Role", "reader", {"actions": ["manage"]})),
     ):
         assert response.status_code == 400
     for risky, warning in (
         (binding("c", "anonymous", "writer"), "lets anyone change images"),
-        (binding("c", "user:x", "admin", "team/**"), "does not grant inspect, manage or drill"),
+        (binding("c", "user:corp/x", "admin", "team/**"), "does not grant inspect, manage or drill"),
         (binding("c", "user:x", "reader", "team/*", effect="deny"), "nested below team/*"),
     ):
         assert warning in (await secured.admin.apply(risky, dry_run=True))["warnings"][0]

@@ -117,7 +117,7 @@ async def test_a_key_has_the_limits_of_the_token_that_created_it(
 async def test_expiring_credentials_give_no_lasting_access(
     secured: SecuredNode, lead: Credentials, job: Credentials
 ) -> None:
-    members = {"subjects": ["user:a", "user:b"], "role": "writer"}
+    members = {"subjects": ["user:corp/a", "user:corp/b"], "role": "writer"}
     existing = [
         robot("temp", expires=in_days(2)),
         member("temp", "robot:team/temp"),
@@ -143,7 +143,7 @@ async def test_expiring_credentials_give_no_lasting_access(
         existing,
         [robot("new", expires=in_days(1)), member("new", "robot:team/new"), member("brief", "robot:team/brief")],
         [robot("lasting", disabled=True), document("Project", "team", {"description": "The team."})],
-        [document("RoleBinding", "members", {"subjects": ["user:a"], "role": "reader"})],
+        [document("RoleBinding", "members", {"subjects": ["user:corp/a"], "role": "reader"})],
         [document("TagRule", "releases", {"immutable": ["v*"]})],
     ]
 
@@ -183,7 +183,7 @@ async def test_a_ci_identity_applies_a_project_but_its_keys_last_one_session(
     own = [IDENTITY, member("job", "workload:team/job")]
     assert await apply(secured, lead, *own) == 200
     session, _ = await secured.log_in(job)
-    files = [*own, robot("ci"), member("devs", "user:dev", "writer"), {**IDENTITY, "name": "deploy"}]
+    files = [*own, robot("ci"), member("devs", "user:corp/dev", "writer"), {**IDENTITY, "name": "deploy"}]
     assert await apply(secured, session, *files, document("Project", "team", {"public": True}), prune=True) == 200
     assert await apply(secured, session, member("again", "workload:team/job")) == 403
 

@@ -6,12 +6,13 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from chaos.harness.access import binding
 from consensus.proposer import Proposer
 from consensus.state.commands.base import Command, CommandResult
-from consensus.state.commands.resources import WriteResources
+from consensus.state.commands.resources import ResourceWrite, WriteResources
 from node.access import UNRESTRICTED
 from tests.support.access import SecuredNode, headers_of, secured_node
 from tests.support.identity.projects import in_project, new_key, project_with_lead
@@ -59,7 +60,7 @@ async def test_deleting_a_robot_removes_its_grants_everywhere(secured: SecuredNo
     shared = {"subjects": ["robot:team/ci", "robot:team/ci2"], "role": "reader"}
     await secured.admin.apply(
         robot,
-        document("Group", "readers", {"members": ["robot:team/ci", "user:x"]}),
+        document("Group", "readers", {"members": ["robot:team/ci", "user:corp/x"]}),
         document("Group", "banned", {"members": ["robot:team/ci"]}),
         binding("readers", "group:readers", "reader", "third"),
         binding("banned", "group:banned", "reader", "fourth", effect="deny"),
@@ -94,8 +95,9 @@ async def test_a_later_project_of_the_same_name_inherits_nothing(secured: Secure
         document("WorkloadIdentity", "platform", {"issuer": "https://ci.example"}),
         in_project("team", document("Robot", "ci")),
         in_project("team", document("WorkloadIdentity", "ci", workload)),
-        document("RoleBinding", "shared", {"subjects": subjects, "role": "reader", "repositories": ["base"]}),
     )
+    spec = msgspec.json.encode({"subjects": subjects, "role": "reader", "repositories": ["base"]})
+    await secured.services.proposer.propose(WriteResources((ResourceWrite("RoleBinding", "shared", spec),)))
     await secured.services.resources.delete_project("team", dry_run=False, caller=UNRESTRICTED)
     assert await subjects_by_binding(secured) == {"shared": kept}
 

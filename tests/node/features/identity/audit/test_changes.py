@@ -108,7 +108,9 @@ async def test_the_trail_alone_shows_who_could_push_at_an_earlier_time(node: Sec
         (await admin.client.delete(path, params=parameters)).raise_for_status()
 
     def devs(*members: str) -> Json:
-        return document("Group", "devs", {"members": [*members, *(f"user:absent-{number}" for number in range(200))]})
+        return document(
+            "Group", "devs", {"members": [*members, *(f"user:corp/absent-{number}" for number in range(200))]}
+        )
 
     await admin.apply(
         document("RoleBinding", "cleanup", {"subjects": ["user:bob"], "role": "maintainer"}, project="team")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from pathlib import Path
 from typing import Any
 
@@ -10,6 +11,7 @@ import pytest
 from click.shell_completion import ShellComplete
 
 from chaos.harness.access import binding
+from consensus.state.commands.resources import ResourceWrite, WriteResources
 from node.cli.main import cli
 from tests.support.identity.team import Team, push
 from tests.support.identity.team import team as team
@@ -51,6 +53,13 @@ async def test_adding_a_member_again_changes_the_role(team: Team) -> None:
 async def test_subjects_with_similar_names_get_their_own_bindings(team: Team) -> None:
     subjects = ["user:corp/a", "user:corp-a", "group:corp/A b", "group:corp/A c", f"group:corp/{'x' * 190}"]
     subjects += ["robot:pay/ci", "robot:ci", "robot:other/ci", "workload:pay/ci", "authenticated"]
+    identity = {"issuer": "https://ci.example", "audience": "a", "claims": {"sub": ["job"]}}
+    await team.node.admin.apply(
+        document("User", "corp-a"),
+        document("Robot", "ci", project="pay"),
+        document("WorkloadIdentity", "platform", {"issuer": "https://ci.example"}),
+        document("WorkloadIdentity", "ci", identity, project="pay"),
+    )
     for subject in subjects:
         await team.run("carol", f"project add-member pay '{subject}' --role reader")
     assert {subject for subject, _ in await roles(team)} == {*subjects, "user:carol"}
@@ -82,7 +91,7 @@ async def test_last_maintainer_cannot_leave_by_accident(team: Team) -> None:
     for command in ("delete RoleBinding pay/user-carol", "project remove-member pay carol"):
         assert "last maintainer" in await team.run("carol", command, code=1)
 
-    await team.run("carol", "project add-member pay bobb --role maintainer")
+    await team.run("carol", "project add-member pay crop/bob --role maintainer")
     for command in ("project add-member pay carol --role reader", "project remove-member pay carol"):
         assert "last maintainer" in await team.run("carol", command, code=1)
 
@@ -95,17 +104,34 @@ async def test_last_maintainer_cannot_leave_by_accident(team: Team) -> None:
 @pytest.mark.parametrize(
     ("subject", "warning"),
     [
-        ("user:bobb", "there is no such user"),
         ("group:devs", "there is no such local group"),
         ("group:crop/devs", "there is no identity provider named crop"),
-        ("robot:pay/cj", "there is no such robot"),
         ("robot:ci", "which is robot:pay/ci"),
-        ("ci", "the project's robot is robot:pay/ci"),
     ],
 )
 async def test_mistyped_member_is_reported(team: Team, subject: str, warning: str) -> None:
     await team.node.admin.apply(document("Robot", "ci", project="pay"))
     assert warning in await team.run("carol", f"project add-member pay {subject} --role reader")
+    assert warning in await team.run("carol", "project show pay")
+
+
+@pytest.mark.e2e
+@pytest.mark.parametrize(
+    ("subject", "refusal", "warning"),
+    [
+        ("user:bobb", "user:PROVIDER/bobb", "there is no such user"),
+        ("robot:pay/cj", "create the Robot first", "there is no such robot"),
+        ("user:ci", "robot:pay/ci", "the project's robot is robot:pay/ci"),
+    ],
+)
+async def test_missing_account_is_refused_and_a_stored_one_is_reported(
+    team: Team, subject: str, refusal: str, warning: str
+) -> None:
+    await team.node.admin.apply(document("Robot", "ci", project="pay"))
+    assert refusal in await team.run("carol", f"project add-member pay {subject} --role reader", code=1)
+
+    spec = json.dumps({"subjects": [subject], "role": "reader", "repositories": ["pay/**"]}).encode()
+    await team.node.services.proposer.propose(WriteResources((ResourceWrite("RoleBinding", "pay/old", spec),)))
     assert warning in await team.run("carol", "project show pay")
 
 

@@ -22,7 +22,7 @@ ExternalScanner:
   spec: {repositories: [prod/**], url: "https://trivy.example.com", registry_url: "https://registry.example.com"}
 Group:
   name: developers
-  spec: {members: ["user:alice", "user:bob"]}
+  spec: {members: ["user:alice", "group:corp/devs"]}
 LdapProvider:
   name: directory
   spec:

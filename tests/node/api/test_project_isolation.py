@@ -114,6 +114,7 @@ async def world(data_dir: Path) -> AsyncIterator[World]:
         await admin.apply(
             document("Project", OWN),
             document("Project", VICTIM, {"description": HIDDEN}),
+            *(document("User", name) for name in ("lead", "colleague")),
             document("RoleBinding", "lead", {"subjects": ["user:lead"], "role": "maintainer"}, project=OWN),
             document("WorkloadIdentity", HIDDEN, PROJECT_SPECS["WorkloadIdentity"]),
             document("Webhook", "target", {"url": f"https://{HIDDEN}.example.com/"}),

@@ -37,8 +37,8 @@ async def test_maintainer_can_connect_a_platform_once_an_administrator_has(
     secured: SecuredNode, admin: Browser
 ) -> None:
     await secured.admin.post("/projects", name="first")
-    await secured.admin.post("/projects", name="pay", maintainers=["user:carol"])
     carol = await Browser(secured).log_in(await secured.user("carol"))
+    await secured.admin.post("/projects", name="pay", maintainers=["user:carol"])
 
     refusal = await carol.submit("/ui/projects/pay/ci/github", "Connect", id="7")
     assert "which is not registered" in Document(refusal).text

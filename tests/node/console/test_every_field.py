@@ -10,6 +10,8 @@ from typing import Any
 
 import pytest
 
+from consensus.state.commands.cluster import RaiseClusterVersion
+from consensus.version import MAX_CLUSTER_VERSION
 from node.console.fields import fields_of
 from node.console.forms import spec_from
 from node.features.loaded import KINDS
@@ -101,6 +103,9 @@ def full_specs(kind: ResourceKind[Any]) -> Iterator[Json]:
 async def test_a_fully_populated_resource_of_every_kind_survives_its_form(data_dir: Path) -> None:
     cases = [(kind, spec) for kind in KINDS for spec in full_specs(kind)]
     async with managed_node(data_dir) as api:
+        await api.services.proposer.propose(RaiseClusterVersion(MAX_CLUSTER_VERSION))
+        await api.apply(document("User", "alice"), document("Robot", "ci"))  # The examples of subjects name these.
+        await api.apply(document("WorkloadIdentity", "ci", {"issuer": "https://ci.example"}))
         browser = Browser(api, "http://localhost")
         for kind, spec in cases:
             path = f"/resources/{kind.name}/default"

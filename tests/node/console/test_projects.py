@@ -10,8 +10,10 @@ from tests.support.management import document
 
 
 async def test_administrator_creates_and_deletes_a_project(secured: SecuredNode, admin: Browser) -> None:
-    created = await admin.submit("/ui/projects/-/new", "Create project", name="pay", maintainer="carol")
-    assert "there is no such user" in (await admin.get(created.headers["location"])).text
+    mistyped = await admin.submit("/ui/projects/-/new", "Create project", name="pay", maintainer="carol")
+    assert (mistyped.status_code, "would not exist" in mistyped.text) == (400, True)
+    created = await admin.submit("/ui/projects/-/new", "Create project", name="pay", maintainer="crop/carol")
+    assert "there is no identity provider" in (await admin.get(created.headers["location"])).text
     taken = await admin.submit("/ui/projects/-/new", "Create project", name="pay")
     assert (taken.status_code, "name is taken" in taken.text) == (409, True)
 
@@ -36,6 +38,7 @@ async def test_editor_keeps_resources_with_the_same_name_apart(secured: SecuredN
 
 
 async def test_reader_gets_no_members_and_no_forms(secured: SecuredNode) -> None:
+    await secured.admin.apply(document("User", "carol"))
     await secured.admin.post("/projects", name="pay", public=True, maintainers=["user:carol"])
     browser = await Browser(secured).log_in(await secured.user("bob"))
     for tab in ("", "/members", "/robots", "/rules", "/webhooks", "/settings"):
@@ -50,6 +53,7 @@ async def test_list_has_own_projects_and_searches_the_visible_ones(secured: Secu
 
     public = [f"base-{number:02}" for number in range(30)]
     await secured.admin.apply(*(document("Project", name, {"public": True}) for name in public))
+    await secured.admin.apply(document("User", "carol"))
     await secured.admin.post("/projects", name="pay", description="Card team", public=True, maintainers=["user:carol"])
     await secured.admin.post("/projects", name="cards")
     carol = await Browser(secured).log_in(await secured.user("carol"))
@@ -77,6 +81,7 @@ async def test_pickers_offer_a_maintainer_nothing_of_other_projects(secured: Sec
         page = Document(await browser.get(f"/ui/settings/RoleBinding/new?project={project}"))
         return {attributes.get("value", "") for tag, attributes in page.elements if tag == "option"}
 
+    await secured.admin.apply(document("User", "carol"), document("User", "dave"))
     for project, lead in (("pay", "user:carol"), ("hidden", "user:dave")):
         await secured.admin.post("/projects", name=project, maintainers=[lead])
         await secured.admin.apply(document("Robot", "ci") | {"project": project})
@@ -103,6 +108,7 @@ async def test_long_lists_of_rules_lead_to_their_last_rule(secured: SecuredNode,
 
 
 async def test_form_of_a_maintainer_starts_in_their_project(secured: SecuredNode) -> None:
+    await secured.admin.apply(document("User", "carol"))
     await secured.admin.post("/projects", name="pay", maintainers=["user:carol"])
     carol = await Browser(secured).log_in(await secured.user("carol"))
     path = "/ui/settings/RetentionPolicy/new"

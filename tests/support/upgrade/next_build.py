@@ -126,7 +126,6 @@ def create_next_build(root: Path) -> Path:
     _append(root / "consensus/state/commands/cluster.py", _COMMAND)
     _append(root / "consensus/state/machine.py", _HANDLER)
     _replace(root / "node/cluster/settings.py", _BEFORE_FIELD, _FIELD + _BEFORE_FIELD)
-    _replace(root / "node/cluster/settings.py", "import ResourceSpec,", "import since, ResourceSpec,")
     for file, constant in _FORMATS.items():
         _replace(root / file, f"\n{constant} = ", f"\n{constant} = 1 + ")
     (root / "node/features/content/notes").mkdir()

@@ -6,6 +6,8 @@ from typing import Any
 
 import yaml
 
+from consensus.state.commands.cluster import RaiseClusterVersion
+from consensus.version import MAX_CLUSTER_VERSION
 from node.features.content.resources.explain import EXAMPLES_FILE
 from node.features.loaded import KINDS
 from tests.support.identity.team import Team
@@ -57,6 +59,7 @@ def field_paths(spec: dict[str, Any]) -> set[str]:
 
 
 async def test_every_kind_returns_the_fields_that_have_their_default(team: Team) -> None:
+    await team.node.services.proposer.propose(RaiseClusterVersion(MAX_CLUSTER_VERSION))
     examples = yaml.load(EXAMPLES_FILE.read_bytes(), yaml.CSafeLoader)
     documents = [{"kind": kind.name, **examples[kind.name]} for kind in KINDS]
     preview = await team.node.admin.apply(*documents, dry_run=True)

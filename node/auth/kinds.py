@@ -13,8 +13,9 @@ from msgspec import Meta
 
 from consensus.model.globs import END, RepositoryGlob, ends_in_single_star
 from consensus.model.projects import PROJECT_KIND, is_within, repositories_of, split_name
-from consensus.model.spec import ResourceName, ResourceSpec, choices_from
+from consensus.model.spec import ResourceName, ResourceSpec, choices_from, since
 from consensus.state.read.rows import ResourceRows
+from consensus.version import SAFE_DEFAULTS_VERSION
 from node.access import ALL_REPOSITORIES, ANONYMOUS, Action
 from node.resources.kinds import KindGroup, ResourceKind, Review
 
@@ -71,6 +72,14 @@ class Project(ResourceSpec, frozen=True):
     description: Description = ""
     public: Annotated[bool, Meta(description="Whether anyone can list and pull its images without logging in.")] = False
     origin: Origin = ""
+    imported_members: Annotated[
+        dict[str, tuple[str, ...]] | None,
+        Meta(
+            description="The subjects of each role in the other system, as of the last import. The next import "
+            "recognizes changes in Meridian by this record, which grants nothing."
+        ),
+        since(SAFE_DEFAULTS_VERSION),
+    ] = None
 
 
 class User(ResourceSpec, frozen=True):

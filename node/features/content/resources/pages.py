@@ -175,11 +175,11 @@ def _list_path(kind: str, project: str) -> str:
 
 
 def _fields(kind: api.KindSummary, project: str, current: ResourceDocument | None) -> list[FormField]:
-    """Return the fields of the form. The origin of an import appears only if it has a value."""
+    """Return the fields of the form. Those that an import sets appear only if they have a value."""
     fields = []
     for field in fields_of(kind.schema):
         is_set = current is not None and field.name in current.spec
-        if not is_set and field.name == ORIGIN_FIELD:
+        if not is_set and field.name in (ORIGIN_FIELD, "imported_members"):
             continue
         fields.append(_repositories_field(field, kind, project) if field.name == "repositories" else field)
     return fields

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import math
 from collections.abc import Callable, Sequence
 from functools import lru_cache, partial
@@ -15,6 +16,7 @@ from consensus.model.names import Digest, Reference, RepositoryName, Tag, parse_
 from consensus.proposer import current_actor
 from consensus.state.commands.base import SourceTime
 from consensus.state.read.view import ManifestView
+from consensus.system import clock
 from node.access import Action, Unauthenticated
 from node.api.oci.access import reauthenticate, requester_of
 from node.api.oci.context import Context
@@ -147,7 +149,7 @@ async def put_manifest(context: Context, request: Request, repository: Repositor
         await reauthenticate(context.access.authenticator, request)
         requester = requester_of(context, request, Purpose.PUSH_MANIFEST)
         await context.registry.checks.authorize_add(requester, Addition(repository))
-        source_time = _source_time(context, request, repository)
+        source_time = _source_time(request, repository, content)
         current_actor.set(replace(current_actor.get(), source_time=source_time))
         push = ManifestPush(
             content=content,
@@ -186,10 +188,11 @@ def _delete_check(request: Request, repository: RepositoryName) -> Callable[[], 
     return partial(request.caller.authorize, Action.DELETE, repository.value)
 
 
-def _source_time(context: Context, request: Request, repository: RepositoryName) -> SourceTime | None:
+def _source_time(request: Request, repository: RepositoryName, content: bytes) -> SourceTime | None:
     """Return the time that the pushed tags had in another registry, if the client has sent one.
 
     An earlier time can make retention remove a tag, so it applies to an existing tag only if the caller may delete.
+    A tag that any other caller's import moves gets the current time, by which a later import recognizes it as a copy.
     """
     text = request.header(_TAG_TIME_HEADER)
     if not text:
@@ -198,10 +201,13 @@ def _source_time(context: Context, request: Request, repository: RepositoryName)
     if time_ms is None:
         raise MalformedRequest(f'invalid {TAG_TIME_HEADER} header: expected an RFC 3339 time or "unknown"')
 
-    if request.header(b"if-match"):
+    may_delete = request.caller.allows(Action.DELETE, repository.value)
+    if expected := request.header(b"if-match"):
+        is_move = hashlib.sha256(content).hexdigest() not in expected
+        if is_move and request.header(_IMPORT_HEADER) and not may_delete:
+            return SourceTime(clock.cluster_ms(), "changed")
         request.caller.authorize(Action.DELETE, repository.value)
         return SourceTime(time_ms, "all")
-    may_delete = request.caller.allows(Action.DELETE, repository.value)
     return SourceTime(time_ms, "changed" if may_delete else "created")
 
 

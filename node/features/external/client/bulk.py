@@ -74,6 +74,7 @@ class CopyReport(msgspec.Struct, frozen=True):
         refused_attachments: The signatures and SBOMs that the source's policy refuses. Their images were copied.
         undated_tags: The tags without a usable time, as REPOSITORY:TAG. A dry run finds only those of earlier runs.
         empty_repositories: The repositories of the catalog for which the source has no tags, or no list of tags.
+        deleted: The tags and images that were not copied, because they have been deleted in the target.
         unconfirmed_lists: The length of each list whose end the source could not confirm, by the path of its URL.
     """
 
@@ -92,6 +93,7 @@ class CopyReport(msgspec.Struct, frozen=True):
     refused_attachments: list[CopyFailure]
     undated_tags: list[str]
     empty_repositories: list[str]
+    deleted: list[str]
     unconfirmed_lists: dict[str, int] = msgspec.field(default_factory=dict)
 
 
@@ -126,6 +128,7 @@ class BulkCopy:
         self._verified: dict[_Name, Digest] = {}
         self._failures: list[CopyFailure] = []
         self._refused_attachments: dict[_Name, CopyFailure] = {}
+        self._deleted: set[_Name] = set()
         self._outages = 0
         self._empty: list[str] = []
         self._dating = TagDating(copier, reset=reset_times)
@@ -190,7 +193,7 @@ class BulkCopy:
                 tag for tag in references if isinstance(tag, Tag) and globs.matches(self._tag_globs, tag.value)
             ]
         if references:
-            await self._dating.load(repository, self._target_of(repository))
+            await self._dating.load(repository, self.target_of(repository))
         self._images += [_Name(repository, reference) for reference in references]
 
     async def _source_tags(self, repository: RepositoryName, is_required: bool) -> Collection[Tag]:
@@ -209,7 +212,8 @@ class BulkCopy:
                 raise
         return await self.copier.find_tags(repository, named)
 
-    def _target_of(self, repository: RepositoryName) -> RepositoryName:
+    def target_of(self, repository: RepositoryName) -> RepositoryName:
+        """Return the target's name of a repository. Raises CopyError if that is invalid."""
         project, separator, rest = repository.value.partition("/")
         name = self._renamed.get(project, project) + separator + rest
         try:
@@ -220,7 +224,7 @@ class BulkCopy:
     async def _copy(self, name: _Name) -> None:
         repository, reference = name
         assert reference
-        target = self._target_of(repository)
+        target = self.target_of(repository)
 
         if _Name(target, reference) in self._tags:
             return
@@ -233,6 +237,7 @@ class BulkCopy:
                 return
             raise
 
+        self._deleted.update(_Name(target, deleted) for deleted in image.deleted)
         self._manifests.update((target, digest) for digest in image.manifests)
         for tag, result in image.tags.items():  # Images that share a digest also share their cosign tags.
             tag_name = _Name(target, tag)
@@ -249,7 +254,8 @@ class BulkCopy:
             return await self.copier.copy(source, reference, target, [reference])
 
         image = await self.copier.copy(source, reference, target, [reference], self._dating.choose_time)
-        await self._dating.finish(image, reference)
+        if reference in image.tags:
+            await self._dating.finish(image, reference)
         return image
 
     def _skip_if_refused(self, repository: RepositoryName, attachment: Reference, error: CopyError) -> bool:
@@ -272,7 +278,11 @@ class BulkCopy:
         self._verified[name] = found
 
     def _report(self) -> CopyReport:
-        undated = [_Name(repository, tag) for repository, tag in self._dating.undated_tags()]
+        undated = [
+            _Name(repository, tag)
+            for repository, tag in self._dating.undated_tags()
+            if not attachment_subject(tag.value)
+        ]
         actions = Counter(str(result.action) for result in self._tags.values())
         totals = self.copier.totals
         return CopyReport(
@@ -295,6 +305,7 @@ class BulkCopy:
             refused_attachments=sorted(self._refused_attachments.values()),
             undated_tags=sorted(str(name) for name in undated if name in self._tags),
             empty_repositories=sorted(self._empty),
+            deleted=sorted(map(str, self._deleted)),
         )
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Container, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass, field
 from functools import partial
@@ -95,6 +95,16 @@ class ImageTarget(Protocol):
         """List a stored manifest among the referrers of its subject, in case `put_manifest` was interrupted."""
 
 
+class TargetHistory(Protocol):
+    """What the target's clients have done, and a copy must not undo."""
+
+    def may_move(self, repository: RepositoryName, tag: Tag, current: Digest) -> bool:
+        """Return whether a tag that points to `current` may be moved, because an earlier copy has set it."""
+
+    async def has_deleted(self, repository: RepositoryName, reference: Reference, digest: Digest) -> bool:
+        """Return whether a copy of a tag or manifest would undo a deletion. Raises RemoteError."""
+
+
 class CopyError(Exception):
     """A copy has failed because of `side`. The message is a sentence, and the other fields are as in RemoteError."""
 
@@ -116,12 +126,16 @@ class TagCopy(NamedTuple):
 
 @dataclass
 class ImageCopy:
-    """The result of one copy. `manifests` and `tags` include the image's descendants, referrers and cosign tags."""
+    """The result of one copy. `manifests` and `tags` include the image's descendants, referrers and cosign tags.
+
+    `deleted` has the tags and manifests that were left out because the target has deleted them.
+    """
 
     source: RepositoryName
     target: RepositoryName
     manifests: dict[Digest, RemoteManifest] = field(default_factory=dict)
     tags: dict[Tag, TagCopy] = field(default_factory=dict)
+    deleted: list[Reference] = field(default_factory=list)
     _stored: set[Digest] = field(default_factory=set)
     _manifest_bytes: int = 0
 
@@ -143,9 +157,9 @@ class ImageCopier:
 
     A copier remembers the source's tag lists and the target's blobs, so create a new one for each run or batch. It has
     at most `concurrency` operations in progress, and tries each up to `attempts` times. With `keep_tags`, it does not
-    move a tag that exists in the target, unless `earlier_copies` has it with its current digest. With `dry_run`, it
-    reads no blobs and writes nothing. If the copy of an attachment fails, `may_skip` gets the source repository and the
-    attachment, decides whether the image is tagged without it, and must then report that.
+    move a tag that exists in the target, unless `history` allows that. It does not copy what `history` reports as
+    deleted. With `dry_run`, it reads no blobs and writes nothing. If the copy of an attachment fails, `may_skip` gets
+    the source repository and the attachment, decides whether the image is tagged without it, and must then report that.
     """
 
     def __init__(
@@ -156,7 +170,7 @@ class ImageCopier:
         concurrency: int = 8,
         attempts: int = 1,
         keep_tags: bool = False,
-        earlier_copies: Container[tuple[RepositoryName, Tag, Digest]] | None = None,
+        history: TargetHistory | None = None,
         dry_run: bool = False,
         may_skip: Callable[[RepositoryName, Reference, CopyError], bool] | None = None,
     ) -> None:
@@ -165,7 +179,7 @@ class ImageCopier:
         self.totals = CopyTotals()
         self.keep_tags = keep_tags
         self.dry_run = dry_run
-        self._earlier_copies = earlier_copies
+        self._history = history
         self._attempts = attempts
         self.may_skip = may_skip
         self._unlisted: set[RepositoryName] = set()
@@ -255,6 +269,8 @@ class ImageCopier:
         are_all_kept = bool(tags) and all(plan.action == "kept" for plan in planned)
         if are_all_kept:
             return
+        if await self._leave_out_if_deleted(image, digest, tags):
+            return
 
         changed = [tag for tag in tags if image.tags[tag].action in ("created", "moved")]
         attachments = await self._attachments(image, digest)
@@ -273,10 +289,27 @@ class ImageCopier:
             time_ms = await choose_time(image, tag) if choose_time else None
             await self._set_tag(image, tag, time_ms)
 
+    async def _leave_out_if_deleted(self, image: ImageCopy, digest: Digest, tags: Sequence[Tag]) -> bool:
+        """Return whether the target has deleted a manifest or one of its tags, and record that in `image`.
+
+        The children of an index are not checked, because a new index may share one with a deleted image.
+        """
+        if self._history is None:
+            return False
+
+        references: Sequence[Reference] = tags or [digest]
+        for reference in references:
+            if await self.call("target", partial(self._history.has_deleted, image.target, reference, digest)):
+                image.deleted += references
+                for tag in tags:
+                    image.tags.pop(tag, None)
+                return True
+        return False
+
     async def _set_tag(self, image: ImageCopy, tag: Tag, time_ms: int | None) -> None:
         """Carry out the plan for a tag. With `keep_tags`, a client that has set the tag since the plan wins."""
         plan = image.tags[tag]
-        if time_ms is None and self._earlier_copies is not None:
+        if time_ms is None and self._history is not None:
             time_ms = UNDATED  # A later run recognizes a copied tag by its source time.
 
         put = partial(self.target.put_manifest, image.target, image.manifests[plan.digest])
@@ -296,7 +329,7 @@ class ImageCopier:
             return TagCopy(digest, previous, "created")
         if previous == digest:
             return TagCopy(digest, previous, "unchanged")
-        is_earlier_copy = (image.target, tag, previous) in (self._earlier_copies or ())
+        is_earlier_copy = self._history is not None and self._history.may_move(image.target, tag, previous)
         return TagCopy(digest, previous, "kept" if self.keep_tags and not is_earlier_copy else "moved")
 
     async def _attachments(self, image: ImageCopy, subject: Digest) -> list[Reference]:

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 CONCURRENCY = 16
 
-_HARBOR_FIELDS = ("step", "renamed", "provider", "resources_file", "copy_deleted")
+_HARBOR_FIELDS = ("step", "renamed", "provider", "resources_file")
 
 
 def _checked_globs(patterns: Sequence[str], kind: object) -> tuple[str, ...]:
@@ -105,7 +105,6 @@ def _harbor_options(command: Command) -> Command:
             type=click.Path(dir_okay=False, path_type=Path),
             help="With --from, also write the plan's resources to this new YAML file.",
         ),
-        click.option("--copy-deleted", is_flag=True, help="With --from, also copy what was deleted in Meridian."),
         yes_option,
     )
     for option in reversed(options):
@@ -137,7 +136,9 @@ def _check_harbor_options(url: str, options: dict[str, Any], harbor_options: dic
 @_harbor_options
 @click.option("--prefix", metavar="PREFIX", default="", help="Import each REPOSITORY as PREFIX/REPOSITORY.")
 @_copy_options
-@click.option("--keep-existing-tags", is_flag=True, help="Do not move a tag that points to another image in Meridian.")
+@click.option("--overwrite", is_flag=True, help="Also replace what clients have changed or deleted in Meridian.")
+@click.option("--copy-deleted", is_flag=True, help="Also copy the tags and images that were deleted in Meridian.")
+@click.option("--keep-existing-tags", is_flag=True, help="Do not even move the tags that an earlier import has set.")
 @click.option("--reset-times", is_flag=True, help="Also give the source's times to the tags that Meridian already has.")
 @click.option("--trust-lists", is_flag=True, help="Accept lists that look cut short, or that are missing.")
 @click.option("--source-username", "username", metavar="NAME", default="", help="The user name for the source.")
@@ -173,7 +174,11 @@ def import_images(
 
     URL is the address of a registry, or oci:DIRECTORY. Every tag is copied with its platforms, signatures and other
     referrers, and no digest changes. Run the command again to resume it or to catch up: it copies only what Meridian
-    lacks. It ends by verifying the digests, and exits with code 1 if any image failed.
+    lacks. It ends by verifying the digests. It exits with code 1 if any image failed, and with 3 if the source cannot
+    confirm that it has listed every image.
+
+    An import does not undo what clients have done in Meridian. It moves only the tags that an import has set, copies
+    nothing that was deleted, and lists what it has left alone.
 
     The counterpart of this command is `meridian image export`.
 
@@ -182,9 +187,8 @@ def import_images(
     repository with --repository.
 
     With --from harbor, the move has three steps. `projects` creates the projects with their members, robots and
-    admission policies. `images` copies the images with their push and pull times, and never overwrites a tag that a
-    client has set in Meridian. `rules` turns on retention, tag rules, quotas and webhooks. Each step shows its plan
-    first, asks on a terminal, and is safe to repeat.
+    admission policies. `images` copies the images with their push and pull times. `rules` turns on retention, tag
+    rules, quotas and webhooks. Each step shows its plan first, asks on a terminal, and is safe to repeat.
 
     \b
     Examples:
@@ -205,9 +209,9 @@ def import_images(
     if product:
         _check_harbor_options(url, options, harbor_options)
     elif any(harbor_options.values()):
-        raise click.UsageError(
-            "--step, --map-project, --identity-provider, --resources-file and --copy-deleted need --from harbor"
-        )
+        raise click.UsageError("--step, --map-project, --identity-provider and --resources-file need --from harbor")
+    if options["overwrite"] and options["keep_existing_tags"]:
+        raise click.UsageError("--overwrite and --keep-existing-tags contradict each other")
 
     if url.startswith("oci:"):
         run_import(client, Path(url.removeprefix("oci:")), CopyOptions(**options))

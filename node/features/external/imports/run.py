@@ -5,7 +5,14 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections.abc import AsyncIterator, Coroutine, Iterator, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, contextmanager, nullcontext
+from contextlib import (
+    AbstractAsyncContextManager,
+    AsyncExitStack,
+    asynccontextmanager,
+    contextmanager,
+    nullcontext,
+    suppress,
+)
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -15,7 +22,7 @@ import click
 from consensus.model import globs
 from consensus.model.names import RepositoryName
 from consensus.system.tasks import task_group
-from node.client.api import NOT_READY, ApiClient, ApiUnavailable, RequestFailed
+from node.client.api import NOT_READY, SLOW_TIMEOUT_SECONDS, ApiClient, ApiError, ApiUnavailable, RequestFailed
 from node.client.output import row_of, short_digest, show_json, show_table, warn
 from node.features.external.client.bulk import POLICY_REFUSAL, BulkCopy, CopyFailure, CopyReport
 from node.features.external.client.client import RegistryClient
@@ -31,6 +38,7 @@ from node.features.external.client.push import RegistryWriter
 from node.features.external.client.session import REPLICATION_HEADERS, RegistrySession, RemoteError
 from node.features.external.client.spec import RemoteRegistry
 from node.features.external.client.state_images import StateImages
+from node.features.external.imports.history import MeridianHistory
 from node.outbound import client_context, socket_client, unguarded_client
 from node.registry.headers import IMPORT_HEADER
 from node.units import format_count, format_size
@@ -55,6 +63,8 @@ class CopyOptions(NamedTuple):
     as_json: bool
     prefix: str = ""
     keep_existing_tags: bool = False
+    overwrite: bool = False
+    copy_deleted: bool = False
     reset_times: bool = False
     trust_lists: bool = False
 
@@ -95,6 +105,14 @@ def run_import(client: ApiClient, source: RemoteRegistry | Path, options: CopyOp
             "recently pulled images, stop this command and pause that rule first"
         )
 
+    client.timeout = SLOW_TIMEOUT_SECONDS
+    history = MeridianHistory(
+        client,
+        overwrite=options.overwrite,
+        copy_deleted=options.copy_deleted,
+        keep_existing_tags=options.keep_existing_tags,
+    )
+
     async def run() -> CopyReport:
         invalid_names: set[str] = set()
         unconfirmed: dict[str, int] = {}
@@ -114,7 +132,7 @@ def run_import(client: ApiClient, source: RemoteRegistry | Path, options: CopyOp
                     )
                     await check_login(reader)
             target = await stack.enter_async_context(open_meridian(client, is_import=True))
-            report = await _copy(reader, target, options)
+            report = await _copy(reader, target, options, history)
 
         report.unconfirmed_lists.update(sorted(unconfirmed.items()))
         for name in sorted(invalid_names):
@@ -122,11 +140,11 @@ def run_import(client: ApiClient, source: RemoteRegistry | Path, options: CopyOp
                 report.failures.append(CopyFailure(ascii(name[:400]), "listing", "the source lists an invalid name", 0))
         return report
 
-    _finish(run(), options)
+    _finish(run(), options, advice=" To replace them with the source's, pass --overwrite.")
 
 
 def run_state_import(client: ApiClient, state: AbstractAsyncContextManager[StateImages], options: CopyOptions) -> None:
-    """Copy from a state database to Meridian. Raises ClickException if anything failed."""
+    """Restore images from a state database, including those that Meridian has deleted. Raises ClickException."""
 
     async def run() -> CopyReport:
         async with open_meridian(client, is_import=True) as target, state as source:
@@ -205,13 +223,16 @@ def failure(message: str, statuses: list[int]) -> click.ClickException:
     return _TryAgain(message) if is_temporary else click.ClickException(message)
 
 
-async def _copy(source: _Source, target: ImageTarget, options: CopyOptions) -> CopyReport:
+async def _copy(
+    source: _Source, target: ImageTarget, options: CopyOptions, history: MeridianHistory | None = None
+) -> CopyReport:
     copier = ImageCopier(
         source,
         target,
         concurrency=options.concurrency,
         attempts=ATTEMPTS,
-        keep_tags=options.keep_existing_tags,
+        keep_tags=not options.overwrite if history else options.keep_existing_tags,
+        history=history,
         dry_run=options.dry_run,
     )
 
@@ -232,8 +253,27 @@ async def _copy(source: _Source, target: ImageTarget, options: CopyOptions) -> C
         workers=options.concurrency,
         reset_times="all" if options.reset_times else "none",
     )
+    if history and not options.overwrite:
+        await _read_history(history, bulk, selected)
     async with showing_progress(bulk):
         return await bulk.run(sorted(selected), named)
+
+
+async def _read_history(history: MeridianHistory, bulk: BulkCopy, repositories: set[RepositoryName]) -> None:
+    targets = []
+    for repository in repositories:
+        with suppress(CopyError):  # The run reports an invalid name.
+            targets.append(bulk.target_of(repository))
+
+    try:
+        await asyncio.to_thread(history.read, targets)
+    except ApiUnavailable:
+        raise
+    except ApiError as error:
+        raise click.ClickException(
+            f"nothing was copied, because the changes of Meridian's clients are unknown: {error.message.rstrip('.')}. "
+            "Check the logins and permissions, or pass --overwrite to import regardless"
+        ) from None
 
 
 @asynccontextmanager
@@ -275,23 +315,25 @@ async def _show_bars(bulk: BulkCopy) -> None:
             await asyncio.sleep(BAR_SECONDS)
 
 
-def _finish(run: Coroutine[Any, Any, CopyReport], options: CopyOptions) -> None:
+def _finish(run: Coroutine[Any, Any, CopyReport], options: CopyOptions, *, advice: str = "") -> None:
     report = asyncio.run(run)
     if options.as_json:
         show_json(report)
     else:
-        _show_report(report)
+        _show_report(report, advice)
 
     if report.failures:
         stopped = ", and the run stopped early because a registry is unavailable" if report.not_attempted else ""
         statuses = [failed.status for failed in report.failures]
-        advice = "check the logins and permissions, and " if 401 in statuses or 403 in statuses else ""
+        first = "check the logins and permissions, and " if 401 in statuses or 403 in statuses else ""
         if POLICY_REFUSAL in statuses:
-            advice += "turn off the source's policy that refuses images, and "
-        message = f"{format_count(len(statuses), 'failure')}{stopped}; {advice}run the command again to copy the rest"
+            first += "turn off the source's policy that refuses images, and "
+        message = f"{format_count(len(statuses), 'failure')}{stopped}; {first}run the command again to copy the rest"
         raise failure(message, statuses)
     if not report.repositories and (options.repositories or options.tags):
         raise click.ClickException("no image matches --repository and --tag")
+    if report.unconfirmed_lists:
+        raise _TryAgain("the import is unconfirmed, because the source may have more images than it has listed")
 
 
 def first_names(names: list[str]) -> str:
@@ -319,11 +361,13 @@ def _show_first_rows(columns: Sequence[str], rows: Sequence[Mapping[str, object]
     click.echo()
 
 
-def _show_report(report: CopyReport) -> None:
+def _show_report(report: CopyReport, advice: str) -> None:
+    """Print the report. `advice` follows the number of the tags and images that were left alone."""
     differences = [
         row_of(tag, previous=short_digest(tag.previous), digest=short_digest(tag.digest)) for tag in report.differences
     ]
     _show_first_rows(["name", "action", "previous", "digest"], differences)
+    _show_first_rows(["name", "action"], [{"name": name, "action": "left deleted"} for name in report.deleted])
     _show_first_rows(["name", "phase", "reason"], [row_of(failed) for failed in report.failures])
 
     tags = format_count(report.verified_tags, "tag")
@@ -342,6 +386,10 @@ def _show_report(report: CopyReport) -> None:
     if report.dry_run:
         click.echo("This is a dry run. An import would have these results:")
     click.echo(f"repositories: {report.repositories}\ntags:         {tag_actions}\nblobs:        {blobs}\n{outcome}")
+    left_alone = report.tags["kept"] + len(report.deleted)
+    if left_alone:
+        count = format_count(left_alone, "tag or image", "tags and images")
+        click.echo(f"left alone:   {count}, because of changes in Meridian.{advice}")
     if report.unconfirmed_lists:
         _warn_of_unconfirmed_lists(report.unconfirmed_lists)
     if report.refused_attachments:

@@ -12,9 +12,11 @@ import msgspec
 from consensus.model.projects import qualified_name
 from node.access import Action
 from node.auth.kinds import BUILT_IN_ROLES, Member
-from node.features.external.imports.harbor.draft import Draft, Unconvertible, valid_name
+from node.features.external.imports.harbor import members
+from node.features.external.imports.harbor.draft import MEMBERS_FIELD, Draft, Unconvertible, valid_name
 from node.features.external.imports.harbor.model import HarborMember, HarborRobot, RobotPermission
 from node.features.external.imports.harbor.settings import HarborExport, ProjectExport
+from node.resources.kinds import ORIGIN_FIELD
 
 MAX_SUBJECTS = 256  # Of one role binding.
 LATEST_EXPIRY_SECONDS = 2**35
@@ -226,15 +228,45 @@ class AccountConverter:
             if granted - forbidden:
                 subjects_by_actions[frozenset(granted - forbidden)].append(subject)
 
+        in_harbor = {}
         for actions, subjects in subjects_by_actions.items():
             try:
-                role = self._role_for(actions)
-                for start in range(0, len(subjects), MAX_SUBJECTS):
-                    spec = {"subjects": subjects[start : start + MAX_SUBJECTS], "role": role}
-                    name = f"harbor-{role.removeprefix('harbor-')}"
-                    self._draft.add("RoleBinding", name, spec, self._targets[project.name])
+                in_harbor[self._role_for(actions)] = subjects
             except Unconvertible as error:
                 self._draft.ask(project.name, f"permissions of {', '.join(subjects)}", error)
+
+        target = self._targets[project.name]
+        merged = self._merge(target, members.roles_by_subject(in_harbor.items()))
+        for subject in merged.left_alone:
+            text = "its role in Meridian differs from Harbor's, and stays as it is. Only --overwrite replaces it"
+            self._draft.note(project.name, subject, text)
+
+        record = dict(merged.record)
+        for role, subjects in members.subjects_by_role(merged.granted).items():
+            for start in range(0, len(subjects), MAX_SUBJECTS):
+                batch = subjects[start : start + MAX_SUBJECTS]
+                name = f"harbor-{role.removeprefix('harbor-')}"
+                try:
+                    self._draft.add("RoleBinding", name, {"subjects": batch, "role": role}, target)
+                except Unconvertible as error:
+                    self._draft.ask(project.name, f"permissions of {', '.join(batch)}", error)
+                    record = {subject: roles for subject, roles in record.items() if subject not in batch}
+        self._draft.record_members(target, members.subjects_by_role(record))
+
+    def _merge(self, target: str, in_harbor: members.Roles) -> members.MergedMembers:
+        stored = self._draft.stored("Project", target)
+        if stored is None or ORIGIN_FIELD not in stored.spec or self._draft.overwrite:
+            return members.MergedMembers(in_harbor, in_harbor, [])
+
+        bindings = [
+            document.spec
+            for document in self._draft.imported
+            if (document.kind, document.project) == ("RoleBinding", target)
+        ]
+        current = members.roles_by_subject((binding["role"], binding["subjects"]) for binding in bindings)
+        record = stored.spec.get(MEMBERS_FIELD)
+        recorded = None if record is None else members.roles_by_subject(record.items())
+        return members.merge_members(in_harbor, current, recorded)
 
     def _role_for(self, actions: Actions) -> str:
         if actions not in self._roles:

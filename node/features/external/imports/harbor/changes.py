@@ -1,7 +1,8 @@
 """The changes that make Meridian's resources follow a conversion.
 
 Projects, accounts and role bindings follow Harbor in every run, so that a member who leaves there loses access here.
-Any other resource is only created, so that a later run cannot undo an edit.
+The draft already has the changes that people have made to them in Meridian. Any other resource is only created, so
+that a later run cannot undo an edit.
 """
 
 from __future__ import annotations
@@ -18,12 +19,14 @@ import yaml
 
 from consensus.model.projects import PROJECT_KIND
 from consensus.model.rules import QUOTA_KIND, RETENTION_KIND
+from consensus.state.read.events import EventType
 from node.auth.kinds import ROBOT, ROLE_BINDING, USER
 from node.client.api import ApiClient, ApiError, ApiUnavailable
 from node.config.unit_fields import parse_spec
+from node.features.content.history.events import EventQuery, list_events
 from node.features.content.resources import api
 from node.features.content.resources.documents import describe_values, to_mapping
-from node.features.external.imports.harbor.draft import Draft, Remark
+from node.features.external.imports.harbor.draft import MEMBERS_FIELD, DeletedResource, Draft, Remark
 from node.features.external.imports.harbor.schemas import KINDS
 from node.features.lifecycle.retention.kinds import RetentionPolicy
 from node.resources.kinds import ORIGIN_FIELD
@@ -32,7 +35,7 @@ from node.schemas.resources import ApplyRequest, ResourceDocument
 BATCH_SIZE = 200  # Cluster-wide resources per request.
 
 _FOLLOWING_KINDS = (PROJECT_KIND, USER.name, ROBOT.name, ROLE_BINDING.name)
-_UNLISTED_FIELDS = (ORIGIN_FIELD, "description")
+_UNLISTED_FIELDS = (ORIGIN_FIELD, MEMBERS_FIELD, "description")
 
 
 class Change(NamedTuple):
@@ -46,6 +49,20 @@ class Change(NamedTuple):
     def resource(self) -> str:
         """The resource as KIND/NAME or KIND/PROJECT/NAME."""
         return _reference(self.document)
+
+
+def deleted_resources(client: ApiClient, owner: str) -> set[DeletedResource]:
+    """Return the deleted resources of an owner that the events still have. Raises the errors of `ApiClient`.
+
+    Role bindings are left out, because they are the only resources that the import deletes itself.
+    """
+    deleted = set()
+    for page in client.pages(list_events, EventQuery(types=EventType.RESOURCE_DELETED)):
+        for event in page.items:
+            old = {change.field: change.old for change in event.changes}
+            if old.get("owner") == owner and not event.resource.startswith(f"{ROLE_BINDING.name}/"):
+                deleted.add(DeletedResource(event.resource, old.get(f"spec.{ORIGIN_FIELD}")))
+    return deleted
 
 
 def plan_changes(draft: Draft, kinds: Collection[str], projects: Collection[str]) -> list[Change]:
@@ -111,6 +128,11 @@ def apply_changes(client: ApiClient, changes: Sequence[Change]) -> tuple[list[Re
     Raises:
         ApiUnavailable, RequestFailed: Meridian cannot be changed now.
     """
+    deletions = defaultdict[str, list[ResourceDocument]](list)
+    for action, document, _ in changes:
+        if action == "delete":
+            deletions[document.project].append(document)
+
     failures = []
     warnings = []
     for project, documents in _batches(changes):
@@ -124,14 +146,18 @@ def apply_changes(client: ApiClient, changes: Sequence[Change]) -> tuple[list[Re
                 break
         else:
             warnings += [Remark(project, "warning", warning) for warning in result.warnings]
+            _delete(client, deletions.pop(project, ()))  # At once, because the project's record already omits them.
 
-    if failures:
-        return failures, warnings
-    for action, document, _ in changes:
-        if action == "delete":
-            request = api.ResourceDeletion(document.kind, document.name, document.version, project=document.project)
-            client.call(api.delete_resource, request)
+    if not failures:
+        for documents in deletions.values():
+            _delete(client, documents)
     return failures, warnings
+
+
+def _delete(client: ApiClient, documents: Sequence[ResourceDocument]) -> None:
+    for document in documents:
+        request = api.ResourceDeletion(document.kind, document.name, document.version, project=document.project)
+        client.call(api.delete_resource, request)
 
 
 def write_documents(path: Path, changes: Sequence[Change]) -> None:
@@ -195,5 +221,5 @@ def _describe_update(before: dict[str, Any], after: dict[str, Any]) -> str:
 
     for name in before | after if after else ():
         if name != "subjects" and before.get(name) != after.get(name):
-            fields[name] = after.get(name, "default")
+            fields[name] = "as in Harbor" if name == MEMBERS_FIELD else after.get(name, "default")
     return "; ".join(describe_values(fields))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import base64
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple, TypeVar
 from urllib.parse import quote, urlencode
@@ -147,7 +147,6 @@ class HarborImages(RegistryClient):
     Attributes:
         contents: The repositories that `read_contents` has read. A copy uses them, even if Harbor has changed since.
         selected: The tags and images to copy from each repository.
-        is_left_out: Gets a repository, an attachment and its digest, and returns whether to treat it as absent.
     """
 
     def __init__(
@@ -162,7 +161,6 @@ class HarborImages(RegistryClient):
         self.api = api
         self.contents = contents
         self.selected: dict[RepositoryName, set[Reference]] = {}
-        self.is_left_out: Callable[[RepositoryName, Reference, Digest], bool] = lambda *_: False
 
     async def read_contents(self, copier: ImageCopier, repositories: Sequence[str]) -> list[CopyFailure]:
         """Replace `contents` without reading any manifest, and return a failure for each repository that it lacks."""
@@ -231,10 +229,9 @@ class HarborImages(RegistryClient):
         if artifact is None:
             return None
         try:
-            digest = Digest.parse(artifact.digest)
+            return Digest.parse(artifact.digest)
         except InvalidName as error:
             raise RemoteError(f"has an artifact with an {error}"[:400]) from None
-        return None if self.is_left_out(repository, reference, digest) else digest
 
     async def pull_time(self, repository: RepositoryName, digest: Digest) -> str:
         """Return the current pull time of an artifact in Harbor's format, or "" if it has been deleted."""

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
-from collections.abc import Container, Iterable, Mapping
-from dataclasses import dataclass, field
+from collections.abc import Iterable, Mapping
 from enum import StrEnum
 
 import msgspec
@@ -13,18 +11,9 @@ from consensus.model import globs
 from consensus.model.names import Digest, Reference, RepositoryName, Tag
 from consensus.model.projects import project_of
 from consensus.model.rules import attachment_subject
-from consensus.state.apply.tags import MIRRORED_SUFFIX
-from consensus.state.read.events import EventType
-from node.client.api import ApiClient
-from node.features.content.catalog import api as catalog
-from node.features.content.history.events import EventQuery, list_events
-from node.features.external.client.spec import UPSTREAM_ACTOR
 from node.features.external.imports.harbor.client import HarborRepository
+from node.features.external.imports.history import MeridianRepository
 from node.features.lifecycle.retention.kinds import RetentionPolicy
-from node.features.lifecycle.retention.runs import RUN_REASON
-from node.registry.headers import parse_time
-
-_DELETIONS = (EventType.TAG_DELETED, EventType.MANIFEST_DELETED, EventType.MANIFEST_PURGED)
 
 
 class State(StrEnum):
@@ -58,64 +47,6 @@ class ProjectComparison(msgspec.Struct):
     set_in_meridian: list[str] = []
     deleted_in_meridian: list[str] = []
     only_in_meridian: list[str] = []
-
-
-@dataclass
-class MeridianRepository:
-    """The content of a repository in Meridian.
-
-    Attributes:
-        copied_tags: The tags that an import or a pull-through cache has set, each with its Unix time in milliseconds.
-        deletions: The deleted tags and manifests, each with the digest that it had.
-    """
-
-    tags: dict[Tag, Digest] = field(default_factory=dict)
-    copied_tags: dict[Tag, int] = field(default_factory=dict)
-    manifests: set[Digest] = field(default_factory=set)
-    deletions: set[tuple[Reference, Digest]] = field(default_factory=set)
-
-    def has_deleted(self, reference: Reference, digest: Digest) -> bool:
-        """Return whether a copy of a tag or manifest would undo a deletion."""
-        is_image_deleted = digest not in self.manifests and (digest, digest) in self.deletions
-        is_tag_deleted = (
-            isinstance(reference, Tag) and reference not in self.tags and (reference, digest) in self.deletions
-        )
-        return is_image_deleted or is_tag_deleted
-
-
-def read_meridian(client: ApiClient, projects: Iterable[str]) -> defaultdict[RepositoryName, MeridianRepository]:
-    """Read the tags and manifests of some projects. This does not count as pulls. Raises the errors of `ApiClient`."""
-    repositories = defaultdict[RepositoryName, MeridianRepository](MeridianRepository)
-    for project in projects:
-        for listed in client.items(catalog.list_repositories, catalog.RepositoryQuery(project=project)):
-            repository = repositories[RepositoryName(listed.name)]
-            for tag in client.items(catalog.list_tags, catalog.TagQuery(listed.name)):
-                repository.tags[Tag(tag.name)] = Digest.parse(tag.digest)
-                is_imported = tag.imported and not tag.updated_by.endswith(MIRRORED_SUFFIX)
-                if is_imported or tag.updated_by == UPSTREAM_ACTOR:
-                    repository.copied_tags[Tag(tag.name)] = parse_time(tag.updated) or 0
-
-            manifests = client.items(catalog.list_manifests, catalog.ManifestQuery(listed.name))
-            repository.manifests.update(Digest.parse(manifest.digest) for manifest in manifests)
-    return repositories
-
-
-def add_deletions(
-    client: ApiClient, repositories: defaultdict[RepositoryName, MeridianRepository], with_rules: Container[str]
-) -> None:
-    """Add the deletions that are still in Meridian's events. Raises the errors of `ApiClient`.
-
-    Those of retention count only in the projects `with_rules` from Harbor. Any other still has clients in Harbor, whose
-    pulls retention has not seen.
-    """
-    for event_type in _DELETIONS:
-        for page in client.pages(list_events, EventQuery(types=event_type)):
-            for event in page.items:
-                if event.detail.startswith(RUN_REASON) and project_of(event.repository) not in with_rules:
-                    continue
-                digest = Digest.parse(event.digest)
-                reference = Tag(event.tag) if event.tag else digest
-                repositories[RepositoryName(event.repository)].deletions.add((reference, digest))
 
 
 def compare_repository(
@@ -195,7 +126,7 @@ def _tag_state(tag: Tag, digest: Digest, meridian: MeridianRepository) -> State:
     current = meridian.tags.get(tag)
     if current == digest:
         return State.SAME
-    if current and tag not in meridian.copied_tags:
+    if current and tag not in meridian.movable_tags:
         return State.SET_IN_MERIDIAN
     if meridian.has_deleted(tag, digest):
         return State.DELETED_IN_MERIDIAN

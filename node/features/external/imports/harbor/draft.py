@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import re
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from itertools import count
 from typing import Any, NamedTuple
 from urllib.parse import urlsplit
@@ -13,14 +13,14 @@ from urllib.parse import urlsplit
 import msgspec
 
 from consensus.model.projects import qualified_name
-from consensus.version import MAX_CLUSTER_VERSION
-from node.auth.kinds import PROJECT, ROBOT, USER
+from consensus.version import MAX_CLUSTER_VERSION, SAFE_DEFAULTS_VERSION
+from node.auth.kinds import PROJECT, ROBOT, ROLE_BINDING, USER
 from node.client.output import printable
 from node.config.unit_fields import format_spec
 from node.errors import InvalidRequest
 from node.features.external.imports.harbor.schemas import KINDS
 from node.resources.kinds import ORIGIN_FIELD
-from node.resources.validation import validate
+from node.resources.validation import MAX_SPEC_BYTES, validate
 from node.schemas.resources import ResourceDocument
 
 MAX_OWNER_LENGTH = 63
@@ -28,8 +28,9 @@ MAX_NAME_LENGTH = 63
 HASH_LENGTH = 12
 MAX_STEM_LENGTH = MAX_NAME_LENGTH - HASH_LENGTH - 1
 MAX_DESCRIPTION_LENGTH = 1000
+MEMBERS_FIELD = "imported_members"  # Of a project.
 
-_ACCOUNT_RESTRICTIONS = ("disabled", "repositories", "allowed_networks")
+_RESTRICTIONS = ("disabled", "repositories", "allowed_networks", "effect")
 _HASH_SUFFIX = re.compile(rf"-[0-9a-f]{{{HASH_LENGTH}}}$")
 
 
@@ -47,6 +48,13 @@ class Remark(msgspec.Struct, frozen=True, order=True):
 
 class Unconvertible(Exception):
     """A setting cannot be converted. The message is the reason."""
+
+
+class DeletedResource(NamedTuple):
+    """A resource of the import that has been deleted. `reference` is KIND/NAME or KIND/PROJECT/NAME."""
+
+    reference: str
+    origin: str | None
 
 
 class _Key(NamedTuple):
@@ -73,7 +81,8 @@ class Draft:
     """The result of a conversion. It never uses the name of a resource that does not have its `owner`.
 
     `existing` has all of Meridian's resources. Harbor can give the name of a deleted project, user or robot to a new
-    one, so the `origin` of such a resource has its id in Harbor.
+    one, so the `origin` of such a resource has its id in Harbor. The draft does not have the `deleted` resources again.
+    With `overwrite`, Harbor's members replace the changes that were made to them in Meridian.
 
     Attributes:
         imported, foreign: The existing resources that have the owner, and the others.
@@ -81,8 +90,19 @@ class Draft:
         notes: The other remarks.
     """
 
-    def __init__(self, existing: Sequence[ResourceDocument], owner: str) -> None:
+    def __init__(
+        self,
+        existing: Sequence[ResourceDocument],
+        owner: str,
+        deleted: Collection[DeletedResource] = (),
+        *,
+        overwrite: bool = False,
+        cluster_version: int = MAX_CLUSTER_VERSION,
+    ) -> None:
         self.owner = owner
+        self.overwrite = overwrite
+        self._deleted = deleted
+        self._cluster_version = cluster_version
         self.documents: list[ResourceDocument] = []
         self.decisions = set[Remark]()
         self.notes = set[Remark]()
@@ -172,7 +192,10 @@ class Draft:
         if harbor_id is not None:
             description = spec.get("description", "")[:MAX_DESCRIPTION_LENGTH]
             spec = spec | {"description": description, ORIGIN_FIELD: self.origin(harbor_id)}
-        if kind in (USER.name, ROBOT.name):
+        deletion = DeletedResource(f"{kind}/{qualified_name(project, name)}", spec.get(ORIGIN_FIELD))
+        if deletion in self._deleted and not self.stored(kind, name, project):
+            raise Unconvertible(f"{deletion.reference} was deleted in Meridian, and only --overwrite creates it again")
+        if kind in (USER.name, ROBOT.name) or (kind == ROLE_BINDING.name and not self.overwrite):
             spec = self._with_restrictions(_Key(kind, project, name), spec)
 
         fields = {"kind": kind, "name": name, "project": project, "owner": self.owner}
@@ -194,12 +217,22 @@ class Draft:
         return name
 
     def _with_restrictions(self, key: _Key, spec: dict[str, Any]) -> dict[str, Any]:
-        """Keep an account's current restrictions. It has its own credentials here, which may have been stolen."""
+        """Keep the restrictions that an account or a role binding has got in Meridian."""
         current = self._imported[key].spec if key in self._imported else {}
         if current.get("disabled") and not spec.get("disabled"):
             account = f"{key.kind.lower()} {qualified_name(key.project, key.name)}"
             self.note("", account, "it is disabled in Meridian, and stays so until you enable it there")
-        return spec | {name: current[name] for name in _ACCOUNT_RESTRICTIONS if current.get(name)}
+        return spec | {name: current[name] for name in _RESTRICTIONS if current.get(name)}
+
+    def record_members(self, project: str, subjects_by_role: dict[str, list[str]]) -> None:
+        """Set MEMBERS_FIELD in a project that has been added, or clear it if the cluster cannot store the value."""
+        for position, document in enumerate(self.documents):
+            if (document.kind, document.name) != (PROJECT.name, project):
+                continue
+            spec = document.spec | {MEMBERS_FIELD: subjects_by_role}
+            if self._cluster_version < SAFE_DEFAULTS_VERSION or len(msgspec.json.encode(spec)) > MAX_SPEC_BYTES:
+                del spec[MEMBERS_FIELD]
+            self.documents[position] = msgspec.structs.replace(document, spec=spec)
 
     def add_all(self, kind: str, specs: Sequence[tuple[str, dict[str, Any]]], project: str) -> None:
         """Add named resources that are correct only together. If one raises Unconvertible, none is added."""

@@ -4,21 +4,22 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections import defaultdict
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager, redirect_stdout
 from dataclasses import dataclass
 from pathlib import Path
 
 import click
+import msgspec
 
 from consensus.model import globs
-from consensus.model.names import Digest, Reference, RepositoryName, Tag
+from consensus.model.names import Reference, RepositoryName, Tag
 from consensus.model.projects import can_match_project, project_of
 from consensus.model.rules import RETENTION_KIND
 from node.client.api import SLOW_TIMEOUT_SECONDS, ApiClient
 from node.client.output import show_json, spinner
 from node.client.previews import is_interactive
+from node.features.content.catalog import api as catalog
 from node.features.content.resources.api import AllResourcesQuery, list_all_resources
 from node.features.external.client.bulk import POLICY_REFUSAL, BulkCopy, CopyFailure, CopyReport
 from node.features.external.client.copy import CopyError, ImageCopier
@@ -28,12 +29,12 @@ from node.features.external.imports import run
 from node.features.external.imports.harbor import changes, comparison, conversion, names, pulls, report
 from node.features.external.imports.harbor.admission import refusing_settings
 from node.features.external.imports.harbor.client import API_PATH, HarborApi, HarborImages, HarborRepository
-from node.features.external.imports.harbor.comparison import COPIED_STATES, MeridianRepository, State
+from node.features.external.imports.harbor.comparison import COPIED_STATES, State
 from node.features.external.imports.harbor.draft import Draft, Remark, owner_for
 from node.features.external.imports.harbor.settings import HarborExport, SettingsReader
+from node.features.external.imports.history import MeridianHistory
 from node.features.identity.access.sessions import PermissionQuery, check_permission
 from node.outbound import client_context, unguarded_client
-from node.schemas.resources import ResourceDocument
 from node.units import format_count
 
 STEPS = ("projects", "images", "rules")
@@ -53,16 +54,23 @@ class HarborOptions:
     renamed: dict[str, str]
     provider: str
     resources_file: Path | None
-    copy_deleted: bool
     yes: bool
 
 
-def existing_resources(client: ApiClient) -> list[ResourceDocument]:
-    """Return all of Meridian's resources. Raises ClickException if the user is no administrator."""
+class _ClusterVersion(msgspec.Struct):
+    cluster_version: int
+
+
+def new_draft(client: ApiClient, owner: str, *, overwrite: bool) -> Draft:
+    """Return an empty draft with Meridian's resources. Raises ClickException if the user is no administrator."""
     client.linearizable = True  # A stale list could lack the binding that makes a project public.
     if not client.call(check_permission, PermissionQuery(action="manage")).allowed:
         raise click.ClickException("an import from Harbor needs the permission manage. Log in as an administrator")
-    return list(client.items(list_all_resources, AllResourcesQuery()))
+
+    existing = list(client.items(list_all_resources, AllResourcesQuery()))
+    deleted = set() if overwrite else changes.deleted_resources(client, owner)
+    version = client.decode(client.request("GET", "cluster/version", (), None), _ClusterVersion)
+    return Draft(existing, owner, deleted, overwrite=overwrite, cluster_version=version.cluster_version)
 
 
 class Migration:
@@ -76,14 +84,14 @@ class Migration:
         self._copy = copy
         self._options = options
         self._steps = [options.step] if options.step else list(STEPS)
-        self._draft = Draft(existing_resources(client), owner_for(source.url))
+        self._draft = new_draft(client, owner_for(source.url), overwrite=copy.overwrite)
         self._report = report.HarborReport(steps=self._steps, dry_run=copy.dry_run)
         self._statuses: list[int] = []  # Of the failures. They decide the exit code.
 
         self._export = HarborExport()
         self._targets: dict[str, str] = {}  # Meridian's names of the projects that can be imported.
         self._harbor: dict[RepositoryName, HarborRepository] = {}
-        self._meridian = defaultdict[RepositoryName, MeridianRepository](MeridianRepository)
+        self._history = self._new_history()
         self._states: dict[RepositoryName, dict[Reference, State]] = {}  # By Harbor's names.
         self._changes: list[changes.Change] = []
 
@@ -110,10 +118,6 @@ class Migration:
     @asynccontextmanager
     async def _connect(self) -> AsyncIterator[tuple[HarborImages, ImageCopier]]:
         """Yield a client of Harbor, and a copier from there that moves only the tags that no client has set."""
-        earlier_copies = set[tuple[RepositoryName, Tag, Digest]]()
-        for name, repository in self._meridian.items():
-            earlier_copies.update((name, tag, repository.tags[tag]) for tag in repository.copied_tags)
-
         async with unguarded_client(client_context(self._source.ca_certificate)) as http:
             session = RegistrySession(http, self._source, REPLICATION_HEADERS)
             api = HarborApi(http, self._source)
@@ -126,8 +130,8 @@ class Migration:
                     target,
                     concurrency=self._copy.concurrency,
                     attempts=run.ATTEMPTS,
-                    keep_tags=True,
-                    earlier_copies=earlier_copies,
+                    keep_tags=not self._copy.overwrite,
+                    history=self._history,
                 )
                 yield source, copier
 
@@ -193,26 +197,39 @@ class Migration:
         project, _, path = repository.value.partition("/")
         return RepositoryName(f"{self._targets[project]}/{path}")
 
+    def _new_history(self) -> MeridianHistory:
+        # A project without Harbor's rules still has clients in Harbor, whose pulls retention has not seen.
+        with_rules = self._draft.projects_with(RETENTION_KIND)
+        return MeridianHistory(
+            self._client,
+            overwrite=self._copy.overwrite,
+            copy_deleted=self._copy.copy_deleted,
+            keep_existing_tags=self._copy.keep_existing_tags,
+            respects_retention=lambda repository: project_of(repository) in with_rules,
+        )
+
     def _compare(self) -> None:
         projects = [project for project in self._export.projects if project.name in self._targets]
         copied = {self._targets[project.name]: project.name for project in projects if not project.is_cache}
-        self._meridian = comparison.read_meridian(self._client, copied)
+        in_meridian = [
+            RepositoryName(repository.name)
+            for project in copied
+            for repository in self._client.items(catalog.list_repositories, catalog.RepositoryQuery(project=project))
+        ]
+        self._history = self._new_history()
+        self._history.read(in_meridian)
+        meridian = self._history.repositories
 
         repositories = dict(self._harbor)
         listed = {name for project in projects for name in project.repository_names}
-        for target in self._meridian:
+        for target in in_meridian:
             project, _, path = target.value.partition("/")
             name = f"{copied[project]}/{path}"
             if name not in listed and self._selects_repository(name):
                 repositories[RepositoryName(name)] = HarborRepository(())
 
-        if self._copy.keep_existing_tags:
-            for repository in self._meridian.values():
-                repository.copied_tags.clear()
-        if not self._options.copy_deleted:
-            comparison.add_deletions(self._client, self._meridian, self._draft.projects_with(RETENTION_KIND))
         self._states = {
-            name: comparison.compare_repository(repository, self._meridian[self._target_of(name)], self._copy.tags)
+            name: comparison.compare_repository(repository, meridian[self._target_of(name)], self._copy.tags)
             for name, repository in repositories.items()
         }
         self._report.comparison = comparison.summarize(copied.values(), self._states)
@@ -249,7 +266,7 @@ class Migration:
             tags = set[Tag]()
             for policy in policies.get(project_of(target.value), ()):
                 if globs.matches(policy.repositories, target.value):
-                    tags.update(comparison.displacing_tags(repository, self._meridian[target], policy))
+                    tags.update(comparison.displacing_tags(repository, self._history.repositories[target], policy))
             if tags:
                 arguments = " ".join(f"{target}:{tag}" for tag in sorted(tags))
                 reason = (
@@ -277,6 +294,7 @@ class Migration:
 
             if found.set_in_meridian:
                 text = f"clients have set them in Meridian, so they stay: {run.first_names(found.set_in_meridian)}"
+                text += ". Only --overwrite moves them"
                 decisions.add(Remark(found.project, "tags that differ", text))
             if found.deleted_in_meridian:
                 text = f"only --copy-deleted copies them again: {run.first_names(found.deleted_in_meridian)}"
@@ -336,7 +354,6 @@ class Migration:
 
             for name, states in self._states.items():
                 source.selected[name] = {reference for reference, state in states.items() if state in COPIED_STATES}
-            source.is_left_out = self._was_deleted
             bulk = BulkCopy(
                 copier,
                 prefix="",
@@ -351,9 +368,6 @@ class Migration:
             if not result.not_attempted:  # Teams have kept pushing, pulling and deleting during the copy.
                 await self._read_again(source, copier)
         return result
-
-    def _was_deleted(self, repository: RepositoryName, reference: Reference, digest: Digest) -> bool:
-        return self._meridian[self._target_of(repository)].has_deleted(reference, digest)
 
     async def _check_pulls(self, source: HarborImages, copier: ImageCopier) -> None:
         projects = [project for project in self._export.projects if project.name in self._targets]

@@ -219,11 +219,11 @@ async def test_a_list_that_is_cut_without_any_sign_is_not_verified(
 
     monkeypatch.setattr(ListReader, "_get", get_first_item)
     command += " --repository other"
-    output = await terminal.run(command)
+    output = await terminal.run(command, code=3)
     assert "unconfirmed:" in output
     assert "/v2/other/tags/list (1 item)" in output
     assert "verified" not in output
-    assert (await terminal.json(command))["unconfirmed_lists"] == {"/v2/other/tags/list": 1}
+    assert (await terminal.json(command, code=3))["unconfirmed_lists"] == {"/v2/other/tags/list": 1}
     assert "verified:" in await terminal.run(f"{command} --trust-lists")
 
 

@@ -60,7 +60,7 @@ async def test_a_project_with_the_owner_of_the_import_is_merged_and_opens_no_ima
     await Repo(terminal.node.admin, "team/app").image("ours")
 
     assert differences(await step(terminal, harbor, "projects images")) == {"only_in_meridian": ["team/app:ours"]}
-    assert (await imported(terminal, harbor))["Project/team"].keys() == {"description", "origin"}
+    assert (await imported(terminal, harbor))["Project/team"].keys() == {"description", "origin", "imported_members"}
 
 
 async def test_two_projects_cannot_get_one_name_or_a_reserved_one(terminal: Terminal, harbor: FakeHarbor) -> None:

@@ -191,8 +191,9 @@ async def test_access_despite_names_that_meridian_already_uses(tmp_path: Path, s
     rng = Random(seed)
     async with secured_node(tmp_path) as secured:
         node = secured.admin
+        imported = {"origin": f"{OWNER}/{PROJECTS.index('team')}", "imported_members": {}}
         await node.apply(
-            document("Project", "team", {"origin": f"{OWNER}/{PROJECTS.index('team')}"}, owner=OWNER),
+            document("Project", "team", imported, owner=OWNER),
             document("User", "taken"),
             document("Robot", "ci"),
             document("Robot", "ci", project="team"),

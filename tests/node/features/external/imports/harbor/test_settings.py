@@ -342,9 +342,11 @@ async def test_only_an_administrator_can_import(terminal: Terminal, harbor: Fake
 def test_existing_access_is_read_linearizably(server: ScriptedServer) -> None:
     server.add({"principal": "user:admin", "allowed": True, "reason": ""})
     server.add({"items": [], "next": None})
+    server.add({"items": [], "next": None, "cursor": "0"})
+    server.add({"cluster_version": 17})
     with closing(ApiClient(f"http://{server.address}")) as api:
-        assert migration.existing_resources(api) == []
-    assert [request.headers["meridian-consistency"] for request in server.requests] == ["linearizable"] * 2
+        assert migration.new_draft(api, "harbor", overwrite=False).foreign == []
+    assert [request.headers["meridian-consistency"] for request in server.requests] == ["linearizable"] * 4
 
 
 async def test_wrong_options_and_logins(terminal: Terminal, harbor: FakeHarbor) -> None:

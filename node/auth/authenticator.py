@@ -7,7 +7,7 @@ in every region. A header is verified again only if its account, the providers o
 from __future__ import annotations
 
 import base64
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from hashlib import sha256
 from typing import NamedTuple
@@ -21,6 +21,7 @@ from node.auth import tokens
 from node.auth.credentials import KEY_FORMAT
 from node.auth.login import IssuedTokens, Logins
 from node.auth.principal import Login, Principal, TokenScope
+from node.auth.stale_access import PublicOnlyPrincipal
 from node.auth.state import AccessState, StateCache
 from node.auth.throttle import Rate, Throttle
 from node.config.addresses import client_key
@@ -54,16 +55,24 @@ class _Verified(NamedTuple):
 
 
 class RbacAuthenticator:
-    """The implementation of `node.access.Authenticator`."""
+    """The implementation of `node.access.Authenticator`. For `refuses_people`, see `node.auth.stale_access`."""
 
     def __init__(
-        self, views: StateReader, consistency: Consistency, cache: StateCache, logins: Logins, throttle: Throttle
+        self,
+        views: StateReader,
+        consistency: Consistency,
+        cache: StateCache,
+        logins: Logins,
+        throttle: Throttle,
+        *,
+        refuses_people: Callable[[], bool],
     ) -> None:
         self.logins = logins
         self._views = views
         self._consistency = consistency
         self._cache = cache
         self._throttle = throttle
+        self._refuses_people = refuses_people
         self._local: tuple[object, CachedLookup[AccessState]] | None = None
         self._anonymous: Principal | None = None
         self._headers: dict[bytes, _Verified] = {}  # By their SHA-256, so that no secret stays in memory.
@@ -114,6 +123,8 @@ class RbacAuthenticator:
             raise
         if not is_repeat:
             self.count(principal, address)
+        if principal.account and principal.account.is_user and self._refuses_people():
+            return PublicOnlyPrincipal(principal.state, principal.login, principal.scope)
         return principal
 
     def try_authenticate(self, header: bytes | None, address: str) -> Caller | None:

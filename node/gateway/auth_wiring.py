@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from contextlib import AsyncExitStack
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 from node.api.oci.context import TokenEndpoint
 from node.api.oci.token import TokenIssuer
 from node.auth.authenticator import RbacAuthenticator
 from node.auth.login import Logins
+from node.auth.stale_access import refuses_people
 from node.auth.throttle import Throttle
 from node.management.services import Services
 from node.metadata.consistency import Consistency
@@ -38,6 +40,13 @@ def with_authentication(
     )
     stack.push_async_callback(logins.external.close)
 
-    authenticator = RbacAuthenticator(services.state, consistency, services.access, logins, throttle)
+    authenticator = RbacAuthenticator(
+        services.state,
+        consistency,
+        services.access,
+        logins,
+        throttle,
+        refuses_people=partial(refuses_people, services.members, services.config.node.name),
+    )
     token_endpoint = TokenIssuer(authenticator, services.registry)
     return replace(services, authenticator=authenticator, logins=logins), token_endpoint

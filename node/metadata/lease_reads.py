@@ -118,6 +118,12 @@ def is_stale_request() -> bool:
     return options is not None and any(trace.mode is ReadMode.STALE for trace in options.traces)
 
 
+def stale_age_seconds() -> float:
+    """Return the maximum age of the data that the current request has read, which is 0 unless a read was stale."""
+    options = read_options.get()
+    return max((trace.age_seconds for trace in options.traces), default=0.0) if options else 0.0
+
+
 @dataclass(frozen=True, slots=True)
 class _WaitLimit:
     """The limits on a read's wait: a deadline, and a maximum number of seconds without leader contact."""

@@ -78,6 +78,8 @@ async def check_pull(services: Services, query: PullCheckQuery) -> PullCheck:
         content.blobs.clear()
 
     request = _member_request(services, subject.caller, content, query.address)
+    if _is_private_for_person(subject.caller, repository):
+        request = msgspec.structs.replace(request, is_private_for_person=True)
     answer = await check_region(services, members, request)
 
     not_checked = [*subject.not_checked, *sorted(content.not_checked)]
@@ -120,6 +122,12 @@ def _may_see(caller: Caller, repository: RepositoryName) -> bool:
     """An auditor sees the tags, verdicts and locations of the repositories that it may list in other operations too."""
     is_auditor = caller.allows(Action.INSPECT) and caller.allows(Action.LIST, repository.value)
     return is_auditor or caller.allows(Action.PULL, repository.value)
+
+
+def _is_private_for_person(subject: Caller, repository: RepositoryName) -> bool:
+    if not (isinstance(subject, Principal) and subject.account and subject.account.is_user):
+        return False
+    return not subject.state.is_public(Action.PULL, repository.value)
 
 
 def _member_request(services: Services, subject: Caller, content: PulledContent, address: str) -> MemberCheckRequest:

@@ -17,6 +17,7 @@ from consensus.state.read.resources import list_resources
 from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.access import InvalidCredentials, RateLimited
+from node.auth import stale_access
 from node.auth.principal import Login, Principal
 from node.auth.state import AccessState
 from node.cluster.calls import peer_call
@@ -40,11 +41,13 @@ class MemberCheckRequest(Schema, frozen=True):
         blobs: The sizes in bytes by digest.
         login: The principal and the id of its credential, or None to skip the rate limits.
         address: The client's IP address, or "" if it is unknown.
+        is_private_for_person: Whether a person pulls from a repository that is not public.
     """
 
     blobs: Annotated[dict[DigestText, int], Meta(max_length=MAX_DIGESTS)]
     login: tuple[str, str] | None
     address: str
+    is_private_for_person: bool = False
 
 
 class MemberPullCheck(Schema, frozen=True):
@@ -110,6 +113,8 @@ async def _check_here(services: Services, request: MemberCheckRequest) -> Member
         state = await services.read(services.access.load)
     except StateUnconfirmed as error:
         return MemberPullCheck(member.member, member.region, [PullStep("region", "refused", str(error))])
+    if request.is_private_for_person and stale_access.refuses_people(services.members, member.member):
+        return MemberPullCheck(member.member, member.region, [PullStep("region", "refused", stale_access.REFUSAL)])
 
     steps = [await _serving_step(services)]
     if request.login:

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import partial
@@ -44,6 +44,9 @@ _NOT_APPLIED = {ResultReason.PROPOSER_UNKNOWN, ResultReason.ALREADY_ACKNOWLEDGED
 
 current_actor: ContextVar[Actor] = ContextVar("current_actor", default=SYSTEM)
 """The actor that is recorded for the commands of the current request or controller."""
+
+before_proposal: ContextVar[Callable[[Command], None] | None] = ContextVar("before_proposal", default=None)
+"""The function that sees each command of the current request before it is proposed."""
 
 
 @contextmanager
@@ -108,6 +111,8 @@ class Proposer:
             LogUnavailable: no result was received before the deadline.
             LogPartitioned: there is no quorum. This is raised immediately.
         """
+        if observe := before_proposal.get():
+            observe(command)
         with tracing.child_span(f"commit {type(command).__name__}", tracing.traceparent()):
             actor = current_actor.get()
             if isinstance(command, WriteResources) and command.changes_access:

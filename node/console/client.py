@@ -14,6 +14,7 @@ from consensus.model.names import RepositoryName
 from node.access import LoginTooOld
 from node.management.operation import PREFIX, Operation, Q, R
 from node.schemas.api import ErrorDetail, ErrorResponse
+from node.schemas.revocations import UNCONFIRMED_HEADER, parse_unconfirmed
 
 # The browser's headers that identify the client. With them, the API treats the request as if the browser had sent it.
 _PASSED_HEADERS = (b"host", b"origin", b"forwarded", b"x-forwarded-", b"x-real-ip", b"user-agent")
@@ -44,11 +45,13 @@ class ConsoleClient:
     Attributes:
         authorization: The Authorization header that is sent, or "".
         stale_seconds: The greatest age of a response that a region without a quorum has marked as stale, or None.
+        unconfirmed_members: The members that have not confirmed a revocation by this client.
     """
 
     def __init__(self, app: ASGIApp, scope: Scope, request_id: str) -> None:
         self.authorization = ""
         self.stale_seconds: int | None = None
+        self.unconfirmed_members = set[str]()
         self._app = app
         self._scope = scope
         self._headers = [(name, value) for name, value in scope["headers"] if name.startswith(_PASSED_HEADERS)]
@@ -109,7 +112,9 @@ class ConsoleClient:
         start, *body_parts = sent
         content = b"".join(part.get("body", b"") for part in body_parts)
 
-        if age := dict(start["headers"]).get(b"meridian-stale"):
+        received = dict(start["headers"])
+        self.unconfirmed_members |= parse_unconfirmed(received.get(UNCONFIRMED_HEADER.encode(), b"").decode())
+        if age := received.get(b"meridian-stale"):
             self.stale_seconds = max(int(age), self.stale_seconds or 0)
         if start["status"] >= 400:
             errors = msgspec.json.decode(content, type=ErrorResponse).errors

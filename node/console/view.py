@@ -23,6 +23,7 @@ from node.console.wording import field_error
 from node.schemas.api import ErrorDetail
 from node.schemas.identity import CallerIdentity
 from node.schemas.impact import Impact
+from node.schemas.revocations import describe_unconfirmed, parse_unconfirmed
 
 PREFIX = "/ui"
 FIRST_RENDER_SECONDS = 0.1
@@ -121,7 +122,14 @@ class View:
         """Send the browser to a path below /ui, where it shows the message once."""
         if message:
             self.session.set("message", message[:600], 60)
+        if self.api.unconfirmed_members:
+            self.session.set("unconfirmed", ",".join(self.api.unconfirmed_members), 60)
         return RedirectResponse(PREFIX + path, 303)
+
+    def take_revocation_warning(self) -> str:
+        """Return the warning about a revocation by this request or by the one that redirected here, or ""."""
+        members = self.api.unconfirmed_members | parse_unconfirmed(self.session.take("unconfirmed"))
+        return describe_unconfirmed(members) if members else ""
 
     def confirm(
         self, question: str, button: str, back: str, consequences: Sequence[str], impact: Impact | None = None

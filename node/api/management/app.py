@@ -39,6 +39,7 @@ from node.access import (
     Unauthenticated,
 )
 from node.api.management.openapi import EVENT_STREAM, JSON, openapi_document
+from node.api.management.revocations import Revocations
 from node.api.management.slots import Pool, RequestSlots
 from node.api.oci.access import challenge
 from node.api.oci.consistency import check_consistency, consistency_headers, parse_read_options
@@ -68,6 +69,7 @@ from node.registry.checks import REFUSALS, is_recorded
 from node.resources.kinds import schema_of
 from node.resources.validation import explain
 from node.schemas.api import ErrorDetail, ErrorResponse
+from node.schemas.revocations import UNCONFIRMED_HEADER
 from node.telemetry import logs
 from node.telemetry.audit import AuditType
 from replication.stores import StoreError
@@ -211,10 +213,17 @@ class ManagementApp:
 
         if operation.stream and is_stream:
             return StreamingResponse(await operation.stream(services, parsed), media_type=EVENT_STREAM)
-        result = await operation.handler(services, parsed)
+        revocations = Revocations(services)
+        with revocations.detecting():
+            result = await operation.handler(services, parsed)
         if operation.method != "GET" and not is_public:
             self._audit(AuditType.API_CALLED, record, "dry run" if getattr(parsed, "dry_run", False) else "done")
-        return Response(msgspec.json.encode(result), operation.status, media_type=JSON)
+
+        # The removal of a member replaces keys too, but must not depend on the members that are down.
+        reports_members = services.logins is not None and not operation.path.startswith(f"{PREFIX}/cluster/")
+        unconfirmed = await revocations.unconfirmed_members() if reports_members else []
+        headers = {UNCONFIRMED_HEADER: ", ".join(unconfirmed)} if unconfirmed else None
+        return Response(msgspec.json.encode(result), operation.status, headers, JSON)
 
     async def _authorize(self, operation: Operation[Any, Any], record: http.Request, repository: str | None) -> None:
         """Set the request's caller and check its permission. Being anonymous is enough only for a public operation."""

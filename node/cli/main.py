@@ -1,7 +1,7 @@
 """The root `meridian` command and the entry point of the CLI.
 
 The exit code is 0 on success, 1 on failure (with a one-line reason on standard error), 2 for wrong usage or an invalid
-configuration, and 3 if the node or region is not ready or is overloaded.
+configuration, and 3 if the node or region is not ready or is overloaded, or if a result is unconfirmed.
 
 This module imports only the declarations of the commands, so that `meridian --help` is fast.
 """
@@ -19,6 +19,7 @@ import click
 from consensus.errors import ConsensusError
 from node.cli.server_extra import NEEDS_EXTRA, is_extra_installed
 from node.cli.tree import CommandGroup
+from node.client.revocations import require_confirmed
 from node.config.loader import ConfigError
 
 EXIT_FAILED = 1
@@ -44,6 +45,7 @@ def _load_kinds() -> object:
 @click.group(
     "meridian",
     cls=CommandGroup,
+    result_callback=require_confirmed,
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100, "obj": _load_kinds},
 )
 @click.option(

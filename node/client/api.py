@@ -22,8 +22,10 @@ from node import network
 from node.access import Action, LoginTooOld
 from node.client.logins import SavedLogin, edit_logins, require_encryption, server_url
 from node.client.output import warn
+from node.client.revocations import remember_unconfirmed
 from node.config.schema import Config
 from node.schemas.api import MAX_PAGE_SIZE, ErrorDetail, ErrorResponse, Page
+from node.schemas.revocations import UNCONFIRMED_HEADER
 
 if TYPE_CHECKING:
     import httpx
@@ -373,6 +375,7 @@ class ApiClient:
 
         self._is_stale = age is not None
         if response.is_success:
+            remember_unconfirmed(response.headers.get(UNCONFIRMED_HEADER, ""))
             return
 
         problems = self._problems_in(response)

@@ -28,7 +28,7 @@ from chaos.network.control import LinkShape
 from consensus.raft.identity import Fingerprint
 from consensus.state.read.view import StateReader
 from node.auth.signing_keys import SigningKey, read_keys
-from tests.support.cli import succeeds
+from tests.support.cli import meridian, succeeds
 from tests.support.consensus.etcd import ENGINE
 from tests.support.nodes import running_cluster, running_node, wait_until_ready
 from tests.support.oci_client import push_image, retry_on_503
@@ -292,10 +292,13 @@ def test_partitioned_region_issues_tokens_and_serves_pulls(cluster: ProcessClust
             refused = [pull(ap, each, path=path) for each in (token, {}) for path in ("manifests/v1", LAYER)]
             assert [each.status_code for each in (*refused, request_token(ap, credentials))] == [503] * 5
             assert pull(ap, {}, PUBLIC, LAYER).status_code == 200
-        call(cluster["eu"], "DELETE", "/resources/Robot/remote")
+        deletion = meridian("delete", "Robot", "remote", cwd=cluster["eu"].directory)
+        assert (deletion.returncode, "but ap has not confirmed it" in deletion.stderr) == (3, True), deletion
     finally:
         cluster.relay.heal()
     assert status_at(node, issued_there) == 401
+    create_robot(cluster["eu"], "confirmed", "reader")
+    succeeds(cluster["eu"].directory, "delete", "Robot", "confirmed")
 
 
 def stored_signing_keys(node: NodeProcess) -> dict[str, SigningKey]:

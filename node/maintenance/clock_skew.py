@@ -30,10 +30,16 @@ class ClockSkewCheck:
 
     `others` returns the names of the other members whose clocks count. `peers` may be None if there are none. Each
     clock is represented by the Unix time in milliseconds at which this machine booted according to that clock, because
-    this value is constant.
+    this value is constant. `is_plausible` is a further check for a node without other members.
     """
 
-    def __init__(self, peers: PeerRequester | None, others: Callable[[], Collection[str]]) -> None:
+    def __init__(
+        self,
+        peers: PeerRequester | None,
+        others: Callable[[], Collection[str]],
+        is_plausible: Callable[[], bool] = lambda: True,
+    ) -> None:
+        self._is_plausible = is_plausible
         self._peers = peers
         self._others = others
         self._jumps = clock.ClockJumps()
@@ -44,7 +50,7 @@ class ClockSkewCheck:
         A node without other members distrusts its clock after a jump, for an hour or until the jump is undone.
         """
         if not self._others():
-            return abs(self._jumps.unsettled_seconds()) <= MAX_SKEW_SECONDS
+            return abs(self._jumps.unsettled_seconds()) <= MAX_SKEW_SECONDS and self._is_plausible()
         clocks = await self._read_clocks()
         return self._is_confirmed(clock.booted_ms(), clocks, 1000 * MAX_SKEW_SECONDS)
 

@@ -18,6 +18,8 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from consensus.errors import StateRejected
+from consensus.system import sqlite
 from consensus.system.locks import locked_directory
 from consensus.system.tasks import task_group
 from node import network
@@ -33,6 +35,7 @@ from node.maintenance.bucket_cleanup import clean_up_bucket
 from node.maintenance.certificate_expiry import report_certificate_expiry
 from node.maintenance.clock_skew import ClockSkewCheck
 from node.maintenance.state_integrity import check_state_periodically
+from node.maintenance.time_gaps import TimeGapCheck
 from node.maintenance.upload_purge import run_upload_purge
 from node.management.controllers import Controller, ControllerContext, create_context, run_controllers
 from node.metadata.background_reads import background_reader
@@ -84,11 +87,12 @@ async def serve(launch: ProcessSpec) -> None:
         blobs = await open_store(config, identity, stack, launch.open_fault_file())
         others = open_member_view(config, stack)
         peers = _open_peer_client(config, others, stack)
-        clocks = ClockSkewCheck(peers, others.without_edges)
         cluster = ClusterClient(_open_this_member(launch, blobs, stack), others, peers)
+        gaps = TimeGapCheck(config.data, _read_log_time_ms(cluster.this_member))
+        clocks = ClockSkewCheck(peers, others.without_edges, gaps.is_trusted)
         context = await _open_context(launch, blobs, cluster, clocks, stack)
 
-        controllers = [*_node_controllers(launch, clocks), *CONTROLLERS]
+        controllers = [*_node_controllers(launch, clocks, gaps), *CONTROLLERS]
         launch.report_ready()
         await unless_stopped(_run_controllers(controllers, context), stopping)
     log.info("maintenance_stopped")
@@ -105,6 +109,14 @@ def empty_scratch(scratch: Path) -> None:
                         shutil.rmtree(path, ignore_errors=True)
                 else:
                     path.unlink()
+
+
+def _read_log_time_ms(member: ThisMember) -> int:
+    """Return the time of the log, which a wrong clock advances only slowly, or 0 if the state cannot be read."""
+    try:
+        return member.read_blocking(lambda txn: txn.log_time_ms)
+    except (StateRejected, sqlite.Error, OSError):
+        return 0
 
 
 def _open_peer_client(config: Config, others: MemberView, stack: AsyncExitStack) -> PeerClient | None:
@@ -160,7 +172,7 @@ async def _open_context(
     )
 
 
-def _node_controllers(launch: ProcessSpec, clocks: ClockSkewCheck) -> list[Controller]:
+def _node_controllers(launch: ProcessSpec, clocks: ClockSkewCheck, gaps: TimeGapCheck) -> list[Controller]:
     """Return the controllers that belong to no feature."""
     config = launch.config
     is_member = bool(config.cluster.members)
@@ -169,6 +181,7 @@ def _node_controllers(launch: ProcessSpec, clocks: ClockSkewCheck) -> list[Contr
         always("upload-purge", lambda context: run_upload_purge(context.uploads, config)),
         always("state-integrity", lambda _: check_state_periodically(config.data / "state", is_member=is_member)),
         always("certificate-expiry", lambda _: report_certificate_expiry(config.listen)),
+        always("trusted-time", lambda _: gaps.keep_saving()),
         always("jobs-check", lambda _: _report_jobs(launch)),
     ]
     if is_member:

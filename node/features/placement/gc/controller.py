@@ -26,7 +26,7 @@ from node.metadata.background_reads import throttle
 MAX_ROUND_SECONDS = 3600.0  # The longest pause between two rounds.
 PAGE_SIZE = 1000
 DIGESTS_PER_COMMAND = 100  # Applying more digests at once would delay pushes.
-UNCONFIRMED_CLOCK = "this node's clock is not confirmed by a majority of members, or has just jumped"
+UNCONFIRMED_CLOCK = "this node's clock is not confirmed by a majority of members, or has recently jumped"
 
 log = logging.getLogger(__name__)
 

@@ -19,7 +19,6 @@ import click
 from consensus.errors import ConsensusError
 from node.cli.server_extra import NEEDS_EXTRA, is_extra_installed
 from node.cli.tree import CommandGroup
-from node.client.revocations import require_confirmed
 from node.config.loader import ConfigError
 
 EXIT_FAILED = 1
@@ -42,10 +41,17 @@ def _load_kinds() -> object:
     return KIND_CATALOG
 
 
+def _require_confirmed(_result: object) -> None:
+    """Run after every command that has succeeded."""
+    from node.client.revocations import require_confirmed
+
+    require_confirmed()
+
+
 @click.group(
     "meridian",
     cls=CommandGroup,
-    result_callback=require_confirmed,
+    result_callback=_require_confirmed,
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100, "obj": _load_kinds},
 )
 @click.option(

@@ -18,7 +18,7 @@ def remember_unconfirmed(header: str) -> None:
         context.meta.setdefault(__name__, set()).update(parse_unconfirmed(header))
 
 
-def require_confirmed(_result: object) -> None:
+def require_confirmed() -> None:
     """Raise ClickException if any response to the command that has just run has named unconfirmed members."""
     if members := click.get_current_context().meta.get(__name__):
         raise _Unconfirmed(describe_unconfirmed(members))

@@ -399,15 +399,6 @@ class ClusterConfig(ConfigSection, frozen=True):
             "has fewer than three. A node that replaces a member takes over that member's role."
         ),
     ] = "auto"
-    create_wait_seconds: Annotated[
-        float,
-        Meta(ge=0, le=600),
-        Meta(
-            description="The time, in seconds, for which a node listens on its cluster ports before it creates a "
-            "cluster. It refuses if a member of an existing cluster connects. Use 0 only where the cluster is known "
-            "to be new, as in tests."
-        ),
-    ] = 10.0
     congestion_control: Annotated[
         str,
         Meta(pattern=r"^[a-z0-9_-]{0,15}\Z"),
@@ -445,6 +436,15 @@ class SupervisorConfig(ConfigSection, frozen=True):
             "limit replaying the log, installing a snapshot or waiting for a quorum."
         ),
     ] = 180.0
+    create_wait_seconds: Annotated[
+        float,
+        Meta(ge=0, le=600),
+        Meta(
+            description="The time, in seconds, for which a node listens on its cluster ports before it creates a "
+            "cluster. It refuses if a member of an existing cluster connects. Use 0 only where the cluster is known "
+            "to be new, as in tests."
+        ),
+    ] = 10.0
     restart_backoff_min_seconds: Annotated[
         Seconds, Meta(description="The initial delay, in seconds, before a process that has died is restarted.")
     ] = 0.1

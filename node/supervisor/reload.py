@@ -118,6 +118,7 @@ RESTARTS: Mapping[str, Mapping[str, frozenset[str]]] = {
     "supervisor": {
         "drain_seconds": NO_EXTRA,
         "start_timeout_seconds": NO_EXTRA,
+        "create_wait_seconds": NODE,
         "restart_backoff_min_seconds": NO_EXTRA,
         "restart_backoff_max_seconds": NO_EXTRA,
     },

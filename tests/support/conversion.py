@@ -60,7 +60,7 @@ def convert_cluster(founder, *others):
     nodes = (founder, *others)
     for node in nodes:
         run(node, "admin", "convert", "--yes")
-        node.environment["MERIDIAN_CLUSTER_CREATE_WAIT_SECONDS"] = "0"
+        node.environment["MERIDIAN_SUPERVISOR_CREATE_WAIT_SECONDS"] = "0"
         node.start()
     for node in nodes:
         node.wait_for("node_waiting")

@@ -18,7 +18,7 @@ CREATE = ("cluster", "create", "--no-start")
 def configure(directory: Path, keys: str = "") -> Path:
     raft, peer_api = free_addresses(2)
     path = directory / "meridian.toml"
-    cluster = f'[cluster]\naddress = "127.0.0.1"\ncreate_wait_seconds = 0\n{keys}'
+    cluster = f'[supervisor]\ncreate_wait_seconds = 0\n[cluster]\naddress = "127.0.0.1"\n{keys}'
     path.write_text(f'[listen]\nraft = "{raft}"\npeer_api = "{peer_api}"\n{cluster}')
     return path
 

@@ -33,7 +33,7 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeProcess]:
     certificate = Certificate(directory / "tls.crt", directory / "tls.key")
     make_certificate(certificate.path, certificate.key, also=[TLS_HOST])
     first = NodeProcess(directory, {"node.gateways": 1, **certificate.node_settings, **member_settings("eu")})
-    first.configure({"cluster.create_wait_seconds": 0})
+    first.configure({"supervisor.create_wait_seconds": 0})
     assert "meridian user create" in succeeds(directory, "cluster", "create", "--no-start")
     try:
         first.start_and_wait()

@@ -50,7 +50,7 @@ def machine(tmp_path: Path) -> Iterator[Machines]:
             raft, peer_api = free_addresses(2)
             settings = {"node.gateways": 1, "node.name": f"{region}-1", "node.region": region}
             settings |= {"listen.raft": raft, "listen.peer_api": peer_api, "cluster.address": "127.0.0.1"}
-            settings |= {"cluster.create_wait_seconds": 0}
+            settings |= {"supervisor.create_wait_seconds": 0}
             node = NodeProcess(tmp_path / name, settings, prefix=KILL_ON_PARENT_EXIT)
             stack.callback(node.kill)
             return node
@@ -262,7 +262,7 @@ def test_wiped_first_host_creates_no_second_cluster(machine: Machines) -> None:
 
     eu.kill()
     eu.wipe()
-    eu.configure({"cluster.create_wait_seconds": 10})
+    eu.configure({"supervisor.create_wait_seconds": 10})
     assert "belongs to the member eu-1 of cluster" in fails(eu.directory, 1, "cluster", "create", "--no-start")
 
 

@@ -27,7 +27,7 @@ def cluster(tmp_path: Path) -> Iterator[ProcessCluster]:
     token_file = tmp_path / "token"
     token_file.write_text(entropy.token_bytes(16).hex() + "\n")
     settings = {**TEST_SETTINGS, "node.gateways": 1, "cluster.token_file": str(token_file)}
-    settings |= {"cluster.create_wait_seconds": 0}
+    settings |= {"supervisor.create_wait_seconds": 0}
     with ExitStack() as stack:
         members = stack.enter_context(
             loopback_cluster(tmp_path, settings=settings, relayed=(), prefix=KILL_ON_PARENT_EXIT)

@@ -55,7 +55,7 @@ def test_offline_command_refuses_an_old_data_directory(tmp_path: Path) -> None:
         write_old_data(node.data_dir, data_format=1)
         before = directory_contents(node.data_dir)
 
-        variables = {"MERIDIAN_CLUSTER_ADDRESS": "127.0.0.1", "MERIDIAN_CLUSTER_CREATE_WAIT_SECONDS": "0"}
+        variables = {"MERIDIAN_CLUSTER_ADDRESS": "127.0.0.1", "MERIDIAN_SUPERVISOR_CREATE_WAIT_SECONDS": "0"}
         error = fails(node.directory, 1, "cluster", "create", **variables)
 
         assert ADVICE in error

@@ -109,7 +109,7 @@ def test_create_refuses_the_bucket_of_another_cluster(bucket: BucketStores, tmp_
     with started_cluster(tmp_path, {"eu": node_settings(bucket.config)}) as cluster:
         node = cluster["eu"]
         node.wipe()
-        node.configure({"cluster.create_wait_seconds": 0})
+        node.configure({"supervisor.create_wait_seconds": 0})
         assert "holds the blobs of cluster" in fails(node.directory, 1, "cluster", "create")
         assert not (node.data_dir / "identity").exists()
 

@@ -111,9 +111,9 @@ class NewNode:
             self._quiet_since = clock.monotonic()
 
     async def _require_no_cluster(self) -> None:
-        """Wait until no member has connected for `cluster.create_wait_seconds`. Raise EnrollmentFailed if one does."""
+        """Wait until no member has connected for `supervisor.create_wait_seconds`. Raise EnrollmentFailed if one does."""
         quiet_since = self._quiet_since
-        deadline = quiet_since + self._config.cluster.create_wait_seconds
+        deadline = quiet_since + self._config.supervisor.create_wait_seconds
         while clock.monotonic() < deadline:
             await asyncio.sleep(CHECK_SECONDS)
             if self._quiet_since != quiet_since:

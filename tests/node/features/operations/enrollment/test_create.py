@@ -13,7 +13,7 @@ from chaos.harness.ports import free_addresses
 from consensus.transport.handshake import dns_name
 from node.config.addresses import split_address
 from node.config.contacts import with_contacts
-from node.config.schema import ClusterConfig, Config, ListenConfig, NodeConfig, S3Config
+from node.config.schema import ClusterConfig, Config, ListenConfig, NodeConfig, S3Config, SupervisorConfig
 from node.features.operations.enrollment import new_node
 from node.features.operations.enrollment.data_directory import has_created_with
 from node.features.operations.enrollment.new_node import NewNode
@@ -29,7 +29,8 @@ def node_config(directory: Path, *, bucket: str = "", wait_seconds: float = 10.0
     return Config(
         node=NodeConfig(name="eu-1", region="eu", data_dir=str(directory)),
         listen=ListenConfig(raft=raft, peer_api=peer_api),
-        cluster=ClusterConfig(address=f"{raft}/{peer_api.rpartition(':')[2]}", create_wait_seconds=wait_seconds),
+        cluster=ClusterConfig(address=f"{raft}/{peer_api.rpartition(':')[2]}"),
+        supervisor=SupervisorConfig(create_wait_seconds=wait_seconds),
         s3=S3Config(bucket=bucket),
     )
 

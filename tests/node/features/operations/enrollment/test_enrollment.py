@@ -28,7 +28,15 @@ from node.access import SystemCaller
 from node.auth.join_tokens import TOKEN_KIND
 from node.config.addresses import split_address
 from node.config.contacts import with_contacts
-from node.config.schema import AuthConfig, ClusterConfig, Config, LimitsConfig, ListenConfig, NodeConfig
+from node.config.schema import (
+    AuthConfig,
+    ClusterConfig,
+    Config,
+    LimitsConfig,
+    ListenConfig,
+    NodeConfig,
+    SupervisorConfig,
+)
 from node.errors import Conflict, InvalidRequest, ManagementError
 from node.features.identity.access.offboarding import UserDeletion, delete_user
 from node.features.operations.enrollment import join, tokens
@@ -116,9 +124,8 @@ def node_config(directory: Path, *join_addresses: str) -> Config:
         node=NodeConfig(name="us-1", region="us", data_dir=str(directory)),
         listen=ListenConfig(raft=raft, peer_api=peer_api),
         auth=AuthConfig(mode="none"),
-        cluster=ClusterConfig(
-            address=f"{raft}/{peer_api.rpartition(':')[2]}", join=join_addresses, create_wait_seconds=0
-        ),
+        cluster=ClusterConfig(address=f"{raft}/{peer_api.rpartition(':')[2]}", join=join_addresses),
+        supervisor=SupervisorConfig(create_wait_seconds=0),
     )
 
 

@@ -111,7 +111,7 @@ class NewNode:
             self._quiet_since = clock.monotonic()
 
     async def _require_no_cluster(self) -> None:
-        """Wait until no member has connected for `supervisor.create_wait_seconds`. Raise EnrollmentFailed if one does."""
+        """Wait until no member has connected for `create_wait_seconds`. Raise EnrollmentFailed if one does."""
         quiet_since = self._quiet_since
         deadline = quiet_since + self._config.supervisor.create_wait_seconds
         while clock.monotonic() < deadline:

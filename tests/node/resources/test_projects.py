@@ -33,8 +33,9 @@ async def node(data_dir: Path) -> AsyncIterator[SecuredNode]:
 
 @pytest.fixture
 async def lead(node: SecuredNode) -> Credentials:
+    credentials = await node.user("lead")
     await node.admin.apply(member("pay", "lead", "user:lead", "maintainer", owner="manual"))
-    return await node.user("lead")
+    return credentials
 
 
 async def rules(node: SecuredNode, **query: Any) -> list[tuple[str, str]]:
@@ -113,7 +114,7 @@ async def test_revocation_is_not_delayed_by_other_changes(
         attempts.append(command)
         with monkeypatch.context() as patch:
             patch.setattr(proposer, "propose", propose)
-            await node.admin.apply(member("pay", f"noise-{len(attempts)}", "user:noise", "reader"))
+            await node.admin.apply(member("pay", f"noise-{len(attempts)}", "user:corp/noise", "reader"))
         return await propose(command)
 
     monkeypatch.setattr(proposer, "propose", propose_after_another_change)
@@ -137,7 +138,7 @@ async def test_pipeline_of_administrators_is_not_delayed_by_a_project(
         with monkeypatch.context() as patch:
             patch.setattr(proposer, "propose", propose)
             name = f"noise-{len(attempts)}"
-            await node.admin.apply(member("pay", name, "user:noise", "reader"), rule(name, project="pay"))
+            await node.admin.apply(member("pay", name, "user:corp/noise", "reader"), rule(name, project="pay"))
         return await propose(command)
 
     monkeypatch.setattr(proposer, "propose", propose_after_another_change)

@@ -16,11 +16,16 @@ LAYER_BYTES = 200_000_000
 LINK_BYTES_PER_SECOND = 10_000_000 / 8
 
 
+def connect_over_slow_link(cluster):
+    """The relay hides the distance from the kernel, so a member that was once near would count as near for minutes."""
+    use_default_copies(cluster)
+    cluster.throttle(LINK_BYTES_PER_SECOND, delay_seconds=0.04)
+
+
 @pytest.mark.parametrize("client", ["docker", "containerd"])
 def test_push_is_paced_and_has_its_second_copy_when_it_returns(anonymous, dockerd, tmp_path, client):
-    with running_cluster(tmp_path, "eu-1", "us-1", gateways=2, prepare=use_default_copies) as cluster:
+    with running_cluster(tmp_path, "eu-1", "us-1", gateways=2, prepare=connect_over_slow_link) as cluster:
         eu, us = cluster["eu-1"], cluster["us-1"]
-        cluster.throttle(LINK_BYTES_PER_SECOND, delay_seconds=0.04)
         image = f"{eu.address}/team/model:v1"
         (anonymous.home / "weights").write_bytes(os.urandom(LAYER_BYTES))
         anonymous.run("tar", "--create", "--file=layer.tar", "weights")

@@ -46,6 +46,7 @@ from tests.support.terminal import terminal as terminal
 PASSWORD = "violet anchor moves twelve"
 COMMENT = "# Autorité de certification\n"
 EXAMPLES = yaml.load(EXAMPLES_FILE.read_bytes(), yaml.CSafeLoader)
+PASSPHRASE_COMMANDS = ("backup create", "backup list", "backup verify", "backup restore", "admin clean-backups")
 KINDS_BY_NAME = {kind.name: kind for kind in KINDS}
 SECRET_FIELDS = [f"{kind.name}.{field}" for kind in KINDS for field in kind.secret_fields]
 CA_FIELDS = [f"{kind.name}.ca_certificate" for kind in KINDS if "ca_certificate" in kind.schema["properties"]]
@@ -301,3 +302,14 @@ def test_keys_in_fields(certificate: Path) -> None:
     vex = as_windows(json.dumps({"@context": "https://openvex.dev/ns/v0.2.0", "statements": []}))
     assert json.loads(stored_spec("VexSource", document=vex)["document"])
     assert json.loads(stored_spec("WorkloadIdentity", jwks=as_windows('{"keys": [{"kty": "EC"}]}'))["jwks"])
+
+
+@covers(*(f"{command} --passphrase-file" for command in PASSPHRASE_COMMANDS))
+@pytest.mark.parametrize("command", PASSPHRASE_COMMANDS)
+def test_passphrase_of_a_backup(command: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    group_name, name = command.split()
+    context = click.Context(cli)
+    found = cli.get_command(context, group_name).get_command(context, name)
+    monkeypatch.setenv("MERIDIAN_PASSPHRASE", as_windows(PASSWORD))
+    for options in ([], [f"--passphrase-file={save(tmp_path / 'passphrase', PASSWORD)}"]):
+        assert found.make_context(name, [str(tmp_path), *options]).params["passphrase"] == PASSWORD

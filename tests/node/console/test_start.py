@@ -6,6 +6,7 @@ import asyncio
 from typing import NoReturn
 from unittest.mock import Mock, patch
 
+from consensus.version import MAX_CLUSTER_VERSION
 from node.console.client import Refusal
 from node.features.operations.members.examination import check_through_api
 from node.features.operations.members.status import ClusterStatus, MemberRow
@@ -47,9 +48,9 @@ async def test_totals_leave_out_the_repositories_that_the_user_cannot_pull(secur
 
 async def test_checks_that_wait_for_a_frozen_region_run_at_the_same_time() -> None:
     class WaitingApi:
-        """Fails each request once all seven checks have sent one."""
+        """Fails each request once all eight checks have sent one."""
 
-        barrier = asyncio.Barrier(7)
+        barrier = asyncio.Barrier(8)
 
         async def call(self, *_: object) -> NoReturn:
             await self.barrier.wait()
@@ -59,6 +60,7 @@ async def test_checks_that_wait_for_a_frozen_region_run_at_the_same_time() -> No
 
     member = MemberRow("eu-1", "eu", "standalone", voter=True, up=True)
     status = Mock(ClusterStatus, members=(member,), reported_by="eu-1", has_quorum=True, time_ms=1)
+    status.cluster_version = MAX_CLUSTER_VERSION
     with patch("node.features.operations.members.diagnosis.check_cluster", return_value=()):
         findings = await asyncio.wait_for(check_through_api(WaitingApi(), status, (Refusal,)), TIMEOUT_SECONDS)
-    assert [finding.severity for finding in findings] == ["warning"] * 7
+    assert [finding.severity for finding in findings] == ["warning"] * 8

@@ -260,7 +260,7 @@ async def test_pruning_keeps_what_commands_created(team: Team) -> None:
     before = await team.run("root", "export --project pay")
     await team.run("carol", "apply -f - --project pay", stdin="{kind: TagRule, name: old, spec: {immutable: [v*]}}")
     people = [document("User", name) for name in team.users]
-    await team.node.admin.apply(*people, binding("user-root", "user:root", "admin"), prune=True)
+    await team.node.admin.apply(*people, binding("user-root", "user:root", "admin"), owner="git", prune=True)
 
     preview = await team.run("carol", "apply -f - --project pay --prune --dry-run", stdin=before)
     assert "--- current/TagRule/pay/old\n" in preview

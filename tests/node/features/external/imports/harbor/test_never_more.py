@@ -14,6 +14,7 @@ import pytest
 
 from chaos.harness.access import binding
 from consensus.model import globs
+from consensus.state.commands.resources import ResourceWrite, WriteResources
 from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.access import Action
@@ -200,9 +201,10 @@ async def test_access_despite_names_that_meridian_already_uses(tmp_path: Path, s
             document("Group", "devs", {"members": ["user:taken"]}),
             document("Role", "harbor-list-pull-push-delete", {"actions": ["grant", "pull-unverified"]}),
             document("Role", "harbor-pull", {"actions": ["pull", "push", "delete"]}),
-            binding("left-behind", "user:bound", "admin"),
-            binding("left-behind-robot", "robot:deploy", "admin"),
         )
+        for name, subject in (("left-behind", "user:bound"), ("left-behind-robot", "robot:deploy")):
+            spec = msgspec.json.encode(binding(name, subject, "admin")["spec"])  # Only 1.0.0rc2 accepted it.
+            await secured.services.proposer.propose(WriteResources((ResourceWrite("RoleBinding", name, spec),)))
 
         for _ in range(12):
             projects = [FakeProject(name, {"public": rng.choice(["true", "false", "false"])}) for name in PROJECTS]

@@ -130,7 +130,7 @@ def test_only_loopback_hosts_default_to_plain_http() -> None:
 
 async def test_ca_implies_https(terminal: Terminal, tmp_path: Path) -> None:
     host = terminal.url.removeprefix("http://")
-    (tmp_path / "ca.crt").write_text("not a certificate")
+    (tmp_path / "ca.crt").write_text("-----BEGIN CERTIFICATE-----\nnot a certificate")
     for command in ("login", "whoami --server"):
         assert f"https://{host}: " in await terminal.run(f"{command} {host} --ca ca.crt", code=1)
 

@@ -20,7 +20,8 @@ from node.client.options import Duration, Size
 Tree = dict[str, click.Command]
 
 STABLE_COMMANDS = {
-    "": "login logout whoami status doctor events api serve version completion apply diff get edit delete explain export",
+    "": "login logout whoami status doctor events api serve version completion "
+    "apply diff get edit delete explain export",
     "image": "list show check scan packages diff search promote replicate pin import export delete purge",
     "tag": "list history rollback delete restore",
     "repo": "list show update rename delete restore",

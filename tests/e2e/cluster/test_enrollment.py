@@ -328,6 +328,8 @@ def _replace(eu: NodeProcess, us: NodeProcess, new: NodeProcess) -> None:
         launch(new, book, "cluster join", token)
     wait_ready(new)
     assert (roles(eu)["us-1"], config_of(new).node.region) == ("voter", "us")
+    eventually(lambda: eu.api("/cluster/exposed-keys").json().get("ca") is False)
+    old_tls.load_verify_locations(eu.data_dir / "tls/ca.crt")
     with connect(old_tls, eu) as connection:
         assert status_line(connection) == b""
     assert_pulls("standalone", new)

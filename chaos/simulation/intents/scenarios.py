@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 
 from chaos.simulation.intents.member import MemberWorld
-from chaos.simulation.intents.workload import Workload
+from chaos.simulation.intents.workload import Workload, other_repository
 
 
 class IntentScenario:
@@ -55,7 +55,11 @@ class IntentScenario:
     async def _unstable_deletion(self) -> None:
         """The blob is uploaded again while a lease holder has not applied its deletion."""
         send = self._workload.send
+        # No intent is used for a known blob that no repository has.
+        await send(self._workload.upload, self._second, self._key._replace(repository=other_repository(self._key)))
+        await self._open_intent()
         await self._upload()
+        await send(self._workload.get, self._third, self._key)
         self._third.member.replica.cut_off_until = self._events.now + 1.5
         deleting = asyncio.create_task(send(self._workload.delete, self._second, self._key))
         await asyncio.sleep(0.6)

@@ -140,7 +140,7 @@ class Workload:
         self._acknowledge(addition, gateway, key)
 
     async def _mount(self, gateway: Gateway, key: BlobKey, started_at: float) -> bool:
-        (source,) = [repository for repository in _REPOSITORIES if repository != key.repository]
+        source = other_repository(key)
         addition = self._start_addition(gateway, key, source)
         is_mounted = await gateway.registry.mount_blob(CONTINUATION, key.repository, key.digest, source)
         if is_mounted:
@@ -248,6 +248,12 @@ class Workload:
         for digest in [digest for digest, blobs in self.manifests.items() if key in blobs]:
             if self.manifests.pop(digest, None):
                 await gateway.registry.delete_manifest(key.repository, digest)
+
+
+def other_repository(key: BlobKey) -> RepositoryName:
+    """Return the repository of the simulation that is not the blob's."""
+    (other,) = [repository for repository in _REPOSITORIES if repository != key.repository]
+    return other
 
 
 def is_linked(key: BlobKey, txn: ReadTxn) -> bool:

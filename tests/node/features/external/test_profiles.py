@@ -175,14 +175,15 @@ async def test_import_copies_images_and_attachments(terminal: Terminal, start: S
     refusals = registry.profile.refusals
     options = "--repository team/app --repository team/web" if "GET _catalog" in refusals else ""
     options += " --tag v1" if "GET tags" in refusals else ""
-    report = await run_import(terminal, registry, options)
+    is_unconfirmed = refusals.get("GET referrers") in (200, 403)
+    report = await run_import(terminal, registry, options, code=3 if is_unconfirmed else 0)
 
     node = terminal.node.admin
     for repository, reference, item in (("app", "v1", INDEX), ("app", ARM64.digest, ARM64), ("web", "v1", WEB)):
         await pull(node, f"team/{repository}", reference, item)
     assert await is_stored(node, "team/app", SIGNATURE.tag)
     assert await is_stored(node, "team/app", SBOM.digest) == (not registry.profile.reads_tag_as_digest)
-    assert bool(report["unconfirmed_lists"]) == (refusals.get("GET referrers") in (200, 403))
+    assert bool(report["unconfirmed_lists"]) == is_unconfirmed
     assert not registry.leaked
 
 
@@ -342,7 +343,7 @@ async def test_import_reports_referrers_that_it_cannot_list(
     terminal: Terminal, start: Start, monkeypatch: pytest.MonkeyPatch, status: int
 ) -> None:
     monkeypatch.setattr(copy, "MAX_BACKOFF_SECONDS", 0.01)
-    report = await run_import(terminal, start(Profile(refusals={"GET referrers": status})))
+    report = await run_import(terminal, start(Profile(refusals={"GET referrers": status})), code=3)
     assert not report["failures"]
     assert report["unconfirmed_lists"][f"/v2/team/app/referrers/{INDEX.digest}"] == 0
 

@@ -194,12 +194,14 @@ async def test_redirects_of_one_blob_take_one_request_in_five_seconds(
     buckets: BucketStores, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     digest = await push(buckets.stores(), b"content")
+    now = clock.monotonic()
+    monotonic = Mock(return_value=now)
+    monkeypatch.setattr(clock, "monotonic", monotonic)
     store = buckets.store()
     call = AsyncMock(wraps=buckets.s3.call)
     monkeypatch.setattr(buckets.s3, "call", call)
-    now = clock.monotonic()
 
     for elapsed_seconds, requests in ((0.0, 1), (4.9, 1), (5.0, 2)):
-        monkeypatch.setattr(clock, "monotonic", Mock(return_value=now + elapsed_seconds))
+        monotonic.return_value = now + elapsed_seconds
         await asyncio.gather(*(store.presign_url(digest) for _ in range(150)))
         assert call.call_count == requests

@@ -251,7 +251,8 @@ async def test_export_applies_without_a_change(team: Team, user: str, option: st
 
     exported = await team.run(user, f"export {option}")
     assert "kind: Robot\nproject: pay\nname: ci\n" in exported
-    lines = (await team.run(user, f"apply -f - {option} --prune", stdin=exported)).splitlines()
+    pruning = f"{option} --prune" if option else ""
+    lines = (await team.run(user, f"apply -f - {pruning}", stdin=exported)).splitlines()
     assert {line.split()[1] for line in lines} == {"unchanged"}
 
 

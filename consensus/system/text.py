@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import errno
 import re
+import unicodedata
 from pathlib import Path
 
 BYTE_ORDER_MARK = "\ufeff"
@@ -15,6 +16,7 @@ BYTE_ORDER_MARK = "\ufeff"
 # because a password may well start with a dollar sign.
 _VARIABLE = r"\$\{.+\}|\$\(.+\)|\{\{.+\}\}|\$[A-Z_][A-Z0-9_]+|%[A-Z_][A-Z0-9_]+%|\$env:\w+"
 _PLACEHOLDER = re.compile(f"(?i:bearer |basic |token )?(?:{_VARIABLE})")
+_LOOKALIKE = re.compile("[\u00a0\u200b\u202f\u2018\u2019\u201c\u201d]")  # Of a space or a quotation mark.
 
 
 def decode(content: bytes, origin: Path | str) -> str:
@@ -33,6 +35,15 @@ def decode(content: bytes, origin: Path | str) -> str:
 def read(path: Path | str) -> str:
     """Return the text of a file. Raises OSError."""
     return decode(Path(path).read_bytes(), path)
+
+
+def syntax_hint(text: str) -> str:
+    """Return a clause to add to a syntax error if the text has a character from a web page or a word processor."""
+    match = _LOOKALIKE.search(text)
+    if match is None:
+        return ""
+    line = text.count("\n", 0, match.start()) + 1
+    return f"; line {line} has a {unicodedata.name(match[0]).lower()}, so type that character again"
 
 
 def without_line_ending(text: str) -> str:

@@ -21,7 +21,7 @@ from typing import Any, get_type_hints
 
 import msgspec
 
-from consensus.system.text import read, read_first_line
+from consensus.system.text import read, read_first_line, syntax_hint
 from consensus.version import CONVERT_ADVICE
 from node.config.addresses import has_port, is_loopback, member_addresses, split_address
 from node.config.contacts import with_contacts
@@ -221,7 +221,7 @@ def _read_file(path: Path) -> tuple[Values, dict[str, str]]:
     except OSError as error:
         raise ConfigError(f"{path}: cannot be read: {error.strerror}") from error
     except tomllib.TOMLDecodeError as error:
-        raise ConfigError(f"{path}: not valid TOML: {error}{_quoting_hint(text)}") from error
+        raise ConfigError(f"{path}: not valid TOML: {error}{_quoting_hint(text) or syntax_hint(text)}") from error
 
     values: Values = {}
     origins: dict[str, str] = {}

@@ -25,6 +25,7 @@ from node.client.logins import SavedLogin
 from node.config import loader
 from node.config.buckets import S3Config
 from node.config.outbound import OutboundConfig
+from node.features.content.resources.documents import InvalidDocuments, read_documents
 from node.features.content.resources.explain import EXAMPLES_FILE
 from node.features.external.imports.source import source_registry
 from node.features.loaded import KINDS
@@ -128,6 +129,14 @@ def test_configuration_and_its_secrets(tmp_path: Path) -> None:
 
     token = "0123456789abcdef0123456789abcdef"
     assert Token.read(str(save(tmp_path / "token", token))) == Token(token.encode())
+
+
+def test_syntax_errors_name_characters_that_cannot_be_seen(tmp_path: Path) -> None:
+    with pytest.raises(loader.ConfigError, match="line 2 has a left double quotation mark"):
+        loader.load(save(tmp_path / "meridian.toml", "[node]\nregion = \u201ceu\u201d"), {})
+    for text, hint in (("kind:\u00a0Robot\nname: ci", "line 1 has a no-break space"), ("spec:\n\ta: b", "with spaces")):
+        with pytest.raises(InvalidDocuments, match=hint):
+            read_documents([save(tmp_path / "robot.yaml", text)])
 
 
 @covers("listen.tls_certificate", "listen.tls_key", "outbound.ca_file", "--ca", "image import --source-ca")

@@ -19,7 +19,7 @@ import msgspec
 import yaml
 
 from consensus.errors import DECODE_ERRORS
-from consensus.system.text import BYTE_ORDER_MARK, decode
+from consensus.system.text import BYTE_ORDER_MARK, decode, syntax_hint
 from node.resources.kinds import schema_of
 from node.resources.validation import explain
 from node.schemas.resources import MAX_DOCUMENTS, ResourceDocument
@@ -167,7 +167,8 @@ class _Reader:
         except yaml.MarkedYAMLError as error:
             context = f" ({error.context} on line {error.context_mark.line + 1})" if error.context_mark else ""
             line = (error.problem_mark or loader.get_mark()).line + 1
-            raise self._invalid(line, f"invalid YAML: {error.problem}{context}") from error
+            hint = "; indent with spaces, and not with tabs" if "'\\t'" in str(error.problem) else syntax_hint(text)
+            raise self._invalid(line, f"invalid YAML: {error.problem}{context}{hint}") from error
         except (ValueError, OverflowError) as error:
             raise self._invalid(loader.line + 1, "invalid YAML: an escape or a directive is out of range") from error
 

@@ -1,4 +1,4 @@
-"""What a member serves to people and to programs after 15 minutes without a quorum."""
+"""The content that a member serves to people and to programs after 15 minutes without a quorum."""
 
 from __future__ import annotations
 

@@ -96,7 +96,7 @@ class ImageTarget(Protocol):
 
 
 class TargetHistory(Protocol):
-    """What the target's clients have done, and a copy must not undo."""
+    """The changes of the target's clients, which a copy must not undo."""
 
     def may_move(self, repository: RepositoryName, tag: Tag, current: Digest) -> bool:
         """Return whether a tag that points to `current` may be moved, because an earlier copy has set it."""

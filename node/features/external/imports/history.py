@@ -1,4 +1,4 @@
-"""What clients have done in Meridian, which an import must not undo.
+"""The changes of clients in Meridian, which an import must not undo.
 
 A tag belongs to the import until a client sets it, which clears its source time. Deletions and renames come from the
 events, so they are known for `history.event_retention`.

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import json
+import os
 import shutil
+import signal
 import tempfile
 from collections.abc import Iterator
 from contextlib import ExitStack
@@ -18,6 +21,7 @@ from chaos.harness.images import Descriptor, digest_of, image_manifest
 from chaos.harness.node import NodeProcess
 from tests.support.cli import meridian
 from tests.support.nodes import running_node
+from tests.support.oci_client import push_image
 from tests.support.partial_failures import REGIONS, Image, MonitoredCluster, RequestFailed, monitored_cluster
 from tests.support.storage.volumes import Volume, small_volume
 from tests.support.waiting import eventually
@@ -204,3 +208,26 @@ def check_restart(node: NodeProcess, robot: tuple[str, str], manifest: bytes, *,
 
     assert cause in eventually(disk_reasons)[0]
     assert 'meridian_health_check{check="disk",state="degraded"} 1' in node.admin("/metrics").text
+
+
+def test_standalone_node_backs_up_after_a_full_disk_has_stopped_its_log(tmp_path: Path) -> None:
+    with (
+        tempfile.TemporaryDirectory() as parent,
+        small_volume(Path(parent, "eu"), VOLUME_BYTES) as volume,
+        running_node(tmp_path, gateways=1, start=False) as node,
+    ):
+        move_to_volume(node, volume)
+        node.start_and_wait()
+        with node.client() as client:
+            push_image(client, "v1")
+        volume.fill()
+        os.kill(node.child_pid("metadata"), signal.SIGKILL)
+        node.wait_for("metadata_failed")
+        volume.fill()
+
+        arguments = ("backup", "create", "backup", "--without-secrets", "--json", f"--config={node.config_file}")
+        result = meridian(*arguments, cwd=tmp_path)
+        assert result.returncode == 0, result.stderr
+        backup = json.loads(result.stdout)
+        assert (backup["complete"], backup["blobs"]) == (True, 2)
+        node.stop()

@@ -21,6 +21,7 @@ from consensus.version import SAFE_DEFAULTS_VERSION
 from node.cluster.calls import peer_call
 from node.config.buckets import bucket_type
 from node.config.schema import Config
+from node.errors import StateUnconfirmed
 from node.features.operations.backup.archive import ID_PATTERN, MANIFESTS
 from node.features.operations.backup.kinds import BackupSchedule
 from node.features.operations.backup.scope import BackupScope
@@ -38,12 +39,16 @@ class DestinationRequest(Schema, frozen=True):
 
 
 class DestinationReply(Schema, frozen=True):
-    """Whether a member may write to the destination, and if so, whether its directory has the backup."""
+    """Whether a member may write to the destination, and if so, whether its directory has the backup.
+
+    `is_current` is false if the member cannot confirm its state, as after its disk has filled up. It takes no backup.
+    """
 
     member: str
     region: str
     may_write: bool
     has_backup: bool = False
+    is_current: bool = True
 
 
 @peer_call("backups/destination")
@@ -54,7 +59,12 @@ async def backup_destination(services: Services, request: DestinationRequest) ->
     has_backup = False
     if is_allowed and request.backup:
         has_backup = await asyncio.to_thread(_is_visible, Path(request.destination, MANIFESTS, request.backup))
-    return DestinationReply(config.node.name, config.node.region, is_allowed, has_backup)
+
+    try:
+        is_current = await services.read(lambda _: True)
+    except StateUnconfirmed:
+        is_current = False
+    return DestinationReply(config.node.name, config.node.region, is_allowed, has_backup, is_current)
 
 
 def may_write(config: Config, destination: str) -> bool:
@@ -77,7 +87,7 @@ async def is_chosen(context: ControllerContext, spec: BackupSchedule) -> bool:
         return context.leading_term is not None  # A leader of the previous release would run it in any case.
 
     replies = await _ask_others(context, DestinationRequest(spec.destination))
-    writers = {reply.member: reply.may_write for reply in replies}
+    writers = {reply.member: reply.may_write for reply in replies if reply.is_current}
     writers[own_name] = may_write(context.config, spec.destination)
 
     regions = {member.region for member in members.values()}

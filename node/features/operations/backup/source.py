@@ -9,6 +9,7 @@ from contextlib import AsyncExitStack, asynccontextmanager, closing
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
+from consensus.errors import LogUnavailable
 from consensus.model.names import Digest, RepositoryName, StoreId
 from consensus.state.read.view import StateReader
 from node.access import ReadGrant, SystemCaller
@@ -23,7 +24,7 @@ from node.registry.purposes import Exemption, Purpose, Requester
 from node.resources.keys import KeyFiles, KeyReply, KeyRequest, fetch_key, id_of
 from node.runtime.alarm import read_alarm
 from node.runtime.identity import STORE_REFUSAL_FILE, NodeIdentity
-from node.runtime.launch import METADATA_SOCKET
+from node.runtime.launch import API_SOCKET, METADATA_SOCKET
 from node.storage.base import NodeStore
 from node.storage.factory import open_store
 from node.supervisor.handles import runtime_directory
@@ -133,7 +134,11 @@ async def open_source(config: Config) -> AsyncIterator[BackupSource]:
     async with AsyncExitStack() as stack:
         metadata = MetadataClient(socket)
         stack.push_async_callback(metadata.close)
-        await metadata.sync()
+        try:
+            await metadata.sync()
+        except LogUnavailable:
+            if config.cluster.members or not await _gateway_confirms_state(config):
+                raise
 
         store = await open_store(config, identity, stack)
         others = open_member_view(config, stack)
@@ -152,3 +157,20 @@ async def open_source(config: Config) -> AsyncIterator[BackupSource]:
         is_node_user = config.data.stat().st_uid == os.geteuid()
         audit = stack.enter_context(open_auditor(config, "backup")) if is_node_user else no_audit
         yield BackupSource(config, state, store, ClusterClient(this_member, others, peers), peers, audit)
+
+
+async def _gateway_confirms_state(config: Config) -> bool:
+    """Return whether the state of a standalone node has every acknowledged write.
+
+    A full disk stops the metadata server. The gateways then still know whether it had replayed the log.
+    """
+    import httpx  # The processes of a node do not otherwise load it.
+
+    transport = httpx.AsyncHTTPTransport(uds=str(runtime_directory(config) / API_SOCKET))
+    headers = {"meridian-consistency": "linearizable"}
+    try:
+        async with httpx.AsyncClient(transport=transport, trust_env=False) as client:
+            response = await client.get("http://localhost/api/v1/backup-schedules", headers=headers)
+    except httpx.TransportError:
+        return False
+    return response.is_success

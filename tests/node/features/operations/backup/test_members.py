@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock
 
 import msgspec
 import pytest
@@ -13,6 +14,7 @@ from consensus.state.commands.resources import ResourceWrite, WriteResources
 from consensus.state.read.cluster import MEMBERSHIP_KIND
 from node.cluster.client import UnreachableMember
 from node.config.schema import Config
+from node.errors import StateUnconfirmed
 from node.features.operations.backup import members
 from node.features.operations.backup.kinds import BackupSchedule
 from node.registry.checks import reader_of
@@ -22,7 +24,9 @@ from tests.support.gateway.controllers import MEMBER_SETTINGS
 NAMES = ("ap", "eu", "us")
 
 
-def contexts(registry: Registry, *, writers: tuple[str, ...] = NAMES, up: tuple[str, ...] = NAMES) -> dict[str, Any]:
+def contexts(
+    registry: Registry, *, writers: tuple[str, ...] = NAMES, up: tuple[str, ...] = NAMES, full: str = ""
+) -> dict[str, Any]:
     """Return the contexts of the running members, which share one state. `us` leads."""
     membership = Membership("c" * 32, 1, tuple(Member(name, name, name, voter=True) for name in NAMES))
     registry.node.apply(WriteResources((ResourceWrite(MEMBERSHIP_KIND, "cluster", membership.encode()),)))
@@ -37,6 +41,7 @@ def contexts(registry: Registry, *, writers: tuple[str, ...] = NAMES, up: tuple[
         running[name] = SimpleNamespace(
             config=msgspec.convert(sections, Config),
             read_local=reader_of(registry.node.views),
+            read=AsyncMock(side_effect=StateUnconfirmed("full")) if name == full else reader_of(registry.node.views),
             cluster=SimpleNamespace(others=[other for other in NAMES if other != name], call=call),
             leading_term=1 if name == "us" else None,
         )
@@ -62,6 +67,12 @@ async def test_exactly_one_member_is_chosen_whichever_leads(
     spec = BackupSchedule(destination=str(registry.root / "backup"), **fields)
     running = contexts(registry, **cluster)
     assert [name for name, context in running.items() if await members.is_chosen(context, spec)] == [chosen]
+
+
+async def test_member_whose_disk_has_stopped_its_log_is_passed_over(registry: Registry) -> None:
+    spec = BackupSchedule(destination=str(registry.root / "backup"))
+    running = contexts(registry, full="ap")
+    assert [await members.is_chosen(running[name], spec) for name in ("eu", "us")] == [True, False]
 
 
 async def test_leader_runs_the_schedules_during_an_upgrade(registry: Registry, monkeypatch: pytest.MonkeyPatch) -> None:

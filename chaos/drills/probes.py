@@ -37,6 +37,9 @@ INTERVAL_SECONDS: Mapping[ProbeKind, float] = {"pull": 0.2, "push": 0.5}
 TIMEOUT_SECONDS = 20.0  # For each request. This also bounds the number of attempts in flight.
 PARALLEL_REQUESTS = 32  # While verifying and deleting.
 VERIFY_ATTEMPTS = 3
+# The time between two checks that may fetch a layer from another region. A burst of them would delay the second copies
+# that the probes' pushes wait for, and the drill would measure an outage that its own check has caused.
+FETCH_INTERVAL_SECONDS = 0.1
 SHARED_TAG = "latest"
 CANARY_TYPE = "application/vnd.meridian.drill.canary.v1+json"  # The artifact type. No other image is ever deleted.
 
@@ -133,12 +136,16 @@ class Prober:
         An image is pulled from the region that received it, but never from a region in `avoid`.
         """
         missing: dict[CanaryImage, MissingPart] = dict.fromkeys(self.images, "unchecked")
+        fetch_turn = asyncio.Lock()
 
         async def check_tag(image: CanaryImage) -> None:
             if not await self._can_read(image, oci.get_manifest(self.repository, image.tag), image.digest, avoid):
                 missing[image] = "tag"
 
         async def check_blob(image: CanaryImage) -> None:
+            if image.route.region in avoid and not self._stopping:
+                async with fetch_turn:
+                    await asyncio.sleep(FETCH_INTERVAL_SECONDS)
             if missing[image] == "unchecked":
                 missing[image] = "blob"  # A request for an unavailable blob can hang until the time is up.
                 if await self._can_read(image, oci.get_blob(self.repository, image.layer), image.layer, avoid):
@@ -325,7 +332,7 @@ class Prober:
 
 def verification_seconds(pushes: float, layer_bytes: int) -> float:
     """Return the time that is allowed for pulling this many acknowledged pushes."""
-    return min(10 + pushes * (0.05 + layer_bytes / 20e6), 2400)
+    return min(10 + pushes * (FETCH_INTERVAL_SECONDS + layer_bytes / 20e6), 2400)
 
 
 def _error_message(content: bytes) -> str:

@@ -39,7 +39,7 @@ class MeridianRepository:
         movable_tags: The tags that this import may move.
         deletions: The tags and manifests that clients have deleted.
         expirations: The tags and manifests that retention has removed, each with the digest that it had.
-        is_renamed: Whether the repository is gone because it has been given another name.
+        is_renamed: Whether the repository's content has moved to another name, even if the old one is in use again.
     """
 
     tags: dict[Tag, Digest] = field(default_factory=dict)
@@ -123,9 +123,14 @@ class MeridianHistory:
     def _add_event(self, event: EventRecord) -> None:
         if event.type == EventType.REPOSITORY_RENAMED:
             repository = self.repositories[RepositoryName(event.repository)]
-            repository.is_renamed = True
-            repository.tags.clear()
-            repository.manifests.clear()
+            repository.is_renamed = event.detail.startswith("renamed to")
+            if repository.is_renamed:
+                repository.tags.clear()
+                repository.manifests.clear()
+            elif event.other_repository:
+                old = self.repositories[RepositoryName(event.other_repository)]
+                repository.deletions |= old.deletions
+                repository.expirations |= old.expirations
         elif event.type in (EventType.TAG_DELETED, EventType.MANIFEST_DELETED) and event.actor != UPSTREAM_ACTOR:
             self._add_deletion(self.repositories[RepositoryName(event.repository)], event)
 
@@ -154,7 +159,6 @@ class MeridianHistory:
             raise
 
         repository = self.repositories[name]
-        repository.is_renamed = False  # It is the result of the rename, or has been created again.
         repository.manifests.update(Digest.parse(manifest.digest) for manifest in manifests)
         for tag in tags:
             repository.tags[Tag(tag.name)] = Digest.parse(tag.digest)

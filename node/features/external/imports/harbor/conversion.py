@@ -11,7 +11,7 @@ from consensus.model.rules import QUOTA_KIND, RETENTION_KIND, TAG_RULE_KIND
 from consensus.state.read.events import EventType
 from node.features.external.imports.harbor.accounts import AccountConverter
 from node.features.external.imports.harbor.admission import add_admission_policies
-from node.features.external.imports.harbor.draft import Draft, Unconvertible
+from node.features.external.imports.harbor.draft import Draft, Unconvertible, WasDeleted
 from node.features.external.imports.harbor.model import HarborWebhook, NamedObject, WebhookTarget
 from node.features.external.imports.harbor.patterns import InexactPattern, repository_globs
 from node.features.external.imports.harbor.settings import HarborExport, ProjectExport
@@ -51,6 +51,8 @@ def convert_projects(draft: Draft, export: HarborExport, targets: Mapping[str, s
         try:
             _convert_project(draft, project, targets[project.name])
             converted[project.name] = targets[project.name]
+        except WasDeleted as error:
+            draft.ask(project.name, "project", error)
         except Unconvertible as error:
             refused[project.name] = f"{error}. Choose another name with --map-project"
     AccountConverter(draft, export, converted, provider).convert()

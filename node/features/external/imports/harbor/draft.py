@@ -6,6 +6,7 @@ import hashlib
 import re
 from collections import Counter
 from collections.abc import Collection, Sequence
+from datetime import datetime
 from itertools import count
 from typing import Any, NamedTuple
 from urllib.parse import urlsplit
@@ -48,6 +49,10 @@ class Remark(msgspec.Struct, frozen=True, order=True):
 
 class Unconvertible(Exception):
     """A setting cannot be converted. The message is the reason."""
+
+
+class WasDeleted(Unconvertible):
+    """Someone has deleted the resource in Meridian, so the import leaves it out."""
 
 
 class DeletedResource(NamedTuple):
@@ -194,7 +199,7 @@ class Draft:
             spec = spec | {"description": description, ORIGIN_FIELD: self.origin(harbor_id)}
         deletion = DeletedResource(f"{kind}/{qualified_name(project, name)}", spec.get(ORIGIN_FIELD))
         if deletion in self._deleted and not self.stored(kind, name, project):
-            raise Unconvertible(f"{deletion.reference} was deleted in Meridian, and only --overwrite creates it again")
+            raise WasDeleted(f"{deletion.reference} was deleted in Meridian, and only --overwrite creates it again")
         if kind in (USER.name, ROBOT.name) or (kind == ROLE_BINDING.name and not self.overwrite):
             spec = self._with_restrictions(_Key(kind, project, name), spec)
 
@@ -219,8 +224,13 @@ class Draft:
     def _with_restrictions(self, key: _Key, spec: dict[str, Any]) -> dict[str, Any]:
         """Keep the restrictions that an account or a role binding has got in Meridian."""
         current = self._imported[key].spec if key in self._imported else {}
+        account = f"{key.kind.lower()} {qualified_name(key.project, key.name)}"
+        expires = datetime.fromisoformat(current["expires"]) if current.get("expires") else None
+        expires_earlier = expires is not None and ("expires" not in spec or expires < spec["expires"])
+        if expires_earlier and not self.overwrite:
+            spec = spec | {"expires": expires}
+            self.note("", account, "it expires earlier in Meridian than in Harbor. Only --overwrite extends it")
         if current.get("disabled") and not spec.get("disabled"):
-            account = f"{key.kind.lower()} {qualified_name(key.project, key.name)}"
             self.note("", account, "it is disabled in Meridian, and stays so until you enable it there")
         return spec | {name: current[name] for name in _RESTRICTIONS if current.get(name)}
 

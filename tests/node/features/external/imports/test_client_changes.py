@@ -139,3 +139,21 @@ async def test_a_deletion_during_the_import_is_respected(site: Site, monkeypatch
     monkeypatch.setattr(ImageCopier, "copy", delete_and_copy)
     assert (await site.terminal.json("image import oci:layout"))["deleted"] == ["team/app:v1"]
     assert await site.digest("v1") is None
+
+
+async def test_a_rename_holds_although_the_old_name_is_used_again(site: Site) -> None:
+    site.image("v1", b"image")
+    await site.run_import()
+    admin = site.terminal.node.admin
+    await admin.post(f"/repository-renames/{APP}", target="team/new")
+    await admin.node.push_image(str(APP), "other")
+    assert (await site.run_import())["deleted"] == ["team/app:v1"]
+
+
+async def test_a_deletion_follows_its_repository_to_a_new_name(site: Site) -> None:
+    site.image("v1", b"image")
+    site.image("v2", b"another image")
+    await site.run_import("--prefix old")
+    await site.terminal.run(f"tag delete old/{APP}:v1")
+    await site.terminal.node.admin.post(f"/repository-renames/old/{APP}", target=str(APP))
+    assert (await site.run_import())["deleted"] == ["team/app:v1"]

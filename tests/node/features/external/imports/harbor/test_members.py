@@ -73,3 +73,24 @@ async def test_deleted_accounts_and_rules_are_not_created_again(terminal: Termin
     await step(terminal, harbor, "rules")
     remaining = ["Project/team", "RoleBinding/team/harbor-maintainer", "User/ann"]
     assert sorted(name for name in await imported(terminal, harbor) if not name.startswith("Role/")) == remaining
+
+
+async def test_deleted_project_does_not_hold_up_the_others(terminal: Terminal, harbor: FakeHarbor) -> None:
+    harbor.project("old", members=[member("ann", 1)])
+    project = harbor.project("team", members=[member("ann", 1), member("bob", 2)])
+    await step(terminal, harbor, "projects")
+    await terminal.run("project delete old --yes")
+    project.members.pop()
+
+    assert "Project/old was deleted in Meridian" in lines(await step(terminal, harbor, "projects"), "decisions")
+    assert await subjects(terminal, harbor) == ["user:ann"]
+
+
+async def test_robot_keeps_an_earlier_expiry(terminal: Terminal, harbor: FakeHarbor) -> None:
+    harbor.project("team", robots=[robot("robot$team+ci", {"team": ["repository:pull"]})])
+    await step(terminal, harbor, "projects")
+    stored = await terminal.node.admin.get("/resources/Robot/ci", project="team")
+    await terminal.node.admin.apply(stored | {"spec": stored["spec"] | {"expires": "2020-01-01"}})
+
+    await step(terminal, harbor, "projects")
+    assert (await imported(terminal, harbor))["Robot/team/ci"]["expires"] == "2020-01-01T00:00:00Z"

@@ -259,6 +259,8 @@ class AccessState:
         for parent_id in credential.parent_keys:
             if owner := self.owners.get(parent_id):
                 deadlines_ms += [owner.expires_ms, owner.credentials[parent_id].expires_ms]
+            elif all(creator in self.accounts for creator in credential.creators):  # Otherwise it was kept on purpose.
+                deadlines_ms.append(credential.created_ms)
 
         settings = self.settings
         if credential.type == "key" and settings.max_key_lifetime_seconds:

@@ -19,8 +19,10 @@ from node.access import Action, Caller
 from node.auth.credentials import Credential, credentials_of, with_credentials
 from node.auth.join_tokens import TOKEN_KIND, reusable_tokens, short_id
 from node.auth.kinds import ROBOT, USER
+from node.auth.principal import Principal
 from node.auth.providers.kinds import LDAP_PROVIDER, OIDC_PROVIDER
 from node.auth.state import EXTERNAL_USER, all_robots
+from node.errors import Conflict
 from node.features.identity.access.grants import remove_grants
 from node.features.identity.access.key_status import Key
 from node.resources import plan
@@ -77,8 +79,20 @@ def key_titles(keys: Iterable[Key], caller: Caller) -> list[str]:
 
 
 def describe_deletion(txn: ReadTxn, deleted: list[plan.Key], caller: Caller) -> list[str]:
-    """Return a warning for each key and join token that `end_access` revokes."""
-    return [f"{title} ends with the account that made it" for title in descendants_of(txn, deleted).titles(caller)]
+    """Return a warning for each key and join token that `end_access` revokes.
+
+    Raises:
+        Conflict: one of them is the caller's own key, so that a pipeline would lock itself out.
+    """
+    descendants = descendants_of(txn, deleted)
+    own_id = caller.login.credential if isinstance(caller, Principal) else ""
+    for key in descendants.keys:
+        if key.credential.id == own_id:
+            raise Conflict(
+                f"nothing was changed, because {key.title} would end with the account that made it, and you are using "
+                "it; let another administrator rotate that robot first"
+            )
+    return [f"{title} ends with the account that made it" for title in descendants.titles(caller)]
 
 
 def end_access(txn: ReadTxn, deleted: list[plan.Key]) -> list[ResourceWrite]:

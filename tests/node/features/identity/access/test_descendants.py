@@ -233,3 +233,30 @@ async def test_a_maintainer_is_not_told_of_the_keys_of_other_projects(secured: S
     response = await secured.call(lead, "DELETE", "/resources/Robot/a", project="pay")
     assert ("robot:pay/b" in response.text, "hidden" in response.text) == (True, False)
     assert await statuses(secured, hidden) == [401]
+
+
+@pytest.mark.parametrize("change", ["reset", "disable", "apply", "keep"])
+async def test_keys_end_with_a_token_that_ends_with_its_users_login(secured: SecuredNode, change: str) -> None:
+    bob = await secured.user("bob", "admin")
+    token = "bob", (await secured.call(bob, "POST", "/tokens", name="laptop")).json()["secret"]
+    keys = await chain(secured, token)
+    assert await statuses(secured, *keys) == [200] * 3
+
+    client = secured.admin.client
+    if change == "reset":
+        await client.put("/users/bob/password", json={"password": "another long password of his"})
+    elif change == "disable":
+        await client.put("/users", json={"user": "bob", "disabled": True})
+    elif change == "apply":
+        await secured.admin.apply(document("User", "bob", {"disabled": True}))
+    else:
+        await client.delete("/users", params={"user": "bob", "keep_keys": True})
+    assert await statuses(secured, *keys) == [200 if change == "keep" else 401] * 3
+
+
+async def test_pipeline_cannot_prune_the_user_who_made_its_key(secured: SecuredNode) -> None:
+    bob = await secured.user("bob", "admin")
+    await secured.admin.apply(document("User", "bob"), owner="git")
+    pipeline, *_ = await chain(secured, bob, "admin")
+    refused = await secured.call(pipeline, "POST", "/apply", resources=[], owner="git", prune=True)
+    assert (refused.status_code, await statuses(secured, bob, pipeline)) == (409, [200, 200])

@@ -14,7 +14,7 @@ BYTE_ORDER_MARK = "\ufeff"
 
 # The variables of shells, Kubernetes, Windows, CI systems and template engines. A bare `$NAME` must be in upper case,
 # because a password may well start with a dollar sign.
-_VARIABLE = r"\$\{.+\}|\$\(.+\)|\{\{.+\}\}|\$[A-Z_][A-Z0-9_]+|%[A-Z_][A-Z0-9_]+%|\$env:\w+"
+_VARIABLE = r"\$\{.+\}|\$\(.+\)|\{\{.+\}\}|\$[A-Z_][A-Z0-9_]+|%[A-Z_][A-Z0-9_]+%|\$env:\w+|\{ ?from_(?:env|file):.+\}"
 _PLACEHOLDER = re.compile(f"(?i:bearer |basic |token )?(?:{_VARIABLE})")
 _LOOKALIKE = re.compile("[\u00a0\u200b\u202f\u2018\u2019\u201c\u201d]")  # Of a space or a quotation mark.
 

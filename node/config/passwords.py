@@ -17,6 +17,8 @@ def why_guessable(password: str, username: str) -> str:
 
     if is_placeholder(password):
         return "the password is only a placeholder, such as ${NAME}. Give the value of the variable instead."
+    if "\0" in password:
+        return "the password has NUL characters, as text in UTF-16 does. Save it as UTF-8."
 
     rated = password[:RATED_CHARACTERS].replace("\n", " ")  # The library takes "123\n" for a number, and fails.
     if zxcvbn(rated, [username, "meridian"])["score"] >= MIN_SCORE:

@@ -123,6 +123,8 @@ def _clean_text(spec: dict[str, Any], kind: ResourceKind[Any]) -> dict[str, Any]
             cleaned[name] = ascii_pem(value) or value  # Text without any ASCII must be refused, and not dropped.
         if is_secret:
             cleaned[name] = clean_secret(value)
+        if is_secret and value and not cleaned[name].strip():
+            raise InvalidRequest(Problem('the secret is blank; to remove it, write ""', f"spec.{name}"))
         if is_secret and is_placeholder(cleaned[name]):
             message = "the secret is only a placeholder, which nothing replaces; write {from_env: NAME} or the value"
             raise InvalidRequest(Problem(message, f"spec.{name}"))

@@ -228,6 +228,7 @@ async def test_passwords(team: Team) -> None:
     assert (await team.json("dana", "whoami"))["principal"] == "user:dana"
     await team.terminal.log_in(team.users["dana"])
     assert "placeholder" in await team.run("root", "user create eve --password-stdin", "${EVE_PASSWORD}", 1)
+    assert "UTF-16" in await team.run("root", "user create eve --password-stdin", "\0".join(PASSWORD), 1)
 
 
 @covers("image import --source-password-stdin")
@@ -322,3 +323,7 @@ def test_passphrase_of_a_backup(command: str, tmp_path: Path, monkeypatch: pytes
     monkeypatch.setenv("MERIDIAN_PASSPHRASE", as_windows(PASSWORD))
     for options in ([], [f"--passphrase-file={save(tmp_path / 'passphrase', PASSWORD)}"]):
         assert found.make_context(name, [str(tmp_path), *options]).params["passphrase"] == PASSWORD
+
+    monkeypatch.setenv("MERIDIAN_PASSPHRASE", "caf\udce9")
+    with pytest.raises(click.UsageError, match="not UTF-8"):
+        found.make_context(name, [str(tmp_path)])

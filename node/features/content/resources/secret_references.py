@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 
 from consensus.system.text import clean_secret, decode
-from node.config.loader import environment
+from node.config.loader import environment, is_valid_string
 from node.features.content.resources.documents import InvalidDocuments, SourceDocument
 from node.resources.kinds import MAX_SECRET_CHARACTERS
 from node.resources.validation import is_secret_reference
@@ -64,13 +64,17 @@ def _read_secret(reference: dict[str, Any], directory: Path) -> str:
             if name not in environment():
                 raise _Unresolved(f"{source} is not set")
             secret = environment()[name]
+            if not is_valid_string(secret):
+                raise _Unresolved(f"{source} is not UTF-8 text")
         case [("from_file", str(path))]:
             source = f"the file {directory / path}"
             secret = _read_file(directory / path)
         case _:
             raise _Unresolved("expected either {from_env: NAME} or {from_file: PATH}")
 
-    if not clean_secret(secret):  # CI systems pass a missing secret as empty, which would remove the stored one.
+    if not clean_secret(
+        secret
+    ).strip():  # CI systems pass a missing secret as empty, which would remove the stored one.
         raise _Unresolved(f"{source} is empty")
     return secret
 

@@ -20,7 +20,7 @@ from node.client.connection import load_config, load_outbound_settings, open_cli
 from node.client.node import stopped_node
 from node.client.options import config_option, find_config, resource_kinds
 from node.client.output import format_age, json_option, row_of, show_json, show_table, warn
-from node.config.loader import environment, load
+from node.config.loader import environment, is_valid_string, load
 from node.features.external.imports.cli import CONCURRENCY, glob_option
 from node.features.operations.backup.archive import BackupManifest, open_archive
 from node.features.operations.backup.create import CreatedBackup, create_backup
@@ -42,6 +42,8 @@ def _read_passphrase(_: click.Context, __: click.Parameter, file: BinaryIO | Non
     """Return the passphrase, or "" if none was given. An existing destination may have one that looks empty."""
     if file is None:
         given = environment().get("MERIDIAN_PASSPHRASE", "")
+        if not is_valid_string(given):
+            raise click.UsageError("MERIDIAN_PASSPHRASE is not UTF-8 text")
         return text.clean_secret(given) or given
 
     with closing(file):

@@ -59,6 +59,7 @@ async def test_secrets_come_from_the_environment_or_a_file_beside_the_document(
 
 async def test_unusable_references_are_refused(team: Team, directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("EMPTY", "")
+    monkeypatch.setenv("LATIN", "caf\udce9")
     monkeypatch.setenv("UNSUBSTITUTED", "$(HOOK_SECRET)")
     for field, message in (
         ("secret: {from_env: ABSENT}", "the environment variable ABSENT is not set"),
@@ -67,6 +68,9 @@ async def test_unusable_references_are_refused(team: Team, directory: Path, monk
         ("secret: {from_file: absent}", "cannot read git/absent"),
         ("secret: {from_env: A, from_file: b}", "expected either"),
         ("ca_certificate: {from_env: HOME}", "not a secret field"),
+        ("secret: '{from_env: HOOK_SECRET}'", "only a placeholder"),
+        ("secret: ' '", "the secret is blank"),
+        ("secret: {from_env: LATIN}", "LATIN is not UTF-8 text"),
         ("secret: ${HOOK_SECRET}", "write {from_env: NAME}"),
     ):
         save(directory / "hook.yaml", HOOK % field)

@@ -110,7 +110,7 @@ def apply_files(client: ApiClient, paths: Sequence[Path], options: ApplyRequest,
         return send_documents(client, request, documents, yes=yes)
     except InvalidDocuments as error:
         click.echo("\n".join(error.args), err=True)
-        raise click.ClickException("nothing was applied") from error
+        raise click.ClickException("the input is invalid" if options.dry_run else "nothing was applied") from error
 
 
 def load_documents(client: ApiClient, paths: Sequence[Path]) -> list[SourceDocument]:

@@ -386,8 +386,8 @@ def key_advice(creator: str, keys: Sequence[KeyStatus]) -> list[str]:
     warnings = []
     if remaining:
         warnings.append(
-            f"{creator} may still be able to log in as {_some(remaining)}; rotate those keys and check those CI "
-            "identities, or revoke them with --revoke-keys"
+            f"{creator} may still be able to log in as {_some(remaining)}; rotate those keys with --overlap 0 "
+            "and check those CI identities, or revoke them with --revoke-keys"
         )
     if limited:
         warnings.append(

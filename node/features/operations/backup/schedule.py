@@ -145,15 +145,18 @@ async def run_schedules(context: ControllerContext) -> None:
     """Run each schedule for which this member is chosen when it is due, one at a time."""
     changes = context.watch(BACKUP_SCHEDULE, STATUS_KIND, LEADERSHIP)
     unsaved: dict[str, ScheduleStatus] = {}  # A full log must not make a schedule run again and again.
+    not_run = {schedule.resource.name for schedule in await context.read_local(_schedules)}  # Since the node's start.
     while True:
         await _save_statuses(context, unsaved)
         now_ms = clock.cluster_ms()
         next_run_ms = math.inf
         for stored in await context.read_local(_schedules):
             schedule = _Schedule(stored.resource, unsaved.get(stored.resource.name, stored.status))
-            if not schedule.is_due(now_ms):
+            may_be_fixed = schedule.status.error and stored.resource.name in not_run  # By a new configuration.
+            if not (schedule.is_due(now_ms) or may_be_fixed):
                 next_run_ms = min(next_run_ms, schedule.status.next_run_ms)
             elif await is_chosen(context, schedule.spec) and await _is_current(context, stored):
+                not_run.discard(stored.resource.name)
                 unsaved[stored.resource.name] = await _run(context, schedule)
                 break  # The other schedules may have changed in the meantime.
         else:

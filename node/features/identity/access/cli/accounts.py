@@ -308,7 +308,7 @@ def delete_user(
     if not (dry_run or yes or keep_keys) and is_interactive():
         _confirm_deletion(client, deletion)
     change = client.call(offboarding.delete_user, deletion)
-    _show_change(change, f"user:{name} deleted{' (dry run)' if dry_run else ''}", as_json)
+    _show_change(change, f"user:{name} {'would be deleted (dry run)' if dry_run else 'deleted'}", as_json)
 
 
 def _confirm_deletion(client: ApiClient, deletion: offboarding.UserDeletion) -> None:

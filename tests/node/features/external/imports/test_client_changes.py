@@ -154,6 +154,6 @@ async def test_a_deletion_follows_its_repository_to_a_new_name(site: Site) -> No
     site.image("v1", b"image")
     site.image("v2", b"another image")
     await site.run_import("--prefix old")
-    await site.terminal.run(f"tag delete old/{APP}:v1")
+    (await site.terminal.node.admin.node.client.delete(f"/v2/old/{APP}/manifests/v1")).raise_for_status()
     await site.terminal.node.admin.post(f"/repository-renames/old/{APP}", target=str(APP))
     assert (await site.run_import())["deleted"] == ["team/app:v1"]

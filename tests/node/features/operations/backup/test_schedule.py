@@ -11,6 +11,7 @@ import pytest
 from consensus.errors import LogFull, LogUnavailable
 from consensus.state.commands.resources import ResourceWrite, WriteResources
 from node.features.operations.backup import schedule
+from node.features.operations.backup.streams import BackupError
 from node.features.operations.members.diagnosis import check_states
 from node.management.controllers import ControllerContext
 from tests.support.gateway.controllers import controller_context, in_background
@@ -85,3 +86,15 @@ async def test_schedule_is_not_repeated_while_the_log_is_too_full_for_its_status
             await store(api, schedule.STATUS_KIND, name="daily")  # This starts another round.
             await until(lambda: propose.await_count > 1)
     assert open_destination.await_count == 1
+
+
+async def test_failed_schedule_runs_once_more_after_a_restart(data_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    open_destination = AsyncMock(side_effect=BackupError("it may not write there"))
+    monkeypatch.setattr(schedule, "_open_destination", open_destination)
+    monkeypatch.setattr("node.metadata.watch.Subscription.wait", AsyncMock(side_effect=TimeoutError))
+    async with managed_node(data_dir) as api:
+        await api.apply(document("BackupSchedule", "daily", {"destination": "/backups", "passphrase": "a"}))
+        for starts in (1, 2):
+            with pytest.raises(TimeoutError):  # The controller has nothing left to do.
+                await schedule.run_schedules(controller_context(api, "backup"))
+            assert open_destination.call_count == starts

@@ -194,7 +194,8 @@ def test_the_credentials_of_a_removed_person(cluster: ProcessCluster, removal: s
         remaining = MANAGES if removal == "reset" else PUSHES  # A person whose password is reset has not left.
         for name, abilities in person.abilities(cluster, person.programs).items():
             is_revoked = removal.startswith("delete") and "CI identity" not in name
-            assert abilities == {REFUSED if is_revoked else remaining}, name
+            has_lost_its_token = name.endswith("key made with a token")  # Every removal ends personal tokens.
+            assert abilities == {REFUSED if is_revoked or has_lost_its_token else remaining}, name
 
         assert {key["state"] for key in remove(revoke_keys=True)["keys"]} == {"revoked"}
         assert person.abilities(cluster, everything) == {name: {REFUSED} for name in everything}

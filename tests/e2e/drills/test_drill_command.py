@@ -29,6 +29,7 @@ CANARY_TAGS = "/v2/meridian-drill/canary/tags/list"
 PATIENT = ("--objective=pull_rto_seconds=60", "--objective=push_rto_seconds=60", "--objective=error_rate=1")
 THROTTLE = "{kind: BandwidthLimit, name: slow, spec: {bytes_per_second: 262144, classes: [policy]}}"
 DURABLE = "{kind: DurabilityRule, name: all, spec: {repositories: ['**'], copies: 2, wait_on_push: true}}"
+NOT_WAITING = DURABLE.replace("true", "false")
 
 
 @pytest.fixture(scope="module")
@@ -181,7 +182,7 @@ def test_reported_recovery_times_agree_with_an_independent_probe(machine: Machin
 def test_region_loss_finds_blobs_whose_copies_are_throttled_unless_pushes_are_durable(machine: Machine) -> None:
     rules = machine.directory / "rules.yaml"
     try:
-        rules.write_text(THROTTLE)
+        rules.write_text(f"{THROTTLE}\n---\n{NOT_WAITING}")
         machine.cli("apply", "-f", str(rules))
         drill(machine, 1, "run", "region-loss", *PATIENT, "--objective=unavailable_blobs=0")
         rpo = report(machine)["rpo"]

@@ -19,4 +19,5 @@ async def keep_store_published(context: ControllerContext) -> None:
         await context.proposer.propose(command)  # If another member was faster, this is refused and repeated.
 
 
-CONTROLLER = Controller("store-publisher", keep_store_published, on_every_member=True, needs_store=False)
+# It must wait until the store is accepted, because a published store counts as one that belongs to the cluster.
+CONTROLLER = Controller("store-publisher", keep_store_published, on_every_member=True)

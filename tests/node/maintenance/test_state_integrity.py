@@ -1,6 +1,5 @@
 """The nodes on which the periodic search for damage runs."""
 
-import asyncio
 from pathlib import Path
 from unittest.mock import AsyncMock, Mock
 
@@ -9,6 +8,7 @@ import pytest
 from consensus.db import files
 from consensus.db.damage import Damage, report_damage
 from node.maintenance import state_integrity
+from tests.support.sleeps import replace_sleep
 
 
 @pytest.mark.parametrize(
@@ -22,7 +22,7 @@ async def test_intact_member_is_left_to_the_check_of_the_cluster(
         report_damage(tmp_path, Damage("a manifest", is_contained=True))
     search = Mock()
     monkeypatch.setattr(state_integrity, "check_integrity", search)
-    monkeypatch.setattr(asyncio, "sleep", AsyncMock(side_effect=[None, InterruptedError]))
+    replace_sleep(monkeypatch, state_integrity, AsyncMock(side_effect=[None, InterruptedError]))
 
     with pytest.raises(InterruptedError):
         await state_integrity.check_state_periodically(tmp_path, is_member=is_member)

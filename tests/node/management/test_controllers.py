@@ -24,6 +24,7 @@ from node.metadata.rpc import MetadataClient
 from node.metadata.watch import StateWatch
 from tests.support.gateway.controllers import MEMBER_SETTINGS, WATCH_INTERVAL_SECONDS, controller_context, in_background
 from tests.support.management import ManagedNode, document, managed_node
+from tests.support.sleeps import replace_sleep
 from tests.support.toy_kinds import HOOK, NEXT_VERSION, TOY, Hook, raise_to_next_version
 from tests.support.waiting import until
 
@@ -163,17 +164,16 @@ async def test_failed_controller_repeats_its_batch_and_does_not_disturb_others(
 
 async def test_restart_delay_doubles_up_to_a_limit(api: ManagedNode, monkeypatch: pytest.MonkeyPatch) -> None:
     delays: list[float] = []
-    sleep = asyncio.sleep
 
-    async def skip_long_sleeps(seconds: float) -> None:
-        delays.extend([seconds] if seconds >= 1 else [])
-        await sleep(min(seconds, 0.001))
+    async def skip_delay(seconds: float) -> None:
+        delays.append(seconds)
+        await asyncio.sleep(0.001)
 
     async def fail(_: ControllerContext) -> None:
         raise LogUnavailable("no quorum")
 
     monkeypatch.setattr(jobs, "MIN_RESTART_SECONDS", 10)
-    monkeypatch.setattr(asyncio, "sleep", skip_long_sleeps)
+    replace_sleep(monkeypatch, jobs, skip_delay)
     async with running(api, Controller("job", fail)):
         await until(lambda: len(delays) >= 5)
     assert delays[:5] == [10, 20, 40, 60, 60]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from contextlib import closing
+from types import SimpleNamespace
 
 import pytest
 
@@ -42,7 +43,7 @@ def test_rollback_commits_the_plan_of_its_dry_run(server: ScriptedServer) -> Non
 
 def test_follow_resumes_from_the_last_complete_message(server: ScriptedServer, monkeypatch: pytest.MonkeyPatch) -> None:
     pauses: list[float] = []
-    monkeypatch.setattr("node.features.content.history.cli.events.time.sleep", pauses.append)
+    monkeypatch.setattr(events, "time", SimpleNamespace(sleep=pauses.append))
     server.add(event(1) + "id: 5\n\n")
     server.add(error("no leader"), 503)
     server.add(error("too many"), 429)

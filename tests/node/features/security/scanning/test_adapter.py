@@ -16,6 +16,7 @@ from node.features.security.inspection.sandbox import InspectionFailed
 from node.features.security.scanning import adapter
 from node.features.security.scanning.kinds import ExternalScanner
 from node.features.security.scanning.results import ExternalFinding, ExternalReport
+from tests.support.sleeps import replace_sleep
 
 LOOPBACK = Config(outbound=OutboundConfig(allowed_networks=("127.0.0.0/8",)))
 IMAGE, DIGEST = "application/vnd.oci.image.manifest.v1+json", "sha256:" + "a" * 64
@@ -157,13 +158,13 @@ async def test_polling_ends_at_the_time_limit(server: ScriptedAdapter) -> None:
 async def test_refresh_after_is_followed_within_limits(
     server: ScriptedAdapter, monkeypatch: pytest.MonkeyPatch, header: str, seconds: float
 ) -> None:
-    delays, sleep = [], asyncio.sleep
+    delays = []
 
     async def record(delay: float) -> None:
         delays.append(delay)
-        await sleep(0)
+        await asyncio.sleep(0)
 
-    monkeypatch.setattr(asyncio, "sleep", record)
+    replace_sleep(monkeypatch, adapter, record)
     server.replies["report"], server.refresh_after = [(302, b""), report()], header
     await server.scan()
     assert [*filter(None, delays)] == [seconds]

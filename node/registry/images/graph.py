@@ -17,7 +17,7 @@ Reading the graph can take many milliseconds, so it must not happen on an event 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cache, cached_property
 
 from consensus.model.names import Digest, RepositoryName
@@ -70,8 +70,23 @@ class ManifestReader:
         self._scope = {part.digest for part in self.with_referenced(digest)}
 
     def leaves(self, digest: Digest) -> list[ManifestInfo]:
-        """Return the images and other artifacts that a manifest is or contains, without attachments."""
-        return [part for part in self.with_descendants(digest) if part.kind in ("image", "artifact")]
+        """Return the images and other artifacts that a manifest is or contains, but no attachment or SOCI index."""
+        parts = self.with_descendants(digest)
+        return [part for part in parts if part.kind in ("image", "artifact") and not part.is_soci_index]
+
+    def images_of_soci_index(self, soci_index: ManifestInfo) -> Iterator[ManifestInfo]:
+        """Yield the images of a SOCI index: its subject (v1), or entries of the indexes that list it (v2).
+
+        Images with the same large layers have the same SOCI index, so there can be many. The newest come first. Any
+        writer can add such an image, so only `names_soci_index` carries trust.
+        """
+        if soci_index.subject:
+            yield from (subject for subject in self._get_existing([soci_index.subject]) if subject.kind == "image")
+            return
+
+        for parent in queries.parents(self.txn, self._id, soci_index.digest, MAX_RELATIVES, newest_first=True):
+            images = [part for part in self.with_descendants(parent) if part.kind == "image"]
+            yield from [image for image in images if image.names_soci_index(soci_index.digest)] or images
 
     def is_referrers_list(self, digest: Digest) -> bool:
         """Return whether an index lists only attachments of one subject (distribution-spec, referrers tag schema)."""
@@ -141,9 +156,13 @@ class ManifestReader:
         return self._get_existing(self._walk([digest], self._children))
 
     def _with_relatives(self, digest: Digest) -> list[Digest]:
-        """Return a manifest, everything that it references, and the manifests that reference any of those."""
-        parts = [part.digest for part in self.with_referenced(digest)]
-        return parts + queries.ancestors(self.txn, self._id, parts, only_indexes=False)
+        """Return a manifest, everything that it references, and the manifests that reference any of those.
+
+        A common SOCI index does not make manifests relatives, because it only shows that they share some layers.
+        """
+        parts = self.with_referenced(digest)
+        linking = [part.digest for part in parts if not part.is_soci_index]
+        return [part.digest for part in parts] + queries.ancestors(self.txn, self._id, linking, only_indexes=False)
 
     def _read_children(self, digest: Digest) -> list[Digest]:
         if self.get(digest) is None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 from contextlib import suppress
+from hashlib import sha256
 from typing import Literal, NamedTuple
 
 import msgspec
@@ -17,6 +18,7 @@ from node.registry.images.queries import ManifestRow
 
 MAX_ATTACHMENT_BYTES = 256 * 1024  # A larger manifest is never treated as a signature or an SBOM.
 OWN_SBOM_ANNOTATION = "dev.meridian.scan.engine"
+EMPTY_CONFIG = f"sha256:{sha256(b'{}').hexdigest()}"  # No runtime can start a manifest whose config has this digest.
 
 # The media types of layers. The writer chooses them, so they only select the check that a manifest gets.
 SIGNATURE_TYPE = re.compile(
@@ -50,6 +52,10 @@ _CHART_AND_MODEL_CONFIGS = (
     "application/vnd.docker.ai.model.config.v0.2+json",
     "application/vnd.kitops.modelkit.config.v1+json",
 )
+# See soci/soci_index.go in https://github.com/awslabs/soci-snapshotter.
+_SOCI_CONFIGS = ("application/vnd.amazon.soci.index.v1+json", "application/vnd.amazon.soci.index.v2+json")
+_SOCI_LAYERS = ("application/octet-stream", "application/vnd.amazon.soci.prefetch.v1+json")
+_SOCI_ANNOTATION = "com.amazon.soci.index-digest"
 
 
 class LayerDescriptor(msgspec.Struct, rename="camel", frozen=True):
@@ -103,6 +109,7 @@ class ManifestInfo(NamedTuple):
     config: LayerDescriptor | None = None
     resembles_image: bool = False  # It is opaque, but a client that guesses its type could find an image in it.
     is_known_artifact: bool = False  # It is labeled as a chart, a model or a build cache, and has a `config` to check.
+    is_soci_index: bool = False  # An artifact that lists the files in an image's layers, for lazy pulls.
 
     @property
     def is_build_cache(self) -> bool:
@@ -132,6 +139,10 @@ class ManifestInfo(NamedTuple):
 
         manifest_predicates = " ".join(self.annotations.get(name, "")[:200] for name in _PREDICATE_ANNOTATIONS)
         return [layer for layer in self.layers if _is_sbom(layer, manifest_predicates)]
+
+    def names_soci_index(self, digest: Digest) -> bool:
+        """Return whether it is an image that selects this SOCI index (v2). The image's digest then fixes both."""
+        return self.kind == "image" and self.annotations.get(_SOCI_ANNOTATION) == str(digest)
 
 
 def inspect_manifest(digest: Digest, row: ManifestRow) -> ManifestInfo:
@@ -193,6 +204,8 @@ def _classify(manifest: ManifestInfo, body: bytes) -> ManifestInfo:
         return manifest._replace(is_known_artifact=True)
     if any(map(_is_image_layer, layers)):
         return manifest._replace(kind="image")
+    if _is_soci_index(document.config, layers):
+        return manifest._replace(is_soci_index=True)
 
     is_chart_or_model = document.config.media_type in _CHART_AND_MODEL_CONFIGS
     return manifest._replace(is_known_artifact=is_chart_or_model and not document.config.is_foreign)
@@ -208,6 +221,12 @@ def _build_cache_config(entries: list[LayerDescriptor]) -> LayerDescriptor | Non
 
 def _is_image_layer(layer: LayerDescriptor) -> bool:
     return (layer.media_type or "").startswith(_IMAGE_LAYERS)
+
+
+def _is_soci_index(config: LayerDescriptor, layers: list[LayerDescriptor]) -> bool:
+    """The digest of the config shows that no runtime can start the manifest, so its blobs need no check."""
+    has_soci_types = config.media_type in _SOCI_CONFIGS and all(layer.media_type in _SOCI_LAYERS for layer in layers)
+    return has_soci_types and config.digest == EMPTY_CONFIG and not any(blob.is_foreign for blob in (config, *layers))
 
 
 def _is_sbom(layer: LayerDescriptor, manifest_predicates: str) -> bool:

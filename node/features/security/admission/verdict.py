@@ -172,16 +172,13 @@ class _Decision:
         if not parts:
             yield _BrokenRule("error", "it has just been deleted")
             return
-        if self._criteria.is_promotion_from(reader.repository):
-            reader.limit_to(self._digest)
-
-        if policy.blocked_digests:
-            relatives = {*map(str, reader.with_relatives(self._digest)), *reader.absent_entries(self._digest)}
-            blocked = relatives.intersection(policy.blocked_digests)
-            if blocked:
-                yield _BrokenRule("blocked_digests", f"the digest {min(blocked)} is blocked")
 
         manifest, *entries = parts
+        # A SOCI index is promoted with its image, and so with the indexes whose signatures cover that image.
+        if self._criteria.is_promotion_from(reader.repository) and not manifest.is_soci_index:
+            reader.limit_to(self._digest)
+
+        yield from self._check_blocked(self._digest, policy)
         if manifest.is_build_cache and not entries:
             self.build_cache = checked_blobs(reader, manifest).status
             if self.build_cache is ContentStatus.UNCHECKED:
@@ -192,6 +189,13 @@ class _Decision:
         else:
             broken = self._check_part(manifest, policy)
         yield from broken or self._check_entries(entries, policy)
+
+    def _check_blocked(self, digest: Digest, policy: AdmissionPolicy) -> Iterator[_BrokenRule]:
+        if policy.blocked_digests:
+            relatives = {*map(str, self._reader.with_relatives(digest)), *self._reader.absent_entries(digest)}
+            blocked = relatives.intersection(policy.blocked_digests)
+            if blocked:
+                yield _BrokenRule("blocked_digests", f"the digest {min(blocked)} is blocked")
 
     def _check_entries(self, entries: list[ManifestInfo], policy: AdmissionPolicy) -> list[_BrokenRule]:
         """Return the broken rules of one entry, and prefer an entry that no pending job can admit."""
@@ -207,7 +211,35 @@ class _Decision:
     def _check_part(self, part: ManifestInfo, policy: AdmissionPolicy) -> list[_BrokenRule]:
         if part.kind == "attachment":
             return self._check_unless_documents(part, [part], policy)
+        if part.is_soci_index and part.digest == self._digest:
+            return self._check_soci_index(part, policy)
+        if part.is_soci_index:  # The images of this index are checked as its entries.
+            return self._check_soci_signers(part, self._reader.with_referenced(self._digest), policy)
         return list(self._facts_of(part.digest).check(policy))
+
+    def _check_soci_index(self, soci_index: ManifestInfo, policy: AdmissionPolicy) -> list[_BrokenRule]:
+        """Admit a SOCI index together with any of its images. Prefer a refusal that a pending job can change."""
+        refusals = []
+        for image in self._reader.images_of_soci_index(soci_index):
+            prefix = f"its image {str(image.digest)[:19]} is refused, because "
+            of_image = [*self._check_blocked(image.digest, policy), *self._check_part(image, policy)]
+            broken = [rule._replace(reason=prefix + rule.reason) for rule in of_image]
+            broken += self._check_soci_signers(soci_index, [image], policy)
+            if not broken:
+                return []
+            refusals.append(broken)
+
+        if not refusals:  # Without an image, it is an artifact like any other.
+            return list(self._facts_of(soci_index.digest).check(policy))
+        return max(refusals, key=lambda broken: all(rule.pending for rule in broken))
+
+    def _check_soci_signers(
+        self, soci_index: ManifestInfo, images: list[ManifestInfo], policy: AdmissionPolicy
+    ) -> list[_BrokenRule]:
+        """A SOCI index decides which files a container sees. An image's signers vouch for it only if it is named."""
+        if any(image.names_soci_index(soci_index.digest) for image in images):
+            return []
+        return list(self._facts_of(soci_index.digest).check_signers(policy))
 
     def _check_unless_documents(
         self, manifest: ManifestInfo, attachments: list[ManifestInfo], policy: AdmissionPolicy
@@ -274,11 +306,7 @@ class _Facts:
 
     def check(self, policy: AdmissionPolicy) -> Iterator[_BrokenRule]:
         """Yield each broken rule, apart from `blocked_digests`."""
-        if policy.require_signature and (reason := self._check_signature(policy.require_signature)):
-            yield _BrokenRule("require_signature", reason, bool(self._claims.pending))
-
-        if policy.require_provenance:
-            yield from self._check_provenance(policy.require_provenance)
+        yield from self.check_signers(policy)
 
         if policy.vulnerabilities:
             for reason in self._check_vulnerabilities(policy.vulnerabilities):
@@ -288,6 +316,14 @@ class _Facts:
             waits_for_signatures = uses_variable(policy.expression, "signatures") and bool(self._claims.pending)
             waits_for_scan = needs_scan(policy) and self._is_scan_pending
             yield _BrokenRule("expression", reason, waits_for_signatures or waits_for_scan)
+
+    def check_signers(self, policy: AdmissionPolicy) -> Iterator[_BrokenRule]:
+        """Yield the broken rules among `require_signature` and `require_provenance`."""
+        if policy.require_signature and (reason := self._check_signature(policy.require_signature)):
+            yield _BrokenRule("require_signature", reason, bool(self._claims.pending))
+
+        if policy.require_provenance:
+            yield from self._check_provenance(policy.require_provenance)
 
     @cached_property
     def _claims(self) -> ImageClaims:

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
-from hashlib import sha256
 from typing import Literal, NamedTuple, TypeVar
 
 import msgspec
@@ -42,9 +41,8 @@ from node.features.security.scanning.results import (
 from node.features.security.scanning.settings import ScanSettings
 from node.features.security.scanning.suppression.products import normalize_name, parse_package
 from node.features.security.scanning.suppression.vulnerability_exceptions import Suppressions
-from node.registry.artifacts import EMPTY_CONTENT
 from node.registry.images.graph import ManifestReader
-from node.registry.images.manifests import ManifestInfo
+from node.registry.images.manifests import EMPTY_CONFIG, ManifestInfo
 from node.schemas.api import Time
 from node.schemas.base import Schema
 from node.telemetry.logs import timestamp
@@ -55,7 +53,6 @@ MAX_NOT_COVERED = 50
 MAX_NAMED_ADVISORIES = 3  # In one event.
 MAX_NAMED_PACKAGES = 3  # In one sentence of `not_covered`.
 
-_EMPTY_CONFIG = f"sha256:{sha256(EMPTY_CONTENT).hexdigest()}"
 
 R = TypeVar("R")
 ScanStatus = Literal["completed", "pending", "failed", "not_applicable"]
@@ -363,7 +360,7 @@ class ReportBuilder:
             self._add_gap("scan_failed", f"the result is old, because a rescan failed: {scan.result.rescan_error}")
 
         # `oras push` labels any file as a tar layer. No runtime can start a manifest whose config is empty.
-        has_empty_config = image.config is not None and image.config.digest == _EMPTY_CONFIG
+        has_empty_config = image.config is not None and image.config.digest == EMPTY_CONFIG
         if scan.result.error and has_empty_config and not _is_temporary_failure(scan.result):
             self._add_gap("unknown_content", "the artifact is not a container image")
         elif scan.result.error:

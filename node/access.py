@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from consensus.model.names import Digest, RepositoryName
 
 ANONYMOUS = "anonymous"
+UPSTREAM_ACTOR = "system:upstream"  # The actor of the manifests and tags that a pull-through cache stores.
 ALL_REPOSITORIES = "**"
 IDENTITY_TOKEN = "<token>"  # noqa: S105 (The user name that marks a secret as a refresh token.)
 

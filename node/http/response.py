@@ -14,6 +14,7 @@ Stream = Callable[[Request], Awaitable[None]]
 
 JSON: Header = (b"content-type", b"application/json")
 IMMUTABLE: Header = (b"cache-control", b"max-age=31536000, immutable")
+NO_STORE: Header = (b"cache-control", b"no-store")
 COMMON_HEADERS = ((b"docker-distribution-api-version", b"registry/2.0"), (b"x-content-type-options", b"nosniff"))
 _WITHOUT_LENGTH = (204, 304)
 

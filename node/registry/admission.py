@@ -13,7 +13,7 @@ class AdmissionCheck(Protocol):
     """The verdicts of one gateway."""
 
     def admitted_until(self, txn: ReadTxn, repository: RepositoryName, digest: Digest) -> int | None:
-        """Return the Unix time in milliseconds until which a manifest is known to meet all policies in this state.
+        """Return the Unix time in milliseconds until which a pull is known to meet all policies in this state.
 
         Return None if no policy selects the repository, and 0 if the caller must use `check`. This takes microseconds.
         """
@@ -26,11 +26,13 @@ class AdmissionCheck(Protocol):
         *,
         target: str = "",
         caller: Caller = UNAUTHENTICATED,
+        is_pull: bool = False,
     ) -> str:
         """Check a manifest, which messages call `name`, and return a warning or "". This may wait for a few seconds.
 
         The policies are those of the repository `target`, if that is given. They only warn a `caller` with the
-        permission pull-unverified, and admit a build cache for one who may push.
+        permission pull-unverified, and admit a build cache for one who may push. `is_pull` means that the caller
+        gets no entry of an index without another check.
 
         Raises:
             ImageRefused: an enforcing policy is not met.

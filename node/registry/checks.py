@@ -116,13 +116,15 @@ class ContentChecks:
             ImageRefused: an admission policy blocks the manifest.
         """
         digest = manifest or blob
+        is_pull = requester.purpose in (Purpose.PULL, Purpose.RESOLVE)
 
         def check_state(txn: ReadTxn) -> bool:
             self._check_residency(txn, requester, repository, destination)
             if blob and requester.needs(ContentCheck.OWNERSHIP) and txn.blob(repository, blob) is None:
                 raise BlobUnknown(repository, blob)
             if manifest and requester.needs(ContentCheck.ADMISSION):
-                return self._verdicts.admitted_until(txn, repository, manifest) == 0
+                until_ms = self._verdicts.admitted_until(txn, repository, manifest)
+                return until_ms == 0 if is_pull else until_ms is not None
             return False
 
         warning = ""
@@ -131,7 +133,9 @@ class ContentChecks:
             needs_verdict = await self._decide(check_state)
             if manifest and needs_verdict:
                 name = f"{repository}:{tag}" if tag else f"{repository}@{manifest}"
-                warning = await self._verdicts.check(repository, manifest, name, caller=requester.caller)
+                warning = await self._verdicts.check(
+                    repository, manifest, name, caller=requester.caller, is_pull=is_pull
+                )
 
         if not dry_run:
             record_read(

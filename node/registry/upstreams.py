@@ -55,21 +55,32 @@ class UpstreamAccess:
         """Return the Unix time in milliseconds from which a pull of a stored manifest must call `manifest`, or None."""
         return None
 
-    async def manifest(self, repository: RepositoryName, reference: Reference) -> tuple[ManifestView, bytes] | None:
+    async def manifest(
+        self, repository: RepositoryName, reference: Reference, *, must_be_stored: bool
+    ) -> tuple[ManifestView, bytes] | None:
         """Fetch a missing manifest, or revalidate a tag. Return None if the state then has the answer.
 
-        A manifest whose blobs are still being downloaded is returned, unless an admission policy has to check it.
+        A manifest whose blobs are not stored yet is returned, unless an admission policy has to check it. Without a
+        policy or `must_be_stored`, its layers are fetched only when a client asks for one of them.
 
         Raises:
             ManifestUnknown: the upstream does not have it either.
         """
         return None
 
+    async def platforms(self, repository: RepositoryName, reference: Reference) -> None:
+        """Store the entries that a cached index lacks, so that it can be copied."""
+
     async def attachments(self, repository: RepositoryName, digest: Digest) -> None:
         """Fetch any new signatures and other referrers of a manifest, at most once per TTL. This never fails."""
 
-    async def blob(self, repository: RepositoryName, digest: Digest, *, must_be_stored: bool) -> UnstoredBlob | None:
-        """Fetch a blob that the repository lacks. Return None if the state then has the answer."""
+    async def blob(
+        self, repository: RepositoryName, digest: Digest, *, must_be_stored: bool, is_partial: bool
+    ) -> UnstoredBlob | None:
+        """Fetch a blob that the repository lacks. Return None if the state then has the answer.
+
+        With `is_partial`, the client wants only ranges, so this returns as soon as the download has started.
+        """
         return None
 
     async def tags(self, repository: RepositoryName, after: str | None, limit: int, *, is_optional: bool) -> list[str]:

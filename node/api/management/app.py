@@ -57,6 +57,8 @@ from node.errors import (
     TooLarge,
     TooManyRequests,
     UnsupportedBody,
+    UpstreamRefused,
+    UpstreamUnavailable,
 )
 from node.http import request as http
 from node.http.errors import ClientClosedRequest, MalformedRequest
@@ -333,7 +335,7 @@ def _error_response(error: Exception) -> Response:
             status = error.status
             code = error.code
             problems = error.problems
-        case ImageRefused() | RegionDenied():
+        case ImageRefused() | RegionDenied() | UpstreamRefused():
             status = 403
             code = "DENIED"
         case RuleViolated():
@@ -363,7 +365,7 @@ def _error_response(error: Exception) -> Response:
             problems = (Problem(error.detail.lower()),)
         case LogError() | OutcomeUnknown():
             problems = (Problem(f"{error}. A change may or may not have taken effect."),)
-        case ClientsRefused():
+        case ClientsRefused() | UpstreamUnavailable():
             pass
         case StateUnconfirmed():
             problems = (Problem(f"cannot confirm that this node's state is up to date: {error}"),)

@@ -16,7 +16,7 @@ from node.api.oci.ranges import ByteRange, parse_ranges
 from node.api.oci.upstreams import may_be_pushing, upstreams_for
 from node.errors import BlobUnknown, UpstreamUnavailable
 from node.http.request import Request
-from node.http.response import IMMUTABLE, Header, Response
+from node.http.response import IMMUTABLE, NO_STORE, Header, Response
 from node.registry.checks import record_read
 from node.registry.purposes import Exemption, Purpose
 from node.registry.service import UnrecordedBlob
@@ -57,6 +57,8 @@ async def _serve_blob(context: Context, request: Request, grant: ReadGrant, view
 
     if isinstance(view, UnstoredBlob):
         ranges = _requested_ranges(request, digest, view.size_bytes)
+        if ranges:  # Nothing has verified these bytes, so no proxy may keep them.
+            headers = tuple(NO_STORE if header == IMMUTABLE else header for header in headers)
         return await _blob_response(headers, view.open, ranges, view.size_bytes)
 
     # S3 sends the whole object if several ranges are requested.
@@ -81,8 +83,10 @@ async def _find_blob(context: Context, request: Request, repository: RepositoryN
         if not upstreams.is_cached(repository):
             raise
         is_pushing = may_be_pushing(request)
+        is_partial = b"range" in request.headers
         try:
-            return await upstreams.blob(repository, digest, must_be_stored=is_pushing) or await find()
+            unstored = await upstreams.blob(repository, digest, must_be_stored=is_pushing, is_partial=is_partial)
+            return unstored or await find()
         except UpstreamUnavailable:
             if is_pushing:  # A push must work without the upstream.
                 raise unknown from None
@@ -133,7 +137,7 @@ def _can_follow(request: Request, url: str) -> bool:
 def _redirect(digest: Digest, url: str) -> Response:
     """Redirect to `url`. The URL expires, so the response must not be cached."""
     headers = ((b"location", url.encode()), (b"docker-content-digest", str(digest).encode()))
-    return Response(307, (*headers, (b"cache-control", b"no-store")))
+    return Response(307, (*headers, NO_STORE))
 
 
 async def delete_blob(context: Context, request: Request, repository: RepositoryName, text: str) -> Response:

@@ -25,7 +25,7 @@ from node.api.oci.upstreams import is_oras, may_be_pushing, precedes_push, skips
 from node.errors import ContentTooLarge, ImageRefused, ManifestUnknown, UpstreamUnavailable
 from node.http.errors import BodyTimeout, ClientClosedRequest, MalformedRequest, MalformedTag, TooManyParameters
 from node.http.request import Request
-from node.http.response import IMMUTABLE, Header, Response
+from node.http.response import IMMUTABLE, NO_STORE, Header, Response
 from node.registry.chart_push import is_pushing_chart
 from node.registry.checks import record_read
 from node.registry.headers import IMPORT_HEADER, TAG_TIME_HEADER, parse_time
@@ -38,7 +38,6 @@ MANIFEST_TIMEOUT_SECONDS = 60.0  # Deadline for the body, which uses memory shar
 _MAX_TAG_LINES = 20
 _IMPORT_HEADER = IMPORT_HEADER.lower().encode()
 _TAG_TIME_HEADER = TAG_TIME_HEADER.lower().encode()
-_NO_STORE: Header = (b"cache-control", b"no-store")  # A proxy must not serve a blocked manifest to other clients.
 # A manifest can have any media type. A browser that opens one must not run it as content of the registry's origin.
 _SANDBOX_HEADER: Header = (b"content-security-policy", b"default-src 'none'; sandbox")
 
@@ -51,7 +50,7 @@ async def get_manifest(context: Context, request: Request, repository: Repositor
     reference = _parse_lookup_reference(text)
     upstreams = upstreams_for(context, request)
     try:
-        unstored = await upstreams.manifest(repository, reference)
+        unstored = await upstreams.manifest(repository, reference, must_be_stored=may_be_pushing(request))
     except UpstreamUnavailable:
         if may_be_pushing(request):
             raise ManifestUnknown(repository, reference) from None
@@ -91,7 +90,8 @@ async def get_manifest(context: Context, request: Request, repository: Repositor
 
     may_be_blocked = is_read_back or requester.purpose is Purpose.IMPORT_CHECK
     headers = manifest_headers(view.digest, view.media_type, not tag and not may_be_blocked)
-    headers += (_NO_STORE,) if may_be_blocked else _warning_headers(grant.warning)
+    # A proxy must not serve a blocked manifest to other clients.
+    headers += (NO_STORE,) if may_be_blocked else _warning_headers(grant.warning)
     if is_fresh(request, view.digest):
         return Response(304, headers)
     if request.method == "HEAD":

@@ -41,6 +41,7 @@ _IMAGE_CONFIGS = (
 # With these annotations, runtimes that pull lazily take a layer's files from within its blob or from another blob.
 _LAZY_PULL_ANNOTATIONS = ("containerd.io/snapshot", "io.containers.", "io.github.containers.")
 _IMAGE_FIELD = re.compile(r'"(fslayers|layers|manifests)"\s*+:\s*+\[')
+_OTHER_SOURCE_FIELD = re.compile(r'"(data|urls)"\s*+:')
 _JSON_ESCAPE = re.compile(r"\\u([0-9a-fA-F]{4})")
 _IMAGE_LAYERS = ("application/vnd.oci.image.layer.", "application/vnd.docker.image.rootfs.")
 _BUILD_CACHE_CONFIG = "application/vnd.buildkit.cacheconfig.v0"
@@ -110,6 +111,7 @@ class ManifestInfo(NamedTuple):
     resembles_image: bool = False  # It is opaque, but a client that guesses its type could find an image in it.
     is_known_artifact: bool = False  # It is labeled as a chart, a model or a build cache, and has a `config` to check.
     is_soci_index: bool = False  # An artifact that lists the files in an image's layers, for lazy pulls.
+    has_entries_from_elsewhere: bool = False  # A client may take an entry from the index itself, a URL or the blobs.
 
     @property
     def is_build_cache(self) -> bool:
@@ -161,7 +163,7 @@ def inspect_manifest(digest: Digest, row: ManifestRow) -> ManifestInfo:
     if not is_opaque(row.media_type):
         with suppress(InvalidManifest, InvalidName):
             return _classify(artifact, row.body)
-    return artifact._replace(resembles_image=_has_image_fields(row.body))
+    return artifact._replace(resembles_image=_has_field(row.body, _IMAGE_FIELD))
 
 
 def may_be_image_config(content: bytes) -> bool:
@@ -186,7 +188,12 @@ def _classify(manifest: ManifestInfo, body: bytes) -> ManifestInfo:
         cache_config = _build_cache_config(document.manifests)
         if cache_config and not layers:
             return manifest._replace(config=cache_config, is_known_artifact=True)
-        return manifest._replace(kind="artifact" if layers else "index", entries=document.manifests)
+        lists_blobs = any(is_opaque(entry.media_type or "") for entry in document.manifests)
+        return manifest._replace(
+            kind="artifact" if layers else "index",
+            entries=document.manifests,
+            has_entries_from_elsewhere=lists_blobs or _has_field(body, _OTHER_SOURCE_FIELD),
+        )
     if document.config is None:
         return manifest
 
@@ -239,8 +246,8 @@ def _is_labeled_as_document(layer: LayerDescriptor) -> bool:
     return layer.has_type(*_ATTACHMENT_TYPES) and not layer.is_foreign and not is_pulled_lazily
 
 
-def _has_image_fields(body: bytes) -> bool:
+def _has_field(body: bytes, field: re.Pattern[str]) -> bool:
     """Search the text instead of parsing it, because Go accepts keys in any case, and JSON that msgspec rejects."""
     text = body.decode(errors="replace")
     unescaped = _JSON_ESCAPE.sub(lambda escape: chr(int(escape[1], 16)), text)
-    return _IMAGE_FIELD.search(unescaped.casefold()) is not None
+    return field.search(unescaped.casefold()) is not None

@@ -42,7 +42,7 @@ def first_error(client: httpx.Client, path: str) -> httpx.Response:
             found = client.get(path)
         except httpx.RemoteProtocolError:
             return None
-        assert found.is_error or "/manifests/" in path, "a wrong blob was served completely"
+        assert found.is_error, "a wrong blob was served completely"
         return found if found.is_error else None
 
     response: httpx.Response = eventually(attempt)
@@ -131,7 +131,8 @@ def test_wrong_layer_is_neither_served_nor_stored(node: NodeProcess, client: htt
     origin.apply(node)
     image, before = origin.publish("v1"), blobs_at(node)
     origin.proxy.fault, origin.proxy.only = "corrupt", "/blobs/"
-    for path in ("manifests/v1", f"blobs/{digest_of(image.blobs[1])}"):
+    assert get_manifest(client, origin.cached, "v1").content == image.manifest
+    for path in (f"blobs/{digest_of(image.blobs[1])}", f"blobs/{digest_of(image.blobs[0])}"):
         assert "sent wrong bytes" in message_of(first_error(client, f"/v2/{origin.cached}/{path}"))
     assert (blobs_at(node), is_stored(client, origin.cached, "v1")) == (before, False)
     origin.proxy.fault = ""
@@ -210,6 +211,8 @@ def test_index_keeps_its_bytes_and_moves_with_its_cached_platforms(
     eventually(lambda: all(is_stored(client, origin.cached, each) for each in ("latest", old.children[1].digest)))
     new = origin.publish("latest", multi_platform(amd64=new_image(), arm64=new_image()))
     assert get_manifest(client, origin.cached, "latest").content == new.manifest
+    assert get_manifest(client, origin.cached, "latest", **STORED_ONLY).content == old.manifest
+    pull(client, origin.cached, new.children[1].digest)
     eventually(lambda: get_manifest(client, origin.cached, "latest", **STORED_ONLY).content == new.manifest)
     assert [is_stored(client, origin.cached, each.digest) for each in new.children] == [False, True]
 
@@ -323,11 +326,9 @@ def test_image_is_stored_when_a_client_retries_the_layer_that_failed(
 ) -> None:
     origin.apply(node)
     layer = origin.publish("v1").blobs[1]
-    origin.proxy.fault, origin.proxy.only = "pause", digest_of(layer)
+    origin.proxy.fault, origin.proxy.only = "corrupt", digest_of(layer)
     assert get_manifest(client, origin.cached, "v1").status_code == 200
-    origin.proxy.fault = "corrupt"
-    origin.proxy.resume.set()
-    eventually(lambda: any(origin.name in each["reason"] for each in node.events("upstream_fetch_failed")))
+    first_error(client, f"/v2/{origin.cached}/blobs/{digest_of(layer)}")
     origin.proxy.fault = ""
     assert client.get(f"/v2/{origin.cached}/blobs/{digest_of(layer)}").content == layer
     eventually(lambda: is_stored(client, origin.cached, "v1"))

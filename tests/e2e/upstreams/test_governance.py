@@ -58,16 +58,22 @@ def test_signature_is_cached_without_a_policy(node: NodeProcess, client: httpx.C
     pull(client, origin.cached, signature["digest"])
 
 
-@pytest.mark.slow
-def test_vulnerable_platform_blocks_the_first_pull(node: NodeProcess, client: httpx.Client, origin: Origin) -> None:
+def test_policy_judges_and_fetches_only_the_platform_that_is_pulled(
+    node: NodeProcess, client: httpx.Client, origin: Origin
+) -> None:
     origin.apply(node)
     import_advisories(node, osv_record("CVE-2024-1", "PyPI", "flask", severity="critical"))
-    enforce(node, origin.name, vulnerabilities={"not_covered": "allow"})
-    origin.publish("bad", index_of(python_image(safe="1"), python_image(flask="1.0")))
-    origin.publish("good", index_of(python_image(safe="1"), python_image(safe="2")))
-    assert refusal(client, origin.cached, "bad")
-    assert "CVE-2024-1 in flask 1.0" in final_refusal(client, origin.cached, "bad")
-    assert final_refusal(client, origin.cached, "good") == ""
+    enforce(node, origin.name, vulnerabilities={})
+    safe, vulnerable = python_image(safe="1"), python_image(flask="1.0")
+    origin.publish("v1", index_of(safe, vulnerable, *(new_image() for _ in range(6))))
+
+    assert (final_refusal(client, origin.cached, "v1"), final_refusal(client, origin.cached, safe.digest)) == ("", "")
+    pull(client, origin.cached, safe.digest)
+    downloads = [path.split("/")[-2] for method, path, _ in origin.proxy.requests if method == "GET"]
+    assert (downloads.count("manifests"), downloads.count("blobs")) == (2, len(safe.blobs))
+
+    assert "CVE-2024-1 in flask 1.0" in final_refusal(client, origin.cached, vulnerable.digest)
+    assert (refusal(client, origin.cached, "v1"), refusal(client, origin.cached, safe.digest)) == ("", "")
 
 
 @pytest.mark.slow

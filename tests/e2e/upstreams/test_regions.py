@@ -83,6 +83,14 @@ def test_thirty_clients_cause_one_download_per_layer(regions: IsolatedRegions, o
     assert origin.proxy.count("GET", "/manifests/") == 1
 
 
+def test_range_reaches_another_region_before_the_download_does(regions: IsolatedRegions, origin: Origin) -> None:
+    origin.apply(regions.nodes[EU], regions=["ap"], timeout="1m")
+    layer = origin.publish("v1", new_image(8 * MIB)).blobs[1]
+    origin.proxy.fault, origin.proxy.only = "pause", digest_of(layer)
+    path = f"/v2/{origin.cached}/blobs/{digest_of(layer)}"
+    assert regions.clients[EU].get(path, headers={"range": f"bytes=-{3 * MIB}"}).content == layer[-3 * MIB :]
+
+
 def test_response_survives_a_late_reply_of_the_fetching_member(regions: IsolatedRegions, origin: Origin) -> None:
     origin.apply(regions.nodes[EU], regions=["ap"], timeout="1m")
     layer = origin.publish("v1", new_image(4 * MIB)).blobs[1]
@@ -206,9 +214,9 @@ def test_another_member_takes_over_from_one_that_is_killed(regions: IsolatedRegi
         with pytest.raises(httpx.RemoteProtocolError):
             b"".join(chunks)
         origin.proxy.fault = ""
-        eventually(
-            lambda: get_manifest(client, origin.cached, "v1").is_success and is_stored(client, origin.cached, "v1")
-        )
+        eventually(lambda: get_manifest(client, origin.cached, "v1").is_success)
+        eventually(lambda: client.head(f"/v2/{origin.cached}/blobs/{origin.proxy.only}").is_success)
+        eventually(lambda: is_stored(client, origin.cached, "v1"))
         assert pull(client, origin.cached, "v1") == image.digest
         statuses = {each["name"]: each for each in call(regions.nodes[EU], "GET", "/upstreams")["items"]}
         assert statuses[origin.name]["member"] == "us-1"

@@ -9,7 +9,7 @@ import httpx
 import pytest
 from aiohttp import test_utils, web
 
-from chaos.harness.images import digest_of
+from chaos.harness.images import IMAGE_INDEX, build_index, digest_of
 from tests.support.content_paths.site import Site
 from tests.support.lifecycle.receiver import running_receiver
 from tests.support.lifecycle.webhooks import delivering, webhook
@@ -54,17 +54,46 @@ async def test_upstream_unlocks_only_the_blobs_that_it_delivered(site: Site) -> 
     assert len(downloads) == 1
 
 
-async def test_cache_fetches_all_platforms_for_an_expression(site: Site) -> None:
+async def test_cache_applies_an_expression_to_the_platform_that_is_pulled_or_promoted(site: Site) -> None:
     other, url = await site.other_registry()
-    debug = image_of(b"debug", annotations={"debug": "true"})
+    plain, debug = image_of(b"plain"), image_of(b"debug", annotations={"debug": "true"})
     await ScanningNode(other).push("team-a/app", index_of(image_of(b"one"), image_of(b"two")), "good")
-    await ScanningNode(other).push("team-a/app", index_of(image_of(b"three"), debug), "bad")
+    await ScanningNode(other).push("team-a/app", index_of(plain, debug), "bad")
     await site.cache(url)
     await site.configure("AdmissionPolicy", repositories=["team-a/**"], expression='!("debug" in image.annotations)')
-    site.robot = await site.node.robot("reader", "reader", "team-a/**")
 
-    assert (await site.send("GET", "/v2/team-a/app/manifests/good")).status_code == 200
-    assert (await site.send("GET", "/v2/team-a/app/manifests/bad")).status_code == 403
+    async def statuses(*references: str) -> list[int]:
+        return [(await site.send("GET", f"/v2/team-a/app/manifests/{name}")).status_code for name in references]
+
+    async def promote(tag: str) -> int:
+        images = [{"source": f"team-a/app:{tag}", "target": f"free/app:{tag}"}]
+        return (await site.call("POST", "/promotions", images=images)).status_code
+
+    administrator = site.robot
+    site.robot = await site.node.robot("reader", "reader", "team-a/**")
+    assert await statuses("good", "bad", debug.digest, "bad", plain.digest) == [200, 200, 403, 200, 200]
+    site.robot = await site.node.robot("writer", "writer", "**")
+    assert [await promote("good"), await promote("bad")] == [200, 403]
+
+    # A node may have a platform that is older than the policy, and would ask only for the index.
+    site.robot = administrator
+    await site.configure("AdmissionPolicy", repositories=["team-a/*"], expression='!("debug" in image.annotations)')
+    site.robot = await site.node.robot("second", "reader", "team-a/**")
+    assert await statuses("good", "bad") == [200, 403]
+
+
+@pytest.mark.parametrize("source", [{"data": "e30="}, {"Data": "e30="}, {"urls": ["https://x"]}, {"mediaType": "a/b"}])
+async def test_cached_index_is_refused_if_a_client_can_get_an_entry_without_a_check(site: Site, source: dict) -> None:
+    index = build_index([image_of(b"never judged").descriptor | source])
+
+    async def handle(request: web.BaseRequest) -> web.Response:
+        return web.Response(body=index, content_type=IMAGE_INDEX, status=200 if request.path.endswith("v1") else 404)
+
+    server = await site.stack.enter_async_context(test_utils.RawTestServer(handle))
+    await site.cache(f"http://127.0.0.1:{server.port}")
+    await site.configure("AdmissionPolicy", repositories=["team-a/**"], vulnerabilities={})
+    site.robot = await site.node.robot("reader", "reader", "team-a/**")
+    assert "lists content that is not a manifest here" in (await site.send("GET", "/v2/team-a/app/manifests/v1")).text
 
 
 @pytest.mark.parametrize("declares_sizes", [True, False])

@@ -151,6 +151,7 @@ async def cache_image(site: Site) -> bool:
     await site.restrict()
     if (await site.send("GET", MANIFEST_URL)).is_error:
         return False
+    await site.send("GET", BLOB_URL)
     await until(lambda: site.has_tag(APP))
     return True
 

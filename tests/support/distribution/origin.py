@@ -41,9 +41,16 @@ class Origin:
         return item
 
     def cache(self, client: httpx.Client, tag: str, item: Pushable | None = None) -> Pushable:
-        """Publish an image, and request its tag from Meridian until it is stored."""
+        """Publish an image, and pull its tag from Meridian until it is stored. An index gets no platforms."""
         item = self.publish(tag, item)
-        eventually(lambda: get_manifest(client, self.cached, tag) and is_stored(client, self.cached, item.digest))
+
+        def is_cached() -> bool:
+            get_manifest(client, self.cached, tag)
+            for blob in item.blobs:
+                client.head(f"/v2/{self.cached}/blobs/{digest_of(blob)}")
+            return is_stored(client, self.cached, item.digest)
+
+        eventually(is_cached)
         return item
 
     @property

@@ -110,6 +110,13 @@ class RegistryClient:
         found = await self.manifest(repository, reference)
         return found.digest if found else None
 
+    async def try_head(self, repository: RepositoryName, existing: Digest) -> None:
+        """Learn whether the registry answers HEAD, so that `resolve` needs no GET for a tag that does not exist."""
+        if not self._answers_head:
+            path = f"/v2/{repository}/manifests/{existing}"
+            async with self.session.request("HEAD", path, pull_scope(repository), headers=_ACCEPT) as response:
+                self._answers_head |= response.status == 200
+
     async def manifest(self, repository: RepositoryName, reference: Reference) -> RemoteManifest | None:
         """Return a verified manifest, or None if it does not exist."""
         path = f"/v2/{repository}/manifests/{reference}"
@@ -156,6 +163,17 @@ class RegistryClient:
         chunks = self._download(repository, digest, sizes)
         await anext(chunks)
         return sizes[0], chunks
+
+    async def blob_range(self, repository: RepositoryName, digest: Digest, start: int, stop: int) -> bytes:
+        """Return the bytes [start, stop) of a blob, or none if the registry responds with anything but that range."""
+        path = f"/v2/{repository}/blobs/{digest}"
+        positions = f"{start}-{stop - 1}"
+        headers = {"Range": f"bytes={positions}"}
+        async with self.session.request("GET", path, pull_scope(repository), headers=headers) as response:
+            is_same_range = response.headers.get("Content-Range", "").startswith(f"bytes {positions}/")
+            if response.status != 206 or not is_same_range:
+                return b""
+            return await self.session.read(response, stop - start)
 
     async def tags(self, repository: RepositoryName, max_items: int = MAX_LIST_ITEMS) -> list[Tag]:
         """Return all valid tags of a repository. A missing repository has status 404."""

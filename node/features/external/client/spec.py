@@ -17,7 +17,6 @@ from node.resources.kinds import Secret
 
 # A change to one of these fields could send the secrets elsewhere, so it must supply them again.
 SECRET_SCOPE = ("url", "token_hosts", "ca_certificate", "ecr_region")
-UPSTREAM_ACTOR = "system:upstream"  # The actor of the tags that a pull-through cache stores.
 
 Host = Annotated[str, Meta(max_length=260, pattern=rf"^[a-z0-9.:\[\]-]+{END}", examples=["docker.io"])]
 NamePrefix = Annotated[

@@ -18,9 +18,9 @@ from consensus.errors import DECODE_ERRORS, InvalidName
 from consensus.model.names import Digest, RepositoryName, Tag
 from consensus.model.tag_order import UNDATED, TagAge, rank_tags
 from consensus.system import clock
+from node.access import UPSTREAM_ACTOR
 from node.features.external.client.listing import MAX_LIST_ITEMS, MAX_PAGE_BYTES, PAGE_SIZE
 from node.features.external.client.session import RegistrySession, RemoteError
-from node.features.external.client.spec import UPSTREAM_ACTOR
 from node.registry.headers import UNKNOWN, parse_time
 from node.telemetry.logs import timestamp
 

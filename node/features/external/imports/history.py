@@ -16,12 +16,12 @@ from consensus.model.names import Digest, Reference, RepositoryName, Tag
 from consensus.state.apply.tags import MIRRORED_SUFFIX
 from consensus.state.read.events import EventType
 from consensus.system import clock
+from node.access import UPSTREAM_ACTOR
 from node.client.api import ApiClient, ApiError, ApiUnavailable, RequestFailed
 from node.errors import NotFound
 from node.features.content.catalog import api as catalog
 from node.features.content.history.events import EventQuery, EventRecord, list_events
 from node.features.external.client.session import RemoteError
-from node.features.external.client.spec import UPSTREAM_ACTOR
 from node.features.lifecycle.retention.runs import RUN_REASON
 from node.registry.headers import parse_time
 

@@ -24,11 +24,20 @@ from node.cluster.client import UnreachableMember
 from node.errors import BlobUnknown, ManifestUnknown, RegionDenied, UpstreamNotFound, UpstreamUnavailable
 from node.features.external.upstreams.jobs import UpstreamJobs, call_jobs
 from node.features.external.upstreams.kinds import UpstreamRoute, route_of, upstream_routes
-from node.features.external.upstreams.messages import POLL_SECONDS, TAGS_PER_REPLY, JobReply, JobRequest, JobType
+from node.features.external.upstreams.messages import (
+    MAX_CONTENT_BYTES,
+    MAX_RANGE_BYTES,
+    POLL_SECONDS,
+    TAGS_PER_REPLY,
+    JobReply,
+    JobRequest,
+    JobType,
+)
 from node.features.security.admission.kinds import admission_policies
 from node.management.hooks import GatewayHooks, HookContext
 from node.management.services import Services
 from node.metadata.lease_reads import is_stale_request
+from node.registry.images.queries import children
 from node.registry.purposes import CONTINUATION
 from node.registry.remote.unverified import UnverifiedReader
 from node.registry.rules import Addition
@@ -48,6 +57,7 @@ MOVE_SECONDS = 15.0  # How long a pull of a tag that has moved waits for the new
 MANIFEST_SECONDS = 25.0  # How long a request waits for a job that has not failed.
 BLOB_SECONDS = 120.0  # The same for a blob that can be served before it is stored.
 MAX_MISSED_REPLIES = 4  # A blob that is being served is cut off after this many failed calls in a row to its job.
+MAX_COPIED_ENTRIES = 64  # The entries of an index that one request fetches in order to copy it.
 MAX_FRESH = 20_000
 MAX_SHARED_CALLS = 2000
 
@@ -59,10 +69,16 @@ class _Key(NamedTuple):
     stored_spec: bytes
     request: JobRequest
 
+    @property
+    def subject(self) -> _Key:
+        """The key of the same content, however it is fetched."""
+        return self._replace(request=replace(self.request, is_lazy=False))
+
 
 class _ManifestState(NamedTuple):
     is_stored: bool
     follows_upstream: bool
+    has_policy: bool
     is_admission_enforced: bool
 
 
@@ -131,7 +147,9 @@ class UpstreamCache(UpstreamAccess):
         deadline = self._fresh_until.get(_key(route, "manifest", repository, reference))
         return 0 if deadline is None else clock.cluster_ms() + int(1000 * (deadline - clock.monotonic()))
 
-    async def manifest(self, repository: RepositoryName, reference: Reference) -> tuple[ManifestView, bytes] | None:
+    async def manifest(
+        self, repository: RepositoryName, reference: Reference, *, must_be_stored: bool
+    ) -> tuple[ManifestView, bytes] | None:
         """See `UpstreamAccess.manifest`."""
         route = self._route(repository)
         if route is None:
@@ -142,11 +160,14 @@ class UpstreamCache(UpstreamAccess):
             return _ManifestState(
                 is_stored=txn.resolve(repository, reference) is not None,
                 follows_upstream=self.fresh_until(txn, repository, reference) is not None,
+                has_policy=bool(policies),
                 is_admission_enforced=any(policy.mode == "enforce" for policy in policies),
             )
 
         state = await self._services.read(read_state)
         key = _key(route, "manifest", repository, reference)
+        is_lazy = not (must_be_stored or state.has_policy)  # A policy judges only stored images.
+        key = key._replace(request=replace(key.request, is_lazy=is_lazy))
         may_be_early = not state.is_admission_enforced
         reply = None
         if not state.is_stored:
@@ -157,17 +178,35 @@ class UpstreamCache(UpstreamAccess):
         elif state.follows_upstream:
             reply = await self._refresh(route, key, may_be_early=may_be_early)
 
-        if reply is None or reply.is_done or reply.early is None:
+        if reply is None or reply.early is None:
             return None
         early = reply.early
         return ManifestView(Digest.parse(early.digest), early.media_type, early.size_bytes, 0), early.manifest
+
+    async def platforms(self, repository: RepositoryName, reference: Reference) -> None:
+        """See `UpstreamAccess.platforms`."""
+        route = self._route(repository)
+        if route is None:
+            return
+
+        def find_absent(txn: ReadTxn) -> list[Digest]:
+            index = txn.resolve(repository, reference)
+            entries = children(txn, txn.repository_id(repository), index.digest) if index else []
+            return txn.missing(repository, (), entries)
+
+        absent = await self._services.this_member.read_local(find_absent)
+        keys = [_key(route, "manifest", repository, entry) for entry in absent[:MAX_COPIED_ENTRIES]]
+        with suppress(UpstreamNotFound):  # The copy names the entry that is missing.
+            await asyncio.gather(*(self._fetch(route, key, MANIFEST_SECONDS, accepts_early=False) for key in keys))
 
     async def attachments(self, repository: RepositoryName, digest: Digest) -> None:
         """See `UpstreamAccess.attachments`."""
         if route := self._route(repository):
             await self._refresh(route, _key(route, "attachments", repository, digest), may_be_early=False)
 
-    async def blob(self, repository: RepositoryName, digest: Digest, *, must_be_stored: bool) -> UnstoredBlob | None:
+    async def blob(
+        self, repository: RepositoryName, digest: Digest, *, must_be_stored: bool, is_partial: bool
+    ) -> UnstoredBlob | None:
         """See `UpstreamAccess.blob`."""
         route = self._route(repository)
         if route is None:
@@ -175,9 +214,10 @@ class UpstreamCache(UpstreamAccess):
 
         await self._services.registry.checks.authorize_add(CONTINUATION, Addition(repository), linearizable=True)
         key = _key(route, "blob", repository, digest)
+        first_call = key._replace(request=replace(key.request, is_partial=is_partial))
         with suppress(UpstreamNotFound):
             seconds = MANIFEST_SECONDS if must_be_stored else BLOB_SECONDS
-            reply = await self._fetch(route, key, seconds, accepts_early=not must_be_stored)
+            reply = await self._fetch(route, first_call, seconds, accepts_early=not must_be_stored)
             if reply.early and not reply.is_done:
                 return UnstoredBlob(reply.early.size_bytes, partial(self._open_unstored, key.request, reply))
         return None
@@ -226,7 +266,7 @@ class UpstreamCache(UpstreamAccess):
 
         If a tag has moved, its new image is served early only after its download has had time to fail.
         """
-        if clock.monotonic() < self._fresh_until.get(key, 0) or is_stale_request():
+        if clock.monotonic() < self._fresh_until.get(key.subject, 0) or is_stale_request():
             return None
 
         try:
@@ -279,9 +319,9 @@ class UpstreamCache(UpstreamAccess):
             self._remember(key, reply.fresh_seconds)
 
     def _remember(self, key: _Key, seconds: float) -> None:
-        self._fresh_until.pop(key, None)
+        self._fresh_until.pop(key.subject, None)
         if seconds and key.request.type in ("manifest", "attachments"):
-            self._fresh_until[key] = clock.monotonic() + seconds
+            self._fresh_until[key.subject] = clock.monotonic() + seconds
 
     async def _poll(self, route: UpstreamRoute, request: JobRequest) -> JobReply:
         members = self._state.read_blocking(lambda txn: route.members(txn, request.repository))
@@ -351,6 +391,22 @@ class UpstreamCache(UpstreamAccess):
             if reply.is_done:
                 return
 
+    async def _read_range(self, member: str, request: JobRequest, start: int, stop: int) -> bytes:
+        """Return the first bytes of [start, stop) from the upstream, or none if it does not deliver them."""
+        stop = min(stop, start + MAX_RANGE_BYTES)
+        request = replace(request, byte_range=(start, stop), share=current_actor.get().share)
+
+        async def read_page(offset: int) -> bytes:
+            with suppress(UpstreamUnavailable):
+                reply = await self._follow(member, replace(request, offset=offset))
+                if isinstance(reply, JobReply):
+                    return reply.content
+            return b""
+
+        pages = await asyncio.gather(*map(read_page, range(0, stop - start, MAX_CONTENT_BYTES)))
+        content = b"".join(pages)
+        return content if len(content) == stop - start else b""
+
     async def _open_unstored(self, request: JobRequest, started: JobReply, start: int, stop: int) -> BlobReader:
         """Open a blob that a job is downloading. Another member's upload is read through this node's copy of it."""
         early = started.early
@@ -381,7 +437,15 @@ class UpstreamCache(UpstreamAccess):
             return await registry.open_blob(grant, early.size_bytes, offset, stop)
 
         stored = self._wait_until_stored(started.member, replace(request, job=started.job))
-        return UnverifiedReader(early.size_bytes, stop, stored, open_upload, open_stored)
+        read_range = partial(self._read_range, started.member, request)
+        return UnverifiedReader(
+            early.size_bytes,
+            range(start, stop),
+            stored,
+            open_upload=open_upload,
+            open_stored=open_stored,
+            read_range=read_range,
+        )
 
 
 def _for_host(

@@ -14,8 +14,8 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple
 
-import msgspec
 from cachetools import FIFOCache
+from msgspec.structs import replace
 
 from consensus.errors import ConsensusError, InvalidManifest, LogBusy
 from consensus.model.names import Digest, RepositoryName, parse_reference
@@ -32,9 +32,12 @@ from node.errors import (
     StateUnconfirmed,
     UpstreamUnavailable,
 )
+from node.features.external.client.client import RemoteManifest
 from node.features.external.client.session import RemoteError
+from node.features.external.upstreams.images import ImageFetch, as_early_content
 from node.features.external.upstreams.kinds import ACTOR, UpstreamRoute, upstream_routes
 from node.features.external.upstreams.messages import (
+    MAX_CONTENT_BYTES,
     POLL_SECONDS,
     TAGS_PER_REPLY,
     EarlyContent,
@@ -53,8 +56,9 @@ from replication.stores import DigestMismatch, StoreError, StoreFull
 
 EARLY_SECONDS = 1.0  # Most small images are stored within this time, and their pulls then take the ordinary path.
 MAX_RUNNING = 768  # Per upstream. One share can have two thirds of them.
-MAX_FINISHED = 200_000  # Each tag of a list counts as one.
+MAX_FINISHED = 200_000  # Each tag of a list counts as one, and so do 256 bytes of a range.
 MAX_LIST_SECONDS = 30.0
+RANGE_SECONDS = 10.0  # How long the bytes of a range are reused.
 
 _ERRORS = (RemoteError, RegistryError, RequestError, ConsensusError, StoreError, sqlite.Error, OSError)
 
@@ -67,6 +71,8 @@ class _Key(NamedTuple):
     type: str
     repository: str
     reference: str
+    is_lazy: bool
+    byte_range: tuple[int, int] | None
 
 
 @dataclass(eq=False, slots=True)
@@ -79,6 +85,7 @@ class _Job:
     early: EarlyContent | None = None
     failure: JobFailure | None = None
     tags: list[str] = field(default_factory=list)
+    content: bytes = b""
     task: asyncio.Task[None] = field(init=False)
 
 
@@ -110,13 +117,16 @@ class UpstreamJobs:
         await self._close_unused(routes)
 
         route = next((route for route in routes if route.name == request.upstream), None)
+        images = await self._store_pulled_images(route, request) if route else []
         job = self._find(route, request) if route else None
         if job is None:
             reason = "is receiving too many requests" if route else "has just been deleted"
             failure = JobFailure(status=503, message=f"upstream {request.upstream} {reason}. Retry shortly.")
             return reply(is_done=True, failure=failure)
 
-        await _wait_for_result(job, accepts_early=request.accepts_early)
+        await _wait_for_result(job, request)
+        if job.task.done() and not job.failure and not request.is_partial:
+            await _wait_for_small_images(images)
 
         start = bisect_right(job.tags, request.after)
         return reply(
@@ -124,7 +134,8 @@ class UpstreamJobs:
             is_done=job.task.done(),
             failure=job.failure,
             fresh_seconds=max(0.0, job.fresh_until - clock.monotonic()),
-            early=job.early if request.accepts_early else None,
+            early=self._early_content(job, request),
+            content=job.content[request.offset : request.offset + MAX_CONTENT_BYTES],
             tags=tuple(job.tags[start : start + TAGS_PER_REPLY]),
         )
 
@@ -143,6 +154,37 @@ class UpstreamJobs:
         store_faults = faults(self._services.reported_checks(), [Check.STORE, Check.DISK])
         return public_reason(store_faults[0]) if store_faults else ""
 
+    async def _store_pulled_images(self, route: UpstreamRoute, request: JobRequest) -> list[_Job]:
+        """Start the jobs that store the held images whose layer a client asks for."""
+        if request.type != "blob" or request.job or request.byte_range:
+            return []
+
+        repository = RepositoryName(request.repository)
+        images = await self._transfers_of(route).pulled_images(repository, Digest.parse(request.reference))
+        store = JobRequest(
+            type="image", upstream=route.name, repository=request.repository, share=request.share, is_lazy=True
+        )
+        jobs = [self._find(route, replace(store, reference=str(digest))) for digest in images]
+        return [job for job in jobs if job]
+
+    def _early_content(self, job: _Job, request: JobRequest) -> EarlyContent | None:
+        if not job.task.done():
+            return job.early if request.accepts_early else None
+        held = None if job.failure else self._held_manifest(job.route, request)
+        return as_early_content(held) if held else None
+
+    def _held_manifest(self, route: UpstreamRoute, request: JobRequest) -> RemoteManifest | None:
+        if request.type != "manifest" or not request.is_lazy:
+            return None
+        held = self._transfers_of(route).held
+        found = held.get(RepositoryName(request.repository), parse_reference(request.reference))
+        return found.manifest if found else None
+
+    def _is_stored(self, request: JobRequest) -> bool:
+        repository = RepositoryName(request.repository)
+        reference = parse_reference(request.reference)
+        return self._services.state.read_blocking(lambda txn: txn.resolve(repository, reference)) is not None
+
     def _find(self, route: UpstreamRoute, request: JobRequest) -> _Job | None:
         """Return the job that answers a request, and start one if necessary. Return None if too many are running."""
         for download in self._recent_downloads:
@@ -158,17 +200,14 @@ class UpstreamJobs:
             shares = [job.share for job in self._running.values() if job.route.name == route.name]
             if not may_take_more(shares.count(request.share), len(shares), MAX_RUNNING):
                 return None
-        return self._start(route, msgspec.structs.replace(request, job="", accepts_early=False))
+        return self._start(route, replace(request, job="", accepts_early=False))
 
     def _is_fresh(self, job: _Job, request: JobRequest) -> bool:
         if clock.monotonic() >= job.fresh_until:
             return False
         if request.type != "manifest":
             return True
-
-        repository = RepositoryName(request.repository)
-        reference = parse_reference(request.reference)
-        return self._services.state.read_blocking(lambda txn: txn.resolve(repository, reference)) is not None
+        return self._held_manifest(job.route, request) is not None or self._is_stored(request)
 
     def _start(self, route: UpstreamRoute, request: JobRequest) -> _Job:
         key = _key(route, request)
@@ -210,13 +249,27 @@ class UpstreamJobs:
         ttl_seconds = route.spec.tag_ttl_seconds
         match request.type:
             case "manifest":
-                if unchanged := await transfers.manifest(repository, parse_reference(request.reference), publish):
-                    self._find(route, msgspec.structs.replace(request, type="attachments", reference=str(unchanged)))
+                images = await self._image_fetch(route, request)
+                if unchanged := await images.fetch(parse_reference(request.reference), publish=publish):
+                    self._find(route, replace(request, type="attachments", reference=str(unchanged), is_lazy=False))
+                if self._held_manifest(route, request) and self._is_stored(request):
+                    return 0.0  # The tag's stored image must be served again as soon as the upstream fails.
+            case "image":
+                images = await self._image_fetch(route, request)
+                await images.store_held(Digest.parse(request.reference))
+                return 0.0
             case "attachments":
-                await transfers.complete(repository, Digest.parse(request.reference))
+                images = await self._image_fetch(route, request)
+                await images.store_attachments(Digest.parse(request.reference))
             case "tags":
                 job.tags = await transfers.tags(repository)
                 return min(ttl_seconds, MAX_LIST_SECONDS)
+            case "blob" if request.byte_range:
+                is_downloading = _key(route, replace(request, byte_range=None)) in self._running
+                if is_downloading:
+                    digest = Digest.parse(request.reference)
+                    job.content = await transfers.blob_range(repository, digest, *request.byte_range)
+                return RANGE_SECONDS
             case "blob":
                 await transfers.blob(repository, Digest.parse(request.reference), publish)
                 for waiting in self._incomplete.pop((request.repository, request.reference), ()):
@@ -227,6 +280,11 @@ class UpstreamJobs:
                 await client.ping()
                 return 0.0
         return ttl_seconds
+
+    async def _image_fetch(self, route: UpstreamRoute, request: JobRequest) -> ImageFetch:
+        transfers = self._transfers_of(route)
+        client = await transfers.client()
+        return ImageFetch(transfers, client, RepositoryName(request.repository), is_lazy=request.is_lazy)
 
     def _transfers_of(self, route: UpstreamRoute) -> UpstreamTransfers:
         key = (route.name, route.stored)
@@ -241,13 +299,13 @@ class UpstreamJobs:
             await asyncio.wait([job.task])
             if job.failure:  # The manifest exists, so a missing blob is a fault of the upstream.
                 status = 503 if job.failure.status == 404 else job.failure.status
-                raise _BlobFailed(str(digest), msgspec.structs.replace(job.failure, status=status))
+                raise _BlobFailed(str(digest), replace(job.failure, status=status))
 
         return fetch
 
     def _retire(self, key: _Key, job: _Job) -> None:
         del self._running[key]
-        if key.type == "blob":
+        if key.type == "blob" and not key.byte_range:
             self._recent_downloads.append(job)
         self._finished.pop(key, None)
         self._finished[key] = job
@@ -279,25 +337,34 @@ class _BlobFailed(RemoteError):
         self.failure = failure
 
 
-async def _wait_for_result(job: _Job, *, accepts_early: bool) -> None:
+async def _wait_for_result(job: _Job, request: JobRequest) -> None:
     """Wait for up to POLL_SECONDS until a job is done, or has early content that the caller may use."""
     deadline = clock.monotonic() + POLL_SECONDS
+    early_at = job.started_at + (0 if request.is_partial else EARLY_SECONDS)
     while not job.task.done():
         now = clock.monotonic()
-        has_early_result = accepts_early and job.early and now > job.started_at + EARLY_SECONDS
+        has_early_result = request.accepts_early and job.early and now > early_at
         if has_early_result or now >= deadline:
             return
-        await asyncio.wait([job.task], timeout=0.05 if accepts_early else deadline - now)
+        await asyncio.wait([job.task], timeout=0.02 if request.accepts_early else deadline - now)
+
+
+async def _wait_for_small_images(images: list[_Job]) -> None:
+    """Give the images of a layer a moment, so that a small one is stored by the time that its pull ends."""
+    for image in images:
+        await asyncio.wait([image.task], timeout=max(0, image.started_at + EARLY_SECONDS - clock.monotonic()))
 
 
 def _key(route: UpstreamRoute, request: JobRequest) -> _Key:
     """Return the identity of a job. An edit of the upstream outdates all results, but does not interrupt a download."""
     stored_spec = b"" if request.type == "blob" else route.stored
-    return _Key(route.name, stored_spec, request.type, request.repository, request.reference)
+    subject = (request.type, request.repository, request.reference)
+    return _Key(route.name, stored_spec, *subject, request.is_lazy, request.byte_range)
 
 
 def _size(job: _Job) -> int:
-    return min(10 + len(job.tags), MAX_FINISHED)  # The largest job must fit, because its caller polls for it.
+    size = 10 + len(job.tags) + len(job.content) // 256
+    return min(size, MAX_FINISHED)  # The largest job must fit, because its caller polls for it.
 
 
 def _status_for(error: RemoteError) -> int:
@@ -320,6 +387,8 @@ def _describe(route: UpstreamRoute, request: JobRequest, error: Exception) -> Jo
         case LogBusy():
             status = 429
             retry_seconds = error.retry_seconds
+        case TimeoutError():
+            reason = f"upstream {route.name} did not respond in time"
         case DigestMismatch():
             reason = f"upstream {route.name} sent wrong bytes, which have the digest {error.actual}"
         case InvalidManifest():

@@ -19,7 +19,8 @@ from consensus.state.read.cluster import get_membership
 from consensus.state.read.resources import get_resource
 from consensus.state.read.rows import ResourceRows
 from consensus.state.read.view import ReadTxn
-from node.features.external.client.spec import SECRET_SCOPE, UPSTREAM_ACTOR, Host, NamePrefix, RemoteRegistry
+from node.access import UPSTREAM_ACTOR
+from node.features.external.client.spec import SECRET_SCOPE, Host, NamePrefix, RemoteRegistry
 from node.features.external.upstreams import queries
 from node.resources.kinds import KindGroup, ResourceKind, Review
 from node.schemas.resources import StateSource

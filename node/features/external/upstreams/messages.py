@@ -9,8 +9,10 @@ from node.schemas.base import Schema
 
 POLL_SECONDS = 2.0  # A call returns after this time at the latest, so that callers notice a failed member.
 TAGS_PER_REPLY = 1000
+MAX_CONTENT_BYTES = 128 * 1024  # Of a manifest or a range in one reply. A larger manifest is served once it is stored.
+MAX_RANGE_BYTES = 8 * MAX_CONTENT_BYTES  # Of one range request to the upstream.
 
-JobType = Literal["manifest", "attachments", "blob", "tags", "ping"]
+JobType = Literal["manifest", "image", "attachments", "blob", "tags", "ping"]  # "image" stores a held manifest.
 
 
 class JobRequest(Schema, frozen=True):
@@ -22,6 +24,10 @@ class JobRequest(Schema, frozen=True):
         job: The id from an earlier reply, to get the result of that job even if it has failed.
         accepts_early: Whether the caller can use content that has not been stored yet.
         share: The share of the client, which a new job uses for its slots.
+        is_lazy: Whether the caller can use a manifest that is only held, so that its layers need not be fetched.
+        is_partial: Whether the client wants only a part of a blob, and should not wait for its download at all.
+        byte_range: The start and the stop of the bytes to request from the upstream, while a blob is downloaded.
+        offset: The position in those bytes at which the reply's `content` begins.
     """
 
     type: JobType
@@ -32,6 +38,10 @@ class JobRequest(Schema, frozen=True):
     job: str = ""
     accepts_early: bool = False
     share: str = ""
+    is_lazy: bool = False
+    is_partial: bool = False
+    byte_range: tuple[int, int] | None = None
+    offset: int = 0
 
 
 class EarlyContent(Schema, frozen=True):
@@ -64,9 +74,9 @@ class JobFailure(Schema, frozen=True):
 
 
 class JobReply(Schema, frozen=True):
-    """The state of a job. Once it `is_done` without a failure, its content is in the replicated state.
+    """The state of a job. Once it `is_done` without a failure, its content is in the replicated state or in `early`.
 
-    `fresh_seconds` is the time for which the job need not be repeated.
+    `fresh_seconds` is the time for which the job need not be repeated. `content` is empty if a range is unavailable.
     """
 
     member: str
@@ -77,3 +87,4 @@ class JobReply(Schema, frozen=True):
     fresh_seconds: float = 0
     early: EarlyContent | None = None
     tags: tuple[str, ...] = ()
+    content: bytes = b""

@@ -181,6 +181,7 @@ class _ReadOnlyAdmission:
         *,
         target: str = "",
         caller: Caller = UNAUTHENTICATED,
+        is_pull: bool = True,
     ) -> str:
         verdict = await read_in_background(self._services, partial(_decide, repository, digest))
         verdict = verdict_for(caller, repository, verdict)
@@ -190,5 +191,6 @@ class _ReadOnlyAdmission:
 
 
 def _decide(repository: RepositoryName, digest: Digest, txn: ReadTxn) -> Verdict:
-    criteria = Criteria(admission_policies(txn).of(repository.value), ScanSettings(txn), clock.cluster_ms())
+    policies = admission_policies(txn).of(repository.value)
+    criteria = Criteria(policies, ScanSettings(txn), clock.cluster_ms(), use="pull")
     return decide(criteria, repository, digest, txn)

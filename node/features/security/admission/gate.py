@@ -31,7 +31,7 @@ from node.errors import ImageRefused
 from node.features.security.admission import queries
 from node.features.security.admission.kinds import AdmissionPolicy, admission_policies
 from node.features.security.admission.metrics import VIOLATIONS
-from node.features.security.admission.verdict import Criteria, PolicyViolation, Verdict, decide, needs_scan
+from node.features.security.admission.verdict import Criteria, PolicyViolation, Use, Verdict, decide, needs_scan
 from node.features.security.scanning.assignment import assign, plan_jobs
 from node.features.security.scanning.settings import SETTINGS_KINDS, ScanSettings
 from node.management.hooks import GatewayHooks, HookContext
@@ -56,6 +56,7 @@ class _Key(NamedTuple):
     repository: RepositoryName
     digest: Digest
     target: str = ""  # The repository whose policies apply, if the image is being promoted.
+    is_pull: bool = True  # Otherwise, the image is being copied.
 
     @property
     def project(self) -> str:
@@ -102,11 +103,12 @@ class AdmissionGate:
         *,
         target: str = "",
         caller: Caller = UNAUTHENTICATED,
+        is_pull: bool = False,
     ) -> str:
         """See `AdmissionCheck.check`."""
-        key = _Key(repository, digest, target)
+        key = _Key(repository, digest, target, is_pull)
         deadline = clock.monotonic() + WAIT_SECONDS
-        verdict = verdict_for(caller, repository, await self.verdict(*key))
+        verdict = verdict_for(caller, repository, await self._verdict(key))
         is_exempt = caller.is_exempt_from_admission(repository.value)
         has_room = self._waiting[key.project] < MAX_WAITING - self._waiting.total()  # Others get as much room.
         may_wait = has_room and not is_exempt and not is_stale_request()
@@ -119,16 +121,16 @@ class AdmissionGate:
             VIOLATIONS.labels("warned").inc()
         return enforce(verdict, name, is_promotion=bool(target), is_exempt=is_exempt)
 
-    async def verdict(self, repository: RepositoryName, digest: Digest, target: str = "") -> Verdict:
+    async def _verdict(self, key: _Key) -> Verdict:
         """Return the current verdict, and queue the jobs that it lacks."""
-        key = _Key(repository, digest, target)
 
         def read(txn: ReadTxn) -> tuple[int, Criteria | None]:
-            policies = admission_policies(txn).of(target or repository.value)
+            policies = admission_policies(txn).of(key.target or key.repository.value)
             if not policies:
                 return 0, None
             version = _version(txn, key, policies)
-            return version, Criteria(policies, ScanSettings(txn), clock.cluster_ms(), target)
+            use: Use = "pull" if key.is_pull else "copy"
+            return version, Criteria(policies, ScanSettings(txn), clock.cluster_ms(), key.target, use)
 
         version, criteria = await self._read(read)
         if criteria is None:
@@ -151,7 +153,7 @@ class AdmissionGate:
         self._waiting[key.project] += 1
         try:
             while True:
-                verdict = verdict_for(caller, key.repository, await self.verdict(*key))
+                verdict = verdict_for(caller, key.repository, await self._verdict(key))
                 remaining_seconds = deadline - clock.monotonic()
                 if not verdict.is_pending or remaining_seconds <= 0 or is_stale_request():
                     return verdict

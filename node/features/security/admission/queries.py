@@ -22,6 +22,21 @@ class TagTarget(NamedTuple):
     digest: Digest
 
 
+class ManifestHistory(NamedTuple):
+    """The account that stored a manifest, the log index of that, and the Unix time of its last logged pull or 0."""
+
+    actor: str
+    mod_index: int
+    pulled_ms: int
+
+
+def manifest_history(txn: ReadTxn, repository: RepositoryName, content: int) -> ManifestHistory:
+    """Return the history of a manifest that the repository has."""
+    query = "SELECT actor, mod_index, pulled_ms FROM manifests WHERE content = ? AND repository = ?"
+    (row,) = txn.unobserved_rows(query, content, txn.repository_id(repository))
+    return ManifestHistory(*row)
+
+
 def last_changes(txn: ReadTxn, repository: RepositoryName) -> LastChanges:
     """Return the last changes, or zeros for an unknown repository. The caller must `observe` the index that it uses."""
     query = "SELECT changed_index, (SELECT mod_index FROM matching WHERE one = 1) FROM repositories WHERE name = ?"

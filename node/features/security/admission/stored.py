@@ -33,12 +33,14 @@ class StoredVerdicts:
         *,
         target: str = "",
         caller: Caller = UNAUTHENTICATED,
+        is_pull: bool = False,
     ) -> str:
         """See `AdmissionCheck.check`. A controller copies for others, so the caller's permissions admit nothing."""
 
         def compute(txn: ReadTxn) -> Verdict:
             policies = admission_policies(txn).of(target or repository.value)
-            return decide(Criteria(policies, ScanSettings(txn), clock.cluster_ms(), target), repository, digest, txn)
+            criteria = Criteria(policies, ScanSettings(txn), clock.cluster_ms(), target, use="copy")
+            return decide(criteria, repository, digest, txn)
 
         violations = (await self.read_local(compute)).enforced
         if violations:

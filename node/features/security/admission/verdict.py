@@ -17,6 +17,7 @@ from consensus.state.commands.scans import Job
 from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.errors import TooLarge
+from node.features.security.admission.cached_indexes import is_cached_index, may_have_been_served
 from node.features.security.admission.expression import SIGNATURE_FIELDS, ExpressionFailed, evaluate, uses_variable
 from node.features.security.admission.kinds import AdmissionPolicy, ProvenanceRule, VulnerabilityRule
 from node.features.security.inspection.model import Claim
@@ -32,9 +33,11 @@ from node.schemas.base import Schema
 from node.telemetry.logs import timestamp
 
 NEVER_MS = 1 << 62
+PULL_TIMES_MS = 600_000  # The lifetime of a verdict that depends on pull times, which do not outdate it.
 MAX_NAMED = 3  # Findings in one reason.
 UNCHECKED_ATTACHMENT = "its layers are still being checked"
 
+Use = Literal["pull", "report", "copy"]
 _Rule = Literal["blocked_digests", "require_signature", "require_provenance", "vulnerabilities", "expression", "error"]
 
 
@@ -91,12 +94,17 @@ class Verdict(NamedTuple):
 
 
 class Criteria(NamedTuple):
-    """The policies to check by qualified name, and the other settings. `target` is the target of a promotion."""
+    """The policies to check by qualified name, and the other settings. `target` is the target of a promotion.
+
+    `use` matters for an index in a pull-through cache. A "copy" takes all platforms along, so none may be absent.
+    A "report" covers those that are stored. A "pull" goes on to one platform, which gets a verdict of its own.
+    """
 
     policies: Mapping[str, AdmissionPolicy]
     settings: ScanSettings
     now_ms: int
     target: str = ""
+    use: Use = "report"
 
     def is_promotion_from(self, repository: RepositoryName) -> bool:
         """Return whether the image is being copied from this repository into another one."""
@@ -143,6 +151,9 @@ class _Dependencies:
     expires_ms: int = NEVER_MS
     grace_ends_ms: dict[VulnerabilityRule, int] = field(default_factory=dict)
 
+    def expire_at(self, time_ms: int | None) -> None:
+        self.expires_ms = min(self.expires_ms, time_ms or NEVER_MS)
+
 
 class _Scope(NamedTuple):
     """The project whose signers a policy uses, and whether any exception of a project counts against the policy."""
@@ -188,7 +199,14 @@ class _Decision:
             broken = self._check_unless_documents(manifest, entries, policy)
         else:
             broken = self._check_part(manifest, policy)
+        if self._criteria.use == "pull" and self._has_only_cached_indexes(parts):
+            entries = [entry for entry in entries if may_have_been_served(reader, entry, name)]
+            self.dependencies.expire_at(self._criteria.now_ms + PULL_TIMES_MS)
         yield from broken or self._check_entries(entries, policy)
+
+    def _has_only_cached_indexes(self, parts: list[ManifestInfo]) -> bool:
+        indexes = [parts[0], *(part for part in parts if part.kind == "index")]
+        return all(is_cached_index(self._reader, index) for index in indexes)
 
     def _check_blocked(self, digest: Digest, policy: AdmissionPolicy) -> Iterator[_BrokenRule]:
         if policy.blocked_digests:
@@ -215,6 +233,8 @@ class _Decision:
             return self._check_soci_index(part, policy)
         if part.is_soci_index:  # The images of this index are checked as its entries.
             return self._check_soci_signers(part, self._reader.with_referenced(self._digest), policy)
+        if self._criteria.use != "copy" and is_cached_index(self._reader, part):
+            return list(self._facts_of(part.digest).check_without_platforms(policy))
         return list(self._facts_of(part.digest).check(policy))
 
     def _check_soci_index(self, soci_index: ManifestInfo, policy: AdmissionPolicy) -> list[_BrokenRule]:
@@ -312,18 +332,30 @@ class _Facts:
             for reason in self._check_vulnerabilities(policy.vulnerabilities):
                 yield _BrokenRule("vulnerabilities", reason, self._is_scan_pending)
 
-        if policy.expression and (reason := self._check_expression(policy)):
+        if policy.expression:
+            yield from self._check_expression(policy, self._reader.absent_entries(self._digest))
+
+    def check_without_platforms(self, policy: AdmissionPolicy) -> Iterator[_BrokenRule]:
+        """Yield the rules that an index breaks whatever its platforms are. The other rules apply to each platform."""
+        yield from self._check_signed(policy)
+        if policy.expression and not uses_variable(policy.expression, "scan"):
+            yield from self._check_expression(policy, absent=[])
+
+    def _check_expression(self, policy: AdmissionPolicy, absent: list[str]) -> Iterator[_BrokenRule]:
+        if reason := self._expression_problem(policy, absent):
             waits_for_signatures = uses_variable(policy.expression, "signatures") and bool(self._claims.pending)
             waits_for_scan = needs_scan(policy) and self._is_scan_pending
             yield _BrokenRule("expression", reason, waits_for_signatures or waits_for_scan)
 
     def check_signers(self, policy: AdmissionPolicy) -> Iterator[_BrokenRule]:
         """Yield the broken rules among `require_signature` and `require_provenance`."""
-        if policy.require_signature and (reason := self._check_signature(policy.require_signature)):
-            yield _BrokenRule("require_signature", reason, bool(self._claims.pending))
-
+        yield from self._check_signed(policy)
         if policy.require_provenance:
             yield from self._check_provenance(policy.require_provenance)
+
+    def _check_signed(self, policy: AdmissionPolicy) -> Iterator[_BrokenRule]:
+        if policy.require_signature and (reason := self._check_signature(policy.require_signature)):
+            yield _BrokenRule("require_signature", reason, bool(self._claims.pending))
 
     @cached_property
     def _claims(self) -> ImageClaims:
@@ -333,7 +365,7 @@ class _Facts:
     def _builder(self) -> ReportBuilder:
         builder = self._get_builder()
         self._dependencies.missing |= builder.missing
-        self._expire_at(builder.expires_ms)
+        self._dependencies.expire_at(builder.expires_ms)
         return builder
 
     @cached_property
@@ -348,12 +380,9 @@ class _Facts:
         found = read_claims(self._reader, digest, self._trust, self._criteria.now_ms)
         self._dependencies.missing |= dict.fromkeys(found.pending)
         for claim in found.claims:
-            self._expire_at(claim.expires_ms)
-        self._expire_at(min(found.starts_ms, default=None))
+            self._dependencies.expire_at(claim.expires_ms)
+        self._dependencies.expire_at(min(found.starts_ms, default=None))
         return found
-
-    def _expire_at(self, time_ms: int | None) -> None:
-        self._dependencies.expires_ms = min(self._dependencies.expires_ms, time_ms or NEVER_MS)
 
     def _check_signature(self, signers: Signers) -> str:
         """Return why the manifest lacks a signature by one of the signers, or ""."""
@@ -421,19 +450,18 @@ class _Facts:
         ends_ms = found_ms + 1000 * rule.grace_period_seconds
         is_running = now_ms < ends_ms and not clock.is_future(found_ms, now_ms)
         if is_running:
-            self._expire_at(ends_ms)
+            self._dependencies.expire_at(ends_ms)
             grace_ends_ms = self._dependencies.grace_ends_ms
             grace_ends_ms[rule] = min(ends_ms, grace_ends_ms.get(rule, NEVER_MS))
         return is_running
 
-    def _check_expression(self, policy: AdmissionPolicy) -> str:
+    def _expression_problem(self, policy: AdmissionPolicy, absent: list[str]) -> str:
         manifest = self._reader.get(self._digest)
         assert manifest
         check = check_content(self._reader, manifest)
         if check.status is not ContentStatus.AS_DECLARED:  # A client may see another type and other annotations.
             return f"the policy's expression cannot be evaluated: {check.reason}"
 
-        absent = self._reader.absent_entries(self._digest)
         if absent:
             reason = f"its entry {absent[0][:19]} is not a manifest in this repository"
             return f"the policy's expression cannot be evaluated: {reason}"

@@ -32,9 +32,9 @@ async def test_layer_from_another_upstream_is_not_shared(data_dir: Path) -> None
                 return (await client.head(f"/v2/{repository}/blobs/{layer}", headers=only_stored)).is_success
 
             async def has_failed() -> bool:
-                return "sent wrong bytes" in (await client.get("/v2/hostile/app/manifests/v1")).text
+                return "sent wrong bytes" in (await client.get(f"/v2/hostile/app/blobs/{layer}")).text
 
-            await client.get("/v2/honest/app/manifests/v1")
+            await client.get(f"/v2/honest/app/blobs/{layer}")
             await until(lambda: is_stored("honest/app"))
             await until(has_failed)
             assert not await is_stored("hostile/app")

@@ -1,0 +1,84 @@
+"""The manifests that clients have read, and that wait in memory until a client asks for one of their layers."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import dataclass, field
+
+from cachetools import FIFOCache
+
+from consensus.model.names import Digest, Reference, RepositoryName, Tag
+from node.features.external.client.client import RemoteManifest
+
+MAX_HELD_BYTES = 16 * 1024 * 1024  # Per upstream. A manifest counts once for its digest, and once for each tag.
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class HeldManifest:
+    """A verified manifest that is not stored. `wanted` has those of its layers that a pull is known to need."""
+
+    manifest: RemoteManifest
+    wanted: set[Digest] = field(default_factory=set)
+
+    def is_pulled(self, missing: Collection[Digest]) -> bool:
+        """Return whether each of its layers is either wanted or not among the blobs that the repository lacks."""
+        return all(layer in self.wanted or layer not in missing for layer in layers_of(self.manifest))
+
+
+class HeldManifests:
+    """The held manifests of one upstream. Those that were read longest ago are forgotten first."""
+
+    def __init__(self) -> None:
+        self._held = FIFOCache[tuple[RepositoryName, Reference], HeldManifest](MAX_HELD_BYTES, _size)
+
+    def get(self, repository: RepositoryName, reference: Reference) -> HeldManifest | None:
+        """Return the manifest that is held under a tag or digest."""
+        return self._held.get((repository, reference))
+
+    def add(self, repository: RepositoryName, manifest: RemoteManifest, tag: Tag | None) -> None:
+        """Hold a manifest under its digest and the tag."""
+        held = self.get(repository, manifest.digest) or HeldManifest(manifest)
+        self._held[repository, manifest.digest] = held
+        if tag:
+            self._held[repository, tag] = held
+
+    def remove(self, repository: RepositoryName, reference: Reference) -> None:
+        """Forget a tag or digest, if it is held."""
+        self._held.pop((repository, reference), None)
+
+    def tags(self, repository: RepositoryName, digest: Digest) -> list[Tag]:
+        """Return the held tags of a manifest."""
+        references = [reference for reference, held in self._of(repository) if held.manifest.digest == digest]
+        return [reference for reference in references if isinstance(reference, Tag)]
+
+    def indexes_with(self, repository: RepositoryName, child: Digest) -> list[HeldManifest]:
+        """Return the indexes that list a manifest."""
+        return [held for held in self._manifests(repository) if child in held.manifest.parsed.facts.manifests]
+
+    def want(self, repository: RepositoryName, layer: Digest) -> list[HeldManifest]:
+        """Record a request for a layer, and return the images that have it.
+
+        The request does not say which of them is being pulled, so only the layers that they all have become wanted.
+        """
+        candidates = [held for held in self._manifests(repository) if layer in held.manifest.parsed.sizes]
+        images = [held for held in candidates if layer in layers_of(held.manifest)]
+        if images:
+            shared = set.intersection(*(set(layers_of(image.manifest)) for image in images))
+            for image in images:
+                image.wanted.update(shared)
+        return images
+
+    def _of(self, repository: RepositoryName) -> list[tuple[Reference, HeldManifest]]:
+        return [(reference, self._held[name, reference]) for name, reference in self._held if name == repository]
+
+    def _manifests(self, repository: RepositoryName) -> list[HeldManifest]:
+        return list(dict.fromkeys(held for _, held in self._of(repository)))
+
+
+def layers_of(manifest: RemoteManifest) -> tuple[Digest, ...]:
+    """Return the blobs of a manifest apart from its config, which is the first one."""
+    return manifest.parsed.facts.blobs[1:]
+
+
+def _size(held: HeldManifest) -> int:
+    return len(held.manifest.content)

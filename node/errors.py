@@ -69,8 +69,9 @@ class RegistryError(Exception):
 class RepositoryUnknown(RegistryError):
     """The repository does not exist."""
 
-    def __init__(self, repository: RepositoryName) -> None:
-        super().__init__(f"repository {repository} not found")
+    def __init__(self, repository: RepositoryName, reason: str = "") -> None:
+        message = f"repository {repository} not found"
+        super().__init__(f"{message}: {reason}" if reason else message)
 
 
 class ManifestUnknown(RegistryError):

@@ -30,7 +30,7 @@ class UpstreamAccess:
         return False
 
     def for_host(self, repository: RepositoryName, host: str, reference: Reference | None) -> RepositoryName | None:
-        """Return the repository that caches `host/repository`.
+        """Return the repository that caches `host/repository`, or that was declared to answer for it.
 
         Return None if there is none, or if the reference is a tag that was pushed and does not follow the upstream.
         """

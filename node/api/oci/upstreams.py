@@ -16,6 +16,12 @@ from node.errors import RepositoryUnknown
 from node.http.request import Request
 from node.registry.upstreams import NO_UPSTREAMS, UpstreamAccess
 
+MAX_HOST_CHARACTERS = 260
+_NO_UPSTREAM = (
+    "the request is for the registry {host}, and no Upstream answers for this image. To serve images that were pushed "
+    "here, an administrator can apply an Upstream without a url that has this name in hosts, and lists the repositories"
+)
+
 
 def upstreams_for(context: Context, request: Request) -> UpstreamAccess:
     """Return the upstreams, or none if the client wants only stored content (RFC 9111, section 5.2.1.7).
@@ -38,7 +44,7 @@ async def locate_repository(context: Context, request: Request, repository: Repo
     if host := request.parameter("ns"):  # containerd names the registry for which it expects a mirror.
         cached = upstreams.for_host(repository, host, _requested_tag(request))
         if cached is None and not is_own_host(context, request.headers, host):
-            raise RepositoryUnknown(repository)
+            raise RepositoryUnknown(repository, _NO_UPSTREAM.format(host=host[:MAX_HOST_CHARACTERS]))
         return cached or repository
     if upstreams is NO_UPSTREAMS:
         return repository

@@ -24,7 +24,7 @@ NamePrefix = Annotated[
 ]
 
 
-_URL_PATTERN = rf"^https?://[^/?#\s]+(/[A-Za-z0-9_~-][A-Za-z0-9._~-]*)*/?{END}"
+URL_PATTERN = rf"^https?://[^/?#\s]+(/[A-Za-z0-9_~-][A-Za-z0-9._~-]*)*/?{END}"
 _DOCKER_HUB = ("docker.io", "index.docker.io", "registry-1.docker.io")
 _KNOWN_TOKEN_HOSTS = {"registry-1.docker.io": "auth.docker.io", "registry.gitlab.com": "gitlab.com"}
 _ECR_HOST = re.compile(r"\d{12}\.(dkr\.ecr(-fips)?\.[a-z0-9-]+\.amazonaws\.com(\.cn)?|dkr-ecr\.[a-z0-9-]+\.on\.aws)")
@@ -35,7 +35,7 @@ class RemoteRegistry(ResourceSpec, frozen=True, kw_only=True):
 
     url: Annotated[
         str,
-        Meta(max_length=512, pattern=_URL_PATTERN, examples=["https://registry-1.docker.io"]),
+        Meta(max_length=512, pattern=URL_PATTERN, examples=["https://registry-1.docker.io"]),
         Meta(description="The address of the registry. A path is what precedes `/v2/`, as in Artifactory's API."),
     ]
     username: Annotated[str, Meta(max_length=255, description="The user name for Basic or token authentication.")] = ""

@@ -7,7 +7,7 @@ from typing import Literal
 
 from node.access import Action
 from node.errors import UpstreamUnavailable
-from node.features.external.upstreams.kinds import UpstreamRoute, upstream_routes
+from node.features.external.upstreams.kinds import UpstreamRoute, routes_without_url, upstream_routes
 from node.management.operation import operation
 from node.management.services import Services
 from node.schemas.api import ApiRequest, Page
@@ -18,7 +18,7 @@ class UpstreamStatus(Schema, frozen=True):
     """An upstream, and the result of a login that was just attempted.
 
     Attributes:
-        member: The member that fetches from the upstream. It is empty after a failure.
+        member: The member that fetches from the upstream. It is empty after a failure, and without a URL.
         error: The reason why the login failed, or "".
     """
 
@@ -36,12 +36,15 @@ async def list_upstreams(services: Services, _: ApiRequest) -> Page[UpstreamStat
 
     async def check(route: UpstreamRoute) -> UpstreamStatus:
         name, spec, _ = route
+        if not spec.url:
+            return UpstreamStatus(name=name, url="", prefix=spec.prefix, state="ok")
         try:
             member = await services.registry.upstreams.ping(name)
         except UpstreamUnavailable as error:
             return UpstreamStatus(name=name, url=spec.url, prefix=spec.prefix, state="failing", error=str(error))
         return UpstreamStatus(name=name, url=spec.url, prefix=spec.prefix, state="ok", member=member)
 
-    routes = sorted(await services.read(upstream_routes), key=lambda route: route.name)
+    routes = await services.read(lambda txn: [*upstream_routes(txn), *routes_without_url(txn)])
+    routes.sort(key=lambda route: route.name)
     statuses = await asyncio.gather(*map(check, routes))
     return Page(items=tuple(statuses), next=None)

@@ -7,6 +7,7 @@ members in the same way, and uses the first one that responds and can store the 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -23,7 +24,7 @@ from node.cluster.calls import peer_call
 from node.cluster.client import UnreachableMember
 from node.errors import BlobUnknown, ManifestUnknown, RegionDenied, UpstreamNotFound, UpstreamUnavailable
 from node.features.external.upstreams.jobs import UpstreamJobs, call_jobs
-from node.features.external.upstreams.kinds import UpstreamRoute, route_of, upstream_routes
+from node.features.external.upstreams.kinds import UpstreamRoute, route_of, routes_without_url, upstream_routes
 from node.features.external.upstreams.messages import (
     MAX_CONTENT_BYTES,
     MAX_RANGE_BYTES,
@@ -451,18 +452,32 @@ class UpstreamCache(UpstreamAccess):
 def _for_host(
     repository: RepositoryName, host: str, reference: Reference | None, txn: ReadTxn
 ) -> RepositoryName | None:
-    for route in upstream_routes(txn):
-        if host not in route.spec.host_names and host not in route.spec.hosts:
+    """Prefer a pushed repository that was declared to answer for the host, if it exists, to a cache."""
+    declared = list(_answering(routes_without_url(txn), repository, host, txn))
+    for _, name in declared:
+        if txn.has_repository(name):
+            return name
+
+    for route, name in _answering(upstream_routes(txn), repository, host, txn):
+        was_pushed = isinstance(reference, Tag) and not route.follows(txn, name, reference)
+        return None if was_pushed else name
+    return next((name for _, name in declared), None)
+
+
+def _answering(
+    routes: list[UpstreamRoute], repository: RepositoryName, host: str, txn: ReadTxn
+) -> Iterator[tuple[UpstreamRoute, RepositoryName]]:
+    """Yield the upstreams that answer for `host/repository`, each with the name of its repository here."""
+    for route in routes:
+        if host not in route.hosts:
             continue
 
         # With containerd's `override_path`, the name has the prefix already. `docker/dockerfile` does not.
         remote_name = route.remote_name(repository)
         has_prefix = remote_name is not None and "/" in remote_name.value
-        cached = repository if has_prefix else route.cached_name(repository)
-        if cached and route.may_answer_for(txn, cached):
-            was_pushed = isinstance(reference, Tag) and not route.follows(txn, cached, reference)
-            return None if was_pushed else cached
-    return None
+        name = repository if has_prefix else route.cached_name(repository)
+        if name and route.may_answer_for(txn, name):
+            yield route, name
 
 
 def _keeps_policies(txn: ReadTxn, requested: RepositoryName, cached: RepositoryName) -> bool:

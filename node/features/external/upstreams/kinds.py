@@ -19,8 +19,9 @@ from consensus.state.read.cluster import get_membership
 from consensus.state.read.resources import get_resource
 from consensus.state.read.rows import ResourceRows
 from consensus.state.read.view import ReadTxn
+from consensus.version import OUTSIDE_SERVICES_VERSION
 from node.access import UPSTREAM_ACTOR
-from node.features.external.client.spec import SECRET_SCOPE, Host, NamePrefix, RemoteRegistry
+from node.features.external.client.spec import SECRET_SCOPE, URL_PATTERN, Host, NamePrefix, RemoteRegistry
 from node.features.external.upstreams import queries
 from node.resources.kinds import KindGroup, ResourceKind, Review
 from node.schemas.resources import StateSource
@@ -35,13 +36,21 @@ _INTERNAL_PREFIX = "meridian/"
 class Upstream(RemoteRegistry, frozen=True, kw_only=True):
     """Another registry whose images are fetched and stored when a client first pulls them."""
 
+    url: Annotated[
+        str,
+        Meta(max_length=512, pattern=URL_PATTERN, examples=["https://registry-1.docker.io"]),
+        Meta(
+            description="The address of the registry. A path is what precedes `/v2/`, as in Artifactory's API. Without "
+            "it, nothing is fetched, and the images that were pushed here answer for `hosts`."
+        ),
+    ] = ""
     prefix: Annotated[
         NamePrefix,
         Meta(description="The image `app` is stored as `<prefix>/app`. With an empty prefix, it keeps its name."),
     ]
     repositories: Annotated[
         tuple[RepositoryGlob, ...],
-        Meta(max_length=64, description="If set, only these repositories are fetched. The names are the upstream's."),
+        Meta(max_length=64, description="If set, only these repositories are served. The names are the upstream's."),
     ] = ()
     tag_ttl_seconds: Annotated[
         float,
@@ -64,6 +73,24 @@ class Upstream(RemoteRegistry, frozen=True, kw_only=True):
     overwrite_tags: Annotated[
         bool, Meta(description="Whether tags that were pushed or imported also follow the upstream.")
     ] = False
+
+    def __post_init__(self) -> None:
+        if self.url:
+            super().__post_init__()
+        elif not self.hosts:
+            raise ValueError("set url to cache a registry, or only hosts to let pushed images answer for one")
+        elif unused := self._fetch_settings():
+            raise ValueError(f"{unused[0]} needs url, because nothing is fetched without it")
+
+    @property
+    def host_names(self) -> tuple[str, ...]:
+        """See `RemoteRegistry.host_names`. There are none without a URL."""
+        return super().host_names if self.url else ()
+
+    def _fetch_settings(self) -> list[str]:
+        """Return the names of the fields that are set and that only a fetch would use."""
+        login = ("username", "password", "token", "token_hosts", "ecr_region", "ca_certificate")
+        return [name for name in (*login, "default", "regions", "overwrite_tags") if getattr(self, name)]
 
 
 class UpstreamRoute(NamedTuple):
@@ -100,6 +127,10 @@ class UpstreamRoute(NamedTuple):
             return True
         return get_resource(txn, PROJECT_KIND, project) is None
 
+    def selects(self, txn: ReadTxn, repository: RepositoryName) -> bool:
+        """Return whether a repository here may stand for one of the upstream's."""
+        return self.remote_name(repository) is not None and self.may_answer_for(txn, repository)
+
     def official_image(self, repository: RepositoryName) -> RepositoryName | None:
         """Return `<prefix>/library/alpine` for `<prefix>/alpine` if the upstream is Docker Hub, and otherwise None."""
         prefix, _, name = repository.value.rpartition("/")
@@ -111,7 +142,12 @@ class UpstreamRoute(NamedTuple):
     @property
     def is_docker_hub(self) -> bool:
         """Whether the upstream is Docker Hub, or stands in for it."""
-        return "docker.io" in (*self.spec.host_names, *self.spec.hosts)
+        return "docker.io" in self.hosts
+
+    @property
+    def hosts(self) -> tuple[str, ...]:
+        """All names by which containerd asks for the upstream."""
+        return (*self.spec.host_names, *self.spec.hosts)
 
     def follows(self, txn: ReadTxn, repository: RepositoryName, tag: Tag) -> bool:
         """Return whether the upstream may set a tag. It must not undo a push, a promotion or a rollback."""
@@ -137,14 +173,19 @@ class UpstreamRoute(NamedTuple):
 
 
 def upstream_routes(txn: ReadTxn) -> list[UpstreamRoute]:
-    """Return all upstreams in order of precedence: by the length of their prefixes, and then by name."""
-    return txn.compiled((UPSTREAM_KIND,), _compile)
+    """Return the upstreams that have a URL in order of precedence: by the length of their prefixes, then by name."""
+    return txn.compiled((UPSTREAM_KIND,), _with_url)
+
+
+def routes_without_url(txn: ReadTxn) -> list[UpstreamRoute]:
+    """Return the upstreams for which pushed images answer, in the same order."""
+    return txn.compiled((UPSTREAM_KIND,), _without_url)
 
 
 def route_of(txn: ReadTxn, repository: RepositoryName) -> UpstreamRoute | None:
     """Return the upstream that a repository caches, if any."""
     for route in upstream_routes(txn):
-        if route.remote_name(repository) and route.may_answer_for(txn, repository):
+        if route.selects(txn, repository):
             return route
     return None
 
@@ -156,13 +197,36 @@ def _compile(rows: ResourceRows) -> list[UpstreamRoute]:
     return sorted(routes, key=lambda route: (-len(route.spec.prefix), route.name))
 
 
+def _with_url(rows: ResourceRows) -> list[UpstreamRoute]:
+    return [route for route in _compile(rows) if route.spec.url]
+
+
+def _without_url(rows: ResourceRows) -> list[UpstreamRoute]:
+    return [route for route in _compile(rows) if not route.spec.url]
+
+
 async def _review(review: Review) -> None:
-    routes = _compile(review.after)
+    changed = {name for _, name, _ in set(review.after) - set(review.before)}
+    _review_caches(review, changed)
+
+    for name, spec, _ in _without_url(review.after):
+        if name not in changed:
+            continue
+        if await review.this_member.read_local(lambda txn: txn.cluster_version) < OUTSIDE_SERVICES_VERSION:
+            raise ValueError(f"Upstream/{name} needs a url until the cluster version is {OUTSIDE_SERVICES_VERSION}")
+        if not (spec.prefix or spec.repositories):
+            review.warnings.append(
+                f"Upstream/{name} lets every repository outside the projects answer for {spec.hosts[0]}, and none "
+                "inside them. Set repositories, for example to library/**"
+            )
+
+
+def _review_caches(review: Review, changed: set[str]) -> None:
+    routes = _with_url(review.after)
     defaults = [route.name for route in routes if route.spec.default]
     if len(defaults) > 1:
         raise ValueError(f"only one Upstream can be the default, but {' and '.join(defaults)} would be")
 
-    changed = {name for _, name, _ in set(review.after) - set(review.before)}
     for position, (name, spec, _) in enumerate(routes):
         for other in routes[:position]:
             if other.spec.prefix == spec.prefix and not other.spec.repositories:

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from node.features.external.upstreams import kinds
 from tests.support.management import document, managed_node
 
 HUB = {"url": "https://docker.io", "prefix": "hub"}
@@ -23,6 +24,9 @@ HUB = {"url": "https://docker.io", "prefix": "hub"}
         ([HUB | {"url": "https://docker.io/v2/library"}], "url"),
         ([HUB | {"url": "https://user:secret@docker.io"}], "no user name"),
         ([HUB | {"password": "secret"}], "username must be set"),
+        ([{"prefix": "hub"}], "set url to cache a registry"),
+        ([{"prefix": "", "hosts": ["docker.io"], "username": "a"}], "username needs url"),
+        ([{"prefix": "", "hosts": ["docker.io"], "default": True}], "default needs url"),
     ],
 )
 async def test_invalid_upstream_is_refused(tmp_path: Path, specs: list[dict[str, Any]], reason: str) -> None:
@@ -30,3 +34,10 @@ async def test_invalid_upstream_is_refused(tmp_path: Path, specs: list[dict[str,
     async with managed_node(tmp_path) as node:
         response = await node.try_apply(*documents)
     assert (response.status_code // 100, reason in response.text) == (4, True), response.text
+
+
+async def test_upstream_without_a_url_waits_for_the_upgrade(tmp_path, monkeypatch):
+    monkeypatch.setattr(kinds, "OUTSIDE_SERVICES_VERSION", 1000)
+    async with managed_node(tmp_path) as node:
+        response = await node.try_apply(document("Upstream", "air-gap", {"prefix": "", "hosts": ["docker.io"]}))
+    assert "needs a url until the cluster version is 1000" in response.text

@@ -43,3 +43,41 @@ async def test_mirror_request_for_another_registry_gets_no_pushed_image(tmp_path
         for host, status in ((own_host, 200), ("other.example", 404), ("registry.invalid", 404)):
             response = await server.send_on_both_paths(f"/v2/org/app/manifests/v1?ns={host}", reader)
             assert response.status_code == status, host
+
+
+async def test_pushed_repositories_answer_for_a_host_only_as_declared(tmp_path: Path) -> None:
+    async with secured_node(tmp_path) as node, node.real_server() as server:
+        reader, outsider = await node.robot("reader", "reader"), await node.robot("outsider", "reader", "team/**")
+        for repository in ("library/nginx", "team/app", "quay/org/app"):
+            await node.admin.node.push_image(repository, "v1")
+
+        async def pull(repository, host, robot=reader):
+            return await server.send_on_both_paths(f"/v2/{repository}/manifests/v1?ns={host}", robot)
+
+        assert "an Upstream without a url" in (await pull("library/nginx", "docker.io")).text
+        await node.admin.apply(
+            document("Upstream", "air-gap", {"hosts": ["docker.io"], "prefix": "", "repositories": ["library/**"]}),
+            document("Upstream", "quay", {"hosts": ["quay.io"], "prefix": "quay"}),
+        )
+        expected = {
+            ("library/nginx", "docker.io"): 200,
+            ("library/absent", "docker.io"): 404,
+            ("team/app", "docker.io"): 404,
+            ("library/nginx", "quay.io"): 404,
+            ("org/app", "quay.io"): 200,
+        }
+        assert {names: (await pull(*names)).status_code for names in expected} == expected
+        assert (await pull("library/nginx", "docker.io", outsider)).status_code == 401
+        assert not node.admin.node.registry.upstreams.is_cached(RepositoryName("library/nginx"))
+        assert [status["state"] for status in await node.admin.items("/upstreams")] == ["ok", "ok"]
+
+        await node.admin.apply(document("Upstream", "hub", HUB | {"hosts": ["docker.io"]}))
+        upstreams = node.admin.node.registry.upstreams
+        answering = [
+            upstreams.for_host(RepositoryName(f"library/{name}"), "docker.io", None) for name in ("nginx", "a")
+        ]
+        assert list(map(str, answering)) == ["library/nginx", "hub/library/a"]
+
+        narrowed = document("Upstream", "quay", {"hosts": ["quay.io"], "prefix": "quay", "repositories": ["other/**"]})
+        preview = await node.admin.client.post("/apply", json={"resources": [narrowed], "dry_run": True})
+        assert "no longer be served as a mirror of quay.io" in preview.text

@@ -36,6 +36,7 @@ from node.outbound import Outbound
 _MAX_INPUT_LENGTH = 1024
 _MAX_RESPONSE_BYTES = 4 << 20
 _START_TLS = "1.3.6.1.4.1.1466.20037"
+_GROUP_ATTRIBUTES = ("memberOf", "primaryGroupID", "objectSid")
 _ID_ATTRIBUTES = ("entryUUID", "objectGUID", "nsUniqueId")
 # Directories report locked and disabled accounts with several result codes.
 _REFUSALS = (
@@ -140,6 +141,10 @@ class _Directory:
             self._check("StartTLS")
         context = pinned_context(provider.ca_certificate)
         self._socket.inner = context.wrap_socket(self._socket.inner, server_hostname=self._url.hostname)
+        self._bind_as_provider()
+
+    def _bind_as_provider(self) -> None:
+        provider = self._provider
         if provider.bind_dn:
             if not provider.bind_password:
                 raise unavailable(provider.url, "bind_dn is set, but bind_password is not")
@@ -150,7 +155,7 @@ class _Directory:
         """Find the user, and check the password unless it is None."""
         provider = self._provider
         condition = f"(&{provider.user_filter}({provider.username_attribute}={escape_bytes(username.encode())}))"
-        wanted = (provider.username_attribute, "memberOf", *_ID_ATTRIBUTES, *ACCOUNT_ATTRIBUTES)
+        wanted = (provider.username_attribute, *_GROUP_ATTRIBUTES, *_ID_ATTRIBUTES, *ACCOUNT_ATTRIBUTES)
         entries = self._search(provider.user_base_dn, condition, wanted)
 
         # An unknown user takes the same round trips as a wrong password.
@@ -174,11 +179,14 @@ class _Directory:
         policy = self._password_policy(attributes) if password is None else None
         if reason := why_invalid(attributes, policy, clock.cluster_ms() // 1000):
             raise AccountRefused(f"the directory shows that {reason}")
+
+        # This comes after the bind, so that its round trips do not show whether a user exists.
+        primary_groups = self._primary_groups(attributes, is_bound_as_user=password is not None)
         return ExternalIdentity(
             subject=self._subject(attributes),
             username=names[0],
-            groups=groups,
-            has_unknown_groups=not provider.group_base_dn,
+            groups=tuple(sorted(groups.union(primary_groups or ()))),
+            has_unknown_groups=not provider.group_base_dn or primary_groups is None,
             password_version=password_version(attributes),
         )
 
@@ -201,12 +209,12 @@ class _Directory:
         policy: Attributes = self._connection.response[0]["raw_attributes"]
         return policy
 
-    def _groups(self, entry: dict[str, Any], username: str) -> tuple[str, ...]:
-        """Return the value of the first component of each group's DN, which is usually its `cn`."""
+    def _groups(self, entry: dict[str, Any], username: str) -> set[str]:
+        """Return the names of the groups below `group_base_dn` that list the user as a member."""
         attribute = self._provider.group_member_attribute
         base_dn = self._provider.group_base_dn
         if not base_dn:
-            return ()
+            return set()
 
         if attribute.lower() == "memberof":
             dns = [dn.decode() for dn in entry["raw_attributes"].get("memberOf") or ()]
@@ -214,10 +222,26 @@ class _Directory:
             member = username if attribute.lower() == "memberuid" else entry["dn"]
             condition = f"({attribute}={escape_bytes(member.encode())})"
             dns = [group["dn"] for group in self._search(base_dn, condition, (ldap3.NO_ATTRIBUTES,))]
+        return _group_names(dns, base_dn)
 
-        base = _fold_dn(base_dn)
-        below = (dn for dn in dns if _fold_dn(dn)[-len(base) :] == base)
-        return tuple(sorted({_split_dn(dn)[0][1] for dn in below}))
+    def _primary_groups(self, attributes: Attributes, *, is_bound_as_user: bool) -> set[str] | None:
+        """Return the user's primary group in Active Directory if it is below `group_base_dn`, or None if it is unknown.
+
+        Neither `memberOf` nor `member` lists that membership (MS-ADA3, section 2.120). The group's SID is the user's,
+        with `primaryGroupID` as its last four bytes (MS-DTYP, section 2.4.2.2).
+        """
+        base_dn = self._provider.group_base_dn
+        if not (base_dn and attributes.get("primaryGroupID")):
+            return set()
+        if not attributes.get("objectSid"):
+            return None
+
+        relative_id = int(attributes["primaryGroupID"][0])
+        sid = attributes["objectSid"][0][:-4] + relative_id.to_bytes(4, "little")
+        if is_bound_as_user:
+            self._bind_as_provider()
+        groups = self._search(base_dn, f"(objectSid={escape_bytes(sid)})", (ldap3.NO_ATTRIBUTES,))
+        return _group_names([group["dn"] for group in groups], base_dn)
 
     def _search(self, base_dn: str, condition: str, attributes: tuple[str, ...]) -> list[dict[str, Any]]:
         self._connection.search(base_dn, condition, dereference_aliases=ldap3.DEREF_NEVER, attributes=list(attributes))
@@ -253,6 +277,12 @@ def _connect(outbound: Outbound, host: str, port: int) -> Any:
         else:
             return connection
     raise failure
+
+
+def _group_names(dns: list[str], base_dn: str) -> set[str]:
+    """Return the value of the first component, which is usually the `cn`, of each DN that is below `base_dn`."""
+    base = _fold_dn(base_dn)
+    return {_split_dn(dn)[0][1] for dn in dns if _fold_dn(dn)[-len(base) :] == base}
 
 
 def _fold_dn(dn: str) -> list[tuple[str, str]]:

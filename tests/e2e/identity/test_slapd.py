@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import struct
 from collections.abc import Iterator
 from contextlib import closing
+from itertools import product
 from pathlib import Path
 
 import pytest
@@ -15,7 +17,7 @@ from node.auth.providers.ldap import LdapClient
 from node.config.schema import Config, OutboundConfig
 from node.errors import ProviderUnavailable
 from tests.support.identity.node import create_personal_token, may_push, node_for_providers, request_token
-from tests.support.identity.slapd import GROUPS, Slapd, password_of, running_slapd
+from tests.support.identity.slapd import GROUPS, PEOPLE, Slapd, password_of, running_slapd
 
 PASSWORD = password_of("alice")
 
@@ -56,6 +58,31 @@ async def test_login_over_tls_and_start_tls(client: LdapClient, slapd: Slapd) ->
 )
 async def test_groups(client: LdapClient, slapd: Slapd, changes: dict[str, str], groups: tuple[str, ...]) -> None:
     assert (await client.authenticate(_provider(slapd, **changes), "Alice", PASSWORD)).groups == groups
+
+
+def _sid(relative_id: int) -> bytes:
+    """Return a SID of one domain (MS-DTYP, section 2.4.2.2). It has bytes that a filter must escape."""
+    return b"\x01\x05\0\0\0\0\0\x05" + struct.pack("<5I", 21, 0x2A28295C, 0xFF80, 3, relative_id)
+
+
+async def test_the_primary_group_of_active_directory_counts(
+    client: LdapClient, slapd: Slapd, subtests: pytest.Subtests
+) -> None:
+    """The entries follow MS-ADA3, section 2.120: only the user's `primaryGroupID` shows that membership."""
+    for dn, relative_id in [(f"cn=Domain Users,{GROUPS}", 513), (f"cn=Domain Guests,{PEOPLE}", 514)]:
+        slapd.add(dn, ["device", "extensibleObject"], objectSid=_sid(relative_id))
+    dana = slapd.add_user("dana", objectSid=_sid(1104), primaryGroupID="513")
+    slapd.add(f"cn=testers,{GROUPS}", "groupOfNames", member=dana)
+    slapd.add_user("guest", objectSid=_sid(1105), primaryGroupID="514")
+    slapd.add_user("no-sid", primaryGroupID="513")
+
+    cases = [("dana", ("Domain Users", "testers"), False), ("guest", (), False), ("no-sid", (), True)]
+    for (name, groups, is_unknown), attribute in product(cases, ("memberOf", "member")):
+        with subtests.test(name=name, attribute=attribute):
+            provider = _provider(slapd, group_member_attribute=attribute)
+            identity = await client.authenticate(provider, name, password_of(name))
+            assert (identity.groups, identity.has_unknown_groups) == (groups, is_unknown)
+            assert await client.lookup(provider, name) == identity
 
 
 async def test_refused_logins_have_the_same_message(client: LdapClient, slapd: Slapd) -> None:

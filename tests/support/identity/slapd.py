@@ -21,6 +21,7 @@ _ROOT = f"cn=root,{BASE}"
 POLICY = f"cn=default-policy,{BASE}"  # It locks an account after ten wrong passwords.
 LOCKOUT_SECONDS = 600
 _INTEGER = "EQUALITY integerMatch SYNTAX 1.3.6.1.4.1.1466.115.121.1.27"
+_BYTES = "EQUALITY octetStringMatch SYNTAX 1.3.6.1.4.1.1466.115.121.1.40"
 # The attribute types imitate those of Active Directory.
 _CONFIGURATION = f"""
 include /etc/ldap/schema/core.schema
@@ -31,6 +32,8 @@ attributetype ( 1.2.840.113556.1.4.8 NAME 'userAccountControl' {_INTEGER} )
 attributetype ( 1.2.840.113556.1.4.96 NAME 'pwdLastSet' {_INTEGER} )
 attributetype ( 1.2.840.113556.1.4.159 NAME 'accountExpires' {_INTEGER} )
 attributetype ( 1.2.840.113556.1.4.1460 NAME 'msDS-User-Account-Control-Computed' {_INTEGER} )
+attributetype ( 1.2.840.113556.1.4.98 NAME 'primaryGroupID' {_INTEGER} )
+attributetype ( 1.2.840.113556.1.4.146 NAME 'objectSid' {_BYTES} )
 modulepath /usr/lib/ldap
 moduleload back_mdb
 moduleload memberof

@@ -19,6 +19,10 @@ from node.resources.kinds import KindGroup, ResourceKind, Review, Secret
 
 DEFAULT_SESSION_SECONDS = 3600
 OFFLINE_SCOPE = "offline_access"  # It asks for a refresh token (OpenID Connect Core 1.0, section 11).
+GOOGLE_ISSUER = "https://accounts.google.com"
+GITHUB_ISSUER = "https://token.actions.githubusercontent.com"
+DEFAULT_USERNAME_CLAIM = "preferred_username"
+DEFAULT_GROUPS_CLAIM = "groups"
 KEY_FIELDS = ("jwks", "jwks_url", "jwks_bearer_token", "ca_certificate")  # A project's identity cannot set these.
 
 _PRINTABLE = f"^[ -~]+{END}"
@@ -41,15 +45,14 @@ _RequiredGroups = Annotated[
 
 # Anyone can get a token from these issuers, and controls all of its claims except those that name the owner.
 _OWNER_CLAIMS = {
-    "https://token.actions.githubusercontent.com": (
-        "repository_id",
-        "repository_owner_id",
-        "repository",
-        "repository_owner",
-        "sub",
-    ),
+    GITHUB_ISSUER: ("repository_id", "repository_owner_id", "repository", "repository_owner", "sub"),
     "https://gitlab.com": ("project_id", "namespace_id", "project_path", "namespace_path", "sub"),
 }
+# Each repository at GitHub chooses the keys of its `sub`. Only these name the owner of the repository that runs a job.
+_GITHUB_OWNER_KEYS = (
+    *("repo", "repository", "repository_id", "repository_owner", "repository_owner_id"),
+    *("workflow_ref", "enterprise", "enterprise_id"),
+)
 
 
 class OidcProvider(ResourceSpec, frozen=True):
@@ -62,11 +65,19 @@ class OidcProvider(ResourceSpec, frozen=True):
         "profile",
     )
     username_claim: Annotated[
-        _Text, Meta(description="The claim with the user's name. Choose one that users cannot edit themselves.")
-    ] = "preferred_username"
+        _Text,
+        Meta(
+            description="The claim with the user's name. Choose one that users cannot edit themselves. If the provider "
+            "does not send the default one, the name is the verified email address."
+        ),
+    ] = DEFAULT_USERNAME_CLAIM
     groups_claim: Annotated[
-        _Text, Meta(description="The claim that lists the user's groups. Write a nested claim as `/outer/inner`.")
-    ] = "groups"
+        _Text,
+        Meta(
+            description="The claim that lists the user's groups. Write a nested claim as `/outer/inner`. At Google, "
+            "the default is the user's Workspace domain."
+        ),
+    ] = DEFAULT_GROUPS_CLAIM
     required_groups: _RequiredGroups = ()
     device_flow: Annotated[
         bool,
@@ -211,13 +222,15 @@ def registered_issuers(specs: Mapping[str, bytes]) -> dict[str, str]:
 
 
 async def review_workloads(review: Review) -> None:
-    """Require each changed identity of a project to use a registered issuer, and to bring no keys or URLs."""
+    """Check the changed identities. One of a project must use a registered issuer, and bring no keys or URLs."""
     issuers = registered_issuers({name: spec for _, name, spec in review.after})
     for kind, name, encoded in sorted(set(review.after) - set(review.before)):
+        spec = msgspec.json.decode(encoded)
+        if spec["issuer"] == GITHUB_ISSUER and spec.get("claims"):
+            _check_github_subjects(name, spec["claims"])
         if not split_name(name)[0]:
             continue
 
-        spec = msgspec.json.decode(encoded)
         if supplied := [field for field in KEY_FIELDS if spec.get(field)]:
             raise ValueError(f"{kind} {name} cannot set {supplied[0]}, which comes from the issuer's registration")
         if not spec.get("claims"):
@@ -227,6 +240,24 @@ async def review_workloads(review: Review) -> None:
                 f"{kind} {name} uses the issuer {spec['issuer']}, which is not registered. An administrator registers "
                 f"it with one cluster-wide {kind} that has this issuer and no audience or claims, or by connecting "
                 "GitHub Actions or GitLab to any project in the console."
+            )
+
+
+def _check_github_subjects(name: str, claims: Mapping[str, list[str]]) -> None:
+    """Raise ValueError if only `sub` restricts the owner, and any repository could customize its `sub` to match.
+
+    This is not part of the spec's own validation, because stored identities must remain readable.
+    """
+    other_claims = set(_OWNER_CLAIMS[GITHUB_ISSUER]) - {"sub"}
+    if any(all(map(_names_owner, claims[claim])) for claim in other_claims.intersection(claims)):
+        return
+
+    for glob in claims.get("sub", ()):
+        keys = literal_prefix(glob).split(":")[:-1:2]
+        if set(keys).isdisjoint(_GITHUB_OWNER_KEYS):
+            raise ValueError(
+                f"any repository at GitHub can get a token whose sub matches {glob}, so WorkloadIdentity {name} also "
+                "needs the claim repository_id or repository_owner_id"
             )
 
 

@@ -6,7 +6,8 @@ import re
 
 import yaml
 
-from node.features.identity.projects.ci_presets import GITHUB_ISSUER, pipeline_of
+from node.auth.providers.kinds import GITHUB_ISSUER
+from node.features.identity.projects.ci_presets import pipeline_of
 from node.schemas.resources import ResourceDocument
 from tests.support.access import SecuredNode
 from tests.support.console.client import Browser, Document

@@ -10,12 +10,16 @@ import re
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
+from node.auth.providers.kinds import GITHUB_ISSUER
 from node.console.client import Refusal
 from node.schemas.resources import ResourceDocument
 
-GITHUB_ISSUER = "https://token.actions.githubusercontent.com"
 GITLAB_ISSUER = "https://gitlab.com"
 
+# An enterprise can have its own path, its own subdomain of ghe.com, or its own server.
+_GITHUB_ISSUERS = re.compile(
+    r"https://token\.actions\.(githubusercontent|[^./]+\.ghe)\.com(/[^/]+)?|https://[^/]+/_services/token"
+)
 _GITHUB_WORKFLOW = """\
 on: push
 jobs:
@@ -89,7 +93,7 @@ def pipeline_of(identity: ResourceDocument, host: str) -> Pipeline | None:
         "project": identity.project,
         "username": f"workload+{identity.qualified_name}",
     }
-    if spec["issuer"] == GITHUB_ISSUER:
+    if _GITHUB_ISSUERS.fullmatch(spec["issuer"]):
         return Pipeline(".github/workflows/publish.yml", _GITHUB_WORKFLOW.format(**values))
     if spec["issuer"] == GITLAB_ISSUER or "ref_protected" in spec.get("claims", {}):
         return Pipeline(".gitlab-ci.yml", _GITLAB_JOB.format(**values))

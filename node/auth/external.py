@@ -5,13 +5,15 @@ A user is identified by its issuer and its id there, and keeps the name with whi
 A user's record has the groups that the provider last reported, so requests never depend on the provider. The groups are
 checked again whenever a client logs in with a refresh token or a personal access token. For the latter, the record of
 an OIDC user keeps a recent refresh token of the provider in encrypted form.
+
+Dex keeps one refresh token for each user, and by default replaces it at each use. The record then has the newest one,
+which all of the user's sessions share.
 """
 
 from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Collection
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -23,11 +25,12 @@ import msgspec
 from consensus.errors import LogError
 from consensus.model.resource_index import StoredResource
 from consensus.proposer import Proposer
+from consensus.state.read.resources import get_resource
 from consensus.system import clock
 from node.access import InvalidCredentials, RateLimited
 from node.auth.credentials import Credential, Spec, credentials_of, new_id, update_resource, with_credentials
 from node.auth.principal import Login
-from node.auth.providers.identity import AccountRefused, ExternalIdentity
+from node.auth.providers.identity import AccountRefused, ExternalIdentity, RefreshTokenUnknown
 from node.auth.providers.kinds import (
     KEY_FIELDS,
     LDAP_PROVIDER,
@@ -52,6 +55,8 @@ CHECK_RECORD_MS = 3600 * 1000  # A check that finds no change is recorded at mos
 UNCHECKED_SESSION_MS = 8 * 3600 * 1000  # The lifetime of an OIDC login that cannot be checked again.
 UNCHECKED_KEY_MS = 7 * 24 * 3600 * 1000  # How long after such a login the user's personal access tokens work.
 MAX_GROUPS = 1000
+SHARED_CHECK_MS = 60 * 1000  # How long a check with a single-use token counts for a user who has reached a write limit.
+CONCURRENT_CHECK_PAUSES = (0.05, 0.1, 0.2, 0.4, 0.8, 1.6)  # The seconds to wait for another gateway to record a check.
 
 _USERNAME = re.compile(r"[!-9;-~]{1,190}")  # Printable ASCII without spaces and colons.
 _KINDS = {kind.name: kind for kind in (OIDC_PROVIDER, LDAP_PROVIDER, WORKLOAD_IDENTITY)}
@@ -161,7 +166,7 @@ class ExternalLogins:
         account = await self._find_account(state, provider, identity.subject)
         name = account.resource if account else f"{provider}/{identity.username}"
         if not account:
-            _check_groups(state.providers[provider], identity.groups)
+            _check_new_user(state.providers[provider], identity)
 
         now_ms = clock.cluster_ms()
         token = await self._keyring.encrypt(identity.refresh_token, _TOKEN_PURPOSE) if identity.refresh_token else ""
@@ -174,6 +179,7 @@ class ExternalLogins:
             "password_version": identity.password_version,
             "checked_ms": now_ms,
             "provider_token": token,
+            "has_single_use_token": identity.has_single_use_token,
         }
         credential = account.credential("external") if account else None
 
@@ -189,12 +195,15 @@ class ExternalLogins:
         elif any(account.spec.get(key) != fields.get(key) for key in _ACCESS_FIELDS):
             count_write(self._throttle, account.name, AccountWriteType.IDENTITY_CHANGE)
             await update()
+        elif is_recheck and identity.has_single_use_token:
+            with suppress(LogError, RegistryError):  # `_can_skip_check` has counted this write.
+                await update()
         elif _is_record_due(account, token, is_recheck=is_recheck) and not is_stale_request():
             with suppress(LogError, RegistryError, RateLimited):  # The login does not depend on this write.
                 count_write(self._throttle, account.name, AccountWriteType.PROVIDER_CHECK)
                 await update()
         assert credential
-        _check_groups(state.providers[provider], identity.groups)  # A refused user has lost the former groups too.
+        _check_groups(state.providers[provider], fields)  # A refused user has lost the former groups too.
         if not account:  # A concurrent first login may have used another name.
             await self._find_account(state, provider, identity.subject)
 
@@ -217,7 +226,7 @@ class ExternalLogins:
         is_key = account.credentials[login.credential].type == "key"
         token = account.spec.get("provider_token", "") if is_key else login.provider_token
         if provider.kind == OIDC_PROVIDER.name and not token:
-            _check_groups(provider, account.spec["groups"])
+            _check_groups(provider, account.spec)
             if is_key and not _accepts_unchecked_keys(state, account):
                 raise InvalidCredentials(_KEY_SUSPENDED)
             return login
@@ -253,6 +262,58 @@ class ExternalLogins:
     async def _confirm(self, state: AccessState, account: Account, token: str) -> str:
         """Check a user with the provider, and return the encrypted refresh token for the next check, or ""."""
         provider = state.providers[account.provider]
+        if self._can_skip_check(account):
+            _check_groups(provider, account.spec)
+            return token
+
+        try:
+            return await self._ask_provider(state, account, token)
+        except RefreshTokenUnknown:
+            stored_token = account.spec.get("provider_token")
+            if stored_token and stored_token != token:
+                with suppress(RefreshTokenUnknown):
+                    return await self._ask_provider(state, account, stored_token)
+
+            newer_record = await self._record_of_concurrent_check(account)
+            if newer_record is None:
+                raise
+            _check_groups(provider, newer_record)
+            return str(newer_record["provider_token"])
+
+    def _can_skip_check(self, account: Account) -> bool:
+        """Return whether the last check must do, because the successor of a single-use token cannot be stored now.
+
+        Otherwise this counts the write that stores it. A region without a quorum acts as in an outage of the provider.
+        """
+        if not account.spec.get("has_single_use_token"):
+            return False
+
+        age_ms = clock.age_ms(account.spec["checked_ms"])
+        if is_stale_request():
+            if age_ms > OUTAGE_GRACE_MS:
+                raise ProviderUnavailable(f"this region has no quorum and cannot renew a login at {account.provider}")
+            return True
+        try:
+            count_write(self._throttle, account.name, AccountWriteType.SINGLE_USE_TOKEN)
+        except RateLimited:
+            return age_ms < SHARED_CHECK_MS
+        return False
+
+    async def _record_of_concurrent_check(self, account: Account) -> Spec | None:
+        """Return the user's record if a login or a check has stored a new token since `account` was read."""
+        may_be_in_progress = account.spec.get("has_single_use_token") and account.spec["checked_ms"]
+        pauses = CONCURRENT_CHECK_PAUSES if may_be_in_progress else ()
+        for seconds in (0, *pauses):
+            await asyncio.sleep(seconds)
+            stored = await self._read(lambda txn: get_resource(txn, EXTERNAL_USER, account.resource))
+            record: Spec = msgspec.json.decode(stored.spec) if stored else {}
+            if record.get("provider_token", "") not in ("", account.spec.get("provider_token")):
+                return record
+        return None
+
+    async def _ask_provider(self, state: AccessState, account: Account, token: str) -> str:
+        """Do what `_confirm` does, with only this token. An outage is tolerated for a while."""
+        provider = state.providers[account.provider]
         try:
             if provider.kind == LDAP_PROVIDER.name:
                 identity = await self._recheck_ldap.lookup(await self._spec(provider), account.spec["username"])
@@ -262,7 +323,7 @@ class ExternalLogins:
         except ProviderUnavailable as error:
             if isinstance(error, ProviderBusy) or clock.age_ms(account.spec["checked_ms"]) > OUTAGE_GRACE_MS:
                 raise
-            _check_groups(provider, account.spec["groups"])
+            _check_groups(provider, account.spec)
             return token
 
         if identity.subject != account.spec["subject"]:
@@ -293,14 +354,32 @@ def _issuer(provider: StoredResource) -> str:
     return str(msgspec.json.decode(provider.spec)["issuer"])
 
 
-def _check_groups(provider: StoredResource, groups: Collection[str]) -> None:
-    """Raise AccountRefused if a user has none of the groups that the provider requires."""
-    required = msgspec.json.decode(provider.spec).get("required_groups", ())
+def _check_new_user(provider: StoredResource, identity: ExternalIdentity) -> None:
+    """Raise AccountRefused unless a user of the provider may get an account."""
+    if identity.is_public_account and not _required_groups(provider):
+        raise AccountRefused(
+            f"anyone can get an account at the identity provider, so {provider.kind} {provider.name} admits no new "
+            "users until an administrator puts your Workspace domain into its required_groups"
+        )
+    _check_groups(provider, {"groups": identity.groups, "has_unknown_groups": identity.has_unknown_groups})
+
+
+def _required_groups(provider: StoredResource) -> list[str]:
+    return list(msgspec.json.decode(provider.spec).get("required_groups", ()))
+
+
+def _check_groups(provider: StoredResource, record: Spec) -> None:
+    """Raise AccountRefused if a user's record has none of the groups that the provider requires."""
+    required = _required_groups(provider)
+    groups = record["groups"]
     if provider.kind == LDAP_PROVIDER.name:
         required = [group.casefold() for group in required]
         groups = [group.casefold() for group in groups]
     if required and set(required).isdisjoint(groups):
-        raise AccountRefused(f"the account is in none of the required_groups of {provider.kind} {provider.name}")
+        reason = f"the account is in none of the required_groups of {provider.kind} {provider.name}"
+        if record.get("has_unknown_groups"):
+            reason += ". The provider may have left groups out, because they are too many or a scope was not granted."
+        raise AccountRefused(reason)
 
 
 def _updated_record(name: str, stored: Spec, fields: Spec) -> Spec:

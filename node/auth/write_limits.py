@@ -22,6 +22,7 @@ class AccountWriteType(StrEnum):
     NEW_PASSWORD = "changes of the password"  # noqa: S105
     IDENTITY_CHANGE = "logins with another name or other groups"
     PROVIDER_CHECK = "recorded checks with the identity provider"
+    SINGLE_USE_TOKEN = "new refresh tokens of the identity provider"  # noqa: S105
 
 
 def count_write(throttle: Throttle, principal: str, write_type: AccountWriteType) -> None:

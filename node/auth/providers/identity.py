@@ -18,6 +18,8 @@ class ExternalIdentity:
         refresh_token: An OIDC provider's token with which the login can be checked again, or "".
         has_unknown_groups: Whether `groups` may be incomplete, for example because the user has withheld a scope.
         password_version: A text that changes with the user's password in a directory.
+        is_public_account: Whether anyone can get an account at the provider, so that a login alone proves nothing.
+        has_single_use_token: Whether the provider invalidates `refresh_token` when it is used.
     """
 
     subject: str
@@ -26,10 +28,16 @@ class ExternalIdentity:
     refresh_token: str = field(default="", repr=False)
     has_unknown_groups: bool = False
     password_version: str = ""
+    is_public_account: bool = False
+    has_single_use_token: bool = field(default=False, compare=False)
 
 
 class AccountRefused(InvalidCredentials):
     """The client has proved who it is, but its account may not log in. The client may therefore see the reason."""
+
+
+class RefreshTokenUnknown(InvalidCredentials):
+    """A provider that keeps one refresh token for each user has refused one, which a newer token may have replaced."""
 
 
 class DeviceAuthorization(Schema, frozen=True):

@@ -13,12 +13,15 @@ from consensus.system import clock
 from node.auth.providers import breaker
 from node.auth.providers.breaker import CircuitBreaker, busy, unavailable
 from node.auth.providers.claims import Claims, ForeignToken, PublicKeys, import_keys
-from node.auth.providers.kinds import check_https
+from node.auth.providers.kinds import GOOGLE_ISSUER, OFFLINE_SCOPE, check_https
 from node.errors import ProviderUnavailable
 from node.outbound import Outbound, OutboundError
 
 CACHE_SECONDS = 300.0
 OVERLAP_SECONDS = 60.0  # How long after a fetch became due other callers use the old value instead of waiting for it.
+
+_GOOGLE_SCOPES = frozenset({"openid", "email", "profile"})
+_DEX_SCOPES = _GOOGLE_SCOPES | {"groups", OFFLINE_SCOPE}
 
 T = TypeVar("T")
 
@@ -36,6 +39,17 @@ class IssuerMetadata(msgspec.Struct, frozen=True):
     userinfo_endpoint: str | None = None
     token_endpoint_auth_methods_supported: tuple[str, ...] = ("client_secret_basic",)
     authorization_response_iss_parameter_supported: object = False
+    scopes_supported: frozenset[str] | None = None
+
+    @property
+    def is_like_google(self) -> bool:
+        """Whether the issuer is Google, or offers the same scopes: none for groups, and none for a refresh token."""
+        return self.issuer == GOOGLE_ISSUER or self.scopes_supported == _GOOGLE_SCOPES
+
+    @property
+    def is_like_dex(self) -> bool:
+        """Whether the issuer offers exactly the scopes of Dex, which has no fixed URL by which to recognize it."""
+        return self.scopes_supported == _DEX_SCOPES
 
 
 class _Cached(Generic[T]):

@@ -1,4 +1,4 @@
-"""The defense against a mix-up of OIDC providers (RFC 9700, section 4.4).
+"""Redirect URIs, and the defense against a mix-up of OIDC providers (RFC 9700, section 4.4).
 
 A hostile provider can send the browser on to an honest one, and would then be given that one's code. With several
 issuers, a redirect must therefore show its sender: with the parameter `iss` (RFC 9207), or by arriving at a URI that is
@@ -14,6 +14,12 @@ import msgspec
 from node.access import InvalidCredentials
 
 OWN_PATH_SUFFIX = "/provider/{name}"
+CLI_PORT = 7468  # Google, Okta and Dex compare the port of a redirect URI, so the CLI needs one that can be registered.
+
+
+def cli_redirect_uri(port: int) -> str:
+    """Return the redirect URI of a CLI that listens on a loopback port (RFC 8252, section 7.3)."""
+    return f"http://127.0.0.1:{port}/callback"
 
 
 def has_several_issuers(specs: Iterable[bytes]) -> bool:

@@ -7,15 +7,17 @@ import json
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 from urllib.parse import parse_qsl, urlsplit
 
 from joserfc import jwk, jws
 
 CLIENT_ID = "meridian"
 DISCOVERY = "/.well-known/openid-configuration"
+
+IssuerT = TypeVar("IssuerT", bound="FakeIssuer")
 
 
 class Received(NamedTuple):
@@ -75,6 +77,9 @@ class FakeIssuer(ThreadingHTTPServer):
     def count(self, path: str) -> int:
         return sum(request.path == path for request in self.requests)
 
+    def respond_to(self, request: Received) -> tuple[int, object]:
+        return self.respond(request.path)
+
     def respond(self, path: str) -> tuple[int, object]:
         device = {"device_code": "device", "user_code": "ABCD", "verification_uri": self.url, "expires_in": 600}
         documents = {
@@ -92,9 +97,10 @@ class _Handler(BaseHTTPRequestHandler):
 
     def do_GET(self) -> None:
         form = dict(parse_qsl(self.rfile.read(int(self.headers.get("Content-Length", 0))).decode()))
-        self.server.requests.append(Received(self.path, self.headers["Authorization"], form))
+        request = Received(self.path, self.headers["Authorization"], form)
+        self.server.requests.append(request)
         self.server.responding.wait()
-        status, document = self.server.respond(self.path)
+        status, document = self.server.respond_to(request)
         body = document if isinstance(document, bytes) else json.dumps(document).encode()
         with suppress(ConnectionError):
             self.send_response(status)
@@ -109,9 +115,13 @@ class _Handler(BaseHTTPRequestHandler):
         pass
 
 
+def running_issuer() -> AbstractContextManager[FakeIssuer]:
+    return serving(FakeIssuer())
+
+
 @contextmanager
-def running_issuer() -> Iterator[FakeIssuer]:
-    with FakeIssuer() as issuer:
+def serving(issuer: IssuerT) -> Iterator[IssuerT]:
+    with issuer:
         threading.Thread(target=issuer.serve_forever, args=(0.005,), daemon=True).start()
         try:
             yield issuer

@@ -17,7 +17,7 @@ from tests.support.identity.programs import IDENTITY_TOOLS, find_program, runnin
 from tests.support.waiting import eventually
 
 PASSWORD = "a-keycloak-password"
-# These are the settings that docs/how-to/set-up-single-sign-on.md describes.
+# These are the settings that docs/how-to/set-up-single-sign-on.md describes, except that the CLI may use any port.
 _CLIENT = {
     "clientId": "meridian",
     "secret": "client:secret+",

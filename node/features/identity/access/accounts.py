@@ -19,8 +19,8 @@ from consensus.state.read.view import ReadTxn
 from node.access import ALL_REPOSITORIES, Action
 from node.auth.credentials import Credential, Spec, credentials_of, update_resource, with_credentials
 from node.auth.principal import Principal
-from node.auth.providers.kinds import LDAP_PROVIDER, OIDC_PROVIDER
-from node.auth.providers.redirects import has_several_issuers, own_redirect_uri
+from node.auth.providers.kinds import GOOGLE_ISSUER, LDAP_PROVIDER, OIDC_PROVIDER
+from node.auth.providers.redirects import CLI_PORT, cli_redirect_uri, has_several_issuers, own_redirect_uri
 from node.auth.state import EXTERNAL_USER, Account
 from node.auth.write_limits import AccountWriteType
 from node.errors import Conflict, NotFound
@@ -176,7 +176,13 @@ async def review_providers(review: Review) -> None:
             raise ValueError(f"OidcProvider {name} and LdapProvider {name} cannot have the same name")
 
     for kind, name, spec in sorted(set(review.after) - set(review.before)):
-        if kind == LDAP_PROVIDER.name and not msgspec.json.decode(spec).get("group_base_dn"):
+        fields = msgspec.json.decode(spec)
+        if fields.get("issuer") == GOOGLE_ISSUER and not fields.get("required_groups"):
+            raise ValueError(
+                f"anyone can get a Google account, so OidcProvider {name} needs required_groups with your Workspace "
+                "domain, such as [example.com]"
+            )
+        if kind == LDAP_PROVIDER.name and not fields.get("group_base_dn"):
             review.warnings.append(
                 f"LdapProvider {name} has no group_base_dn, so its users get no role through a group, and the deny "
                 "rules of all of its groups apply to them"
@@ -188,7 +194,7 @@ async def review_providers(review: Review) -> None:
     for kind, name, spec in review.after:
         is_affected = not had_several_issuers or (kind, name, spec) not in review.before
         if kind == OIDC_PROVIDER.name and is_affected:
-            cli_uri = own_redirect_uri("http://127.0.0.1/callback", name)
+            cli_uri = own_redirect_uri(cli_redirect_uri(CLI_PORT), name)
             console_uri = own_redirect_uri("https://HOST/ui/login/callback", name)
             review.warnings.append(
                 f"OidcProvider {name} is one of several issuers. Unless its discovery document sets "

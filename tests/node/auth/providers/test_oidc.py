@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import base64
+import re
 from typing import Any
 from urllib.parse import parse_qsl, urlsplit
 
@@ -103,7 +104,6 @@ async def test_refresh_reports_the_current_groups(
         ({"email_verified": False}, "not verified"),
         ({"email_verified": None}, "not verified"),
         ({"groups": [{"name": "devs"}]}, "not a list of names"),
-        ({"groups": None, "_claim_names": {"groups": "src1"}}, "more groups"),
     ],
 )
 async def test_refused_id_tokens(
@@ -223,8 +223,74 @@ async def test_a_claim_that_is_written_as_a_pointer_gets_the_same_checks(
         await client.refresh(replace(provider, username_claim="/email"), "old")
 
     issuer.claims |= {"groups": None, "_claim_names": {"groups": "src1"}}
-    with pytest.raises(InvalidCredentials, match="more groups"):
-        await client.refresh(replace(provider, groups_claim="/groups"), "old")
+    assert (await client.refresh(replace(provider, groups_claim="/groups"), "old")).has_unknown_groups
+
+
+@pytest.mark.parametrize(
+    ("groups_claim", "claims", "groups", "is_unknown"),
+    [
+        ("groups", {"_claim_names": {"groups": "src1"}}, (), True),
+        ("groups", {"_claim_names": {"groups": "src1"}, "groups": "src1"}, (), True),
+        ("groups", {"hasgroups": True}, (), True),
+        ("/realm/roles", {"_claim_names": {"realm": "src1"}}, (), True),
+        ("roles", {"_claim_names": {"groups": "src1"}}, (), True),
+        ("roles", {"_claim_names": {"groups": "src1"}, "roles": ["devs"]}, ("devs",), False),
+        ("groups", {"_claim_names": {"address": "src1"}}, (), False),
+    ],
+)
+async def test_groups_that_the_token_leaves_out_are_unknown(
+    client: OidcClient,
+    issuer: FakeIssuer,
+    *,
+    groups_claim: str,
+    claims: dict[str, Any],
+    groups: object,
+    is_unknown: bool,
+) -> None:
+    id_token = issuer.token(preferred_username="alice", **claims)
+    issuer.responses["/token"] = (200, {"access_token": "a", "id_token": id_token, "scope": "openid profile"})
+    identity = await client.refresh(
+        OidcProvider(issuer=issuer.url, client_id=CLIENT_ID, groups_claim=groups_claim), "a"
+    )
+    assert (identity.groups, identity.has_unknown_groups) == (groups, is_unknown)
+
+
+@pytest.mark.parametrize(
+    ("claims", "scope", "expected"),
+    [
+        ({"email_verified": True}, "openid profile email", "^alice@example.com$"),
+        ({"email_verified": True, "name": "Alice"}, None, "^alice@example.com$"),
+        ({"email_verified": True, "preferred_username": "alice"}, "openid profile email", "^alice$"),
+        ({"email_verified": False}, "openid profile email", "not verified"),
+        ({}, "openid profile email", "not verified"),
+        ({"email_verified": True, "name": "Alice"}, "openid email", "did not send the claim preferred_username"),
+        ({"email_verified": True}, None, "did not send the claim preferred_username"),
+    ],
+)
+async def test_a_verified_address_is_the_name_only_if_the_provider_has_no_other(
+    client: OidcClient, issuer: FakeIssuer, provider: OidcProvider, claims: dict[str, Any], scope: object, expected: str
+) -> None:
+    id_token = issuer.token(email="alice@example.com", **claims)
+    issuer.responses["/token"] = (200, {"access_token": "a", "id_token": id_token, "scope": scope})
+    try:
+        result = (await client.redeem_device(provider, device_code="device", code_verifier=VERIFIER)).username
+    except InvalidCredentials as error:
+        result = str(error)
+    assert re.search(expected, result)
+
+
+async def test_a_device_login_falls_back_to_basic_authentication(
+    client: OidcClient, issuer: FakeIssuer, provider: OidcProvider, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def respond(path: str) -> tuple[int, object]:
+        if "client_secret" in issuer.requests[-1].form:
+            return 401, {"error": "invalid_client"}
+        return FakeIssuer.respond(issuer, path)
+
+    monkeypatch.setattr(issuer, "respond", respond)
+    issuer.discovery["token_endpoint_auth_methods_supported"] = ["client_secret_basic", "client_secret_post"]
+    assert (await client.start_device(provider, CHALLENGE)).user_code == "ABCD"
+    assert [bool(request.authorization) for request in issuer.requests if request.path == "/device"] == [False, True]
 
 
 @pytest.mark.parametrize(

@@ -14,6 +14,7 @@ import msgspec
 
 from consensus.system.text import clean_secret, decode, read_pem
 from node.auth.kinds import ActionName
+from node.auth.providers.redirects import CLI_PORT
 from node.client.api import SLOW_TIMEOUT_SECONDS, ApiClient, ApiError, NotLoggedIn, RequestFailed
 from node.client.connection import ca_option, default_server, load_outbound_settings, open_client, pass_client
 from node.client.docker import register_helper
@@ -61,7 +62,9 @@ def read_password(prompt: str, *, from_stdin: bool, confirm: bool = False) -> st
 @click.option("--provider", metavar="NAME", help="The OIDC or LDAP provider, if there are several.")
 @click.option("--device", is_flag=True, help="Approve single sign-on on any machine, if the provider allows that.")
 @click.option("--no-browser", is_flag=True, help="Print the URL for single sign-on without opening it.")
-@click.option("--port", type=click.IntRange(0, 65535), default=0, help="The port of the redirect, by default any.")
+@click.option(
+    "--port", type=click.IntRange(0, 65535), help=f"The port of the redirect, by default {CLI_PORT}. 0 means any."
+)
 @click.option("--name", help="The name under which to save the login. Defaults to the server's host and port.")
 @click.option("--docker", is_flag=True, help="Make docker, podman, crane and similar tools use this login.")
 @click.option("--allow-plaintext", is_flag=True, help="Allow sending credentials to another machine without TLS.")
@@ -82,7 +85,7 @@ def login(
     SERVER is a URL, HOST[:PORT] or the name of an earlier login. It defaults to the node that other commands use.
 
     With --username, the command asks for a password or key, unless $MERIDIAN_PASSWORD is set. Otherwise it uses single
-    sign-on if the cluster has an OIDC provider, which must allow the redirect URI http://127.0.0.1:PORT/callback.
+    sign-on if the cluster has an OIDC provider, which must allow the redirect URI http://127.0.0.1:7468/callback.
 
     The tokens are saved in $XDG_CONFIG_HOME/meridian/logins.json, by default under ~/.config. A password is not saved.
 

@@ -14,7 +14,9 @@ from urllib.parse import parse_qsl, urlsplit
 import click
 
 from consensus.system import clock, entropy
+from node.auth.providers.redirects import CLI_PORT, cli_redirect_uri
 from node.client.api import ApiClient, ApiError, ApiUnavailable
+from node.client.output import warn
 from node.features.identity.access import sessions
 
 BROWSER_SECONDS = 600.0
@@ -22,7 +24,7 @@ SLOW_DOWN_SECONDS = 5
 DEVICE_GRANT = "urn:ietf:params:oauth:grant-type:device_code"
 
 
-def log_in_with_browser(client: ApiClient, provider: str, *, port: int, open_browser: bool) -> None:
+def log_in_with_browser(client: ApiClient, provider: str, *, port: int | None, open_browser: bool) -> None:
     """Run the code flow with PKCE (RFC 7636), and receive the code on a loopback port (RFC 8252)."""
     verifier, challenge = _new_verifier()
     state = entropy.token_bytes(16).hex()
@@ -46,8 +48,8 @@ def log_in_with_browser(client: ApiClient, provider: str, *, port: int, open_bro
         def log_message(self, format: str, *args: object) -> None:
             """Print nothing, because the request line contains the code."""
 
-    with ThreadingHTTPServer(("127.0.0.1", port), Handler) as listener:
-        redirect_uri = f"http://127.0.0.1:{listener.server_port}/callback"
+    with _listen(port, Handler) as listener:
+        redirect_uri = cli_redirect_uri(listener.server_port)
         request = sessions.AuthorizationRequest(
             provider=provider, code_challenge=challenge, redirect_uri=redirect_uri, state=state
         )
@@ -78,6 +80,20 @@ def log_in_with_browser(client: ApiClient, provider: str, *, port: int, open_bro
         code_verifier=verifier,
         redirect_uri=redirect_uri,
     )
+
+
+def _listen(port: int | None, handler: type[BaseHTTPRequestHandler]) -> ThreadingHTTPServer:
+    """Listen on a loopback port. Without one, use `CLI_PORT`, or else any port, which some providers accept."""
+    try:
+        return ThreadingHTTPServer(("127.0.0.1", CLI_PORT if port is None else port), handler)
+    except OSError as error:
+        if port is not None:
+            raise click.ClickException(f"cannot listen on port {port}: {error.strerror}; change --port") from None
+        warn(
+            f"cannot listen on port {CLI_PORT}: {error.strerror}. If the provider rejects the redirect URI, stop the "
+            "program that uses this port, such as another `meridian login`."
+        )
+        return _listen(0, handler)
 
 
 def log_in_with_device_code(client: ApiClient, provider: str) -> None:

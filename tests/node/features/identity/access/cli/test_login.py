@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import getpass
+import socket
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
@@ -14,6 +15,7 @@ import httpx
 import pytest
 
 from chaos.harness.client import NO_TLS
+from chaos.harness.ports import free_ports
 from consensus.system import clock
 from node.client.connection import open_client
 from node.client.logins import logins_file, read_logins, server_url
@@ -194,6 +196,28 @@ async def test_browser_login_refuses_the_code_of_a_provider_that_sends_no_iss(
 
     await (log_in("/callback", issuer.url) if sends_iss else log_in("/callback/provider/corp"))
     assert await terminal.principal() == "user:corp/alice"
+
+
+async def test_browser_login_uses_one_port_unless_it_is_taken(
+    terminal: Terminal, issuer: FakeIssuer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ports = []
+
+    def browse(url: str) -> None:
+        query = httpx.URL(url).params
+        ports.append(httpx.URL(query["redirect_uri"]).port)
+        reply = {"state": query["state"], "code": issuer.sign_in(url)}
+        httpx.get(query["redirect_uri"], params=reply, trust_env=False, verify=NO_TLS)
+
+    (port,) = free_ports(1)
+    monkeypatch.setattr("node.features.identity.access.cli.sso.CLI_PORT", port)
+    monkeypatch.setattr("webbrowser.open", browse)
+    await add_provider(terminal, issuer)
+    with socket.create_server(("127.0.0.1", port)):
+        assert f"cannot listen on port {port}" in await terminal.run(f"login {terminal.url}")
+        assert "change --port" in await terminal.run(f"login --port {port}", code=1)
+    await terminal.run("login")
+    assert [used == port for used in ports] == [False, True]
 
 
 async def test_device_login_polls_until_it_is_approved(

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import re
+import ssl
 from collections.abc import AsyncGenerator, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
 import grpc
@@ -14,6 +16,7 @@ import grpc.aio
 
 from consensus.errors import LogCompacted, LogFull, LogUnavailable
 from consensus.etcd import api_pb2 as api
+from consensus.etcd.login import Login, TokenRefused
 from consensus.system.text import read_first_line, read_pem
 from consensus.transport.faults import CUT, LinkDelay, no_delay
 
@@ -32,6 +35,10 @@ _FULL = (
     "--quota-backend-bytes, and then run `etcdctl alarm disarm`"
 )
 _DENIED = {grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.UNAUTHENTICATED, grpc.StatusCode.INVALID_ARGUMENT}
+# Older versions of etcd have the third text for the second. The last one means that authentication was turned on.
+_TOKEN_ERRORS = re.compile(
+    "invalid auth token|revision of auth store is old|revision in header is old|user name is empty"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,7 +47,7 @@ class EtcdAccess:
 
     Attributes:
         endpoints: URLs of the form `http[s]://host:port`, in order of preference.
-        ca, certificate, key: The paths of PEM files, or "".
+        ca, certificate, key: The paths of PEM files, or "". Without `ca`, the system's CAs are trusted.
         link_delay: The fault that a drill has injected. etcd counts as a member with an empty name.
     """
 
@@ -65,17 +72,16 @@ class EtcdConnection:
         self._access = access
         self._channel: grpc.aio.Channel | None = None
         self._previous_channel: grpc.aio.Channel | None = None
-        self._metadata: tuple[tuple[str, str], ...] = (("hasleader", "true"),)  # A member without a leader refuses.
+        self._login = Login(self._authenticate)
 
     async def open(self, seconds: float = CALL_SECONDS) -> None:
         """Read the credentials, and log in if there is a user name and etcd has authentication turned on."""
         access = self._access
         scheme, _, address = self.endpoint.partition("://")
-        try:
+        with _reading_credentials():
             ca, key, certificate = await asyncio.to_thread(_read_pems, (access.ca, access.key, access.certificate))
-            password = await asyncio.to_thread(read_first_line, access.password_file) if access.password_file else ""
-        except OSError as error:
-            raise LogUnavailable(f"cannot read the etcd credentials in {error.filename}: {error.strerror}") from error
+            if scheme == "https" and not access.ca:
+                ca = await asyncio.to_thread(_read_system_cas)
 
         if scheme == "https":
             self._channel = grpc.aio.secure_channel(
@@ -85,13 +91,7 @@ class EtcdConnection:
             self._channel = grpc.aio.insecure_channel(address, _OPTIONS)
 
         if access.username:
-            request = api.AuthenticateRequest(name=access.username, password=password)
-            try:
-                reply = await self._call("Auth/Authenticate", request, api.AuthenticateResponse, seconds)
-                self._metadata += (("token", reply.token),)
-            except LogUnavailable as error:
-                if "authentication is not enabled" not in str(error):
-                    raise
+            self._login.use(await self._authenticate(seconds))
 
     def take_channel(self, other: EtcdConnection) -> None:
         """Make later calls through the channel of `other`, which then counts as closed. Call this at most once.
@@ -100,7 +100,7 @@ class EtcdConnection:
         """
         self._previous_channel = self._channel
         self._channel = other._channel
-        self._metadata = other._metadata
+        self._login.use(other._login.token)
         self.endpoint = other.endpoint
         other._channel = None
 
@@ -111,6 +111,7 @@ class EtcdConnection:
         self._previous_channel = None
         for channel in channels:
             await channel.close(None)
+        await self._login.close()
 
     async def write(
         self, conditions: Sequence[api.Compare], operations: Sequence[api.RequestOp], seconds: float = CALL_SECONDS
@@ -159,10 +160,22 @@ class EtcdConnection:
             LogCompacted: etcd has compacted some of these revisions.
         """
         create = api.WatchCreateRequest(key=start, range_end=end, start_revision=revision, fragment=True)
+
+        async def start(token: str) -> tuple[ExitStack, Any, Any]:
+            with ExitStack() as stack:
+                call = stack.enter_context(self._stream("Watch/Watch", api.WatchResponse, None, token))
+                await call.write(api.WatchRequest(create=create))
+                reply = await call.read()
+                reason = "" if reply is _EOF else reply.cancel_reason
+                # etcd 3.4 reports every problem with the token of a watch as a missing permission.
+                if self._access.username and (_TOKEN_ERRORS.search(reason) or "permission denied" in reason):
+                    raise TokenRefused(f"etcd at {self.endpoint} refused the watch: {reason}")
+                return stack.pop_all(), call, reply
+
+        stream, call, reply = await self._login.send(start)  # etcd checks the token only when a watch starts.
         events: list[api.Event] = []
-        with self._stream("Watch/Watch", api.WatchResponse, None) as call:
-            await call.write(api.WatchRequest(create=create))
-            while (reply := await call.read()) is not _EOF:
+        with stream:
+            while reply is not _EOF:
                 if reply.compact_revision:
                     raise LogCompacted(f"etcd has compacted its revisions below {reply.compact_revision}")
                 if reply.canceled:
@@ -171,6 +184,7 @@ class EtcdConnection:
                 if events and not reply.fragment:
                     yield events
                     events = []
+                reply = await call.read()
         raise LogUnavailable(f"etcd at {self.endpoint} ended the watch")
 
     async def grant_lease(self, ttl_seconds: int) -> int:
@@ -179,27 +193,50 @@ class EtcdConnection:
 
     async def renew_lease(self, lease: int, seconds: float) -> None:
         """Renew an etcd lease. This has no effect if the lease has expired."""
-        with self._stream("Lease/LeaseKeepAlive", api.LeaseResponse, seconds) as call:
-            await call.write(api.LeaseKeepAliveRequest(id=lease))
-            await call.done_writing()
-            while await call.read() is not _EOF:
-                pass
+
+        async def renew(token: str) -> None:
+            with self._stream("Lease/LeaseKeepAlive", api.LeaseResponse, seconds, token) as call:
+                await call.write(api.LeaseKeepAliveRequest(id=lease))
+                await call.done_writing()
+                while await call.read() is not _EOF:
+                    pass
+
+        await self._login.send(renew)
+
+    async def _authenticate(self, seconds: float = CALL_SECONDS) -> str:
+        """Return a new token, or "" if etcd has authentication turned off."""
+        access = self._access
+        with _reading_credentials():
+            password = await asyncio.to_thread(read_first_line, access.password_file) if access.password_file else ""
+
+        request = api.AuthenticateRequest(name=access.username, password=password)
+        try:
+            # etcd 3.4 refuses even this request if it has an expired token.
+            reply = await self._call_once("Auth/Authenticate", request, api.AuthenticateResponse, seconds, token="")
+        except LogUnavailable as error:
+            if "authentication is not enabled" not in str(error):
+                raise
+            return ""
+        return str(reply.token)
 
     async def _call(self, method: str, request: Any, reply_type: Any, seconds: float = CALL_SECONDS) -> Any:
+        return await self._login.send(lambda token: self._call_once(method, request, reply_type, seconds, token))
+
+    async def _call_once(self, method: str, request: Any, reply_type: Any, seconds: float, token: str) -> Any:
         if (delay := self._access.link_delay("")) and delay != CUT:
             await asyncio.sleep(delay)
         with self._translate_errors() as channel:
             call = channel.unary_unary(f"/etcdserverpb.{method}", _serialize, reply_type.FromString)
-            reply = await call(request, timeout=seconds, metadata=self._metadata)
+            reply = await call(request, timeout=seconds, metadata=_metadata(token))
         if reply is None:  # gRPC returns this for a reply that it cannot decode.
             raise LogUnavailable(f"the server at {self.endpoint} is not etcd: its reply is invalid")
         return reply
 
     @contextmanager
-    def _stream(self, method: str, reply_type: Any, seconds: float | None) -> Iterator[Any]:
+    def _stream(self, method: str, reply_type: Any, seconds: float | None, token: str) -> Iterator[Any]:
         with self._translate_errors() as channel:
             start = channel.stream_stream(f"/etcdserverpb.{method}", _serialize, reply_type.FromString)
-            call = start(timeout=seconds, metadata=self._metadata)
+            call = start(timeout=seconds, metadata=_metadata(token))
             try:
                 yield call
             except asyncio.InvalidStateError as error:  # gRPC raises this for a write to a call that has failed.
@@ -222,6 +259,8 @@ class EtcdConnection:
             details = re.sub(r"^UNKNOWN: ipv[46]:\S+: ", "", details)  # gRPC repeats the address.
             if "database space exceeded" in details:
                 raise LogFull(_FULL) from error
+            if self._access.username and _TOKEN_ERRORS.search(details):
+                raise TokenRefused(f"etcd at {self.endpoint} refused the request: {details}") from error
             outcome = "refused the request" if error.code() in _DENIED else "is unavailable"
             raise LogUnavailable(f"etcd at {self.endpoint} {outcome}: {details}") from error
         except asyncio.CancelledError:
@@ -258,6 +297,25 @@ def unchanged_after(start: bytes, end: bytes, revision: int) -> api.Compare:
 
 def _serialize(message: Any) -> bytes:
     return bytes(message.SerializeToString())
+
+
+def _metadata(token: str) -> tuple[tuple[str, str], ...]:
+    needs_leader = ("hasleader", "true")  # A member without a leader then refuses the request.
+    return (needs_leader, ("token", token)) if token else (needs_leader,)
+
+
+@contextmanager
+def _reading_credentials() -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        raise LogUnavailable(f"cannot read the etcd credentials in {error.filename}: {error.strerror}") from error
+
+
+def _read_system_cas() -> bytes | None:
+    """Return the system's bundle of CAs, which gRPC would ignore. With None, gRPC uses its own public CAs."""
+    bundle = ssl.get_default_verify_paths().cafile
+    return Path(bundle).read_bytes() if bundle else None
 
 
 def _read_pems(paths: Sequence[str]) -> list[bytes | None]:

@@ -29,7 +29,7 @@ class EtcdConfig(ConfigSection, frozen=True):
         Meta(description="The prefix of all keys in etcd. It is read only when a cluster is created or migrated."),
     ] = "/meridian"
     ca: Annotated[
-        str, Meta(description="The path of a PEM file with the CA of etcd. If empty, the public CAs are trusted.")
+        str, Meta(description="The path of a PEM file with the CA of etcd. If empty, the system's CAs are trusted.")
     ] = ""
     certificate: Annotated[str, Meta(description="The path of a PEM file with a client certificate for etcd.")] = ""
     key: Annotated[str, Meta(description="The path of a PEM file with the private key for etcd.certificate.")] = ""

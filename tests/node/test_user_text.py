@@ -173,14 +173,14 @@ def test_company_ca(tmp_path: Path) -> None:
 async def test_etcd_credentials(certificate: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     requests = []
 
-    async def authenticate(_: object, method: str, request: Any, *__: object) -> Any:
+    async def authenticate(_: object, method: str, request: Any, *__: object, token: str) -> Any:
         requests.append(request.password)
         return etcd.api.AuthenticateResponse(token="token")
 
     pems = []
     credentials = etcd.grpc.ssl_channel_credentials
     monkeypatch.setattr(etcd.grpc, "ssl_channel_credentials", lambda *given: pems.extend(given) or credentials(*given))
-    monkeypatch.setattr(etcd.EtcdConnection, "_call", authenticate)
+    monkeypatch.setattr(etcd.EtcdConnection, "_call_once", authenticate)
     password_file = save(certificate.with_name("password"), PASSWORD)
     paths = map(str, (certificate, certificate, certificate.with_name("key.pem")))
     connection = etcd.EtcdConnection(etcd.EtcdAccess((), *paths, "root", str(password_file)), "https://127.0.0.1:1")

@@ -137,6 +137,8 @@ tests:
          values: 1x3 0x5}
       - {series: 'meridian_health_check{job="meridian", instance="eu-1", check="store", state="failed"}',
          values: 0x3 1x5}
+      - {series: 'meridian_health_check{job="meridian", instance="eu-1", check="redirects", state="warning"}',
+         values: 1x9}  # A node may have no route to its CDN.
       - {series: 'meridian_clock_timestamp_seconds{job="meridian", instance="us-1"}', values: 120+60x9}
       - {series: 'meridian_clock_timestamp_seconds{job="meridian", instance="ap-1"}', values: 3+60x9}
     promql_expr_test:

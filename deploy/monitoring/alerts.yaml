@@ -81,6 +81,7 @@ groups:
           )
           unless on (job, check) label_replace(ALERTS{alertname="MeridianNoQuorum"}, "check", "cluster", "", "")
           unless on (job, instance) meridian_alarm{kind!="damaged"} > 0
+          unless on (job, instance, check) meridian_health_check{check="redirects", state="warning"} == 1
         for: 5m
         labels: {severity: warning}
         annotations:

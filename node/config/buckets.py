@@ -44,9 +44,7 @@ class S3Config(ConfigSection, frozen=True):
         Meta(pattern=_URL),
         Meta(description="The URL of the S3 service. If empty, the AWS endpoint for s3.region is used."),
     ] = ""
-    region: Annotated[str, Meta(min_length=1), Meta(description="The S3 region for which requests are signed.")] = (
-        "us-east-1"
-    )
+    region: Annotated[str, Meta(min_length=1), Meta(description="The region of the bucket.")] = "us-east-1"
     prefix: _Prefix = ""
     credentials: Annotated[
         str,
@@ -65,10 +63,13 @@ class S3Config(ConfigSection, frozen=True):
     part_bytes: _PartBytes = DEFAULT_PART_BYTES
     encryption: Annotated[
         Literal["", "AES256", "aws:kms"],
-        Meta(description="The server-side encryption to request for new objects. If empty, none is requested."),
+        Meta(
+            description="The server-side encryption to request for new objects. If empty, the bucket's default "
+            "encryption applies, with its default KMS key."
+        ),
     ] = ""
     kms_key: Annotated[
-        str, Meta(description="The id of the KMS key for aws:kms encryption. If empty, the bucket's default is used.")
+        str, Meta(description="The id, ARN or alias of the KMS key. It is required with aws:kms encryption.")
     ] = ""
     redirects: _Redirects = False
     public_endpoint: Annotated[
@@ -94,6 +95,18 @@ class S3Config(ConfigSection, frozen=True):
     def location(self) -> str:
         """The bucket and the prefix. A node records this text to detect a change of bucket."""
         return f"{self.bucket}/{self.prefix}"
+
+    @property
+    def encryption_problem(self) -> str:
+        """The reason why `encryption` and `kms_key` contradict each other, or ""."""
+        if self.encryption == "aws:kms" and not self.kms_key:
+            return (
+                "kms_key: expected a key with aws:kms, because S3 would use the AWS managed key and not the bucket's. "
+                "Remove encryption to use the bucket's default key, or set kms_key to alias/aws/s3"
+            )
+        if self.kms_key and self.encryption != "aws:kms":
+            return "encryption: expected aws:kms because kms_key is set"
+        return ""
 
 
 class AzureConfig(ConfigSection, frozen=True):

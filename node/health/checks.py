@@ -25,6 +25,7 @@ class Check(StrEnum):
     REPLICATOR = "replicator"
     MAINTENANCE = "maintenance"
     JOBS = "jobs"
+    REDIRECTS = "redirects"
 
 
 class Outcome(msgspec.Struct, frozen=True):

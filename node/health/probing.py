@@ -55,6 +55,14 @@ async def keep_probing(table: HealthTable, check: Check, probe: Probe) -> None:
         await asyncio.sleep(CONFIRM_SECONDS if is_confirming else INTERVAL_SECONDS)
 
 
+async def probe_now(table: HealthTable, check: Check, probe: Probe) -> None:
+    """Report the outcome of one probe without confirming it, for a check whose result is needed from the start."""
+    outcome = await _run(check, probe)
+    if outcome != PASSED:
+        log_change(check, outcome)
+    table.report(check, outcome, valid_seconds=VALID_SECONDS)
+
+
 async def _run(check: Check, probe: Probe) -> Outcome:
     try:
         return await probe()

@@ -20,8 +20,12 @@ import msgspec
 from consensus.db import files
 from consensus.model.names import Digest, StoreId
 from consensus.state.read.view import StateReader
+from consensus.system.tasks import in_background
 from node.config.buckets import BucketConfig
 from node.config.schema import Config
+from node.health.checks import Check
+from node.health.probing import keep_probing, probe_now
+from node.health.table import HealthTable
 from node.runtime import threads
 from node.runtime.disk_space import fit_to_volume
 from node.runtime.faults import FaultFile
@@ -96,14 +100,20 @@ def open_uploads(launch: ProcessSpec, blobs: NodeStore) -> UploadStore:
     return BucketUploads(blobs, staged)
 
 
-def url_presigner(config: Config, blobs: NodeStore) -> Callable[[Digest], Awaitable[str]] | None:
-    """Return a function that creates presigned blob URLs, or None if redirects are not configured."""
+async def start_redirects(
+    config: Config, blobs: NodeStore, health: HealthTable, stack: AsyncExitStack
+) -> Callable[[Digest], Awaitable[str]] | None:
+    """Check the redirects, now and until `stack` is closed. Return `Redirects.url`, or None if they are turned off."""
     if not (config.bucket and config.bucket.redirects):
         return None
+    from node.storage.bucket.redirects import Redirects
     from node.storage.bucket.store import BucketStore
 
     assert isinstance(blobs, BucketStore)
-    return blobs.presign_url
+    redirects = Redirects(blobs, health)
+    await probe_now(health, Check.REDIRECTS, redirects.probe)
+    await stack.enter_async_context(in_background(keep_probing(health, Check.REDIRECTS, redirects.probe)))
+    return redirects.url
 
 
 def is_initialized(config: Config) -> bool:

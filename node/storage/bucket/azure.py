@@ -63,6 +63,7 @@ class AzureClient(BlockingClient):
 
     settings: AzureConfig
     error_hints = _ERROR_HINTS
+    redirect_hint = "Without azure.credentials, give the identity the role Storage Blob Delegator on the account."
 
     def __init__(self, settings: AzureConfig) -> None:
         super().__init__(settings)

@@ -40,6 +40,7 @@ ATTEMPTS = 6
 MAX_CONNECTIONS = 128
 PAGE_SIZE = 1000  # The most objects that are listed or deleted in one request.
 CONTENT_TYPE = "application/octet-stream"
+NO_CONDITIONAL_WRITES = "the service does not support conditional writes (If-None-Match): use one that does"
 
 T = TypeVar("T")
 PartTag = dict[str, str]  # Identifies one stored part. Any process can complete the upload with the tags of its parts.
@@ -95,6 +96,8 @@ class BucketClient(ABC):
     """
 
     error_hints: ClassVar[Mapping[str, str]]  # What an operator should do about an BucketErrorResponse, by its code.
+    redirect_hint: ClassVar[str]  # What an operator should do if signed URLs do not work, in whole sentences.
+    max_redirect_bytes = math.inf  # The size of the largest object that a signed URL can serve.
     parts_prefix = ""  # The prefix of the parts of uploads, if they are objects that can outlive the completion.
 
     def __init__(self, settings: BucketConfig) -> None:

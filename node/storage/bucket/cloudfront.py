@@ -19,6 +19,8 @@ from consensus.system.text import read_pem
 from node.config.schema import S3Config
 from replication.stores import InvalidStore
 
+MAX_OBJECT_BYTES = 50 * 10**9  # With caching turned on, CloudFront refuses a request for the whole of a larger object.
+
 
 class CloudFront:
     """A signer of URLs with a canned policy. The constructor raises InvalidStore if `s3.cloudfront_key` is unusable."""

@@ -66,6 +66,10 @@ class GcsClient(BlockingClient):
 
     settings: GcsConfig
     error_hints = _ERROR_HINTS
+    redirect_hint = (
+        "Use a service account. Without a key, it needs the role roles/iam.serviceAccountTokenCreator on itself, and "
+        "the IAM Service Account Credentials API must be enabled."
+    )
     parts_prefix = PARTS
 
     async def list_page(self, prefix: str, token: str = "", limit: int = PAGE_SIZE) -> ListingPage:
@@ -167,24 +171,61 @@ class GcsClient(BlockingClient):
         return await self._call("sign_blob", attempt)
 
     async def retained_copies(self, prefix: str) -> str:
-        """See `BucketClient.retained_copies`. The parts of an object are retained too, so `prefix` is not enough."""
+        """Describe the versions and soft-deleted objects that exist. The object roles cannot read bucket settings.
+
+        The parts of an object are retained too, so `prefix` is not enough.
+        """
         name = self.settings.bucket
         try:
-            bucket = await self._call("get_bucket_versioning", partial(self._client.get_bucket, name, **ONE_ATTEMPT))
+            has_versions = await self._has_noncurrent_version(prefix)
+            has_soft_delete = await self._has_soft_deleted_object(prefix)
         except BucketErrorResponse as error:
             return (
                 f"the bucket {name} keeps the bytes if it has versioning or soft delete, which could not be checked "
                 f"({error})"
             )
 
-        if bucket.versioning_enabled:
-            return (
+        descriptions = []
+        if has_versions:
+            descriptions.append(
                 f"the bucket {name} has versioning, and keeps the bytes: delete the noncurrent versions under "
                 f"{self._name(prefix)} and {self._name(PARTS)}"
             )
-        if seconds := int(bucket.soft_delete_policy.retention_duration_seconds or 0):
-            return f"the bucket {name} has soft delete, and keeps the bytes for {seconds / 86400:g} days"
-        return ""
+        if has_soft_delete:
+            descriptions.append(f"the bucket {name} has soft delete, and keeps the bytes for its retention duration")
+        return "; ".join(descriptions)
+
+    async def _has_noncurrent_version(self, prefix: str) -> bool:
+        return await self._lists_object_with("timeDeleted", prefix, versions=True)
+
+    async def _has_soft_deleted_object(self, prefix: str) -> bool:
+        try:
+            return await self._lists_object_with("softDeleteTime", prefix, soft_deleted=True)
+        except BucketErrorResponse as error:
+            if error.status != 400:  # The response for a bucket without soft delete.
+                raise
+            return False
+
+    async def _lists_object_with(self, field: str, prefix: str, **options: bool) -> bool:
+        """Return whether a listing with these options has an object for which `field` is set."""
+
+        def attempt(token: str | None) -> tuple[bool, str | None]:
+            listing = self._bucket.list_blobs(
+                prefix=self._name(prefix),
+                page_token=token,
+                page_size=PAGE_SIZE,
+                fields=f"items(name,{field}),nextPageToken",
+                **options,
+                **ONE_ATTEMPT,
+            )
+            items = next(listing.pages).raw_page.get("items", ())
+            return any(field in item for item in items), listing.next_page_token
+
+        token = None
+        while True:
+            found, token = await self._call("list_objects_v2", partial(attempt, token))
+            if found or not token:
+                return found
 
     async def _discard_parts(self, key: str, upload_id: str) -> None:
         with suppress(StoreError):  # The bucket cleanup removes the parts later.

@@ -19,7 +19,7 @@ from consensus.errors import DECODE_ERRORS
 from consensus.model.names import StoreId
 from consensus.system import atomic_file, clock, entropy
 from node.storage.base import disk_errors
-from node.storage.bucket.client import BucketClient, BucketErrorResponse
+from node.storage.bucket.client import NO_CONDITIONAL_WRITES, BucketClient, BucketErrorResponse
 from replication.stores import InvalidStore, StoreFailed, StoreUnavailable
 
 MARKER_KEY = "STORE"
@@ -167,6 +167,4 @@ def _require_conditional_writes(client: BucketClient, location: str, marker: _St
         if not error.is_conflict:
             raise
         return
-    raise InvalidStore(
-        f"{location}: the service does not support conditional writes (If-None-Match): use one that does"
-    )
+    raise InvalidStore(f"{location}: {NO_CONDITIONAL_WRITES}")

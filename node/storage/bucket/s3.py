@@ -21,6 +21,7 @@ from botocore.exceptions import BotoCoreError, ClientError, ConfigParseError
 from consensus.system import linux
 from consensus.system.text import read
 from node.config.schema import S3Config
+from node.storage.bucket import cloudfront
 from node.storage.bucket.aws_session import AwsSession
 from node.storage.bucket.client import (
     ATTEMPTS,
@@ -28,6 +29,7 @@ from node.storage.bucket.client import (
     CONNECT_SECONDS,
     CONTENT_TYPE,
     MAX_CONNECTIONS,
+    NO_CONDITIONAL_WRITES,
     PAGE_SIZE,
     STALL_SECONDS,
     TRANSFER_SECONDS,
@@ -58,9 +60,11 @@ _ERROR_HINTS = {
     "InvalidAccessKeyId": "the service does not recognize the access key: check s3.credentials",
     "SignatureDoesNotMatch": "the secret key does not match the access key: check s3.credentials",
     "ExpiredToken": "the credentials have expired: check s3.credentials",
-    "AccessDenied": "access is denied: the credentials need permission to list, read, write and delete objects",
+    "AccessDenied": "access is denied: the credentials need permission to list, read, write and delete objects, "
+    "and to use the bucket's KMS key if it has one",
     "RequestTimeTooSkewed": "the clock of this machine differs from the service's clock: correct it",
     "AuthorizationHeaderMalformed": "the bucket is in another region: correct s3.region",
+    "IllegalLocationConstraintException": "the bucket is in another region: correct s3.region",
     "PermanentRedirect": "the bucket is at another endpoint: correct s3.endpoint and s3.region",
 }
 
@@ -70,6 +74,10 @@ class S3Client(BucketClient):
 
     settings: S3Config
     error_hints = _ERROR_HINTS
+    redirect_hint = (
+        "Check s3.public_endpoint, s3.region and the bucket's policy. With CloudFront, check s3.cloudfront_key_id, and "
+        "that the distribution may read the bucket and use its KMS key."
+    )
 
     def __init__(self, settings: S3Config) -> None:
         super().__init__(settings)
@@ -78,6 +86,7 @@ class S3Client(BucketClient):
         self._client: Any = None
         self._public_client: Any = None  # Signs URLs for the endpoint at which clients reach the bucket.
         self._cloudfront: CloudFront | None = None
+        self._bucket_region = ""  # Set if the service has redirected a request to another region than s3.region.
 
     async def call(self, operation: str, *, seconds: float = CALL_SECONDS, **parameters: Any) -> dict[str, Any]:
         """Call an S3 API operation on the bucket and return the response.
@@ -96,7 +105,7 @@ class S3Client(BucketClient):
                     Bucket=self.settings.bucket, **parameters, **encryption
                 )
             except ClientError as error:
-                raise _to_error_response(operation, error) from error
+                raise _to_error_response(operation, error, is_conditional="IfNoneMatch" in parameters) from error
             except (BotoCoreError, aiohttp.ClientError, OSError) as error:
                 raise StoreUnavailable(f"{operation}: {type(error).__name__}: {error}"[:300]) from error
         return response
@@ -250,6 +259,7 @@ class S3Client(BucketClient):
             self._public_client = self._client
             if self.settings.cloudfront_key_id:
                 self._cloudfront = CloudFront(self.settings)
+                self.max_redirect_bytes = cloudfront.MAX_OBJECT_BYTES
             elif self.settings.public_endpoint:
                 self._public_client = await self._create_client(self.settings.public_endpoint)
         except (BotoCoreError, ValueError) as error:
@@ -277,12 +287,29 @@ class S3Client(BucketClient):
         client = await client_context.__aenter__()
         client.meta.events.register("before-call.s3.DeleteObjects", _add_md5)
         client.meta.events.register("needs-retry.s3", _remember_attempt)
+        client.meta.events.register("after-call.s3", self._remember_region)
+        client.meta.events.register("before-parameter-build.s3.GetObject", self._sign_for_bucket_region)
         for operation in DATA_OPERATIONS:
             # This handler wraps each part in a file object, which costs a copy and is read in small chunks.
             client.meta.events.unregister(
                 f"before-parameter-build.s3.{operation}", handlers.convert_body_to_file_like_object
             )
         return client
+
+    def _remember_region(self, http_response: Any, context: dict[str, Any], **_: Any) -> None:
+        """Record the region in which botocore has repeated a request. It does not use that for presigned URLs."""
+        if http_response.status_code < 300 and context.get("s3_redirect", {}).get("redirected"):
+            self._bucket_region = context.get("signing", {}).get("region", "")
+
+    def _sign_for_bucket_region(self, context: dict[str, Any], **_: Any) -> None:
+        """Give a presigned URL the host name and the signature of the bucket's region.
+
+        botocore would use the global host name, which does not serve the regions that were opened after March 2019.
+        """
+        if context.get("is_presign_request"):
+            context["use_global_endpoint"] = False
+            if self._bucket_region:
+                context["signing"] = {"region": self._bucket_region}
 
     async def _disconnect(self) -> None:
         for client in {self._client, self._public_client} - {None}:
@@ -362,14 +389,15 @@ def _add_md5(params: dict[str, Any], **_: Any) -> None:
     params["headers"]["Content-MD5"] = base64.b64encode(body_md5).decode()
 
 
-def _to_error_response(operation: str, error: ClientError) -> BucketErrorResponse:
+def _to_error_response(operation: str, error: ClientError, *, is_conditional: bool) -> BucketErrorResponse:
     response = error.response
     status = response.get("ResponseMetadata", {}).get("HTTPStatusCode", 0)
     details = response.get("Error", {})
     code = str(details.get("Code", status))
-    return BucketErrorResponse(
-        operation, status, code, str(details.get("Message", "")), is_conflict=status in CONFLICT_STATUSES
-    )
+    message = str(details.get("Message", ""))
+    if is_conditional and (status == 501 or code == "NotImplemented"):  # As Backblaze B2 responds.
+        message = f"{NO_CONDITIONAL_WRITES} ({message})"
+    return BucketErrorResponse(operation, status, code, message, is_conflict=status in CONFLICT_STATUSES)
 
 
 def _response_time(response: dict[str, Any]) -> float:

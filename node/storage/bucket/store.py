@@ -14,6 +14,7 @@ data object at once.
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import AsyncIterator, Collection, Coroutine, Iterable, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
@@ -54,6 +55,10 @@ LINK_CACHE_SIZE = 4096
 LISTING_FILE = "bucket-listing"
 MAX_CONCURRENT_LOOKUPS = 16
 PRESIGNED_URL_SECONDS = 1200
+# A bucket with versioning keeps every write for days. MinIO warns above 100 versions of an object, and Azure advises
+# fewer than 1,000. Each day of a month therefore has its own probe object, which is replaced at most 96 times that day.
+PROBE_REPLACE_SECONDS = 900.0
+PROBE_OBJECTS = 31
 GC_CHECKPOINT_BYTES = 64  # Checkpoints are padded to this length, because a read needs the exact range.
 THREADS = 40  # More than for a disk, because some threads wait for the service.
 
@@ -91,7 +96,8 @@ class BucketStore(NodeStore):
         self.lease = MaintenanceLease(client, node_id)
         self._store_id = store_id
         self._gc_checkpoint_key = f"gc-checkpoints/{node_id}"
-        self._probe_key = f"probes/{node_id}"
+        self._probe_prefix = f"probes/{node_id}"
+        self._probe_replaced_at = -math.inf
         self.age_margin_seconds = age_margin_seconds
         self._part_budget = PartMemoryBudget(client.settings.part_bytes)
         self._read_ahead_budget = ReadAheadBudget()
@@ -113,8 +119,20 @@ class BucketStore(NodeStore):
         await self._run(_within(seconds, self._check_marker()))
 
     async def probe_write(self, seconds: float) -> None:
-        """Replace this node's probe object, and read it back."""
-        await self._run(_within(seconds, self._write_probe_object()))
+        """Write this node's probe object, and read it back.
+
+        Most writes have the condition that the object does not exist. The service checks the permission and then
+        refuses them, so they create no version. The first probe and each one after a failure replace the object.
+        """
+        now = clock.monotonic()
+        replace = now - self._probe_replaced_at >= PROBE_REPLACE_SECONDS
+        try:
+            await self._run(_within(seconds, self._write_probe_object(replace=replace)))
+        except StoreFailed:
+            self._probe_replaced_at = -math.inf
+            raise
+        if replace:
+            self._probe_replaced_at = now
 
     async def stat(self, digest: Digest) -> int:
         """Return the size of a blob in bytes, from its link."""
@@ -371,10 +389,17 @@ class BucketStore(NodeStore):
         if self._store_id.encode() not in content:
             raise StoreUnavailable(f"the object {name} names another store")
 
-    async def _write_probe_object(self) -> None:
-        await self.client.put(self._probe_key, PROBE_CONTENT)
-        if await self.client.read(self._probe_key, 0, len(PROBE_CONTENT)) != PROBE_CONTENT:
-            raise StoreFailed(f"the object {self._probe_key} does not contain the bytes that were just written")
+    async def _write_probe_object(self, *, replace: bool) -> None:
+        day = clock.wall_ms() // 86_400_000
+        key = f"{self._probe_prefix}-{day % PROBE_OBJECTS}"
+        try:
+            await self.client.put(key, PROBE_CONTENT, replace=replace)
+        except BucketErrorResponse as error:
+            if replace or not error.is_conflict:
+                raise
+
+        if await self.client.read(key, 0, len(PROBE_CONTENT)) != PROBE_CONTENT:
+            raise StoreFailed(f"the object {key} does not contain the bytes that were just written")
 
     async def _cached_link(self, digest: Digest) -> Link:
         return (await self._look_up(digest)).lookup.result()

@@ -16,8 +16,11 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 
 from bench.harness.s3_server import SeaweedServer
 from chaos.harness.images import digest_of
+from chaos.harness.ports import free_addresses
 from consensus.system import clock, entropy
 from node.config.schema import S3Config
+from node.storage.bucket.redirects import SAMPLE_BYTES
+from tests.support.cli import meridian
 from tests.support.content import MIB
 from tests.support.gateway.byte_ranges import check_parts, range_header, range_sets
 from tests.support.nodes import exit_reason, running_node
@@ -164,16 +167,29 @@ def test_pulls_are_redirected_to_the_bucket_when_enabled(tmp_path: Path, s3_conf
         assert pull(client, digest_of(b"absent")).status_code == 404
 
 
+def test_node_sends_the_blobs_itself_and_doctor_names_the_cause_if_redirects_are_refused(
+    tmp_path: Path, s3_config: S3Config
+) -> None:
+    # The server takes the path of this endpoint for the name of a bucket.
+    refused = msgspec.structs.replace(s3_config, redirects=True, public_endpoint=f"{s3_config.endpoint}/cdn")
+    with running_node(tmp_path, gateways=1, settings=node_settings(refused)) as node, node.client() as client:
+        digest = push_blob(client, b"content")
+        eventually(lambda: pull(client, digest).content == b"content")
+        output = meridian("doctor", "--config", str(node.config_file), cwd=node.directory).stdout
+    assert "refuses the signed URLs of redirects with status 40" in " ".join(output.split())
+
+
 @pytest.mark.slow
 def test_cloudfront_redirect_is_signed_with_a_canned_policy(tmp_path: Path, s3_config: S3Config) -> None:
     key, file = rsa.generate_private_key(65537, 2048), tmp_path / "cloudfront.pem"
-    cdn = {"s3.redirects": True, "s3.public_endpoint": "https://cdn.example/"}
+    (address,) = free_addresses(1)  # The node cannot reach this distribution, and redirects all the same.
+    cdn = {"s3.redirects": True, "s3.public_endpoint": f"https://{address}/"}
     cdn |= {"s3.cloudfront_key_id": "K2JCJMDEHXQW5F", "s3.cloudfront_key": file.name}
     file.write_bytes(key.private_bytes(Encoding.PEM, PrivateFormat.TraditionalOpenSSL, NoEncryption()))
     with running_node(tmp_path, gateways=1, settings={**node_settings(s3_config), **cdn}) as node, node.client() as api:
         location = pull(api, push_blob(api, b"content")).headers["location"]
     resource, query = location.partition("?")[0], httpx.URL(location).params
-    assert resource.startswith(f"https://cdn.example/{s3_config.prefix}bytes/")
+    assert resource.startswith(f"https://{address}/{s3_config.prefix}bytes/")
     assert (sorted(query), query["Key-Pair-Id"]) == (["Expires", "Key-Pair-Id", "Signature"], "K2JCJMDEHXQW5F")
     assert 900 < int(query["Expires"]) - clock.wall_ms() / 1000 <= 1200
     # The policy and the encoding are from "Create a signed URL using a canned policy" in CloudFront's developer guide.
@@ -203,8 +219,9 @@ def test_several_ranges_and_ollama_are_served_without_a_redirect(tmp_path: Path,
             def bucket_requests(ranges: list[range]) -> list[str]:
                 proxy.ranges.clear()
                 check_parts(pull(client, digest, **range_header(ranges)), content, ranges)
-                # The health probe of the store reads other objects in the background.
-                return [header for path, header in proxy.ranges if path == object_path]
+                # The health checks read other objects, and the start of this one, in the background.
+                sample = f"bytes=0-{SAMPLE_BYTES - 1}"
+                return [header for path, header in proxy.ranges if path == object_path and header != sample]
 
             distant = [range(2 * MIB, 2 * MIB + 100), range(100), range(MIB, MIB + 1)]
             assert bucket_requests(distant) == [range_header([part])["range"] for part in distant]

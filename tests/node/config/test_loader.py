@@ -117,6 +117,8 @@ def test_unrelated_environment_variables_are_ignored() -> None:
         ('[node]\ndata_dir = "a\\u0000b"', "[node] data_dir: expected a UTF-8 path without NUL"),
         ('[s3]\ncloudfront_key_id = "K1"\ncloudfront_key = "k"', "and public_endpoint: expected all three"),
         ('[s3]\ncloudfront_key = "k"\npublic_endpoint = "https://cdn"', "and public_endpoint: expected all three"),
+        ('[s3]\nencryption = "aws:kms"', "[s3] kms_key: expected a key with aws:kms"),
+        ('[s3]\nkms_key = "alias/layers"', "[s3] encryption: expected aws:kms because kms_key is set"),
         ("[cluster]", "[cluster] address: expected the address at which"),
         ('[cluster]\naddress = "a:1/1"', "[cluster] address: invalid address"),
         ('[cluster]\naddress = "a"\njoin = ["b:70000"]', "[cluster] join: expected ports"),

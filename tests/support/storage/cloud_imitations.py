@@ -164,7 +164,14 @@ class AzureImitation(Imitation):
 
 
 class GcsImitation(Imitation):
-    """The JSON API of Google Cloud Storage, the token endpoint, the metadata server and `signBlob`."""
+    """The JSON API of Google Cloud Storage, the token endpoint, the metadata server and `signBlob`.
+
+    The client has the role `roles/storage.objectUser`, which lacks `storage.buckets.get`
+    (https://github.com/iann0036/iam-dataset, `gcp/roles/storage.objectUser.json`). The options for listing deleted
+    objects are those of `Bucket.list_blobs` in google-cloud-storage.
+    """
+
+    has_versioning = False
 
     async def respond(self, request: web.Request, body: bytes) -> web.Response:
         path = request.path
@@ -181,8 +188,7 @@ class GcsImitation(Imitation):
         if match is None:
             return _google_error(404)
         if not match[2]:
-            retention_seconds = "604800" if self.keeps_deleted_objects else "0"
-            return web.json_response({"softDeletePolicy": {"retentionDurationSeconds": retention_seconds}})
+            return _google_error(403)
         if request.method == "POST":
             return self._write(request, match[3], body)
         return self._access(request, match[3]) if match[3] else self._list(request)
@@ -221,10 +227,18 @@ class GcsImitation(Imitation):
 
     def _list(self, request: web.Request) -> web.Response:
         query = request.query
+        deleted = {"name": query.get("prefix", "") + "deleted"}
+        if "softDeleted" in query:
+            if not self.keeps_deleted_objects:
+                return _google_error(400)
+            return web.json_response({"items": [deleted | {"softDeleteTime": "2026-01-01T00:00:00.000Z"}]})
+
         names, token = self.page(
             self.objects, query.get("prefix", ""), query.get("pageToken", ""), int(query["maxResults"])
         )
         page: dict[str, Any] = {"items": [*map(self._resource, names)], "nextPageToken": token}
+        if "versions" in query and self.has_versioning and not token:
+            page["items"].append(deleted | {"timeDeleted": "2026-01-01T00:00:00.000Z"})
         return web.json_response({name: value for name, value in page.items() if value})
 
     def _resource(self, name: str) -> dict[str, str]:

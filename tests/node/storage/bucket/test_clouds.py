@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import ssl
+from collections import defaultdict
 from collections.abc import Callable, Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
+from unittest.mock import Mock
 from urllib.parse import parse_qs, urlsplit
 
 import msgspec
@@ -26,15 +28,15 @@ from node.storage.bucket.gcs import GcsClient
 from node.storage.bucket.identity import resolve_store_id
 from node.storage.bucket.multipart import MultipartUpload, PartMemoryBudget
 from node.storage.bucket.services import connect
-from replication.stores import InvalidStore, StoreUnavailable
+from replication.stores import InvalidStore, StoreFailed, StoreUnavailable
 from tests.support.certificates import make_certificate
 from tests.support.storage import cloud_imitations
 from tests.support.storage.bucket_suite import CLUSTER, BucketSuite
 from tests.support.storage.buckets import StoresInBucket
-from tests.support.storage.cloud_imitations import AzureImitation, GcsImitation, Imitation, serving
+from tests.support.storage.cloud_imitations import AzureImitation, GcsImitation, Imitation, StoredObject, serving
 from tests.support.storage.clouds import azure_settings, gcs_settings
 from tests.support.storage.suite import pull, push
-from tests.support.waiting import until
+from tests.support.waiting import TIMEOUT_SECONDS, until
 
 
 @pytest.fixture(params=[AzureImitation, GcsImitation], ids=["azure", "gcs"])
@@ -85,6 +87,36 @@ class TestImitation(BucketSuite):
         assert await bucket.store().retained_copies() == ""
         service.keeps_deleted_objects = True
         assert "soft delete, and keeps the bytes" in await bucket.store().retained_copies()
+
+    @pytest.mark.parametrize("service", [GcsImitation], indirect=True)
+    async def test_noncurrent_version_on_the_last_page_is_reported(
+        self, service: GcsImitation, bucket: StoresInBucket
+    ) -> None:
+        await push(bucket.stores(), b"content")
+        service.has_versioning = service.has_short_pages = True
+        assert "has versioning, and keeps the bytes" in await bucket.store().retained_copies()
+
+    async def test_probes_of_a_day_create_few_versions(
+        self, service: Imitation, bucket: StoresInBucket, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        stepped = Mock(monotonic=lambda: seconds, wall_ms=lambda: seconds * 1000)
+        store = bucket.store()
+        monkeypatch.setattr("node.storage.bucket.store.clock", stepped)
+        versions: dict[str, set[StoredObject]] = defaultdict(set)
+        for seconds in (0, 3, 6, 899, 900, 903, 86_400, 86_403):  # noqa: B007 - The clock reads it.
+            await store.probe_write(TIMEOUT_SECONDS)
+            for name, stored in service.objects.items():
+                versions[name].add(stored)
+        assert [len(stored) for stored in versions.values()] == [2, 1]
+
+    async def test_probe_repairs_its_object_after_a_failure(self, service: Imitation, bucket: StoresInBucket) -> None:
+        store = bucket.store()
+        await store.probe_write(TIMEOUT_SECONDS)
+        for name, stored in service.objects.items():
+            service.objects[name] = stored._replace(content=bytes(len(stored.content)))
+        with suppress(StoreFailed):  # It passes at midnight, which has a new object.
+            await store.probe_write(TIMEOUT_SECONDS)
+        await store.probe_write(TIMEOUT_SECONDS)
 
     def test_lost_response_to_the_completion_leaves_no_copy_that_a_purge_would_miss(
         self, bucket: StoresInBucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

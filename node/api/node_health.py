@@ -148,6 +148,10 @@ class Health:
         if supervisor and supervisor.is_fault:  # Its reports have expired, which says nothing about its children.
             results = {check: result for check, result in results.items() if check not in _CHILD_CHECKS}
 
+        bucket = self.launch.config.bucket
+        if not (bucket and bucket.redirects):  # A reload may have turned them off.
+            results.pop(Check.REDIRECTS, None)
+
         _add(results, Check.CLOCK, self.clock.outcome())
         if self.store_guard and (refusal := self.store_guard.explain()):
             results[Check.STORE] = _result(Check.STORE, Outcome.from_message("failed", refusal))

@@ -365,6 +365,8 @@ def _check_buckets(config: Config) -> None:
         )
 
     s3 = config.s3
+    if s3.encryption_problem:
+        raise ConfigError(f"[s3] {s3.encryption_problem}")
     uses_cloudfront = s3.cloudfront_key_id or s3.cloudfront_key
     if uses_cloudfront and not (s3.cloudfront_key_id and s3.cloudfront_key and s3.public_endpoint):
         raise ConfigError("[s3] cloudfront_key_id, cloudfront_key and public_endpoint: expected all three")

@@ -55,7 +55,7 @@ from node.runtime.service import unless_stopped
 from node.runtime.signals import SUPERSEDED_SIGNAL
 from node.storage.base import NodeStore
 from node.storage.disk_probe import DiskProbe
-from node.storage.factory import apply_store_limits, open_store, open_uploads, url_presigner
+from node.storage.factory import apply_store_limits, open_store, open_uploads, start_redirects
 from node.storage.probe import StoreProbe
 from node.telemetry.audit import open_auditor
 from node.telemetry.heartbeat import start_heartbeat
@@ -118,7 +118,7 @@ async def serve(launch: ProcessSpec) -> None:
         can_replay_log = disk.has_room(config.data, files.INDEX_ROOM_BYTES)
         if not config.cluster.members and can_replay_log:
             await unless_stopped(wait_until_caught_up(inputs.watch), stopping)
-        servers = await _start_servers(gateway, observer, tls)
+        servers = await _start_servers(gateway, observer, tls, stack)
 
         await stack.enter_async_context(in_background(malloc.trim_periodically()))
         malloc.freeze_startup_objects()
@@ -137,19 +137,20 @@ async def serve(launch: ProcessSpec) -> None:
 
 
 async def _start_servers(
-    gateway: Gateway, observer: RequestObserver, tls: Reloading[ssl.SSLContext] | None
+    gateway: Gateway, observer: RequestObserver, tls: Reloading[ssl.SSLContext] | None, stack: AsyncExitStack
 ) -> list[HttpServer]:
     """Start serving the registry address, the node's Unix socket and, on a member, the peer API."""
     launch = gateway.inputs.launch
     config = launch.config
     cluster = gateway.inputs.cluster
+    redirect_url = await start_redirects(config, gateway.inputs.blobs, gateway.inputs.health.table, stack)
     oci_app = create_app(
         gateway.services.registry,
         config=config,
         access_control=gateway.access_control,
         observe=observer,
         upload_proxy=cluster.upload_proxy if cluster else None,
-        redirect_url=url_presigner(config, gateway.inputs.blobs),
+        redirect_url=redirect_url,
         health=gateway.probe,
     )
 

@@ -41,6 +41,8 @@ def bucket_settings(location: str) -> BucketConfig:
         raise BackupError(f"invalid destination {location}: expected the name of a {name_key} after ://")
     if isinstance(settings, AzureConfig) and not settings.account:
         raise BackupError(f"invalid destination {location}: add ?account=NAME with the name of the storage account")
+    if isinstance(settings, S3Config) and settings.encryption_problem:
+        raise BackupError(f"invalid destination {location}: {settings.encryption_problem}")
     return settings
 
 

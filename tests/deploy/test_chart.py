@@ -17,7 +17,7 @@ from node.config.loader import load
 from node.config.schema import Config
 from tests.support.deploy.chart import EVERY_VALUE
 from tests.support.deploy.kubernetes import CHART
-from tests.support.deploy.tools import run, tool
+from tests.support.deploy.tools import run, run_unchecked, tool
 
 pytestmark = pytest.mark.e2e
 
@@ -75,6 +75,26 @@ def test_chart_passes_lint_and_has_the_version_of_the_release() -> None:
     assert result.returncode == 0, result.stdout
     chart = yaml.safe_load((CHART / "Chart.yaml").read_text())
     assert (chart["version"], chart["appVersion"]) == (SEMANTIC_VERSION, RELEASE)
+
+
+def test_chart_passes_lint_without_values_but_cannot_be_installed() -> None:
+    run("helm", "lint", "--strict", CHART)
+    for options, message in (
+        ((), "image.repository is required"),
+        (("--set=image.repository=a",), "--set region=NAME"),
+    ):
+        result = run_unchecked("helm", "install", "meridian", CHART, "--dry-run=client", *options)
+        assert result.returncode == 1
+        assert message in result.stderr
+
+
+def test_azure_workload_identity_needs_only_its_annotation() -> None:
+    def label(**values: Any) -> Any:
+        labels = render(**values)["StatefulSet/meridian-eu"]["spec"]["template"]["metadata"]["labels"]
+        return labels.get("azure.workload.identity/use")
+
+    assert label(serviceAccount={"annotations": {"azure.workload.identity/client-id": "id"}}) == "true"
+    assert label(serviceAccount={"annotations": {"eks.amazonaws.com/role-arn": "arn"}}) is None
 
 
 def test_releases_agree_on_the_cluster_and_are_secure_by_default(tmp_path: Path) -> None:

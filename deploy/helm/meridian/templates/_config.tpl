@@ -27,7 +27,8 @@
     {{- fail (printf "region %s has a majority of the voters, so its loss would stop all writes: move voters to other regions" .) }}
   {{- end }}
 {{- end }}
-{{- toJson (get $regions .Values.region) }}
+{{- /* `helm lint` continues after `fail`, so it needs a region to render. */}}
+{{- get $regions .Values.region | default (dict "members" (list (dict "address" "" "role" "voter"))) | toJson }}
 {{- end }}
 
 {{/* Checks the value `etcd`, and returns the section [etcd] as JSON. It is empty if etcd is not used. */}}

@@ -5,7 +5,7 @@
 
 {{/* The name of the StatefulSet. Its pods count from 1, so the pod RELEASE-eu-1 runs the member eu-1. */}}
 {{- define "meridian.name" -}}
-{{- $name := printf "%s-%s" (include "meridian.fullname" .) .Values.region }}
+{{- $name := printf "%s-%s" (include "meridian.fullname" .) .Values.region | trimSuffix "-" }}{{/* `helm lint` has no region. */}}
 {{- if gt (len $name) 52 }}{{/* Kubernetes accepts such a StatefulSet, but cannot create its pods. */}}
   {{- fail (printf "the name %s is longer than 52 characters: set a shorter fullnameOverride" $name) }}
 {{- end }}

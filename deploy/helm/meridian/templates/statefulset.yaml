@@ -1,6 +1,10 @@
 {{- $name := include "meridian.name" . }}
 {{- $files := include "meridian.configFiles" . }}
 {{- $account := .Values.serviceAccount }}
+{{- $podLabels := .Values.podLabels | default dict | deepCopy }}
+{{- if hasKey ($account.annotations | default dict) "azure.workload.identity/client-id" }}{{/* Only pods with this label get a token. */}}
+  {{- $_ := merge $podLabels (dict "azure.workload.identity/use" "true") }}
+{{- end }}
 apiVersion: v1
 kind: ConfigMap
 metadata: {{- include "meridian.metadata" (dict "root" . "name" $name) | nindent 2 }}
@@ -26,7 +30,7 @@ spec:
     matchLabels: {{- include "meridian.selector" . | nindent 6 }}
   template:
     metadata:
-      labels: {{ include "meridian.labels" (dict "root" . "labels" .Values.podLabels) }}
+      labels: {{ include "meridian.labels" (dict "root" . "labels" $podLabels) }}
       annotations: {{ merge (dict "checksum/config" (sha256sum $files)) (.Values.podAnnotations | default dict) (.Values.commonAnnotations | default dict) | toJson }}
     spec: {{- include "meridian.podSettings" . | nindent 6 }}
       serviceAccountName: {{ include "meridian.serviceAccountName" . | quote }}

@@ -48,12 +48,25 @@ locals {
     })
   })
 
+  # Without these keys, a node would reject the load balancer's connections, so `settings` can only add proxies.
+  proxy_sections = {
+    for name, node in local.nodes : name => {
+      http = {
+        proxy_protocol  = true
+        trusted_proxies = distinct(concat(module.region[node.region].load_balancer_cidrs, try(var.settings.http.trusted_proxies, [])))
+      }
+    }
+  }
+
   # JSON's strings, numbers, booleans and arrays are also valid TOML.
   configs = {
     for name, defaults in local.defaults : name => join("\n", flatten([
-      for section in sort(setunion(keys(defaults), keys(local.settings))) : [
+      for section in sort(setunion(keys(defaults), keys(local.settings), keys(local.proxy_sections[name]))) : [
         "[${section}]",
-        [for key, value in merge(try(defaults[section], {}), try(local.settings[section], {})) : "${key} = ${jsonencode(value)}"],
+        [
+          for key, value in merge(try(defaults[section], {}), try(local.settings[section], {}), try(local.proxy_sections[name][section], {})) :
+          "${key} = ${jsonencode(value)}"
+        ],
         "",
       ]
     ]))

@@ -372,6 +372,7 @@ def test_production_example_applies_and_is_destroyed(tmp_path: Path) -> None:
             (tmp_path / "node.toml").write_text(moto(*query, region=REGIONS[node["region"]])["Parameter"]["Value"])
             config = loader.load(tmp_path / "node.toml", {})
             assert (config.node.name, len(config.cluster.join), config.audit.max_bytes) == (name, 6, 20 * 1024**3)
+            assert (config.http.proxy_protocol, len(config.http.trusted_proxies)) == (True, 2)
             assert config.s3.public_endpoint.endswith(".cloudfront.net")
             assert config.storage.backup_destinations == (tofu.output("backups")["destination"],)
             roles[name] = config.cluster.role

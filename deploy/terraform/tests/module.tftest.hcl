@@ -4,6 +4,9 @@ mock_provider "aws" {
   mock_data "aws_availability_zones" {
     defaults = { names = ["zone-b", "zone-a", "zone-c"] }
   }
+  mock_data "aws_subnet" {
+    defaults = { cidr_block = "10.0.3.0/24" }
+  }
   mock_data "aws_partition" {
     defaults = { partition = "aws" }
   }
@@ -52,7 +55,15 @@ run "three_regions" {
   command = plan
 
   variables {
-    settings = { limits = { idle_seconds = 60 }, auth = { token_seconds = 300 } }
+    settings = { limits = { idle_seconds = 60 }, auth = { token_seconds = 300 }, http = { trusted_proxies = ["10.9.0.1"] } }
+  }
+
+  assert {
+    condition = strcontains(
+      aws_ssm_parameter.config["eu-2"].insecure_value,
+      "proxy_protocol = true\ntrusted_proxies = [\"10.1.128.0/19\",\"10.1.160.0/19\",\"10.9.0.1\"]"
+    )
+    error_message = "The nodes must trust the load balancer's subnets, and the proxies in the settings."
   }
 
   assert {
@@ -109,6 +120,11 @@ run "existing_vpc_with_restricted_clients" {
   assert {
     condition     = output.regions.eu.vpc_id == "vpc-1" && aws_route.peer["eu/us/1"].route_table_id == "r-2"
     error_message = "The given VPC and each of its route tables must be used."
+  }
+
+  assert {
+    condition     = strcontains(aws_ssm_parameter.config["eu-1"].insecure_value, "trusted_proxies = [\"10.0.3.0/24\"]")
+    error_message = "The nodes must trust the given subnets of the load balancer."
   }
 }
 

@@ -52,6 +52,39 @@ run "etcd_egress" {
   }
 }
 
+run "load_balancers" {
+  command = plan
+
+  module {
+    source = "./modules/region"
+  }
+
+  variables {
+    internal = true
+  }
+
+  assert {
+    condition = alltrue([
+      for group in [aws_lb_target_group.this, aws_lb_target_group.primary[0]] :
+      !tobool(group.preserve_client_ip) && group.proxy_protocol_v2
+    ])
+    error_message = "Across zones, the client's address must be sent with the PROXY protocol and not be preserved."
+  }
+
+  assert {
+    condition = !anytrue([
+      for group in [aws_lb_target_group.this, aws_lb_target_group.primary[0]] :
+      group.target_health_state[0].enable_unhealthy_connection_termination
+    ])
+    error_message = "A node that stops must be able to finish its transfers."
+  }
+
+  assert {
+    condition     = output.load_balancer_cidrs == tolist(aws_subnet.private[*].cidr_block)
+    error_message = "An internal load balancer is in the private subnets."
+  }
+}
+
 run "every_option_of_the_user_data" {
   command = plan
 

@@ -1,4 +1,6 @@
-# The load balancer terminates TLS and opens a second TLS connection to a node, which sees the client's own address.
+# The load balancer terminates TLS and opens a second TLS connection to a node, which learns the client's address
+# from a PROXY protocol header. Preserving that address would not work across zones: a NAT gateway may use one source
+# port for two addresses of the load balancer, and the node would see the same connection twice.
 
 resource "aws_lb" "this" {
   #checkov:skip=CKV_AWS_91:The nodes log every request with the client's address and identity.
@@ -26,7 +28,8 @@ resource "aws_lb_target_group" "this" {
   target_type          = "ip"
   protocol             = "TLS"
   port                 = 5000
-  preserve_client_ip   = true
+  preserve_client_ip   = false
+  proxy_protocol_v2    = true
   deregistration_delay = 30
   tags                 = local.tags
 
@@ -38,6 +41,11 @@ resource "aws_lb_target_group" "this" {
     timeout             = 4
     healthy_threshold   = 2
     unhealthy_threshold = 2
+  }
+
+  # A stopping node fails the check, and must be able to finish its uploads and downloads.
+  target_health_state {
+    enable_unhealthy_connection_termination = false
   }
 }
 

@@ -22,6 +22,13 @@ data "aws_subnet" "existing" {
   id = var.vpc.node_subnet_ids[count.index]
 }
 
+data "aws_subnet" "load_balancer" {
+  count  = local.creates_vpc ? 0 : length(var.vpc.load_balancer_subnet_ids)
+  region = var.aws_region
+
+  id = var.vpc.load_balancer_subnet_ids[count.index]
+}
+
 locals {
   creates_vpc = var.vpc == null
   new_zones = (
@@ -29,6 +36,11 @@ locals {
     var.availability_zones != null ? var.availability_zones : slice(sort(data.aws_availability_zones.this[0].names), 0, 2)
   )
   node_zones = local.creates_vpc ? aws_subnet.private[*].availability_zone : data.aws_subnet.existing[*].availability_zone
+
+  load_balancer_cidrs = (
+    !local.creates_vpc ? data.aws_subnet.load_balancer[*].cidr_block :
+    var.internal ? aws_subnet.private[*].cidr_block : aws_subnet.public[*].cidr_block
+  )
 
   vpc = !local.creates_vpc ? var.vpc : {
     id                       = aws_vpc.this[0].id

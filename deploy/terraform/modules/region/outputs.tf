@@ -45,6 +45,11 @@ output "load_balancer" {
   value       = { dns_name = aws_lb.this.dns_name, zone_id = aws_lb.this.zone_id }
 }
 
+output "load_balancer_cidrs" {
+  description = "The subnets from which the load balancers connect to the nodes."
+  value       = local.load_balancer_cidrs
+}
+
 output "cloudfront_url" {
   description = "The URL of the CloudFront distribution, or an empty string."
   value       = local.uses_cloudfront ? "https://${aws_cloudfront_distribution.this[0].domain_name}" : ""

@@ -30,7 +30,8 @@ resource "aws_lb_target_group" "primary" {
   target_type          = "ip"
   protocol             = "TLS"
   port                 = 5000
-  preserve_client_ip   = true
+  preserve_client_ip   = false
+  proxy_protocol_v2    = true
   deregistration_delay = 30
   tags                 = merge(local.tags, { Name = "${local.name}-primary" })
 

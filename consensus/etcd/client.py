@@ -161,7 +161,7 @@ class EtcdConnection:
         """
         create = api.WatchCreateRequest(key=start, range_end=end, start_revision=revision, fragment=True)
 
-        async def start(token: str) -> tuple[ExitStack, Any, Any]:
+        async def create_watch(token: str) -> tuple[ExitStack, Any, Any]:
             with ExitStack() as stack:
                 call = stack.enter_context(self._stream("Watch/Watch", api.WatchResponse, None, token))
                 await call.write(api.WatchRequest(create=create))
@@ -172,7 +172,7 @@ class EtcdConnection:
                     raise TokenRefused(f"etcd at {self.endpoint} refused the watch: {reason}")
                 return stack.pop_all(), call, reply
 
-        stream, call, reply = await self._login.send(start)  # etcd checks the token only when a watch starts.
+        stream, call, reply = await self._login.send(create_watch)  # Only the start of a watch needs a valid token.
         events: list[api.Event] = []
         with stream:
             while reply is not _EOF:

@@ -183,7 +183,8 @@ async def test_membership_changes_need_no_other_member_and_only_one_of_two_succe
     ((winner, index),) = [(name, each) for name, each in results.items() if not isinstance(each, LogUnavailable)]
     assert isinstance(index, int)
     for log in members.logs.values():
-        assert await read(log, index - 1, 1) == [Entry(index, changes[winner].encode(), is_membership=True)]
+        batch = await anext(log.entries(index - 1))  # `read` would skip a membership entry.
+        assert batch[0] == Entry(index, changes[winner].encode(), is_membership=True)
 
 
 async def test_removed_member_can_neither_write_nor_lead(members: EtcdMembers) -> None:

@@ -24,7 +24,7 @@ from tests.support.storage.cloud_imitations import Imitation, serving
 pytestmark = pytest.mark.e2e
 
 EMPTY_LISTING = "<ListBucketResult><IsTruncated>false</IsTruncated></ListBucketResult>"
-# The action that each operation needs, from "Actions, resources, and condition keys for Amazon S3".
+# The action that each operation needs. The KMS actions are those that botocore's model of S3 names.
 ACTIONS = {
     "list_objects_v2": "s3:ListBucket",
     "list_multipart_uploads": "s3:ListBucketMultipartUploads",

@@ -150,6 +150,9 @@ def _check_version(value: object, expected: inspect.Type, cluster_version: int, 
                 raise InvalidRequest(
                     Problem(_needs_upgrade(path.removeprefix("spec."), version, cluster_version), path)
                 )
+            version_of = (expected.extra or {}).get("version_of")
+            if version_of and version_of(value) > cluster_version:
+                raise InvalidRequest(Problem(_needs_upgrade("this value", version_of(value), cluster_version), path))
             _check_version(value, expected.type, cluster_version, path)
         case inspect.UnionType(), _:
             for variant in expected.types:

@@ -8,6 +8,8 @@ from typing import Any, NamedTuple
 
 import httpx
 import pytest
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from chaos.harness.access import RBAC, create_robot
 from chaos.harness.node import NodeProcess
@@ -104,6 +106,20 @@ def test_blocked_image_is_signed_and_admitted(registry: SigningRegistry, form: s
     verify = ("cosign", "verify", "--key=trusted.pub", "--insecure-ignore-tlog", option, registry.name(repository))
     (verified,) = json.loads(registry.run("reader", *verify))
     assert verified["critical"]["image"]["docker-manifest-digest"] == image.digest
+
+
+def test_signature_with_an_ed25519_key_admits(registry: SigningRegistry) -> None:
+    """cosign 3.0.4 cannot make a bundle with such a key."""
+    directory = registry.workspace.directory
+    private_key = Ed25519PrivateKey.generate().private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
+    (directory / "ed25519.pem").write_bytes(private_key)
+    registry.workspace.run("cosign", "import-key-pair", "--key=ed25519.pem", "--output-key-prefix=ed25519")
+    enforce(registry.node, "edwards", require_signature={"public_keys": [(directory / "ed25519.pub").read_text()]})
+
+    registry.push("edwards/app")
+    assert "it is not signed" in registry.refusal("edwards/app")
+    registry.sign("edwards/app", "tag", key="ed25519")
+    assert registry.refusal("edwards/app") == ""
 
 
 @pytest.mark.slow

@@ -14,9 +14,11 @@ from typing import Any
 import httpx
 import pytest
 
+from consensus.db import files
 from node.features.security.advisories import matching
 from node.features.security.inspection.sandbox import IsolatedCall, ProcessLimits
 from node.features.security.scanning import planner, worker
+from tests.support.gateway.node import CLUSTER_ID
 from tests.support.management import Json, ManagedNode, managed_node
 from tests.support.security.catalog import use_recordings
 from tests.support.security.feeds import import_records, is_matched, running_controller
@@ -103,9 +105,16 @@ def speed_up(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @asynccontextmanager
-async def scanning_node(directory: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[ScanningNode]:
-    """Run a node with its controllers and `speed_up`. An asynchronous fixture can yield it."""
+async def scanning_node(
+    directory: Path, monkeypatch: pytest.MonkeyPatch, *, is_upgraded: bool = True
+) -> AsyncIterator[ScanningNode]:
+    """Run a node with its controllers and `speed_up`. An asynchronous fixture can yield it.
+
+    The node starts at the highest cluster version, or without `is_upgraded` at the lowest.
+    """
     speed_up(monkeypatch)
+    if not is_upgraded:
+        files.create(directory / "state", CLUSTER_ID)
     async with managed_node(directory) as api:
         started, stopping = asyncio.Event(), asyncio.Event()
 

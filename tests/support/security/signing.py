@@ -9,8 +9,9 @@ import json
 from typing import Any
 
 from cryptography.hazmat.primitives import hashes
-from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.asymmetric import ec, ed25519
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
+from nacl import bindings as sodium
 
 from node.features.security.inspection.model import Evidence, TrustedSigners, Verification, VerifyRequest
 from node.features.security.inspection.signatures.verify import verify_attachment
@@ -95,6 +96,20 @@ class SigningKey:
 
     def _public_bytes(self, encoding: Encoding) -> bytes:
         return bytes(self.private_key.public_key().public_bytes(encoding, PublicFormat.SubjectPublicKeyInfo))
+
+
+class Ed25519phKey(SigningKey):
+    """A new Ed25519 key that signs as cosign 3 does. See pkg/cosign/keys.go in https://github.com/sigstore/cosign."""
+
+    def __init__(self) -> None:
+        self.private_key = ed25519.Ed25519PrivateKey.generate()
+
+    def sign(self, message: bytes) -> bytes:
+        """Return the signature of a message."""
+        _, secret_key = sodium.crypto_sign_seed_keypair(self.private_key.private_bytes_raw())
+        state = sodium.crypto_sign_ed25519ph_state()
+        sodium.crypto_sign_ed25519ph_update(state, message)
+        return sodium.crypto_sign_ed25519ph_final_create(state, secret_key)
 
 
 def verify_layers(*layers: Evidence, subject: str = "", **signers: Any) -> Verification:

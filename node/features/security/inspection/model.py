@@ -9,8 +9,9 @@ import msgspec
 from msgspec import Meta
 
 from consensus.model.globs import TextGlob
-from consensus.model.spec import ResourceSpec
+from consensus.model.spec import ResourceSpec, values_since
 from consensus.system import clock
+from consensus.version import INITIAL_CLUSTER_VERSION, OUTSIDE_SERVICES_VERSION
 from node.features.security.inspection.sandbox import IsolatedCall
 
 Severity = Literal["unknown", "low", "medium", "high", "critical"]
@@ -160,6 +161,18 @@ MATCH_PACKAGES = IsolatedCall("advisories.match:match_packages", MatchRequest, l
 # Signatures
 
 
+def has_logs(trusted_root: str) -> bool:
+    """Return whether a trusted_root.json has any transparency log. The default one, "", does."""
+    if not trusted_root:
+        return True
+    root = msgspec.json.decode(trusted_root, type=dict)
+    return bool(root.get("tlogs") or root.get("ctlogs"))
+
+
+def _version_for_root(trusted_root: str) -> int:
+    return INITIAL_CLUSTER_VERSION if has_logs(trusted_root) else OUTSIDE_SERVICES_VERSION
+
+
 class KeylessSigner(ResourceSpec, frozen=True):
     """An identity that signs with short-lived Sigstore certificates."""
 
@@ -169,7 +182,9 @@ class KeylessSigner(ResourceSpec, frozen=True):
         Meta(min_length=1, max_length=500, description="The email address or URI in the certificate, as a glob."),
     ]
     trusted_root: Annotated[
-        str, Meta(max_length=65_536, description="A trusted_root.json. The default is the public Sigstore instance.")
+        str,
+        Meta(max_length=65_536, description="A trusted_root.json. The default is the public Sigstore instance."),
+        values_since(_version_for_root),
     ] = ""
 
 

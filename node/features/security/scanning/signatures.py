@@ -14,14 +14,17 @@ from itertools import chain
 from typing import NamedTuple
 
 import msgspec
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
 from consensus.errors import InvalidName
 from consensus.model.names import Digest, Tag
 from consensus.model.resource_index import ResourceIndex, StoredResource
 from consensus.state.commands.scans import MAX_CLAIMS, Job, JobKind
 from consensus.state.read.view import ReadTxn
+from consensus.version import OUTSIDE_SERVICES_VERSION
 from node.errors import TooLarge
 from node.features.security.inspection.model import Claim, TrustedSigners
+from node.features.security.inspection.signatures.trust import check_public_key
 from node.features.security.scanning import queries
 from node.features.security.scanning.kinds import VEX_SOURCE, Signers
 from node.features.security.scanning.results import SignatureResult, stored_result, verification_job
@@ -49,6 +52,7 @@ class SignersByProject:
 
     def __init__(self, txn: ReadTxn) -> None:
         self._indexes = [txn.indexed(index) for index in _SIGNER_INDEXES]
+        self._verifies_ed25519ph = txn.cluster_version >= OUTSIDE_SERVICES_VERSION  # Every member does.
 
     def has_resources(self, project: str) -> bool:
         """Return whether a project has any resource of the SIGNER_KINDS."""
@@ -57,7 +61,7 @@ class SignersByProject:
     def of(self, project: str) -> SignerSet:
         """Return a project's own signers, or the cluster-wide ones for NO_PROJECT."""
         groups = chain.from_iterable(index.in_project(project).values() for index in self._indexes)
-        return _collect(project, tuple(chain.from_iterable(groups)))
+        return _collect(project, tuple(chain.from_iterable(groups)), self._verifies_ed25519ph)
 
 
 class ImageClaims(NamedTuple):
@@ -184,7 +188,7 @@ def _id_of(signer: object) -> str:
 
 
 @lru_cache(maxsize=2048)
-def _collect(project: str, groups: tuple[Signers, ...]) -> SignerSet:
+def _collect(project: str, groups: tuple[Signers, ...], verifies_ed25519ph: bool) -> SignerSet:
     signers = TrustedSigners(keys={}, keyless={}, notation={})
     for group in groups:
         signers.keys.update({_id_of(key): key for key in group.public_keys})
@@ -192,7 +196,10 @@ def _collect(project: str, groups: tuple[Signers, ...]) -> SignerSet:
         signers.notation.update({_id_of(authority): authority for authority in group.notation})
 
     ids = sorted((*signers.keys, *signers.keyless, *signers.notation))
-    return SignerSet(project, signers, frozenset(ids), _id_of(ids) if ids else "")
+    fingerprint = _id_of(ids) if ids else ""
+    if verifies_ed25519ph and any(isinstance(check_public_key(pem), Ed25519PublicKey) for pem in signers.keys.values()):
+        fingerprint = _id_of([*ids, "Ed25519ph"])  # The signatures that an earlier release rejected are verified again.
+    return SignerSet(project, signers, frozenset(ids), fingerprint)
 
 
 def _signers_in(stored: StoredResource) -> list[Signers]:

@@ -7,12 +7,14 @@ from typing import Any, NamedTuple
 
 from cryptography import exceptions, x509
 from cryptography.hazmat.primitives import hashes, serialization
-from cryptography.hazmat.primitives.asymmetric import ec, padding, rsa, utils
+from cryptography.hazmat.primitives.asymmetric import ec, ed25519, padding, rsa, utils
 from msgspec import json
 from msgspec.structs import replace
+from nacl import bindings as sodium
+from nacl.exceptions import BadSignatureError
 
 from consensus.model.globs import matches
-from node.features.security.inspection.model import Claim, Evidence, KeylessSigner
+from node.features.security.inspection.model import Claim, Evidence, KeylessSigner, has_logs
 from node.features.security.inspection.signatures.payloads import lookup, read_in_toto, signature_claim
 from node.features.security.inspection.signatures.trust import SignerKey, check_public_key
 
@@ -75,12 +77,24 @@ def _is_valid(signed: _Signed, encoded_signature: str, key: SignerKey, hash_algo
         elif isinstance(key, rsa.RSAPublicKey):
             key.verify(signature, data, padding.PKCS1v15(), algorithm)
         elif signed.message:
-            key.verify(signature, signed.message)
+            _verify_ed25519(key, signature, signed.message)
         else:
             return False  # Ed25519 cannot verify a signature from the digest of a message.
-    except (exceptions.InvalidSignature, ValueError):
+    except (exceptions.InvalidSignature, BadSignatureError, ValueError):
         return False
     return True
+
+
+def _verify_ed25519(key: ed25519.Ed25519PublicKey, signature: bytes, message: bytes) -> None:
+    """Accept Ed25519, and Ed25519ph (RFC 8032, section 5.1), which cosign 3 uses and `cryptography` lacks."""
+    try:
+        key.verify(signature, message)
+    except exceptions.InvalidSignature:
+        if len(signature) != sodium.crypto_sign_BYTES:
+            raise
+        state = sodium.crypto_sign_ed25519ph_state()
+        sodium.crypto_sign_ed25519ph_update(state, message)
+        sodium.crypto_sign_ed25519ph_final_verify(state, signature, key.public_bytes_raw())
 
 
 def verify_keyless(signed: _Signed, content: bytes, signer: KeylessSigner) -> Claim:
@@ -88,15 +102,25 @@ def verify_keyless(signed: _Signed, content: bytes, signer: KeylessSigner) -> Cl
     if signed.claim.format != "sigstore-bundle" or b'"rawBytes"' not in content:
         raise ValueError("a keyless signature must be a bundle with a certificate; sign with cosign 3 or later")
 
+    # Only the trust root decides whether a log entry is needed, and never the bundle.
+    verify_bundle = _verify_with_logs if has_logs(signer.trusted_root) else _verify_with_timestamps
+    name = verify_bundle(signed, content, signer)
+    return replace(signed.claim, identity=f"{name} ({signer.issuer})")
+
+
+def _verify_with_logs(signed: _Signed, content: bytes, signer: KeylessSigner) -> str:
+    """Verify a bundle and its entry in a transparency log, and return the identity in its certificate."""
     from sigstore import _utils, hashes, models, verify  # The import is slow.
     from sigstore_models.common.v1 import HashAlgorithm
     from sigstore_models.trustroot.v1 import TrustedRoot
 
+    if not lookup(json.decode(content), "verificationMaterial", "tlogEntries"):
+        raise ValueError(
+            "the bundle has no transparency log entry, which the trust root requires; for a private repository on "
+            "GitHub, set trusted_root"
+        )
     bundle = models.Bundle.from_json(content)
-    names = bundle.signing_certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-    name = names[0].value
-    if not matches((signer.identity,), name):
-        raise ValueError(f"the certificate's identity {name} is not trusted")
+    name = _trusted_name(bundle.signing_certificate, signer)
 
     # Verifier.production would prefer a copy in the user's cache directory to the packaged trust root.
     root = signer.trusted_root or _utils.read_embedded("trusted_root.json", "https://tuf-repo-cdn.sigstore.dev")
@@ -112,7 +136,42 @@ def verify_keyless(signed: _Signed, content: bytes, signer: KeylessSigner) -> Cl
             raise ValueError("the bundle has more than one payload")
     else:
         verifier.verify_artifact(hashes.Hashed(algorithm=HashAlgorithm.SHA2_256, digest=signed.digest), bundle, policy)
-    return replace(signed.claim, identity=f"{name} ({signer.issuer})")
+    return name
+
+
+def _verify_with_timestamps(signed: _Signed, content: bytes, signer: KeylessSigner) -> str:
+    """Verify a bundle against a trust root without logs, and return the identity in its certificate."""
+    from sigstore.verify.policy import Identity  # The import is slow.
+    from sigstore_models.trustroot.v1 import TrustedRoot
+
+    from node.features.security.inspection.signatures import timestamped
+
+    if len(signed.signatures) != 1:  # The timestamp must be for the signature that is verified.
+        raise ValueError("a keyless bundle must have exactly one signature")
+    material = lookup(json.decode(content), "verificationMaterial")
+    certificate = timestamped.signing_certificate(material)
+    name = _trusted_name(certificate, signer)
+
+    root = json.decode(signer.trusted_root) | {"tlogs": [], "ctlogs": []}  # The library requires the fields.
+    trusted = TrustedRoot.from_json(json.encode(root))
+    timestamps = timestamped.verify_timestamps(material, urlsafe_b64decode(signed.signatures[0] + "=="), trusted)
+    trusted = _valid_at(trusted, [timestamp.time for timestamp in timestamps])
+    timestamped.verify_certificate(certificate, timestamps, trusted)
+    Identity(identity=name, issuer=signer.issuer).verify(certificate)
+
+    key = certificate.public_key()
+    pem = key.public_bytes(serialization.Encoding.PEM, serialization.PublicFormat.SubjectPublicKeyInfo)
+    verify_with_key(signed, pem.decode())
+    return name
+
+
+def _trusted_name(certificate: x509.Certificate, signer: KeylessSigner) -> str:
+    """Return the email address or URI in a certificate, if it matches the signer's identity."""
+    names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    name: str = names[0].value
+    if not matches((signer.identity,), name):
+        raise ValueError(f"the certificate's identity {name} is not trusted")
+    return name
 
 
 def _valid_at(root: Any, times: list[datetime]) -> Any:
@@ -130,7 +189,7 @@ def _valid_at(root: Any, times: list[datetime]) -> Any:
         "ctlogs": [log for log in root.ctlogs if is_valid(log.public_key.valid_for)],
     }
     for name, entries in valid.items():
-        if not entries:
+        if getattr(root, name) and not entries:
             raise ValueError(f"none of the trust root's {name} was valid at the time of signing")
     return root.model_copy(update=valid)
 

@@ -9,7 +9,7 @@ from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from cryptography.hazmat.primitives.serialization import load_pem_public_key
 
-from node.features.security.inspection.model import NotationSigner
+from node.features.security.inspection.model import NotationSigner, has_logs
 
 CURVES = ("secp256r1", "secp384r1", "secp521r1")
 
@@ -45,10 +45,14 @@ def check_notation_signer(signer: NotationSigner) -> tuple[list[x509.Certificate
 
 
 def check_trusted_root(text: str) -> None:
-    """Check the outline of a Sigstore trusted_root.json."""
+    """Check the outline of a Sigstore trusted_root.json. It has both kinds of logs, or else timestamp authorities."""
     with suppress(ValueError, RecursionError):
         root = msgspec.json.decode(text, type=dict)
-        is_complete = all(root.get(key) for key in ("certificateAuthorities", "tlogs", "ctlogs"))
+        time_sources = ("tlogs", "ctlogs") if has_logs(text) else ("timestampAuthorities",)
+        is_complete = all(root.get(key) for key in ("certificateAuthorities", *time_sources))
         if is_complete and root.get("mediaType") == "application/vnd.dev.sigstore.trustedroot+json;version=0.1":
             return
-    raise ValueError("expected a Sigstore trusted_root.json with certificateAuthorities, tlogs and ctlogs")
+    raise ValueError(
+        "expected a Sigstore trusted_root.json with certificateAuthorities, and either tlogs and ctlogs or only "
+        "timestampAuthorities; of the lines that `gh attestation trusted-root` prints, give one"
+    )

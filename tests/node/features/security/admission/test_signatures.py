@@ -7,12 +7,16 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from consensus.state.commands.cluster import RaiseClusterVersion
+from consensus.version import OUTSIDE_SERVICES_VERSION
 from node.features.security.admission import gate
 from node.features.security.inspection.sandbox import InspectionFailed, IsolatedCall
+from node.features.security.inspection.signatures import cosign
 from tests.support.management import document, managed_node, problems
 from tests.support.security.images import Pushable, image_of, index_of, python_image, referrer, tag_attachment
 from tests.support.security.node import ScanningNode, scanning_node
-from tests.support.security.signing import SigningKey
+from tests.support.security.signing import Ed25519phKey, SigningKey
+from tests.support.waiting import until
 
 KEY, OTHER_KEY = SigningKey(), SigningKey()
 IMAGE, OTHER_IMAGE = python_image(flask="1.0"), python_image(flask="2.0")
@@ -204,3 +208,22 @@ async def test_signature_under_the_tag_of_a_referrers_list_does_not_admit_a_prom
     await node.push("app", tagged(IMAGE), IMAGE.digest.replace(":", "-"))
     response = await node.api.client.post("/promotions", json={"images": [{"source": "app:v1", "target": "prod/app"}]})
     assert response.status_code == 403
+
+
+async def test_an_ed25519ph_signature_that_an_earlier_release_rejected_is_verified_again(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def is_admitted() -> bool:
+        return await node.refusal("prod/app", "v1") == ""
+
+    key = Ed25519phKey()
+    async with scanning_node(tmp_path, monkeypatch, is_upgraded=False) as node:
+        await node.api.apply(policy(key))
+        await node.push("prod/app", IMAGE, "v1")
+        with monkeypatch.context() as earlier_release:
+            earlier_release.setattr(cosign, "_verify_ed25519", lambda public_key, *signed: public_key.verify(*signed))
+            await node.push("prod/app", tagged(IMAGE, key))
+            assert "not made with a trusted key" in await node.refusal("prod/app", "v1")
+
+        await node.api.node.proposer.propose(RaiseClusterVersion(OUTSIDE_SERVICES_VERSION))
+        await until(is_admitted)

@@ -33,6 +33,7 @@ from tests.support.security.signing import (
     SIGNATURE_ANNOTATION,
     SIGNATURE_PREDICATE,
     SIMPLE_SIGNING,
+    Ed25519phKey,
     SigningKey,
     in_toto_statement,
     to_base64,
@@ -112,6 +113,7 @@ def test_other_key_types() -> None:
         "p521": KeyOfType(ec.generate_private_key(ec.SECP521R1()), ec.ECDSA(hashes.SHA512())),
         "rsa": KeyOfType(rsa.generate_private_key(65537, 2048), padding.PKCS1v15(), hashes.SHA256()),
         "ed25519": KeyOfType(ed25519.Ed25519PrivateKey.generate()),
+        "ed25519ph": Ed25519phKey(),
         "sha1": KeyOfType(ec.generate_private_key(ec.SECP256R1()), ec.ECDSA(hashes.SHA1())),
         "short rsa": KeyOfType(rsa.generate_private_key(65537, 1024), padding.PKCS1v15(), hashes.SHA256()),
     }
@@ -120,11 +122,21 @@ def test_other_key_types() -> None:
         pems = {name: key.public_pem for name, key in keys.items()}
         return {each.signers for each in verify_layers(*map(build, keys.values()), subject=DIGEST, keys=pems).claims}
 
-    strong = {(name,) for name in list(keys)[:5]}
+    strong = {(name,) for name in list(keys)[:6]}
     assert accepted(lambda key: key.bundle_signature(DIGEST)) == strong
     assert accepted(lambda key: key.tag_signature(DIGEST)) == strong
     assert accepted(message_signature) == {("p384 with sha256",), ("rsa",)}
     assert not accepted(lambda key: message_signature(key, hashlib.sha256(MANIFEST).digest()))
+
+
+def test_an_ed25519ph_signature_must_be_whole_and_for_its_payload() -> None:
+    key = Ed25519phKey()
+    layer = key.tag_signature(DIGEST)
+    signature = key.sign(layer.content)
+    for wrong in (key.sign(b"other"), signature[:-1], signature + b"\0", b""):
+        forged = replace(layer, annotations={SIGNATURE_ANNOTATION: to_base64(wrong)})
+        result = verify_layers(forged, keys={"key": key.public_pem})
+        assert (result.claims, result.rejected) == ((), ("layer 1: the signature was not made with a trusted key",))
 
 
 def test_a_message_signature_must_be_over_the_subject() -> None:

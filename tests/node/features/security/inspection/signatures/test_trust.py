@@ -9,6 +9,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, x25519
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from node.features.security.inspection.signatures.trust import check_public_key, check_trusted_root
+from tests.support.security.github import PrivateSigstore
 from tests.support.security.signing import SigningKey
 
 
@@ -32,3 +33,12 @@ def test_a_trusted_root_needs_authorities_and_logs() -> None:
     for text in ("{", "[]", '{"a":' + "[" * 60_000, *(json.dumps(root | {key: []}) for key in root)):
         with pytest.raises(ValueError, match=r"expected a Sigstore trusted_root\.json"):
             check_trusted_root(text)
+
+
+def test_a_trusted_root_with_timestamp_authorities_needs_both_kinds_of_logs_or_neither() -> None:
+    github = PrivateSigstore()
+    check_trusted_root(github.trusted_root())
+    check_trusted_root(github.trusted_root(tlogs=[], ctlogs=[]))
+    for fields in ({"tlogs": [{}]}, {"ctlogs": [{}]}, {"timestampAuthorities": []}, {"certificateAuthorities": []}):
+        with pytest.raises(ValueError, match="either tlogs and ctlogs or only timestampAuthorities"):
+            check_trusted_root(github.trusted_root(**fields))

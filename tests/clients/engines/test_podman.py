@@ -1,31 +1,14 @@
 """Runs podman against a single node and against three regions."""
 
-import json
-import re
 from pathlib import Path
 
 import pytest
 
 from tests.clients.inspection import RegistryInspector
 from tests.clients.layouts import Layout, children_of, layer
+from tests.clients.partial_pulls import blob_bytes_served, pull_old_and_new, version_files
 from tests.clients.workspace import Workspace
-from tests.support.content import noise
 from tests.support.waiting import eventually
-
-# Only the overlay driver supports partial pulls. Without `skip_mount_home`, it would leave a mount behind.
-PARTIAL_PULLS = """
-[storage]
-driver = "overlay"
-graphroot = "{root}/storage"
-runroot = "{root}/run"
-[storage.options]
-pull_options = {{enable_partial_images = "true"}}
-[storage.options.overlay]
-skip_mount_home = "true"
-"""
-# On a busy machine, Podman 4.3 ends a few percent of its partial pulls with this error, also when it pulls from
-# distribution. It then downloads the whole layer.
-PODMAN_RACE = re.compile("Failed to retrieve partial blob: chmod .*: bad file descriptor")
 
 
 @pytest.fixture
@@ -85,17 +68,6 @@ def test_manifest_list_is_pushed_with_its_images(
     assert "both" in output
 
 
-def blob_bytes_served(access_logs: list[Path], repository: str) -> int:
-    """Return the number of bytes that the nodes have sent in responses for the repository's blobs."""
-    lines = (line for log in access_logs for line in log.read_text().split("\n")[:-1] if f'"{repository}"' in line)
-    return sum(record["bytes_out"] for record in map(json.loads, lines) if record.get("route") == "blob")
-
-
-def version_files(version: str) -> dict[str, bytes]:
-    """Return 20 MB of files. Every tenth file depends on the version."""
-    return {f"data/{n:03}": noise(100_000, n if n % 10 else f"{version}/{n}") for n in range(200)}
-
-
 @pytest.fixture(scope="module")
 def chunked_images(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """An OCI layout with the images `old` and `new`. Each has its `version_files` in one zstd:chunked layer."""
@@ -106,18 +78,6 @@ def chunked_images(tmp_path_factory: pytest.TempPathFactory) -> Path:
         source, destination = f"oci:{layout.directory}:{version}", f"oci:{directory}/zstd:{version}"
         skopeo.run("skopeo", "copy", "--dest-compress-format=zstd:chunked", source, destination)
     return directory / "zstd"
-
-
-def pull_old_and_new(workspace: Workspace, target: str, storage_root: Path) -> bool:
-    """Pull `old` and then `new` into an empty storage. Return False if Podman's own race ended a partial pull."""
-    storage = Path(workspace.environment["CONTAINERS_STORAGE_CONF"])
-    storage.write_text(PARTIAL_PULLS.format(root=storage_root))
-    for version in ("old", "new"):
-        pull = workspace.run_unchecked("podman", "--log-level=debug", "pull", "--quiet", f"{target}/{version}")
-        assert pull.returncode == 0, pull.stderr
-        if PODMAN_RACE.search(pull.stderr):
-            return False
-    return True
 
 
 @pytest.mark.slow

@@ -198,7 +198,8 @@ def _classify(manifest: ManifestInfo, body: bytes) -> ManifestInfo:
         return manifest
 
     is_checkable = len(body) <= MAX_ATTACHMENT_BYTES and not document.config.is_foreign
-    if is_checkable and layers and all(map(_is_labeled_as_document, layers)):
+    has_soci_config = document.config.media_type in _SOCI_CONFIGS  # A SOCI index must not be exempt as a document.
+    if is_checkable and not has_soci_config and layers and all(map(_is_labeled_as_document, layers)):
         return manifest._replace(kind="attachment")
 
     # Podman ignores the type of the config in a Docker manifest.
@@ -211,7 +212,7 @@ def _classify(manifest: ManifestInfo, body: bytes) -> ManifestInfo:
         return manifest._replace(is_known_artifact=True)
     if any(map(_is_image_layer, layers)):
         return manifest._replace(kind="image")
-    if _is_soci_index(document.config, layers):
+    if has_soci_config and _has_only_soci_blobs(document.config, layers):
         return manifest._replace(is_soci_index=True)
 
     is_chart_or_model = document.config.media_type in _CHART_AND_MODEL_CONFIGS
@@ -230,10 +231,11 @@ def _is_image_layer(layer: LayerDescriptor) -> bool:
     return (layer.media_type or "").startswith(_IMAGE_LAYERS)
 
 
-def _is_soci_index(config: LayerDescriptor, layers: list[LayerDescriptor]) -> bool:
+def _has_only_soci_blobs(config: LayerDescriptor, layers: list[LayerDescriptor]) -> bool:
     """The digest of the config shows that no runtime can start the manifest, so its blobs need no check."""
-    has_soci_types = config.media_type in _SOCI_CONFIGS and all(layer.media_type in _SOCI_LAYERS for layer in layers)
-    return has_soci_types and config.digest == EMPTY_CONFIG and not any(blob.is_foreign for blob in (config, *layers))
+    if any(blob.is_foreign for blob in (config, *layers)):
+        return False
+    return config.digest == EMPTY_CONFIG and all(layer.media_type in _SOCI_LAYERS for layer in layers)
 
 
 def _is_sbom(layer: LayerDescriptor, manifest_predicates: str) -> bool:

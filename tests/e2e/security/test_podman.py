@@ -23,6 +23,7 @@ from tests.support.security.disguises import (
 from tests.support.security.images import referrer
 from tests.support.security.remote import enforce, final_refusal, push
 from tests.support.security.signing import SigningKey
+from tests.support.security.soci import SOCI_V2, ZTOC
 
 pytestmark = pytest.mark.slow
 
@@ -85,3 +86,14 @@ def test_podman_runs_only_signed_images(tmp_path: Path) -> None:
 
         assert run(workspace, "prod/app", "signed") == "ran"
         assert not node.errors_logged()
+
+
+def test_podman_cannot_run_what_counts_as_a_soci_index(tmp_path: Path) -> None:
+    """Such a manifest is not scanned, and any writer can put an archive where its tables of files belong."""
+    archive = echo_archive()
+    with running_node(tmp_path / "node", gateways=1) as node, node.client() as client:
+        workspace = Workspace(tmp_path / "home", node.address)
+        push(client, "open/app", labeled(config_of(archive), [archive], TAR), "image")
+        push(client, "open/app", labeled(b"{}", [archive], ZTOC, SOCI_V2), "soci")
+        assert run(workspace, "open/app", "image") == "ran"
+        assert "unsupported image-specific operation on artifact" in run(workspace, "open/app", "soci")

@@ -8,10 +8,10 @@ import pytest
 from consensus.model.manifest import DOCKER_MANIFEST
 from tests.support.management import document
 from tests.support.security.advisories import osv_record
-from tests.support.security.disguises import OCI_LAYER, config_of, labeled
+from tests.support.security.disguises import OCI_LAYER, STATEMENT, config_of, labeled
 from tests.support.security.images import Pushable, index_of, python_image, referrer
 from tests.support.security.node import ScanningNode, scanning_node
-from tests.support.security.signing import SigningKey
+from tests.support.security.signing import IN_TOTO, SigningKey
 from tests.support.security.soci import SOCI_V1, SOCI_V2, ZTOC, soci_v1, soci_v2
 
 CLEAN = python_image(flask="3.0")
@@ -61,6 +61,7 @@ async def test_a_soci_index_shares_the_scan_of_its_image(node: ScanningNode) -> 
     assert f"its image {vulnerable.children[0].digest[:19]} is refused" in await refusal(node, vulnerable.children[1])
 
 
+@pytest.mark.e2e
 async def test_the_label_of_a_soci_index_admits_nothing_else(node: ScanningNode) -> None:
     await deny_old_flask(node)
     await node.push("app", CLEAN)
@@ -111,6 +112,9 @@ async def test_a_soci_index_that_is_a_referrer_needs_its_own_signature(node: Sca
     assert "not signed" in await refusal(node, soci_v1(CLEAN, b"forged"))
     assert await refusal(node, soci_v1(CLEAN)) == ""
     assert await refusal(node, CLEAN) == ""
+
+    posing_as_attestation = labeled(b"{}", [STATEMENT], IN_TOTO, SOCI_V1, subject=CLEAN.descriptor)
+    assert "not signed" in await refusal(node, posing_as_attestation)
 
 
 async def test_provenance_and_expressions_apply_to_the_image(node: ScanningNode) -> None:

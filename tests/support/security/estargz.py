@@ -1,4 +1,4 @@
-"""Layers in the format eStargz (docs/estargz.md in https://github.com/containerd/stargz-snapshotter)."""
+"""Layers in the format eStargz, as https://github.com/containerd/stargz-snapshotter specifies it."""
 
 from __future__ import annotations
 

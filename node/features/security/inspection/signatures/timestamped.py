@@ -8,6 +8,7 @@ from base64 import urlsafe_b64decode
 from typing import Any
 
 from cryptography import x509
+from cryptography.x509.oid import ExtendedKeyUsageOID
 from msgspec import convert
 from rfc3161_client import decode_timestamp_response
 from sigstore import models, verify
@@ -52,5 +53,5 @@ def verify_certificate(certificate: x509.Certificate, timestamps: list[Any], roo
 
     usage = certificate.extensions.get_extension_for_class(x509.KeyUsage).value
     purposes = certificate.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value
-    if not usage.digital_signature or x509.ExtendedKeyUsageOID.CODE_SIGNING not in purposes:
+    if not usage.digital_signature or ExtendedKeyUsageOID.CODE_SIGNING not in purposes:
         raise ValueError("the certificate is not for signing code")

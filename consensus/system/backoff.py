@@ -7,8 +7,15 @@ which store the time of the next attempt instead of sleeping, or the loops that 
 
 from __future__ import annotations
 
-from consensus.system import entropy
+import math
+import re
+from collections.abc import Mapping
+from datetime import UTC
+from email.utils import parsedate_to_datetime
 
+from consensus.system import clock, entropy
+
+MAX_RETRY_AFTER_SECONDS = 3600  # A wrong header must not stop a sender for days.
 _MAX_EXPONENT = 100  # Prevents a floating-point overflow during a long outage.
 
 
@@ -26,6 +33,31 @@ def backoff_seconds(failures: int, min_seconds: float, max_seconds: float, *, fa
 def with_jitter(seconds: float) -> float:
     """Return a random delay between half of `seconds` and `seconds`, so that clients do not retry together."""
     return seconds * (1 + entropy.fraction()) / 2
+
+
+def retry_after_seconds(headers: Mapping[str, str]) -> int:
+    """Return the pause that a response asks for with Retry-After (RFC 9110, section 10.2.3), or 0.
+
+    The result is at most MAX_RETRY_AFTER_SECONDS. A date is compared with the response's own Date header, if it has
+    one, so that the two clocks need not agree.
+    """
+    value = headers.get("Retry-After", "").strip()
+    if re.fullmatch(r"[0-9]+(\.[0-9]+)?", value):
+        seconds = float(value)
+    elif retry_at := _unix_seconds(value):
+        now = _unix_seconds(headers.get("Date", "")) or clock.cluster_ms() / 1000
+        seconds = max(retry_at - now, 0)
+    else:
+        return 0
+    return math.ceil(min(seconds, MAX_RETRY_AFTER_SECONDS))
+
+
+def _unix_seconds(http_date: str) -> float | None:
+    try:
+        time = parsedate_to_datetime(http_date)
+        return time.replace(tzinfo=time.tzinfo or UTC).timestamp()  # The obsolete format of asctime has no zone.
+    except (ValueError, OverflowError):
+        return None
 
 
 class Backoff:

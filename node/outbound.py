@@ -417,14 +417,14 @@ def _is_401_of_proxy(response: aiohttp.ClientResponse) -> bool:
 
 
 class OutboundSession:
-    """A client for a series of requests of which only the statuses matter."""
+    """A client for a series of requests whose response bodies do not matter."""
 
     def __init__(self, open_client: Callable[[], aiohttp.ClientSession]) -> None:
         self._open_client = open_client
         self._client: aiohttp.ClientSession | None = None
 
-    async def post(self, url: str, headers: Mapping[str, str], body: bytes, *, seconds: float) -> int:
-        """Send a POST request and return its status, whatever the body of the response. Redirects are not followed.
+    async def post(self, url: str, headers: Mapping[str, str], body: bytes, *, seconds: float) -> OutboundResponse:
+        """Send a POST request, and return the response with an empty body. Redirects are not followed.
 
         Raises:
             OutboundError: the address is not allowed, or the exchange failed.
@@ -439,7 +439,7 @@ class OutboundSession:
             async with response, asyncio.timeout(MAX_DISCARD_SECONDS):  # An unfinished response closes the connection.
                 while await response.content.readany() and response.content.total_bytes < MAX_DISCARDED_BYTES:
                     pass
-        return response.status
+        return OutboundResponse(response.status, b"", response.headers)
 
     async def close(self) -> None:
         """Close the connection. A later request opens another."""

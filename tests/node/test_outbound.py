@@ -67,7 +67,7 @@ async def test_endless_responses_end_the_connection(status: int) -> None:
         session, url = LOOPBACK.session(), f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}/"
         stack.push_async_callback(session.close)
         with suppress(OutboundError):
-            assert await session.post(url, {}, b"", seconds=30) == status
+            assert (await session.post(url, {}, b"", seconds=30)).status == status
         await asyncio.wait_for(closed.wait(), 30)
 
 

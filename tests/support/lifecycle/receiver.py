@@ -34,6 +34,7 @@ class WebhookReceiver(ThreadingHTTPServer):
         self.url = f"http://127.0.0.1:{self.server_port}/hook"
         self.requests: list[ReceivedRequest] = []
         self.status, self.location, self.has_endless_body = 204, "", False
+        self.response_headers: dict[str, str] = {}
         self.observe: Callable[[dict[str, Any]], object] = lambda _: None
         self.gate = threading.Event()
         self.gate.set()
@@ -62,6 +63,8 @@ class _Handler(BaseHTTPRequestHandler):
         self.server.gate.wait()
         self.send_response(status)
         self.send_header("location", self.server.location)
+        for name, value in self.server.response_headers.items():
+            self.send_header(name, value)
         self.send_header("content-length", str(1 << 50 if self.server.has_endless_body else 0))
         self.end_headers()
         while self.server.has_endless_body:

@@ -163,7 +163,7 @@ async def send_webhook_test(services: Services, request: WebhookRequest) -> Webh
         notification = await build_notification(
             services.read, services.this_member, requester, event, endpoint.registry
         )
-        attempt = await endpoint.send(notification)
+        attempt, _ = await endpoint.send(notification)
     finally:
         await endpoint.close()
 

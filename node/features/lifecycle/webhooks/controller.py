@@ -9,6 +9,10 @@ progress of an older one is ignored. A change to the spec keeps the generation, 
 The sender of a project's webhook reads only that project's events, and sleeps until one task for all projects reports
 a new one. Its cursor stays at the project's last event, so an idle webhook writes nothing. Trimming does not wait for
 such a webhook.
+
+A receiver that returns 410 disables its webhook (Standard Webhooks, "Delivery success and failure"). The cursor stays
+before the refused event until the spec changes or a replay starts a new generation. The delivery log records that
+state for the next leader.
 """
 
 from __future__ import annotations
@@ -21,6 +25,8 @@ from contextlib import suppress
 from functools import partial
 from http import HTTPStatus
 
+from msgspec.structs import replace
+
 from consensus.errors import ConsensusError, LogUnavailable
 from consensus.model.projects import PROJECT_KIND, split_name
 from consensus.model.resource_index import StoredResource
@@ -28,13 +34,13 @@ from consensus.state.commands.events import DeliveryAttempt, RecordDeliveries
 from consensus.state.read import events
 from consensus.state.read.resources import get_resource
 from consensus.state.read.view import ReadTxn
-from consensus.state.read.webhooks import WebhookProgress, progress_of_webhook, webhook_progress
+from consensus.state.read.webhooks import WebhookProgress, delivery_log, progress_of_webhook, webhook_progress
 from consensus.system import clock
 from consensus.system.backoff import Backoff, with_jitter
 from consensus.system.tasks import run_all, task_group
 from node.errors import RegistryError
 from node.features.lifecycle.webhooks import queries
-from node.features.lifecycle.webhooks.endpoint import WebhookEndpoint
+from node.features.lifecycle.webhooks.endpoint import SendResult, WebhookEndpoint
 from node.features.lifecycle.webhooks.kinds import WEBHOOK
 from node.features.lifecycle.webhooks.metrics import WEBHOOK_FAILING
 from node.features.lifecycle.webhooks.payload import as_seen_by, build_notification, wait_for_parent
@@ -101,6 +107,10 @@ class _Sender:
         if endpoint.spec.paused:
             self._is_behind = True
             return
+        if await self._context.read_local(partial(_is_disabled, stored)):
+            self._is_behind = True
+            self.is_sending = True  # The alert about a failing webhook must go on.
+            return
 
         batches = (
             self._project_events() if self.project else self._context.events(cursor=self._cursor, limit=BATCH_SIZE)
@@ -112,10 +122,11 @@ class _Sender:
                 if batch.missed:
                     self._skip_missed(batch.missed)
                 for event in batch.events:
-                    if self._may_send(event) and endpoint.spec.selects(
+                    is_selected = self._may_send(event) and endpoint.spec.selects(
                         event.type, event.repository, event.tag, self.project
-                    ):
-                        await self._deliver(endpoint, as_seen_by(self.project, event))
+                    )
+                    if is_selected and not await self._deliver(endpoint, as_seen_by(self.project, event)):
+                        return
                     self._cursor = event.cursor
                     self._passed += 1
                     self._has_progress.set()
@@ -169,8 +180,8 @@ class _Sender:
         self._unsaved_attempts.append(attempt)
         self._has_progress.set()
 
-    async def _deliver(self, endpoint: WebhookEndpoint, event: events.Event) -> None:
-        """Send an event until the receiver accepts it."""
+    async def _deliver(self, endpoint: WebhookEndpoint, event: events.Event) -> bool:
+        """Send an event until the receiver accepts it. Return False if the receiver disables the webhook instead."""
         self.is_sending = True
         await self._wait_for_all_regions(event)
         await wait_for_parent(self._context, event)
@@ -179,13 +190,19 @@ class _Sender:
         backoff = Backoff(MIN_BACKOFF_SECONDS, max_seconds)
         last_error = ""
         is_brief = False
-        while (attempt := await self._attempt(endpoint, event, is_brief=is_brief)).error:
+        while True:
+            attempt, retry_seconds = await self._attempt(endpoint, event, is_brief=is_brief)
+            if not attempt.error:
+                self.is_sending = False
+                return True
             if attempt.error != last_error:
                 log.warning("webhook_failed", extra={"webhook": self._name, "reason": attempt.error})
+            if attempt.status == HTTPStatus.GONE:
+                return False
+
             last_error = attempt.error
             is_brief = is_brief or attempt.status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE
-            await asyncio.sleep(with_jitter(backoff.next_delay()))
-        self.is_sending = False
+            await asyncio.sleep(max(with_jitter(backoff.next_delay()), retry_seconds))
 
     async def _wait_for_all_regions(self, event: events.Event) -> None:
         """Wait until every region shows the event, so that a receiver can pull its image from any of them."""
@@ -195,7 +212,7 @@ class _Sender:
             except LogUnavailable:  # The lease of a member that is cut off can outlast the call.
                 await asyncio.sleep(MIN_BACKOFF_SECONDS)
 
-    async def _attempt(self, endpoint: WebhookEndpoint, event: events.Event, *, is_brief: bool) -> DeliveryAttempt:
+    async def _attempt(self, endpoint: WebhookEndpoint, event: events.Event, *, is_brief: bool) -> SendResult:
         """Send an event once, and return the outcome."""
         while len(self._unsaved_attempts) >= SAVE_ATTEMPTS:  # This also stops a leader that has lost its quorum.
             self._has_saved.clear()
@@ -207,11 +224,17 @@ class _Sender:
         notification = await build_notification(
             self._context.read_local, this_member, requester, event, endpoint.registry, is_brief=is_brief
         )
-        attempt = await endpoint.send(notification)
+        attempt, retry_seconds = await endpoint.send(notification)
+        if attempt.status == HTTPStatus.GONE:
+            error = (
+                "the receiver returned 410 Gone, so the webhook is disabled and its events wait. To send them, change "
+                f"the webhook, or replay it after the cursor {event.cursor - 1}"
+            )
+            attempt = replace(attempt, error=error)
 
         self._unsaved_attempts.append(attempt)
         self._has_progress.set()
-        return attempt
+        return SendResult(attempt, retry_seconds)
 
     async def _save_progress(self) -> None:
         """Save the cursor and the attempts periodically, or at once when `_attempt` sets `_must_save`."""
@@ -269,6 +292,16 @@ def _progress_of(stored: StoredResource, txn: ReadTxn) -> WebhookProgress | None
     """Return a webhook's progress, or None if the webhook has been changed or deleted."""
     is_current = get_resource(txn, WEBHOOK.name, stored.name) == stored
     return progress_of_webhook(txn, stored.name) if is_current else None
+
+
+def _is_disabled(stored: StoredResource, txn: ReadTxn) -> bool:
+    """Return whether the next event has got 410 since the webhook was last changed or replayed."""
+    progress = _progress_of(stored, txn)
+    if progress is None or not progress.error:
+        return False
+    attempts = (attempt for attempt in delivery_log(txn, stored.name) if attempt.cursor > progress.cursor)
+    latest = next(attempts, None)
+    return latest is not None and latest.status == HTTPStatus.GONE and latest.time_ms >= stored.time_ms
 
 
 def _read_project_events(project: str, after: int, txn: ReadTxn) -> NewEvents:

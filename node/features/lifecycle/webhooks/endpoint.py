@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 import msgspec
 
 from consensus.model.projects import split_name
 from consensus.model.resource_index import StoredResource
 from consensus.state.commands.events import DeliveryAttempt
 from consensus.system import clock
+from consensus.system.backoff import retry_after_seconds
 from consensus.version import RELEASE
 from node.config.schema import Config
 from node.errors import SecretUnavailable
@@ -16,6 +19,13 @@ from node.features.lifecycle.webhooks.formats import FORMATS, Notification
 from node.features.lifecycle.webhooks.kinds import WEBHOOK, Webhook
 from node.outbound import Outbound, OutboundError
 from node.resources.keys import Keyring
+
+
+class SendResult(NamedTuple):
+    """An attempt, and the pause that the receiver has asked for after a failure, or 0."""
+
+    attempt: DeliveryAttempt
+    retry_seconds: int
 
 
 def public_spec(stored: StoredResource) -> Webhook:
@@ -41,7 +51,7 @@ class WebhookEndpoint:
         """Close the connection. The next attempt opens another."""
         await self._session.close()
 
-    async def send(self, notification: Notification) -> DeliveryAttempt:
+    async def send(self, notification: Notification) -> SendResult:
         """Post an event once, and return the outcome. Only a 2xx status is a success."""
         event = notification.event
         body = msgspec.json.encode(self._format.body(notification))
@@ -49,20 +59,25 @@ class WebhookEndpoint:
         started = clock.monotonic()
         status = 0
         error = ""
+        retry_seconds = 0
         try:
             spec = await self._spec_with_secrets()
             headers = self._headers(spec, payload.message_id(event), body)
-            status = await self._session.post(spec.url + spec.secret_path, headers, body, seconds=spec.timeout_seconds)
+            url = spec.url + spec.secret_path
+            response = await self._session.post(url, headers, body, seconds=spec.timeout_seconds)
+            status = response.status
             if 300 <= status < 400:
                 error = f"the receiver returned {status}, and redirects are not followed"
             elif not 200 <= status < 300:
-                error = f"the receiver returned {status}"
+                retry_seconds = retry_after_seconds(response.headers)
+                pause = f", and asked for a pause of {retry_seconds} s" if retry_seconds else ""
+                error = f"the receiver returned {status}{pause}"
         except TimeoutError:
             error = f"the receiver did not respond within {self.spec.timeout_seconds:g} s"
         except (OutboundError, SecretUnavailable) as failure:
             error = str(failure).encode("unicode_escape").decode()[:255]
 
-        return DeliveryAttempt(
+        attempt = DeliveryAttempt(
             time_ms=time_ms,
             cursor=event.cursor,
             type=str(event.type),
@@ -72,6 +87,7 @@ class WebhookEndpoint:
             duration_ms=round(1000 * (clock.monotonic() - started)),
             member=self._member,
         )
+        return SendResult(attempt, retry_seconds)
 
     async def _spec_with_secrets(self) -> Webhook:
         if self._decrypted is None:

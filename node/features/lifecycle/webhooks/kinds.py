@@ -78,7 +78,12 @@ class Webhook(ResourceSpec, frozen=True):
     timeout_seconds: Annotated[float, Meta(ge=0.1, le=60, description="How long an attempt waits for a response.")] = 10
     max_backoff_seconds: Annotated[
         float,
-        Meta(ge=0.05, le=3600, description="The longest pause between two attempts. In a project it is at least 5 s."),
+        Meta(
+            ge=0.05,
+            le=3600,
+            description="The longest pause between two attempts, unless the receiver asks for more. In a project it is "
+            "at least 5 s.",
+        ),
         Meta(title="Longest pause between attempts"),
     ] = 60
 

@@ -16,7 +16,8 @@ from tests.support.management import ManagedNode, managed_node
 async def api(data_dir: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[ManagedNode]:
     for name in ("MIN_BACKOFF_SECONDS", "SAVE_SECONDS"):
         monkeypatch.setattr(controller, name, 0.01)
-    async with managed_node(data_dir, outbound={"allowed_networks": ["127.0.0.1/32"]}) as node:
+    outbound = {"allowed_networks": ["127.0.0.1/32"], "allowed_networks_for_projects": ["127.0.0.1/32"]}
+    async with managed_node(data_dir, outbound=outbound) as node:
         yield node
 
 

@@ -46,6 +46,7 @@ VALUES: Json = {  # For the fields that accept less than their schemas say. The 
     "public_keys": [SigningKey().public_pem, SigningKey().public_pem],
     "role": "reader",
     "slo": 0.99,
+    "strip_prefix": "team",
     "subject": "O=Acme,CN=ci",
     "trusted_root": next(file.read_text() for file in files("sigstore") or () if file.name == "trusted_root.json"),
     "user_filter": "(uid=*)",

@@ -28,10 +28,14 @@ def _compare(comparison: Comparison) -> None:
             continue
 
         for tag in comparison.tags(repository):
-            old_targets = {mirror.target for mirror in before if mirror.selects_tag(tag.name)}
-            new_targets = {mirror.target for mirror in after if mirror.selects_tag(tag.name)}
-            reasons = [f"copied to {target}" for target in sorted(new_targets - old_targets)]
+            old_targets = _targets(before, tag.name)
+            new_targets = _targets(after, tag.name)
+            reasons = [f"copied to {target}" for target, _ in sorted(new_targets - old_targets)]
             comparison.add(_EXPOSED, f"{repository.name}:{tag.name}", reasons)
+
+
+def _targets(mirrors: Iterable[Mirror], tag: str) -> set[tuple[str, str]]:
+    return {(mirror.target, mirror.strip_prefix) for mirror in mirrors if mirror.selects_tag(tag)}
 
 
 def _running_mirrors(txn: ReadTxn) -> dict[str, Mirror]:

@@ -15,7 +15,7 @@ from functools import partial
 from itertools import chain, islice
 from typing import Literal, NamedTuple
 
-from consensus.errors import ConsensusError, InvalidName
+from consensus.errors import ConsensusError
 from consensus.model.names import RepositoryName, Tag
 from consensus.model.projects import project_of
 from consensus.model.resource_index import StoredResource
@@ -236,7 +236,7 @@ class MirrorSender:
     async def _copy(self, target: MirrorTarget, tag: MirroredTag) -> None:
         try:
             await target.reconcile(tag)
-        except (ImageSkipped, ImageRefused, RegionDenied, TooLarge, InvalidName) as error:
+        except (ImageSkipped, ImageRefused, RegionDenied, TooLarge) as error:
             problem = _next_problem(str(error), self._skipped.get(tag))
             is_pending = isinstance(error, ImageSkipped | ImageRefused) and error.is_pending
             if not is_pending:

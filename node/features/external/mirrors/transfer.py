@@ -21,6 +21,7 @@ from node.features.external.client.push import RegistryWriter
 from node.features.external.client.session import RegistrySession, RemoteError
 from node.features.external.mirrors import queries
 from node.features.external.mirrors.kinds import Mirror
+from node.features.external.mirrors.names import name_problem
 from node.features.external.mirrors.plan import ImageSkipped, MirroredTag, MirrorPlan, own_digest, plan_tag
 from node.features.security.admission.stored import StoredVerdicts
 from node.management.controllers import ControllerContext
@@ -128,15 +129,19 @@ class MirrorTarget(RegistryWriter):
 
         Raises:
             CopyError, RemoteError: the target or a member that stores a blob has failed.
-            ImageSkipped, TooLarge, InvalidName: the image, or a part of it, cannot be mirrored.
+            ImageSkipped, TooLarge: the image, or a part of it, cannot be mirrored.
             ImageRefused, RegionDenied: an admission policy or a residency rule forbids the copy.
             LogUnavailable: this member cannot confirm that its state is current.
         """
         plan = await self._context.read_local(partial(plan_tag, self._spec, mirrored))
-        if plan.deletable:
-            await self._delete_tag(mirrored, plan.deletable)
+        name = self._spec.target_name(mirrored.repository.value)
+        if problem := name_problem(self._spec.host_names[0], name):
+            if plan.tags:
+                raise ImageSkipped(problem)
+        elif plan.deletable:
+            await self._delete_tag(mirrored, RepositoryName(name), plan.deletable)
         elif plan.tags:
-            await self._copy_image(mirrored, plan)
+            await self._copy_image(mirrored, RepositoryName(name), plan)
         if plan.withheld:
             raise plan.withheld
 
@@ -153,7 +158,7 @@ class MirrorTarget(RegistryWriter):
 
         The manifest is authorized again, because its verdict may have changed while its blobs were being sent.
         """
-        source = RepositoryName(repository.value[len(self._spec.prefix) :].removeprefix("/"))
+        source = RepositoryName(self._spec.source_name(repository.value))
         if tag is None:
             await self._authorize(source, manifest=manifest.digest, dry_run=True)
             await super().put_manifest(repository, manifest)
@@ -167,13 +172,12 @@ class MirrorTarget(RegistryWriter):
                 time_ms = await self._context.read_local(lambda txn: queries.tag_time(txn, source, tag))
                 await super().put_manifest(repository, manifest, tag, replace=replace, time_ms=time_ms)
 
-    async def _copy_image(self, mirrored: MirroredTag, plan: MirrorPlan) -> None:
+    async def _copy_image(self, mirrored: MirroredTag, target: RepositoryName, plan: MirrorPlan) -> None:
         source = PlannedSource(self._context, self._spec, plan)
         await source.authorize_plan(mirrored)
         copier = ImageCopier(
             source, self, concurrency=CONCURRENT_REQUESTS, may_skip=partial(self._skip_if_refused, plan)
         )
-        target = self._spec.target_of(mirrored.repository)
 
         # A tag is written last, so it proves that its image is complete. Nothing proves that for a referrer.
         found = {tag: await copier.ask_target(partial(self.resolve, target, tag)) for tag in plan.tags}
@@ -201,9 +205,8 @@ class MirrorTarget(RegistryWriter):
         plan.report_missing(attachment, error, is_pending=error.status in (401, 403, 500))
         return True
 
-    async def _delete_tag(self, mirrored: MirroredTag, digests: frozenset[str]) -> None:
+    async def _delete_tag(self, mirrored: MirroredTag, target: RepositoryName, digests: frozenset[str]) -> None:
         """Delete a tag by name, because deleting its manifest would also delete the target's other tags of it."""
-        target = self._spec.target_of(mirrored.repository)
         async with self._tag_locks.setdefault(mirrored, asyncio.Lock()):
             found = await self.resolve(target, mirrored.tag)
             if str(found) not in digests:

@@ -17,8 +17,10 @@ import pytest
 
 from consensus.errors import LogUnavailable
 from consensus.model.names import Digest, RepositoryName, Tag
+from consensus.state.commands.cluster import RaiseClusterVersion
 from consensus.state.commands.events import TrimEvents
 from consensus.state.read import events
+from consensus.version import OUTSIDE_SERVICES_VERSION
 from node.access import Caller
 from node.errors import ImageRefused
 from node.features.external.client.client import RegistryClient
@@ -150,6 +152,17 @@ async def test_existing_and_new_images_are_copied_if_they_match(site: Site, monk
         assert not [path for _, path, _ in site.proxy.requests if "/other/" in path]
         await site.mirror()
         await site.arrives(TWO, "v3", "other")
+
+
+async def test_prefix_is_replaced(site: Site) -> None:
+    await site.api.services.proposer.propose(RaiseClusterVersion(OUTSIDE_SERVICES_VERSION))
+    await site.push(ONE, "v1")
+    await site.push(signature := tag_attachment(ONE, SIGNATURE))
+    await site.mirror(repositories=["team/*"], strip_prefix="team")
+    async with site.running():
+        await site.status(state="ok")
+    assert [await site.copy_of(tag, "app") for tag in ("v1", signature.tag)] == [ONE.digest, signature.digest]
+    assert not [path for _, path, _ in site.proxy.requests if "team" in path]
 
 
 async def test_renamed_repository_is_copied_under_its_new_name(site: Site) -> None:

@@ -114,6 +114,7 @@ class CopyError(Exception):
         self.status = error.status
         self.retry_seconds = error.retry_seconds
         self.is_transient = error.is_transient
+        self.asks_for_pause = error.asks_for_pause
 
 
 class TagCopy(NamedTuple):

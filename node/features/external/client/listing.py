@@ -124,6 +124,8 @@ class ListReader:
             try:
                 return await self._follow(page.link)
             except RemoteError as error:
+                if error.asks_for_pause:
+                    raise
                 link_error = error
 
         can_use_last = bool(self._names) and self._field != "manifests"

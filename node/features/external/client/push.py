@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Mapping
-from contextlib import suppress
+from collections.abc import AsyncIterator, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any
 from weakref import WeakValueDictionary
 
@@ -73,7 +73,7 @@ class RegistryWriter(RegistryClient):
         location = None
         if mount_from:
             mount_scope = f"{scope} {pull_scope(mount_from)}"
-            with suppress(RemoteError):  # A mount only saves time, and registries refuse it in many ways.
+            with _ignoring_refusal():  # A mount only saves time, and registries refuse it in many ways.
                 async with self.session.request(
                     "POST", f"{path}?mount={digest}&from={mount_from}", mount_scope
                 ) as post:
@@ -182,7 +182,7 @@ class RegistryWriter(RegistryClient):
         subject = manifest.parsed.facts.subject
         if subject is None:
             return
-        with suppress(RemoteError):  # The tag is valid whether or not the registry has a working referrers API.
+        with _ignoring_refusal():  # The tag is valid whether or not the registry has a working referrers API.
             if manifest.digest in (await self.referrers(repository, subject) or ()):
                 return
 
@@ -227,6 +227,16 @@ class RegistryWriter(RegistryClient):
                 await self.session.require(response, 200, 201, 202, 204)
                 return response
         raise RemoteError(f"accepted no data for {seconds:g} s", is_transient=True)
+
+
+@contextmanager
+def _ignoring_refusal() -> Iterator[None]:
+    """Suppress the failure of an optional request, unless the registry asks for a pause."""
+    try:
+        yield
+    except RemoteError as error:
+        if error.asks_for_pause:
+            raise
 
 
 def _push_scope(repository: RepositoryName) -> str:

@@ -23,7 +23,7 @@ from cachetools import LRUCache
 
 from consensus.errors import DECODE_ERRORS
 from consensus.system import clock
-from consensus.system.backoff import Backoff, with_jitter
+from consensus.system.backoff import Backoff, retry_after_seconds, with_jitter
 from consensus.version import RELEASE
 from node.access import IDENTITY_TOKEN
 from node.config.schema import Config
@@ -56,7 +56,7 @@ _SCHEME_OR_PARAMETER = re.compile(r'([\w-]+)(\s*=\s*(?:"((?:[^"\\]|\\.)*)"|([^\s
 class RemoteError(Exception):
     """A request to another registry has failed. The message is a phrase whose subject is that registry.
 
-    `status` is the HTTP status, or 0 if there was no valid response. `retry_seconds` is its Retry-After header, or 0.
+    `status` is the HTTP status, or 0 if there was no valid response. `retry_seconds` is the wait that it asks for, or 0.
     `is_transient` is true if the same request may succeed later. `code` is the OCI error code, or "".
     """
 
@@ -67,6 +67,11 @@ class RemoteError(Exception):
         self.status = status
         self.retry_seconds = retry_seconds
         self.is_transient = is_transient or status in (408, 429, 500, 502, 503, 504)
+
+    @property
+    def asks_for_pause(self) -> bool:
+        """Whether the registry is too busy for any other request that could replace this one."""
+        return self.status == 429 or (self.status == 503 and self.retry_seconds > 0)
 
 
 class ResponseTooLarge(RemoteError):
@@ -228,7 +233,7 @@ class RegistrySession:
             if response.status != 429 or body is not None or not remaining_seconds:
                 return response
 
-            pause_seconds = max(with_jitter(backoff.next_delay()), _retry_seconds(response))
+            pause_seconds = max(with_jitter(backoff.next_delay()), retry_after_seconds(response.headers))
             if pause_seconds > remaining_seconds:
                 return response
             response.release()
@@ -471,13 +476,7 @@ def _status_error(verb: str, response: aiohttp.ClientResponse, message: str = ""
     if message:
         printable = "".join(character if character.isprintable() else " " for character in message[:300])
         reason += f" ({printable})"
-    return RemoteError(reason, response.status, _retry_seconds(response))
-
-
-def _retry_seconds(response: aiohttp.ClientResponse) -> int:
-    """Return the number in the header Retry-After, or 0."""
-    retry = response.headers.get("Retry-After", "")
-    return int(retry) if re.fullmatch("[0-9]{1,6}", retry) else 0
+    return RemoteError(reason, response.status, retry_after_seconds(response.headers))
 
 
 async def _basic_credentials(spec: RemoteRegistry) -> str:

@@ -19,12 +19,14 @@ from consensus.state.commands.events import SaveCursor
 from consensus.state.read.events import controller_cursor
 from consensus.state.read.view import ReadTxn
 from consensus.system import atomic_file
+from consensus.system.backoff import retry_after_seconds
 from node.config.schema import Config
 from node.features.identity.audit.chain import to_milliseconds
 from node.features.identity.audit.checkpoints import CHECKPOINT_KIND, AuditCheckpoint, stored_checkpoints
 from node.features.identity.audit.files import START, Position, scan_files
 from node.features.identity.audit.queries import cursor_range, read_changes
 from node.management.controllers import Controller, ControllerContext
+from node.metadata.jobs import report_problem
 from node.metadata.watch import EVENTS
 from node.outbound import OutboundError, unguarded_client
 from node.telemetry.audit import AUDIT_DIRECTORY, CATEGORIES, AuditRecord
@@ -53,7 +55,7 @@ async def export_files(context: ControllerContext) -> None:
         for category in CATEGORIES:
             start = positions.get(category, START)
             scan = await asyncio.to_thread(scan_files, directory / category, config.node.name, start, BATCH_BYTES)
-            await _send(config, {record.id: record for _, record in scan.records})
+            await _send(context, {record.id: record for _, record in scan.records})
             if scan.end != start:
                 positions[category] = scan.end
             has_more |= scan.reached is not None
@@ -73,7 +75,7 @@ async def export_events(context: ControllerContext) -> None:
     while context.config.audit.otlp_endpoint:
         logs, cursor, has_more = await context.read_local(partial(_next_events, context.name))
         if logs:
-            await _send(context.config, logs)
+            await _send(context, logs)
             await context.propose_or_raise(SaveCursor(context.name, cursor))
         if not has_more:
             await asyncio.sleep(BATCH_SECONDS)
@@ -101,28 +103,37 @@ def _next_events(controller: str, txn: ReadTxn) -> tuple[_Logs, int, bool]:
     return logs, events[-1].cursor, is_full
 
 
-async def _send(config: Config, logs: _Logs) -> None:
-    """Send records to the collector. Raises ConnectionError unless it accepts them."""
+async def _send(context: ControllerContext, logs: _Logs) -> None:
+    """Send records to the collector. Unless it accepts them, wait for its Retry-After and raise ConnectionError."""
     if not logs:
         return
     import aiohttp
 
+    config = context.config
     url = f"{config.audit.otlp_endpoint.rstrip('/')}/v1/logs"
     headers = {"content-type": "application/x-protobuf"}
     timeout = aiohttp.ClientTimeout(TIMEOUT_SECONDS)
     body = _encode(config, logs)
+    pause_seconds = 0
     try:
         async with (
             unguarded_client() as client,
             client.post(url, data=body, headers=headers, timeout=timeout, allow_redirects=False) as response,
         ):
             problem = "" if 200 <= response.status < 300 else f"status {response.status}"
+            pause_seconds = retry_after_seconds(response.headers)
     except OutboundError as error:
         problem = str(error)
     except (aiohttp.ClientError, TimeoutError) as error:
         problem = type(error).__name__  # The message could contain a password from the URL.
-    if problem:
-        raise ConnectionError(f"the collector at audit.otlp_endpoint did not accept the records: {problem}")
+    if not problem:
+        return
+
+    reason = f"the collector at audit.otlp_endpoint did not accept the records: {problem}"
+    if pause_seconds:
+        report_problem(context.name, reason, pause_seconds)
+        await asyncio.sleep(pause_seconds)
+    raise ConnectionError(reason)
 
 
 def _encode(config: Config, logs: _Logs) -> bytes:

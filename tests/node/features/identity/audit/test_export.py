@@ -10,6 +10,7 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from aiohttp import web
@@ -24,6 +25,7 @@ from node.telemetry.audit import AuditType, audit_files
 from tests.support.gateway.audit import record
 from tests.support.gateway.controllers import controller_context
 from tests.support.management import ManagedNode, managed_node
+from tests.support.sleeps import replace_sleep
 from tests.support.waiting import until
 
 
@@ -32,6 +34,7 @@ class Collector:
 
     def __init__(self) -> None:
         self.status = 200
+        self.headers: dict[str, str] = {}
         self.logs: list[tuple[str, str, Any]] = []
 
     async def handle(self, request: web.BaseRequest) -> web.Response:
@@ -41,7 +44,7 @@ class Collector:
         for log in source.scope_logs[0].log_records if self.status == 200 else ():
             assert log.time_unix_nano > 10**18
             self.logs.append((log.event_name, log.attributes[0].value.string_value, json.loads(log.body.string_value)))
-        return web.Response(status=self.status)
+        return web.Response(status=self.status, headers=self.headers)
 
 
 @pytest.fixture
@@ -107,6 +110,20 @@ async def test_events_and_checkpoints_are_sent_across_an_outage(api: ManagedNode
         await until(lambda: saved_cursor(api) == 5)
     assert [body for _, _, body in collector.logs] == [*await api.items("/audit/records"), checkpoint]
     assert collector.logs[-1][0] == "checkpoint.signed"
+
+
+async def test_export_waits_as_long_as_the_collector_asks(
+    api: ManagedNode, collector: Collector, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    sleep = AsyncMock()
+    replace_sleep(monkeypatch, export, sleep)
+    monkeypatch.setattr(export, "report_problem", Mock())  # Its record would outlive the test.
+    await api.node.push_image("team/app", "v1")
+    collector.status = 429
+    collector.headers = {"Retry-After": "90"}
+    with pytest.raises(ConnectionError):
+        await export.export_events(controller_context(api))
+    sleep.assert_awaited_once_with(90)
 
 
 async def test_cursor_of_a_disabled_export_does_not_delay_trimming(

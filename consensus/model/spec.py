@@ -42,6 +42,10 @@ class ResourceSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     `__post_init__` may raise ValueError to reject a spec whose fields contradict each other.
     """
 
+    def new_values(self) -> dict[str, int]:
+        """Return the cluster version that each released field needs, if earlier releases reject its value here."""
+        return {}
+
 
 QualifiedName = Annotated[
     str,

@@ -100,6 +100,10 @@ def validate(
         raise InvalidRequest(Problem(f"the spec has {len(encoded)} bytes, and the limit is {MAX_SPEC_BYTES}", "spec"))
     canonical: dict[str, Any] = msgspec.json.decode(encoded)  # This turns tuples into lists, as in a stored spec.
     _check_version(canonical, type_info(kind.spec_type), cluster_version, "spec")
+    for name, version in typed_spec.new_values().items():
+        if version > cluster_version:
+            message = _needs_upgrade(f"this value of {name}", version, cluster_version)
+            raise InvalidRequest(Problem(message, f"spec.{name}"))
     return canonical
 
 

@@ -94,6 +94,8 @@ class _Handler(QuietHandler):
             self.issue_token(kind)
         elif not self.is_authorized(kind):
             self.challenge(kind, 401 if kind in ("base", "_catalog") else self.profile.unauthorized)
+        elif self.refusal(kind) == 303:
+            self.respond(303, Location=f"{self.registry.other_url}/-/v2/packages/container/package/page")
         elif status := self.refusal(kind):
             self.respond(status, b"<html></html>", Content_Type="text/html")
         elif self.name in self.registry.forbidden:
@@ -114,6 +116,8 @@ class _Handler(QuietHandler):
         if kind == "_catalog":
             return "" if self.profile.invalid_scopes else "registry:catalog:*"
         actions = "pull" if self.command in ("GET", "HEAD") else "pull,push"
+        if kind == "tags":
+            actions = self.profile.tags_action
         if (self.command, kind) == ("DELETE", "manifests") and "delete" not in self.profile.invalid_scopes:
             actions = "delete"
         return f"repository:{self.name}:{actions}" if self.name else ""
@@ -165,11 +169,17 @@ class _Handler(QuietHandler):
         self.wfile.write(b"%x\r\n%b\r\n0\r\n\r\n" % (len(content), content))
 
     def send_list(self, key: str, names: list[str]) -> None:
-        rest = sorted(name for name in names if name > self.query.get("last", [""])[0])
+        (last,) = self.query.get("last", [""])
+        mark = "token." if self.profile.has_opaque_pages else ""
+        if last and not last.startswith(mark):
+            self.error(405, "UNSUPPORTED")
+            return
+
+        rest = sorted(name for name in names if name > last.removeprefix(mark))
         count = min(int(self.query.get("n", ["1000"])[0]), self.profile.page_size)
-        headers = {}
+        headers = {"Docker-Distribution-Api-Version": "registry/2.0"} if self.profile.has_opaque_pages else {}
         if len(rest) > count:
-            headers["Link"] = f'<{urlsplit(self.path).path}?n={count}&last={rest[count - 1]}>; rel="next"'
+            headers["Link"] = f'<{urlsplit(self.path).path}?n={count}&last={mark}{rest[count - 1]}>; rel="next"'
         self.respond(200, json.dumps({key: rest[:count]}).encode(), **headers)
 
     def serve_unknown(self) -> None:
@@ -244,6 +254,8 @@ class _Handler(QuietHandler):
         content = uploads.pop(self.reference, b"") + self.body
         if self.command == "DELETE":
             self.respond(204)
+        elif not (self.profile.creates_repositories or self.name in self.registry.repositories):
+            self.error(404, "NAME_UNKNOWN")
         elif self.body and self.command not in self.profile.upload_methods:
             self.error(400, "UNSUPPORTED")
         elif self.command != "PUT":  # Each response has a new address, which the client must use.
@@ -270,6 +282,8 @@ class _OtherOrigin(_Handler):
 
         if kind == "token":
             self.respond(200, json.dumps({"token": _OTHER_TOKEN}).encode())
+        elif kind == "page":
+            self.respond(429)
         elif self.profile.blobs_at == "registry" and authorization != f"Bearer {_OTHER_TOKEN}":
             challenge = f'Bearer realm="{self.registry.other_url}/token",scope="{self.scope(kind)}"'
             self.error(401, "UNAUTHORIZED", WWW_Authenticate=challenge)

@@ -22,7 +22,7 @@ from node.features.external.client.tag_times import RecordedTag, read_recorded_t
 MAX_RESUMPTIONS = 5  # Of one blob's download.
 MAX_REFERRERS_ERRORS = 3  # After this many responses with status 500 in a row, the referrers API counts as broken.
 
-_NO_REFERRERS_API = (400, 404, 405, 406, 501)
+_NO_REFERRERS_API = (303, 400, 404, 405, 406, 501)
 _BUSY = (429, 503)
 _ACCEPT = {
     "Accept": ", ".join(
@@ -203,6 +203,8 @@ class RegistryClient:
 
     async def repositories(self) -> list[RepositoryName]:
         """Return all valid names in the catalog. Many registries have none, or show it only to administrators."""
+        if "ghcr.io" in self.session.spec.host_names:
+            raise RemoteError("has one catalog with the repositories of all its users")
         listing = self._list_reader("/v2/_catalog", CATALOG_SCOPE, "repositories")
         repositories = self._valid_names(RepositoryName, await listing.read())
         self._catalog = frozenset(repositories)

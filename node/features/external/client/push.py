@@ -13,7 +13,7 @@ import msgspec
 from consensus.model.manifest import OCI_INDEX
 from consensus.model.names import Digest, RepositoryName, Tag
 from node.features.external.client.client import RegistryClient, RemoteManifest, pull_scope
-from node.features.external.client.session import RegistrySession, RemoteError
+from node.features.external.client.session import BLOB_TIMEOUT_FACTOR, RegistrySession, RemoteError
 from node.features.external.client.tag_times import format_time
 from node.registry.headers import TAG_TIME_HEADER
 
@@ -84,12 +84,12 @@ class RegistryWriter(RegistryClient):
                     scope = mount_scope
 
         if location is None and is_small and self._single_post:
-            await self._write("POST", f"{path}?digest={digest}", scope, headers, await _join(chunks))
+            await self._write(
+                "POST", f"{path}?digest={digest}", scope, headers, await _join(chunks), blob_bytes=size_bytes
+            )
             return
         if location is None:
-            async with self.session.request("POST", path, scope) as post:
-                await self.session.require(post, 201, 202)
-                location = self.session.location_of(post)
+            location = await self._start_upload(repository)
 
         try:
             body = await _join(chunks) if is_small else chunks
@@ -102,19 +102,38 @@ class RegistryWriter(RegistryClient):
         if status != 201 and not await self.has_blob(repository, digest):
             raise RemoteError(f"returned {status} for the blob {digest}, but did not store it")
 
+    async def _start_upload(self, repository: RepositoryName) -> URL:
+        try:
+            async with self.session.request(
+                "POST", f"/v2/{repository}/blobs/uploads/", _push_scope(repository)
+            ) as post:
+                await self.session.require(post, 201, 202)
+                return self.session.location_of(post)
+        except RemoteError as error:
+            if error.code == "NAME_UNKNOWN":  # As from Amazon ECR.
+                reason = f"does not create the repository {repository} on a push, so create it there: it {error}"
+            elif error.code == "NAME_INVALID":
+                reason = f"does not allow the name {repository}, so change the prefix: it {error}"
+            else:
+                raise
+            raise RemoteError(reason, error.status) from None
+
     async def _upload(
         self, location: URL, scope: str, digest: Digest, headers: Mapping[str, str], body: bytes | AsyncIterator[bytes]
     ) -> int:
         """Send the content of an upload, and return the status of the request that ends it."""
         uses_patch = self._uses_patch
+        size_bytes = int(headers["Content-Length"])
         try:
             if uses_patch:
-                patched = await self._write("PATCH", str(location), scope, headers, body)
+                patched = await self._write("PATCH", str(location), scope, headers, body, blob_bytes=size_bytes)
                 if "Location" in patched.headers:
                     location = self.session.location_of(patched)
                 headers = {**headers, "Content-Length": "0"}
                 body = b""
-            response = await self._write("PUT", _with_digest(location, digest), scope, headers, body)
+            response = await self._write(
+                "PUT", _with_digest(location, digest), scope, headers, body, blob_bytes=size_bytes
+            )
         except RemoteError as error:
             if self._single_post or error.status in (401, 403, 429, 503):
                 raise
@@ -204,29 +223,44 @@ class RegistryWriter(RegistryClient):
                 raise RemoteError(f"returned {response.status} for the tag {tag}, but did not store it")
 
     async def _write(
-        self, method: str, target: str, scope: str, headers: Mapping[str, str], body: bytes | AsyncIterator[bytes]
+        self,
+        method: str,
+        target: str,
+        scope: str,
+        headers: Mapping[str, str],
+        body: bytes | AsyncIterator[bytes],
+        *,
+        blob_bytes: int = 0,
     ) -> aiohttp.ClientResponse:
-        """Send a body, and return the successful, closed response. A registry that stops reading causes a timeout."""
+        """Send a body, and return the successful, closed response. A registry that stops reading causes a timeout.
+
+        A registry verifies and moves a blob before it responds, so the wait for the response grows with `blob_bytes`.
+        """
         seconds = 4 * self.session.spec.timeout_seconds
+        response_seconds = BLOB_TIMEOUT_FACTOR * self.session.spec.timeout_seconds * (1 + blob_bytes // 2**30)
+        is_sent = isinstance(body, bytes)
         now = asyncio.get_running_loop().time
 
         async def watched(chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
+            nonlocal is_sent
             timeout.reschedule(None)  # The source has its own timeout.
             async for chunk in chunks:
                 timeout.reschedule(now() + seconds)
                 yield chunk
                 timeout.reschedule(None)
-            timeout.reschedule(now() + seconds)
+            timeout.reschedule(now() + response_seconds)
+            is_sent = True
 
         sent = body if isinstance(body, bytes) else watched(body)
         with suppress(TimeoutError):
             async with (
-                asyncio.timeout(seconds) as timeout,
+                asyncio.timeout(response_seconds if is_sent else seconds) as timeout,
                 self.session.request(method, target, scope, headers=headers, body=sent) as response,
             ):
                 await self.session.require(response, 200, 201, 202, 204)
                 return response
-        raise RemoteError(f"accepted no data for {seconds:g} s", is_transient=True)
+        reason = f"did not respond within {response_seconds:g} s" if is_sent else f"accepted no data for {seconds:g} s"
+        raise RemoteError(reason, is_transient=True)
 
 
 @contextmanager

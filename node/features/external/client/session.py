@@ -41,6 +41,8 @@ FIRST_RETRY_SECONDS = 0.25
 MAX_TOKENS = 1024
 MAX_SMALL_BODY_BYTES = 64 * 1024  # Of a token or an error.
 ECR_SECONDS = 3600.0  # ECR's passwords last for twelve hours.
+CREDENTIALS_SECONDS = 300.0  # How long one such password is used to request tokens.
+ECR_PUBLIC_REGION = "us-east-1"  # The region that issues the passwords of ECR Public.
 CATALOG_SCOPE = "registry:catalog:*"
 
 # Harbor counts the GET of a manifest as a pull, on which its retention depends, unless the request has exactly the
@@ -50,13 +52,14 @@ REPLICATION_HEADERS = {"User-Agent": "harbor-registry-client"}
 
 _REDIRECTS = (301, 302, 303, 307, 308)
 _REDIRECTS_WITH_BODY = (307, 308)
+_GITHUB_PAGES = "/-/v2/packages/"  # GHCR redirects the requests that it does not support to a web page there.
 _SCHEME_OR_PARAMETER = re.compile(r'([\w-]+)(\s*=\s*(?:"((?:[^"\\]|\\.)*)"|([^\s,]*)))?')
 
 
 class RemoteError(Exception):
     """A request to another registry has failed. The message is a phrase whose subject is that registry.
 
-    `status` is the HTTP status, or 0 if there was no valid response. `retry_seconds` is the wait that it asks for, or 0.
+    `status` is the HTTP status, or 0 if there was no valid response. `retry_seconds` is its Retry-After header, or 0.
     `is_transient` is true if the same request may succeed later. `code` is the OCI error code, or "".
     """
 
@@ -138,6 +141,7 @@ class RegistrySession:
         self._challenge: dict[str, str] | None = None  # The parameters of the last challenge, and its "scheme".
         self._authorizations = LRUCache[str, _Authorization](MAX_TOKENS)  # By scope.
         self._demanded_scopes = LRUCache[str, str](MAX_TOKENS)  # The scope that the registry has demanded instead.
+        self._credentials: _Authorization | None = None  # For the token service, in base64 and without a scheme.
         self._locks = WeakValueDictionary[str, asyncio.Lock]()
 
     @asynccontextmanager
@@ -154,7 +158,7 @@ class RegistrySession:
 
         A path is relative to the registry's URL. `scope` lists the token scopes, separated by spaces. A request whose
         body is a stream is neither redirected nor repeated after a challenge, so another request with the same scope
-        must precede it.
+        must precede it. The caller must limit the time of a request that sends or commits a blob.
 
         Raises:
             RemoteError: the login or the exchange failed. Errors in reading the response are translated too.
@@ -172,7 +176,8 @@ class RegistrySession:
 
                 async with response:
                     redirects = _REDIRECTS if method in ("GET", "HEAD") else _REDIRECTS_WITH_BODY
-                    if response.status not in redirects or isinstance(body, AsyncIterable):
+                    is_web_page = response.status == 303 and _GITHUB_PAGES in response.headers.get("Location", "")
+                    if response.status not in redirects or is_web_page or isinstance(body, AsyncIterable):
                         yield response
                         return
                     url = self.location_of(response)
@@ -248,8 +253,11 @@ class RegistrySession:
 
         seconds = self._timeout_seconds(url.raw_path)
         headers = {**self._headers, **headers}
-        timeout = ClientTimeout(sock_connect=min(seconds, MAX_CONNECT_SECONDS), sock_read=seconds)
-        async with asyncio.timeout(None if body else 1.1 * seconds):  # Headers that arrive slowly get no extra time.
+        is_upload = method == "PATCH" or (method in ("PUT", "POST") and "digest" in url.query)
+        timeout = ClientTimeout(
+            sock_connect=min(seconds, MAX_CONNECT_SECONDS), sock_read=None if is_upload else seconds
+        )
+        async with asyncio.timeout(None if body or is_upload else 1.1 * seconds):  # Slow headers get no extra time.
             return await self._http.request(
                 method, url, headers=headers, data=body, allow_redirects=False, timeout=timeout, ssl=self._tls_for(url)
             )
@@ -362,10 +370,12 @@ class RegistrySession:
 
     async def _log_in(self, challenge: Mapping[str, str], scope: str) -> _Authorization:
         now = clock.monotonic()
-        basic = await _basic_credentials(self.spec)
         if challenge["scheme"] == "basic":
-            return _Authorization(f"Basic {basic}", now + ECR_SECONDS)
+            return _Authorization(f"Basic {await _basic_credentials(self.spec)}", now + ECR_SECONDS)
 
+        if self._credentials is None or now > self._credentials.expires_at:  # ECR Public needs them for each token.
+            self._credentials = _Authorization(await _basic_credentials(self.spec), now + CREDENTIALS_SECONDS)
+        basic = self._credentials.header
         realm = self._with_tls(self.url.join(parse_url(challenge["realm"])))
         if basic and not self.spec.trusts_token_service(str(realm)):
             raise RemoteError(
@@ -489,20 +499,27 @@ async def _basic_credentials(spec: RemoteRegistry) -> str:
 
 
 async def _ecr_token(spec: RemoteRegistry) -> str:
-    """Return the Basic credentials that Amazon ECR issues (GetAuthorizationToken), in base64."""
+    """Return the Basic credentials that Amazon ECR or ECR Public issues (GetAuthorizationToken), in base64."""
     import aioboto3
-    from botocore.exceptions import BotoCoreError, ClientError
+    from botocore.exceptions import BotoCoreError, ClientError, HTTPClientError
+    from botocore.exceptions import ConnectionError as AwsConnectionError
 
     from node.storage.bucket.aws_session import AwsSession
 
+    service, region = ("ecr-public", ECR_PUBLIC_REGION) if spec.is_ecr_public else ("ecr", spec.ecr_region)
     session = aioboto3.Session(
-        spec.username or None, spec.password or None, region_name=spec.ecr_region, botocore_session=AwsSession()
+        spec.username or None, spec.password or None, region_name=region, botocore_session=AwsSession()
     )
     try:
-        async with session.client("ecr") as ecr:
+        async with session.client(service) as ecr:
             response = await ecr.get_authorization_token()
-            token: str = response["authorizationData"][0]["authorizationToken"]
-    except (BotoCoreError, ClientError) as error:
-        reason = error.response["Error"].get("Code") if isinstance(error, ClientError) else type(error).__name__
-        raise RemoteError(f"needs a login to Amazon ECR, which failed with {reason}", 401) from None
-    return token
+    except ClientError as error:
+        reason = error.response["Error"].get("Code")
+        is_transient = reason == "ThrottlingException" or error.response["ResponseMetadata"]["HTTPStatusCode"] >= 500
+    except BotoCoreError as error:
+        reason = type(error).__name__
+        is_transient = isinstance(error, AwsConnectionError | HTTPClientError)
+    else:
+        issued = response["authorizationData"] if spec.is_ecr_public else response["authorizationData"][0]
+        return str(issued["authorizationToken"])
+    raise RemoteError(f"needs a login to Amazon ECR, which failed with {reason}", 503 if is_transient else 401)

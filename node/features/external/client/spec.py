@@ -12,6 +12,7 @@ from msgspec import Meta
 from consensus.model.globs import END
 from consensus.model.spec import ResourceSpec
 from consensus.system.tls import verifying_context
+from consensus.version import OUTSIDE_SERVICES_VERSION
 from node.outbound import is_valid_url
 from node.resources.kinds import Secret
 
@@ -27,6 +28,7 @@ NamePrefix = Annotated[
 URL_PATTERN = rf"^https?://[^/?#\s]+(/[A-Za-z0-9_~-][A-Za-z0-9._~-]*)*/?{END}"
 _DOCKER_HUB = ("docker.io", "index.docker.io", "registry-1.docker.io")
 _KNOWN_TOKEN_HOSTS = {"registry-1.docker.io": "auth.docker.io", "registry.gitlab.com": "gitlab.com"}
+_ECR_PUBLIC_HOSTS = ("public.ecr.aws", "ecr-public.aws.com")
 _ECR_HOST = re.compile(r"\d{12}\.(dkr\.ecr(-fips)?\.[a-z0-9-]+\.amazonaws\.com(\.cn)?|dkr-ecr\.[a-z0-9-]+\.on\.aws)")
 
 
@@ -49,8 +51,8 @@ class RemoteRegistry(ResourceSpec, frozen=True, kw_only=True):
         str,
         Meta(max_length=32, pattern=f"^[a-z0-9-]*{END}", examples=["eu-west-1"]),
         Meta(
-            description="The AWS region, to log in to Amazon ECR. `username` and `password` are then an access key. "
-            "Without them, the node's own AWS credentials are used."
+            description="The AWS region, to log in to Amazon ECR or ECR Public. `username` and `password` are then an "
+            "access key. Without them, the node's own AWS credentials are used."
         ),
     ] = ""
     ca_certificate: Annotated[
@@ -73,14 +75,24 @@ class RemoteRegistry(ResourceSpec, frozen=True, kw_only=True):
             raise ValueError("token cannot be combined with username or ecr_region")
         if not (self.token.isascii() and self.token.isprintable()):
             raise ValueError("token must be one line of ASCII text")
-        is_ecr = self.url.startswith("https:") and _ECR_HOST.fullmatch(urlsplit(self.url).hostname or "")
-        if self.ecr_region and not self.username and not is_ecr:
+        is_ecr = self.is_ecr_public or _ECR_HOST.fullmatch(urlsplit(self.url).hostname or "")
+        if self.ecr_region and not self.username and not (is_ecr and self.url.startswith("https:")):
             raise ValueError("url must be an HTTPS address of Amazon ECR to use the node's own AWS credentials")
         if self.ca_certificate:
             try:
                 verifying_context(cadata=self.ca_certificate)
             except (ssl.SSLError, TypeError, ValueError):
                 raise ValueError("ca_certificate must contain certificates in PEM format") from None
+
+    def new_values(self) -> dict[str, int]:
+        """See `ResourceSpec.new_values`."""
+        uses_own_credentials = self.ecr_region and not self.username
+        return {"ecr_region": OUTSIDE_SERVICES_VERSION} if uses_own_credentials and self.is_ecr_public else {}
+
+    @property
+    def is_ecr_public(self) -> bool:
+        """Whether the registry is Amazon ECR Public, which has its own API for logins."""
+        return urlsplit(self.url).hostname in _ECR_PUBLIC_HOSTS
 
     @property
     def host_names(self) -> tuple[str, ...]:

@@ -289,7 +289,7 @@ async def _list_repositories(copier: ImageCopier, source: _Source) -> list[Repos
     try:
         return await copier.call("source", source.repositories) or []
     except CopyError as error:
-        advice = "If the source has no catalog, name each repository with --repository."
+        advice = "If the source has no usable catalog, name each repository with --repository."
         raise failure(f"cannot list the repositories: {error}. {advice}", [error.status]) from None
 
 

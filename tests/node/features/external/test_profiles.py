@@ -29,7 +29,7 @@ from node.outbound import Outbound
 from node.registry.headers import MIRROR_HEADER
 from tests.clients.workspace import find_program
 from tests.support.content import MIB, noise
-from tests.support.distribution.imitation import Imitation, imitation
+from tests.support.distribution.imitation import Imitation, Repository, imitation
 from tests.support.distribution.profiles import PROFILES, Profile
 from tests.support.distribution.servers import PASSWORD, USERNAME
 from tests.support.gateway.controllers import controller_context
@@ -329,6 +329,18 @@ async def test_mirror_tags_an_image_whose_sbom_is_refused(mirror: Any, start: St
 async def test_mirror_does_not_believe_a_page_with_status_200(mirror: Any, start: Start, refusal: str) -> None:
     with pytest.raises(CopyError, match="did not store it"):
         await mirror(start(Profile(refusals={refusal: 200}), is_empty=True)).reconcile(APP_V1)
+
+
+async def test_mirror_names_the_repository_that_ecr_does_not_create(mirror: Any, start: Start) -> None:
+    """Without a creation template, ECR returns NAME_UNKNOWN (github.com/plexsystems/sinker/issues/55)."""
+    registry = start(replace(PROFILES["ecr"], creates_repositories=False), is_empty=True)
+    target = mirror(registry)
+    with pytest.raises(CopyError, match="does not create the repository team/app on a push, so create it there"):
+        await target.reconcile(APP_V1)
+
+    registry.repositories["team/app"] = Repository()
+    await target.reconcile(APP_V1)
+    assert registry.repositories["team/app"].tags["v1"] == INDEX.digest
 
 
 async def test_mirror_reports_a_deletion_that_gets_404(node: ManagedNode, mirror: Any, start: Start) -> None:

@@ -11,7 +11,7 @@ from typing import Literal
 
 from tests.support.distribution.servers import QuietHandler, serving
 
-Fault = Literal["", "down", "hang", "401", "429", "500", "corrupt", "pause", "break"]
+Fault = Literal["", "down", "hang", "401", "429", "500", "503", "corrupt", "pause", "break"]
 
 _NOT_FORWARDED = ("connection", "transfer-encoding", "content-length", "server", "date")
 

@@ -21,7 +21,7 @@ from consensus.model.projects import project_of
 from consensus.model.resource_index import StoredResource
 from consensus.state.read import events
 from consensus.system import clock
-from consensus.system.backoff import Backoff
+from consensus.system.backoff import backoff_seconds
 from consensus.system.tasks import run_all
 from consensus.system.turns import Turns
 from node.errors import ImageRefused, MemberUnreachable, RegionDenied, RegistryError, TooLarge
@@ -72,6 +72,7 @@ class MirrorSender:
         self._turns = Turns()
         self._queues_changed = asyncio.Event()
         self._compare_at = 0.0
+        self._resume_at = 0.0  # The end of the pause that the target has asked for.
         self._is_listing = True
         self._unlisted = 0
         self._stopped: _Problem | None = None  # The reason why the sender as a whole cannot run.
@@ -206,6 +207,9 @@ class MirrorSender:
             if tag is None:
                 await self._queues_changed.wait()
                 continue
+            if clock.monotonic() < self._resume_at:
+                await self._wait_for_pause_to_end()
+                continue
 
             for queue in queues:
                 queue.pop(tag, None)
@@ -251,10 +255,32 @@ class MirrorSender:
             if not is_recorded:
                 self._compare_soon()
             if isinstance(failure, CopyError) and failure.side == "target":
-                await _wait_for_target(target, failure)
+                await self._wait_for_target(target, failure)
         else:
             self._failed.pop(tag, None)
             self._skipped.pop(tag, None)
+
+    async def _wait_for_target(self, target: MirrorTarget, failure: CopyError) -> None:
+        """Return at once if the failure is about one image. Otherwise wait, so that the other images stay queued."""
+        failed_pings = 0
+        while failure.is_transient or failure.status == 401:
+            if failure.asks_for_pause:
+                pause_seconds = failure.retry_seconds or MIN_RETRY_SECONDS
+                self._resume_at = max(self._resume_at, clock.monotonic() + pause_seconds)
+            await asyncio.sleep(backoff_seconds(failed_pings, MIN_RETRY_SECONDS, MAX_PING_SECONDS))
+            await self._wait_for_pause_to_end()
+
+            try:
+                await target.ping()
+            except RemoteError as error:
+                failure = CopyError("target", error)
+                failed_pings += 1
+            else:
+                return
+
+    async def _wait_for_pause_to_end(self) -> None:
+        while (remaining_seconds := self._resume_at - clock.monotonic()) > 0:
+            await asyncio.sleep(remaining_seconds)
 
     def _compare_soon(self) -> None:
         """Schedule a full comparison, which finds the images whose problems there was no room to record."""
@@ -276,21 +302,6 @@ class MirrorSender:
             fields = {"mirror": self._stored.name, "image": image, "reason": reason}
             log.warning("mirror_failed", extra=fields, exc_info=None if is_expected else error)
         return _next_problem(reason, previous)
-
-
-async def _wait_for_target(target: MirrorTarget, failure: CopyError) -> None:
-    """Return at once if the failure is about one image. Otherwise wait, so that the other images stay queued."""
-    if failure.status == 429:
-        await asyncio.sleep(min(failure.retry_seconds or MIN_RETRY_SECONDS, MAX_RETRY_SECONDS))
-
-    backoff = Backoff(MIN_RETRY_SECONDS, MAX_PING_SECONDS)
-    while failure.is_transient or failure.status == 401:
-        try:
-            return await target.ping()
-        except RemoteError as error:
-            failure = CopyError("target", error)
-        await asyncio.sleep(backoff.next_delay())
-    return None
 
 
 def _project_of_tag(tag: MirroredTag) -> str:

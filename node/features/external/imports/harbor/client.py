@@ -26,6 +26,7 @@ from node.registry.headers import parse_time
 
 API_PATH = "/api/v2.0"
 PAGE_SIZE = 100  # The most that Harbor allows.
+RATE_LIMIT_SECONDS = 120.0  # How long one request waits for a rate limit to end.
 MAX_RESPONSE_BYTES = 32 * 1024 * 1024
 MAX_LIST_BYTES = 1024 * 1024 * 1024
 

@@ -28,7 +28,13 @@ from node.features.external.client.spec import RemoteRegistry
 from node.features.external.imports import run
 from node.features.external.imports.harbor import changes, comparison, conversion, names, pulls, report
 from node.features.external.imports.harbor.admission import refusing_settings
-from node.features.external.imports.harbor.client import API_PATH, HarborApi, HarborImages, HarborRepository
+from node.features.external.imports.harbor.client import (
+    API_PATH,
+    RATE_LIMIT_SECONDS,
+    HarborApi,
+    HarborImages,
+    HarborRepository,
+)
 from node.features.external.imports.harbor.comparison import COPIED_STATES, State
 from node.features.external.imports.harbor.draft import Draft, Remark, owner_for
 from node.features.external.imports.harbor.settings import HarborExport, SettingsReader
@@ -120,7 +126,7 @@ class Migration:
         """Yield a client of Harbor, and a copier from there that moves only the tags that no client has set."""
         async with unguarded_client(client_context(self._source.ca_certificate)) as http:
             session = RegistrySession(http, self._source, REPLICATION_HEADERS)
-            api = HarborApi(http, self._source)
+            api = HarborApi(http, self._source, rate_limit_seconds=RATE_LIMIT_SECONDS)
             source = HarborImages(api, session, self._harbor, trust_lists=self._copy.trust_lists)
             with run.naming(self._source.url):
                 await run.check_login(source)

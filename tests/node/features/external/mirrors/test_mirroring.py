@@ -42,6 +42,7 @@ from tests.support.management import Json, ManagedNode, document, managed_node
 from tests.support.security.images import Pushable, image_of, index_of, referrer, tag_attachment
 from tests.support.security.node import ScanningNode, speed_up
 from tests.support.security.signing import SigningKey
+from tests.support.sleeps import replace_sleep
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.e2e
@@ -285,6 +286,35 @@ async def test_rate_limit_pauses_the_requests(site: Site) -> None:
     async with site.running():
         await site.status(backlog=10, failed=sender.CONCURRENT_IMAGES)
     assert len(site.proxy.requests) == sender.CONCURRENT_IMAGES
+
+
+@pytest.mark.parametrize("fault", ["429", "503"])
+async def test_retry_after_pauses_the_whole_mirror(site: Site, monkeypatch: pytest.MonkeyPatch, fault: Fault) -> None:
+    now = SimpleNamespace(seconds=0.0)
+    monkeypatch.setattr(sender, "clock", SimpleNamespace(cluster_ms=lambda: 1, monotonic=lambda: now.seconds))
+    pauses = []
+
+    async def sleep(seconds: float) -> None:
+        if seconds < 1:
+            await asyncio.sleep(seconds)
+        else:
+            pauses.append(seconds)
+            await until(lambda: now.seconds)
+
+    replace_sleep(monkeypatch, sender, sleep)
+    site.proxy.fault, site.proxy.only = fault, "/manifests/v1"
+    await site.push(ONE, "v1")
+    await site.mirror()
+    async with site.running():
+        await site.status(failed=1)
+        await site.push(TWO, "v2")
+        await until(lambda: len(pauses) == sender.CONCURRENT_IMAGES)
+        assert (set(pauses), len(site.proxy.requests)) == ({7}, 1)
+
+        site.proxy.fault = ""
+        now.seconds = 7
+        await site.status(state="ok")
+    assert [await site.copy_of(tag) for tag in ("v1", "v2")] == [ONE.digest, TWO.digest]
 
 
 async def test_status_names_only_the_images_that_the_caller_may_see(site: Site) -> None:

@@ -207,8 +207,8 @@ class MirrorSender:
             if tag is None:
                 await self._queues_changed.wait()
                 continue
-            if clock.monotonic() < self._resume_at:
-                await self._wait_for_pause_to_end()
+            if pause_seconds := self._remaining_pause_seconds():
+                await asyncio.sleep(pause_seconds)
                 continue
 
             for queue in queues:
@@ -267,8 +267,8 @@ class MirrorSender:
             if failure.asks_for_pause:
                 pause_seconds = failure.retry_seconds or MIN_RETRY_SECONDS
                 self._resume_at = max(self._resume_at, clock.monotonic() + pause_seconds)
-            await asyncio.sleep(backoff_seconds(failed_pings, MIN_RETRY_SECONDS, MAX_PING_SECONDS))
-            await self._wait_for_pause_to_end()
+            delay_seconds = backoff_seconds(failed_pings, MIN_RETRY_SECONDS, MAX_PING_SECONDS)
+            await asyncio.sleep(max(delay_seconds, self._remaining_pause_seconds()))
 
             try:
                 await target.ping()
@@ -278,9 +278,8 @@ class MirrorSender:
             else:
                 return
 
-    async def _wait_for_pause_to_end(self) -> None:
-        while (remaining_seconds := self._resume_at - clock.monotonic()) > 0:
-            await asyncio.sleep(remaining_seconds)
+    def _remaining_pause_seconds(self) -> float:
+        return max(self._resume_at - clock.monotonic(), 0)
 
     def _compare_soon(self) -> None:
         """Schedule a full comparison, which finds the images whose problems there was no room to record."""

@@ -5,9 +5,9 @@ assigned to a plausible product without a source. No profile was compared with t
 
 - ACR needs the action `metadata_read` for the tags: github.com/goharbor/harbor/pull/16947.
 - ECR and ECR Public accept only their own tokens for `last`:
-  github.com/aws/containers-roadmap/issues/1262, and docs/registries/ecr.md in github.com/lajstrom/lajstrom.
+  github.com/aws/containers-roadmap/issues/1262, and the measurements in ecr.md of github.com/lajstrom/lajstrom.
 - ECR Public refuses HEAD for blobs: github.com/aws/containers-roadmap/issues/2671.
-- GHCR refuses to delete tags: docs/registries/ghcr.md in lajstrom.
+- GHCR refuses to delete tags: the measurements in ghcr.md of github.com/lajstrom/lajstrom.
 - GHCR can redirect the referrers API to a web page, which returns 429: github.com/artifacthub/hub/issues/4785.
 """
 

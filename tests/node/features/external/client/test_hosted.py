@@ -66,7 +66,7 @@ async def test_registry_gets_the_time_of_a_blob_to_commit_it(
 
 
 async def test_catalog_of_ghcr_is_not_read() -> None:
-    """It lists the packages of all users (docs/registries/ghcr.md in github.com/lajstrom/lajstrom)."""
+    """It lists the packages of all users (the measurements in ghcr.md of github.com/lajstrom/lajstrom)."""
     http = Mock(spec=[])  # Any request fails.
     client = RegistryClient(RegistrySession(http, RemoteRegistry(url="https://ghcr.io")))
     with pytest.raises(RemoteError, match="the repositories of all its users"):

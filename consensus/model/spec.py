@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Annotated, Any, Literal
+from typing import Annotated, Literal
 
 import msgspec
 from msgspec import Meta
@@ -22,11 +21,6 @@ CLUSTER_WIDE_ONLY = Meta(extra_json_schema={"x-cluster-wide": True})
 def since(version: int) -> Meta:
     """Annotate a spec field that was added to a released kind. It is rejected below that cluster version."""
     return Meta(extra_json_schema={"x-since": version})
-
-
-def values_since(version_of: Callable[[Any], int]) -> Meta:
-    """Annotate a released spec field that has new values. `version_of` returns the cluster version that one needs."""
-    return Meta(extra={"version_of": version_of})
 
 
 def choices_from(source: Literal["regions", "roles", "subjects", "events"]) -> Meta:

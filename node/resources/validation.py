@@ -14,6 +14,7 @@ from consensus.model.globs import CLASS_ADVICE
 from consensus.model.project_limits import ADVISORY_REPOSITORY
 from consensus.model.projects import PROJECT_KIND, PROJECT_PATTERN, is_within, repositories_of
 from consensus.model.rules import QUOTA_KIND
+from consensus.model.spec import ResourceSpec
 from consensus.system.text import ascii_pem, clean_secret, is_placeholder
 from node.config.unit_fields import parse_spec, spec_field_name, type_info
 from node.errors import InvalidRequest, NotFound, Problem
@@ -100,10 +101,6 @@ def validate(
         raise InvalidRequest(Problem(f"the spec has {len(encoded)} bytes, and the limit is {MAX_SPEC_BYTES}", "spec"))
     canonical: dict[str, Any] = msgspec.json.decode(encoded)  # This turns tuples into lists, as in a stored spec.
     _check_version(canonical, type_info(kind.spec_type), cluster_version, "spec")
-    for name, version in typed_spec.new_values().items():
-        if version > cluster_version:
-            message = _needs_upgrade(f"this value of {name}", version, cluster_version)
-            raise InvalidRequest(Problem(message, f"spec.{name}"))
     return canonical
 
 
@@ -154,14 +151,12 @@ def _check_version(value: object, expected: inspect.Type, cluster_version: int, 
                 raise InvalidRequest(
                     Problem(_needs_upgrade(path.removeprefix("spec."), version, cluster_version), path)
                 )
-            version_of = (expected.extra or {}).get("version_of")
-            if version_of and version_of(value) > cluster_version:
-                raise InvalidRequest(Problem(_needs_upgrade("this value", version_of(value), cluster_version), path))
             _check_version(value, expected.type, cluster_version, path)
         case inspect.UnionType(), _:
             for variant in expected.types:
                 _check_version(value, variant, cluster_version, path)
         case inspect.StructType(), dict():
+            _check_new_values(msgspec.convert(value, expected.cls), cluster_version, path)
             for field in expected.fields:
                 if field.encode_name in value:
                     field_path = f"{path}.{spec_field_name(field.encode_name)}"
@@ -172,6 +167,14 @@ def _check_version(value: object, expected: inspect.Type, cluster_version: int, 
         case inspect.DictType(), dict():
             for key, entry in value.items():
                 _check_version(entry, expected.value_type, cluster_version, f"{path}.{key}")
+
+
+def _check_new_values(section: object, cluster_version: int, path: str) -> None:
+    new_values = section.new_values() if isinstance(section, ResourceSpec) else {}
+    for name, version in new_values.items():
+        if version > cluster_version:
+            message = _needs_upgrade(f"this value of {name}", version, cluster_version)
+            raise InvalidRequest(Problem(message, f"{path}.{name}"))
 
 
 def _check_project_is_allowed(kind: ResourceKind[Any]) -> None:

@@ -82,6 +82,10 @@ class Upstream(RemoteRegistry, frozen=True, kw_only=True):
         elif unused := self._fetch_settings():
             raise ValueError(f"{unused[0]} needs url, because nothing is fetched without it")
 
+    def new_values(self) -> dict[str, int]:
+        """See `ResourceSpec.new_values`."""
+        return super().new_values() if self.url else {"url": OUTSIDE_SERVICES_VERSION}
+
     @property
     def host_names(self) -> tuple[str, ...]:
         """See `RemoteRegistry.host_names`. There are none without a URL."""
@@ -210,11 +214,7 @@ async def _review(review: Review) -> None:
     _review_caches(review, changed)
 
     for name, spec, _ in _without_url(review.after):
-        if name not in changed:
-            continue
-        if await review.this_member.read_local(lambda txn: txn.cluster_version) < OUTSIDE_SERVICES_VERSION:
-            raise ValueError(f"Upstream/{name} needs a url until the cluster version is {OUTSIDE_SERVICES_VERSION}")
-        if not (spec.prefix or spec.repositories):
+        if name in changed and not (spec.prefix or spec.repositories):
             review.warnings.append(
                 f"Upstream/{name} lets every repository outside the projects answer for {spec.hosts[0]}, and none "
                 "inside them. Set repositories, for example to library/**"

@@ -9,9 +9,9 @@ import msgspec
 from msgspec import Meta
 
 from consensus.model.globs import TextGlob
-from consensus.model.spec import ResourceSpec, values_since
+from consensus.model.spec import ResourceSpec
 from consensus.system import clock
-from consensus.version import INITIAL_CLUSTER_VERSION, OUTSIDE_SERVICES_VERSION
+from consensus.version import OUTSIDE_SERVICES_VERSION
 from node.features.security.inspection.sandbox import IsolatedCall
 
 Severity = Literal["unknown", "low", "medium", "high", "critical"]
@@ -169,10 +169,6 @@ def has_logs(trusted_root: str) -> bool:
     return bool(root.get("tlogs") or root.get("ctlogs"))
 
 
-def _version_for_root(trusted_root: str) -> int:
-    return INITIAL_CLUSTER_VERSION if has_logs(trusted_root) else OUTSIDE_SERVICES_VERSION
-
-
 class KeylessSigner(ResourceSpec, frozen=True):
     """An identity that signs with short-lived Sigstore certificates."""
 
@@ -182,10 +178,12 @@ class KeylessSigner(ResourceSpec, frozen=True):
         Meta(min_length=1, max_length=500, description="The email address or URI in the certificate, as a glob."),
     ]
     trusted_root: Annotated[
-        str,
-        Meta(max_length=65_536, description="A trusted_root.json. The default is the public Sigstore instance."),
-        values_since(_version_for_root),
+        str, Meta(max_length=65_536, description="A trusted_root.json. The default is the public Sigstore instance.")
     ] = ""
+
+    def new_values(self) -> dict[str, int]:
+        """See `ResourceSpec.new_values`."""
+        return {} if has_logs(self.trusted_root) else {"trusted_root": OUTSIDE_SERVICES_VERSION}
 
 
 class NotationSigner(ResourceSpec, frozen=True):

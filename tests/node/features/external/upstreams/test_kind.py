@@ -40,4 +40,4 @@ async def test_upstream_without_a_url_waits_for_the_upgrade(tmp_path, monkeypatc
     monkeypatch.setattr(kinds, "OUTSIDE_SERVICES_VERSION", 1000)
     async with managed_node(tmp_path) as node:
         response = await node.try_apply(document("Upstream", "air-gap", {"prefix": "", "hosts": ["docker.io"]}))
-    assert "needs a url until the cluster version is 1000" in response.text
+    assert "this value of url needs cluster version 1000" in response.text

@@ -98,7 +98,7 @@ async def test_a_policy_accepts_such_a_root_once_every_member_does(
     async with scanning_node(tmp_path, monkeypatch, is_upgraded=False) as node:
         for resource in (policy, vex_source):
             response = await node.api.client.post("/apply", json={"resources": [resource]})
-            assert f"this value needs cluster version {OUTSIDE_SERVICES_VERSION}" in response.text
+            assert f"this value of trusted_root needs cluster version {OUTSIDE_SERVICES_VERSION}" in response.text
 
         await node.api.node.proposer.propose(RaiseClusterVersion(OUTSIDE_SERVICES_VERSION))
         await node.api.apply(policy, vex_source)

@@ -14,6 +14,7 @@ from node.features.security.inspection.model import PackageList
 from node.features.security.inspection.packages.package import standard_url
 from tests.security import images, written_advisories
 from tests.security.scanners import find, osv_findings, run_json, scan
+from tests.support.security.layers import without_directories
 
 pytestmark = pytest.mark.timeout(900)  # The first run downloads packages and builds the images.
 
@@ -176,3 +177,9 @@ def test_written_advisories_match_as_intended(index: Path, tmp_path: Path) -> No
     ids = {finding.split()[-1] for inventory in inventories for finding in find(inventory, index)}
     assert {record[0] for record in written_advisories.AFFECTING} - ids == set()
     assert {record[0] for record in written_advisories.NOT_AFFECTING} & ids == set()
+
+
+def test_layers_without_directory_entries_give_the_same_packages(image: ScannedImage, tmp_path: Path) -> None:
+    layers = [without_directories(path.read_bytes()) for path in IMAGES[image.name]()]
+    inventory = scan(layers, tmp_path)
+    assert (inventory.packages, inventory.not_covered) == (image.inventory.packages, image.inventory.not_covered)

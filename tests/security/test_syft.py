@@ -11,7 +11,7 @@ import pytest
 
 from tests.security import images
 from tests.security.scanners import scan
-from tests.support.security.layers import layer
+from tests.support.security.layers import debian_system, layer
 
 pytestmark = pytest.mark.timeout(900)  # The first run downloads packages and builds the images.
 
@@ -49,3 +49,16 @@ def test_rust_binaries_and_gems_are_listed(tmp_path: Path) -> None:
     gem = 'Gem::Specification.new do |s|\n  s.name = "rack".freeze\n  s.version = "2.0.1"\nend\n'
     inventory = scan([layer({"usr/bin/server": binary, "gems/specifications/rack.gemspec": gem})], tmp_path)
     assert (inventory.packages, inventory.not_covered) == (("pkg:cargo/itoa@1.0.1", "pkg:gem/rack@2.0.1"), ())
+
+
+@pytest.mark.e2e
+def test_a_layer_needs_no_entries_for_its_directories(tmp_path: Path) -> None:
+    status = "Package: libssl3\nArchitecture: amd64\nVersion: 3.0.9-1\n"
+    base = layer(debian_system(12, {"bash": "5.2"}))
+    added = layer({"var/lib/dpkg/status.d/libssl3": status})
+    removed = layer({"var/lib/dpkg/.wh.status.d": ""})
+
+    bash = "pkg:deb/debian/bash@5.2?arch=amd64&distro=debian-12"
+    libssl = "pkg:deb/debian/libssl3@3.0.9-1?arch=amd64&distro=debian-12"
+    assert scan([base, added], tmp_path).packages == (bash, libssl)
+    assert scan([base, added, removed], tmp_path).packages == (bash,)

@@ -38,6 +38,16 @@ def layer(files: Mapping[str, bytes | str | tarfile.TarInfo], compression: str =
     return gzip.compress(buffer.getvalue(), mtime=0) if compression == "gzip" else buffer.getvalue()
 
 
+def without_directories(content: bytes) -> bytes:
+    """Return a layer as an uncompressed archive without the entries of its directories."""
+    buffer = io.BytesIO()
+    with tarfile.open(fileobj=io.BytesIO(content)) as original, tarfile.open(fileobj=buffer, mode="w") as archive:
+        for entry in original:
+            if not entry.isdir():
+                archive.addfile(entry, original.extractfile(entry) if entry.isfile() else None)
+    return buffer.getvalue()
+
+
 def jar(files: Mapping[str, bytes | str], compression: int = zipfile.ZIP_DEFLATED) -> bytes:
     """Return a zip archive that depends only on the arguments."""
     buffer = io.BytesIO()

@@ -8,6 +8,7 @@ import os
 import resource
 import signal
 import subprocess
+import tarfile
 import tempfile
 from contextlib import suppress
 from pathlib import Path
@@ -28,6 +29,8 @@ MAX_EXPANSION = 100
 # syft recognizes the compression of a layer by its content, as container runtimes do.
 _LAYER_TYPE = "application/vnd.oci.image.layer.v1.tar+gzip"
 _CONFIG_TYPE = "application/vnd.oci.image.config.v1+json"
+# A layer need not have entries for its directories, but syft lists the files of this one only if some layer has one.
+_LISTED_DIRECTORY = "var/lib/dpkg/status.d"
 
 # With a file of its own, syft does not search for a configuration. Most of the settings turn off work on single files.
 _CONFIGURATION = {
@@ -72,7 +75,12 @@ def _write_layout(layout: Path, request: ImageRequest, layers: IO[bytes]) -> Non
     blobs = layout / "blobs/sha256"
     blobs.mkdir(parents=True)
 
-    descriptors = []
+    def write_blob(media_type: str, content: bytes) -> dict[str, object]:
+        checksum = hashlib.sha256(content).hexdigest()
+        (blobs / checksum).write_bytes(content)
+        return {"mediaType": media_type, "digest": f"sha256:{checksum}", "size": len(content)}
+
+    descriptors = [write_blob(_LAYER_TYPE, _lowest_layer())]
     for layer in request.layers:
         name = layer.digest.partition(":")[2][:64]  # syft accepts only SHA-256, and does not verify it.
         with (blobs / name).open("wb") as file:
@@ -80,16 +88,20 @@ def _write_layout(layout: Path, request: ImageRequest, layers: IO[bytes]) -> Non
                 file.write(layers.read(min(CHUNK_BYTES, layer.size_bytes - offset)))
         descriptors.append({"mediaType": _LAYER_TYPE, "digest": f"sha256:{name}", "size": layer.size_bytes})
 
-    def write_document(media_type: str, document: object) -> dict[str, object]:
-        content = msgspec.json.encode(document)
-        checksum = hashlib.sha256(content).hexdigest()
-        (blobs / checksum).write_bytes(content)
-        return {"mediaType": media_type, "digest": f"sha256:{checksum}", "size": len(content)}
-
     layer_ids = [descriptor["digest"] for descriptor in descriptors]
-    config = write_document(_CONFIG_TYPE, {"rootfs": {"type": "layers", "diff_ids": layer_ids}})
-    manifest = write_document(OCI_MANIFEST, {"schemaVersion": 2, "config": config, "layers": descriptors})
+    config = write_blob(_CONFIG_TYPE, msgspec.json.encode({"rootfs": {"type": "layers", "diff_ids": layer_ids}}))
+    manifest = write_blob(
+        OCI_MANIFEST, msgspec.json.encode({"schemaVersion": 2, "config": config, "layers": descriptors})
+    )
     (layout / "index.json").write_bytes(msgspec.json.encode({"schemaVersion": 2, "manifests": [manifest]}))
+
+
+def _lowest_layer() -> bytes:
+    """Return a layer with only the entry of _LISTED_DIRECTORY. It lies below the image, so it hides nothing."""
+    entry = tarfile.TarInfo(_LISTED_DIRECTORY)
+    entry.type = tarfile.DIRTYPE
+    end_of_archive = bytes(2 * tarfile.BLOCKSIZE)
+    return entry.tobuf() + end_of_archive
 
 
 def _scan(directory: Path, request: ImageRequest) -> None:

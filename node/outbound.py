@@ -34,6 +34,7 @@ from node.config.addresses import is_loopback, parse_ip
 from node.config.loader import ConfigError
 from node.config.schema import Config
 from node.network import client_context as client_context  # noqa: PLC0414
+from node.partial_download import PartialDownload, conditions_for
 
 if TYPE_CHECKING:
     import aiohttp
@@ -52,7 +53,6 @@ LOOKUP_CACHE_SECONDS = 30.0
 MAX_CACHED_LOOKUPS = 1024
 SHARED_LOOKUP_THREADS = 16  # For the proxied requests of resources without a project.
 
-_CONDITIONS = {"If-None-Match": "ETag", "If-Modified-Since": "Last-Modified"}
 _NAT64 = IPv6Network("64:ff9b::/96")
 _GLOBAL_UNICAST = IPv6Network("2000::/3")
 _AZURE_PLATFORM = IPv4Address("168.63.129.16")  # A metadata service with a public address.
@@ -75,6 +75,14 @@ _is_proxied = ContextVar("is_proxied", default=False)  # The sockets of this tas
 
 class OutboundError(Exception):
     """A request was refused or has failed. The message contains nothing from the request or response but the host."""
+
+
+class UnexpectedStatus(OutboundError):
+    """The host has responded to a download with an error `status`."""
+
+    def __init__(self, status: int) -> None:
+        super().__init__(f"the host returned status {status}")
+        self.status = status
 
 
 class ProxyFailed(OutboundError):
@@ -167,6 +175,7 @@ class Outbound:
         """Download a file, following redirects, and raise OutboundError if that fails or exceeds a limit.
 
         Return the headers to pass as `conditions` next time, or None if the file has not changed since then.
+        A call continues where an interrupted one for the same path has ended, if the host supports that.
         """
 
         def open_client() -> aiohttp.ClientSession:
@@ -300,9 +309,11 @@ def socket_client(path: str) -> aiohttp.ClientSession:
     return _new_session(aiohttp.UnixConnector(path))
 
 
-async def download_unguarded(url: str, path: Path, seconds: float, max_bytes: int) -> None:
+async def download_unguarded(
+    url: str, path: Path, conditions: Mapping[str, str], seconds: float, max_bytes: int
+) -> dict[str, str] | None:
     """Download a file as `Outbound.download` does, from a host that the command line names."""
-    await _download(unguarded_client, url, path, {}, seconds=seconds, max_bytes=max_bytes)
+    return await _download(unguarded_client, url, path, conditions, seconds=seconds, max_bytes=max_bytes)
 
 
 async def _download(  # noqa: PLR0913
@@ -317,10 +328,11 @@ async def _download(  # noqa: PLR0913
     from aiohttp import ClientTimeout
 
     deadline = asyncio.get_running_loop().time() + seconds
-    headers = {"Accept-Encoding": "identity", **conditions}
+    target = PartialDownload(path)
     timeout = ClientTimeout(connect=MAX_SILENCE_SECONDS, sock_read=MAX_SILENCE_SECONDS)
-    with suppress(TimeoutError), translated_errors(), path.open("wb") as file:
+    with suppress(TimeoutError), translated_errors():
         for _ in range(MAX_REDIRECTS + 1):
+            headers = {"Accept-Encoding": "identity", **conditions, **target.range_headers()}
             async with (
                 open_client() as client,
                 asyncio.timeout_at(deadline),
@@ -333,16 +345,21 @@ async def _download(  # noqa: PLR0913
                     continue
                 if response.status == 304 and conditions:
                     return None
-                if response.status != 200:
-                    raise OutboundError(f"the host returned status {response.status}")
+                is_rest = response.status == 206 and target.is_continued_by(response.headers)
+                if response.status in (206, 416) and "Range" in headers and not is_rest:
+                    target.end()
+                    continue
+                if response.status != 200 and not is_rest:
+                    raise UnexpectedStatus(response.status)
 
-                async for chunk in response.content.iter_any():
-                    if file.tell() + len(chunk) > max_bytes:
-                        raise OutboundError(f"the response is larger than {max_bytes} bytes")
-                    await asyncio.to_thread(file.write, chunk)
-
-                values = {name: response.headers.get(source, "") for name, source in _CONDITIONS.items()}
-                return {name: value for name, value in values.items() if value and value.isascii()}
+                with target.open(response.status, response.headers) as file:
+                    async for chunk in response.content.iter_any():
+                        if file.tell() + len(chunk) > max_bytes:
+                            target.end()
+                            raise OutboundError(f"the response is larger than {max_bytes} bytes")
+                        await asyncio.to_thread(file.write, chunk)
+                target.end()
+                return conditions_for(response.headers)
         raise OutboundError(f"the host redirects more than {MAX_REDIRECTS} times")
     raise OutboundError(f"the download took longer than {seconds:g} s")
 

@@ -25,7 +25,7 @@ def download_file(url: str, path: Path) -> None:
     path.parent.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(prefix=".download-", dir=path.parent) as work:
         draft = Path(work, path.name)
-        asyncio.run(download_unguarded(url, draft, DOWNLOAD_SECONDS, MAX_DOWNLOAD_BYTES))
+        asyncio.run(download_unguarded(url, draft, {}, DOWNLOAD_SECONDS, MAX_DOWNLOAD_BYTES))
         _check_content(draft)
         draft.replace(path)
 

@@ -64,3 +64,12 @@ def convert_file(path: Path) -> tuple[FeedSummary, tuple[str, ...]]:
 def index_files(path: Path, *files: Path) -> list[str]:
     """Build an index with one feed per file, oldest first, and return the names of the superseded files."""
     return build_index(IndexRequest(str(path), {file.name: convert_file(file)[1] for file in files}))
+
+
+def secdb(release: str, repository: str = "community", **fixes: dict[str, list[str] | None]) -> dict[str, Any]:
+    """Return a file of https://secdb.alpinelinux.org with the ids that each version of each package fixes.
+
+    The fields are those that github.com/google/osv.dev reads in vulnfeeds/cmd/converters/alpine.
+    """
+    packages = [{"pkg": {"name": name, "secfixes": by_version}} for name, by_version in fixes.items()]
+    return {"archs": ["x86_64"], "reponame": repository, "distroversion": release, "packages": packages}

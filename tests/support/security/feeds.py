@@ -29,20 +29,20 @@ from tests.support.security.advisories import osv_zip
 from tests.support.waiting import until
 
 
-async def import_records(node: ManagedNode, *records: dict[str, Any]) -> str:
+async def import_records(node: ManagedNode, *records: dict[str, Any], origin: str = "all.zip") -> str:
     """Import OSV records as one feed, and return its name. This does not match any package."""
     from node.features.security.inspection.advisories.feed import convert_feed
 
     with tempfile.TemporaryDirectory() as work, tempfile.TemporaryDirectory() as directory:
         summary = convert_feed(ConvertRequest(str(osv_zip(Path(work, "all.zip"), *records)), directory), io.BytesIO())
         parts = [each.read_bytes() for each in feeds.part_files(directory)]
-    return await publish_parts(node, *parts, records=summary.records, newest_ms=summary.newest_ms)
+    return await publish_parts(node, *parts, origin=origin, records=summary.records, newest_ms=summary.newest_ms)
 
 
-async def publish_parts(node: ManagedNode, *parts: bytes, **summary: dict[str, int]) -> str:
+async def publish_parts(node: ManagedNode, *parts: bytes, origin: str = "all.zip", **summary: dict[str, int]) -> str:
     """Upload and publish the parts of one feed, and return its name."""
     stored = [await node.post("/advisories/parts", content=base64.b64encode(each).decode()) for each in parts]
-    feed = {"origin": "all.zip", "parts": [each["digest"] for each in stored], **summary}
+    feed = {"origin": origin, "parts": [each["digest"] for each in stored], **summary}
     return str((await node.post("/advisories/feeds", feeds=[feed]))["items"][0])
 
 

@@ -233,7 +233,7 @@ def _feed_status(txn: ReadTxn, name: str, feed: feeds.Feed | None) -> FeedStatus
         repair = "The next sync repairs it." if source else "Import the file again to repair it."
         problem = f"the tag {feeds.REPOSITORY}:{name} was moved or deleted, so the feed may be lost. {repair}"
     if feed and not problem and feed.is_outdated and not source:
-        problem = "an older release converted this feed, so its ratings may be wrong. Import the file again."
+        problem = "an older release converted this feed, so its findings may be wrong. Import the file again."
 
     content = feed.content if feed else FeedContent(origin="", parts=(), records={})
     return FeedStatus(

@@ -1,8 +1,10 @@
 """Feeds of advisories. A resource of FEED_KIND defines each one, and a tagged artifact keeps its parts as blobs."""
 
+import asyncio
 from collections.abc import Mapping
-from pathlib import Path
+from pathlib import Path, PurePosixPath
 from typing import Annotated
+from urllib.parse import unquote
 
 import msgspec
 from msgspec import Meta
@@ -17,14 +19,19 @@ from consensus.state.commands.scans import FEED_KIND
 from consensus.state.read.resources import get_resource, list_resources
 from consensus.state.read.view import ReadTxn
 from consensus.system import clock
-from node.errors import InvalidRequest
+from node.errors import BlobUnknown, InvalidRequest, RegionDenied
+from node.features.security.inspection.advisories.parts import ECOSYSTEMS
 from node.features.security.inspection.model import FEED_REVISION
+from node.features.security.inspection.sandbox import InspectionFailed
 from node.features.security.scanning import coverage
+from node.management.controllers import ControllerContext
 from node.metadata.background_reads import LocalReader
 from node.metadata.outcomes import propose_or_raise
 from node.registry.artifacts import ArtifactWriter, descriptor
+from node.registry.purposes import Purpose
 from node.schemas.api import ApiRequest
 from node.schemas.base import Schema
+from replication.stores import StoreError
 
 REPOSITORY = RepositoryName(ADVISORY_REPOSITORY)
 MEDIA_TYPE = "application/vnd.meridian.advisories.v1"
@@ -60,7 +67,10 @@ class Feed(Schema, frozen=True):
     @property
     def is_outdated(self) -> bool:
         """Whether it has OSV records that this release would convert differently."""
-        return self.revision < FEED_REVISION and bool(self.content.records.keys() - {"EPSS", "KEV", "withdrawn"})
+        ecosystems = self.content.records.keys() - {"EPSS", "KEV", "withdrawn"}
+        if self.revision == 1:  # Revision 2 added the architectures and upstream ids of these.
+            ecosystems &= {"Chainguard", "Wolfi"}
+        return self.revision < FEED_REVISION and bool(ecosystems)
 
 
 class AdvisoryTask(Schema, frozen=True):
@@ -85,6 +95,33 @@ def digest_of(stored: Mapping[str, Feed], cluster_version: int) -> str:
     return coverage.matching_digest([feed.manifest for feed in stored.values()], cluster_version)
 
 
+def successors(stored: Mapping[str, Feed]) -> dict[str, tuple[str, ...]]:
+    """Return, for each imported feed, the later feeds from a file of its name and ecosystem that is at least as new.
+
+    The oldest feed comes first in `stored`.
+    """
+    names = list(stored)
+    files = {name: _file_of(feed.content) for name, feed in stored.items()}
+    newest_ms = {name: max(feed.content.newest_ms.values(), default=0) for name, feed in stored.items()}
+
+    found = {}
+    for position, name in enumerate(names):
+        if not stored[name].is_synced:
+            same_file = [later for later in names[position + 1 :] if files[later] == files[name]]
+            found[name] = tuple(later for later in same_file if newest_ms[later] >= newest_ms[name])
+    return found
+
+
+def _file_of(content: FeedContent) -> tuple[str, str]:
+    """Return the ecosystem and the name of a file. The exports of Wolfi and Chainguard differ only in their paths."""
+    path = PurePosixPath(unquote(content.origin))
+    if path.parent.name in ECOSYSTEMS:
+        return path.parent.name, path.name
+    labels = sorted(content.records.keys() - {"withdrawn"})
+    most_common = max(labels, key=content.records.__getitem__, default="")
+    return most_common.partition(":")[0], path.name
+
+
 def is_intact(name: str, feed: Feed, txn: ReadTxn) -> bool:
     """Return whether the feed's tag still points to its manifest."""
     tagged = txn.resolve(REPOSITORY, Tag(name))
@@ -106,6 +143,18 @@ def write_task(name: str, task: AdvisoryTask | None) -> WriteResources:
 def part_files(directory: str) -> list[Path]:
     """Return the parts that CONVERT_FEED has written, in order."""
     return sorted(Path(directory).iterdir(), key=lambda file: int(file.name))
+
+
+async def copy_parts(context: ControllerContext, name: str, feed: Feed, directory: str) -> tuple[str, ...]:
+    """Write the parts of a feed into a directory, and return their paths. Raise InspectionFailed if one is lost."""
+    digests = [Digest.parse(part) for part in feed.content.parts]
+    try:
+        for grant in await context.fetch_blobs(Purpose.SCAN, REPOSITORY, digests):
+            chunks = [chunk async for chunk in context.cluster.this_member.stream_blob(grant)]
+            await asyncio.to_thread(Path(directory, str(grant.digest)).write_bytes, b"".join(chunks))
+    except (StoreError, BlobUnknown, RegionDenied) as error:
+        raise InspectionFailed(f"cannot read the feed {name}: {error}") from error
+    return tuple(f"{directory}/{digest}" for digest in digests)
 
 
 async def put_feed(read_local: LocalReader, writer: ArtifactWriter, name: str, content: FeedContent) -> Feed:

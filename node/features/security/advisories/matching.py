@@ -10,7 +10,6 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
-from consensus.model.names import Digest
 from consensus.state.commands.base import ResultStatus
 from consensus.state.commands.scans import FEED_KIND, MAX_BODY_BYTES, Notice, RecordMatches, RecordNotices
 from consensus.state.read.scans import MatchedFeeds, has_unmatched_packages, matched_feeds
@@ -19,7 +18,6 @@ from consensus.system import clock
 from consensus.system.backoff import backoff_seconds
 from consensus.system.tasks import task_group
 from consensus.version import RELEASE
-from node.errors import BlobUnknown, RegionDenied
 from node.features.security.advisories import feeds, notices, queries
 from node.features.security.advisories.queries import StoredPackage
 from node.features.security.inspection import model
@@ -28,7 +26,6 @@ from node.features.security.inspection.sandbox import InspectionFailed, ProcessL
 from node.features.security.scanning.report import MAX_NAMED_ADVISORIES, worst_first
 from node.management.controllers import Controller, ControllerContext
 from node.metadata.watch import Subscription, writes_while
-from node.registry.purposes import Purpose
 from node.runtime.disk_space import while_space_lasts
 from node.runtime.launch import SCRATCH_DIRECTORY
 from replication.stores import StoreError
@@ -39,6 +36,7 @@ MAX_RETRY_SECONDS = 600.0
 PAGE_SIZE = 2000
 NOTICES_PER_COMMAND = 150
 LIMITS = ProcessLimits(seconds=1800)
+INDEX_LIMITS = ProcessLimits(seconds=2 * 3600, file_bytes=32 * 1024**3)
 
 
 class _FeedsChanged(Exception):
@@ -142,23 +140,15 @@ class _Matcher:
         with tempfile.TemporaryDirectory(dir=self._scratch) as work:
             draft = Path(work, "index")
             async with while_space_lasts(self._context.config):
-                paths = {name: await self._copy_parts(name, work) for name in self._feeds}
-                superseded = await model.BUILD_INDEX.run(model.IndexRequest(str(draft), paths), self._scratch, LIMITS)
+                paths = {
+                    name: await feeds.copy_parts(self._context, name, feed, work) for name, feed in self._feeds.items()
+                }
+                request = model.IndexRequest(str(draft), paths, feeds.successors(self._feeds))
+                superseded = await model.BUILD_INDEX.run(request, self._scratch, INDEX_LIMITS)
 
             kept = {name: feed for name, feed in self._feeds.items() if feed.is_synced or name not in superseded}
             await asyncio.to_thread(draft.rename, self._index(feeds.digest_of(kept, self._cluster_version)))
         return self._feeds.keys() - kept.keys()
-
-    async def _copy_parts(self, name: str, directory: str) -> tuple[str, ...]:
-        """Write the parts of a feed into a directory, and return their paths."""
-        digests = [Digest.parse(part) for part in self._feeds[name].content.parts]
-        try:
-            for grant in await self._context.fetch_blobs(Purpose.SCAN, feeds.REPOSITORY, digests):
-                chunks = [chunk async for chunk in self._context.cluster.this_member.stream_blob(grant)]
-                await asyncio.to_thread(Path(directory, str(grant.digest)).write_bytes, b"".join(chunks))
-        except (StoreError, BlobUnknown, RegionDenied) as error:
-            raise InspectionFailed(f"cannot read the feed {name}: {error}") from error
-        return tuple(f"{directory}/{digest}" for digest in digests)
 
     async def _match_all(self) -> None:
         """Match all packages. New findings are found by their time, so those of an interrupted pass are included."""

@@ -18,8 +18,8 @@ Severity = Literal["unknown", "low", "medium", "high", "critical"]
 SEVERITIES: tuple[Severity, ...] = ("unknown", "low", "medium", "high", "critical")
 MAX_PART_BYTES = 1_000_000  # Of a feed. One part fits in a request of the management API.
 # Raise these when the same input gives another result. Files are then converted again, or packages matched again.
-FEED_REVISION = 1
-MATCH_REVISION = 1
+FEED_REVISION = 2
+MATCH_REVISION = 2
 NO_PACKAGES = "No packages were found in the image."  # A sentence of `not_covered`, which stored scans contain.
 
 Pem = Annotated[str, Meta(min_length=1, max_length=32_768)]
@@ -139,11 +139,38 @@ class ConvertRequest(_Value, frozen=True):
     directory: str
 
 
+class ChangesRequest(_Value, frozen=True):
+    """The path of an OSV export's modified_id.csv, and those of the parts of its feed."""
+
+    path: str
+    parts: tuple[str, ...]
+
+
+class FeedChanges(_Value, frozen=True):
+    """The ids of the records that are new or have changed, and of those that the export no longer has."""
+
+    changed: tuple[str, ...]
+    removed: tuple[str, ...]
+
+
+class UpdateRequest(_Value, frozen=True):
+    """The paths of a feed's parts and of the changed records. `directory` is as in `ConvertRequest`."""
+
+    parts: tuple[str, ...]
+    changes: FeedChanges
+    records: tuple[str, ...]
+    directory: str
+
+
 class IndexRequest(_Value, frozen=True):
-    """The SQLite file to create, and the paths of each feed's parts, by feed name. The oldest feed comes first."""
+    """The SQLite file to create, and the paths of each feed's parts, by feed name. The oldest feed comes first.
+
+    `successors` has, for an imported feed, the feeds that may be later versions of the same file.
+    """
 
     path: str
     feeds: dict[str, tuple[str, ...]]
+    successors: dict[str, tuple[str, ...]] = {}
 
 
 class MatchRequest(_Value, frozen=True):
@@ -154,7 +181,9 @@ class MatchRequest(_Value, frozen=True):
 
 
 CONVERT_FEED = IsolatedCall("advisories.feed:convert_feed", ConvertRequest, FeedSummary, is_confined=False)
-# The result names the feeds whose records have all been superseded by those of other feeds.
+LIST_CHANGES = IsolatedCall("advisories.changes:list_changes", ChangesRequest, FeedChanges, is_confined=False)
+UPDATE_FEED = IsolatedCall("advisories.feed:update_feed", UpdateRequest, FeedSummary, is_confined=False)
+# The result names the feeds that a successor replaces, or whose records have all been superseded by other feeds.
 BUILD_INDEX = IsolatedCall("advisories.index:build_index", IndexRequest, list[str], is_confined=False)
 MATCH_PACKAGES = IsolatedCall("advisories.match:match_packages", MatchRequest, list[PackageMatches], is_confined=False)
 
@@ -312,6 +341,8 @@ _ALL: tuple[IsolatedCall[Any, Any], ...] = (
     CATALOG_IMAGE,
     READ_SBOM,
     CONVERT_FEED,
+    LIST_CHANGES,
+    UPDATE_FEED,
     BUILD_INDEX,
     MATCH_PACKAGES,
     CHECK_DOCUMENTS,

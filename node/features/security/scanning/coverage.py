@@ -20,7 +20,7 @@ from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from consensus.version import MAX_CLUSTER_VERSION
 from node.cluster.settings import current_settings
-from node.features.security.inspection.advisories.lookup import THIRD_PARTY, ecosystem_of
+from node.features.security.inspection.advisories.lookup import THIRD_PARTY, ecosystem_of, needed_feeds
 from node.features.security.inspection.model import MATCH_REVISION
 from node.schemas.base import Schema
 from node.units import format_duration
@@ -40,7 +40,7 @@ class CoverageGap(Schema, frozen=True):
     Attributes:
         reason: "no_feed" or "stale_feed" if advisories are missing or too old. "not_scanned", "scan_failed" or
             "not_matched" if work is incomplete. "unknown_content" for files, packages and versions that cannot be
-            judged. "third_party" for programs without a package manager and RPM packages of other vendors, which no
+            judged. "third_party" for programs without a package manager and packages of other vendors, which no
             feed describes. "unknown_id" if the feeds do not have the id that a search asks for.
         detail: A sentence for people.
         ecosystem: The ecosystem whose advisories are missing or too old, such as PyPI or Debian:12, or "".
@@ -152,7 +152,7 @@ def _describe_age(age_seconds: float, max_age_seconds: int) -> str:
 
 def feed_gaps(txn: ReadTxn, package_urls: Iterable[str]) -> Iterator[CoverageGap]:
     """Yield the reasons why the matches of these packages may be out of date."""
-    ecosystems = set(map(ecosystem_of, package_urls))
+    ecosystems = {label for ecosystem in set(map(ecosystem_of, package_urls)) for label in needed_feeds(ecosystem)}
     for ecosystem, gap in stale_feeds(txn).items():
         if ecosystem in ecosystems:
             yield gap
@@ -169,7 +169,8 @@ def unlisted_packages_gap(scanner: str) -> CoverageGap:
 def package_gap(package_url: str, not_covered: str) -> CoverageGap:
     """Return the gap for a package whose `PackageMatches` have this `not_covered`."""
     if not_covered.startswith(("no advisories ", "the feeds have only old advisories ")):
-        return CoverageGap("no_feed", not_covered, ecosystem_of(package_url))
+        named = [label for label in needed_feeds(ecosystem_of(package_url)) if label in not_covered]
+        return CoverageGap("no_feed", not_covered, named[-1] if named else ecosystem_of(package_url))
     if not_covered.startswith(THIRD_PARTY):
         return CoverageGap("third_party", not_covered)
     return CoverageGap("unknown_content", not_covered)

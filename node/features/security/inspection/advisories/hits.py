@@ -1,7 +1,7 @@
 """The selection of the records that affect a package. docs/reference/scanner-coverage.md has the main rules."""
 
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from functools import cached_property
 from typing import NamedTuple
@@ -49,11 +49,11 @@ class _Comparison:
 
 def find_hits(db: Connection, lookup: Lookup) -> tuple[list[Hit], list[str]]:
     """Return the vulnerabilities of a package, and the reasons for which there may be others."""
-    comparisons = _compare_all(db, lookup, lookup.label)
+    comparisons = _compare_all(db, lookup, lookup.labels)
     if all(comparison.match.is_affected is False for comparison in comparisons) and not _minor_release(lookup):
         return [], []
 
-    hits = [hit for hit in _hits(comparisons) if hit.ids.isdisjoint(lookup.absent_cves)]
+    hits = [hit for hit in _hits(comparisons, lookup) if hit.ids.isdisjoint(lookup.absent_cves)]
     if lookup.ecosystem.lists_unfixed:
         hits = _without_overruled(hits, comparisons)
     if minor := _minor_release(lookup):
@@ -72,7 +72,7 @@ def cves_fixed_in(db: Connection, owner: Lookup) -> set[str]:
     installed = streams.parse_build("", owner.module)
     cves: set[str] = set()
     for name in {installed_name.name for installed_name in owner.names}:
-        for entry in queries.entries(db, owner.label, name):
+        for entry in _entries(db, owner, owner.labels, name):
             record = entry.record()
             fix = streams.parse_fix(entry.package.last_fix, record.summary)
             if fix.version and streams.is_same_stream(installed, fix, ()):
@@ -80,16 +80,25 @@ def cves_fixed_in(db: Connection, owner: Lookup) -> set[str]:
     return cves
 
 
-def _compare_all(db: Connection, lookup: Lookup, label: str) -> list[_Comparison]:
+def _entries(db: Connection, lookup: Lookup, labels: list[str], name: str) -> Iterator[queries.IndexEntry]:
+    """Yield the entries for a name, without those of other architectures."""
+    for label in labels:
+        for entry in queries.entries(db, label, name):
+            if not lookup.architecture or entry.package.architecture in ("", lookup.architecture):
+                yield entry
+
+
+def _compare_all(db: Connection, lookup: Lookup, labels: list[str]) -> list[_Comparison]:
     comparisons: list[_Comparison] = []
     for installed in lookup.names:
-        found = [_compare(entry, installed, lookup) for entry in queries.entries(db, label, installed.name)]
+        found = [_compare(entry, installed, lookup) for entry in _entries(db, lookup, labels, installed.name)]
         if lookup.ecosystem.purl_type == "rpm":
             named = {comparison.record.id for comparison in comparisons}  # The binary package's entry is more exact.
             found = [comparison for comparison in _in_stream(found, lookup) if comparison.record.id not in named]
         comparisons += found
 
-    if lookup.ecosystem.distro and any(comparison.match.is_affected for comparison in comparisons):
+    lists_several_builds = lookup.ecosystem.distro and not lookup.ecosystem.is_per_component
+    if lists_several_builds and any(comparison.match.is_affected for comparison in comparisons):
         return _without_other_builds(comparisons, lookup)
     return comparisons
 
@@ -155,13 +164,15 @@ def _without_other_builds(comparisons: list[_Comparison], lookup: Lookup) -> lis
     return kept
 
 
-def _hits(comparisons: Iterable[_Comparison]) -> list[Hit]:
+def _hits(comparisons: Iterable[_Comparison], lookup: Lookup) -> list[Hit]:
     """Return a hit for each vulnerability. Only a distribution's advisory can have several."""
     hits = []
     for comparison in comparisons:
         if comparison.match.is_affected:
             record = comparison.record
             vulnerabilities = [{cve} for cve in comparison.cves] or [{record.id, *record.aliases}]
+            if lookup.ecosystem.is_per_component and len(vulnerabilities) == 1:
+                vulnerabilities[0].update(record.aliases)  # The record of another component may lack the CVE.
             fixed_in = comparison.match.fixed_in
             hits += [Hit(frozenset(ids), record, comparison.entry.package, fixed_in) for ids in vulnerabilities]
     return hits
@@ -194,9 +205,9 @@ def _with_extended_support(
     db: Connection, lookup: Lookup, minor: str, hits: list[Hit], main_stream: list[_Comparison]
 ) -> list[Hit]:
     """Apply Red Hat's fixes for one minor release (EUS, AUS and so on), whose versions are below the main ones."""
-    extended = _compare_all(db, lookup, f"Red Hat:{minor}")
+    extended = _compare_all(db, lookup, [f"Red Hat:{minor}"])
     fixed = {cve for comparison in extended if comparison.is_fixed for cve in comparison.cves}
     if lookup.release == minor:
         in_main_stream = {cve for comparison in main_stream for cve in comparison.cves}
-        hits = hits + [hit for hit in _hits(extended) if not hit.ids & in_main_stream]
+        hits = hits + [hit for hit in _hits(extended, lookup) if not hit.ids & in_main_stream]
     return [hit for hit in hits if not hit.ids & fixed]

@@ -9,7 +9,14 @@ from pathlib import Path
 
 from consensus.system import sqlite
 from node.features.security.inspection.advisories import queries, ratings
-from node.features.security.inspection.advisories.parts import CVE, ECOSYSTEMS, FeedRecord, read_part
+from node.features.security.inspection.advisories.parts import (
+    COMMUNITY,
+    CVE,
+    ECOSYSTEMS,
+    FeedRecord,
+    index_key,
+    read_parts,
+)
 from node.features.security.inspection.model import IndexRequest
 
 MIN_RECORDS_FOR_TREND = 100
@@ -52,7 +59,8 @@ def build_index(request: IndexRequest, stream: object = None) -> list[str]:
             queries.create_tables(db)
             db.execute("BEGIN")
             for feed, paths in request.feeds.items():
-                _load_feed(db, feed, paths)
+                if not _is_replaced(feed, request):
+                    _load_feed(db, feed, paths)
 
             coverage: dict[str, _Coverage] = defaultdict(_Coverage)
             for record in queries.staged_records(db):
@@ -68,13 +76,29 @@ def build_index(request: IndexRequest, stream: object = None) -> list[str]:
     return [feed for feed in request.feeds if feed not in used]
 
 
+def _is_replaced(feed: str, request: IndexRequest) -> bool:
+    """Return whether a successor has at least half of a feed's records. An unrelated file of the same name has not.
+
+    The other records must go too, because OSV moves a withdrawn record out of its ecosystem's export.
+    """
+    successors = request.successors.get(feed)
+    if not successors:
+        return False
+
+    ids = {record.id for record in read_parts(request.feeds[feed], feed)}
+    for successor in successors:
+        shared = sum(record.id in ids for record in read_parts(request.feeds[successor], successor))
+        if 2 * shared >= len(ids):
+            return True
+    return False
+
+
 def _load_feed(db: sqlite.Connection, feed: str, paths: tuple[str, ...]) -> None:
-    for path in paths:
-        for record in read_part(path, feed):
-            if isinstance(record, FeedRecord):
-                queries.stage_record(db, record, feed)
-            else:
-                queries.add_exploit(db, record, feed)
+    for record in read_parts(paths, feed):
+        if isinstance(record, FeedRecord):
+            queries.stage_record(db, record, feed)
+        else:
+            queries.add_exploit(db, record, feed)
 
 
 def _add_record(db: sqlite.Connection, record: FeedRecord) -> None:
@@ -89,7 +113,7 @@ def _add_record(db: sqlite.Connection, record: FeedRecord) -> None:
 
 def _covered_by(record: FeedRecord) -> set[str]:
     """The export of one ecosystem has a few records that also affect others, which does not make those covered."""
-    ecosystems = {package.ecosystem for package in record.affected}
+    ecosystems = {index_key(name, "")[0] for name in {package.ecosystem for package in record.affected}}
     without_releases = {ecosystem.partition(":")[0] for ecosystem in ecosystems}
     purl_types = {ECOSYSTEMS[name].purl_type for name in without_releases if name in ECOSYSTEMS}
     return ecosystems if len(purl_types) == 1 else set()
@@ -98,8 +122,10 @@ def _covered_by(record: FeedRecord) -> set[str]:
 def _has_ended(ecosystem: str, coverage: dict[str, _Coverage]) -> bool:
     distribution = ecosystem.partition(":")[0]
     releases = [name for name in coverage if name.startswith(f"{distribution}:")]
-    later = [coverage[name] for name in releases if _release_number(name) > _release_number(ecosystem)]
-    return any(map(coverage[ecosystem].has_ended_before, later))
+    later = [name for name in releases if _release_number(name) > _release_number(ecosystem)]
+    if ecosystem.endswith(COMMUNITY):  # Alpine maintains this repository only until its next release.
+        return any(name.endswith(COMMUNITY) and coverage[name].records >= MIN_RECORDS_FOR_TREND for name in later)
+    return any(coverage[ecosystem].has_ended_before(coverage[name]) for name in later)
 
 
 def _release_number(ecosystem: str) -> list[int]:

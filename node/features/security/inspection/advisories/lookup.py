@@ -6,16 +6,29 @@ from typing import Any, NamedTuple
 
 from packageurl import PackageURL
 
-from node.features.security.inspection.advisories.parts import ECOSYSTEMS, OsvEcosystem
+from node.features.security.inspection.advisories.parts import COMMUNITY, ECOSYSTEMS, OsvEcosystem, apk_architecture
 
 THIRD_PARTY = "no feed describes third-party software"  # The start of the reasons that no feed could remove.
+_OTHER_VENDORS = f"{THIRD_PARTY} that other vendors have packaged for"
 
 # A container runs on the kernel of its host, so the kernel's flaws are not in these. gpg-pubkey is a key, not software.
+# An apk package whose name starts with a dot, such as .python-rundeps, only lists dependencies.
 _WITHOUT_CODE = {
     "deb": re.compile(r"linux-libc-dev(-.+-cross)?|linux(-.+)?-headers(-.+)?|linux-(kbuild|compiler-gcc)-.+"),
     "rpm": re.compile(r"kernel(-.+)?-(headers|devel|devel-matched)|gpg-pubkey"),
-    "apk": re.compile(r"linux-headers|linux-(lts|virt)-dev"),
+    "apk": re.compile(r"linux-headers|linux-(lts|virt)-dev|\..+"),
 }
+# The versions of builds that a distribution publishes outside the repositories that its advisories describe.
+_OTHER_REPOSITORIES = {
+    "debian": (re.compile(r"~bpo\d"), "its backports"),
+    "ubuntu": (re.compile(r"~bpo\d|(?i:[.+]fips)"), "its backports and FIPS builds"),
+    "rhel": (re.compile(r"\.el\d+(_\d+)?[a-z]{2}|\.rhaos\d|\.jbcs\."), "products such as OpenShift"),
+}
+# How other vendors mark their Debian packages: 16.4-1.pgdg120+1, 1.27.2-1~bookworm, 27.3.1-1~ubuntu.24.04~noble.
+_VENDOR_DEB_VERSION = re.compile(
+    r"pgdg|nodesource|[~+]ppa|\+maria~|sury\.org|\+0~\d{8}\.\d+\+debian|~(debian|ubuntu)\.\d|-\d+debian\d+$"
+    r"|~(buster|bullseye|bookworm|trixie|forky|bionic|focal|jammy|noble|resolute)$"
+)
 # The flaw is in MiniZip, which is part of zlib's source but not of these (https://github.com/anchore/grype/issues/2412).
 _ZLIB_LIBRARIES = ("zlib1g", "lib32z1", "lib64z1", "libn32z1", "libx32z1")
 _ABSENT_CVES = {("deb", name + suffix): ("CVE-2023-45853",) for name in _ZLIB_LIBRARIES for suffix in ("", "-dev")}
@@ -41,6 +54,8 @@ class Lookup(NamedTuple):
         module: The module and stream of an RPM package, if they are known.
         has_placeholder_version: Whether the version names no release.
         absent_cves: The CVEs of the source package whose code is not in this package.
+        architecture: The architecture of an apk package, or "" if the records of all architectures apply.
+        foreign_origin: The reason why the advisories of the release may miss vulnerabilities of this build, or "".
     """
 
     label: str
@@ -50,6 +65,18 @@ class Lookup(NamedTuple):
     module: str = ""
     has_placeholder_version: bool = False
     absent_cves: tuple[str, ...] = ()
+    architecture: str = ""
+    foreign_origin: str = ""
+
+    @property
+    def labels(self) -> list[str]:
+        """The labels of all records that apply. A record that names no release applies to each."""
+        return list(dict.fromkeys([*needed_feeds(self.label), self.label.partition(":")[0]]))
+
+
+def needed_feeds(label: str) -> list[str]:
+    """Return the labels that the feeds must have to cover all packages of an ecosystem, such as Alpine:3.20."""
+    return [label, label + COMMUNITY] if label.startswith("Alpine:") else [label]
 
 
 def identify(purl: Any) -> Lookup:
@@ -71,11 +98,28 @@ def identify(purl: Any) -> Lookup:
     distribution = _distribution(purl.type, purl.qualifiers.get("distro", ""))
     if _WITHOUT_CODE[purl.type].fullmatch(purl.name):
         return distribution
+
     if purl.qualifiers.get("vendor") == "other":
-        raise LookupError(f"{THIRD_PARTY} that other vendors have packaged for {distribution.label}")
-    names = _os_package_names(purl, distribution.ecosystem)
-    absent_cves = _ABSENT_CVES.get((purl.type, purl.name), ())
-    return distribution._replace(names=names, module=purl.qualifiers.get("rpmmod", ""), absent_cves=absent_cves)
+        raise LookupError(f"{_OTHER_VENDORS} {distribution.label}")
+    return distribution._replace(
+        names=_os_package_names(purl, distribution.ecosystem),
+        module=purl.qualifiers.get("rpmmod", ""),
+        absent_cves=_ABSENT_CVES.get((purl.type, purl.name), ()),
+        architecture=apk_architecture(purl.qualifiers.get("arch", "")),
+        foreign_origin=_foreign_origin(purl, distribution),
+    )
+
+
+def _foreign_origin(purl: Any, distribution: Lookup) -> str:
+    version = purl.version or ""
+    has_version_of_vendor = purl.type == "deb" and _VENDOR_DEB_VERSION.search(version)
+    if has_version_of_vendor or purl.qualifiers.get("maintainer") == "other":
+        return f"{_OTHER_VENDORS} {distribution.label}"
+
+    pattern, repositories = _OTHER_REPOSITORIES.get(distribution.ecosystem.distro, (None, ""))
+    if pattern and pattern.search(version):
+        return f"the advisories for {distribution.label} do not describe {repositories}"
+    return ""
 
 
 def identify_owner(purl: Any) -> Lookup | None:

@@ -9,10 +9,10 @@ from msgspec.structs import replace
 from packageurl import PackageURL
 
 from consensus.system import clock, sqlite
-from node.features.security.inspection.advisories import queries, ratings
+from node.features.security.inspection.advisories import alpine, queries, ratings
 from node.features.security.inspection.advisories.hits import Hit, cves_fixed_in, find_hits
 from node.features.security.inspection.advisories.lookup import Lookup, identify, identify_owner
-from node.features.security.inspection.advisories.parts import CVE, FeedRecord, Rating
+from node.features.security.inspection.advisories.parts import COMMUNITY, CVE, FeedRecord, OsvEcosystem, Rating
 from node.features.security.inspection.advisories.ranges import parse_version
 from node.features.security.inspection.model import SEVERITIES, Advisory, MatchRequest, PackageMatches
 
@@ -68,7 +68,7 @@ def _match(db: sqlite.Connection, lookup: Lookup, owner: Lookup | None) -> Packa
     # Go's main modules, parts of npm packages and jars often have no version. It matters only if advisories name them.
     needs_version = lookup.label not in {"Go", "npm", "Maven"} or bool(hits or doubts)
 
-    reasons = [_gap_in_feeds(db, lookup.label)]
+    reasons = [_gap_in_feeds(db, lookup.label), _gap_in_community(db, lookup)]
     for _, version, _ in lookup.names:
         if parse_version(scheme, version) is None and (version or needs_version):
             reasons.append(f"the version {version} cannot be parsed" if version else "the package has no version")
@@ -78,9 +78,9 @@ def _match(db: sqlite.Connection, lookup: Lookup, owner: Lookup | None) -> Packa
         left_to_owner = cves_fixed_in(db, owner)
         groups = [group for group in groups if not _has_only_cves_of(group, left_to_owner)]
 
-    advisories = [_merge(db, group, scheme) for group in groups]
+    advisories = [_merge(db, group, lookup.ecosystem) for group in groups]
     advisories.sort(key=lambda advisory: advisory.id)
-    reason = next(filter(None, [*reasons, *doubts]), "")
+    reason = next(filter(None, [*reasons, *doubts, lookup.foreign_origin]), "")
     return PackageMatches(tuple(advisories), not_covered=reason[:200])
 
 
@@ -96,6 +96,21 @@ def _gap_in_feeds(db: sqlite.Connection, ecosystem: str) -> str:
     if queries.has_ended(db, ecosystem):
         return f"the feeds have only old advisories for {ecosystem}, which seems to be past its end of life"
     return ""
+
+
+def _gap_in_community(db: sqlite.Connection, lookup: Lookup) -> str:
+    """An installed Alpine package does not name its repository, so this infers it from the advisories."""
+    if lookup.ecosystem.distro != "alpine" or not lookup.names:
+        return ""
+
+    source = lookup.names[0].name
+    community = lookup.label + COMMUNITY
+    if queries.is_covered(db, community):
+        return _gap_in_feeds(db, community) if queries.has_entries(db, community, source) else ""
+
+    if source in alpine.COMMON_MAIN_PACKAGES or queries.has_entries(db, lookup.label, source):
+        return ""
+    return _gap_in_feeds(db, community)
 
 
 def _has_only_cves_of(group: _Group, cves: set[str]) -> bool:
@@ -116,26 +131,33 @@ def _group(hits: list[Hit]) -> list[_Group]:
     return list(dict.fromkeys(group_by_id.values()))
 
 
-def _merge(db: sqlite.Connection, group: _Group, scheme: str) -> Advisory:
-    """Merge the records of one vulnerability. The fix is the lowest version that satisfies all of them."""
+def _merge(db: sqlite.Connection, group: _Group, ecosystem: OsvEcosystem) -> Advisory:
+    """Merge the records of one vulnerability."""
     records = [hit.record for hit in group.hits]
     records.sort(key=lambda record: (len(record.covers) > 1, record.id))  # Records about several CVEs come last.
     cves = sorted(filter(CVE.match, group.ids))
-    primary, *aliases = dict.fromkeys(cves + _ids_other_than_cves(records))
+    primary, *aliases = dict.fromkeys(cves + _ids_other_than_cves(records, ecosystem))
 
     rank, score = _rate(db, group.hits, cves)
-    fixes = sorted(hit.fixed_in for hit in group.hits if parse_version(scheme, hit.fixed_in) is not None)
     exploits = list(queries.exploits(db, cves))
     return Advisory(
         id=primary,
         aliases=tuple(aliases[:MAX_ALIASES]),
         severity=SEVERITIES[rank],
         score=score if score >= 0 else None,
-        fixed_in=max(fixes, key=lambda fix: parse_version(scheme, fix), default=""),
+        fixed_in=_fix(group.hits, ecosystem),
         summary=next((record.summary for record in records if record.summary), ""),
         epss=max((exploit.epss for exploit in exploits if exploit.epss is not None), default=None),
         known_exploited=any(exploit.epss is None for exploit in exploits),
     )
+
+
+def _fix(hits: list[Hit], ecosystem: OsvEcosystem) -> str:
+    """Return the lowest version that has the fixes of all records. A package is fixed once all its components are."""
+    fixes = sorted(hit.fixed_in for hit in hits if parse_version(ecosystem.scheme, hit.fixed_in) is not None)
+    if ecosystem.is_per_component and len(fixes) < len(hits):
+        return ""
+    return max(fixes, key=lambda fix: parse_version(ecosystem.scheme, fix), default="")
 
 
 def _rate(db: sqlite.Connection, hits: list[Hit], cves: list[str]) -> Rating:
@@ -154,10 +176,12 @@ def _rate(db: sqlite.Connection, hits: list[Hit], cves: list[str]) -> Rating:
     return rating
 
 
-def _ids_other_than_cves(records: list[FeedRecord]) -> list[str]:
+def _ids_other_than_cves(records: list[FeedRecord], ecosystem: OsvEcosystem) -> list[str]:
+    """The id of an apk package's record names one build or release, so an alias, such as a GHSA id, comes first."""
     own_ids = [record.id for record in records]
     aliases = sorted(alias for record in records for alias in record.aliases)
-    return [name for name in own_ids + aliases if not CVE.match(name)]
+    ids = aliases + own_ids if ecosystem.purl_type == "apk" else own_ids + aliases
+    return [name for name in ids if not CVE.match(name)]
 
 
 def _fit(result: PackageMatches) -> PackageMatches:

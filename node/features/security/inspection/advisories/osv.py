@@ -16,6 +16,7 @@ from node.features.security.inspection.advisories.parts import (
     AffectedPackage,
     FeedRecord,
     RangeEvents,
+    apk_architecture,
     index_key,
 )
 from node.features.security.inspection.model import SEVERITIES
@@ -23,6 +24,7 @@ from node.features.security.inspection.model import SEVERITIES
 MAX_SUMMARY_CHARACTERS = 160
 
 _REJECTED = ("** REJECT **", "Rejected reason:")  # How the description of a rejected CVE starts.
+_ARCHITECTURE = re.compile(r"[?&]arch=([^&#]*)")  # In a package URL.
 
 
 def parse_record(record: dict[str, Any]) -> FeedRecord:
@@ -31,8 +33,7 @@ def parse_record(record: dict[str, Any]) -> FeedRecord:
     Raises:
         AttributeError, LookupError, TypeError, ValueError: the record is malformed.
     """
-    time = datetime.fromisoformat(record["modified"])
-    modified = time.replace(tzinfo=time.tzinfo or UTC).timestamp()
+    modified = parse_time(record["modified"])
     if is_withdrawn(record):
         return FeedRecord(record["id"], modified)
 
@@ -47,8 +48,16 @@ def parse_record(record: dict[str, Any]) -> FeedRecord:
     covers: tuple[str, ...] = ()
     if any(ECOSYSTEMS[_ecosystem_of(entry)].distro for entry in entries):
         covers = _matching(CVE, (record["id"], *aliases, *upstream)) or _matching(CVE, related)
+    if any(ECOSYSTEMS[_ecosystem_of(entry)].is_per_component for entry in entries):
+        aliases = _matching(ID, (*aliases, *upstream))
 
     return FeedRecord(record["id"], modified, aliases, covers, _summary_of(record), affected)
+
+
+def parse_time(text: str) -> float:
+    """Return the Unix time in seconds of a timestamp, which is in UTC unless it names a zone."""
+    time = datetime.fromisoformat(text)
+    return time.replace(tzinfo=time.tzinfo or UTC).timestamp()
 
 
 def is_withdrawn(record: dict[str, Any]) -> bool:
@@ -107,6 +116,9 @@ def _parse_entry(entry: dict[str, Any], record: dict[str, Any], linked_rank: int
         rank = named_rank
 
     package = AffectedPackage(ecosystem, name, (rank, score), ranges, tuple(versions), is_rated_by_distro)
+    architecture = _ARCHITECTURE.search(entry["package"].get("purl") or "")
+    if architecture and ECOSYSTEMS[_ecosystem_of(entry)].is_per_component:
+        package = replace(package, architecture=apk_architecture(architecture[1]))
     return _split_by_priority(package, entry) or [package]
 
 

@@ -6,7 +6,7 @@ A part is a gzip file with one JSON array per line. Parts are stored, so fields 
 import gzip
 import re
 import zlib
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Annotated, Literal, NamedTuple
 
@@ -33,6 +33,7 @@ class OsvEcosystem(NamedTuple):
         release_parts: The number of components of the distribution's version that identify a release.
         names: Whether a distribution's advisories name binary packages, source packages or both.
         lists_unfixed: Whether a distribution's records also list the vulnerabilities that have no fix.
+        is_per_component: Whether a record is about one vulnerability in one component of one architecture's build.
     """
 
     purl_type: str
@@ -41,6 +42,7 @@ class OsvEcosystem(NamedTuple):
     release_parts: int = 0
     names: tuple[str, ...] = ("source",)
     lists_unfixed: bool = False
+    is_per_component: bool = False
 
 
 ECOSYSTEMS = {
@@ -55,13 +57,16 @@ ECOSYSTEMS = {
     "Debian": OsvEcosystem("deb", "Debian", "debian", 1, lists_unfixed=True),
     "Ubuntu": OsvEcosystem("deb", "Debian", "ubuntu", 2, lists_unfixed=True),
     "Alpine": OsvEcosystem("apk", "Gentoo", "alpine", 2),
-    "Wolfi": OsvEcosystem("apk", "Gentoo", "wolfi", 0, ("binary", "source")),
-    "Chainguard": OsvEcosystem("apk", "Gentoo", "chainguard", 0, ("binary", "source")),
+    "Wolfi": OsvEcosystem("apk", "Gentoo", "wolfi", 0, ("binary", "source"), is_per_component=True),
+    "Chainguard": OsvEcosystem("apk", "Gentoo", "chainguard", 0, ("binary", "source"), is_per_component=True),
     "AlmaLinux": OsvEcosystem("rpm", "Rpm", "almalinux", 1, ("binary",)),
     "Rocky Linux": OsvEcosystem("rpm", "Rpm", "rocky", 1, ("binary", "source")),
     "Red Hat": OsvEcosystem("rpm", "Rpm", "rhel", 1, ("binary", "source")),  # UBI has the same ID.
 }
+COMMUNITY = ":community"  # Alpine:3.20:community is that repository of Alpine:3.20. OSV has only the repository main.
 
+_APK_ARCHITECTURES = {"x86_64": "x86_64", "amd64": "x86_64", "aarch64": "aarch64", "arm64": "aarch64"}
+_REPOSITORY_URL = re.compile(r":https?://.*")
 _RED_HAT_MAIN = re.compile(r"Red Hat:enterprise_linux:(\d+)(?:[.:].*)?")
 _RED_HAT_EXTENDED = re.compile(
     r"Red Hat:(?:rhel|enterprise_linux)_(?:eus|aus|tus|e4s|eus_long_life):(\d+\.\d+)(?::.*)?"
@@ -80,6 +85,7 @@ class AffectedPackage(Struct, frozen=True, array_like=True):
     Attributes:
         is_rated_by_distro: Whether the severity in `rating` is the distribution's own, and not that of the score.
         covers: The CVEs that concern this package, if the record tells them apart. Otherwise all of the record's do.
+        architecture: The only architecture to which this applies, or "".
     """
 
     ecosystem: _Name
@@ -89,6 +95,7 @@ class AffectedPackage(Struct, frozen=True, array_like=True):
     versions: tuple[_Name, ...]
     is_rated_by_distro: bool = False
     covers: tuple[_Id, ...] = ()
+    architecture: _Name = ""
 
     @property
     def last_fix(self) -> str:
@@ -133,11 +140,18 @@ def index_key(ecosystem: str, package: str) -> tuple[str, str]:
 
     Ubuntu:Pro:18.04:LTS becomes Ubuntu:18.04. Variants with packages of their own, such as FIPS, stay distinct.
     Red Hat:enterprise_linux:9::baseos becomes Red Hat:9, and Red Hat:rhel_eus:9.2::baseos becomes Red Hat:9.2.
+    Packagist:https://packages.drupal.org/8 becomes Packagist, because an installed package names no repository.
     """
+    ecosystem = _REPOSITORY_URL.sub("", ecosystem)
     if red_hat := _RED_HAT_MAIN.fullmatch(ecosystem) or _RED_HAT_EXTENDED.fullmatch(ecosystem):
         ecosystem = f"Red Hat:{red_hat[1]}"
     name = re.sub(r"[-_.]+", "-", package) if ecosystem == "PyPI" else package
     return re.sub(r":Pro\b|:LTS\b|(?<=^Alpine:)v", "", ecosystem), name.lower()
+
+
+def apk_architecture(name: str) -> str:
+    """Return apk's name of an architecture that has its own advisories, or "" for any other, such as noarch."""
+    return _APK_ARCHITECTURES.get(name, "")
 
 
 def encode_line(record: FeedRecord | ExploitRecord) -> bytes:
@@ -187,6 +201,12 @@ def _batches(lines: Iterator[bytes]) -> Iterator[bytearray]:
             batch = bytearray()
     if batch:
         yield batch
+
+
+def read_parts(paths: Iterable[str], feed: str) -> Iterator[FeedRecord | ExploitRecord]:
+    """Yield the records of a feed, with only one part in memory. It fails as `read_part` does."""
+    for path in paths:
+        yield from read_part(path, feed)
 
 
 def read_part(path: str, feed: str) -> list[FeedRecord | ExploitRecord]:

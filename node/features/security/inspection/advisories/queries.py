@@ -62,7 +62,8 @@ def add_record(db: Connection, record: FeedRecord) -> None:
     db.execute("INSERT INTO records (body) VALUES (?)", (body,))
     number = db.last_insert_rowid()
 
-    rows = [(package.ecosystem, package.name, number, encode(package)) for package in record.affected]
+    # An earlier release may have written the part, and normalized fewer names.
+    rows = [(*index_key(package.ecosystem, package.name), number, encode(package)) for package in record.affected]
     db.executemany("INSERT INTO affected VALUES (?, ?, ?, ?)", rows)
 
 
@@ -94,6 +95,12 @@ def is_covered(db: Connection, ecosystem: str) -> bool:
 def has_ended(db: Connection, ecosystem: str) -> bool:
     """Return whether the feeds have only the remains of the advisories for a release of a distribution."""
     return db.execute("SELECT 1 FROM ecosystems WHERE name = ? AND has_ended", (ecosystem,)).fetchone() is not None
+
+
+def has_entries(db: Connection, ecosystem: str, name: str) -> bool:
+    """Return whether any record names a package."""
+    query = "SELECT 1 FROM affected WHERE ecosystem = ? AND name = ?"
+    return db.execute(query, index_key(ecosystem, name)).fetchone() is not None
 
 
 def entries(db: Connection, ecosystem: str, name: str) -> Iterator[IndexEntry]:

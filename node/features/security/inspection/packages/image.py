@@ -25,6 +25,7 @@ _SYSTEM_DATABASE = re.compile(
 )
 _RPM_DISTRIBUTOR = re.compile(r"AlmaLinux|Amazon|CentOS|CloudLinux|Oracle America|Red Hat|Rocky|(open)?SUSE|VMware")
 _DEB_DISTRIBUTOR = re.compile(r"^Debian |[@.](debian\.org|debian\.net|ubuntu\.com|canonical\.com)\b")
+_UBUNTU_MAINTAINER = re.compile(r"ubuntu|canonical|launchpad|debian", re.IGNORECASE)
 # An update, a rebuild or a repacked source. Ubuntu needs none, because it replaces the maintainer of all its packages.
 _DEBIAN_BUILD = re.compile(r"[+~]deb\d+u\d|-[\d.]+\+b\d+$|[+~.](dfsg|ds)[\d.]*-[\d.]+$")
 
@@ -140,6 +141,9 @@ def _package(artifact: _Artifact, distro: str) -> CatalogedPackage | None:
         is_foreign = _is_other_vendor(str(metadata.vendor or ""), distro)
         module = module_stream(str(metadata.modularity_label or ""))
         return replace(package, rpmmod=module, is_of_other_vendor=is_foreign and _is_in_os_database(artifact))
+
+    if package.type == "deb" and distro.startswith("ubuntu-") and metadata.maintainer:
+        return replace(package, is_of_other_maintainer=not _UBUNTU_MAINTAINER.search(str(metadata.maintainer)))
 
     is_private = package.type == "npm" and metadata.private is True and _is_inside_npm_package(artifact)
     return replace(package, is_main=metadata.main_module == artifact.name, is_private=is_private)

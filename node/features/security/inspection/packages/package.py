@@ -27,6 +27,7 @@ class CatalogedPackage(msgspec.Struct, frozen=True):
     Attributes:
         rpmmod: The module of an RPM package, as NAME:STREAM.
         is_of_other_vendor: Whether it is an RPM package that does not come from the distribution.
+        is_of_other_maintainer: Whether it is a package on Ubuntu that Ubuntu has not built. It may be a rebuild.
         owner: The package of the distribution that installed a language package, as TYPE/NAME. `distro`,
             `upstream` and `rpmmod` are then those of that package.
         is_main: Whether it is the main module of a Go program.
@@ -45,6 +46,7 @@ class CatalogedPackage(msgspec.Struct, frozen=True):
     owner: str = ""
     is_main: bool = False
     is_private: bool = False
+    is_of_other_maintainer: bool = False
 
     def url(self) -> str:
         """Return the package URL (https://github.com/package-url/purl-spec)."""
@@ -62,6 +64,7 @@ class CatalogedPackage(msgspec.Struct, frozen=True):
             "distro": self.distro,
             "epoch": self.epoch,
             "main": "true" if is_untagged_build else "",
+            "maintainer": "other" if self.is_of_other_maintainer else "",
             "owner": self.owner,
             "private": "true" if self.is_private else "",
             "rpmmod": self.rpmmod,
@@ -76,7 +79,7 @@ def standard_url(url: str) -> str:
     """Return one of our package URLs without the qualifiers that exist only for matching."""
     base, _, query = url.partition("?")
     qualifiers = dict(re.findall(r"([^&=]+)=([^&]*)", query))
-    omitted = {"main", "private", "rpmmod", "vendor"}
+    omitted = {"main", "maintainer", "private", "rpmmod", "vendor"}
     if "owner" in qualifiers:
         omitted |= {"owner", "distro", "upstream"}
     query = "&".join(f"{key}={value}" for key, value in qualifiers.items() if key not in omitted)

@@ -78,6 +78,45 @@ async def test_superseded_and_removed_feeds_leave_nothing(node: ManagedNode) -> 
     assert await node.services.read(lambda txn: txn.query("SELECT feeds_digest FROM matching")) == [("",)]
 
 
+async def test_a_newer_export_replaces_its_earlier_import(node: ManagedNode) -> None:
+    """OSV moves a withdrawn record to `[EMPTY]/` (github.com/google/osv.dev/pull/2705)."""
+    records = [osv_record(f"CVE-2024-{number}", "PyPI", "a") for number in range(4)]
+    await record_scan(node, "team/app", PACKAGE)
+    for day in range(3):
+        name = await import_records(node, *records[day : day + 2], origin=f"day-{day}/PyPI/all.zip")
+    await match_all(node)
+    assert await listed(node) == await tags(node) == [name]
+    assert [advisory.id for advisory in (await stored_matches(node))[PACKAGE].advisories] == [
+        "CVE-2024-2",
+        "CVE-2024-3",
+    ]
+
+
+@pytest.mark.parametrize(
+    ("earlier", "later", "later_ms", "is_successor"),
+    [
+        ("all.zip", "monday/all.zip", 5, True),
+        ("a/Rocky Linux/all.zip", "https://example.com/Rocky%20Linux/all.zip", 6, True),
+        ("Wolfi/all.zip", "Chainguard/all.zip", 5, False),
+        ("ours.json", "all.zip", 5, False),
+        ("all.zip", "all.zip", 4, False),
+    ],
+)
+def test_only_a_newer_version_of_the_same_file_is_a_successor(
+    earlier: str, later: str, later_ms: int, is_successor: bool
+) -> None:
+    def feed(origin: str, newest_ms: int) -> feeds.Feed:
+        return feeds.Feed(feeds.FeedContent(origin, (), {"Wolfi": 1}, 0, {"Wolfi": newest_ms}), "", 0, 1)
+
+    found = feeds.successors({"earlier": feed(earlier, 5), "later": feed(later, later_ms)})
+    assert found == {"earlier": ("later",) if is_successor else (), "later": ()}
+
+
+@pytest.mark.parametrize(("ecosystem", "is_outdated"), [("Wolfi", True), ("Chainguard", True), ("Debian:12", False)])
+def test_of_revision_1_only_feeds_without_their_architectures_are_outdated(ecosystem: str, is_outdated: bool) -> None:
+    assert feeds.Feed(feeds.FeedContent("", (), {ecosystem: 1}), "", 0, revision=1).is_outdated == is_outdated
+
+
 async def test_unknown_parts_and_too_many_feeds_are_refused(node: ManagedNode, monkeypatch: pytest.MonkeyPatch) -> None:
     request = {"feeds": [{"origin": "", "parts": [f"sha256:{'0' * 64}"], "records": {}}]}
     assert "Upload it first" in problems(await node.client.post("/advisories/feeds", json=request))[""]

@@ -6,6 +6,7 @@ import random
 import subprocess
 import sys
 import zipfile
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -89,6 +90,19 @@ def test_corrupted_zip_raises_no_other_error(tmp_path: Path) -> None:
         except InspectionFailed:
             refused += 1
     assert refused > len(original) // 2
+
+
+def test_zip64_gives_the_same_records(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """An export needs this format from 65,536 records on."""
+    expected = convert(tmp_path, json.dumps(RECORDS[:2]).encode())
+    monkeypatch.setattr(zipfile, "ZIP64_LIMIT", 1)
+    content = osv_zip(tmp_path / "all.zip", *RECORDS[:2]).read_bytes()
+    assert b"PK\6\6" in content
+    assert convert(tmp_path, content) == expected
+
+    for position in range(len(content) - 200, len(content)):
+        with suppress(InspectionFailed):
+            assert convert(tmp_path, content[:position] + b"\xff" + content[position + 1 :])[1] != []
 
 
 def test_bombs_are_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

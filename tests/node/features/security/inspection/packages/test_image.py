@@ -49,6 +49,18 @@ def test_rpm_has_its_source_module_and_vendor() -> None:
     )
 
 
+def test_ubuntu_package_of_another_maintainer_is_marked() -> None:
+    paragraph = "Package: {}\nStatus: install ok installed\nMaintainer: {}\nVersion: 1\n\n"
+    status = paragraph.format("bash", "<ubuntu-devel-discuss@lists.ubuntu.com>")
+    status += paragraph.format("shop", "<ann@example.com>")
+    files = {"etc/os-release": "ID=ubuntu\nID_LIKE=debian\nVERSION_ID=24.04\n", "var/lib/dpkg/status": status}
+
+    own, other = catalog(layer(files)).packages
+    assert own == "pkg:deb/ubuntu/bash@1?distro=ubuntu-24.04"
+    assert other == "pkg:deb/ubuntu/shop@1?distro=ubuntu-24.04&maintainer=other"
+    assert standard_url(other) == "pkg:deb/ubuntu/shop@1?distro=ubuntu-24.04"
+
+
 def test_private_part_of_an_npm_package_is_marked() -> None:
     private = json.dumps({"name": "fixture", "version": "1.0.0", "private": True})
     installed = private.replace("fixture", "app")

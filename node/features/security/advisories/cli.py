@@ -64,7 +64,7 @@ def setup(
     timeout: float,
     as_json: bool,
 ) -> None:
-    """Create the standard sources: the OSV exports, EPSS and KEV.
+    """Create the standard sources: the OSV exports, Alpine's secdb, EPSS and KEV.
 
     It is safe to run again. Exits with code 1 if a source cannot sync, and with code 3 after --timeout.
 
@@ -154,6 +154,7 @@ def download(target: Path, ecosystems: tuple[str, ...], mirror: str, as_json: bo
     """Download the standard files for a closed network.
 
     This needs no cluster. Pass the directory to `advisories import`, or serve it for `advisories setup --mirror`.
+    Run it again to continue an interrupted download.
 
     \b
     Examples:
@@ -187,7 +188,9 @@ def download(target: Path, ecosystems: tuple[str, ...], mirror: str, as_json: bo
 @pass_client
 @json_option
 def import_files(client: ApiClient, paths: tuple[Path, ...], no_wait: bool, as_json: bool) -> None:
-    """Add OSV records, EPSS scores or the KEV catalog from files or directories.
+    """Add OSV records, Alpine's secdb, EPSS scores or the KEV catalog from files or directories.
+
+    A newer version of a file replaces its earlier import.
 
     \b
     Examples:

@@ -2,32 +2,46 @@
 
 import asyncio
 import os
+import shutil
 import tempfile
 import zipfile
 from pathlib import Path
 
-from node.features.security.advisories.sources import MAX_DOWNLOAD_BYTES
+from consensus.system import clock
+from node.features.security.advisories import downloads
 from node.features.security.inspection.model import ConvertRequest
 from node.features.security.inspection.sandbox import InspectionFailed
 from node.outbound import download_unguarded
+from node.partial_download import PartialDownload
+from node.telemetry.logs import timestamp
 
-DOWNLOAD_SECONDS = 6 * 3600.0
 SUFFIXES = (".zip", ".gz", ".json", ".jsonl", ".csv")
 
 
 def download_file(url: str, path: Path) -> None:
     """Replace a file only with a complete download. The file is not synced, because it can be downloaded again.
 
+    An interrupted download stays in a hidden directory, from which the next call continues.
+
     Raises:
         OutboundError, OSError: the download failed.
         InspectionFailed: the response is something else, such as the login page of a proxy.
     """
-    path.parent.mkdir(parents=True, exist_ok=True)
-    with tempfile.TemporaryDirectory(prefix=".download-", dir=path.parent) as work:
-        draft = Path(work, path.name)
-        asyncio.run(download_unguarded(url, draft, {}, DOWNLOAD_SECONDS, MAX_DOWNLOAD_BYTES))
+    draft = path.parent / f".download-{path.name}" / path.name
+    draft.parent.mkdir(parents=True, exist_ok=True)
+    try:
+        asyncio.run(_download(url, draft))
         _check_content(draft)
         draft.replace(path)
+    finally:
+        if not PartialDownload(draft).size_bytes:
+            shutil.rmtree(draft.parent)
+
+
+async def _download(url: str, path: Path) -> None:
+    await downloads.download_resuming(download_unguarded, url, path, {})
+    if releases := downloads.alpine_releases(url, path):
+        await downloads.download_community(download_unguarded, url, releases, path, timestamp(clock.cluster_ms()))
 
 
 def list_files(directory: Path) -> list[Path]:

@@ -21,8 +21,8 @@ async def show_advisories(view: View) -> Response:
 async def set_up_advisories(view: View) -> Response:
     """Create the standard sources."""
     consequences = [
-        "The leader downloads the OSV exports, EPSS and KEV from the internet, and checks them every six hours.",
-        "The downloads can exceed 1 GB. For fewer ecosystems or a mirror, run `meridian advisories setup` instead.",
+        "The leader downloads the OSV exports, Alpine's secdb, EPSS and KEV, and checks them every six hours.",
+        "The first downloads exceed 2 GB. For fewer ecosystems or a mirror, run `meridian advisories setup` instead.",
         "All images are then scanned, unless the cluster settings select only some.",
     ]
     if question := view.confirm("Set up the standard sources?", "Set up", "/security/advisories", consequences):

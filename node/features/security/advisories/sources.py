@@ -2,7 +2,7 @@
 
 import asyncio
 import math
-import tempfile
+import shutil
 from functools import partial
 from pathlib import Path
 from typing import Annotated, NamedTuple
@@ -26,25 +26,20 @@ from node.features.security.advisories.metrics import (
     SOURCE_FAILURES,
     STALE_ECOSYSTEMS,
 )
-from node.features.security.inspection.model import CONVERT_FEED, ConvertRequest
-from node.features.security.inspection.sandbox import InspectionFailed, ProcessLimits
+from node.features.security.advisories.sync import SourceSync
+from node.features.security.inspection.sandbox import InspectionFailed
 from node.features.security.scanning.coverage import stale_feeds
 from node.management.controllers import Controller, ControllerContext
-from node.outbound import Outbound, OutboundError
-from node.registry.purposes import Purpose
-from node.registry.rules import Addition
+from node.outbound import OutboundError
 from node.resources.kinds import KindGroup, ResourceKind
-from node.runtime.disk_space import while_space_lasts
 from node.runtime.launch import SCRATCH_DIRECTORY
 from replication.stores import StoreError
 
 RETRY_SECONDS = 30.0
-SYNC_SECONDS = 1800.0
-MAX_DOWNLOAD_BYTES = 4 * 1024**3
 
 
 class AdvisorySource(ResourceSpec, frozen=True):
-    """A URL from which the leader downloads an OSV export, the EPSS scores or the KEV catalog on a schedule."""
+    """A URL from which the leader downloads an OSV export, Alpine's secdb, the EPSS scores or the KEV catalog."""
 
     url: Annotated[
         str,
@@ -83,6 +78,7 @@ async def sync_sources(context: ControllerContext) -> None:
         SOURCE_FAILURES.replace_series({})  # The next leader reports them.
         for gauge in (MATCHING_FAILURES, STALE_ECOSYSTEMS):
             gauge.set(math.nan)
+        shutil.rmtree(_downloads(context), ignore_errors=True)
 
 
 def _read_state(txn: ReadTxn) -> _State:
@@ -94,7 +90,7 @@ def _read_state(txn: ReadTxn) -> _State:
 
 
 async def _remove_leftovers(context: ControllerContext, state: _State) -> None:
-    """Remove the feeds and tasks of deleted sources."""
+    """Remove the feeds, tasks and interrupted downloads of deleted sources."""
     orphans = [
         name for name, feed in state.stored_feeds.items() if feed.is_synced and name not in state.source_versions
     ]
@@ -103,6 +99,12 @@ async def _remove_leftovers(context: ControllerContext, state: _State) -> None:
 
     for name in state.task_names - {*state.source_versions, feeds.MATCHING, feeds.ANNOUNCED}:
         await context.propose_or_raise(feeds.write_task(name, None))
+        await asyncio.to_thread(shutil.rmtree, _downloads(context) / name, ignore_errors=True)
+
+
+def _downloads(context: ControllerContext) -> Path:
+    """Return the directory that has a subdirectory for the interrupted download of each source."""
+    return context.config.data.absolute() / SCRATCH_DIRECTORY / "advisory-downloads"
 
 
 async def _sync_due_sources(context: ControllerContext, state: _State) -> float:
@@ -129,6 +131,7 @@ async def _sync_if_due(
     task = await context.read_local(partial(feeds.read_task, name))
     if task.version != version:
         task = feeds.AdvisoryTask(version, synced_ms=task.synced_ms)
+        await asyncio.to_thread(shutil.rmtree, _downloads(context) / name, ignore_errors=True)  # Its URL may differ.
 
     is_usable = (
         feed is not None and not feed.is_outdated and await context.read_local(partial(feeds.is_intact, name, feed))
@@ -136,8 +139,8 @@ async def _sync_if_due(
     needs_repair = not is_usable and not task.failures
     if needs_repair or _seconds_until_due(task, source) <= 0:
         try:
-            async with while_space_lasts(context.config):
-                conditions = await _sync(context, name, source.url, task.conditions if is_usable else {})
+            sync = SourceSync(context, name, source.url, _downloads(context) / name)
+            conditions = await sync.run(feed if is_usable else None, task.conditions if is_usable else {})
             now_ms = clock.cluster_ms()
             task = feeds.AdvisoryTask(version, now_ms, conditions=conditions, synced_ms=now_ms)
         except (OutboundError, InspectionFailed, RegistryError, StoreError, OSError) as error:
@@ -155,33 +158,6 @@ def _seconds_until_due(task: feeds.AdvisoryTask, source: AdvisorySource) -> floa
 def _feed_tags_version(txn: ReadTxn) -> int:
     """Return a number that grows when a feed's tag is moved or deleted, which damages the feed."""
     return repository_changed_index(txn, feeds.REPOSITORY)
-
-
-async def _sync(context: ControllerContext, name: str, url: str, conditions: dict[str, str]) -> dict[str, str]:
-    """Replace the feed if its content has changed, and return the headers for the next conditional request."""
-    await context.checks.authorize_add(context.requester(Purpose.OWN_ARTIFACT), Addition(feeds.REPOSITORY))
-
-    scratch = context.config.data.absolute() / SCRATCH_DIRECTORY
-    scratch.mkdir(exist_ok=True)
-    with tempfile.TemporaryDirectory(dir=scratch) as work, tempfile.TemporaryDirectory(dir=scratch) as parts:
-        path = Path(work, "download")
-        next_conditions = await Outbound(context.config).download(
-            url, path, conditions, SYNC_SECONDS, MAX_DOWNLOAD_BYTES
-        )
-        if next_conditions is None:
-            return conditions
-
-        summary = await CONVERT_FEED.run(ConvertRequest(str(path), parts), scratch, ProcessLimits(SYNC_SECONDS))
-        digests = []
-        for file in feeds.part_files(parts):
-            content = await asyncio.to_thread(file.read_bytes)
-            digest = await context.artifacts.put_blob(feeds.REPOSITORY, content)
-            digests.append(str(digest))
-
-    converted = feeds.FeedContent(url, tuple(digests), summary.records, summary.skipped, summary.newest_ms)
-    feed = await feeds.put_feed(context.read_local, context.artifacts, name, converted)
-    await feeds.change_feeds(context.read_local, context.proposer, {name: replace(feed, is_synced=True)})
-    return next_conditions
 
 
 CONTROLLER = Controller("advisory-sources", sync_sources)

@@ -9,6 +9,7 @@ from node.features.security.inspection.advisories.parts import ECOSYSTEMS
 from node.outbound import is_valid_url
 
 OSV_URL = "https://osv-vulnerabilities.storage.googleapis.com"
+SECDB_URL = "https://secdb.alpinelinux.org"
 EPSS_URL = "https://epss.empiricalsecurity.com"
 KEV_URL = "https://www.cisa.gov/sites/default/files/feeds"
 
@@ -24,7 +25,9 @@ class StandardFile(NamedTuple):
 
     @property
     def url(self) -> str:
-        """The URL from which to download the file."""
+        """The URL from which to download the file. Alpine has a directory, whose files a mirror has as one."""
+        if self.base_url == SECDB_URL:
+            return f"{SECDB_URL}/"
         return f"{self.base_url.rstrip('/')}/{quote(self.path)}"
 
     def find_source(self, urls: Mapping[str, str]) -> str | None:
@@ -33,7 +36,7 @@ class StandardFile(NamedTuple):
             return self.name
         for name, url in urls.items():
             without_query = url.partition("?")[0]
-            if unquote(without_query).endswith(f"/{self.path}"):
+            if unquote(without_query).endswith(f"/{self.path}") or url == self.url:
                 return name
         return None
 
@@ -41,6 +44,7 @@ class StandardFile(NamedTuple):
 def standard_files(ecosystems: Collection[str] = (), mirror: str = "") -> list[StandardFile]:
     """Return the OSV exports of some ecosystems, or of all if none is given, followed by EPSS and KEV.
 
+    Alpine also has the advisories of its repository community, which OSV lacks.
     `mirror` is a base URL that replaces the public ones.
 
     Raises:
@@ -55,8 +59,11 @@ def standard_files(ecosystems: Collection[str] = (), mirror: str = "") -> list[S
             raise ValueError(f"the ecosystem {ecosystem!r} is not supported. Choose from {', '.join(sorted(exports))}.")
 
     chosen = set(map(_name_of, ecosystems)) or exports.keys()
+    files = [StandardFile(name, mirror or OSV_URL, exports[name]) for name in chosen]
+    if "alpine" in chosen:
+        files.append(StandardFile("alpine-community", mirror or SECDB_URL, "Alpine/community.jsonl"))
     return [
-        *(StandardFile(name, mirror or OSV_URL, exports[name]) for name in sorted(chosen)),
+        *sorted(files),
         StandardFile("epss", mirror or EPSS_URL, "epss_scores-current.csv.gz"),
         StandardFile("kev", mirror or KEV_URL, "known_exploited_vulnerabilities.json"),
     ]

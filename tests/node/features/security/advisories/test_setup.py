@@ -57,8 +57,10 @@ def mirror(tmp_path: Path) -> Iterator[str]:
 
 def test_every_ecosystem_has_a_source() -> None:
     urls = {file.name: file.url for file in standard_files()}
-    assert len(ECOSYSTEMS) + 2 == len(urls) < sources.SOURCE.max_count
+    assert len(ECOSYSTEMS) + 3 == len(urls) < sources.SOURCE.max_count
     assert urls["rocky-linux"] == "https://osv-vulnerabilities.storage.googleapis.com/Rocky%20Linux/all.zip"
+    assert urls["alpine-community"] == "https://secdb.alpinelinux.org/"
+    assert standard_files(["alpine"], "https://example.com")[1].url == "https://example.com/Alpine/community.jsonl"
     assert [file.name for file in standard_files(["crates.io", "PyPI", "pypi"])] == ["crates-io", "pypi", "epss", "kev"]
 
 

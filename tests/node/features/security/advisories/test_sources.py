@@ -15,7 +15,7 @@ from aiohttp.test_utils import RawTestServer
 from consensus.model.names import Tag
 from consensus.state.commands.manifests import DeleteTag
 from consensus.state.read.resources import list_resources
-from node.features.security.advisories import feeds, sources
+from node.features.security.advisories import downloads, feeds, sources
 from tests.support.access import advance_wall_clock
 from tests.support.management import ManagedNode, document, problems
 from tests.support.security.advisories import osv_record
@@ -98,7 +98,7 @@ async def test_a_failure_keeps_the_feed_and_is_retried(
     node: ManagedNode, site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await wait_for(node, 1)
-    monkeypatch.setattr(sources, "MAX_DOWNLOAD_BYTES", 2000)
+    monkeypatch.setattr(downloads, "MAX_DOWNLOAD_BYTES", 2000)
     for site.target, site.body, problem in (  # noqa: B020
         ("http://127.0.0.2:9/file", b"", "127.0.0.2 is not a public address"),
         ("file:///etc/passwd", b"", "the request failed"),

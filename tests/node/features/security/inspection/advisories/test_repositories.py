@@ -93,7 +93,7 @@ def test_edge_and_malformed_files_of_alpine_are_skipped(tmp_path: Path) -> None:
     ],
 )
 def test_a_repository_url_is_ignored(match: Match, ecosystem: str, name: str, purl: str) -> None:
-    """github.com/ossf/osv-schema, docs/schema.md, allows the suffix for these ecosystems."""
+    """The schema (https://ossf.github.io/osv-schema/) allows the suffix for these ecosystems."""
     [result] = match([osv_record("A", ecosystem, name, fixed="6.0.5")], purl)
     assert (fixes(result), result.not_covered) == ({"A": "6.0.5"}, "")
 

@@ -89,7 +89,7 @@ async def test_the_image_page_does_not_depend_on_scans(
 async def test_the_standard_sources_are_offered_until_they_exist(admin: Browser) -> None:
     path = "/ui/security/advisories"
     question = await admin.submit(path, "Set up the standard sources")
-    assert "can exceed 1 GB" in question.text
+    assert "The first downloads exceed 2 GB" in question.text
     await admin.submit(question, "Set up")
     text = await text_of(admin, path)
     assert "Debian/all.zip" in text

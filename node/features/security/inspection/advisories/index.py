@@ -85,12 +85,27 @@ def _is_replaced(feed: str, request: IndexRequest) -> bool:
     if not successors:
         return False
 
-    ids = {record.id for record in read_parts(request.feeds[feed], feed)}
+    ids, ecosystems = _contents(feed, request)
     for successor in successors:
-        shared = sum(record.id in ids for record in read_parts(request.feeds[successor], successor))
-        if 2 * shared >= len(ids):
+        newer_ids, newer_ecosystems = _contents(successor, request)
+        if 2 * len(ids & newer_ids) >= len(ids) and ecosystems <= newer_ecosystems:
             return True
     return False
+
+
+def _contents(feed: str, request: IndexRequest) -> tuple[set[str], set[str]]:
+    """Return the ids of a feed's records, and the ecosystems that have a record of their own.
+
+    The exports of two releases of a distribution share most records, and differ in these ecosystems.
+    """
+    ids = set()
+    ecosystems: set[str] = set()
+    for record in read_parts(request.feeds[feed], feed):
+        ids.add(record.id)
+        affected = {package.ecosystem for package in record.affected} if isinstance(record, FeedRecord) else set()
+        if len(affected) == 1:
+            ecosystems |= affected
+    return ids, ecosystems
 
 
 def _load_feed(db: sqlite.Connection, feed: str, paths: tuple[str, ...]) -> None:

@@ -106,7 +106,11 @@ def _gap_in_community(db: sqlite.Connection, lookup: Lookup) -> str:
     source = lookup.names[0].name
     community = lookup.label + COMMUNITY
     if queries.is_covered(db, community):
-        return _gap_in_feeds(db, community) if queries.has_entries(db, community, source) else ""
+        is_in_main = queries.has_entries(db, lookup.label, source)
+        is_in_community = queries.has_entries(db, community, source) or (
+            not is_in_main and queries.is_in_alpine_community(db, source)
+        )
+        return _gap_in_feeds(db, community) if is_in_community else ""
 
     if source in alpine.COMMON_MAIN_PACKAGES or queries.has_entries(db, lookup.label, source):
         return ""

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from consensus.system import sqlite
 from consensus.system.sqlite import Connection
 from node.features.security.inspection.advisories.parts import (
+    COMMUNITY,
     AffectedPackage,
     ExploitRecord,
     FeedRecord,
@@ -101,6 +102,12 @@ def has_entries(db: Connection, ecosystem: str, name: str) -> bool:
     """Return whether any record names a package."""
     query = "SELECT 1 FROM affected WHERE ecosystem = ? AND name = ?"
     return db.execute(query, index_key(ecosystem, name)).fetchone() is not None
+
+
+def is_in_alpine_community(db: Connection, name: str) -> bool:
+    """Return whether the advisories of the repository community of any Alpine release name a package."""
+    releases = db.execute("SELECT name FROM ecosystems WHERE name LIKE ?", (f"Alpine:%{COMMUNITY}",)).fetchall()
+    return any(has_entries(db, release, name) for (release,) in releases)
 
 
 def entries(db: Connection, ecosystem: str, name: str) -> Iterator[IndexEntry]:

@@ -144,3 +144,15 @@ async def test_a_restored_state_keeps_the_feeds(node: ManagedNode, data_dir: Pat
     detach(data_dir / "copy", KIND_CATALOG)
     with closing(sqlite.connect(data_dir / "copy")) as copy:
         assert copy.execute("SELECT name FROM resources WHERE kind = ?", (FEED_KIND,)).fetchall() == [(name,)]
+
+
+async def test_export_of_another_release_replaces_nothing(node):
+    shared = [osv_record(f"DEBIAN-CVE-2024-{number}", "Debian:11", "other") for number in (1, 2)]
+    for record in shared:
+        record["affected"] += osv_record("x", "Debian:12", "other")["affected"]
+    package = "pkg:deb/debian/a@1.0?distro=debian-11"
+    await record_scan(node, "team/app", package)
+    await import_records(node, *shared, osv_record("CVE-2024-9", "Debian:11", "a"), origin="debian11/all.zip")
+    await import_records(node, *shared, osv_record("CVE-2024-8", "Debian:12", "b"), origin="debian12/all.zip")
+    await match_all(node)
+    assert [advisory.id for advisory in (await stored_matches(node))[package].advisories] == ["CVE-2024-9"]

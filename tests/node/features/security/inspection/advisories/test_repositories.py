@@ -176,3 +176,9 @@ def test_components_are_one_finding_under_the_upstream_id(match: Match) -> None:
 
     [advisory] = match([*records, component(99, "x86_64", "6-r0", GHSA, ONE)], prism("x86_64"))[0].advisories
     assert (advisory.id, advisory.aliases[0]) == (ONE, GHSA)
+
+
+def test_package_of_an_ended_community_repository_is_recognized_by_a_later_release(match, monkeypatch):
+    monkeypatch.setattr(index, "MIN_RECORDS_FOR_TREND", 1)
+    records = [ALPINE_MAIN, secdb("v3.19", chromium={"3-r0": [ONE]}), secdb("v3.20", tini={"9-r0": [TWO]})]
+    assert match(records, alpine("tini")) == match(records, alpine("chromium", "4-r0")) != [CLEAN]

@@ -119,7 +119,7 @@ async def _review(review: Review) -> None:
         first, second = min(new_collisions)
         raise ValueError(
             f"Mirror/{first} and Mirror/{second} could copy different repositories to the same name in their target. "
-            "Give them separate prefixes, or list their repositories by name"
+            "Give them separate prefixes, or list the repositories of both by name"
         )
 
     for name, spec in _specs(sorted({*review.after} - {*review.before})).items():

@@ -68,8 +68,8 @@ class UpstreamAccess:
         """
         return None
 
-    async def platforms(self, repository: RepositoryName, reference: Reference) -> None:
-        """Store the entries that a cached index lacks, so that it can be copied."""
+    async def store_whole(self, repository: RepositoryName, reference: Reference) -> None:
+        """Store the image that a pull would get, with all of its platforms, so that it can be copied."""
 
     async def attachments(self, repository: RepositoryName, digest: Digest) -> None:
         """Fetch any new signatures and other referrers of a manifest, at most once per TTL. This never fails."""

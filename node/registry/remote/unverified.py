@@ -2,7 +2,7 @@
 
 An upstream has no part digests, so the blob can be verified only when it is complete. A reader of the whole blob holds
 back its last byte until then, so a response with wrong bytes never completes. A client that reads only a range, as in a
-lazy pull, verifies it itself. Such a range comes from the upstream until the download has reached it.
+lazy pull, verifies it itself. Such a range comes from the upstream wherever the download has not reached it.
 """
 
 from __future__ import annotations
@@ -59,7 +59,6 @@ class UnverifiedReader:
             available_bytes = self._unverified_stop - offset
             # The fetcher extends the file with a hole when it takes it over, so the size of an ended upload is wrong.
             if upload and available_bytes > 0 and await upload.wait_for_more(offset, 0) and not upload.has_ended:
-                self._may_forward = False
                 return await upload.read(offset, min(length, available_bytes))
 
             if self._may_forward:

@@ -73,7 +73,9 @@ def test_policy_judges_and_fetches_only_the_platform_that_is_pulled(
     assert (downloads.count("manifests"), downloads.count("blobs")) == (2, len(safe.blobs))
 
     assert "CVE-2024-1 in flask 1.0" in final_refusal(client, origin.cached, vulnerable.digest)
+    enforce(node, origin.name, vulnerabilities={}, message="An edit changes nothing.")
     assert (refusal(client, origin.cached, "v1"), refusal(client, origin.cached, safe.digest)) == ("", "")
+    assert node.api(f"/admissions/{origin.cached}?reference=v1").json()["admitted"]
 
 
 @pytest.mark.slow
@@ -104,3 +106,16 @@ def test_access_is_checked_on_the_cached_name_before_anything_is_fetched(origin:
         issued = client.get("/token", params={"scope": f"repository:{origin.name}:pull"}, auth=right)  # As Docker does.
         client.headers["authorization"] = f"Bearer {json.loads(issued.content)['token']}"
         assert pull(client, origin.name, "v1") == image.digest
+
+
+@pytest.mark.slow
+def test_new_advisory_for_a_pulled_platform_blocks_its_index(node, client, origin):
+    """A node that has the image resolves only the tag."""
+    origin.apply(node)
+    import_advisories(node, osv_record("CVE-2024-1", "PyPI", "flask", severity="critical"))
+    enforce(node, origin.name, vulnerabilities={})
+    image = python_image(django="1.0")
+    origin.publish("v1", index_of(image, new_image()))
+    assert (final_refusal(client, origin.cached, "v1"), final_refusal(client, origin.cached, image.digest)) == ("", "")
+    import_advisories(node, osv_record("CVE-2024-2", "PyPI", "django", severity="critical"))
+    eventually(lambda: "CVE-2024-2" in refusal(client, origin.cached, "v1"))

@@ -8,6 +8,7 @@ from chaos.harness.images import digest_of
 from tests.support.content import MIB
 from tests.support.distribution.origin import STORED_ONLY, get_manifest, is_stored, new_image, pull
 from tests.support.security.images import image_of, index_of, tag_attachment
+from tests.support.security.remote import apply_resource
 from tests.support.security.signing import SigningKey
 from tests.support.waiting import eventually
 
@@ -23,6 +24,21 @@ def poll(client, origin, reference):
         poll(client, origin, entry["digest"])
     if "config" in document:
         client.get(f"/v2/{origin.cached}/blobs/{document['config']['digest']}").raise_for_status()
+
+
+def pull_as_containerd(client, origin, tag):
+    """Resolve a tag, pull its first platform by digests, and return the tag's digest."""
+    resolved = client.head(f"/v2/{origin.cached}/manifests/{tag}").raise_for_status().headers["docker-content-digest"]
+    digest = resolved
+    while entries := get_manifest(client, origin.cached, digest).raise_for_status().json().get("manifests"):
+        digest = entries[0]["digest"]
+    pull(client, origin.cached, digest)
+    eventually(lambda: is_stored(client, origin.cached, digest))
+    return resolved
+
+
+def nested(depth):
+    return index_of(nested(depth - 1)) if depth else new_image()
 
 
 def image_with(*layers):
@@ -118,6 +134,7 @@ def test_ranges_of_a_layer_arrive_while_its_download_is_stalled(node, client, or
     poll(client, origin, "v1")
 
     ranges = {"-51": layer[-51:], f"{5 * MIB + 1}-": layer[5 * MIB + 1 :], "0-9": layer[:10]}
+    ranges[f"{3 * MIB}-{5 * MIB - 1}"] = layer[3 * MIB : 5 * MIB]  # The download has stalled in this one.
     for positions, expected in ranges.items():
         response = client.get(path, headers={"range": f"bytes={positions}"})
         assert (response.status_code, response.content) == (206, expected)
@@ -134,3 +151,57 @@ def test_ranges_of_a_layer_arrive_while_its_download_is_stalled(node, client, or
     else:
         eventually(lambda: is_stored(client, origin.cached, "v1"))
         assert [status for _, name, status in origin.proxy.requests if name.endswith(digest_of(layer))].count(200) == 1
+
+
+@pytest.mark.parametrize(("old_depth", "new_depth"), [(0, 1), (1, 1), (2, 2), (1, 0)])
+def test_tag_moves_to_an_index_only_when_a_platform_is_pulled(node, client, origin, old_depth, new_depth):
+    origin.apply(node, tag_ttl="0s")
+    old = origin.publish("v1", nested(old_depth))
+    pull_as_containerd(client, origin, "v1")
+    new = origin.publish("v1", nested(new_depth))
+    eventually(lambda: get_manifest(client, origin.cached, "v1").content == new.manifest)
+    poll(client, origin, "v1")
+    assert get_manifest(client, origin.cached, "v1", **STORED_ONLY).content == old.manifest
+
+    eventually(lambda: pull_as_containerd(client, origin, "v1") == new.digest)
+    origin.proxy.fault = "down"
+    eventually(lambda: pull_as_containerd(client, origin, "v1") == new.digest)
+
+
+def test_top_layer_belongs_to_the_image_that_was_read_last_even_after_an_edit(node, client, origin):
+    origin.apply(node)
+    alpine, debian, top = (f"{origin.name} {number}".encode() for number in range(3))
+    for tag, layers in {"base": [debian], "alpine": [alpine, top], "debian": [debian, top]}.items():
+        origin.publish(tag, image_with(*layers))
+        poll(client, origin, tag)
+
+    origin.apply(node, tag_ttl="10m")
+    client.get(f"/v2/{origin.cached}/blobs/{digest_of(top)}")  # The client has the base.
+    eventually(lambda: is_stored(client, origin.cached, "debian") and is_stored(client, origin.cached, "base"))
+    assert digest_of(alpine) not in downloaded(origin)
+
+
+def test_stalled_layer_does_not_hold_up_other_images_under_a_quota(node, client, origin):
+    origin.apply(node, timeout="1m")
+    apply_resource(node, "Quota", origin.name, max_bytes=10**10)
+    base = new_image(MIB).blobs[1]
+    for tag in ("a", "b"):
+        origin.publish(tag, image_with(base, tag.encode()))
+        poll(client, origin, tag)
+    origin.proxy.fault, origin.proxy.only = "pause", digest_of(base)
+    client.get(f"/v2/{origin.cached}/blobs/{digest_of(base)}", headers={"range": "bytes=0-9"}).raise_for_status()
+
+    other = origin.publish("other")
+    assert pull(client, origin.cached, "other") == other.digest
+    assert client.head(f"/v2/{origin.cached}/blobs/{digest_of(base)}", headers=STORED_ONLY).status_code == 404
+
+
+@pytest.mark.parametrize("depth", [0, 2])
+def test_promotion_copies_all_of_the_image_that_a_pull_would_get(node, client, origin, depth):
+    origin.apply(node, tag_ttl="0s")
+    origin.cache(client, "v1")
+    new = origin.publish("v1", nested(depth))
+    eventually(lambda: get_manifest(client, origin.cached, "v1").content == new.manifest)
+    pair = {"source": f"{origin.cached}:v1", "target": f"prod/{origin.name}:v1"}
+    node.api("/promotions", {"images": [pair]}).raise_for_status()
+    assert get_manifest(client, f"prod/{origin.name}", "v1").content == new.manifest

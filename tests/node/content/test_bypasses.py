@@ -59,6 +59,7 @@ async def test_cache_applies_an_expression_to_the_platform_that_is_pulled_or_pro
     plain, debug = image_of(b"plain"), image_of(b"debug", annotations={"debug": "true"})
     await ScanningNode(other).push("team-a/app", index_of(image_of(b"one"), image_of(b"two")), "good")
     await ScanningNode(other).push("team-a/app", index_of(plain, debug), "bad")
+    await ScanningNode(other).push("team-a/app", index_of(image_of(b"never pulled"), debug), "debug")
     await site.cache(url)
     await site.configure("AdmissionPolicy", repositories=["team-a/**"], expression='!("debug" in image.annotations)')
 
@@ -71,7 +72,7 @@ async def test_cache_applies_an_expression_to_the_platform_that_is_pulled_or_pro
 
     administrator = site.robot
     site.robot = await site.node.robot("reader", "reader", "team-a/**")
-    assert await statuses("good", "bad", debug.digest, "bad", plain.digest) == [200, 200, 403, 200, 200]
+    assert await statuses("good", "bad", debug.digest, "bad", plain.digest, "debug") == [200, 200, 403, 200, 200, 200]
     site.robot = await site.node.robot("writer", "writer", "**")
     assert [await promote("good"), await promote("bad")] == [200, 403]
 
@@ -79,7 +80,7 @@ async def test_cache_applies_an_expression_to_the_platform_that_is_pulled_or_pro
     site.robot = administrator
     await site.configure("AdmissionPolicy", repositories=["team-a/*"], expression='!("debug" in image.annotations)')
     site.robot = await site.node.robot("second", "reader", "team-a/**")
-    assert await statuses("good", "bad") == [200, 403]
+    assert await statuses("good", "bad", "debug") == [200, 200, 403]
 
 
 @pytest.mark.parametrize("source", [{"data": "e30="}, {"Data": "e30="}, {"urls": ["https://x"]}, {"mediaType": "a/b"}])

@@ -38,7 +38,7 @@ from node.features.security.admission.kinds import admission_policies
 from node.management.hooks import GatewayHooks, HookContext
 from node.management.services import Services
 from node.metadata.lease_reads import is_stale_request
-from node.registry.images.queries import children
+from node.registry.images.graph import ManifestReader
 from node.registry.purposes import CONTINUATION
 from node.registry.remote.unverified import UnverifiedReader
 from node.registry.rules import Addition
@@ -184,21 +184,31 @@ class UpstreamCache(UpstreamAccess):
         early = reply.early
         return ManifestView(Digest.parse(early.digest), early.media_type, early.size_bytes, 0), early.manifest
 
-    async def platforms(self, repository: RepositoryName, reference: Reference) -> None:
-        """See `UpstreamAccess.platforms`."""
+    async def store_whole(self, repository: RepositoryName, reference: Reference) -> None:
+        """See `UpstreamAccess.store_whole`."""
         route = self._route(repository)
         if route is None:
             return
 
-        def find_absent(txn: ReadTxn) -> list[Digest]:
-            index = txn.resolve(repository, reference)
-            entries = children(txn, txn.repository_id(repository), index.digest) if index else []
-            return txn.missing(repository, (), entries)
+        def find_absent(txn: ReadTxn) -> list[str]:
+            root = txn.resolve(repository, reference)
+            return ManifestReader(txn, repository).absent_entries(root.digest) if root else []
 
-        absent = await self._services.this_member.read_local(find_absent)
-        keys = [_key(route, "manifest", repository, entry) for entry in absent[:MAX_COPIED_ENTRIES]]
-        with suppress(UpstreamNotFound):  # The copy names the entry that is missing.
-            await asyncio.gather(*(self._fetch(route, key, MANIFEST_SECONDS, accepts_early=False) for key in keys))
+        async def store(part: Reference) -> None:
+            with suppress(ManifestUnknown, UpstreamNotFound):  # The copy names the manifest that is missing.
+                if await self.manifest(repository, part, must_be_stored=True):
+                    key = _key(route, "manifest", repository, part)
+                    await self._fetch(route, key, MANIFEST_SECONDS, accepts_early=False)
+
+        await store(reference)
+        requested = set[str]()
+        while len(requested) < MAX_COPIED_ENTRIES:
+            absent = set(await self._services.this_member.read_local(find_absent)) - requested
+            if not absent:
+                return
+            entries = sorted(absent)[:MAX_COPIED_ENTRIES]
+            requested.update(entries)
+            await asyncio.gather(*(store(Digest.parse(entry)) for entry in entries))
 
     async def attachments(self, repository: RepositoryName, digest: Digest) -> None:
         """See `UpstreamAccess.attachments`."""

@@ -8,17 +8,19 @@ from dataclasses import dataclass, field
 from cachetools import FIFOCache
 
 from consensus.model.names import Digest, Reference, RepositoryName, Tag
+from consensus.system import clock
 from node.features.external.client.client import RemoteManifest
 
 MAX_HELD_BYTES = 16 * 1024 * 1024  # Per upstream. A manifest counts once for its digest, and once for each tag.
 
 
-@dataclass(frozen=True, slots=True, eq=False)
+@dataclass(slots=True, eq=False)
 class HeldManifest:
     """A verified manifest that is not stored. `wanted` has those of its layers that a pull is known to need."""
 
     manifest: RemoteManifest
     wanted: set[Digest] = field(default_factory=set)
+    read_at: float = field(default_factory=clock.monotonic)  # When a client last asked for it.
 
     def is_pulled(self, missing: Collection[Digest]) -> bool:
         """Return whether each of its layers is either wanted or not among the blobs that the repository lacks."""
@@ -26,7 +28,7 @@ class HeldManifest:
 
 
 class HeldManifests:
-    """The held manifests of one upstream. Those that were read longest ago are forgotten first."""
+    """The held manifests of one upstream. Those that were fetched longest ago are forgotten first."""
 
     def __init__(self) -> None:
         self._held = FIFOCache[tuple[RepositoryName, Reference], HeldManifest](MAX_HELD_BYTES, _size)
@@ -46,26 +48,29 @@ class HeldManifests:
         """Forget a tag or digest, if it is held."""
         self._held.pop((repository, reference), None)
 
-    def tags(self, repository: RepositoryName, digest: Digest) -> list[Tag]:
-        """Return the held tags of a manifest."""
+    def references(self, repository: RepositoryName, digest: Digest) -> list[Reference]:
+        """Return the tags under which a manifest is held, and then its digest if it is held under that."""
         references = [reference for reference, held in self._of(repository) if held.manifest.digest == digest]
-        return [reference for reference in references if isinstance(reference, Tag)]
+        return sorted(references, key=lambda reference: isinstance(reference, Digest))
 
     def indexes_with(self, repository: RepositoryName, child: Digest) -> list[HeldManifest]:
         """Return the indexes that list a manifest."""
         return [held for held in self._manifests(repository) if child in held.manifest.parsed.facts.manifests]
 
-    def want(self, repository: RepositoryName, layer: Digest) -> list[HeldManifest]:
-        """Record a request for a layer, and return the images that have it.
+    def listing(self, repository: RepositoryName, digest: Digest) -> list[HeldManifest]:
+        """Return the manifests that list a blob or an entry."""
+        return [held for held in self._manifests(repository) if digest in held.manifest.parsed.sizes]
 
-        The request does not say which of them is being pulled, so only the layers that they all have become wanted.
-        """
-        candidates = [held for held in self._manifests(repository) if layer in held.manifest.parsed.sizes]
-        images = [held for held in candidates if layer in layers_of(held.manifest)]
-        if images:
-            shared = set.intersection(*(set(layers_of(image.manifest)) for image in images))
-            for image in images:
-                image.wanted.update(shared)
+    def want(self, repository: RepositoryName, layer: Digest) -> list[HeldManifest]:
+        """Record a request for a layer, and return the images that have any of the layers which it makes wanted."""
+        candidates = [held for held in self.listing(repository, layer) if layer in layers_of(held.manifest)]
+        if not candidates:
+            return []
+
+        wanted = _layers_of_pull(layer, candidates)
+        images = [held for held in self._manifests(repository) if not wanted.isdisjoint(layers_of(held.manifest))]
+        for image in images:
+            image.wanted.update(wanted.intersection(layers_of(image.manifest)))
         return images
 
     def _of(self, repository: RepositoryName) -> list[tuple[Reference, HeldManifest]]:
@@ -78,6 +83,18 @@ class HeldManifests:
 def layers_of(manifest: RemoteManifest) -> tuple[Digest, ...]:
     """Return the blobs of a manifest apart from its config, which is the first one."""
     return manifest.parsed.facts.blobs[1:]
+
+
+def _layers_of_pull(layer: Digest, candidates: list[HeldManifest]) -> set[Digest]:
+    """Return the layers of the image that a client pulls, as far as its request for one of them shows.
+
+    Usually a request for a higher layer follows, and identifies the image. None follows that for the top layer, so it
+    is attributed to the image that was read last.
+    """
+    latest = max(candidates, key=lambda held: held.read_at)
+    if layers_of(latest.manifest)[-1] == layer:
+        return set(layers_of(latest.manifest))
+    return set.intersection(*(set(layers_of(held.manifest)) for held in candidates))
 
 
 def _size(held: HeldManifest) -> int:

@@ -28,6 +28,7 @@ from node.features.external.upstreams.kinds import ACTOR
 from node.features.external.upstreams.messages import MAX_CONTENT_BYTES, EarlyContent
 from node.features.external.upstreams.transfer import Publish, UpstreamTransfers
 from node.registry.conditions import ANYTHING, Condition
+from node.registry.images.graph import ManifestReader
 from node.registry.images.queries import ancestors
 from node.registry.manifest_push import ManifestPush
 from node.registry.purposes import Purpose
@@ -35,7 +36,7 @@ from node.registry.rules import Addition
 
 MAX_PARALLEL = 8  # The blobs, platforms or attachments of one manifest.
 MAX_ATTACHMENTS = 100  # Per subject.
-MAX_INDEXES = 3  # Per platform, whose attachments it brings along. The others get theirs when they are revalidated.
+MAX_INDEXES = 3  # Per platform, whose attachments it brings along. Others get theirs when they are revalidated.
 MAX_MANIFESTS = 1000  # Per job.
 MAX_CHECKED_BLOBS = 1000
 
@@ -98,19 +99,17 @@ class ImageFetch:
         return None
 
     async def store_held(self, digest: Digest) -> None:
-        """Store a held manifest under its tags, and then the held indexes that list it."""
-        held = self._held.get(self._repository, digest)
-        if held is None:
-            return
+        """Store a held manifest under its tags, and then the held indexes that contain it."""
+        for reference in self._held.references(self._repository, digest):
+            held = self._held.get(self._repository, reference)  # Storing a tag also stores the digest.
+            if held and held.manifest.digest == digest:
+                old, _ = await self._read(partial(self._look_up, reference))
+                tag = reference if isinstance(reference, Tag) else None
+                await self._store(held.manifest, tag, old if tag else None, is_whole=False)
 
-        for tag in self._held.tags(self._repository, digest):
-            old, _ = await self._read(partial(self._look_up, tag))
-            await self._store(held.manifest, tag, old, is_whole=False)
-        if self._held.get(self._repository, digest):
-            await self._store(held.manifest, None, None, is_whole=False)
-
-        for index in self._held.indexes_with(self._repository, digest):
-            await self.store_held(index.manifest.digest)
+        for part in await self._read(partial(self._with_indexes, digest)):
+            for index in self._held.indexes_with(self._repository, part):
+                await self.store_held(index.manifest.digest)
 
     async def _resolve(self, tag: Tag, *, is_stored: bool) -> Digest | None:
         """Return the upstream's digest for a tag. A tag that is only held stays as it is during an outage."""
@@ -131,7 +130,10 @@ class ImageFetch:
         if manifest.parsed.facts.manifests:
             children = await self._children_in_use(manifest, old)
             await _run_all(partial(self.fetch, child) for child in children)
-            return any(self._held.get(self._repository, child) for child in children)
+            if any(self._held.get(self._repository, child) for child in children):
+                return True
+            replaces_image = old is not None and not await self._is_unused_index(old)
+            return replaces_image and await self._is_unused_index(manifest)
 
         held = self._held.get(self._repository, manifest.digest) or HeldManifest(manifest)
         missing = await self._missing(blobs=layers_of(manifest))
@@ -162,7 +164,12 @@ class ImageFetch:
         children = manifest.parsed.facts.manifests
         if not (self._is_lazy and children):
             return False
-        return len(await self._missing(manifests=children)) == len(children)
+
+        def has_platform(txn: ReadTxn) -> bool:
+            reader = ManifestReader(txn, self._repository)
+            return any(part.kind != "index" for child in children for part in reader.with_descendants(child))
+
+        return not await self._transfers.services.this_member.read_local(has_platform)
 
     async def _missing(self, blobs: Sequence[Digest] = (), manifests: Sequence[Digest] = ()) -> list[Digest]:
         read_local = self._transfers.services.this_member.read_local

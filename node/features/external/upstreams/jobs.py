@@ -32,8 +32,8 @@ from node.errors import (
     StateUnconfirmed,
     UpstreamUnavailable,
 )
-from node.features.external.client.client import RemoteManifest
 from node.features.external.client.session import RemoteError
+from node.features.external.upstreams.held import HeldManifest, HeldManifests
 from node.features.external.upstreams.images import ImageFetch, as_early_content
 from node.features.external.upstreams.kinds import ACTOR, UpstreamRoute, upstream_routes
 from node.features.external.upstreams.messages import (
@@ -101,6 +101,7 @@ class UpstreamJobs:
         # The jobs that failed because of a blob. A client that already has the manifest may retry only that blob.
         self._incomplete = FIFOCache[tuple[str, str], set[JobRequest]](MAX_RUNNING)
         self._transfers: dict[tuple[str, bytes], UpstreamTransfers] = {}
+        self._held: dict[tuple[str, ...], HeldManifests] = {}  # A pull in progress needs them after an edit too.
 
     @ipc_call()
     async def poll(self, request: JobRequest) -> JobReply:
@@ -171,14 +172,16 @@ class UpstreamJobs:
         if not job.task.done():
             return job.early if request.accepts_early else None
         held = None if job.failure else self._held_manifest(job.route, request)
-        return as_early_content(held) if held else None
+        if held is None:
+            return None
+        held.read_at = clock.monotonic()
+        return as_early_content(held.manifest)
 
-    def _held_manifest(self, route: UpstreamRoute, request: JobRequest) -> RemoteManifest | None:
+    def _held_manifest(self, route: UpstreamRoute, request: JobRequest) -> HeldManifest | None:
         if request.type != "manifest" or not request.is_lazy:
             return None
         held = self._transfers_of(route).held
-        found = held.get(RepositoryName(request.repository), parse_reference(request.reference))
-        return found.manifest if found else None
+        return held.get(RepositoryName(request.repository), parse_reference(request.reference))
 
     def _is_stored(self, request: JobRequest) -> bool:
         repository = RepositoryName(request.repository)
@@ -289,7 +292,8 @@ class UpstreamJobs:
     def _transfers_of(self, route: UpstreamRoute) -> UpstreamTransfers:
         key = (route.name, route.stored)
         if key not in self._transfers:
-            self._transfers[key] = UpstreamTransfers(self._services, route, self._blob_fetcher(route))
+            held = self._held.setdefault(_source_of(route), HeldManifests())
+            self._transfers[key] = UpstreamTransfers(self._services, route, self._blob_fetcher(route), held)
         return self._transfers[key]
 
     def _blob_fetcher(self, route: UpstreamRoute) -> Callable[[RepositoryName, Digest], Awaitable[None]]:
@@ -313,6 +317,9 @@ class UpstreamJobs:
     async def _close_unused(self, routes: list[UpstreamRoute]) -> None:
         running_routes = [job.route for job in self._running.values()]
         used = {(route.name, route.stored) for route in (*routes, *running_routes)}
+        for source in self._held.keys() - set(map(_source_of, (*routes, *running_routes))):
+            del self._held[source]
+
         unused = [self._transfers.pop(key) for key in self._transfers.keys() - used]
         for transfers in unused:
             await transfers.close()
@@ -360,6 +367,11 @@ def _key(route: UpstreamRoute, request: JobRequest) -> _Key:
     stored_spec = b"" if request.type == "blob" else route.stored
     subject = (request.type, request.repository, request.reference)
     return _Key(route.name, stored_spec, *subject, request.is_lazy, request.byte_range)
+
+
+def _source_of(route: UpstreamRoute) -> tuple[str, ...]:
+    """Return the parts of an upstream that decide which content a repository gets."""
+    return route.name, route.spec.url, route.spec.prefix
 
 
 def _size(job: _Job) -> int:

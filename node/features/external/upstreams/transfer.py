@@ -57,12 +57,12 @@ class UpstreamTransfers:
     All methods raise RemoteError, and the errors of pushes.
     """
 
-    def __init__(self, services: Services, route: UpstreamRoute, fetch_blob: FetchBlob) -> None:
+    def __init__(self, services: Services, route: UpstreamRoute, fetch_blob: FetchBlob, held: HeldManifests) -> None:
         self.services = services
         self.route = route
         self.fetch_blob = fetch_blob
         self.unstored: dict[tuple[RepositoryName, Digest], RemoteManifest] = {}
-        self.held = HeldManifests()
+        self.held = held
         self._stack = AsyncExitStack()
         self._client: RegistryClient | None = None
         self._slots = FairQueue(MAX_DOWNLOADS)
@@ -155,9 +155,11 @@ class UpstreamTransfers:
         return name
 
     def _size_in_manifest(self, repository: RepositoryName, digest: Digest) -> int | None:
-        """Return the size of a blob in a manifest that is being fetched, or None if no such manifest needs it."""
-        for (name, _), manifest in self.unstored.items():
-            if name == repository and digest in manifest.parsed.sizes:
+        """Return the size of a blob in a manifest that is held or being stored, or None if there is no such one."""
+        manifests = [manifest for (name, _), manifest in self.unstored.items() if name == repository]
+        manifests += [held.manifest for held in self.held.listing(repository, digest)]
+        for manifest in manifests:
+            if digest in manifest.parsed.sizes:
                 return manifest.parsed.sizes[digest]
         return None
 

@@ -86,9 +86,8 @@ async def promote_images(services: Services, request: PromotionRequest) -> Promo
         require_access(requester, pair.source.value, Action.PULL)
         require_access(requester, pair.target.value, Action.PUSH)
     _check_distinct(request, pairs)
-    if not services.config.registry.sparse_indexes:
-        for pair in pairs:
-            await services.registry.upstreams.platforms(pair.source, pair.reference)
+    for pair in pairs:
+        await services.registry.upstreams.store_whole(pair.source, pair.reference)
 
     for _ in range(MAX_ATTEMPTS):
         images = await services.read(partial(_resolve, pairs))

@@ -17,11 +17,13 @@ def is_cached_index(reader: ManifestReader, manifest: ManifestInfo) -> bool:
     return queries.manifest_history(reader.txn, reader.repository, manifest.content).actor == UPSTREAM_ACTOR
 
 
-def may_have_been_served(reader: ManifestReader, entry: ManifestInfo, policy_name: str) -> bool:
-    """Return whether the log has a pull of an entry, or the entry is older than the policy.
+def was_pulled(reader: ManifestReader, entry: ManifestInfo) -> bool:
+    """Return whether the log has a pull of a manifest. Pulls reach the log after about an hour."""
+    return queries.manifest_history(reader.txn, reader.repository, entry.content).pulled_ms > 0
 
-    A node that has an image asks only for its index. The refusal of such an entry must therefore extend to the index.
-    """
+
+def is_older_than_policy(reader: ManifestReader, entry: ManifestInfo, policy_name: str) -> bool:
+    """Return whether a manifest was stored before the last change to a policy."""
     history = queries.manifest_history(reader.txn, reader.repository, entry.content)
     policy = get_resource(reader.txn, ADMISSION_KIND, policy_name)
-    return history.pulled_ms > 0 or policy is None or history.mod_index < policy.version
+    return policy is None or history.mod_index < policy.version

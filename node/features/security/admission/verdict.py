@@ -17,7 +17,7 @@ from consensus.state.commands.scans import Job
 from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.errors import TooLarge
-from node.features.security.admission.cached_indexes import is_cached_index, may_have_been_served
+from node.features.security.admission.cached_indexes import is_cached_index, is_older_than_policy, was_pulled
 from node.features.security.admission.expression import SIGNATURE_FIELDS, ExpressionFailed, evaluate, uses_variable
 from node.features.security.admission.kinds import AdmissionPolicy, ProvenanceRule, VulnerabilityRule
 from node.features.security.inspection.model import Claim
@@ -97,7 +97,8 @@ class Criteria(NamedTuple):
     """The policies to check by qualified name, and the other settings. `target` is the target of a promotion.
 
     `use` matters for an index in a pull-through cache. A "copy" takes all platforms along, so none may be absent.
-    A "report" covers those that are stored. A "pull" goes on to one platform, which gets a verdict of its own.
+    A "pull" goes on to one platform, which gets a verdict of its own. A "report" is that of a pull, unless all of the
+    stored platforms are refused.
     """
 
     policies: Mapping[str, AdmissionPolicy]
@@ -199,10 +200,30 @@ class _Decision:
             broken = self._check_unless_documents(manifest, entries, policy)
         else:
             broken = self._check_part(manifest, policy)
-        if self._criteria.use == "pull" and self._has_only_cached_indexes(parts):
-            entries = [entry for entry in entries if may_have_been_served(reader, entry, name)]
-            self.dependencies.expire_at(self._criteria.now_ms + PULL_TIMES_MS)
+        if self._criteria.use != "copy" and self._has_only_cached_indexes(parts):
+            entries = self._entries_on_clients(entries, name, policy)
         yield from broken or self._check_entries(entries, policy)
+
+    def _entries_on_clients(
+        self, entries: list[ManifestInfo], name: str, policy: AdmissionPolicy
+    ) -> list[ManifestInfo]:
+        """Return the entries of a cached index that clients may already have. Such a client asks only for the index.
+
+        The log lacks recent pulls. If no platform is admitted, those that may have been admitted earlier count too.
+        """
+        self.dependencies.expire_at(self._criteria.now_ms + PULL_TIMES_MS)
+        pulled = [entry for entry in entries if was_pulled(self._reader, entry)]
+        images = [entry for entry in entries if entry.kind == "image"]
+        if not all(self._check_part(image, policy) for image in images):
+            return pulled
+        if self._criteria.use == "report":
+            return entries
+
+        for image in images:
+            has_new_findings = needs_scan(policy) and self._facts_of(image.digest).has_new_findings
+            if has_new_findings or is_older_than_policy(self._reader, image, name):
+                pulled.append(image)
+        return pulled
 
     def _has_only_cached_indexes(self, parts: list[ManifestInfo]) -> bool:
         indexes = [parts[0], *(part for part in parts if part.kind == "index")]
@@ -356,6 +377,11 @@ class _Facts:
     def _check_signed(self, policy: AdmissionPolicy) -> Iterator[_BrokenRule]:
         if policy.require_signature and (reason := self._check_signature(policy.require_signature)):
             yield _BrokenRule("require_signature", reason, bool(self._claims.pending))
+
+    @property
+    def has_new_findings(self) -> bool:
+        """Whether any of its vulnerabilities became known after it was stored."""
+        return any(finding.found for finding in self._report.findings)
 
     @cached_property
     def _claims(self) -> ImageClaims:

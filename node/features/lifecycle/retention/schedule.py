@@ -19,7 +19,6 @@ from consensus.model.rules import RETENTION_KIND
 from consensus.state.read.resources import list_resources
 from consensus.state.read.view import ReadTxn
 from consensus.system import clock
-from consensus.system.tasks import task_group
 from node.features.lifecycle.retention import runs
 from node.features.lifecycle.retention.kinds import retention_policies
 from node.features.lifecycle.retention.metrics import RETENTION_HELD
@@ -27,6 +26,7 @@ from node.features.lifecycle.retention.pins import expired_pins
 from node.features.lifecycle.retention.planner import PlanInputs
 from node.features.lifecycle.retention.pulls import collect_pulls
 from node.management.controllers import Controller, ControllerContext
+from node.management.scheduler import ScheduledJob
 from node.metadata.background_reads import throttle
 from node.metadata.jobs import report_problem
 
@@ -77,56 +77,67 @@ def policy_states(txn: ReadTxn) -> dict[str, PolicyState]:
     return states
 
 
-class _Scheduler:
-    """One leader's runs. The project of the cluster-wide policies is NO_PROJECT."""
+class RetentionJob(ScheduledJob):
+    """Starts the policies that are due. A new leader may repeat a run that had nothing to remove.
+
+    The project of the cluster-wide policies is NO_PROJECT.
+    """
+
+    topics = (RETENTION_KIND, runs.RUN_KIND)
 
     def __init__(self, context: ControllerContext, group: asyncio.TaskGroup) -> None:
-        self._context = context
-        self._group = group
-        self._changes = context.watch(RETENTION_KIND, runs.RUN_KIND)
+        super().__init__(context, group)
         self._own_runs: dict[str, _OwnRun] = {}
         self._noticed: dict[int, int] = {}
         self._running: set[str] = set()
         self._cleaned_at = clock.monotonic()
 
-    async def run(self) -> None:
-        while True:
-            started = clock.monotonic()
-            was_running = set(self._running)  # The states may lack the record of a run that ends meanwhile.
-            states = await self._context.read_local(policy_states)
-            now_ms = clock.cluster_ms()
-            states = _without_future_times(states, self._noticed, now_ms)
-            self._own_runs = {
-                name: run for name, run in self._own_runs.items() if _is_current(run, states.get(name), now_ms)
-            }
+    async def step(self) -> float:
+        """See `ScheduledJob.step`."""
+        started = clock.monotonic()
+        was_running = set(self._running)  # The states may lack the record of a run that ends meanwhile.
+        states = await self.context.read_local(policy_states)
+        now_ms = clock.cluster_ms()
+        states = _without_future_times(states, self._noticed, now_ms)
+        self._own_runs = {
+            name: run for name, run in self._own_runs.items() if _is_current(run, states.get(name), now_ms)
+        }
+        held = self._report_held(states)
 
-            released = {name for name, run in self._own_runs.items() if run.found_nothing}
-            held = {name for name, state in states.items() if state.is_held} - released
-            RETENTION_HELD.replace_series({name: name in held for name in states if "/" not in name})
-            for name in held:
-                if "/" not in name:  # A project's maintainers confirm the runs of its own policies.
-                    report_problem(f"{RETENTION_KIND} {name}", _HELD_REASON)
+        due_ms = _due_times(states, self._own_runs)
+        due = _due_by_project(due_ms, now_ms, was_running)
+        if due and await self.context.is_clock_in_sync():
+            self._start_projects(due, held, now_ms)
+        await self._delete_expired_pins(now_ms)
 
-            due_ms = _due_times(states, self._own_runs)
-            due = _due_by_project(due_ms, now_ms, was_running)
-            if due and await self._context.is_clock_in_sync():
-                self._start(due, held, now_ms)
-            await self._delete_expired_pins(now_ms)
+        await throttle(started)
+        next_due_ms = min(due_ms.values(), default=math.inf)
+        return max(next_due_ms, clock.cluster_ms() + 1000 * MIN_PAUSE_SECONDS)
 
-            await throttle(started)
-            idle_ms = min(due_ms.values(), default=math.inf) - clock.cluster_ms()
-            await self._changes.wait(max(idle_ms / 1000, MIN_PAUSE_SECONDS))
+    def close(self) -> None:
+        """See `ScheduledJob.close`."""
+        RETENTION_HELD.replace_series({})
 
-    def _start(self, due: dict[str, set[str]], held: set[str], now_ms: int) -> None:
+    def _report_held(self, states: dict[str, PolicyState]) -> set[str]:
+        """Report the policies whose last run needs confirmation, and return their names."""
+        released = {name for name, run in self._own_runs.items() if run.found_nothing}
+        held = {name for name, state in states.items() if state.is_held} - released
+        RETENTION_HELD.replace_series({name: name in held for name in states if "/" not in name})
+        for name in held:
+            if "/" not in name:  # A project's maintainers confirm the runs of its own policies.
+                report_problem(f"{RETENTION_KIND} {name}", _HELD_REASON)
+        return held
+
+    def _start_projects(self, due: dict[str, set[str]], held: set[str], now_ms: int) -> None:
         for project, names in due.items():
             has_room = len(self._running - {NO_PROJECT}) < MAX_RUNNING_PROJECTS
             if has_room or project == NO_PROJECT:
                 self._running.add(project)
-                self._group.create_task(self._run_project(project, frozenset(names), held, now_ms))
+                self.start(self._run_project(project, frozenset(names), held, now_ms))
 
     async def _run_project(self, project: str, due: frozenset[str], held: set[str], now_ms: int) -> None:
         try:
-            affected = await _run(self._context, project, due, held)
+            affected = await _run(self.context, project, due, held)
         except Exception as error:  # The failure of one project must not end the runs of the others.
             if project == NO_PROJECT:
                 raise
@@ -137,23 +148,13 @@ class _Scheduler:
             self._own_runs |= {name: _OwnRun(now_ms, found_nothing=name not in affected) for name in due}
 
         self._running.remove(project)
-        self._changes.wake()
 
     async def _delete_expired_pins(self, now_ms: int) -> None:
         if clock.monotonic() - self._cleaned_at > PIN_CLEANUP_SECONDS:
             self._cleaned_at = clock.monotonic()
-            command = await self._context.read_local(partial(expired_pins, now_ms))
-            if command and await self._context.is_clock_in_sync():
-                await self._context.proposer.propose(command)
-
-
-async def run_policies(context: ControllerContext) -> None:
-    """Run the policies that are due, until cancelled. A new leader may repeat a run that had nothing to remove."""
-    try:
-        async with task_group() as group:
-            await _Scheduler(context, group).run()
-    finally:
-        RETENTION_HELD.replace_series({})  # The next leader reports the policies.
+            command = await self.context.read_local(partial(expired_pins, now_ms))
+            if command and await self.context.is_clock_in_sync():
+                await self.context.proposer.propose(command)
 
 
 def _is_current(run: _OwnRun, state: PolicyState | None, now_ms: int) -> bool:
@@ -228,4 +229,4 @@ def _started_ms(run: runs.RetentionRun) -> int:
     return round(1000 * datetime.fromisoformat(run.started).timestamp())
 
 
-CONTROLLER = Controller("retention", run_policies)
+CONTROLLER = Controller("retention", RetentionJob.run)

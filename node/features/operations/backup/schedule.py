@@ -31,6 +31,7 @@ from node.features.operations.backup.source import open_source
 from node.features.operations.backup.streams import BackupError
 from node.management.controllers import Controller, ControllerContext
 from node.management.operation import operation
+from node.management.scheduler import ScheduledJob
 from node.management.services import Services
 from node.metadata.watch import LEADERSHIP
 from node.resources.keys import Keyring
@@ -141,26 +142,38 @@ async def _warnings_of(schedule: _Schedule, keyring: Keyring) -> tuple[ScheduleW
     return ()
 
 
-async def run_schedules(context: ControllerContext) -> None:
-    """Run each schedule for which this member is chosen when it is due, one at a time."""
-    changes = context.watch(BACKUP_SCHEDULE, STATUS_KIND, LEADERSHIP)
-    unsaved: dict[str, ScheduleStatus] = {}  # A full log must not make a schedule run again and again.
-    not_run = {schedule.resource.name for schedule in await context.read_local(_schedules)}  # Since the node's start.
-    while True:
-        await _save_statuses(context, unsaved)
+class BackupJob(ScheduledJob):
+    """Runs the schedules for which this member is chosen, one in each step."""
+
+    topics = (BACKUP_SCHEDULE, STATUS_KIND, LEADERSHIP)
+
+    def __init__(self, context: ControllerContext, group: asyncio.TaskGroup) -> None:
+        super().__init__(context, group)
+        self._unsaved: dict[str, ScheduleStatus] = {}  # A full log must not make a schedule run again and again.
+        self._not_run: set[str] | None = None  # The schedules that existed at the node's start, until they have run.
+
+    async def step(self) -> float:
+        """See `ScheduledJob.step`."""
+        context = self.context
+        await _save_statuses(context, self._unsaved)
+        schedules = await context.read_local(_schedules)
+        if self._not_run is None:
+            self._not_run = {stored.resource.name for stored in schedules}
+
         now_ms = clock.cluster_ms()
         next_run_ms = math.inf
-        for stored in await context.read_local(_schedules):
-            schedule = _Schedule(stored.resource, unsaved.get(stored.resource.name, stored.status))
-            may_be_fixed = schedule.status.error and stored.resource.name in not_run  # By a new configuration.
+        for stored in schedules:
+            name = stored.resource.name
+            schedule = _Schedule(stored.resource, self._unsaved.get(name, stored.status))
+            may_be_fixed = schedule.status.error and name in self._not_run  # By a new configuration.
             if not (schedule.is_due(now_ms) or may_be_fixed):
                 next_run_ms = min(next_run_ms, schedule.status.next_run_ms)
             elif await is_chosen(context, schedule.spec) and await _is_current(context, stored):
-                not_run.discard(stored.resource.name)
-                unsaved[stored.resource.name] = await _run(context, schedule)
-                break  # The other schedules may have changed in the meantime.
-        else:
-            await changes.wait((next_run_ms - clock.cluster_ms()) / 1000)
+                self._not_run.discard(name)
+                self._unsaved[name] = await _run(context, schedule)
+                await _save_statuses(context, self._unsaved)
+                return now_ms  # The other schedules may have changed in the meantime.
+        return next_run_ms
 
 
 async def report_schedules(context: ControllerContext) -> None:
@@ -306,5 +319,5 @@ def _obsolete_statuses(txn: ReadTxn) -> list[str]:
     return [name for name in names if get_resource(txn, BACKUP_SCHEDULE.name, name) is None]
 
 
-CONTROLLER = Controller("backup", run_schedules, on_every_member=True)
+CONTROLLER = Controller("backup", BackupJob.run, on_every_member=True)
 REPORTER = Controller("backup-report", report_schedules)

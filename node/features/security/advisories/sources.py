@@ -30,6 +30,7 @@ from node.features.security.advisories.sync import SourceSync
 from node.features.security.inspection.sandbox import InspectionFailed
 from node.features.security.scanning.coverage import stale_feeds
 from node.management.controllers import Controller, ControllerContext
+from node.management.scheduler import ScheduledJob
 from node.outbound import OutboundError
 from node.resources.kinds import KindGroup, ResourceKind
 from node.runtime.launch import SCRATCH_DIRECTORY
@@ -60,25 +61,34 @@ class _State(NamedTuple):
     stored_feeds: dict[str, feeds.Feed]
 
 
-async def sync_sources(context: ControllerContext) -> None:
-    """Sync the sources that are due, one at a time, remove what deleted sources leave, and report the metrics."""
-    changes = context.watch(SOURCE.name, feeds.TASK_KIND, FEED_KIND, SCAN_SETTINGS, _feed_tags_version)
-    try:
-        while True:
-            state = await context.read_local(_read_state)
-            await _remove_leftovers(context, state)
-            idle_seconds = await _sync_due_sources(context, state)
+def _feed_tags_version(txn: ReadTxn) -> int:
+    """Return a number that grows when a feed's tag is moved or deleted, which damages the feed."""
+    return repository_changed_index(txn, feeds.REPOSITORY)
 
-            matching = await context.read_local(partial(feeds.read_task, feeds.MATCHING))
-            MATCHING_FAILURES.set(matching.failures)
-            STALE_ECOSYSTEMS.set(len(await context.read_local(stale_feeds)))
 
-            await changes.wait(idle_seconds)
-    finally:
-        SOURCE_FAILURES.replace_series({})  # The next leader reports them.
+class SourcesJob(ScheduledJob):
+    """Syncs the sources that are due, one at a time, removes what deleted sources leave, and reports the metrics."""
+
+    topics = (SOURCE.name, feeds.TASK_KIND, FEED_KIND, SCAN_SETTINGS, _feed_tags_version)
+
+    async def step(self) -> float:
+        """See `ScheduledJob.step`."""
+        context = self.context
+        state = await context.read_local(_read_state)
+        await _remove_leftovers(context, state)
+        due_ms = await _sync_due_sources(context, state)
+
+        matching = await context.read_local(partial(feeds.read_task, feeds.MATCHING))
+        MATCHING_FAILURES.set(matching.failures)
+        STALE_ECOSYSTEMS.set(len(await context.read_local(stale_feeds)))
+        return due_ms
+
+    def close(self) -> None:
+        """See `ScheduledJob.close`."""
+        SOURCE_FAILURES.replace_series({})
         for gauge in (MATCHING_FAILURES, STALE_ECOSYSTEMS):
             gauge.set(math.nan)
-        shutil.rmtree(_downloads(context), ignore_errors=True)
+        shutil.rmtree(_downloads(self.context), ignore_errors=True)
 
 
 def _read_state(txn: ReadTxn) -> _State:
@@ -108,20 +118,20 @@ def _downloads(context: ControllerContext) -> Path:
 
 
 async def _sync_due_sources(context: ControllerContext, state: _State) -> float:
-    """Sync the sources that are due, and return the seconds until the next one is."""
+    """Sync the sources that are due, and return the Unix time in milliseconds at which the next one is."""
     sources = await context.resources(SOURCE) if state.source_versions else {}
 
     failures = {}
-    idle_seconds = math.inf
+    due_ms = math.inf
     for name, source in sources.items():
         if name not in state.source_versions:  # It has just been created, and waits for the next round.
             continue
         task = await _sync_if_due(context, name, source, state.source_versions[name], state.stored_feeds.get(name))
         failures[name] = task.failures
-        idle_seconds = min(idle_seconds, _seconds_until_due(task, source))
+        due_ms = min(due_ms, _due_ms(task, source))
 
     SOURCE_FAILURES.replace_series(failures)
-    return idle_seconds
+    return due_ms
 
 
 async def _sync_if_due(
@@ -137,7 +147,7 @@ async def _sync_if_due(
         feed is not None and not feed.is_outdated and await context.read_local(partial(feeds.is_intact, name, feed))
     )
     needs_repair = not is_usable and not task.failures
-    if needs_repair or _seconds_until_due(task, source) <= 0:
+    if needs_repair or _due_ms(task, source) <= clock.cluster_ms():
         try:
             sync = SourceSync(context, name, source.url, _downloads(context) / name)
             conditions = await sync.run(feed if is_usable else None, task.conditions if is_usable else {})
@@ -149,15 +159,11 @@ async def _sync_if_due(
     return task
 
 
-def _seconds_until_due(task: feeds.AdvisoryTask, source: AdvisorySource) -> float:
+def _due_ms(task: feeds.AdvisoryTask, source: AdvisorySource) -> float:
     retry_seconds = backoff_seconds(task.failures, RETRY_SECONDS, source.interval_seconds)
-    delay = retry_seconds if task.failures else source.interval_seconds
-    return delay - clock.age_ms(task.time_ms) / 1000
+    pause_seconds = retry_seconds if task.failures else source.interval_seconds
+    age_ms = clock.age_ms(task.time_ms)
+    return clock.cluster_ms() - age_ms + 1000 * pause_seconds
 
 
-def _feed_tags_version(txn: ReadTxn) -> int:
-    """Return a number that grows when a feed's tag is moved or deleted, which damages the feed."""
-    return repository_changed_index(txn, feeds.REPOSITORY)
-
-
-CONTROLLER = Controller("advisory-sources", sync_sources)
+CONTROLLER = Controller("advisory-sources", SourcesJob.run)

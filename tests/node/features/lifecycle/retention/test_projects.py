@@ -71,7 +71,7 @@ async def test_scheduled_run_obeys_the_cluster_wide_share(repo: Repo, monkeypatc
     cluster_wide = policy(keep_tags=["v*"], max_removed_percent=10, interval="0s")
     await repo.api.apply(*projects("team"), cluster_wide, own_policy(keep_last=1, interval="1000s"))
     advance_wall_clock(monkeypatch, 2000)
-    async with in_background(schedule.run_policies(controller_context(repo.api, "retention"))):
+    async with in_background(schedule.RetentionJob.run(controller_context(repo.api, "retention"))):
         await until(lambda: repo.api.items("/retention/runs", project="team"))
     (run,) = await repo.api.items("/retention/runs", project="team")
     assert "more than 10%" in run["held"][0]["unusual"]
@@ -94,7 +94,7 @@ async def test_stuck_run_delays_no_other_project(repo: Repo, monkeypatch: pytest
 
     monkeypatch.setattr(runs, "compute_plan", hang_in_one_project)
     advance_wall_clock(monkeypatch, 2000)
-    async with in_background(schedule.run_policies(controller_context(repo.api, "retention"))):
+    async with in_background(schedule.RetentionJob.run(controller_context(repo.api, "retention"))):
         await until(has_run)
 
 

@@ -26,7 +26,7 @@ async def test_schedule_stays_due_if_the_leader_changes_during_its_run(
         await api.apply(document("BackupSchedule", "daily", {"destination": "/backups", "passphrase": "a"}))
         monkeypatch.setattr(schedule, "_open_destination", AsyncMock(side_effect=LogUnavailable("no leader")))
         with pytest.raises(LogUnavailable):
-            await schedule.run_schedules(controller_context(api, "backup"))
+            await schedule.BackupJob.run(controller_context(api, "backup"))
 
         (status,) = (await api.get("/backup-schedules"))["schedules"]
         assert not status.get("next_run_ms")
@@ -81,7 +81,7 @@ async def test_schedule_is_not_repeated_while_the_log_is_too_full_for_its_status
     monkeypatch.setattr(ControllerContext, "propose_or_raise", propose)
     async with managed_node(data_dir) as api:
         await store(api, "BackupSchedule", destination="/backups")
-        async with in_background(schedule.run_schedules(controller_context(api, "backup"))):
+        async with in_background(schedule.BackupJob.run(controller_context(api, "backup"))):
             await until(lambda: propose.await_count)
             await store(api, schedule.STATUS_KIND, name="daily")  # This starts another round.
             await until(lambda: propose.await_count > 1)
@@ -96,5 +96,5 @@ async def test_failed_schedule_runs_once_more_after_a_restart(data_dir: Path, mo
         await api.apply(document("BackupSchedule", "daily", {"destination": "/backups", "passphrase": "a"}))
         for starts in (1, 2):
             with pytest.raises(TimeoutError):  # The controller has nothing left to do.
-                await schedule.run_schedules(controller_context(api, "backup"))
+                await schedule.BackupJob.run(controller_context(api, "backup"))
             assert open_destination.call_count == starts

@@ -13,7 +13,7 @@ from __future__ import annotations
 from consensus.system import heartbeats, sqlite
 
 # The SQL statements that lead to each cluster version from the one before it.
-UPGRADES: dict[int, tuple[str, ...]] = {16: (), 17: (), 18: ()}
+UPGRADES: dict[int, tuple[str, ...]] = {16: (), 17: (), 18: (), 19: ()}
 
 
 @heartbeats.long_job("schema migration")

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from consensus.errors import DECODE_ERRORS, InvalidCommand
 
+MEMBERSHIP_KIND = "Membership"  # The internal kind of the resource that has it.
 MAX_MEMBERS = 64
 MAX_VOTERS = 7
 DEFAULT_VOTERS = 3  # A node that joins with the role "auto" becomes a voter while the cluster has fewer than this.
@@ -185,6 +186,11 @@ class Membership(msgspec.Struct, frozen=True, omit_defaults=True):
     def full_voters(self) -> tuple[Member, ...]:
         """The voters that are not witnesses. Only they keep the leadership."""
         return tuple(voter for voter in self.voters if voter.is_full_region)
+
+    @property
+    def full_regions(self) -> frozenset[str]:
+        """The regions that have a member which is neither a witness nor an edge."""
+        return frozenset(member.region for member in self.members if member.is_full_region)
 
     def get(self, name: str) -> Member | None:
         """Return the member with this name, or None."""

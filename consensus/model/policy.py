@@ -7,7 +7,7 @@ The policy is the combination of the resources of five kinds, so that different 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from functools import cached_property, lru_cache
 from itertools import chain
@@ -22,11 +22,13 @@ from consensus.model.platforms import parse_platform
 from consensus.model.projects import NO_PROJECT, project_of, split_name
 from consensus.model.residency import NONE_DENIED, DeniedRegions
 from consensus.model.spec import CLUSTER_WIDE_ONLY, QualifiedName, ResourceSpec, choices_from
+from consensus.version import SCHEDULED_DRILLS_VERSION
 
 MAX_RULES = 256  # The cluster-wide rules of each kind.
 MAX_PATTERNS = 32
 _MAX_CACHED_SPEC_BYTES = 512  # Otherwise a project could fill the caches with the old versions of a large rule.
 MAX_REGIONS = 32
+ALL_REGIONS = "*"
 MAX_DEADLINE_SECONDS = 30 * 24 * 3600
 MAX_PUSH_SECONDS = 600  # The longest that a push may be delayed. The client's connection stays open for that long.
 DEFAULT_PUSH_SECONDS = 60
@@ -39,6 +41,9 @@ Repositories = Annotated[
 ]
 RegionName = Annotated[
     str, Meta(pattern=f"^[a-z][a-z0-9-]{{0,31}}{END}", examples=["eu", "us-east"]), choices_from("regions")
+]
+TargetRegion = Annotated[
+    str, Meta(pattern=f"^([a-z][a-z0-9-]{{0,31}}|\\*){END}", examples=["eu", ALL_REGIONS]), choices_from("regions")
 ]
 Hour = Annotated[int, Meta(ge=0, le=24)]
 DailyPeriod = tuple[Annotated[Hour, Meta(title="From hour")], Annotated[Hour, Meta(title="Until hour")]]
@@ -65,8 +70,12 @@ class ReplicationRuleSpec(ResourceSpec, frozen=True, kw_only=True):
 
     repositories: Repositories
     regions: Annotated[
-        Regions,
-        Meta(description="The regions that get the images. Only a prefetch rule can leave it out, to select all."),
+        tuple[TargetRegion, ...],
+        Meta(max_length=MAX_REGIONS),
+        Meta(
+            description="The regions that get the images. `*` selects all, also those that join later, but no edge or "
+            "witness. Only a prefetch rule can leave it out, to select all."
+        ),
     ] = ()
     tags: Annotated[Patterns, Meta(description="Tag globs. The default is all images, with or without a tag.")] = ()
     types: Annotated[
@@ -119,13 +128,19 @@ class ReplicationRuleSpec(ResourceSpec, frozen=True, kw_only=True):
         elif not self.regions:
             raise ValueError("regions must list at least one region, unless mode is prefetch")
 
-        if self.min_regions and self.min_regions > len(self.regions):
+        if ALL_REGIONS in self.regions and len(self.regions) > 1:
+            raise ValueError(f'regions cannot list others beside "{ALL_REGIONS}", which selects all of them')
+        if self.min_regions and self.min_regions > len(self.regions) and ALL_REGIONS not in self.regions:
             raise ValueError(
                 f"min_regions is {self.min_regions}, but regions lists only {len(self.regions)}; list more regions, "
                 "or set the number of copies of each layer with `copies` in a DurabilityRule"
             )
         if self.slo and not self.deadline_seconds:
             raise ValueError("slo requires deadline")
+
+    def new_values(self) -> dict[str, int]:
+        """See `ResourceSpec.new_values`."""
+        return {"regions": SCHEDULED_DRILLS_VERSION} if ALL_REGIONS in self.regions else {}
 
     def _check_prefetch_fields(self) -> None:
         for name in ReplicationRuleSpec.__struct_fields__:
@@ -317,6 +332,19 @@ class ReplicationPolicy(ResourceSpec, frozen=True, kw_only=True, dict=True):
             denied |= rule.denied
         return denied
 
+    @cached_property
+    def selects_all_regions(self) -> bool:
+        """Whether a rule has ALL_REGIONS. Such a policy can only be evaluated after `with_regions`."""
+        return any(ALL_REGIONS in rule.regions for rule in (*self.rules, *self.prefetch))
+
+    def with_regions(self, regions: Collection[str]) -> ReplicationPolicy:
+        """Return the policy with `regions` in place of ALL_REGIONS. If there are none, such rules are left out."""
+        if not self.selects_all_regions:
+            return self
+        names = tuple(sorted(regions))
+        rules = _with_regions(self.rules, names)
+        return msgspec.structs.replace(self, rules=rules, prefetch=_with_regions(self.prefetch, names))
+
     def rules_for(self, project: str) -> list[ReplicationRule]:
         """Return the cluster-wide replication rules, followed by those of a project."""
         return _applying_to(project, self.rules_by_project)
@@ -352,7 +380,7 @@ class CurrentPolicy:
     """The current policy with its version.
 
     `version` is the log index of the last change to any of the policy's resources, and `set_ms` is the time of that
-    change. Both are 0 if there has been none.
+    change. Both are 0 if there has been none. While a rule has ALL_REGIONS, the membership is one of those resources.
     """
 
     version: int
@@ -434,6 +462,17 @@ def _project_durability(encoded: bytes) -> DurabilityRule:
 @lru_cache(maxsize=16_384)
 def _decode_durability(encoded: bytes) -> DurabilityRule:
     return msgspec.json.decode(encoded, type=DurabilityRule)
+
+
+def _with_regions(rules: Iterable[ReplicationRule], regions: tuple[str, ...]) -> tuple[ReplicationRule, ...]:
+    resolved = []
+    for rule in rules:
+        if ALL_REGIONS not in rule.regions:
+            resolved.append(rule)
+        elif regions:
+            min_regions = rule.min_regions and min(rule.min_regions, len(regions))
+            resolved.append(msgspec.structs.replace(rule, regions=regions, min_regions=min_regions))
+    return tuple(resolved)
 
 
 def _by_project(rules: Iterable[ReplicationRule]) -> dict[str, list[ReplicationRule]]:

@@ -24,8 +24,13 @@ def limited_regions(txn: ReadTxn) -> frozenset[str]:
     """Return the regions in which every member is a witness or an edge."""
     membership = get_membership(txn)
     members = membership.members if membership else ()
-    full_regions = {member.region for member in members if member.is_full_region}
-    return frozenset(member.region for member in members) - full_regions
+    return frozenset(member.region for member in members) - full_regions(txn)
+
+
+def full_regions(txn: ReadTxn) -> frozenset[str]:
+    """Return the regions that have a voter or a learner. A standalone node has none."""
+    membership = get_membership(txn)
+    return membership.full_regions if membership else frozenset()
 
 
 def placement_policy(txn: ReadTxn, member: str) -> CurrentPolicy:

@@ -33,7 +33,7 @@ from consensus.system.fair_queue import FairQueue
 from consensus.system.tasks import run_all
 from node.access import ReadGrant
 from node.cluster.members import members
-from node.cluster.roles import limited_roles
+from node.cluster.roles import full_regions, limited_roles
 from node.cluster.store_listing import StoreListing
 from node.metadata.background_reads import ReaderPool
 from node.runtime import threads
@@ -335,6 +335,7 @@ class ThisMember:
         """
         if self.member in await self.read_local(limited_roles):
             policy = ReplicationPolicy()
+        policy = policy.with_regions(await self.read_local(full_regions))
         scan = PolicyScan(policy, self.region, self._blobs.was_listed)
         sizes: dict[Digest, int] = {}
         sizes_by_repository: defaultdict[str, list[int]] = defaultdict(list)

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Any, Literal
 
+from consensus.model.policy import ALL_REGIONS
 from node.units import DURATION_FACTORS, SIZE_FACTORS, parse_duration
 
 JsonSchema = Mapping[str, Any]
@@ -78,6 +79,8 @@ class FormField:
         if self.schema.get("type") == "boolean":
             return ["true", "false"]
         offered = self.keyword("enum") or choices.get(self.keyword("x-choices"), ())
+        if self.keyword("x-choices") == "regions" and ALL_REGIONS in (self.keyword("examples") or ()):
+            offered = (*offered, ALL_REGIONS)
         pattern = re.compile(self.keyword("pattern") or "")
         return [option for option in offered if pattern.search(option)]
 

@@ -24,6 +24,7 @@ from consensus.errors import ConsensusError, LogUnavailable
 from consensus.model.names import Digest
 from consensus.model.policy import POLICY_KINDS, REPLICATION_KIND, ReplicationPolicy
 from consensus.model.projects import NO_PROJECT
+from consensus.state.read.cluster import MEMBERSHIP_KIND
 from consensus.state.read.resources import changed_projects
 from consensus.state.read.view import ReadTxn, StateReader
 from consensus.system import clock, sqlite
@@ -339,6 +340,8 @@ class PlacementController:
     def _needs_full_scan(self, cursor: ScanCursor, version: int, txn: ReadTxn) -> bool:
         """Return whether a new policy version has the first rules, or more changes than those of projects."""
         if not cursor.newest or version < cursor.version:
+            return True
+        if cursor.version < txn.kind_mod_index(MEMBERSHIP_KIND) <= version:  # The regions of a "*" may have changed.
             return True
         return NO_PROJECT in changed_projects(txn, POLICY_KINDS, cursor.version)
 

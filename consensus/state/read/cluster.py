@@ -4,12 +4,11 @@ from __future__ import annotations
 
 from functools import lru_cache
 
+from consensus.model.members import MEMBERSHIP_KIND as MEMBERSHIP_KIND  # noqa: PLC0414
 from consensus.model.members import Membership
 from consensus.state.read.rows import ResourceRows
 from consensus.state.read.view import ReadTxn
 from consensus.system import sqlite
-
-MEMBERSHIP_KIND = "Membership"
 
 _SELECT = "SELECT spec FROM resources WHERE kind = ? AND name = 'cluster'"
 _decode = lru_cache(maxsize=4)(Membership.decode)

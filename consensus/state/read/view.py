@@ -39,8 +39,16 @@ from consensus.db.compiled_resources import CompiledCache, Index
 from consensus.db.damage import verified_manifest
 from consensus.db.hash import state_hash
 from consensus.db.reader import DatabaseReader, open_reader
+from consensus.model.members import MEMBERSHIP_KIND, Membership
 from consensus.model.names import Digest, Reference, RepositoryName, StoreId, Tag
-from consensus.model.policy import NO_POLICY, POLICY_KINDS, CurrentPolicy, ManifestSelectors, build_policy
+from consensus.model.policy import (
+    NO_POLICY,
+    POLICY_KINDS,
+    CurrentPolicy,
+    ManifestSelectors,
+    ReplicationPolicy,
+    build_policy,
+)
 from consensus.model.project_limits import ProjectLimits, project_settings
 from consensus.model.rules import QUOTAS, SETTINGS_KIND, TAG_RULES, TagChange, TagRules, Violation, attachment_subject
 from consensus.state.read import queries, tombstones
@@ -54,6 +62,12 @@ MAX_REFERRERS_BYTES = 1024 * 1024
 T = TypeVar("T")
 
 _POLICY_KINDS = tuple(POLICY_KINDS)
+
+
+def _build_policy_for_members(rows: ResourceRows) -> ReplicationPolicy:
+    policy = build_policy(row for row in rows if row[0] != MEMBERSHIP_KIND)
+    memberships = [Membership.decode(spec) for kind, _, spec in rows if kind == MEMBERSHIP_KIND]
+    return policy.with_regions(memberships[0].full_regions if memberships else ())
 
 
 @dataclass(frozen=True, slots=True)
@@ -459,8 +473,13 @@ class ReadTxn:
         changes = self._read_kinds()
         if not changes:
             return NO_POLICY
-        version, set_ms = max(changes.get(kind, (0, 0)) for kind in _POLICY_KINDS)
-        return CurrentPolicy(version, set_ms, self.compiled(_POLICY_KINDS, build_policy))
+        kinds = _POLICY_KINDS
+        policy = self.compiled(kinds, build_policy)
+        if policy.selects_all_regions:
+            kinds = (*_POLICY_KINDS, MEMBERSHIP_KIND)
+            policy = self.compiled(kinds, _build_policy_for_members)
+        version, set_ms = max(changes.get(kind, (0, 0)) for kind in kinds)
+        return CurrentPolicy(version, set_ms, policy)
 
     def rules(self) -> TagRules:
         """Return the tag rules."""

@@ -10,7 +10,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from consensus.model.names import Digest, RepositoryName, Tag
-from consensus.model.policy import ReplicationPolicy
+from consensus.model.policy import POLICY_KINDS, ReplicationPolicy
 from consensus.model.projects import NO_PROJECT, project_of
 from consensus.state.apply.promotion import (
     MAX_PROMOTED_ROWS,
@@ -89,7 +89,7 @@ def preview_promotion(
         raise TooLarge(f"cannot promote images with more than {MAX_WITHHELD} blocked attachments. Delete them first.")
 
     current = txn.policy()
-    command = PromoteImages(images, current.version, sparse, tuple(withheld))
+    command = PromoteImages(images, txn.kind_mod_index(*POLICY_KINDS), sparse, tuple(withheld))
     try:
         plans = txn.inspect(partial(plan_promotions, command=command))
     except PromotionRefused as error:

@@ -32,7 +32,7 @@ from consensus.state.read.view import ReadTxn
 from node.cluster import calls
 from node.cluster.client import UnreachableMember
 from node.cluster.members import count_stores
-from node.cluster.roles import limited_regions
+from node.cluster.roles import full_regions, limited_regions
 from node.features.placement.replication.denials import DESTINATION_KINDS, check_new_denials
 from node.features.placement.replication.placement import patterns_without_region, policy_warnings, warning_lines
 from node.resources.kinds import KindGroup, ResourceKind, Review
@@ -82,8 +82,9 @@ async def review_policy(review: Review) -> None:
     await review.this_member.read_local(partial(check_new_denials, review.before, review.after))
     review = replace(review, before=_policy_rows(review.before), after=_policy_rows(review.after))
     _check_sizes(review.after)
-    before = await asyncio.to_thread(build_policy, review.before)
-    after = await asyncio.to_thread(build_policy, review.after)
+    all_regions = await review.this_member.read_local(full_regions)
+    before = await asyncio.to_thread(lambda: build_policy(review.before).with_regions(all_regions))
+    after = await asyncio.to_thread(lambda: build_policy(review.after).with_regions(all_regions))
     limited = await review.this_member.read_local(limited_regions)
     _check_targets(review, limited)
     review.warnings.extend(_project_rule_warnings(review))

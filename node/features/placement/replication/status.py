@@ -19,7 +19,7 @@ from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.cluster import calls
 from node.cluster.client import PresenceReply, UnreachableMember
-from node.cluster.roles import limited_regions, limited_roles
+from node.cluster.roles import full_regions, limited_regions, limited_roles
 from node.cluster.this_member import BlobRecord
 from node.errors import MemberUnknown, NotFound, StateUnconfirmed, TooLarge
 from node.features.placement.replication.explain import (
@@ -247,6 +247,7 @@ class ReplicationStatus:
     async def plan(self, policy: ReplicationPolicy) -> PolicyPlan:
         """Estimate the blobs that each member would have to fetch under `policy`."""
         result = await self._cluster.call_all(calls.plans, PolicyDraft(policy=policy))
+        policy = policy.with_regions(await self._this_member.read_local(full_regions))
         return PolicyPlan(
             members=tuple(map(_to_member_plan, result)),
             **await self._warning_fields(policy),

@@ -12,7 +12,7 @@ from node.client.local_cluster import LocalClusterError
 from node.client.output import show_json, show_table
 from node.config.loader import environment
 from node.local.cluster import LocalCluster, LocalRegion, stop, wait_started
-from node.local.members import LocalMembership, removed_regions
+from node.local.members import LocalMembership, removed_regions, require_drained_start
 
 START_SECONDS = 55.0
 
@@ -110,7 +110,8 @@ def demo() -> None:
 
 @local.command("start")
 @click.argument("region")
-def start(region: str) -> None:
+@click.option("--drained", is_flag=True, help="Keep a region that joins out of DNS until it is undrained.")
+def start(region: str, drained: bool) -> None:
     """Start one region in the background.
 
     REGION is the name of the region. The command returns once the region is ready, and does nothing if it is already
@@ -128,14 +129,16 @@ def start(region: str) -> None:
 
     with _local_cluster(region) as cluster:
         login_required = access.is_login_required(environment())
-        members = LocalMembership.load_or_create(cluster)
         target = cluster.region(region)
+        if drained:
+            require_drained_start(cluster, target)
+        members = LocalMembership.load_or_create(cluster)
         first = members.standalone_region
         if first and first != target:
             members.start(first, environment())
             click.echo(f"region {first.name}: started as the first member of the cluster, with its data")
         log_start = target.directory.log_bytes()
-        if members.start(target, environment()) is None:
+        if members.start(target, environment(), drained=drained) is None:
             target.require_no_alarm()
             click.echo(f"region {region}: already running, pid {target.directory.supervisor_pid()}")
             return

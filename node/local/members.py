@@ -28,6 +28,7 @@ from node.config.contacts import CONTACTS_FILE, load_contacts
 from node.config.loader import load
 from node.config.schema import Config
 from node.local.cluster import LocalCluster, LocalRegion, stop
+from node.metadata.drains import active_drains
 from node.runtime.data_swap import PREVIOUS_DIRECTORY
 from node.runtime.identity import IdentityError, NodeIdentity
 
@@ -75,12 +76,17 @@ class LocalMembership:
         """Whether the only region runs without a cluster."""
         return not (self.cluster.data / TOKEN_FILE).exists()
 
-    def start(self, region: LocalRegion, environ: Mapping[str, str]) -> subprocess.Popen[bytes] | None:
+    def start(
+        self, region: LocalRegion, environ: Mapping[str, str], *, drained: bool = False
+    ) -> subprocess.Popen[bytes] | None:
         """Prepare a region's data directory and start it. See `LocalRegion.start` for the result and the errors."""
         if self.is_standalone:
             return region.start(environ)
         with cluster_lock(self.cluster.data):
-            return region.start(environ, self.prepare(region))
+            section = self.prepare(region)
+            if drained and not load_contacts(region.data):
+                _change_data(region, section, _join_drained)
+            return region.start(environ, section)
 
     @property
     def standalone_region(self) -> LocalRegion | None:
@@ -143,6 +149,21 @@ def latest_membership(cluster: LocalCluster) -> Membership | None:
     return max(known, key=lambda membership: (membership.time_ms, membership.version), default=None)
 
 
+def require_drained_start(cluster: LocalCluster, region: LocalRegion) -> None:
+    """Raise LocalClusterError unless the region is about to join a cluster, or is drained already."""
+    others = [other for other in cluster.regions if other != region]
+    if not any(map(_has_log, others)):
+        raise LocalClusterError(f"region {region.name} cannot start drained, because no other region exists yet")
+
+    will_join = not load_contacts(region.data) or region in removed_regions(cluster)
+    is_drained = any(region.name in (other.read_state(active_drains) or ()) for other in cluster.regions)
+    if not will_join and not is_drained:
+        raise LocalClusterError(
+            f"region {region.name} has joined already, so it cannot join drained: start it without --drained, and "
+            f"run `meridian region drain {region.name}`"
+        )
+
+
 def removed_regions(cluster: LocalCluster) -> list[LocalRegion]:
     """Return the regions that an operator has removed from the cluster."""
     if (membership := latest_membership(cluster)) is None:
@@ -182,6 +203,12 @@ def _create_cluster(config: Config) -> None:
 
     if not load_contacts(config.data):  # Taking the lock finishes a creation that was interrupted.
         install_new_cluster(config, founder_identity(config, None), None, Token.read(config.cluster.token_file))
+
+
+def _join_drained(config: Config) -> None:
+    from node.features.operations.enrollment.data_directory import set_joins_drained
+
+    set_joins_drained(config, drained=True)
 
 
 def _leave_cluster(config: Config) -> None:

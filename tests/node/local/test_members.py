@@ -23,6 +23,7 @@ from node.config.loader import load
 from node.local.cluster import LocalCluster
 from node.local.members import LocalMembership, latest_membership, removed_regions
 from node.pki.credentials import check_credentials
+from node.runtime.data_swap import PREVIOUS_DIRECTORY
 from node.runtime.identity import NodeIdentity
 from node.supervisor.handles import lock_data_directory
 from tests.support.cli import read_files
@@ -181,3 +182,16 @@ def test_corrupt_cluster_record_is_rejected(tmp_path: Path) -> None:
 def test_record_of_the_first_release_candidate_is_read(tmp_path: Path) -> None:
     (tmp_path / "cluster.json").write_text('{"regions": ["eu"], "id": ""}')
     assert ClusterRecord.load(tmp_path) == ClusterRecord(("eu",))
+
+
+def test_only_a_region_that_joins_can_start_drained(tmp_path: Path) -> None:
+    cluster = local(tmp_path, "eu,us,sa").cluster
+    with pytest.raises(LocalClusterError, match="no other region exists yet"):
+        require_drained_start(cluster, cluster.region("sa"))
+
+    (cluster.region("eu").data / PREVIOUS_DIRECTORY).mkdir(parents=True)  # This counts as a log.
+    require_drained_start(cluster, cluster.region("sa"))
+    cluster.region("us").data.mkdir(parents=True)
+    store_contacts(cluster.region("us").data, Contacts("c" * 32))
+    with pytest.raises(LocalClusterError, match="has joined already"):
+        require_drained_start(cluster, cluster.region("us"))

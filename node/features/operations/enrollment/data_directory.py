@@ -32,6 +32,7 @@ from node.storage.factory import BUCKET_RECORD_FILE
 
 # The key of an unfinished join, with which a single-use token can be used again. Its certificate has the cluster id of
 # an unfinished creation, which the bucket may already have stored.
+JOIN_DRAINED_FILE = "join-drained"  # While it exists, every attempt to join asks for a drained region.
 JOIN_KEY_FILE = "join.pem"
 JOINED_FILE = "joined"  # The id of the token with which the node has joined.
 
@@ -146,6 +147,20 @@ def install_membership(config: Config, token: Token, reply: JoinReply, key_pem: 
     store_contacts(config.data, Contacts(cluster_id, reply.voters, reply.role))
     store_file(config.data, JOINED_FILE, token.id.encode())
     remove_tls_file(config, JOIN_KEY_FILE)
+    remove_tls_file(config, JOIN_DRAINED_FILE)
+
+
+def set_joins_drained(config: Config, drained: bool) -> None:
+    """Record whether the node joins drained. That also applies to its own attempts with `cluster.token_file`."""
+    if drained:
+        store_file(config.data, JOIN_DRAINED_FILE, b"")
+    else:
+        remove_tls_file(config, JOIN_DRAINED_FILE)
+
+
+def joins_drained(config: Config) -> bool:
+    """Return the choice that `set_joins_drained` has recorded for the next join."""
+    return (config.data / TLS_DIRECTORY / JOIN_DRAINED_FILE).exists()
 
 
 def restore_contacts(config: Config) -> None:

@@ -63,6 +63,7 @@ from node.http.request import Receive, Request, Scope, Send
 from node.http.response import Response, json_response, send_response
 from node.management.hooks import GatewayHooks, HookContext
 from node.management.services import Services
+from node.metadata.drains import DRAIN_KIND, Drain, active_drains
 from node.pki.ca import RENEWED_VALIDITY_DAYS, CertificateAuthorityError, check_member_name, valid_from
 from node.pki.credentials import read_certificate
 from node.schemas.api import ApiRequest
@@ -79,17 +80,19 @@ log = logging.getLogger(__name__)
 
 
 class JoinState(NamedTuple):
-    """The tokens by id, the reservations by name, the mod indexes of those kinds and of the CA, and the membership."""
+    """The tokens by id, the reservations by name, the mod indexes that a join relies on, and the members."""
 
     tokens: dict[str, StoredToken]
     reservations: dict[str, Reservation]
     mod_indexes: dict[str, int]
     membership: Membership
+    drains: dict[str, Drain]
 
 
 def _read_join_state(txn: ReadTxn) -> JoinState:
-    mod_indexes = {kind: txn.kind_mod_index(kind) for kind in (TOKEN_KIND, RESERVATION_KIND, AUTHORITY_KIND)}
-    return JoinState(read_tokens(txn), read_reservations(txn), mod_indexes, require_membership(txn))
+    kinds = (TOKEN_KIND, RESERVATION_KIND, AUTHORITY_KIND, DRAIN_KIND)
+    mod_indexes = {kind: txn.kind_mod_index(kind) for kind in kinds}
+    return JoinState(read_tokens(txn), read_reservations(txn), mod_indexes, require_membership(txn), active_drains(txn))
 
 
 async def serve_join(services: Services, scope: Scope, receive: Receive, send: Send) -> None:
@@ -162,6 +165,7 @@ async def redeem(services: Services, token_id: str, request: JoinRequest) -> Joi
         raise Conflict(f"{lost.name} is a member in region {lost.region}: choose another node.name")
     vacated = state.membership.without(request.name, revoke_ms=clock.cluster_ms()) if lost else state.membership
     _reserve_name(state._replace(membership=vacated), token, request, key)
+    _drain_writes(state._replace(membership=vacated), request)
 
     await _dial_back(request, public_key)
     if lost:
@@ -174,13 +178,13 @@ async def redeem(services: Services, token_id: str, request: JoinRequest) -> Joi
         authority = await _signing_authority(services, state.membership, token, request.name)
         signer = await authority.signer.decrypt(services.keyring)
 
-        writes = _join_writes(state, token_id, request, reservation)
+        writes = _join_writes(state, token_id, request, reservation) + _drain_writes(state, request)
         result = await services.proposer.propose(WriteResources(writes, state.mod_indexes))
         if result.status is ResultStatus.DONE:
             not_before = datetime.fromtimestamp(reservation.not_before, UTC)
             certificate = signer.sign(request.name, public_key, RENEWED_VALIDITY_DAYS, not_before)
             voters = {voter.name: (voter.raft_address, voter.peer_address) for voter in state.membership.voters}
-            return JoinReply(certificate=certificate, trusted=authority.trusted_pem, voters=voters, role=token.role)
+            return JoinReply(certificate, authority.trusted_pem, voters, token.role, request.drained)
     raise Conflict("too many nodes are joining at once; try again")
 
 
@@ -251,6 +255,24 @@ def _join_writes(
         spent = replace(spent, key=reservation.key, not_before=reservation.not_before)
         writes.append(ResourceWrite(TOKEN_KIND, token_id, msgspec.json.encode(spent)))
     return tuple(writes)
+
+
+def _drain_writes(state: JoinState, request: JoinRequest) -> tuple[ResourceWrite, ...]:
+    """Return the write that drains the node's region, if it asks for that. Raise Conflict if the region has clients.
+
+    The drain precedes the new member in the log, so no state of that member lacks it.
+    """
+    region = request.region
+    current = state.drains.get(region)
+    if not request.drained or (current and current.until_ms is None):
+        return ()
+    if region in state.membership.full_regions:
+        raise Conflict(
+            f"{request.name} cannot join drained, because that would take the other members of region {region} out of "
+            f"DNS. Join without --drained, or first run `meridian region drain {region}`"
+        )
+    drain = Drain(state.membership.cluster_id, clock.cluster_ms())
+    return (ResourceWrite(DRAIN_KIND, region, msgspec.json.encode(drain)),)
 
 
 async def _dial_back(request: JoinRequest, public_key: ec.EllipticCurvePublicKey) -> None:

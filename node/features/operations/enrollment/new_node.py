@@ -189,14 +189,18 @@ class NewNode:
             return f"{address}: {error}"
         return "" if status == 200 else f"{address}: {printable(body)}"
 
-    async def join(self, token: Token) -> None:
+    async def join(self, token: Token, *, drained: bool | None = None) -> None:
         """Get a certificate from the first available member in the token or in `cluster.join`, and store it.
+
+        `drained` is whether the node's region starts out of DNS. By default, the last choice applies.
 
         Raises:
             EnrollmentFailed: no member is available, or the cluster has refused the node.
             IdentityError, HandleUnavailable, OSError: the data directory is incomplete, in use or failing.
         """
         config = self._config
+        if drained is not None:
+            data_directory.set_joins_drained(config, drained)
         request = JoinRequest(
             name=config.node.name,
             region=config.node.region,
@@ -204,25 +208,32 @@ class NewNode:
             csr=signing_request(self._key),
             auth_mode=config.auth.mode,
             cluster_id=data_directory.former_cluster_id(config),
+            drained=data_directory.joins_drained(config),
         )
-        reply = await self._ask_members(token, msgspec.json.encode(request))
+        reply = await self._ask_members(token, request)
         with self._lock():
             if self._is_creating:
                 raise EnrollmentFailed("this node is creating a cluster")
+            if data_directory.joins_drained(config) and not reply.drained:
+                raise EnrollmentFailed("this attempt began before the node was told to join drained")
             data_directory.install_membership(config, token, reply, encode_key(self._key))
 
         valid_in = x509.load_pem_x509_certificate(reply.certificate).not_valid_before_utc - utc_now()
         await asyncio.sleep(min(valid_in.total_seconds(), MAX_VALIDITY_WAIT_SECONDS))
 
-    async def _ask_members(self, token: Token, request: bytes) -> JoinReply:
+    async def _ask_members(self, token: Token, request: JoinRequest) -> JoinReply:
         problems = []
         for address in self._join_addresses(*token.contacts):
             try:
-                return await request_certificate(address, token, request)
+                reply = await request_certificate(address, token, msgspec.json.encode(request))
             except _Refused:
                 raise
             except EnrollmentFailed as error:
                 problems.append(f"{address}: {error}")
+                continue
+            if reply.drained == request.drained:
+                return reply
+            problems.append(f"{address}: its release cannot add a drained region, so upgrade it first")
         raise EnrollmentFailed("; ".join(problems) or "cluster.join names no other node")
 
     def _join_addresses(self, *first: str) -> list[str]:

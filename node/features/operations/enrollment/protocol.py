@@ -118,6 +118,7 @@ class JoinRequest(Schema, frozen=True):
         address: Its `HOST:PORT/PORT`. It presents a certificate for the key in `csr` on both ports.
         csr: A PEM certificate signing request.
         cluster_id: The cluster whose data it has from an earlier membership, or "".
+        drained: Whether its region must be drained before the node becomes a member.
     """
 
     name: MemberName
@@ -126,15 +127,20 @@ class JoinRequest(Schema, frozen=True):
     csr: bytes
     auth_mode: str
     cluster_id: str = ""
+    drained: bool = False
 
 
 class JoinReply(Schema, frozen=True):
-    """A new member's PEM certificate, the CAs to trust, the voters' two addresses by name, and the token's role."""
+    """A new member's PEM certificate, the CAs to trust, the voters' two addresses by name, and the token's role.
+
+    `drained` confirms that field of the request, which a member of an earlier release ignores.
+    """
 
     certificate: bytes
     trusted: bytes
     voters: dict[MemberName, tuple[str, str]]
     role: JoinRole
+    drained: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -52,11 +52,12 @@ class Command(msgspec.Struct, frozen=True):
 
     token: str = ""
     ca: bytes = b""
+    drained: bool = False
 
     async def run(self, node: NewNode) -> None:
         """Create or join the cluster. Raises one of FAILURES."""
         if self.token:
-            await node.join(Token.decode(self.token))
+            await node.join(Token.decode(self.token), drained=self.drained)
         else:
             await node.create(CertificateAuthority.parse(self.ca, self.ca) if self.ca else None)
 

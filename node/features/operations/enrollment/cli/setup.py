@@ -198,9 +198,10 @@ def replace(client: ApiClient, member: str, ttl: int, as_json: bool) -> None:
 
 @click.command("join")
 @click.argument("text", metavar="[TOKEN]", required=False)
+@click.option("--drained", is_flag=True, help="Keep the new region out of DNS until it is undrained.")
 @_no_start_option
 @config_option
-def join(text: str | None, path: Path | None, no_start: bool) -> None:
+def join(text: str | None, path: Path | None, no_start: bool, drained: bool) -> None:
     """Join a cluster with a token.
 
     TOKEN is from `meridian cluster token create` or `meridian node replace`, and defaults to the one in
@@ -209,6 +210,8 @@ def join(text: str | None, path: Path | None, no_start: bool) -> None:
 
     A node that is waiting continues as a member. A stopped node is started in the foreground, also if it is a
     member already.
+
+    With --drained, fill the region with `meridian region warm`. It is refused if the region already takes clients.
 
     \b
     Example:
@@ -226,13 +229,20 @@ def join(text: str | None, path: Path | None, no_start: bool) -> None:
     except EnrollmentFailed as error:
         raise click.UsageError(str(error)) from error
 
-    command = Command(token=parsed.encode())
+    command = Command(token=parsed.encode(), drained=drained)
+    was_member = bool(with_contacts(config).cluster.members)
     is_running = _send_to_running_node(config, command, partial(has_joined_with, token=parsed))
     if not is_running:
         with stopped_node(config):
             if _must_join(with_contacts(config), parsed):
                 _run_on_stopped_node(config, command)
+                was_member = False
 
+    region = config.node.region
+    if drained and was_member:
+        warn(f"{config.node.name} is a member already, so --drained has no effect; see `meridian region drain`")
+    elif drained:
+        click.echo(f"region {region} is drained; fill it with `meridian region warm {region} --undrain`")
     click.echo(f"{config.node.name} has its certificate for cluster {with_contacts(config).cluster.id}")
     if not is_running:
         _start(path, no_start)

@@ -48,6 +48,7 @@ from node.features.operations.enrollment.authority import (
     require_authority,
     store_authority,
 )
+from node.features.operations.enrollment.data_directory import joins_drained
 from node.features.operations.enrollment.join import redeem, serve_join
 from node.features.operations.enrollment.new_node import NewNode, asgi_app, request_certificate, signing_request
 from node.features.operations.enrollment.protocol import (
@@ -68,6 +69,7 @@ from node.http.request import Request
 from node.http.response import Response, json_response
 from node.http.server import HttpServer
 from node.management.services import Services
+from node.metadata.drains import stored_drains
 from node.pki.ca import CertificateAuthority, generate_key
 from node.pki.credentials import create_credentials, read_certificate
 from node.pki.peer_tls import client_context, server_context
@@ -387,3 +389,39 @@ async def test_fast_clock_leaves_no_long_lived_token_and_no_unusable_certificate
     assert not read_certificate(config).problem("eu-1", CLUSTER_ID)
     with pytest.raises(InvalidRequest, match="or expired"):
         await cluster.redeem(token)
+
+
+async def drained_regions(cluster: Cluster) -> list[str]:
+    return list(await cluster.services.read(stored_drains))
+
+
+async def test_only_a_region_without_clients_joins_drained(cluster: Cluster) -> None:
+    token = await cluster.token(reusable=True)
+    with pytest.raises(Conflict, match="would take the other members of region eu out of DNS"):
+        await cluster.redeem(token, replace(request_for("eu-2"), region="eu", drained=True))
+    await cluster.redeem(token, replace(request_for("ap-1"), region="ap", address="ap:5200"))
+    assert await drained_regions(cluster) == []
+
+    assert (await cluster.redeem(token, replace(request_for(), drained=True))).drained
+    assert await drained_regions(cluster) == ["us"]
+
+
+async def test_node_stays_out_until_a_member_confirms_the_drain(
+    cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def redeem_as_earlier_release(services: Services, token_id: str, request: JoinRequest) -> JoinReply:
+        return await redeem(services, token_id, replace(request, drained=False))
+
+    token = await cluster.token()
+    config = node_config(tmp_path / "us")
+    config.data.mkdir()
+    node = NewNode(config, nullcontext)
+    async with node.listen():
+        with monkeypatch.context() as patch:
+            patch.setattr(join, "redeem", redeem_as_earlier_release)
+            with pytest.raises(EnrollmentFailed, match="cannot add a drained region"):
+                await node.join(token, drained=True)
+        assert not with_contacts(config).cluster.members
+        await node.join(token)  # The node's own attempt keeps the choice.
+    assert await drained_regions(cluster) == ["us"]
+    assert not joins_drained(config)

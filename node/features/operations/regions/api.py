@@ -25,6 +25,7 @@ from node.cluster.members import read_layout
 from node.cluster.roles import limited_roles
 from node.config.addresses import parse_ip, split_address
 from node.errors import Conflict, NotFound
+from node.features.operations.regions.backlog import RuleBacklog, rule_backlog
 from node.features.operations.regions.plan import DrainProgress, next_drain
 from node.features.placement.copies.queries import load_blobs, scan
 from node.health.effects import faults
@@ -95,6 +96,7 @@ class DrainStatus(Schema, frozen=True):
         active_uploads: The number of unfinished uploads in the region that were recently active.
         ends_by_itself: Whether the drain has a time limit.
         since_ms: The Unix time at which the drain began, or null if the region is not drained.
+        rules: What the region lacks of the blobs that replication rules require there. Only an undrain reports it.
     """
 
     region: str
@@ -106,6 +108,7 @@ class DrainStatus(Schema, frozen=True):
     active_uploads: int = 0
     ends_by_itself: bool = False
     since_ms: int | None = None
+    rules: RuleBacklog | None = None
 
 
 @operation("GET", "/regions", Action.INSPECT)
@@ -151,7 +154,7 @@ async def drain_region(services: Services, request: DrainRequest) -> DrainStatus
 
         # A drill's fault is not in the log, so one may have begun since the members were queried.
         if is_new and not await _is_another_region_healthy(services, request.region):
-            await undrain_region.handler(services, request)
+            await _end_drain(services, request.region)
             raise Conflict(f"the drain of {request.region} was ended again, because no other region is healthy")
         return await get_drain.handler(services, request)
     raise Conflict("other clients keep draining regions; nothing was changed, so retry later")
@@ -206,8 +209,15 @@ async def get_drain(services: Services, request: RegionRequest) -> DrainStatus:
 
 @operation("DELETE", _PATH, Action.MANAGE, NotFound)
 async def undrain_region(services: Services, request: RegionRequest) -> DrainStatus:
-    """End the drain of a region, if it has one. The leadership does not move back, and the new copies are kept."""
-    region = request.region
+    """End the drain of a region, if it has one, and report how much its replication rules still lack.
+
+    The leadership does not move back, and the new copies are kept.
+    """
+    status = await _end_drain(services, request.region)
+    return msgspec.structs.replace(status, rules=await rule_backlog(services.cluster, request.region))
+
+
+async def _end_drain(services: Services, region: str) -> DrainStatus:
     membership = services.members.membership
     if region in await services.read(stored_drains):
         await services.proposer.propose(WriteResources((ResourceWrite(DRAIN_KIND, region, None),), {}))

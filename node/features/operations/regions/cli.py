@@ -19,7 +19,7 @@ POLL_SECONDS = 0.25
 
 @click.group("region")
 def region() -> None:
-    """Drain regions, watch their transfers, and route clients to them with DNS."""
+    """Drain and warm regions, watch their transfers, and route clients to them with DNS."""
 
 
 @region.command("drain")
@@ -87,7 +87,8 @@ def _wait(client: ApiClient, status: api.DrainStatus, deadline: float) -> api.Dr
 def undrain(client: ApiClient, name: str, as_json: bool) -> None:
     """End the drain of a region, so that DNS sends clients to it again.
 
-    The leadership does not move back.
+    The command reports how much the region still lacks of what replication rules require there. The leadership does
+    not move back.
 
     \b
     Example:
@@ -100,3 +101,5 @@ def undrain(client: ApiClient, name: str, as_json: bool) -> None:
         show_json(status)
     else:
         click.echo(f"region {name} is not drained, and takes clients whenever it is healthy")
+        if status.rules:
+            click.echo(status.rules.describe(name))

@@ -23,7 +23,7 @@ FEATURE = Feature(
         CliCommand(
             "region",
             f"{__package__}.cli:region",
-            "Drain regions, watch their transfers, and route clients to them with DNS.",
+            "Drain and warm regions, watch their transfers, and route clients to them with DNS.",
             "Operations",
         ),
     ),

@@ -53,5 +53,6 @@ async def drain(view: View) -> Response:
 @PAGES.post("/operations/undrain")
 async def undrain(view: View) -> Response:
     """End the drain of a region."""
-    await view.api.call(regions.undrain_region, regions.RegionRequest(view["region"]))
-    return view.redirect("/operations", f"The region {view['region']} is no longer drained.")
+    status = await view.api.call(regions.undrain_region, regions.RegionRequest(view["region"]))
+    backlog = f" Now {status.rules.describe(status.region)}." if status.rules else ""
+    return view.redirect("/operations", f"The region {status.region} is no longer drained.{backlog}")

@@ -179,16 +179,17 @@ class ControllerContext:
         """Return the first result of `query` that is true. It is repeated after changes to `topics`, or any write."""
         return await self.state_watch.until(self.read_local, query, *topics)
 
-    async def for_each(self, kind: ResourceKind[Any], run: Callable[[StoredResource], Awaitable[None]]) -> None:
-        """Keep one call of `run` going for each resource of a kind, until cancelled.
+    async def for_each(self, kind: ResourceKind[Any] | str, run: Callable[[StoredResource], Awaitable[None]]) -> None:
+        """Keep one call of `run` going for each resource of a kind, which may be internal, until cancelled.
 
         A call is cancelled when its resource is changed or deleted, and ends before the call for the new version
         starts. A call that raises is restarted like a controller, without disturbing the others.
         """
+        kind_name = kind if isinstance(kind, str) else kind.name
         tasks: dict[StoredResource, asyncio.Task[None]] = {}
         async with task_group() as group:
             async for _ in self.watch(kind):
-                resources = await self.read_local(lambda txn: list_resources(txn, kind.name))
+                resources = await self.read_local(lambda txn: list_resources(txn, kind_name))
 
                 for outdated in tasks.keys() - set(resources):
                     task = tasks.pop(outdated)

@@ -34,8 +34,10 @@ from node.registry.admission import AdmissionCheck
 from node.registry.purposes import ContentCheck, Purpose, Requester
 from node.registry.rules import Addition, allowed_blob_bytes, check_additions, require_project
 from node.registry.unrestricted import UnrestrictedRepositories
-from node.telemetry.audit import AuditType
+from node.telemetry.audit import AuditRecord, AuditType
 from replication.placement.rules import denied_regions
+
+_ADMISSION_WARNING = "admission warning"
 
 REFUSALS = (AccessDenied, ImageRefused, RegionDenied, TargetLessRestricted, RuleViolated)
 ROLLBACK_ACTIONS = (Action.PULL, Action.PUSH, Action.DELETE)
@@ -351,7 +353,7 @@ def record_read(
 
     details = [] if requester.purpose is Purpose.PULL else [_describe(requester, destination)]
     if warning:
-        details.append(f"admission warning: {warning}")
+        details.append(f"{_ADMISSION_WARNING}: {warning}")
     detail = "; ".join(details)
     record = partial(
         requester.audit,
@@ -369,6 +371,12 @@ def record_read(
             record(AuditType.BLOB_MOUNTED, detail=f"into {destination.repository}")
         case _:
             record(AuditType.CONTENT_READ, tag=tag, detail=detail)
+
+
+def is_download(record: AuditRecord) -> bool:
+    """Return whether a record is that of a client's GET of a manifest, and not of a HEAD request or a promotion."""
+    has_purpose_pull = not record.detail or record.detail.startswith(_ADMISSION_WARNING)
+    return record.type == AuditType.MANIFEST_PULLED and has_purpose_pull
 
 
 def is_recorded(error: Exception) -> bool:

@@ -117,6 +117,7 @@ nav:
           - reference/alerts.md
           - reference/logs.md
           - reference/drills.md
+          - reference/warming.md
           - reference/data-directory.md
           - reference/fair-shares.md
           - reference/scanner-coverage.md

@@ -35,7 +35,7 @@ STABLE_COMMANDS = {
     "backup": "list create verify restore",
     "cluster": "create token join upgrade recover rotate-ca",
     "node": "list update remove replace",
-    "region": "drain undrain transfers dns",
+    "region": "drain undrain warm transfers dns",
     "drill": "list run show stop",
     "config": "init check show",
     "auth": "list switch can-i",

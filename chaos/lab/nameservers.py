@@ -11,7 +11,7 @@ import contextlib
 import os
 import shutil
 import subprocess
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from ipaddress import ip_address, ip_network
 from itertools import chain
 from pathlib import Path, PurePath
@@ -81,8 +81,10 @@ class Nameservers:
         resolv_conf = str(self._directories[region] / "resolv.conf")
         return ("env", f"REGISTRY_GLOBAL={GLOBAL_NAME}:{REGISTRY_PORT}", *_WITH_RESOLV_CONF, resolv_conf)
 
-    async def start(self) -> None:
+    async def start(self, *, absent: Collection[str] = ()) -> None:
         """Start the servers, unless they are running. Wait until each finds all regions healthy and returns its own.
+
+        The regions in `absent` are in the zone, but have no running node yet.
 
         Raises:
             LabStateError: a server exited, or did not become ready in time.
@@ -91,7 +93,7 @@ class Nameservers:
             return
         self._processes = {name: self._spawn(name) for name in self.addresses}
         deadline = monotonic() + READY_TIMEOUT_SECONDS
-        while pending := [name for name in self.addresses if not await self._is_ready(name)]:
+        while pending := [name for name in self.addresses if not await self._is_ready(name, absent)]:
             if monotonic() > deadline or self._processes[pending[0]].poll() is not None:
                 raise LabStateError(f"PowerDNS in {pending[0]} did not become ready: {self._log(pending[0])[-2000:]}")
             await asyncio.sleep(_POLL_SECONDS)
@@ -115,7 +117,7 @@ class Nameservers:
                 start_new_session=True,
             )
 
-    async def _is_ready(self, region: str) -> bool:
+    async def _is_ready(self, region: str, absent: Collection[str]) -> bool:
         """The first query starts the checks. The answer is the own region even before they pass, so read the log."""
         address = self.addresses[region]
         query = dns.message.make_query(GLOBAL_NAME, "A", options=[dns.edns.ECSOption(address, 32)])
@@ -123,9 +125,10 @@ class Nameservers:
             response = await dns.asyncquery.udp(query, address, timeout=1.0)
             log = self._log(region)
             url = f"http://{GLOBAL_NAME}:{REGISTRY_PORT}/healthz!"
-            is_checked = all(f" {registry} UP for URL {url}" in log for registry in self._registries.values())
+            running = {name: registry for name, registry in self._registries.items() if name not in absent}
+            is_checked = all(f" {registry} UP for URL {url}" in log for registry in running.values())
             answers = [str(record) for record in chain.from_iterable(response.answer)]
-            return is_checked and (answers == [address] or region not in self._registries)
+            return is_checked and (answers == [address] or region not in running)
         return False
 
     def _log(self, region: str) -> str:

@@ -45,6 +45,7 @@ PACKAGES = (
     "external.imports",
     "external.upstreams",
     "lifecycle.usage",
+    "operations.warming",
     "lifecycle.webhooks",
 )
 

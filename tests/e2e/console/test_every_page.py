@@ -103,6 +103,7 @@ PATHS = {
     "unusual-activity": "/security/activity",
     "advisories": "/security/advisories",
     "members": "/operations",
+    "warming": "/operations/warming",
     "backups": "/operations/backups",
     "drills": "/operations/drills",
     "drill": "/operations/drills/{drill}",

@@ -413,6 +413,14 @@ def check_region_operations(call: ValidatingClient) -> None:
     assert not call(f"GET {drain}", 200, region="eu")["safe_to_stop"]
     assert not call(f"DELETE {drain}", 200, region="eu")["drained"]
 
+    warming = "/regions/{region}/warming"
+    call(f"POST {warming}/preview", 200, {"like": "eu"}, region="us")
+    call(f"POST {warming}", 404, {"like": "zz"}, region="us")
+    call(f"POST {warming}", 202, {"like": "eu"}, region="us")
+    call(f"GET {warming}", 200, region="us")
+    assert call(f"DELETE {warming}", 200, region="us")["state"] != "running"
+    assert call("GET /warmings", 200)["regions"] == ["eu", "us"]
+
 
 def check_migration_operations(call: ValidatingClient) -> None:
     path, is_raft = "/cluster/migration", ENGINE == "raft"

@@ -112,6 +112,7 @@ def test_unapplied_entries_give_the_released_state_with_every_kind(frozen, expec
         written = {kind for (kind,) in txn.query("SELECT kind FROM resource_kinds")}
     assert {kind.name for kind in INTERNAL_KINDS} - written == {
         "KeyReplacement",
+        "RegionWarming",
         "RemovalVerification",
         "StoreOutage",
     }  # These are newer.

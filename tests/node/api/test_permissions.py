@@ -111,6 +111,8 @@ _OPERATION_GROUPS = {
        create_robot_key list_robot_keys delete_robot_key""": MAINTAINERS,
     "list_key_warnings": MAINTAINERS | INSPECTORS,
     "list_join_tokens get_exposed_keys": INSPECTORS,
+    "list_warmings get_warming": INSPECTORS,
+    "preview_warming start_warming cancel_warming": ADMINS,
     "update_user delete_join_token": ADMINS,
     "get_advisory_status": INSPECTORS,
     "set_up_advisories upload_feed_part publish_feeds remove_feed": ADMINS,

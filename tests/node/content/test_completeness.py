@@ -57,12 +57,13 @@ WITHOUT_CONTENT = """
     start_authorization start_check start_device_login start_migration state-check store_key undrain_region
     update_member upgrade version delete_unknown_blobs get_unknown_blobs purge_blobs scan_store
     backup-report backup_destination
+    list_warmings preview_warming start_warming get_warming cancel_warming pulled_images store_room warming_progress
     store-publisher write-intents commit_pending set_up_advisories get_scanners import_pull_times member_scanner
 """
 # Members copy blobs to each other by digest. tests/node/multiregion crosses these entry points with residency rules.
 BETWEEN_MEMBERS = """
     get_local_blob get_blob_batch get_upload_tail copies upload_mirrors fetches keep_blobs fetch_image blob-safety drain
-    keep store-outages
+    keep store-outages warming
 """
 
 # The code that reaches content, with the number of its uses by module, and the authorization that precedes them.

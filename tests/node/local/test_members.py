@@ -21,7 +21,7 @@ from node.client.local_cluster import ClusterRecord, LocalClusterError
 from node.config.contacts import Contacts, store_contacts
 from node.config.loader import load
 from node.local.cluster import LocalCluster
-from node.local.members import LocalMembership, latest_membership, removed_regions
+from node.local.members import LocalMembership, latest_membership, removed_regions, require_drained_start
 from node.pki.credentials import check_credentials
 from node.runtime.data_swap import PREVIOUS_DIRECTORY
 from node.runtime.identity import NodeIdentity

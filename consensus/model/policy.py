@@ -43,7 +43,7 @@ RegionName = Annotated[
     str, Meta(pattern=f"^[a-z][a-z0-9-]{{0,31}}{END}", examples=["eu", "us-east"]), choices_from("regions")
 ]
 TargetRegion = Annotated[
-    str, Meta(pattern=f"^([a-z][a-z0-9-]{{0,31}}|\\*){END}", examples=["eu", ALL_REGIONS]), choices_from("regions")
+    str, Meta(pattern=f"^([a-z][a-z0-9-]{{0,31}}|\\*){END}", examples=["eu", "us-east"]), choices_from("regions")
 ]
 Hour = Annotated[int, Meta(ge=0, le=24)]
 DailyPeriod = tuple[Annotated[Hour, Meta(title="From hour")], Annotated[Hour, Meta(title="Until hour")]]

@@ -79,7 +79,7 @@ class FormField:
         if self.schema.get("type") == "boolean":
             return ["true", "false"]
         offered = self.keyword("enum") or choices.get(self.keyword("x-choices"), ())
-        if self.keyword("x-choices") == "regions" and ALL_REGIONS in (self.keyword("examples") or ()):
+        if self.keyword("x-choices") == "regions" and re.search(self.keyword("pattern") or "^$", ALL_REGIONS):
             offered = (*offered, ALL_REGIONS)
         pattern = re.compile(self.keyword("pattern") or "")
         return [option for option in offered if pattern.search(option)]

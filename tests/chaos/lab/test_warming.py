@@ -154,4 +154,3 @@ def test_fourth_region_joins_drained_is_warmed_and_enters_dns(lab: Lab) -> None:
     pulled_bytes = sum(pull(sa, repository) for repository in trace)
     assert fetched_bytes(sa) == fetched_before
     assert wan_bytes_into_sa(lab) - wan_before <= 0.05 * pulled_bytes  # This includes the log and the leases.
-    print(result.stderr, result.stdout, wan_bytes_into_sa(lab) - wan_before, pulled_bytes)

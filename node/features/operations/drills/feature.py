@@ -4,7 +4,7 @@ from node.features.declaration import Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
-    from node.features.operations.drills import api, forwarding, interruption, pages, runs, start
+    from node.features.operations.drills import api, forwarding, interruption, metrics, pages, runs, start
     from node.resources.kinds import InternalKind
 
     return ServerParts(
@@ -20,6 +20,7 @@ def _server_parts() -> ServerParts:
         controllers=(interruption.CONTROLLER,),
         peer_calls=(forwarding.forwarded_drill_request, start.listener_certificate),
         pages=(pages.PAGES,),
+        metrics=metrics.METRICS,
         internal_kinds=(InternalKind(runs.RUN_KIND),),
     )
 

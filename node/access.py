@@ -89,6 +89,10 @@ class Caller:
         """Return whether the action is allowed on a repository, or on every repository that matches a glob."""
         return False
 
+    def allows_path(self, path: str) -> bool:
+        """Return whether the caller may use a path of the management API without the permission of its operations."""
+        return False
+
     def allows_with_new_token(self, action: Action, repositories: str) -> bool:
         """Return whether the action would be allowed if the scope of the caller's token covered it."""
         return self.allows(action, repositories)

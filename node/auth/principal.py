@@ -22,6 +22,7 @@ from node.access import (
     LoginTooOld,
 )
 from node.auth.credentials import Credential
+from node.auth.job_accounts import JOB_ACCOUNT
 from node.auth.kinds import BUILT_IN_ROLES, REPOSITORY_ACTIONS, ROBOT, ROLE_BINDING
 from node.auth.providers.kinds import WORKLOAD_IDENTITY
 from node.auth.rules import Decision, Rule
@@ -136,6 +137,10 @@ class Principal(Caller):
         if self.limits and self._why_limited(action, repositories):
             return False
         return self.grants.permissions.allows(action, repositories)
+
+    def allows_path(self, path: str) -> bool:
+        """Only the account of a job has such paths."""
+        return self.account is not None and self.account.kind == JOB_ACCOUNT and path in self.account.spec["paths"]
 
     def allows_with_new_token(self, action: Action, repositories: str) -> bool:
         """Return whether the credential and the role bindings allow the action."""

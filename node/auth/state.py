@@ -22,6 +22,7 @@ from consensus.system import clock
 from node.access import ALL_REPOSITORIES, ANONYMOUS, Action
 from node.auth import signing_keys
 from node.auth.credentials import Credential, credentials_of
+from node.auth.job_accounts import JOB_ACCOUNT, SCHEDULE_PREFIX, JobAccount, JobPermissions
 from node.auth.kinds import (
     AUTHENTICATED,
     GROUP,
@@ -71,10 +72,12 @@ _DOCUMENTS = (
     LDAP_PROVIDER,
     WORKLOAD_IDENTITY,
 )
-KINDS = (*(kind.name for kind in _DOCUMENTS), EXTERNAL_USER, signing_keys.KIND, SETTINGS_KIND)
+KINDS = (*(kind.name for kind in _DOCUMENTS), EXTERNAL_USER, JOB_ACCOUNT, signing_keys.KIND, SETTINGS_KIND)
 _ACCOUNT_KINDS = (USER.name, ROBOT.name, EXTERNAL_USER)
 _GRANT_KINDS = (PROJECT.name, GROUP.name, ROLE.name, ROLE_BINDING.name, RATE_LIMIT.name)
-_LOGIN_KINDS = tuple(kind for kind in KINDS if kind not in (*_ACCOUNT_KINDS, WORKLOAD_IDENTITY.name, *_GRANT_KINDS))
+_LOGIN_KINDS = tuple(
+    kind for kind in KINDS if kind not in (*_ACCOUNT_KINDS, WORKLOAD_IDENTITY.name, JOB_ACCOUNT, *_GRANT_KINDS)
+)
 
 T = TypeVar("T")
 
@@ -195,7 +198,10 @@ class AccessState:
     def grants(self, account: Account | None) -> Grants:
         """Return the grants of an account, or of anonymous clients for None."""
         name = account.name if account else ANONYMOUS
-        if name not in self._grants:
+        if account and account.kind == JOB_ACCOUNT and name not in self._grants:
+            job = msgspec.convert(account.spec, JobAccount)
+            self._grants[name] = Grants(frozenset(), (), JobPermissions(job), ())
+        elif name not in self._grants:
             subjects = {ANONYMOUS}
             groups = set[str]()
             permissions = self.policy.anonymous
@@ -304,7 +310,10 @@ class AccessState:
 
 
 class _AccountMap(Mapping[str, Account]):
-    """The accounts of all kinds by one type of `_account_keys`, without the users of providers that do not exist."""
+    """The accounts of all kinds by one type of `_account_keys`, without the users of providers that do not exist.
+
+    The accounts of `jobs` can be looked up, but are not listed, because nobody manages them.
+    """
 
     def __init__(
         self,
@@ -312,15 +321,19 @@ class _AccountMap(Mapping[str, Account]):
         indexes: list[ResourceIndex[Account]],
         providers: Mapping[str, StoredResource],
         workloads: Mapping[str, Workload],
+        jobs: Mapping[str, Account],
     ) -> None:
         self._key_type = key_type
         self._indexes = indexes
         self._providers = providers
         self._workloads = workloads
+        self._jobs = jobs
 
     def __getitem__(self, key: str) -> Account:
         if key.startswith("workload:"):
             return self._workloads[key.removeprefix("workload:")].account
+        if key.startswith(SCHEDULE_PREFIX):
+            return self._jobs[key]
 
         for index in self._indexes:
             for account in index.group((self._key_type, key)).values():
@@ -366,8 +379,8 @@ class StateCache:
         listed = chain(memberships, *(limit.subjects for limit in limits.values()))
         return AccessState(
             policy=self._cached(txn, (ROLE.name, ROLE_BINDING.name, PROJECT.name), build_policy),
-            accounts=_AccountMap("name", accounts, providers, workloads),
-            owners=_AccountMap("credential", accounts, providers, {}),  # CI identities have no keys.
+            accounts=_AccountMap("name", accounts, providers, workloads, txn.indexed(_JOBS).all),
+            owners=_AccountMap("credential", accounts, providers, {}, {}),  # CI identities and jobs have no keys.
             memberships=memberships,
             limits=limits,
             providers=providers,
@@ -486,6 +499,12 @@ def _account(stored: StoredResource) -> Account:
     return Account(f"robot:{stored.name}", stored.kind, spec, credentials, robot_expiry_ms(robot), confinement)
 
 
+def _job_account(stored: StoredResource) -> Account:
+    job = msgspec.json.decode(stored.spec, type=JobAccount)
+    credentials = {job.credential: Credential(id=job.credential, type="external")}
+    return Account(stored.name, stored.kind, msgspec.json.decode(stored.spec), credentials, job.expires_ms)
+
+
 def robot_expiry_ms(robot: Robot) -> int:
     """Return the Unix time from which a robot is refused, or 0 if it does not expire."""
     return min(max(1, int(1000 * robot.expires.timestamp())), MAX_TIME_MS) if robot.expires else 0
@@ -493,4 +512,5 @@ def robot_expiry_ms(robot: Robot) -> int:
 
 _ACCOUNTS = [ResourceIndex(kind, _account, _account_keys) for kind in _ACCOUNT_KINDS]
 _ROBOTS = _ACCOUNTS[_ACCOUNT_KINDS.index(ROBOT.name)]
+_JOBS = ResourceIndex(JOB_ACCOUNT, _job_account)
 _IDENTITIES = ResourceIndex(WORKLOAD_IDENTITY.name, lambda stored: stored)

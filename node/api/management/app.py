@@ -235,12 +235,12 @@ class ManagementApp:
         if not is_public:
             caller.authorize(Action.CONNECT)
             record.repository = "" if repository is None else RepositoryName.parse(repository).value
-            _check_permission(operation, caller, record.repository)
+            _check_permission(operation, caller, record)
 
     async def _reauthenticate(self, operation: Operation[Any, Any], record: http.Request) -> Caller:
         header = record.headers.get(b"authorization")
         caller = await self._authenticator.authenticate(header, record.address, is_repeat=True)
-        _check_permission(operation, caller, record.repository)
+        _check_permission(operation, caller, record)
         return caller
 
     def _audit(self, type_: AuditType, record: http.Request, outcome: str) -> None:
@@ -248,9 +248,10 @@ class ManagementApp:
         self._services.audit(type_, record.caller.name, record.address, record.repository, detail=detail)
 
 
-def _check_permission(operation: Operation[Any, Any], caller: Caller, repository: str) -> None:
-    if not (operation.delegated and caller.allows_some(operation.delegated)):
-        caller.authorize(operation.permission, repository or ALL_REPOSITORIES)
+def _check_permission(operation: Operation[Any, Any], caller: Caller, record: http.Request) -> None:
+    is_delegated = operation.delegated and caller.allows_some(operation.delegated)
+    if not is_delegated and not caller.allows_path(record.scope["path"]):
+        caller.authorize(operation.permission, record.repository or ALL_REPOSITORIES)
 
 
 def with_management(registry: ASGIApp, management: ASGIApp) -> ASGIApp:

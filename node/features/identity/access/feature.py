@@ -45,6 +45,7 @@ def _kinds() -> tuple["ResourceKind[Any]", ...]:
 
 def _server_parts() -> ServerParts:
     from node.auth import signing_keys
+    from node.auth.job_accounts import JOB_ACCOUNT
     from node.auth.state import EXTERNAL_USER
     from node.features.identity.access import (
         accounts,
@@ -96,6 +97,7 @@ def _server_parts() -> ServerParts:
         pages=(login_pages.PAGES, pages.PAGES),
         internal_kinds=(
             InternalKind(EXTERNAL_USER, is_restored=True),
+            InternalKind(JOB_ACCOUNT),
             InternalKind(last_use.KEY_USE, is_restored=True),
             InternalKind(key_status.EXPIRY_WARNING),
             InternalKind(signing_keys.KIND),

@@ -302,10 +302,9 @@ def clean(repository: str, **options: Any) -> None:
 @pass_client
 def stop(client: ApiClient, as_json: bool) -> None:
     """Stop the drill that is running, wherever it was started. Its runner reverts the fault within seconds."""
-    from node.features.operations.drills.api import DrillRunId, list_drill_runs, stop_drill
-    from node.schemas.api import ApiRequest
+    from node.features.operations.drills.api import DrillRunId, DrillRunQuery, list_drill_runs, stop_drill
 
-    running = [run for run in client.call(list_drill_runs, ApiRequest()).items if run.state == "running"]
+    running = [run for run in client.call(list_drill_runs, DrillRunQuery()).items if run.state == "running"]
     if not running:
         raise click.ClickException("no drill is running")
 

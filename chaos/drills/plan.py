@@ -12,7 +12,7 @@ from chaos.drills.spec import ClusterNotReady, Drill, Fault, InvalidDrill
 from chaos.drills.targets import Target, TargetKind
 from consensus.model.members import LIMITED_ROLES
 from node.features.identity.access.sessions import PermissionQuery, check_permission
-from node.features.operations.drills.api import list_drill_runs
+from node.features.operations.drills.api import DrillRunQuery, list_drill_runs
 from node.features.operations.drills.runs import why_busy
 from node.features.operations.faults.api import list_faults
 from node.features.operations.members.status import ClusterStatus, get_cluster_status
@@ -103,7 +103,7 @@ async def make_plan(drill: Drill, target: Target, repository: str) -> DrillPlan:
         await _require_permissions(drill, target, repository)
 
     await _require_no_fault(target)
-    runs = await target.call(list_drill_runs, ApiRequest())
+    runs = await target.call(list_drill_runs, DrillRunQuery())
     if reason := why_busy(runs.items):
         raise ClusterNotReady(reason)
     require_healthy(status, regions)

@@ -13,7 +13,15 @@ from __future__ import annotations
 from consensus.system import heartbeats, sqlite
 
 # The SQL statements that lead to each cluster version from the one before it.
-UPGRADES: dict[int, tuple[str, ...]] = {16: (), 17: (), 18: (), 19: ()}
+UPGRADES: dict[int, tuple[str, ...]] = {
+    16: (),
+    17: (),
+    18: (),
+    19: (
+        "CREATE INDEX drill_runs_by_schedule ON resources (owner, version) WHERE kind IN ('DrillRun', 'DrillSkip')",
+        "CREATE INDEX drill_events ON events (resource) WHERE type GLOB 'drill.*'",
+    ),
+}
 
 
 @heartbeats.long_job("schema migration")

@@ -40,6 +40,7 @@ from consensus.model.members import Membership
 from consensus.state.apply import (
     blobs,
     cluster,
+    drills,
     events,
     gc,
     history,
@@ -77,6 +78,7 @@ from consensus.state.commands.cluster import (
     RemoveLeaseHolder,
 )
 from consensus.state.commands.codec import command_name, decode
+from consensus.state.commands.drills import RecordDrill
 from consensus.state.commands.events import MoveWebhookCursor, RecordDeliveries, SaveCursor, TrimEvents
 from consensus.state.commands.images import (
     DeleteImage,
@@ -153,6 +155,7 @@ HANDLERS: dict[type[Command], Callable[[ApplyContext, Any], CommandResult]] = {
     RecordUsage: usage.record_usage,
     TrimUsage: usage.trim_usage,
     WriteResources: resources.write_resources,
+    RecordDrill: drills.record_drill,
     MarkBlobs: gc.mark_blobs,
     SweepBlobs: gc.sweep_blobs,
     DropBlobLocations: gc.drop_blob_locations,

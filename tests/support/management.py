@@ -141,6 +141,8 @@ def drill_summary(**fields: Any) -> Json:
         "objectives": [{"name": "Push recovery time (RTO)", "measured": "4.5 s", "limit": "15 s", "passed": True}],
         "faults": [{"title": "kill eu", "phases": {"detection": 2.0, "lease expiry": 2.5}}],
         "errors": [],
+        "rpo_seconds": 0.0,
+        "file_digest": None,
     } | fields
 
 

@@ -41,12 +41,15 @@ def record(  # noqa: PLR0913
     detail: str = "",
     other_repository: str = "",
     changes: str = "",
+    actor: str = "",
 ) -> None:
-    """Append an event for a change that the current command has made."""
+    """Append an event for a change that the current command has made. The default `actor` is that of the command."""
+    actor = actor or ctx.actor.name
+    address = ctx.actor.address if actor == ctx.actor.name else ""
     last_cursor, _, last_hash = last_event(ctx)
     cursor = last_cursor + 1
     time_ms = event_time(ctx)
-    head = (cursor, ctx.index, time_ms, event_type.value, ctx.actor.name, ctx.actor.address, ctx.region)
+    head = (cursor, ctx.index, time_ms, event_type.value, actor, address, ctx.region)
     head_fields = (*head, str(repository), tag)
     tail_fields = (resource, detail, other_repository, changes)
     event_hash = chain_hash(last_hash, (*head_fields, digest or "", previous or "", *tail_fields))

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from consensus.model.manifest import MAX_INTEGER, ManifestFacts
 from consensus.model.names import Digest, RepositoryName, Tag
 from consensus.model.rules import HISTORY_SETTINGS, attachment_subject
-from consensus.state.apply import events, gc, manifests, removal, resources, tags
+from consensus.state.apply import drills, events, gc, manifests, removal, resources, tags
 from consensus.state.apply.context import ApplyContext, StoredRepository, find_repository, repository_by_id
 from consensus.state.commands.base import CommandResult, ResultReason
 from consensus.state.commands.events import SaveCursor, TrimEvents
@@ -29,6 +29,7 @@ from consensus.state.read import reachability
 from consensus.state.read.events import EventType
 from consensus.state.read.rows import IN_CHUNK_SIZE, select_in
 from consensus.system import sqlite
+from consensus.version import SCHEDULED_DRILLS_VERSION
 
 EXPIRE_BATCH_SIZE = 100
 MAX_EXPIRED_ROWS = 50_000  # A batch ends once it has deleted this many rows.
@@ -394,6 +395,8 @@ def trim_events(ctx: ApplyContext, command: TrimEvents) -> CommandResult:
     ctx.write("DELETE FROM events WHERE cursor < min(?, (SELECT max(cursor) FROM events))", command.upto)
     ctx.write("DELETE FROM renames WHERE cursor < (SELECT min(cursor) FROM events)")
     events.forget_trimmed(ctx)
+    if ctx.cluster_version >= SCHEDULED_DRILLS_VERSION:
+        drills.forget_trimmed(ctx)
     return ctx.done(ctx.index)
 
 

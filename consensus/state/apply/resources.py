@@ -58,7 +58,7 @@ def write_resources(ctx: ApplyContext, command: WriteResources) -> CommandResult
             changed.append((effective, spec, owner))
 
     for write, old_spec, old_owner in changed:
-        _write(ctx, write)
+        store(ctx, write)
         _record(ctx, write, old_spec, old_owner)
         if write.kind in _ON_WRITE:
             _ON_WRITE[write.kind](ctx, write.name, old_spec, write.spec)
@@ -148,7 +148,8 @@ def _can_be_enforced(write: ResourceWrite) -> bool:
     return True
 
 
-def _write(ctx: ApplyContext, write: ResourceWrite) -> None:
+def store(ctx: ApplyContext, write: ResourceWrite) -> None:
+    """Put or delete a resource unconditionally, and without an event."""
     time_ms = events.event_time(ctx)
     if write.spec is None:
         ctx.write("DELETE FROM resources WHERE kind = ? AND name = ?", write.kind, write.name)

@@ -21,6 +21,7 @@ from consensus.model.names import Digest, RepositoryName, Tag
 from consensus.state.commands import (
     blobs,
     cluster,
+    drills,
     events,
     images,
     intents,
@@ -68,7 +69,7 @@ def _commands_in(module: ModuleType) -> list[type[Command]]:
     return [class_ for class_ in classes if issubclass(class_, Command) and class_.__module__ == module.__name__]
 
 
-_COMMAND_MODULES = (blobs, cluster, events, images, intents, manifests, repositories, resources, scans, usage)
+_COMMAND_MODULES = (blobs, cluster, drills, events, images, intents, manifests, repositories, resources, scans, usage)
 COMMAND_TYPES = tuple(command for module in _COMMAND_MODULES for command in _commands_in(module))
 
 _ANY_COMMAND: Any = reduce(operator.or_, COMMAND_TYPES)

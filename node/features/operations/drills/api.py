@@ -9,14 +9,17 @@ from msgspec import Meta
 from msgspec.structs import replace
 
 from consensus.model.globs import END
+from consensus.model.manifest import MAX_INTEGER
+from consensus.state.read.drills import newest_runs
+from consensus.state.read.view import ReadTxn
 from node.access import Action
 from node.errors import Conflict, NotFound
 from node.features.operations.drills.forwarding import forward, has_fault
-from node.features.operations.drills.runs import all_runs, commit, find_run, progress_change, stop_change
+from node.features.operations.drills.runs import commit, decode_run, find_run, progress_change, stop_change
 from node.features.operations.drills.schemas import DrillProgress, DrillRecord, DrillRun
 from node.management.operation import operation
 from node.management.services import Services
-from node.schemas.api import ApiRequest, Page
+from node.schemas.api import ApiRequest, Limit, NumberCursor, Page
 
 
 class DrillRunId(ApiRequest, frozen=True):
@@ -31,12 +34,19 @@ class DrillProgressRequest(DrillRunId, frozen=True):
     progress: DrillProgress
 
 
+class DrillRunQuery(ApiRequest, frozen=True):
+    """A request for a page of runs."""
+
+    after: NumberCursor = ""
+    limit: Limit = 100
+
+
 @operation("GET", "/drill-runs", Action.INSPECT)
-async def list_drill_runs(services: Services, _: ApiRequest) -> Page[DrillRun]:
-    """List the last 100 drills in one page, newest first and without their timelines."""
-    runs = await services.read(all_runs)
-    items = tuple(replace(run, progress=replace(run.progress, timeline=())) for run in runs)
-    return Page(items=items, next=None)
+async def list_drill_runs(services: Services, query: DrillRunQuery) -> Page[DrillRun]:
+    """List the runs of drills, including the skipped ones, newest first and without their timelines."""
+    page = await services.read(partial(_read_page, query))
+    items = tuple(replace(run, progress=replace(run.progress, timeline=())) for run in page.items)
+    return Page(items=items, next=page.next)
 
 
 @operation("GET", "/drill-runs/{id}", Action.INSPECT, NotFound)
@@ -70,8 +80,15 @@ async def stop_drill(services: Services, request: DrillRunId) -> DrillRun:
 
 
 @operation("GET", "/drill-reports", Action.INSPECT)
-async def list_drill_reports(services: Services, _: ApiRequest) -> Page[DrillRecord]:
-    """List the summaries of the last 100 drills in one page, newest first."""
-    runs = await services.read(all_runs)
-    records = (DrillRecord(run.id, run.started_by, run.progress.report) for run in runs if run.progress.report)
-    return Page(items=tuple(records), next=None)
+async def list_drill_reports(services: Services, query: DrillRunQuery) -> Page[DrillRecord]:
+    """List the summaries of drills, newest first. A page can be empty although `next` is set."""
+    page = await services.read(partial(_read_page, query))
+    records = (DrillRecord(run.id, run.started_by, run.progress.report) for run in page.items if run.progress.report)
+    return Page(items=tuple(records), next=page.next)
+
+
+def _read_page(query: DrillRunQuery, txn: ReadTxn) -> Page[DrillRun]:
+    found = newest_runs(txn, query.limit + 1, min(int(query.after or MAX_INTEGER), MAX_INTEGER))
+    listed = found[: query.limit]
+    following = str(listed[-1].version) if len(found) > query.limit else None
+    return Page(items=tuple(map(decode_run, listed)), next=following)

@@ -4,7 +4,8 @@ from node.features.declaration import Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
-    from node.features.operations.drills import api, forwarding, interruption, metrics, pages, runs, start
+    from consensus.model.drills import RUN_KIND, SKIP_KIND
+    from node.features.operations.drills import api, forwarding, interruption, metrics, pages, start
     from node.resources.kinds import InternalKind
 
     return ServerParts(
@@ -21,7 +22,7 @@ def _server_parts() -> ServerParts:
         peer_calls=(forwarding.forwarded_drill_request, start.listener_certificate),
         pages=(pages.PAGES,),
         metrics=metrics.METRICS,
-        internal_kinds=(InternalKind(runs.RUN_KIND),),
+        internal_kinds=(InternalKind(RUN_KIND, is_restored=True), InternalKind(SKIP_KIND, is_restored=True)),
     )
 
 

@@ -6,7 +6,7 @@ import logging
 from functools import partial
 
 from consensus.system import clock
-from node.features.operations.drills.runs import RUN_KIND, all_runs, commit, interruption_change
+from node.features.operations.drills.runs import RUN_KIND, commit, interruption_change, running_run
 from node.features.operations.drills.schemas import DrillRun
 from node.features.operations.faults.member import clear_faults_of
 from node.management.controllers import Controller, ControllerContext
@@ -23,7 +23,7 @@ async def interrupt(context: Services | ControllerContext, run: DrillRun, reason
 
     The faults come first, because they can be the reason why this member has no quorum.
     """
-    for description in await clear_faults_of(run.started_by, run.progress.regions, context.config, context.cluster):
+    for description in await clear_faults_of(run.runner, run.progress.regions, context.config, context.cluster):
         context.audit(AuditType.FAULT_CLEARED, ACTOR, "", detail=description)
 
     read = context.read if isinstance(context, Services) else context.read_local
@@ -41,12 +41,11 @@ async def interrupt_silent_runs(context: ControllerContext) -> None:
     last_seen = None
     deadline = 0.0
     while True:
-        running = [run for run in await context.read_local(all_runs) if run.state == "running"]
-        if not running:
+        run = await context.read_local(running_run)
+        if run is None:
             await changes.wait()
             continue
 
-        run = running[0]
         timeout_seconds = run.progress.timeout_seconds
         if last_seen != (run.id, run.progress):
             last_seen = (run.id, run.progress)

@@ -12,7 +12,7 @@ from consensus.system import clock
 from node.console.navigation import Tab
 from node.console.routing import PageGroup
 from node.console.view import View
-from node.features.operations.drills.api import DrillRunId, get_drill_run, list_drill_runs, stop_drill
+from node.features.operations.drills.api import DrillRunId, DrillRunQuery, get_drill_run, list_drill_runs, stop_drill
 from node.features.operations.drills.schemas import DrillEvent
 from node.features.operations.drills.start import StartDrillRequest, get_drill_options, start_drill
 from node.schemas.api import ApiRequest
@@ -41,7 +41,7 @@ class _Entry:
 async def show_drills(view: View) -> Response:
     """List the drills, below the form that starts one."""
     options = await view.api.call(get_drill_options, ApiRequest())
-    listing = await view.api.call(list_drill_runs, ApiRequest())
+    listing = await view.api.call(list_drill_runs, DrillRunQuery())
     return view.render("drills", options=options, runs=listing.items)
 
 

@@ -1,28 +1,39 @@
-"""The stored runs of drills. Each change is conditional on all runs, so at most one is running when regions race."""
+"""The stored runs of drills, which are kept until their events are trimmed.
+
+Each change is conditional on all runs, so at most one is running when regions race. Only a running run changes, so it
+is always the one that has changed last.
+"""
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Callable, Iterable
-from datetime import datetime
 from typing import NamedTuple
 
 import msgspec
 from msgspec.structs import replace
 
+from consensus.model.drills import RUN_KIND as RUN_KIND  # noqa: PLC0414
+from consensus.model.drills import SKIP_KIND
+from consensus.model.resource_index import StoredResource
 from consensus.proposer import Proposer
 from consensus.state.commands.base import ResultStatus
+from consensus.state.commands.drills import RecordDrill
 from consensus.state.commands.resources import ResourceWrite, WriteResources
+from consensus.state.read.drills import newest_runs, newest_runs_of_schedule
 from consensus.state.read.resources import get_resource, list_resources
 from consensus.state.read.view import ReadTxn
 from consensus.system import clock, entropy
+from consensus.version import SCHEDULED_DRILLS_VERSION
 from node.errors import Conflict, NotFound
-from node.features.operations.drills.schemas import DrillProgress, DrillRun, DrillState
+from node.features.operations.drills.figures import with_nulls, without_nulls
+from node.features.operations.drills.run_events import events_of_change
+from node.features.operations.drills.schemas import MAX_ERROR_LENGTH, DrillProgress, DrillRun, DrillState
 from node.metadata.background_reads import LocalReader
 from node.metadata.drains import DRAIN_KIND, Drain
 from node.telemetry.logs import timestamp
 
-RUN_KIND = "DrillRun"
-MAX_RECORDS = 100
+SCHEDULE_PREFIX = "schedule:"
 MAX_ATTEMPTS = 5
 
 
@@ -30,7 +41,7 @@ class DrillChange(NamedTuple):
     """The new value of a run, and the command that stores it, or None if it is unchanged."""
 
     run: DrillRun
-    command: WriteResources | None = None
+    command: RecordDrill | WriteResources | None = None
 
 
 def new_run_id() -> str:
@@ -38,18 +49,44 @@ def new_run_id() -> str:
     return entropy.token_bytes(8).hex()
 
 
-def all_runs(txn: ReadTxn) -> list[DrillRun]:
-    """Return up to MAX_RECORDS runs: the running one, and then the others, newest first."""
-    runs = [msgspec.json.decode(stored.spec, type=DrillRun) for stored in list_resources(txn, RUN_KIND)]
-    runs.sort(key=lambda run: (run.state == "running", datetime.fromisoformat(run.started)), reverse=True)
-    return runs[:MAX_RECORDS]
+def started_by_schedule(schedule: str) -> str:
+    """Return the `started_by` of a schedule's runs. No account can have this name."""
+    return SCHEDULE_PREFIX + schedule
+
+
+def scheduled_run_id(schedule: str, due_ms: int) -> str:
+    """Return the id of one occurrence of a schedule, which is the same whether it runs or is skipped."""
+    return hashlib.sha256(f"{schedule}\n{due_ms}".encode()).hexdigest()[:16]
+
+
+def decode_run(stored: StoredResource) -> DrillRun:
+    """Return a stored run of any release."""
+    run = msgspec.json.decode(stored.spec, type=DrillRun)
+    return replace(run, progress=with_nulls(run.progress))
+
+
+def running_run(txn: ReadTxn) -> DrillRun | None:
+    """Return the run that is running, if any."""
+    newest = [decode_run(stored) for stored in newest_runs(txn, 1, kinds=(RUN_KIND,))]
+    return newest[0] if newest and newest[0].state == "running" else None
+
+
+def runs_of_schedule(txn: ReadTxn, schedule: str, limit: int = 1) -> list[DrillRun]:
+    """Return the last `limit` runs of a schedule in any state, newest first. This reads no other runs."""
+    return [decode_run(stored) for stored in newest_runs_of_schedule(txn, schedule, limit)]
+
+
+def get_run(run_id: str, txn: ReadTxn) -> DrillRun | None:
+    """Return a run, or None."""
+    stored = get_resource(txn, RUN_KIND, run_id) or get_resource(txn, SKIP_KIND, run_id)
+    return decode_run(stored) if stored else None
 
 
 def find_run(run_id: str, txn: ReadTxn) -> DrillRun:
     """Return a run, or raise NotFound."""
-    if stored := get_resource(txn, RUN_KIND, run_id):
-        return msgspec.json.decode(stored.spec, type=DrillRun)
-    raise NotFound(f"there is no such drill. Only the newest {MAX_RECORDS} are kept.")
+    if run := get_run(run_id, txn):
+        return run
+    raise NotFound("there is no such drill. Runs are kept as long as the events (history.event_retention).")
 
 
 def why_busy(runs: Iterable[DrillRun]) -> str:
@@ -62,19 +99,50 @@ def why_busy(runs: Iterable[DrillRun]) -> str:
 
 def why_no_new_run(txn: ReadTxn) -> str:
     """Return the reason why no run can begin, or ""."""
-    return why_busy(all_runs(txn))
+    run = running_run(txn)
+    return why_busy([run] if run else [])
+
+
+def begin_change(run_id: str, started_by: str, principal: str, progress: DrillProgress, txn: ReadTxn) -> DrillChange:
+    """Begin a run whose runner acts as `principal`. A run that has this id already is returned unchanged.
+
+    Raises:
+        Conflict: another drill is running.
+    """
+    if existing := get_run(run_id, txn):
+        return DrillChange(existing)
+    if reason := why_no_new_run(txn):
+        raise Conflict(reason)
+
+    now = timestamp(clock.cluster_ms())
+    other_principal = "" if principal == started_by else principal
+    run = DrillRun(run_id, _state_of(progress, ""), now, started_by, now, progress, principal=other_principal)
+    return _store(run, txn, is_new=True)
+
+
+def skip_change(run_id: str, schedule: str, txn: ReadTxn, *, drill: str, region: str, reason: str) -> DrillChange:
+    """Record that a schedule has skipped a run. A run that has this id already is returned unchanged.
+
+    This needs SCHEDULED_DRILLS_VERSION. `region` can be "".
+    """
+    if existing := get_run(run_id, txn):
+        return DrillChange(existing)
+
+    now = timestamp(clock.cluster_ms())
+    progress = DrillProgress(drill, (region,) if region else (), error=reason[:MAX_ERROR_LENGTH])
+    return _store(DrillRun(run_id, "skipped", now, started_by_schedule(schedule), now, progress), txn, is_new=True)
 
 
 def progress_change(run_id: str, principal: str, progress: DrillProgress, txn: ReadTxn) -> DrillChange:
     """Begin or continue a run. Raises Conflict if it cannot begin, or belongs to another principal."""
-    now = timestamp(clock.cluster_ms())
-    try:
-        run = find_run(run_id, txn)
-    except NotFound:
-        return _begin(DrillRun(run_id, _state_of(progress, ""), now, principal, now, progress), txn)
+    progress = with_nulls(progress)
+    run = get_run(run_id, txn)
+    if run is None:
+        return begin_change(run_id, principal, principal, progress, txn)
 
-    if run.started_by != principal:
-        raise Conflict(f"only {run.started_by} can record the progress of this drill")
+    if run.runner != principal:
+        raise Conflict(f"only {run.runner} can record the progress of this drill")
+    now = timestamp(clock.cluster_ms())
     is_outdated = progress.seconds < run.progress.seconds
     if run.state != "running" or is_outdated:
         return DrillChange(run)
@@ -98,10 +166,10 @@ def interruption_change(run_id: str, reason: str, txn: ReadTxn) -> DrillChange:
     undrains = []
     for stored in list_resources(txn, DRAIN_KIND):
         ends_by_itself = msgspec.json.decode(stored.spec, type=Drain).until_ms is not None
-        if ends_by_itself and stored.actor == run.started_by and stored.name in run.progress.regions:
+        if ends_by_itself and stored.actor == run.runner and stored.name in run.progress.regions:
             undrains.append(ResourceWrite(DRAIN_KIND, stored.name, None, stored.version))
 
-    progress = replace(run.progress, error=reason, interrupted=True)
+    progress = replace(run.progress, error=reason[:MAX_ERROR_LENGTH], interrupted=True)
     return _store(replace(run, state="interrupted", progress=progress), txn, undrains)
 
 
@@ -117,17 +185,20 @@ async def commit(read_local: LocalReader, proposer: Proposer, prepare: Callable[
     raise Conflict("other clients keep changing the drills; nothing was changed, so retry later")
 
 
-def _begin(run: DrillRun, txn: ReadTxn) -> DrillChange:
-    if reason := why_no_new_run(txn):
-        raise Conflict(reason)
-    newest_first = sorted(list_resources(txn, RUN_KIND), key=lambda stored: stored.version, reverse=True)
-    deletions = [ResourceWrite(RUN_KIND, stored.name, None) for stored in newest_first[MAX_RECORDS - 1 :]]
-    return _store(run, txn, deletions)
+def _store(
+    run: DrillRun, txn: ReadTxn, other_writes: Iterable[ResourceWrite] = (), *, is_new: bool = False
+) -> DrillChange:
+    unchanged = {kind: txn.kind_mod_index(kind) for kind in (RUN_KIND, SKIP_KIND)}
+    if txn.cluster_version < SCHEDULED_DRILLS_VERSION:
+        spec = msgspec.json.encode(replace(run, progress=without_nulls(run.progress)))
+        return DrillChange(run, WriteResources((ResourceWrite(RUN_KIND, run.id, spec), *other_writes), unchanged))
 
-
-def _store(run: DrillRun, txn: ReadTxn, other_writes: Iterable[ResourceWrite] = ()) -> DrillChange:
-    writes = (ResourceWrite(RUN_KIND, run.id, msgspec.json.encode(run)), *other_writes)
-    return DrillChange(run, WriteResources(writes, {RUN_KIND: txn.kind_mod_index(RUN_KIND)}))
+    spec = msgspec.json.encode(run)
+    kind = SKIP_KIND if run.state == "skipped" else RUN_KIND
+    schedule = run.started_by.removeprefix(SCHEDULE_PREFIX) if run.started_by.startswith(SCHEDULE_PREFIX) else ""
+    write = ResourceWrite(kind, run.id, spec, owner=schedule)
+    events = events_of_change(run, spec, is_new=is_new)
+    return DrillChange(run, RecordDrill(write, events, WriteResources(tuple(other_writes), unchanged)))
 
 
 def _state_of(progress: DrillProgress, stopped_by: str) -> DrillState:

@@ -17,8 +17,15 @@ MAX_TITLE_LENGTH = 200
 MAX_ERROR_LENGTH = 500
 MAX_EVENTS = 400
 TIMEOUT_SECONDS = 30
+PULL_RTO_LABEL = "Pull recovery time (RTO)"
+PUSH_RTO_LABEL = "Push recovery time (RTO)"
+RPO_LABEL = "Recovery point (RPO)"
+LOST_TAGS_LABEL = "Lost tags"
+LOST_BLOBS_LABEL = "Blobs still missing at the end"
+UNAVAILABLE_BLOBS_LABEL = "Unavailable blobs"
+NOT_MEASURED = "not measured"
 
-DrillState = Literal["running", "passed", "failed", "stopped", "interrupted"]
+DrillState = Literal["running", "passed", "failed", "stopped", "interrupted", "skipped"]
 DrillEventType = Literal["phase", "fault", "reverted", "failing", "recovered", "moved", "leader"]
 
 _Label = Annotated[str, Meta(max_length=64)]
@@ -48,8 +55,8 @@ class DrillFault(Schema, frozen=True):
     phases: Annotated[dict[_Label, _Seconds], Meta(max_length=8)]
 
 
-class DrillSummary(Schema, frozen=True, omit_defaults=True):
-    """The result of one run of a drill.
+class DrillSummary(Schema, frozen=True):
+    """The result of one run of a drill. A figure that was not measured is null.
 
     Attributes:
         drill: The name of the drill.
@@ -58,21 +65,23 @@ class DrillSummary(Schema, frozen=True, omit_defaults=True):
         lost_tags, unavailable_blobs: The acknowledged pushes whose tag or blob could not be pulled.
         errors: The reasons why the drill did not complete.
         rpo_seconds: How long before its fault the oldest unavailable push was acknowledged.
+        file_digest: The digest of the runner's `report.json`. Runners of earlier releases send none.
     """
 
     drill: _Label
     passed: bool
     started: Annotated[Time, Meta(pattern=_UTC_TIME)]
     seconds: _Seconds
-    pull_rto_seconds: _Seconds
-    push_rto_seconds: _Seconds
+    pull_rto_seconds: _Seconds | None
+    push_rto_seconds: _Seconds | None
     acknowledged_pushes: _Count
-    lost_tags: _Count
-    unavailable_blobs: _Count
+    lost_tags: _Count | None
+    unavailable_blobs: _Count | None
     objectives: Annotated[tuple[DrillObjective, ...], Meta(max_length=16)]
     faults: Annotated[tuple[DrillFault, ...], Meta(max_length=MAX_FAULTS)]
     errors: Annotated[tuple[Annotated[str, Meta(max_length=MAX_ERROR_LENGTH)], ...], Meta(max_length=MAX_ERRORS)]
     rpo_seconds: _Seconds | None = None
+    file_digest: Annotated[str, Meta(pattern=rf"^sha256:[0-9a-f]{{64}}{END}")] | None = None
 
     def __post_init__(self) -> None:
         try:
@@ -113,7 +122,7 @@ class DrillProgress(Schema, frozen=True):
         seconds: The time since the start of the run.
         probes: A name for the pulls and for the pushes of each client, such as "eu pulls".
         timeout_seconds: The time without a newer progress after which the cluster interrupts the run.
-        error: The reason why the run has ended without a report.
+        error: The reason why the run has ended without a report, or was skipped.
         interrupted: Whether the runner was told to exit, or has died.
     """
 
@@ -129,11 +138,13 @@ class DrillProgress(Schema, frozen=True):
 
 
 class DrillRun(Schema, frozen=True):
-    """A drill that is running or has ended.
+    """A drill that is running, has ended, or was skipped.
 
     Attributes:
+        started_by: A principal, or `schedule:NAME`.
         updated: The time of the runner's latest progress.
         stopped_by: The principal that has asked the runner to stop, or "".
+        principal: The principal as which the runner acts, or "" if that is `started_by`.
     """
 
     id: str
@@ -143,3 +154,9 @@ class DrillRun(Schema, frozen=True):
     updated: Time
     progress: DrillProgress
     stopped_by: str = ""
+    principal: str = ""
+
+    @property
+    def runner(self) -> str:
+        """The principal that records the progress, injects the faults and pushes the canary images."""
+        return self.principal or self.started_by

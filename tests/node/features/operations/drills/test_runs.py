@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -77,11 +78,30 @@ async def test_another_principal_cannot_record_the_result(api: ManagedNode) -> N
         await put_drill_progress.handler(replace(api.services, caller=SystemCaller("other")), request)
 
 
-async def test_only_the_newest_runs_are_kept(api: ManagedNode, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(runs, "MAX_RECORDS", 2)
-    for run_id in "cba":
-        await put(api, run_id, report=drill_summary())
-    assert [(await api.client.get(f"/drill-runs/{run_id}")).status_code for run_id in "cba"] == [404, 200, 200]
+async def test_an_occurrence_of_a_schedule_is_run_or_skipped_once(api: ManagedNode) -> None:
+    commit = partial(runs.commit, api.services.read, api.services.proposer)
+    first, second = (runs.scheduled_run_id("weekly", due_ms) for due_ms in (1, 2))
+    progress = DrillProgress("region-loss", ("eu",))
+    for _ in range(2):
+        await commit(partial(runs.begin_change, first, "schedule:weekly", api.services.caller.name, progress))
+        await commit(
+            partial(runs.skip_change, first, "weekly", drill="region-loss", region="eu", reason="it is too late")
+        )
+        await commit(
+            partial(runs.skip_change, second, "weekly", drill="region-loss", region="us", reason="ap-1 is down")
+        )
+    assert (await put(api, "other")).status_code == 409
+    await put(api, first, report=drill_summary())
+    await put(api, "other")
+
+    latest = await api.services.read(lambda txn: runs.runs_of_schedule(txn, "weekly", 5))
+    assert [(run.id, run.state) for run in latest] == [(first, "passed"), (second, "skipped")]
+    events = [event for event in await api.items("/events") if event["actor"] == "schedule:weekly"]
+    assert [(event["type"], event["detail"]) for event in events] == [
+        ("drill.started", "region-loss in eu"),
+        ("drill.skipped", "skipped: region-loss in us: ap-1 is down"),
+        ("drill.finished", "passed: region-loss in eu"),
+    ]
 
 
 @pytest.mark.parametrize("fault_owner", ["anonymous", "user:other"])

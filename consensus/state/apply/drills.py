@@ -1,0 +1,51 @@
+"""Stores the runs of drills, and removes them together with their events."""
+
+from __future__ import annotations
+
+from consensus.model.changes import FieldChange, encode_changes
+from consensus.model.drills import RUN_KIND, SKIP_KIND
+from consensus.state.apply import events, resources
+from consensus.state.apply.context import ApplyContext
+from consensus.state.commands.base import CommandResult, ResultReason, ResultStatus
+from consensus.state.commands.drills import RecordDrill
+from consensus.state.commands.resources import ResourceWrite
+from consensus.state.read.events import EventType
+
+# The first row of `events` is the last event that was trimmed.
+_TRIMMED_RUNS = (
+    "SELECT name FROM resources INDEXED BY resources_by_version"
+    " WHERE kind = ? AND version <= (SELECT entry FROM events ORDER BY cursor LIMIT 1) ORDER BY version, name"
+)
+
+
+def record_drill(ctx: ApplyContext, command: RecordDrill) -> CommandResult:
+    """Store the run, make the other writes and append the events, or do none of that."""
+    run = command.run
+    if run and run.kind not in (RUN_KIND, SKIP_KIND):
+        return ctx.rejected(ResultReason.MALFORMED, mod_index=0)
+
+    result = resources.write_resources(ctx, command.together_with)
+    if result.status is not ResultStatus.DONE:
+        return result
+    if run:
+        resources.store(ctx, run)
+
+    for event in command.events:
+        changes = [FieldChange(name, new=value) for name, value in sorted(event.facts.items())]
+        events.record(
+            ctx,
+            EventType(event.type),
+            digest=event.digest,
+            resource=event.resource,
+            detail=event.detail,
+            changes=encode_changes(changes),
+            actor=event.actor,
+        )
+    return ctx.done(ctx.index, created=True)
+
+
+def forget_trimmed(ctx: ApplyContext) -> None:
+    """Delete the runs that have not changed since the last event that was trimmed."""
+    for kind in (RUN_KIND, SKIP_KIND):
+        for (name,) in ctx.rows(_TRIMMED_RUNS, kind):
+            resources.store(ctx, ResourceWrite(kind, name, None))

@@ -1,0 +1,69 @@
+"""Reads of the runs of drills and of their events. None of them takes time in proportion to all runs."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import msgspec
+
+from consensus.errors import DECODE_ERRORS
+from consensus.model.drills import CANARY_PROJECT, RUN_KIND, SKIP_KIND, run_resource
+from consensus.model.manifest import MAX_INTEGER
+from consensus.model.resource_index import StoredResource
+from consensus.state.read.view import ReadTxn
+from consensus.version import SCHEDULED_DRILLS_VERSION
+
+_SELECT = "SELECT kind, name, spec, version, owner, time_ms, actor FROM resources"
+_NEWEST = f"{_SELECT} INDEXED BY resources_by_version WHERE kind = ? AND version < ? ORDER BY version DESC LIMIT ?"
+_NEWEST_OF_SCHEDULE = (
+    f"{_SELECT} INDEXED BY drill_runs_by_schedule"
+    " WHERE kind IN ('DrillRun', 'DrillSkip') AND owner = ? ORDER BY version DESC LIMIT ?"
+)
+
+
+class _Run(msgspec.Struct, frozen=True):
+    state: str
+    started_by: str
+    principal: str = ""
+
+
+class RunningDrill(NamedTuple):
+    """The `resource` of a run's events, and the principal as which its runner acts."""
+
+    resource: str
+    runner: str
+
+
+def newest_runs(
+    txn: ReadTxn, limit: int, before: int = MAX_INTEGER, kinds: tuple[str, ...] = (RUN_KIND, SKIP_KIND)
+) -> list[StoredResource]:
+    """Return up to `limit` runs whose last change precedes the log index `before`, newest first."""
+    txn.kind_mod_index(*kinds)
+    found = [StoredResource(*row) for kind in kinds for row in txn.unobserved_rows(_NEWEST, kind, before, limit)]
+    found.sort(key=lambda stored: stored.version, reverse=True)
+    return found[:limit]
+
+
+def newest_runs_of_schedule(txn: ReadTxn, schedule: str, limit: int) -> list[StoredResource]:
+    """Return up to `limit` runs of a schedule, including the skipped ones, newest first."""
+    txn.kind_mod_index(RUN_KIND, SKIP_KIND)
+    if txn.cluster_version < SCHEDULED_DRILLS_VERSION:
+        return []
+    return [StoredResource(*row) for row in txn.unobserved_rows(_NEWEST_OF_SCHEDULE, schedule, limit)]
+
+
+def drill_using(repository: str, rows: Callable[..., list[Any]]) -> RunningDrill | None:
+    """Return the running drill, if there is one and `repository` is reserved for drills. `rows` runs a query."""
+    if not repository.startswith(f"{CANARY_PROJECT}/"):
+        return None
+
+    for row in rows(_NEWEST, RUN_KIND, MAX_INTEGER, 1):
+        stored = StoredResource(*row)
+        try:
+            run = msgspec.json.decode(stored.spec, type=_Run)
+        except DECODE_ERRORS:
+            return None
+        if run.state == "running":
+            return RunningDrill(run_resource(stored.name), run.principal or run.started_by)
+    return None

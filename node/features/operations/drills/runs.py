@@ -25,6 +25,8 @@ from consensus.state.read.resources import get_resource, list_resources
 from consensus.state.read.view import ReadTxn
 from consensus.system import clock, entropy
 from consensus.version import SCHEDULED_DRILLS_VERSION
+from node.access import ANONYMOUS
+from node.auth.job_accounts import JOB_ACCOUNT, SCHEDULE_PREFIX, JobAccount
 from node.errors import Conflict, NotFound
 from node.features.operations.drills.figures import with_nulls, without_nulls
 from node.features.operations.drills.run_events import events_of_change
@@ -33,7 +35,6 @@ from node.metadata.background_reads import LocalReader
 from node.metadata.drains import DRAIN_KIND, Drain
 from node.telemetry.logs import timestamp
 
-SCHEDULE_PREFIX = "schedule:"
 MAX_ATTEMPTS = 5
 
 
@@ -138,7 +139,7 @@ def progress_change(run_id: str, principal: str, progress: DrillProgress, txn: R
     progress = with_nulls(progress)
     run = get_run(run_id, txn)
     if run is None:
-        return begin_change(run_id, principal, principal, progress, txn)
+        return begin_change(run_id, _starter_of(run_id, principal, txn), principal, progress, txn)
 
     if run.runner != principal:
         raise Conflict(f"only {run.runner} can record the progress of this drill")
@@ -183,6 +184,14 @@ async def commit(read_local: LocalReader, proposer: Proposer, prepare: Callable[
         if result.status is ResultStatus.DONE:
             return change.run
     raise Conflict("other clients keep changing the drills; nothing was changed, so retry later")
+
+
+def _starter_of(run_id: str, principal: str, txn: ReadTxn) -> str:
+    """Return the schedule that has claimed a run, or else the principal. Without logins, every runner is anonymous."""
+    for stored in list_resources(txn, JOB_ACCOUNT):
+        if principal == ANONYMOUS and msgspec.json.decode(stored.spec, type=JobAccount).run == run_id:
+            return stored.name
+    return principal
 
 
 def _store(

@@ -88,8 +88,8 @@ class DrillPlan:
         return f"{name} at {site.nameserver}" if site.nameserver else name
 
 
-async def make_plan(drill: Drill, target: Target, repository: str) -> DrillPlan:
-    """Inspect the cluster and plan the drill. This changes nothing.
+async def make_plan(drill: Drill, target: Target, repository: str, *, is_scheduled: bool = False) -> DrillPlan:
+    """Inspect the cluster and plan the drill. This changes nothing. The permissions of a schedule need no check.
 
     Raises:
         InvalidDrill: the drill is destructive and the cluster is live, it does not apply to the log engine, it names
@@ -99,7 +99,7 @@ async def make_plan(drill: Drill, target: Target, repository: str) -> DrillPlan:
     _require_applicable(drill, target)
     status = await target.call(get_cluster_status, ApiRequest())
     regions = await target.call(list_regions, ApiRequest())
-    if target.kind == "live" and any(member.auth_mode != "none" for member in status.members):
+    if target.kind == "live" and not is_scheduled and any(member.auth_mode != "none" for member in status.members):
         await _require_permissions(drill, target, repository)
 
     await _require_no_fault(target)

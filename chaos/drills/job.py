@@ -15,11 +15,11 @@ from msgspec.structs import asdict, replace
 from chaos.drills.plan import DrillPlan, make_plan, require_healthy
 from chaos.drills.publisher import RunPublisher, published_run
 from chaos.drills.report import LABELS, format_value
-from chaos.drills.routing import ClientSite, open_clients
+from chaos.drills.routing import ClientSite, Route, open_clients
 from chaos.drills.runner import FAILURES
 from chaos.drills.session import run_published
 from chaos.drills.spec import CANARY_REPOSITORY, ClusterNotReady, built_in_files, load_drill, with_overrides
-from chaos.drills.targets import Target
+from chaos.drills.targets import LiveOptions, Target
 from node import network
 from node.client.api import ApiClient, Password
 from node.config.outbound import OutboundConfig
@@ -37,7 +37,8 @@ def main() -> None:
     network.configure(OutboundConfig(ca_file=job.ca_file))
     password = Password("", job.token) if job.token else None
     client = ApiClient(job.server, password=password, tls=members_context(job.certificates))
-    with contextlib.closing(Target(client)) as target:
+    options = LiveOptions(job.dns.url, job.dns.nameserver, job.dns.subnets) if job.dns else None
+    with contextlib.closing(Target(client, options)) as target:
         is_complete = asyncio.run(_run(job, target))
     sys.exit(0 if is_complete else 1)
 
@@ -93,7 +94,7 @@ async def _plan(job: DrillJob, target: Target) -> tuple[DrillPlan, PlannedDrill]
             warnings.append(f"a fault of less than the usual {usual_seconds:g} s can end before the cluster reacts")
 
     await _require_reachable_regions(target)
-    plan = await make_plan(drill, target, CANARY_REPOSITORY)
+    plan = await make_plan(drill, target, CANARY_REPOSITORY, is_scheduled=bool(job.schedule))
     steps = plan.describe_steps()
     plan_hash = hashlib.sha256(msgspec.json.encode([job.scenario, *steps])).hexdigest()
     if job.plan_hash not in ("", plan_hash):
@@ -122,9 +123,9 @@ async def _require_reachable_regions(target: Target) -> None:
         raise ClusterNotReady(f"{error}. Retry when `meridian status` shows no problem.") from error
 
     sites = []
-    for site in target.locate_clients(regions):
-        own_routes = tuple(route for route in site.routes if route.region == site.name)
-        sites.append(ClientSite(site.name, routes=own_routes))
+    for region in regions.regions:
+        routes = tuple(Route(member.url, region.region) for member in region.members)
+        sites.append(ClientSite(region.region, routes=routes))
     try:
         async with open_clients(sites, target.client.tls):
             pass

@@ -9,12 +9,12 @@ import msgspec
 import yaml
 from msgspec import Meta
 
+from consensus.model.drills import CANARY_REPOSITORY as CANARY_REPOSITORY  # noqa: PLC0414
 from consensus.system.text import decode
 from node.config.unit_fields import convert_with_units
 from node.runtime.faults import ProcessName
 
 BUILT_IN_DIRECTORY = Path(__file__).with_name("builtin")
-CANARY_REPOSITORY = "meridian-drill/canary"
 MAX_FILE_BYTES = 64 * 1024
 MAX_FAULT_SECONDS = 900
 MIN_OFFSET_SECONDS = 600  # A member tolerates an offset of up to five minutes.

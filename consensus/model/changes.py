@@ -35,6 +35,7 @@ AUDITED_KINDS = frozenset(
         "BackupSchedule",
         "BandwidthLimit",
         "ClusterSettings",
+        "DrillSchedule",
         "DurabilityRule",
         "ExternalScanner",
         "ExternalUser",

@@ -5,6 +5,7 @@ from __future__ import annotations
 RUN_KIND = "DrillRun"  # The name is the id of the run, and the owner is its schedule, if any.
 SKIP_KIND = "DrillSkip"  # The runs that were skipped. They are apart so that a running run is the newest of its kind.
 CANARY_PROJECT = "meridian-drill"
+CANARY_REPOSITORY = f"{CANARY_PROJECT}/canary"
 
 
 def run_resource(run_id: str) -> str:

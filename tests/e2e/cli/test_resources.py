@@ -30,6 +30,7 @@ SPECS = {
     "Quota": {"max_bytes": "10GB"},
     "RetentionPolicy": {"repositories": ["team/**"], "tags": ["ci-*"], "keep_last": 10},
     "Pin": {"repository": "team/app", "digest": f"sha256:{'0' * 64}", "expires": "2030-01-31T00:00:00Z"},
+    "DrillSchedule": {"drill": "region-loss", "schedule": "0 3 29 2 *"},
     "BackupSchedule": {"destination": "/mnt/backups", "keep": 3, "without_secrets": True},
     "ExternalScanner": {"url": "http://127.0.0.1:9", "registry_url": "http://127.0.0.1:9", "repositories": ["hr/**"]},
     "VulnerabilityException": {

@@ -451,6 +451,7 @@ def check_fault_operations(call: ValidatingClient) -> None:
     call("PUT /drill-runs/{id}", 200, {"progress": drill_progress(error="aborted")}, id="1")
     assert call("GET /drill-runs/{id}", 200, id="1")["state"] == "stopped"
     call("GET /drill-runs", 200)
+    call("GET /drill-schedules", 200)
 
 
 def check_membership_operations(call: ValidatingClient, pair: ProcessCluster) -> None:

@@ -111,6 +111,8 @@ def test_unapplied_entries_give_the_released_state_with_every_kind(frozen, expec
             assert kind.document_spec(get_resource(txn, kind.name, resource["name"]).spec) == resource["spec"]
         written = {kind for (kind,) in txn.query("SELECT kind FROM resource_kinds")}
     assert {kind.name for kind in INTERNAL_KINDS} - written == {
+        "DrillScheduleStatus",
+        "JobAccount",
         "KeyReplacement",
         "RegionWarming",
         "RemovalVerification",

@@ -102,6 +102,7 @@ _OPERATION_GROUPS = {
     "get_repository_description list_deletions": PULLERS,
     "set_repository_description": PUSHERS,
     "list_faults list_drill_reports list_drill_runs get_drill_run get_drill_options": INSPECTORS,
+    "list_drill_schedules": INSPECTORS,
     "inject_fault clear_fault start_drill stop_drill put_drill_progress": ADMINS,
     "list_events list_recent_events": holders("reader writer maintainer admin", ALL, OWN, OTHER) | INSPECTORS,
     "list_audit_records": holders("maintainer auditor admin", ALL, OWN, OTHER),

@@ -28,6 +28,7 @@ SPECS: dict[str, dict[str, Any]] = {  # A kind that is not listed needs no field
     "WorkloadIdentity": {"issuer": URL, "audience": "a", "claims": {"sub": ["a", "b"]}},
     "OidcProvider": {"issuer": URL, "client_id": "a", "client_secret": SECRET, "scopes": []},
     "LdapProvider": {"url": "ldaps://id.example", "user_base_dn": "dc=a", "bind_dn": "cn=a", "bind_password": SECRET},
+    "DrillSchedule": {"drill": "region-loss", "schedule": "0 3 * * 2"},
     "BackupSchedule": {"destination": "/backups", "passphrase": SECRET},
     "ReplicationRule": {"regions": ["eu"], "slo": 0.99, "deadline": "1m", **TEAM},
     "ResidencyRule": {"denied_regions": ["us"], "repositories": ["us/**"]},

@@ -31,6 +31,7 @@ WITHOUT_CONTENT = """
     delete_robot_key delete_upload delete_user drain_region explain_replication_policy
     drill-timeout forwarded_drill_request get_drill_options get_drill_run list_drill_runs listener_certificate
     put_drill_progress start_drill stop_drill
+    drill-report drill-schedule list_drill_schedules start_scheduled_drill
     external-users fault-expiry fault_state fetch_key first-admin gc get_admission get_advisory_status
     get_cluster_summary get_project_totals get_traffic member_traffic
     get_base get_blob get_blob_safety get_ca get_catalog get_check get_cluster_replication get_cluster_status

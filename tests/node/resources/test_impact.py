@@ -30,7 +30,7 @@ from tests.support.security.layers import layer, npm_package
 from tests.support.security.node import scanning_node
 
 # These kinds affect only future requests, transfers and events.
-WITHOUT_IMPACT = {"RateLimit", "Webhook"}
+WITHOUT_IMPACT = {"DrillSchedule", "RateLimit", "Webhook"}
 FUTURE = "2100-01-01T00:00:00Z"
 URL = "https://other.example"
 

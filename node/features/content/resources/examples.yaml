@@ -14,6 +14,9 @@ BandwidthLimit:
 ClusterSettings:
   name: default
   spec: {default_copies: 2, default_quota: {max_bytes: 100GiB}, history: {rollback_window: 30d}}
+DrillSchedule:
+  name: weekly
+  spec: {drill: region-loss, schedule: "0 3 * * 2", time_zone: Europe/Berlin, window: 1h, regions: [eu, us, ap]}
 DurabilityRule:
   name: two-regions
   spec: {repositories: ["**"], copies: 2, wait_on_push: true}

@@ -6,10 +6,13 @@ from node.features.declaration import Feature, ServerParts
 def _server_parts() -> ServerParts:
     from consensus.model.drills import RUN_KIND, SKIP_KIND
     from node.features.operations.drills import api, forwarding, interruption, metrics, pages, start
+    from node.features.operations.drills.schedules import job, kinds, launch, records, status
     from node.resources.kinds import InternalKind
 
     return ServerParts(
+        kinds=(kinds.DRILL_SCHEDULE,),
         operations=(
+            status.list_drill_schedules,
             start.get_drill_options,
             start.start_drill,
             api.list_drill_runs,
@@ -18,11 +21,15 @@ def _server_parts() -> ServerParts:
             api.stop_drill,
             api.list_drill_reports,
         ),
-        controllers=(interruption.CONTROLLER,),
-        peer_calls=(forwarding.forwarded_drill_request, start.listener_certificate),
+        controllers=(interruption.CONTROLLER, job.CONTROLLER, status.REPORTER),
+        peer_calls=(forwarding.forwarded_drill_request, start.listener_certificate, launch.start_scheduled_drill),
         pages=(pages.PAGES,),
         metrics=metrics.METRICS,
-        internal_kinds=(InternalKind(RUN_KIND, is_restored=True), InternalKind(SKIP_KIND, is_restored=True)),
+        internal_kinds=(
+            InternalKind(RUN_KIND, is_restored=True),
+            InternalKind(SKIP_KIND, is_restored=True),
+            InternalKind(records.RECORD_KIND),
+        ),
     )
 
 

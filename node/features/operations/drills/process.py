@@ -13,10 +13,17 @@ import subprocess
 import sys
 from contextlib import suppress
 from functools import partial
+from ipaddress import ip_network
+from typing import Annotated
+from urllib.parse import urlsplit
 
 import msgspec
+from msgspec import Meta
 
 from consensus.errors import LogError
+from consensus.model.globs import END
+from consensus.model.policy import MAX_REGIONS
+from consensus.model.spec import ResourceSpec
 from consensus.proposer import current_actor
 from consensus.state.commands.base import Actor
 from consensus.system import clock
@@ -45,6 +52,36 @@ _INHERITED = (
 _watchers: set[asyncio.Task[None]] = set()  # They outlive their requests, and the event loop does not keep them.
 
 
+class ProbeDns(ResourceSpec, frozen=True):
+    """The global name through which the probes find a region. The members must serve it with their own certificates."""
+
+    url: Annotated[
+        str,
+        Meta(
+            pattern=f"^https://[A-Za-z0-9.-]{{1,253}}(:[0-9]{{1,5}})?{END}", examples=["https://registry.example.com"]
+        ),
+        Meta(description="The URL with the global name.", title="URL"),
+    ]
+    subnets: Annotated[
+        dict[str, str],
+        Meta(min_length=1, max_length=MAX_REGIONS),
+        Meta(description="For each region, a subnet that DNS sends to it, such as `eu: 10.1.0.0/16`."),
+    ]
+    nameserver: Annotated[
+        str,
+        Meta(max_length=260, description="The HOST or HOST:PORT of an authoritative server. By default, the member's."),
+    ] = ""
+
+    def __post_init__(self) -> None:
+        try:
+            for address in (self.url, f"//{self.nameserver}"):
+                urlsplit(address).port  # noqa: B018
+            for subnet in self.subnets.values():
+                ip_network(subnet)
+        except ValueError as error:
+            raise ValueError(f"dns has an invalid port or subnet: {error}") from None
+
+
 class DrillJob(Schema, frozen=True, kw_only=True):
     """The input of the child. The fields that are not described are those of `StartDrillRequest`.
 
@@ -53,18 +90,22 @@ class DrillJob(Schema, frozen=True, kw_only=True):
         token: The user's bearer token, or "" without authentication.
         certificates: The PEM certificates of all members' registry listeners.
         ca_file: The setting `outbound.ca_file`, for redirects to an object store.
+        schedule: The name of the schedule that starts the run, or "".
+        dns: The name that the probes follow, or None if they use their own health checks.
     """
 
     id: str
     scenario: str
     region: str
-    fault_seconds: int | None
-    dry_run: bool
-    plan_hash: str
-    server: str
-    token: str
-    certificates: str
-    ca_file: str
+    fault_seconds: int | None = None
+    dry_run: bool = False
+    plan_hash: str = ""
+    server: str = ""
+    token: str = ""
+    certificates: str = ""
+    ca_file: str = ""
+    schedule: str = ""
+    dns: ProbeDns | None = None
 
 
 class PlannedDrill(Schema, frozen=True, kw_only=True):

@@ -11,6 +11,7 @@ from typing import Annotated
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 from msgspec import Meta
+from msgspec.structs import replace
 
 from consensus.system.locks import flock
 from node.access import Action
@@ -43,6 +44,7 @@ SCENARIOS = {
     "planned-failover": "A region is drained",
     "rolling-restart": "Each region in turn is drained and goes offline",
 }
+DRAINING_SCENARIOS = ("planned-failover", "rolling-restart")
 
 
 class DrillOptions(Schema, frozen=True):
@@ -99,8 +101,17 @@ async def start_drill(services: Services, request: StartDrillRequest) -> Planned
     if request.region not in ("", *_regions(services)):
         raise InvalidRequest(Problem(f"expected one of {', '.join(_regions(services))}", "region"))
 
-    with _planning_lock(services):
-        plan = await launch(services, await _create_job(services, request))
+    job = DrillJob(
+        id=new_run_id(),
+        scenario=request.scenario,
+        region=request.region,
+        fault_seconds=request.fault_seconds,
+        dry_run=request.dry_run,
+        plan_hash=request.plan_hash,
+    )
+    principal = services.caller if isinstance(services.caller, Principal) else None
+    with planning_lock(services):
+        plan = await launch(services, await complete_job(services, job, principal))
     if not request.dry_run:
         detail = f"{request.scenario} ({plan.id}): {'; '.join(plan.steps)}"
         services.audit(AuditType.DRILL_STARTED, services.caller.name, services.address, detail=detail)
@@ -152,7 +163,7 @@ async def _refusal(services: Services) -> str:
 
 
 @contextmanager
-def _planning_lock(services: Services) -> Iterator[None]:
+def planning_lock(services: Services) -> Iterator[None]:
     """Allow one child that has no run yet for all gateways of the node, which bounds their memory. Raises Conflict."""
     with (runtime_directory(services.config) / LOCK_FILE).open("w") as file:
         try:
@@ -162,7 +173,8 @@ def _planning_lock(services: Services) -> Iterator[None]:
         yield
 
 
-async def _create_job(services: Services, request: StartDrillRequest) -> DrillJob:
+async def complete_job(services: Services, job: DrillJob, principal: Principal | None) -> DrillJob:
+    """Add what the runner needs to reach the members as `principal`. Raises Conflict if it must not use them."""
     regions, own_certificate, other_certificates = await asyncio.gather(
         list_regions.handler(services, ApiRequest()),
         listener_certificate.handler(services, NoArguments()),
@@ -178,15 +190,10 @@ async def _create_job(services: Services, request: StartDrillRequest) -> DrillJo
             raise Conflict(reason)
 
     token = ""
-    if services.logins and isinstance(services.caller, Principal):
-        token = await services.logins.issue_for_job(services.caller, MAX_RUN_SECONDS)
-    return DrillJob(
-        id=new_run_id(),
-        scenario=request.scenario,
-        region=request.region,
-        fault_seconds=request.fault_seconds,
-        dry_run=request.dry_run,
-        plan_hash=request.plan_hash,
+    if services.logins and principal:
+        token = await services.logins.issue_for_job(principal, MAX_RUN_SECONDS)
+    return replace(
+        job,
         server=urls[services.config.node.name],
         token=token,
         certificates="".join({reply.certificate for reply in replies}),

@@ -93,7 +93,17 @@ async def _check_jobs(api: Api) -> list[Finding]:
     for kind in kinds.items:
         if kind.state and kind.name != PIN_KIND:  # A pin cannot fail, and an auditor may not list pins.
             findings += diagnosis.check_states(kind.name, await _all_states(api, kind.state))
+        if kind.state and kind.name == "DrillSchedule":
+            findings += await _check_manual_drills(api, kind.state)
     return findings
+
+
+async def _check_manual_drills(api: Api, source: StateSource) -> list[Finding]:
+    manual = (await api.get(source.path, {}))["manual"]
+    if not (manual and manual["failure"]):
+        return []
+    fix = "Remove that cause, and run the drill again: see docs/how-to/run-a-drill.md."
+    return [Finding("warning", "drills", manual["failure"], fix)]
 
 
 async def _all_states(api: Api, source: StateSource) -> list[dict[str, Any]]:

@@ -97,6 +97,7 @@ nav:
           - how-to/upgrade.md
           - how-to/convert-from-rc1.md
           - how-to/run-a-drill.md
+          - how-to/schedule-drills.md
       - Recover:
           - how-to/troubleshoot.md
           - how-to/recover-a-node.md

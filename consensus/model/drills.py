@@ -16,3 +16,8 @@ def run_resource(run_id: str) -> str:
 def is_drill_traffic(record_type: str, resource: str) -> bool:
     """Return whether an event or an audit record is a drill's own push, pull or progress, which lists leave out."""
     return resource.startswith(f"{RUN_KIND}/") and not record_type.startswith("drill.")
+
+
+def is_for_drills(repositories: str) -> bool:
+    """Return whether a repository, or every match of a glob, is in the project that is meant for canary images."""
+    return repositories.startswith(f"{CANARY_PROJECT}/")

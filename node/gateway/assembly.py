@@ -42,7 +42,8 @@ from node.telemetry.audit import Auditor, AuditType, no_audit
 from replication.stores import UploadStore
 
 if TYPE_CHECKING:
-    from node.gateway.cluster_wiring import ClusterServices
+    from node.gateway.drill_traffic import marking_drills
+from node.gateway.cluster_wiring import ClusterServices
 
 T = TypeVar("T")
 
@@ -225,7 +226,7 @@ def _create_services(
         activity_file=Path(inputs.launch.runtime, ACTIVITY_FILE),
         started_ms=inputs.launch.started_ms,
         authenticator=NoAuthentication(UNAUTHENTICATED),
-        audit=inputs.audit,
+        audit=marking_drills(inputs.audit, inputs.state),
     )
 
 
@@ -253,7 +254,7 @@ def _with_pull_listeners(audit: Auditor, hooks: Sequence[GatewayHooks]) -> Audit
     listeners = [hook.on_pull for hook in hooks if hook.on_pull]
     download_listeners = [hook.on_download for hook in hooks if hook.on_download]
 
-    def record(
+    def record(  # noqa: PLR0913
         type_: AuditType,
         principal: str,
         address: str,
@@ -262,8 +263,9 @@ def _with_pull_listeners(audit: Auditor, hooks: Sequence[GatewayHooks]) -> Audit
         tag: str = "",
         digest: str = "",
         detail: str = "",
+        **fields: str,
     ) -> None:
-        audit(type_, principal, address, repository, tag=tag, digest=digest, detail=detail)
+        audit(type_, principal, address, repository, tag=tag, digest=digest, detail=detail, **fields)
         if type_ is AuditType.MANIFEST_PULLED:
             for listener in listeners:
                 listener(repository, digest, principal)

@@ -38,6 +38,7 @@ class Operation(Generic[Q, R]):
         stream: The handler for clients that accept `text/event-stream`. It returns the chunks of the response.
         stale_login: Whether a region without a quorum may authenticate the caller of this write from its old state.
             Before it changes anything, the handler must call `Services.reauthenticate` or have another member check.
+        is_audited: Whether a write leaves the record `api.called`. If not, the handler records what matters.
     """
 
     method: Method
@@ -51,6 +52,7 @@ class Operation(Generic[Q, R]):
     stream: EventStream | None
     delegated: Action | None = None
     stale_login: bool = False
+    is_audited: bool = True
 
     @property
     def name(self) -> str:
@@ -68,7 +70,7 @@ class Operation(Generic[Q, R]):
         return self.method in ("POST", "PUT")
 
 
-def operation(
+def operation(  # noqa: PLR0913
     method: Method,
     path: str,
     permission: Action,
@@ -77,6 +79,7 @@ def operation(
     stream: EventStream | None = None,
     delegated: Action | None = None,
     stale_login: bool = False,
+    is_audited: bool = True,
 ) -> Callable[[Callable[[Services, Q], Awaitable[R]]], Operation[Q, R]]:
     """Declare a handler as the operation at `path` below /api/v1, with the types in its annotations.
 
@@ -98,6 +101,7 @@ def operation(
             stream=stream,
             delegated=delegated,
             stale_login=stale_login,
+            is_audited=is_audited,
         )
 
     return declare

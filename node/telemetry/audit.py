@@ -75,7 +75,7 @@ class AuditType(StrEnum):
 class Auditor(Protocol):
     """A function that records one request. It never blocks or raises, and any text may come from a client."""
 
-    def __call__(
+    def __call__(  # noqa: PLR0913
         self,
         type_: AuditType,
         principal: str,
@@ -85,6 +85,7 @@ class Auditor(Protocol):
         tag: str = "",
         digest: str = "",
         detail: str = "",
+        resource: str = "",
     ) -> None:
         """Record the request."""
 
@@ -164,7 +165,7 @@ class AuditLog:
         self._submitted = 0  # A number of records.
         self._finished = 0  # Only the writer changes this.
 
-    def __call__(
+    def __call__(  # noqa: PLR0913
         self,
         type_: AuditType,
         principal: str,
@@ -174,6 +175,7 @@ class AuditLog:
         tag: str = "",
         digest: str = "",
         detail: str = "",
+        resource: str = "",
     ) -> None:
         """Record a request."""
         characters = len(principal) + len(address) + len(repository) + len(tag) + len(digest) + len(detail)
@@ -195,6 +197,8 @@ class AuditLog:
         record = AuditRecord(
             timestamp(now_ms), type_, principal, address, self._region, self._member, repository, tag, digest, detail
         )
+        if resource:
+            record = msgspec.structs.replace(record, resource=resource)
         self._buffers[category].append(record)
         self._debounce.trigger()
 

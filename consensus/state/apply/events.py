@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+from consensus.model.drills import is_for_drills
 from consensus.model.names import Digest
 from consensus.state.apply.context import ApplyContext, LastEvent
 from consensus.state.commands.usage import DAY_MS
+from consensus.state.read.drills import drill_using
 from consensus.state.read.events import EventType, chain_hash
+from consensus.version import SCHEDULED_DRILLS_VERSION
 
 _MAX_ADJUSTMENT_MS = 60_000  # See `event_time`. The state depends on this value, so it must never change.
+_PROBE_TYPES = (EventType.MANIFEST_PUSHED, EventType.MANIFEST_DELETED, EventType.TAG_SET, EventType.TAG_DELETED)
 _INSERT = (
     "INSERT INTO events (cursor, entry, time_ms, type, actor, address, region, repository, tag, digest, previous,"
     " resource, detail, other_repository, changes, hash) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)"
@@ -46,17 +50,30 @@ def record(  # noqa: PLR0913
     """Append an event for a change that the current command has made. The default `actor` is that of the command."""
     actor = actor or ctx.actor.name
     address = ctx.actor.address if actor == ctx.actor.name else ""
+    name = str(repository)
+    if is_for_drills(name) and not (resource or other_repository):
+        resource = _drill_that_caused(ctx, event_type, name)
+
     last_cursor, _, last_hash = last_event(ctx)
     cursor = last_cursor + 1
     time_ms = event_time(ctx)
     head = (cursor, ctx.index, time_ms, event_type.value, actor, address, ctx.region)
-    head_fields = (*head, str(repository), tag)
+    head_fields = (*head, name, tag)
     tail_fields = (resource, detail, other_repository, changes)
     event_hash = chain_hash(last_hash, (*head_fields, digest or "", previous or "", *tail_fields))
     packed = (digest.packed if digest else b"", previous.packed if previous else b"")
     ctx.write(_INSERT, *head_fields, *packed, *tail_fields, event_hash)
     ctx.changes_bytes += len(changes)
     ctx.last_event = LastEvent(cursor, time_ms, event_hash)
+
+
+def _drill_that_caused(ctx: ApplyContext, event_type: EventType, repository: str) -> str:
+    """Return the `resource` of the running drill if the change is part of its probes, and otherwise ""."""
+    drill = drill_using(repository, ctx.rows) if ctx.cluster_version >= SCHEDULED_DRILLS_VERSION else None
+    if drill is None:
+        return ""
+    is_by_runner = event_type in _PROBE_TYPES and ctx.actor.name == drill.runner
+    return drill.resource if is_by_runner or event_type is EventType.IMAGE_REPLICATED else ""
 
 
 def last_event(ctx: ApplyContext) -> LastEvent:

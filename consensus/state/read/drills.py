@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from consensus.errors import DECODE_ERRORS
-from consensus.model.drills import CANARY_PROJECT, RUN_KIND, SKIP_KIND, run_resource
+from consensus.model.drills import RUN_KIND, SKIP_KIND, is_for_drills, run_resource
 from consensus.model.manifest import MAX_INTEGER
 from consensus.model.resource_index import StoredResource
 from consensus.state.read.view import ReadTxn
@@ -54,8 +54,8 @@ def newest_runs_of_schedule(txn: ReadTxn, schedule: str, limit: int) -> list[Sto
 
 
 def drill_using(repository: str, rows: Callable[..., list[Any]]) -> RunningDrill | None:
-    """Return the running drill, if there is one and `repository` is reserved for drills. `rows` runs a query."""
-    if not repository.startswith(f"{CANARY_PROJECT}/"):
+    """Return the running drill, if there is one and `repository` is meant for drills. `rows` runs a query."""
+    if not is_for_drills(repository):
         return None
 
     for row in rows(_NEWEST, RUN_KIND, MAX_INTEGER, 1):

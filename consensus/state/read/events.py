@@ -19,6 +19,7 @@ import msgspec
 from consensus.errors import CursorExpired, CursorUnknown
 from consensus.model import globs
 from consensus.model.changes import FieldChange, decode_changes
+from consensus.model.drills import is_drill_traffic, is_for_drills
 from consensus.model.names import Digest
 from consensus.state.read.repository_names import name_periods
 from consensus.state.read.view import ReadTxn
@@ -253,7 +254,8 @@ def recent_events(  # noqa: PLR0913
     """Return up to `limit` events that precede the cursor `before`, newest first, and the next value of `before`.
 
     The filters are those of `read_events`, and an optional actor. Up to 10 * MAX_SCANNED rows are examined, which is
-    too slow for an event loop. The next value is None if no older event remains.
+    too slow for an event loop. The next value is None if no older event remains. A drill's own pushes are left out,
+    unless `repositories` asks for them.
     """
     oldest = anchor(txn).cursor
     latest = latest_cursor(txn)
@@ -272,6 +274,7 @@ def recent_events(  # noqa: PLR0913
             if is_wanted(name) or (type_.startswith("resource.") and is_wanted_resource(resource))
             if actor in ("", event_actor) and _matches(types, type_)
             if not (hide_routine and is_routine(type_, event_actor))
+            if is_for_drills(repositories) or not is_drill_traffic(type_, resource)
         )
         selected += islice(matches, limit + 1)
         upto = start

@@ -218,7 +218,7 @@ class ManagementApp:
         revocations = Revocations(services)
         with revocations.detecting():
             result = await operation.handler(services, parsed)
-        if operation.method != "GET" and not is_public:
+        if operation.method != "GET" and operation.is_audited and not is_public:
             self._audit(AuditType.API_CALLED, record, "dry run" if getattr(parsed, "dry_run", False) else "done")
 
         # The removal of a member replaces keys too, but must not depend on the members that are down.

@@ -43,6 +43,7 @@ HEARTBEAT_SECONDS = 5.0
 MAX_PAUSE_RATIO = 50  # Many streams of one share together take 2% of a gateway's time.
 MAX_PAUSE_SECONDS = 0.5
 
+_TYPES_WITH_VALUES = ("resource.", "drill.", "backup.")
 _stream_turns = FairQueue(1024, share_limit=1)
 _Filter = Annotated[globs.TextGlob, Meta(max_length=255)]
 
@@ -160,7 +161,10 @@ async def list_events(services: Services, query: EventQuery) -> EventPage:
 
 @operation("GET", "/events/recent", Action.INSPECT, delegated=Action.PULL)
 async def list_recent_events(services: Services, query: RecentEventQuery) -> Page[EventRecord]:
-    """List the events that the caller may see, newest first. A page can be empty although `next` is set."""
+    """List the events that the caller may see, newest first. A page can be empty although `next` is set.
+
+    A drill's own pushes are listed only if `repositories` starts with `meridian-drill/`.
+    """
     may_see = services.caller.repository_filter(Action.PULL, Action.AUDIT)
     read = partial(
         events.recent_events,
@@ -308,7 +312,8 @@ async def _to_records(services: Services, found: list[events.Event]) -> list[Eve
     readable = [
         event.cursor
         async for event in services.paced(found)
-        if event.type.startswith("resource.") and may_read_values(services.resources, services.caller, event.resource)
+        if event.type.startswith(_TYPES_WITH_VALUES)
+        if may_read_values(services.resources, services.caller, event.resource)
     ]
     changes = await services.read(partial(events.changes_of, cursors=readable)) if readable else {}
     if len(changes) < len(readable):

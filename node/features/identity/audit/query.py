@@ -21,6 +21,7 @@ from msgspec.structs import replace
 from consensus.errors import DECODE_ERRORS
 from consensus.model import globs
 from consensus.model.changes import AUDITED_KINDS
+from consensus.model.drills import is_drill_traffic, is_for_drills
 from consensus.model.projects import project_of_resource, repositories_of
 from consensus.state.commands.base import MAX_TIME_MS, TimeMs
 from consensus.state.read.events import redacted_detail
@@ -101,7 +102,10 @@ class AuditSearch(Schema, frozen=True, kw_only=True):
         return self.positions.get(member, {}).get(category, START)
 
     def matches(self, record: AuditRecord) -> bool:
-        """Return whether a record passes the filters."""
+        """Return whether a record passes the filters. A drill's own traffic does only if `repositories` asks for it."""
+        if is_drill_traffic(record.type, record.resource) and not is_for_drills(self.repositories):
+            return False
+
         repository = _repositories_of(record)
         return (
             self.principal in ("", record.principal)
@@ -153,7 +157,8 @@ async def list_audit_records(services: Services, query: AuditQuery) -> AuditPage
     """List the changes, pulls, logins and denials of all regions, oldest first.
 
     A caller that may audit only some repositories gets only their records, and those of the resources of whole
-    projects. The old and new values of a resource are omitted unless the caller may read that resource.
+    projects. The old and new values of a resource are omitted unless the caller may read that resource. A drill's own
+    pushes and pulls are listed only if `repositories` starts with `meridian-drill/`.
     """
     cursor = _parse_cursor(query.after)
     since_ms = _parse_time(query.since, "since", 0)

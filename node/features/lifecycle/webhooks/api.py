@@ -237,7 +237,10 @@ def _status(txn: ReadTxn, stored: StoredResource, progress: WebhookProgress) -> 
         host=urlsplit(spec.url).netloc,
         state=_state(spec, progress),
         cursor=str(progress.cursor),
-        pending=sum(spec.selects(event.type, event.repository, event.tag, project) for event in unsent[:limit]),
+        pending=sum(
+            spec.selects(event.type, event.repository, event.tag, project, resource=event.resource)
+            for event in unsent[:limit]
+        ),
         more_pending=len(unsent) > limit,
         failing_since=timestamp(progress.failing_since_ms) if progress.error else None,
         error=progress.error,

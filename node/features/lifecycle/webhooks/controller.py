@@ -123,7 +123,7 @@ class _Sender:
                     self._skip_missed(batch.missed)
                 for event in batch.events:
                     is_selected = self._may_send(event) and endpoint.spec.selects(
-                        event.type, event.repository, event.tag, self.project
+                        event.type, event.repository, event.tag, self.project, resource=event.resource
                     )
                     if is_selected and not await self._deliver(endpoint, as_seen_by(self.project, event)):
                         return

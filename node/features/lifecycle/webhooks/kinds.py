@@ -15,6 +15,7 @@ from msgspec import Meta
 from msgspec.structs import force_setattr
 
 from consensus.model import globs
+from consensus.model.drills import is_drill_traffic
 from consensus.model.globs import END, Glob, RepositoryGlob
 from consensus.model.projects import repositories_of
 from consensus.model.spec import ResourceSpec, choices_from
@@ -118,12 +119,13 @@ class Webhook(ResourceSpec, frozen=True):
         force_setattr(self, "url", origin)
         force_setattr(self, "secret_path", secret_path)
 
-    def selects(self, event_type: str, repository: str, tag: str, project: str = "") -> bool:
+    def selects(self, event_type: str, repository: str, tag: str, project: str = "", *, resource: str = "") -> bool:
         """Return whether an event passes all filters. An event without a repository or tag fails a filter on it.
 
-        With `project`, the event must be one of that project, and selecting the whole project is no filter.
+        With `project`, the event must be one of that project, and selecting the whole project is no filter. A drill's
+        own pushes, which their `resource` identifies, never pass.
         """
-        if event_type not in FORMATS[self.format].event_types:
+        if event_type not in FORMATS[self.format].event_types or is_drill_traffic(event_type, resource):
             return False
 
         selects_whole_project = bool(project) and repositories_of(project) in self.repositories

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 from consensus.errors import InvalidName
 from consensus.model.names import Digest, RepositoryName
 from consensus.model.projects import project_of
-from consensus.state.read.events import Event, EventType, redact
+from consensus.state.read.events import Event, EventType, changes_of, redact
 from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.auth.kinds import PROJECT
@@ -111,6 +111,9 @@ async def build_notification(
     data |= {name: getattr(event, name) for name in _FIELDS}
     if is_brief:
         data["detail"] = ""
+    if event.type.startswith("drill."):
+        changes = await read_local(partial(changes_of, cursors=[event.cursor]))
+        data["drill"] = {change.field: change.new for change in changes[event.cursor]}
 
     image = None if is_brief else await read_local(partial(_describe, event))
     if image:
@@ -147,7 +150,7 @@ async def build_notification(
 
 def _describe(event: Event, txn: ReadTxn) -> _Image | None:
     """Describe the manifest that an event names, if its repository has it now."""
-    if not event.digest or event.type.startswith("blob."):
+    if not (event.repository and event.digest) or event.type.startswith("blob."):
         return None
 
     repository = txn.repository_id(RepositoryName(event.repository))

@@ -15,6 +15,7 @@ class FilteredFields(NamedTuple):
     type: str
     repository: str
     tag: str
+    resource: str
 
 
 class EventManifest(NamedTuple):
@@ -29,7 +30,7 @@ class EventManifest(NamedTuple):
 
 def events_after(txn: ReadTxn, cursor: int, limit: int) -> list[FilteredFields]:
     """Return up to `limit` events that follow a cursor, oldest first."""
-    query = "SELECT type, repository, tag FROM events WHERE cursor > ? ORDER BY cursor LIMIT ?"
+    query = "SELECT type, repository, tag, resource FROM events WHERE cursor > ? ORDER BY cursor LIMIT ?"
     return [FilteredFields(*row) for row in txn.query(query, cursor, limit)]
 
 

@@ -58,7 +58,7 @@ async def get_drill_run(services: Services, request: DrillRunId) -> DrillRun:
     return await services.read(partial(find_run, request.id))
 
 
-@operation("PUT", "/drill-runs/{id}", Action.DRILL, Conflict)
+@operation("PUT", "/drill-runs/{id}", Action.DRILL, Conflict, is_audited=False)
 async def put_drill_progress(services: Services, request: DrillProgressRequest) -> DrillRun:
     """Record a runner's progress. The first request begins the run, and is refused while another drill is running.
 

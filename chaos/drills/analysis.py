@@ -77,9 +77,12 @@ class ClientOutage(NamedTuple):
 
 
 class Recovery(msgspec.Struct, frozen=True):
-    """The longest outage of any client, and its seconds by phase. `client` is "" if there was no outage."""
+    """The longest outage of any client, and its seconds by phase. `client` is "" if there was no outage.
 
-    seconds: float = 0.0
+    `seconds` is null if the fault was aborted before any outage.
+    """
+
+    seconds: float | None = 0.0
     client: str = ""
     phases: dict[str, float] = {}
 
@@ -94,7 +97,7 @@ class FaultResult(msgspec.Struct, frozen=True, kw_only=True):
     milestones: dict[str, float]
     rto: dict[ProbeKind, Recovery]
     failback_seconds: float | None
-    failback_outage_seconds: dict[ProbeKind, float]
+    failback_outage_seconds: dict[ProbeKind, float | None]
     diagnosis: str = ""
     diagnosis_seconds: float | None = None
     reroute_seconds: float | None = None
@@ -104,6 +107,8 @@ class FaultResult(msgspec.Struct, frozen=True, kw_only=True):
 class RecoveryPoint(msgspec.Struct, frozen=True, kw_only=True):
     """The acknowledged pushes that could not be pulled during a fault or afterwards.
 
+    The figures are null if the drill has neither found a loss nor completed its checks.
+
     Attributes:
         lost_blobs: The number of the unavailable blobs that were still unavailable at the end.
         seconds: How long before its fault the oldest of those pushes was acknowledged.
@@ -111,10 +116,10 @@ class RecoveryPoint(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     acknowledged_pushes: int
-    lost_tags: int
-    unavailable_blobs: int
-    lost_blobs: int
-    seconds: float
+    lost_tags: int | None
+    unavailable_blobs: int | None
+    lost_blobs: int | None
+    seconds: float | None
     images: list[dict[str, str]]
 
 
@@ -128,17 +133,17 @@ class ObjectiveResult(msgspec.Struct, frozen=True):
 
 
 class DrillReport(msgspec.Struct, frozen=True, kw_only=True):
-    """The content of `report.json`. docs/reference/drills.md describes the main fields."""
+    """The content of `report.json`. docs/reference/drills.md describes it. A figure that was not measured is null."""
 
     drill: str
     passed: bool
     started: str
     seconds: float
     target: dict[str, str]
-    rto_seconds: dict[ProbeKind, float]
+    rto_seconds: dict[ProbeKind, float | None]
     rpo: RecoveryPoint
     requests: int
-    error_rate: float
+    error_rate: float | None
     stale_pulls: int
     failback_seconds: float | None
     objectives: list[ObjectiveResult]
@@ -236,18 +241,24 @@ def _outages_of_all_clients(run: RunRecord, kind: ProbeKind, start: float, end: 
     return outages
 
 
+def _is_complete(run: RunRecord, fault: FaultRecord) -> bool:
+    """Return whether a fault was observed until the recovery. Otherwise its real outage can be longer."""
+    return not run.errors or fault.failback_end is not None
+
+
 def _fault_result(run: RunRecord, fault: FaultRecord, until: float) -> FaultResult:
     """Measure one fault. `until` is the start of the next fault, or the end of the probes."""
     end = min(fault.end, until)
     moved_at = _first_moves(run, fault.start, end)
 
-    rto = dict.fromkeys(KINDS, Recovery())
-    failback = dict[ProbeKind, float]()
+    rto = dict.fromkeys(KINDS, Recovery(0.0 if _is_complete(run, fault) else None))
+    failback = dict[ProbeKind, float | None]()
     recovered_at = end
     for kind in KINDS:
         outages = _outages_of_all_clients(run, kind, fault.start, until)
         seconds_in_failback = [outage.seconds for outage in outages if outage.start >= end]
-        failback[kind] = round(max(seconds_in_failback, default=0), 2)
+        has_failback = bool(seconds_in_failback) or fault.failback_end is not None
+        failback[kind] = round(max(seconds_in_failback, default=0), 2) if has_failback else None
 
         during_fault = [outage for outage in outages if outage.start < end]
         if during_fault:
@@ -293,12 +304,13 @@ def _recovery_point(run: RunRecord) -> RecoveryPoint:
                 missing[image] = part
 
     parts = Counter(missing.values())
+    no_loss = 0 if run.faults and not run.errors else None
     return RecoveryPoint(
         acknowledged_pushes=run.acknowledged_pushes,
-        lost_tags=parts["tag"],
-        unavailable_blobs=parts["blob"],
-        lost_blobs=sum(part == "blob" for part in run.lost.values()),
-        seconds=round(seconds, 2),
+        lost_tags=parts["tag"] or no_loss,
+        unavailable_blobs=parts["blob"] or no_loss,
+        lost_blobs=sum(part == "blob" for part in run.lost.values()) or no_loss,
+        seconds=round(seconds, 2) if missing or no_loss is not None else None,
         images=[
             {"tag": image.tag, "blob": image.layer, "region": image.route.region, "missing": part}
             for image, part in [*missing.items()][:MAX_LISTED]
@@ -332,9 +344,10 @@ def analyze(drill: Drill, run: RunRecord, started: str, target: dict[str, str]) 
     faults = [_fault_result(run, fault, until) for fault, until in zip(run.faults, ends, strict=False)]
     rpo = _recovery_point(run)
     errors = Counter(attempt.error for attempt in run.attempts if attempt.error)
-    rto = {kind: max((fault.rto[kind].seconds for fault in faults), default=0.0) for kind in KINDS}
+    is_recovered = all(_is_complete(run, fault) for fault in run.faults)
+    rto = {kind: _longest([fault.rto[kind].seconds for fault in faults]) if is_recovered else None for kind in KINDS}
     failback = max((fault.failback_seconds for fault in faults if fault.failback_seconds is not None), default=None)
-    error_rate = errors.total() / max(1, len(run.attempts))
+    error_rate = errors.total() / len(run.attempts) if run.attempts else None
 
     measured: dict[str, float | None] = {
         "pull_rto_seconds": rto["pull"],

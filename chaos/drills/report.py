@@ -8,14 +8,23 @@ from pathlib import Path
 from xml.etree import ElementTree
 
 import msgspec
+from msgspec.structs import replace
 
 from chaos.drills.analysis import DrillReport, FaultResult, ObjectiveResult, RunRecord
 from chaos.drills.chart import MILESTONE_LABELS, render_template, timeline_svg
+from node.features.operations.drills.run_events import digest_of
 from node.features.operations.drills.schemas import (
+    LOST_BLOBS_LABEL,
+    LOST_TAGS_LABEL,
     MAX_ERROR_LENGTH,
     MAX_ERRORS,
     MAX_FAULTS,
     MAX_TITLE_LENGTH,
+    NOT_MEASURED,
+    PULL_RTO_LABEL,
+    PUSH_RTO_LABEL,
+    RPO_LABEL,
+    UNAVAILABLE_BLOBS_LABEL,
     DrillFault,
     DrillObjective,
     DrillSummary,
@@ -24,12 +33,12 @@ from node.features.operations.drills.schemas import (
 MAX_EARLIER_RUNS = 10
 _IDS = ("cluster_id", "name")  # A cluster has several addresses, and a lab gets a new id at each start.
 LABELS = {
-    "pull_rto_seconds": "Pull recovery time (RTO)",
-    "push_rto_seconds": "Push recovery time (RTO)",
-    "rpo_seconds": "Recovery point (RPO)",
-    "lost_tags": "Lost tags",
-    "lost_blobs": "Blobs still missing at the end",
-    "unavailable_blobs": "Unavailable blobs",
+    "pull_rto_seconds": PULL_RTO_LABEL,
+    "push_rto_seconds": PUSH_RTO_LABEL,
+    "rpo_seconds": RPO_LABEL,
+    "lost_tags": LOST_TAGS_LABEL,
+    "lost_blobs": LOST_BLOBS_LABEL,
+    "unavailable_blobs": UNAVAILABLE_BLOBS_LABEL,
     "error_rate": "Failed requests",
     "failback_seconds": "Failback time",
     "failed_pulls": "Failed pulls",
@@ -50,7 +59,7 @@ PHASE_LABELS = {
 def format_value(name: str, value: float | None) -> str:
     """Format the value or the limit of the objective `name` with its unit."""
     if value is None:
-        return "not measured"
+        return NOT_MEASURED
     if name == "error_rate":
         return f"{100 * value:.3g}%"
     return f"{value:g} s" if name.endswith("seconds") else f"{value:g}"
@@ -72,7 +81,12 @@ def summarize(report: DrillReport) -> DrillSummary:
         objectives=tuple(map(_summarize_objective, report.objectives)),
         faults=tuple(map(_summarize_fault, report.faults[:MAX_FAULTS])),
         errors=tuple(_without_hooks(error, report)[:MAX_ERROR_LENGTH] for error in report.errors[:MAX_ERRORS]),
+        file_digest=str(digest_of(_json(report).encode())),
     )
+
+
+def _json(report: DrillReport) -> str:
+    return msgspec.json.format(msgspec.json.encode(report)).decode() + "\n"
 
 
 def _summarize_objective(objective: ObjectiveResult) -> DrillObjective:
@@ -83,7 +97,7 @@ def _summarize_objective(objective: ObjectiveResult) -> DrillObjective:
 
 
 def _summarize_fault(fault: FaultResult) -> DrillFault:
-    longest = max(fault.rto.values(), key=lambda recovery: recovery.seconds)
+    longest = max(fault.rto.values(), key=lambda recovery: recovery.seconds or 0)
     phases = {PHASE_LABELS[name]: seconds for name, seconds in longest.phases.items() if seconds > 0}
     return DrillFault(fault.title[:MAX_TITLE_LENGTH], phases)
 
@@ -110,7 +124,7 @@ def write_reports(report: DrillReport, run: RunRecord, directory: Path) -> None:
     archive = directory / "runs"
     archive.mkdir(parents=True, exist_ok=True)
     contents = {
-        "json": msgspec.json.format(msgspec.json.encode(report)).decode() + "\n",
+        "json": _json(report),
         "html": _html(report, chart, earlier_runs(report, archive)),
     }
     timestamp = re.sub("[-:.]", "", report.started)
@@ -133,10 +147,19 @@ def earlier_runs(report: DrillReport, archive: Path) -> list[DrillReport]:
             earlier = msgspec.json.decode(path.read_bytes(), type=DrillReport)
             is_same_cluster = any(earlier.target.get(key) == report.target[key] for key in _IDS)
             if is_same_cluster and earlier.faults:
-                runs.append(earlier)
+                runs.append(_with_nulls(earlier))
         if len(runs) == MAX_EARLIER_RUNS:
             break
     return runs
+
+
+def _with_nulls(report: DrillReport) -> DrillReport:
+    """Remove the recovery times and the recovery point that an earlier release has written without measuring them."""
+    if not report.errors:
+        return report
+    is_recovered = all(fault.failback_seconds is not None for fault in report.faults)
+    rto = report.rto_seconds if is_recovered else dict.fromkeys(report.rto_seconds)
+    return replace(report, rto_seconds=rto, rpo=replace(report.rpo, seconds=report.rpo.seconds or None))
 
 
 def _html(report: DrillReport, chart: str, earlier: list[DrillReport]) -> str:

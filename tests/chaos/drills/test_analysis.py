@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 import re
 from pathlib import Path
@@ -146,6 +147,26 @@ def test_drill_whose_fault_was_refused_says_so_and_judges_no_objective(
 
     run.anomalies = ["a stale read"]
     assert [objective.name for objective in judge(run).objectives] == ["anomalies"]
+
+
+@pytest.mark.parametrize("has_fault", [False, True])
+def test_figures_that_an_aborted_drill_has_not_measured_are_null(tmp_path: Path, has_fault: bool) -> None:
+    run = leader_loss()
+    run.errors = ["aborted: user:alice stopped the drill"]
+    run.faults[0].failback_end = None
+    run.faults = run.faults if has_fault else []
+    report = judge(run, pull_rto_seconds=10)
+    write_reports(report, run, tmp_path)
+
+    content = (tmp_path / "report.json").read_bytes()
+    written = json.loads(content)
+    assert written["rto_seconds"] == {"pull": None, "push": None}
+    assert {written["rpo"][name] for name in ("seconds", "lost_tags", "lost_blobs", "unavailable_blobs")} == {None}
+    assert "None" not in (tmp_path / "report.html").read_text()
+
+    summary = summarize(report)
+    assert {summary.pull_rto_seconds, summary.push_rto_seconds, summary.rpo_seconds, summary.lost_tags} == {None}
+    assert summary.file_digest == f"sha256:{hashlib.sha256(content).hexdigest()}"
 
 
 def test_reports_escape_text_and_compare_with_earlier_runs(tmp_path: Path) -> None:

@@ -189,14 +189,16 @@ def _show_measurements(report: DrillReport) -> None:
             click.echo(f"{fault.title}: after {fault.diagnosis_seconds:g} s, the cluster reported: {fault.diagnosis}")
 
     rpo = report.rpo
+    counts = (rpo.lost_tags, rpo.unavailable_blobs, rpo.lost_blobs)
+    lost_tags, unavailable_blobs, lost_blobs = (format_value("", count) for count in counts)
     click.echo(
-        f"acknowledged pushes: {rpo.acknowledged_pushes}, lost tags: {rpo.lost_tags}, unavailable blobs: "
-        f"{rpo.unavailable_blobs} during a fault, {rpo.lost_blobs} at the end"
+        f"acknowledged pushes: {rpo.acknowledged_pushes}, lost tags: {lost_tags}, unavailable blobs: "
+        f"{unavailable_blobs} during a fault, {lost_blobs} at the end"
     )
 
 
 def _describe_recovery(recovery: Recovery) -> str:
     phases = ", ".join(f"{PHASE_LABELS[name]} {seconds:g} s" for name, seconds in recovery.phases.items() if seconds)
     if not phases:
-        return "continued"
+        return "were not measured" if recovery.seconds is None else "continued"
     return f"stopped for {recovery.seconds:g} s for the client {recovery.client} ({phases})"

@@ -21,6 +21,7 @@ from node.cluster.membership import MemberView
 from node.cluster.this_member import ThisMember
 from node.config.schema import Config
 from node.features.loaded import GATEWAY_HOOKS, IMPACT_CHECKS, KINDS
+from node.gateway.drill_traffic import marking_drills
 from node.management.hooks import GatewayHooks, HookContext
 from node.management.services import Services
 from node.metadata.consistency import Consistency, LinearizableReader
@@ -42,8 +43,7 @@ from node.telemetry.audit import Auditor, AuditType, no_audit
 from replication.stores import UploadStore
 
 if TYPE_CHECKING:
-    from node.gateway.drill_traffic import marking_drills
-from node.gateway.cluster_wiring import ClusterServices
+    from node.gateway.cluster_wiring import ClusterServices
 
 T = TypeVar("T")
 

@@ -31,6 +31,13 @@ from node.schemas.api import ApiRequest
 EXIT_SECONDS = 20  # The time that is left for the cleanup once the gateway has gone.
 
 
+class _MemberTarget(Target):
+    """A live cluster whose client reaches the runner's own member, which DNS does not replace during a fault."""
+
+    def _prefers_regional(self) -> bool:
+        return bool(self.avoid)
+
+
 def main() -> None:
     """Run the job on standard input. The exit code is 0 unless a run may be left without a result."""
     job = msgspec.json.decode(sys.stdin.buffer.readline(), type=DrillJob)
@@ -38,7 +45,7 @@ def main() -> None:
     password = Password("", job.token) if job.token else None
     client = ApiClient(job.server, password=password, tls=members_context(job.certificates))
     options = LiveOptions(job.dns.url, job.dns.nameserver, job.dns.subnets) if job.dns else None
-    with contextlib.closing(Target(client, options)) as target:
+    with contextlib.closing(_MemberTarget(client, options)) as target:
         is_complete = asyncio.run(_run(job, target))
     sys.exit(0 if is_complete else 1)
 

@@ -40,6 +40,7 @@ class DrillScheduleState(Schema, frozen=True, kw_only=True):
 
     Attributes:
         state: "waiting" if a run is due and has not begun.
+        next_run: `next_run_ms` as a text in the schedule's time zone.
         obstacle: The reason why that run could not begin so far.
         last_result: The state of the last run, which has the id `last_run`.
         last_reason: The reason why that run was skipped or has failed.
@@ -50,6 +51,7 @@ class DrillScheduleState(Schema, frozen=True, kw_only=True):
 
     name: str
     state: Literal["scheduled", "waiting", "running"]
+    next_run: str
     next_run_ms: int
     next_region: str
     obstacle: str
@@ -130,6 +132,7 @@ def _state_of(schedule: Schedule, existing: set[str]) -> DrillScheduleState:
     return DrillScheduleState(
         name=schedule.name,
         state=state,
+        next_run=schedule.spec.format_time(schedule.due_ms),
         next_run_ms=schedule.due_ms,
         next_region=schedule.next_region(existing),
         obstacle=record.obstacle,

@@ -163,6 +163,7 @@ async def test_listed_regions_keep_their_order_and_their_turn_across_an_edit(clu
 
     state = await cluster.state()
     assert (state["next_run_ms"], state["next_region"]) == (FIRST_MS + HOUR_MS, "eu")
+    assert state["next_run"] == "Mon 2040-01-02 04:00 UTC"
     assert (state["last_result"], state["last_region"], state["error"]) == ("passed", "us", "")
 
 

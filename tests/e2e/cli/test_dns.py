@@ -6,7 +6,6 @@ import contextlib
 import json
 import re
 import ssl
-import subprocess
 import threading
 from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -20,13 +19,12 @@ import dns.query
 import pytest
 from click.testing import CliRunner, Result
 
-from chaos.harness.node import KILL_ON_PARENT_EXIT
 from chaos.harness.ports import free_ports
-from chaos.lab.nameservers import PDNS_SERVER
 from node.client.api import ApiClient
 from node.features.operations.dns.cli import dns as command
 from node.features.operations.regions.api import RegionList, RegionMember, RegionStatus, list_regions
 from tests.support.certificates import make_certificate
+from tests.support.powerdns import powerdns
 from tests.support.waiting import eventually
 
 NAME = "registry.example.test"
@@ -112,21 +110,6 @@ def health_endpoint(cluster: Cluster, address: str) -> Iterator[None]:
         threading.Thread(target=server.serve_forever, args=(0.05,), daemon=True).start()
         yield
         server.shutdown()
-
-
-@contextlib.contextmanager
-def powerdns(directory: Path) -> Iterator[Path]:
-    """Run PowerDNS with the configuration in `directory`, and yield the path of its log."""
-    server, log = PDNS_SERVER or pytest.skip("pdns_server is not installed"), directory / "pdns.log"
-    line = [*KILL_ON_PARENT_EXIT, server, "--config-dir=.", "--socket-dir=.", "--disable-syslog"]
-    with (
-        log.open("wb") as output,
-        subprocess.Popen(line, cwd=directory, env={"PATH": "/usr/bin:/bin"}, stdout=output, stderr=output) as process,
-    ):
-        try:
-            yield log
-        finally:
-            process.kill()
 
 
 @pytest.fixture

@@ -36,7 +36,7 @@ STABLE_COMMANDS = {
     "cluster": "create token join upgrade recover rotate-ca",
     "node": "list update remove replace",
     "region": "drain undrain warm transfers dns",
-    "drill": "list run show stop",
+    "drill": "list run show stop history evidence",
     "config": "init check show",
     "auth": "list switch can-i",
     "token": "list create revoke",

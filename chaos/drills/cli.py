@@ -32,12 +32,13 @@ from node.client.options import can_ask
 from node.client.output import json_option, show_json, show_table
 from node.config.addresses import parse_ip
 from node.config.loader import environment
+from node.features.operations.drills.evidence.cli import evidence, history
 
 if TYPE_CHECKING:
     from chaos.drills.targets import Target
 
 
-@click.group()
+@click.group(commands=[history, evidence])
 def drill() -> None:
     """Run failover drills, and measure how fast the cluster recovers.
 

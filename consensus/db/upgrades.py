@@ -19,7 +19,7 @@ UPGRADES: dict[int, tuple[str, ...]] = {
     18: (),
     19: (
         "CREATE INDEX drill_runs_by_schedule ON resources (owner, version) WHERE kind IN ('DrillRun', 'DrillSkip')",
-        "CREATE INDEX drill_events ON events (resource) WHERE type GLOB 'drill.*'",
+        "CREATE INDEX evidence_events ON events (time_ms) WHERE type GLOB 'drill.*' OR type = 'backup.verified'",
     ),
 }
 

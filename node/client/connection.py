@@ -49,14 +49,26 @@ ca_option = functools.partial(
 def pass_client(command: Callable[Concatenate[ApiClient, P], None]) -> Callable[P, None]:
     """Add `--server`, `--ca` and `--config` to a command, which receives an ApiClient as its first argument."""
 
-    @click.option("--server", hidden=True, **_REMEMBERED)
-    @ca_option(**_REMEMBERED)
+    @connection_options
     @functools.wraps(command)
     def run(*args: P.args, **kwargs: P.kwargs) -> None:
         with contextlib.closing(connect(click.get_current_context())) as client:
             command(client, *args, **kwargs)
 
-    return config_option(run, hidden=True, **_REMEMBERED)
+    return run
+
+
+def connection_options(command: Callable[P, None]) -> Callable[P, None]:
+    """Add `--server`, `--ca` and `--config` to a command that calls `connect` only if it needs a cluster."""
+    command = ca_option(**_REMEMBERED)(command)
+    command = click.option("--server", hidden=True, **_REMEMBERED)(command)
+    return config_option(command, hidden=True, **_REMEMBERED)
+
+
+def knows_cluster(ctx: click.Context) -> bool:
+    """Return whether an option, a login, a node's configuration or the local cluster gives `connect` its server."""
+    server, path = (ctx.meta.get(f"{__name__}.{name}") for name in ("server", "path"))
+    return bool(server or _chosen_server(path) or find_config(path) or _local_admin(_registry_url(load_config(None))))
 
 
 def connect(ctx: click.Context) -> ApiClient:

@@ -23,9 +23,9 @@ _Line = Annotated[str, Meta(pattern=r"^[^\x00-\x1f]{0,2000}\Z")]  # The hash cha
 
 
 class DrillEventItem(CommandItem, frozen=True):
-    """An event about a drill. `facts` become its `changes`, and `actor` replaces the proposer's."""
+    """An event for the evidence of drills. `facts` become its `changes`, and `actor` replaces the proposer's."""
 
-    type: Literal["drill.started", "drill.finished", "drill.skipped", "drill.exported"]
+    type: Literal["drill.started", "drill.finished", "drill.skipped", "backup.verified"]
     actor: _Line
     resource: Label
     detail: _Line

@@ -20,6 +20,11 @@ _NEWEST_OF_SCHEDULE = (
     f"{_SELECT} INDEXED BY drill_runs_by_schedule"
     " WHERE kind IN ('DrillRun', 'DrillSkip') AND owner = ? ORDER BY version DESC LIMIT ?"
 )
+_EVIDENCE_CURSORS = (
+    "SELECT cursor FROM events INDEXED BY evidence_events WHERE (type GLOB 'drill.*' OR type = 'backup.verified')"
+    " AND time_ms >= ? AND cursor > (SELECT min(cursor) FROM events) LIMIT ?"
+)
+_BATCH_SIZE = 50
 
 
 class _Run(msgspec.Struct, frozen=True):
@@ -43,6 +48,30 @@ def newest_runs(
     found = [StoredResource(*row) for kind in kinds for row in txn.unobserved_rows(_NEWEST, kind, before, limit)]
     found.sort(key=lambda stored: stored.version, reverse=True)
     return found[:limit]
+
+
+def runs_since(txn: ReadTxn, since_ms: int, limit: int) -> list[StoredResource]:
+    """Return up to `limit` runs that have last changed at or after a Unix time, newest first.
+
+    The search ends at a whole batch of older runs, so that a few from a slow clock do not hide the others.
+    """
+    found: list[StoredResource] = []
+    before = MAX_INTEGER
+    while len(found) < limit:
+        batch = newest_runs(txn, _BATCH_SIZE, before)
+        recent = [stored for stored in batch if stored.time_ms >= since_ms]
+        if not recent:
+            break
+        found += recent
+        before = batch[-1].version
+    return found[:limit]
+
+
+def evidence_cursors(txn: ReadTxn, since_ms: int, limit: int) -> list[int]:
+    """Return in order the cursors of up to `limit` events of drills and of verified backups since a Unix time."""
+    if txn.cluster_version < SCHEDULED_DRILLS_VERSION:
+        return []
+    return sorted(cursor for (cursor,) in txn.query(_EVIDENCE_CURSORS, since_ms, limit))
 
 
 def newest_runs_of_schedule(txn: ReadTxn, schedule: str, limit: int) -> list[StoredResource]:

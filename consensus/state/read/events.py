@@ -83,7 +83,7 @@ class EventType(StrEnum):
     DRILL_STARTED = "drill.started"
     DRILL_FINISHED = "drill.finished"
     DRILL_SKIPPED = "drill.skipped"
-    DRILL_EXPORTED = "drill.exported"
+    BACKUP_VERIFIED = "backup.verified"
     CLUSTER_UPGRADED = "cluster.upgraded"
     CLUSTER_MIGRATED = "cluster.migrated"
     MEMBER_ADDED = "member.added"

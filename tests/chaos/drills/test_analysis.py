@@ -180,7 +180,7 @@ def test_reports_escape_text_and_compare_with_earlier_runs(tmp_path: Path) -> No
     report = json.loads((tmp_path / "report.json").read_text())
     assert (report["passed"], report["rto_seconds"]) == (False, {"pull": 4, "push": 8})
     failed = ElementTree.parse(tmp_path / "junit.xml").findall(".//testcase[failure]")
-    assert [each.get("name") for each in failed] == ["pull_rto_seconds", "completed"]
+    assert [each.get("name") for each in failed] == ["pull_rto_seconds", "lost_tags", "lost_blobs", "completed"]
 
 
 def test_summary_has_readable_labels_and_the_phases_of_the_longest_outage() -> None:

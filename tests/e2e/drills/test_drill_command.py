@@ -137,6 +137,11 @@ def test_drill_with_a_tight_objective_fails_restarts_the_region_and_cleans_up(ma
     timeline = api_get(machine, f"/drill-runs/{records[0]['id']}")["progress"]["timeline"]
     assert {event["type"] for event in timeline} >= {"fault", "failing", "moved", "recovered", "reverted"}
 
+    (started, finished) = api_get(machine, "/events?types=drill.*")["items"][-2:]
+    assert (started["type"], finished["type"], finished["actor"]) == ("drill.started", "drill.finished", "user:admin")
+    listed = machine.cli("audit", "list", "--since", started["time"])
+    assert ("drill.finished" in listed, "meridian-drill/canary" in listed) == (True, False), listed
+
 
 def test_command_line_sees_and_stops_a_drill_that_the_api_has_started(machine: Machine) -> None:
     with machine.client(1) as client:

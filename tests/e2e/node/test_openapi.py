@@ -452,6 +452,8 @@ def check_fault_operations(call: ValidatingClient) -> None:
     assert call("GET /drill-runs/{id}", 200, id="1")["state"] == "stopped"
     call("GET /drill-runs", 200)
     call("GET /drill-schedules", 200)
+    assert "reports/1.json" in call("GET /drill-evidence", 200)["files"]
+    assert call("POST /backup-verifications", 200, {"backups": [{"id": "1", "cluster_id": "other"}]})["recorded"] == []
 
 
 def check_membership_operations(call: ValidatingClient, pair: ProcessCluster) -> None:

@@ -113,6 +113,7 @@ def test_unapplied_entries_give_the_released_state_with_every_kind(frozen, expec
     assert {kind.name for kind in INTERNAL_KINDS} - written == {
         "DrillScheduleStatus",
         "JobAccount",
+        "DrillSkip",
         "KeyReplacement",
         "RegionWarming",
         "RemovalVerification",

@@ -103,10 +103,10 @@ _OPERATION_GROUPS = {
     "set_repository_description": PUSHERS,
     "list_faults list_drill_reports list_drill_runs get_drill_run get_drill_options": INSPECTORS,
     "list_drill_schedules": INSPECTORS,
-    "inject_fault clear_fault start_drill stop_drill put_drill_progress": ADMINS,
+    "inject_fault clear_fault start_drill stop_drill put_drill_progress record_backup_verifications": ADMINS,
     "list_events list_recent_events": holders("reader writer maintainer admin", ALL, OWN, OTHER) | INSPECTORS,
     "list_audit_records": holders("maintainer auditor admin", ALL, OWN, OTHER),
-    "list_audit_chain list_checkpoints": holders("maintainer auditor admin", ALL),
+    "get_drill_evidence list_audit_chain list_checkpoints": holders("maintainer auditor admin", ALL),
     "list_all_resources list_resources get_resource get_choices": MAINTAINERS | INSPECTORS,
     """put_resource delete_resource apply_resources roll_back_tags
        create_robot_key list_robot_keys delete_robot_key""": MAINTAINERS,

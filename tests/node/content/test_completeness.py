@@ -40,6 +40,7 @@ WITHOUT_CONTENT = """
     get_repository_rules get_resource get_root get_scan get_status get_tags get_token get_upload hashes
     history image-replicated inject_fault inspect leases list_all_resources list_anomalies
     list_audit_chain list_audit_records list_backup_schedules list_checkpoints list_drill_reports list_events
+    get_drill_evidence record_backup_verifications
     list_faults list_kinds list_manifests list_mirrors list_personal_tokens list_pins list_providers
     list_quotas list_recent_events list_regions list_repositories list_resources list_retention_runs
     list_robot_keys list_tag_history list_tags list_upstreams list_users list_webhook_deliveries list_webhooks

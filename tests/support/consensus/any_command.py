@@ -43,6 +43,7 @@ from consensus.state.commands.cluster import (
     RegisterProposer,
     RemoveLeaseHolder,
 )
+from consensus.state.commands.drills import DrillEventItem, RecordDrill
 from consensus.state.commands.events import DeliveryAttempt, MoveWebhookCursor, RecordDeliveries, SaveCursor, TrimEvents
 from consensus.state.commands.images import (
     DeleteImage,
@@ -228,6 +229,10 @@ _FIELDS: dict[type[Command], tuple[st.SearchStrategy[Any], ...]] = {
     AddLeaseHolder: (LABELS,),
     RemoveLeaseHolder: (LABELS,),
     WriteResources: (short_tuples(WRITES), st.dictionaries(LABELS, COUNTS, max_size=1)),
+    RecordDrill: (
+        st.none() | WRITES | st.builds(ResourceWrite, st.just("DrillRun"), LABELS, st.binary(max_size=8)),
+        short_tuples(st.builds(DrillEventItem, st.just("drill.finished"), LABELS, LABELS, LABELS, DIGESTS)),
+    ),
     MarkBlobs: (REPOSITORIES, short_tuples(DIGESTS), COUNTS),
     SweepBlobs: (REPOSITORIES, short_tuples(DIGESTS), TIMES),
     DropBlobLocations: (STORES, short_tuples(DIGESTS), st.booleans()),

@@ -35,6 +35,7 @@ from consensus.state.commands.cluster import (
     RemoveLeaseHolder,
 )
 from consensus.state.commands.codec import encode, encode_command
+from consensus.state.commands.drills import DrillEventItem, RecordDrill
 from consensus.state.commands.events import DeliveryAttempt, MoveWebhookCursor, RecordDeliveries, SaveCursor, TrimEvents
 from consensus.state.commands.images import (
     DeleteImage,
@@ -192,6 +193,7 @@ def write_commands(log: LogWriter) -> None:
     _write_webhooks(log)
     _write_scans(log)
     _write_usage(log)
+    _write_drills(log)
     _write_intents(log)
     _write_repositories(log)
     _write_project(log)
@@ -291,6 +293,15 @@ def _write_intents(log: LogWriter) -> None:
     log.propose(RecordFirstBlob(RecordBlobs(CI, EU, (blob("first"),)), "5" * 32, "eu-1", EU))
     log.propose(EndIntents((ended, "5" * 32)))
     log.change_members(membership.without("ap-1"))
+
+
+def _write_drills(log: LogWriter) -> None:
+    run = ResourceWrite("DrillRun", "1", b'{"state":"failed","started_by":"schedule:weekly"}', owner="weekly")
+    digest = blob("report").digest
+    event = DrillEventItem("drill.finished", "schedule:weekly", "DrillRun/1", "failed", digest, {"state": "failed"})
+    unchanged = WriteResources((), {"DrillRun": 0})
+    log.propose(RecordDrill(run, (event,), unchanged))
+    log.propose(RecordDrill(run, (event,), unchanged), ResultStatus.CONFLICT)
 
 
 def _write_usage(log: LogWriter) -> None:

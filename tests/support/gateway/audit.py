@@ -34,8 +34,13 @@ def tamper(config: Config, script: str) -> None:
 
 async def run_audit(api: ManagedNode, *arguments: object) -> Result:
     """Run a `meridian audit` command against the node, in this process."""
+    return await run_command(api, "audit", *arguments)
+
+
+async def run_command(api: ManagedNode, *arguments: object) -> Result:
+    """Run a `meridian` command against the node, in this process."""
     server, listener = HttpServer(api.socket_app, LimitsConfig()), socket.create_server(("127.0.0.1", 0))
-    line = ["audit", *map(str, arguments), "--server", f"127.0.0.1:{listener.getsockname()[1]}"]
+    line = [*map(str, arguments), "--server", f"127.0.0.1:{listener.getsockname()[1]}"]
     await server.start(listener)
     try:
         return await asyncio.to_thread(CliRunner().invoke, cast(click.Command, cli), line, catch_exceptions=False)

@@ -134,16 +134,20 @@ async def sign_checkpoint(read_local: LocalReader, proposer: Proposer, keyring: 
     if newest and cursors.latest == newest.cursor + 1:
         return newest
 
-    private = await _private_key(read_local, proposer, keyring)
-    head = await _verify_since(read_local, newest)
-    checkpoint = await read_local(partial(_unsigned_checkpoint, head, _public(private)))
-    signature = base64.b64encode(private.sign(checkpoint.signed_text())).decode()
-    checkpoint = msgspec.structs.replace(checkpoint, signature=signature)
-
+    checkpoint = await sign_head(read_local, await signing_key(read_local, proposer, keyring))
     name = str(len(stored)) if len(stored) < MAX_CHECKPOINTS else next(iter(stored))
     write = ResourceWrite(CHECKPOINT_KIND, name, msgspec.json.encode(checkpoint))
     await propose_or_raise(proposer, WriteResources((write,)))
     return checkpoint
+
+
+async def sign_head(read_local: LocalReader, private: Ed25519PrivateKey) -> AuditCheckpoint:
+    """Verify the events since the newest stored checkpoint, and sign the last one. Raises ChainBroken."""
+    stored = await read_local(stored_checkpoints)
+    head = await _verify_since(read_local, next(reversed(stored.values()), None))
+    checkpoint = await read_local(partial(_unsigned_checkpoint, head, _public(private)))
+    signature = base64.b64encode(private.sign(checkpoint.signed_text())).decode()
+    return msgspec.structs.replace(checkpoint, signature=signature)
 
 
 def signed_hashes(checkpoints: Sequence[AuditCheckpoint], keys: Collection[str]) -> dict[int, str]:
@@ -220,7 +224,7 @@ def _unsigned_checkpoint(head: AuditRecord, key: str, txn: ReadTxn) -> AuditChec
     next_trimmed_ms = [event.time_ms for event in event_times(txn, anchor, trimming.BATCH_SIZE)]
     oldest_ms = min([now_ms, *next_trimmed_ms])
     return AuditCheckpoint(
-        cluster_id=_cluster_id(txn),
+        cluster_id=cluster_id_of(txn),
         cursor=head.cursor,
         hash=head.hash,
         time=timestamp(now_ms),
@@ -254,7 +258,7 @@ def _verify_batch(cursor: int, signed: dict[int, str], txn: ReadTxn) -> AuditRec
     return verify_chain(first, events, signed)
 
 
-async def _private_key(read_local: LocalReader, proposer: Proposer, keyring: Keyring) -> Ed25519PrivateKey:
+async def signing_key(read_local: LocalReader, proposer: Proposer, keyring: Keyring) -> Ed25519PrivateKey:
     """Return the newest key, or a new one if the secret key has changed, as it does when a member is removed."""
     signers, secret_keys = await read_local(lambda txn: (_by_age(txn, SIGNER_KIND), _by_age(txn, KEY_KIND)))
     sealed = msgspec.json.decode(signers[-1].spec)["private"] if signers else ""
@@ -282,7 +286,8 @@ def _by_age(txn: ReadTxn, kind: str) -> list[StoredResource]:
     return sorted(list_resources(txn, kind), key=lambda resource: resource.version)
 
 
-def _cluster_id(txn: ReadTxn) -> str:
+def cluster_id_of(txn: ReadTxn) -> str:
+    """Return the id of the cluster, as checkpoints and backups state it."""
     return (txn.inspect(stored_membership) or txn.inspect(read_meta)).cluster_id
 
 

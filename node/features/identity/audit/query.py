@@ -161,8 +161,8 @@ async def list_audit_records(services: Services, query: AuditQuery) -> AuditPage
     pushes and pulls are listed only if `repositories` starts with `meridian-drill/`.
     """
     cursor = _parse_cursor(query.after)
-    since_ms = _parse_time(query.since, "since", 0)
-    until_ms = _parse_time(query.until, "until", MAX_TIME_MS)
+    since_ms = parse_time(query.since, "since", 0)
+    until_ms = parse_time(query.until, "until", MAX_TIME_MS)
     by_time = AuditSearch(since=timestamp(since_ms), until=timestamp(until_ms), positions=cursor.positions)
     wanted = replace(by_time, principal=query.principal, repositories=query.repositories, types=query.types)
 
@@ -233,7 +233,8 @@ def _next_cursor(cursor: _Cursor, scans: dict[_Source, AuditScan]) -> str | None
     return base64.urlsafe_b64encode(compressed).decode()
 
 
-def _parse_time(text: str, field: str, default_ms: int) -> int:
+def parse_time(text: str, field: str, default_ms: int) -> int:
+    """Return the RFC 3339 time in a request's field in Unix milliseconds. Raises InvalidRequest."""
     if not text:
         return default_ms
     try:

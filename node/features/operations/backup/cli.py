@@ -16,11 +16,20 @@ from consensus.model.globs import RepositoryGlob
 from consensus.model.policy import RegionName
 from consensus.system import sqlite, text
 from node.client.api import ApiClient
-from node.client.connection import load_config, load_outbound_settings, open_client, pass_client, use_outbound_settings
+from node.client.connection import (
+    connect,
+    connection_options,
+    knows_cluster,
+    load_config,
+    load_outbound_settings,
+    open_client,
+    pass_client,
+    use_outbound_settings,
+)
 from node.client.node import stopped_node
 from node.client.options import config_option, find_config, resource_kinds
 from node.client.output import format_age, json_option, row_of, show_json, show_table, warn
-from node.config.loader import environment, is_valid_string, load
+from node.config.loader import ConfigError, environment, is_valid_string, load
 from node.features.external.imports.cli import CONCURRENCY, glob_option
 from node.features.operations.backup.archive import BackupManifest, open_archive
 from node.features.operations.backup.create import CreatedBackup, create_backup
@@ -30,7 +39,19 @@ from node.features.operations.backup.schedule import list_backup_schedules
 from node.features.operations.backup.scope import BackupScope
 from node.features.operations.backup.source import open_source
 from node.features.operations.backup.streams import BackupError, ShowProgress
-from node.features.operations.backup.verify import DamagedFile, incomplete_backups, remedy_for, verify_backups
+from node.features.operations.backup.verifications import (
+    MAX_RESULTS,
+    BackupVerification,
+    BackupVerifications,
+    record_backup_verifications,
+)
+from node.features.operations.backup.verify import (
+    DamagedFile,
+    incomplete_backups,
+    remedy_for,
+    results_of,
+    verify_backups,
+)
 from node.schemas.api import ApiRequest
 from node.units import format_size
 from replication.stores import StoreError
@@ -210,24 +231,28 @@ def list_backups(client: ApiClient, destination: str | None, passphrase: str, as
 @click.option("--id", "backup_id", default="", help="Verify only this backup.")
 @_passphrase_option
 @json_option
+@connection_options
 def verify(destination: str, backup_id: str, passphrase: str, as_json: bool) -> None:
     """Read every backup in a destination, and name each damaged file.
 
     The exit code is 1 if a file is damaged or missing, or if a backup lacks something that was not left out on purpose.
     Damaged blobs are marked in the destination, so that the next backup copies them again. This command needs no node.
+    If the CLI is set up for the backups' cluster, it records the results there for `meridian drill evidence`.
 
     \b
     Example:
       meridian backup verify /mnt/backups/meridian
     """
 
-    async def run(show: ShowProgress) -> tuple[list[str], list[DamagedFile], dict[str, str]]:
+    async def run(show: ShowProgress) -> tuple[list[str], list[DamagedFile], dict[str, str], list[BackupManifest]]:
         async with open_archive(destination, passphrase) as archive:
             ids = await archive.select(backup_id)
-            return ids, await verify_backups(archive, ids, show), await incomplete_backups(archive, ids)
+            manifests, _ = await archive.manifests()
+            return ids, await verify_backups(archive, ids, show), await incomplete_backups(archive, ids), manifests
 
     with _progress("verifying") as show:
-        ids, damaged, incomplete = _run(run(show))
+        ids, damaged, incomplete, manifests = _run(run(show))
+    _record_results(results_of(ids, manifests, damaged, incomplete))
     if as_json:
         show_json({"backups": ids, "damaged": damaged, "incomplete": incomplete})
     else:
@@ -246,6 +271,17 @@ def verify(destination: str, backup_id: str, passphrase: str, as_json: bool) -> 
             f"{destination} has incomplete backups: take a backup that succeeds, and then delete backups/ID of each "
             "incomplete one. To verify only one backup, give --id"
         )
+
+
+def _record_results(results: Sequence[BackupVerification]) -> None:
+    """Send the results to the cluster, if the CLI has one. A failure does not change the verdict on the backups."""
+    ctx = click.get_current_context()
+    try:
+        if knows_cluster(ctx):
+            with closing(connect(ctx)) as client:
+                client.call(record_backup_verifications, BackupVerifications(tuple(results[-MAX_RESULTS:])))
+    except (click.ClickException, ConfigError) as error:
+        warn(f"the cluster has not recorded this verification for `meridian drill evidence`: {error}")
 
 
 @click.command("clean-backups")

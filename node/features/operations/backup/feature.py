@@ -4,7 +4,7 @@ from node.features.declaration import CliCommand, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
-    from node.features.operations.backup import impact, kinds, members, metrics, pages, schedule
+    from node.features.operations.backup import impact, kinds, members, metrics, pages, schedule, verifications
     from node.resources.kinds import InternalKind
 
     return ServerParts(
@@ -12,7 +12,7 @@ def _server_parts() -> ServerParts:
         impact_checks=(impact.CHECK,),
         controllers=(schedule.CONTROLLER, schedule.REPORTER),
         peer_calls=(members.backup_destination,),
-        operations=(schedule.list_backup_schedules,),
+        operations=(schedule.list_backup_schedules, verifications.record_backup_verifications),
         metrics=metrics.METRICS,
         pages=(pages.PAGES,),
         internal_kinds=(InternalKind(schedule.STATUS_KIND),),

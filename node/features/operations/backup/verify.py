@@ -11,7 +11,7 @@ import msgspec
 
 from consensus.model.names import Digest
 from node.features.operations.backup import state
-from node.features.operations.backup.archive import OBJECTS, BackupArchive, damage_marker
+from node.features.operations.backup.archive import OBJECTS, BackupArchive, BackupManifest, damage_marker
 from node.features.operations.backup.queries import Blobs
 from node.features.operations.backup.scratch import FileTable, scratch_directory
 from node.features.operations.backup.streams import (
@@ -22,6 +22,7 @@ from node.features.operations.backup.streams import (
     for_each_blob,
     stream_of,
 )
+from node.features.operations.backup.verifications import BackupVerification
 from replication.stores import StoreError
 
 
@@ -49,6 +50,21 @@ def remedy_for(damaged: Sequence[DamagedFile]) -> str:
     if all(file.marked for file in blobs):
         return "the next backup replaces them"
     return "delete them and take a new backup, which replaces them"
+
+
+def results_of(
+    ids: Sequence[str], manifests: Sequence[BackupManifest], damaged: Sequence[DamagedFile], incomplete: dict[str, str]
+) -> list[BackupVerification]:
+    """Return the result for each backup. One with a damaged manifest counts for the cluster of the newest other one."""
+    clusters = {manifest.id: manifest.cluster_id for manifest in manifests}
+    newest_cluster = manifests[-1].cluster_id if manifests else ""
+
+    results = []
+    for backup_id in ids:
+        count = sum(backup_id in file.backups for file in damaged)
+        problem = f"damaged or missing files: {count}" if count else incomplete.get(backup_id, "")
+        results.append(BackupVerification(backup_id, clusters.get(backup_id, newest_cluster), problem))
+    return results
 
 
 async def incomplete_backups(archive: BackupArchive, ids: Sequence[str]) -> dict[str, str]:

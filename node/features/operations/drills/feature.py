@@ -6,6 +6,7 @@ from node.features.declaration import Feature, ServerParts
 def _server_parts() -> ServerParts:
     from consensus.model.drills import RUN_KIND, SKIP_KIND
     from node.features.operations.drills import api, forwarding, interruption, metrics, pages, start
+    from node.features.operations.drills.evidence.api import get_drill_evidence
     from node.features.operations.drills.schedules import job, kinds, launch, records, status
     from node.resources.kinds import InternalKind
 
@@ -20,6 +21,7 @@ def _server_parts() -> ServerParts:
             api.put_drill_progress,
             api.stop_drill,
             api.list_drill_reports,
+            get_drill_evidence,
         ),
         controllers=(interruption.CONTROLLER, job.CONTROLLER, status.REPORTER),
         peer_calls=(forwarding.forwarded_drill_request, start.listener_certificate, launch.start_scheduled_drill),

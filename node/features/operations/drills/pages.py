@@ -13,6 +13,7 @@ from node.console.navigation import Tab
 from node.console.routing import PageGroup
 from node.console.view import View
 from node.features.operations.drills.api import DrillRunId, DrillRunQuery, get_drill_run, list_drill_runs, stop_drill
+from node.features.operations.drills.history import history_row, recovery_charts
 from node.features.operations.drills.schemas import DrillEvent
 from node.features.operations.drills.start import StartDrillRequest, get_drill_options, start_drill
 from node.schemas.api import ApiRequest
@@ -39,10 +40,11 @@ class _Entry:
 
 @PAGES.get("/operations/drills")
 async def show_drills(view: View) -> Response:
-    """List the drills, below the form that starts one."""
+    """Show the history of drills, below the form that starts one."""
     options = await view.api.call(get_drill_options, ApiRequest())
-    listing = await view.api.call(list_drill_runs, DrillRunQuery())
-    return view.render("drills", options=options, runs=listing.items)
+    listing = await view.api.call(list_drill_runs, DrillRunQuery(after=view["after"]))
+    rows = [history_row(run) for run in listing.items]
+    return view.render("drills", options=options, rows=rows, charts=recovery_charts(rows), next=listing.next)
 
 
 @PAGES.post("/operations/drills")

@@ -1,0 +1,1 @@
+"""The evidence of drills for a period: a directory of files that the cluster signs, and that verifies offline."""

@@ -135,7 +135,7 @@ async def assemble_gateway(inputs: GatewayInputs, stack: AsyncExitStack) -> Gate
         if hook.on_start:
             await hook.on_start()
 
-    audit = _with_pull_listeners(inputs.audit, hooks)
+    audit = _with_pull_listeners(services.audit, hooks)
     access_control = AccessControl(services.authenticator, issue_token, audit, refusal)
     return Gateway(inputs, services, access_control, probe, hooks)
 

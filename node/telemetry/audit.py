@@ -66,7 +66,7 @@ class AuditType(StrEnum):
     LOGIN_FAILED = "login.failed"
     REQUEST_DENIED = "request.denied"
     API_CALLED = "api.called"
-    DRILL_STARTED = "drill.started"
+    DRILL_STARTED = "drill.started"  # Only in the files of earlier releases. It is an event now.
     FAULT_INJECTED = "fault.injected"
     FAULT_CLEARED = "fault.cleared"
     FAULT_EXPIRED = "fault.expired"

@@ -27,7 +27,6 @@ from node.management.services import Services
 from node.schemas.api import ApiRequest
 from node.schemas.base import NoArguments, Schema
 from node.supervisor.handles import runtime_directory
-from node.telemetry.audit import AuditType
 
 LOCK_FILE = "drill.lock"
 # The drills in `chaos/drills/builtin` that may run on a live cluster. A test compares the two.
@@ -111,11 +110,7 @@ async def start_drill(services: Services, request: StartDrillRequest) -> Planned
     )
     principal = services.caller if isinstance(services.caller, Principal) else None
     with planning_lock(services):
-        plan = await launch(services, await complete_job(services, job, principal))
-    if not request.dry_run:
-        detail = f"{request.scenario} ({plan.id}): {'; '.join(plan.steps)}"
-        services.audit(AuditType.DRILL_STARTED, services.caller.name, services.address, detail=detail)
-    return plan
+        return await launch(services, await complete_job(services, job, principal))
 
 
 @peer_call("listener-certificate")

@@ -157,6 +157,27 @@ def test_schedule_drills_every_region_in_turn_across_leader_changes(deployment: 
     leader = deployment.nodes[deployment.leader()]
     eventually(lambda: 'meridian_drill_failed{schedule="nightly"} 0.0' in leader.admin("/metrics").text)
 
+    history = json.loads(deployment.run("drill", "history", "--json"))
+    assert [row["region"] for row in history if row["passed"]] == ["ap", "us", "eu"]
+    deployment.run("drill", "evidence", "--since=1d", "--output=evidence")
+    for node in deployment.nodes.values():
+        node.kill()
+    check_evidence(deployment.directory, runs[1]["id"])
+
+
+def check_evidence(directory: Path, run_id: str) -> None:
+    """Verify the evidence without a cluster: as it is, with an edited report, and without that report."""
+
+    def verify() -> int:
+        return meridian("drill", "evidence", "--verify=evidence", cwd=directory).returncode
+
+    assert verify() == 0
+    report = directory / "evidence" / "reports" / f"{run_id}.json"
+    report.write_text(report.read_text().replace("passed", "failed"))
+    assert verify() == 1
+    report.unlink()
+    assert verify() == 1
+
 
 def test_schedule_waits_for_a_healthy_cluster_and_drains_without_the_permission_manage(deployment: Deployment) -> None:
     deployment.nodes["us"].stop()

@@ -32,7 +32,7 @@ def find_diagnosis(fault: Fault, regions: Collection[str], status: ClusterStatus
         if row.region not in regions:
             continue
         if fault.action == "silence" and not row.up:
-            return f"{row.member} is down: {row.reason}"
+            return f"{row.member} {row.observation}"
         for result in row.checks:
             if result.name == check_name and result.is_fault:
                 return f"the {result.name} check of {row.member}: {result.cause}"

@@ -205,7 +205,7 @@ async def _require_permissions(drill: Drill, target: Target, repository: str) ->
 def require_healthy(status: ClusterStatus, regions: RegionList) -> None:
     """Raise ClusterNotReady unless every member is up, passes its checks and is in DNS, as far as its role needs."""
     expected = [row for row in status.members if not row.is_switched_off]
-    problems = [f"{row.member} is down ({row.reason})" for row in expected if not row.up]
+    problems = [f"{row.member} {row.observation}" for row in expected if not row.up]
     problems += [f"{row.member} is {row.role}" for row in status.members if row.role in ("joining", "leaving")]
     problems += [f"region {region.region} is drained" for region in regions.regions if region.drained]
     problems = problems or failed_checks(status)
@@ -214,7 +214,7 @@ def require_healthy(status: ClusterStatus, regions: RegionList) -> None:
             problems += [f"{row.member} fails /healthz ({row.reason})" for row in region.members if not row.healthy]
 
     if problems or not status.has_quorum:
-        raise ClusterNotReady(f"a drill needs a healthy cluster, but {'; '.join(problems) or 'it has no quorum'}")
+        raise ClusterNotReady(f"a drill needs a healthy cluster, but {'; '.join(problems) or status.quorum_problem}")
 
 
 def select_regions(selector: str, status: ClusterStatus, probed: Collection[str] = ()) -> list[tuple[str, ...]]:

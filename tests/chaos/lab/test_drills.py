@@ -33,7 +33,7 @@ DIAGNOSES = {
     "disk-full": "the disk check",
     "hung-process": "the metadata check",
     "clock-jump": "the clock check",
-    "silent-region": "is down",
+    "silent-region": "did not answer in time",
 }
 
 

@@ -36,6 +36,7 @@ SINGLE_COPY_SECONDS = 600.0  # The time that a new blob gets to reach a second r
 MAX_NAMED_SECRETS = 10
 QUORUM_GUIDE = "docs/how-to/troubleshoot.md#no-quorum"
 _UNKNOWN_CURE = "If this lasts for a minute, read the log of that node, and see docs/how-to/troubleshoot.md."
+_LATE_CURE = "Run this again. If the result is the same, check the load on the processors and the disks."
 
 
 class DiskFacts(NamedTuple):
@@ -199,7 +200,7 @@ def member_problems(status: ClusterStatus, row: MemberRow) -> list[CheckResult]:
 
 def _with_lost_leader(status: ClusterStatus, member: str, result: CheckResult) -> CheckResult:
     """Give a failed `cluster` check the cause that the probes show, if the member cannot reach the others' leader."""
-    leaders = [row.member for row in status.members if row.role == "leader"]
+    leaders = [row.member for row in status.members if row.role == "leader" and row.up]
     raft_failures = {(link.source, link.target) for link in status.links if link.port == "raft" and link.problem}
     for leader in leaders:
         if result.name == Check.CLUSTER and raft_failures & {(member, leader), (leader, member)}:
@@ -232,6 +233,8 @@ def check_cluster(status: ClusterStatus, now_ms: int) -> Iterator[Finding]:
         if row.is_switched_off:
             problem = f"the edge {row.member} does not respond, so it was not checked"
             yield Finding("hint", "members", problem, "Ignore this if it is switched off.")
+        elif _is_late_without_a_cause(status, row):
+            yield Finding("warning", "members", f"{row.member} {row.observation}", _LATE_CURE)
         is_shown_as_check = any(result.cause in row.alarm for result in faults(row.checks, [Check.STATE]))
         if row.alarm and not is_shown_as_check:
             yield alarm_finding(row.member, row.alarm)
@@ -245,8 +248,16 @@ def check_cluster(status: ClusterStatus, now_ms: int) -> Iterator[Finding]:
     yield from check_access(status)
 
 
+def _is_late_without_a_cause(status: ClusterStatus, row: MemberRow) -> bool:
+    has_failed_probe = any(link.target == row.member and link.port == "raft" and link.problem for link in status.links)
+    return row.failure == "timeout" and not (has_failed_probe or row.alarm or faults(row.checks, [Check.METADATA]))
+
+
 def _quorum_finding(status: ClusterStatus) -> Finding:
     """Describe a missing quorum. No member can know that the others are lost, so the fix never destroys anything."""
+    if status.is_quorum_unknown:
+        return Finding("error", "quorum", f"{status.quorum_problem}, although most voters are running", _LATE_CURE)
+
     fix = f"Start or reconnect the voters that are down: see {QUORUM_GUIDE}."
     if unseen := status.voters_that_may_have_a_quorum:
         names = ", ".join(unseen)

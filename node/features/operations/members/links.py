@@ -77,6 +77,11 @@ class PortProbe(Schema, frozen=True):
         return self.problem.startswith((_INVALID_CERTIFICATE, _TLS_FAILED))
 
     @property
+    def is_timeout(self) -> bool:
+        """Whether the probe ran out of time, which a busy target and a cut link both cause."""
+        return self.problem in (SILENT, _NO_CONNECTION)
+
+    @property
     def target_answers_calls(self) -> bool:
         """Whether the target's peer API responded. A member that a drill has isolated responds only to probes."""
         return self.port == "peer_api" and self.responded and self.problem != ISOLATED

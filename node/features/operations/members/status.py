@@ -24,12 +24,15 @@ from node.cluster.client import REQUEST_TIMEOUT_SECONDS, UnreachableMember
 from node.features.operations.members import upgrade
 from node.features.operations.members.links import (
     MAX_PROBE_SECONDS,
+    NOT_LISTENING,
     PROBE_SECONDS,
     PortProbe,
     known_members,
     probe_members,
 )
 from node.features.operations.members.members import voter_warnings
+from node.health.checks import Check
+from node.health.effects import faults
 from node.management.operation import operation
 from node.management.services import Services
 from node.metadata.drains import active_drains
@@ -45,12 +48,22 @@ from node.supervisor.handles import runtime_directory
 from replication.peers.messages import WRONG_RECIPIENT
 
 Role = Literal["leader", "voter", "learner", "witness", "edge", "joining", "leaving", "standalone", "unknown"]
+Failure = Literal["no_leader", "timeout", "refused", "unreachable"]
+
+_FAILURE_PHRASES: dict[Failure, str] = {
+    "no_leader": "has no leader",
+    "timeout": "did not answer in time",
+    "refused": "refused the connection",
+    "unreachable": "is unreachable",
+}
+_UNCONFIRMED = f"its state was not confirmed within {PROBE_SECONDS:g} s"
 
 
 class MemberInspection(Schema, frozen=True):
     """A member's report about itself and its connections to the others. See `MemberRow` for most fields.
 
-    `reaches_quorum` is whether a quorum has just confirmed the member's state.
+    `reaches_quorum` is whether a quorum has just confirmed the member's state. `leases` is for a caller whose own
+    request for them has failed.
     """
 
     member: str
@@ -63,6 +76,7 @@ class MemberInspection(Schema, frozen=True):
     checks: tuple[CheckResult, ...] = ()
     started_ms: int | None = None
     reaches_quorum: bool = False
+    leases: MemberLeases | None = None
 
 
 class RelayRequest(Schema, frozen=True):
@@ -84,12 +98,15 @@ class MemberRow(Schema, frozen=True):
 
     Attributes:
         voter: Whether it counts towards quorums.
-        up: Whether it is running and in contact with a leader.
+        up: Whether it was seen to be running and in contact with a leader.
         applied: Its applied log index. `lag` is the distance from the highest one.
         lease: Whether it holds a read lease.
         blobs_reachable: Whether it has a working peer API connection to and from every other member that responded.
         alarm: The reason why it has halted, and the remedy.
-        reason: The reason why it is not up.
+        failure: What was observed if it is not up. With "no_leader", it has reported that itself. With "timeout", it
+            may be working, but busy. With "refused", nothing listens on its Raft port. "unreachable" is any other
+            failed connection.
+        reason: The details of the failure.
         auth_mode: Its setting `auth.mode`.
         checks: Its health checks.
         started_ms: The Unix time at which its node started, by its own clock.
@@ -111,6 +128,13 @@ class MemberRow(Schema, frozen=True):
     auth_mode: str = ""
     checks: tuple[CheckResult, ...] = ()
     started_ms: int | None = None
+    failure: Failure | None = None
+
+    @property
+    def observation(self) -> str:
+        """A phrase that follows the member's name, with what was observed if it is not up."""
+        phrase = _FAILURE_PHRASES[self.failure] if self.failure else "is not ready"
+        return f"{phrase}: {self.reason}"
 
     @property
     def is_switched_off(self) -> bool:
@@ -166,6 +190,19 @@ class ClusterStatus(Schema, frozen=True):
         unseen = [row.member for row in voters if row.member not in responding]
         return unseen if 2 * len(unseen) > len(voters) else []
 
+    @property
+    def is_quorum_unknown(self) -> bool:
+        """Whether no quorum was confirmed in time, although most voters respond and report nothing that prevents it."""
+        voters = [row for row in self.members if row.voter]
+        responding = [row for row in voters if row.release and (row.up or row.failure == "timeout")]
+        able = [row for row in responding if not row.alarm and not faults(row.checks, [Check.METADATA, Check.DISK])]
+        return not self.has_quorum and 2 * len(able) > len(voters)
+
+    @property
+    def quorum_problem(self) -> str:
+        """A sentence with what was observed if `has_quorum` is false."""
+        return "the cluster did not confirm a quorum in time" if self.is_quorum_unknown else "the cluster has no quorum"
+
     def is_responding(self, name: str) -> bool:
         """Return whether a member has responded to a query, or to a probe of either port. It need not be `up`."""
         has_reported = any(row.member == name and row.release for row in self.members)
@@ -201,10 +238,11 @@ async def inspect(services: Services, request: NoArguments) -> MemberInspection:
     alarm = read_alarm(config.data)
 
     link_delay = FaultFile(runtime_directory(config)).link_delay
-    links, checks, quorum = await asyncio.gather(
+    links, checks, quorum, leases = await asyncio.gather(
         probe_members(config, services.members.membership, link_delay),
         services.health_checks(),
         confirm_quorum(services),
+        services.this_member.leases(),
     )
     return MemberInspection(
         member=config.node.name,
@@ -217,6 +255,7 @@ async def inspect(services: Services, request: NoArguments) -> MemberInspection:
         checks=tuple(checks),
         started_ms=services.started_ms,
         reaches_quorum=quorum.is_confirmed,
+        leases=leases,
     )
 
 
@@ -260,7 +299,7 @@ async def get_cluster_status(services: Services, _: ApiRequest) -> ClusterStatus
     members = {member.name: member for member in known_members(config, membership)}
     rows = [member_row(members.get(name), replies[name], replies.values(), links) for name in sorted(replies)]
     if not config.cluster.members:
-        rows = [replace(rows[0], role="standalone", voter=True, up=quorum.is_confirmed, lease=None, reason="")]
+        rows = [_standalone_row(rows[0], quorum)]
     elif quorum.joining and membership is None:  # The contacts say nothing about the roles.
         rows = [replace(row, role="leader" if row.role == "leader" else "unknown") for row in rows]
     elif membership is None and not quorum.is_confirmed:
@@ -297,6 +336,11 @@ async def get_cluster_status(services: Services, _: ApiRequest) -> ClusterStatus
         engine_problem=quorum.problem,
         time_ms=clock.cluster_ms(),
     )
+
+
+def _standalone_row(row: MemberRow, quorum: QuorumCheck) -> MemberRow:
+    row = replace(row, role="standalone", voter=True, up=quorum.is_confirmed, lease=None, failure=None, reason="")
+    return row if row.up else replace(row, failure="timeout", reason=_UNCONFIRMED)
 
 
 def _expected_links(links: Sequence[PortProbe], rows: Sequence[MemberRow]) -> tuple[PortProbe, ...]:
@@ -412,19 +456,8 @@ def member_row(
     details = replies.inspection if isinstance(replies.inspection, MemberInspection) else None
     report = replies.leases.leases if isinstance(replies.leases, MemberLeases) else None
 
-    is_up = replies.leader is not None
-    reason = replies.leases.reason or "it is not in contact with a leader"
-    if report and report.log_problem:
-        reason = report.log_problem
-    if isinstance(replies.leases, UnreachableMember) and details:
-        is_up = details.reaches_quorum
-        reason = "it is not in contact with a leader"
-    elif isinstance(replies.leases, UnreachableMember):  # It may still be voting, if only its peer API is unreachable.
-        probes = [link for link in links if link.target == name and link.port == "raft"]
-        # A prober without a membership cannot recognize a node of another cluster.
-        probes = [link for link in probes if link.problem == WRONG_RECIPIENT] or probes
-        is_up = any(not link.problem for link in probes)
-        reason = f"cannot reach {probes[0].address}: {probes[0].problem}" if probes else reason
+    failure, reason = _observe(replies, links)
+    is_followed = any(other.leader == name for other in everyone)
 
     responding = {other.version.member for other in everyone if not isinstance(other.version, UnreachableMember)}
     transfers = [
@@ -438,9 +471,9 @@ def member_row(
     return MemberRow(
         member=name,
         region=(member.region if member else "") or version.region,
-        role=_role(member, is_leader=is_up and any(other.leader == name for other in everyone)),
+        role=_role(member, is_leader=is_followed and failure in (None, "timeout")),
         voter=bool(member and member.voter),
-        up=is_up,
+        up=failure is None,
         release="" if isinstance(version, UnreachableMember) else version.release,
         applied=applied,
         lag=None if applied is None else highest_applied - applied,
@@ -448,11 +481,44 @@ def member_row(
         blobs_reachable=not any(link.problem for link in transfers) if transfers else None,
         certificate_expires_ms=details.certificate_expires_ms if details else None,
         alarm=details.alarm if details else "",
-        reason="" if is_up else reason,
+        failure=failure,
+        reason=reason,
         auth_mode=details.auth_mode if details else "",
         checks=details.checks if details else (),
         started_ms=details.started_ms if details else None,
     )
+
+
+def _observe(replies: Replies, links: Sequence[PortProbe]) -> tuple[Failure | None, str]:
+    """Return why a member does not count as up, or None, and the details. Only its own report shows a lost leader."""
+    details = replies.inspection if isinstance(replies.inspection, MemberInspection) else None
+    answers = [answer for answer in (replies.leases, details and details.leases) if isinstance(answer, MemberLeases)]
+    report = next((answer.leases for answer in answers if answer.leases), None)
+    if report and report.leader and not report.partitioned:
+        return None, ""
+    if report:
+        return "no_leader", report.log_problem or "it is not in contact with a leader"
+    if details and details.reaches_quorum:
+        return None, ""
+
+    probes = [link for link in links if link.target == replies.version.member and link.port == "raft"]
+    # A prober without a membership cannot recognize a node of another cluster.
+    probes = [link for link in probes if link.problem == WRONG_RECIPIENT] or probes
+    if probes and all(probe.problem for probe in probes):
+        return _probe_failure(probes[0]), f"cannot reach {probes[0].address}: {probes[0].problem}"
+    if answers:
+        return "timeout", answers[0].reason
+    if details:
+        return "timeout", _UNCONFIRMED
+    if probes:  # It may still be voting, because only its peer API is unreachable.
+        return None, ""
+    return "unreachable", replies.leases.reason
+
+
+def _probe_failure(probe: PortProbe) -> Failure:
+    if probe.is_timeout:
+        return "timeout"
+    return "refused" if probe.problem == NOT_LISTENING else "unreachable"
 
 
 def _applied(replies: Replies) -> int | None:

@@ -22,7 +22,7 @@ def health_problem(member: MemberRow) -> str:
     if member.alarm:
         return f"{name} has halted: {member.alarm}"
     if not member.up:
-        return f"{name} is down: {member.reason}"
+        return f"{name} {member.observation}"
     if not member.release or member.lag is None or member.blobs_reachable is False:
         return f"{name} does not respond to every member on its peer API"
     if member.role in ("joining", "leaving", "unknown"):
@@ -43,7 +43,7 @@ def stop_obstacles(status: ClusterStatus, name: str, *, allow_downtime: bool) ->
 
     is_running_voter = any(member.member == name and member.voter and member.up for member in status.members)
     if not status.has_quorum:
-        obstacles.append("the cluster has no quorum")
+        obstacles.append(status.quorum_problem)
     elif is_running_voter and status.tolerated_failures < 1:
         # If every other member is healthy, waiting cannot help.
         remedy = "" if obstacles else " (add voters, or accept that with --allow-downtime)"
@@ -66,4 +66,4 @@ def return_obstacles(status: ClusterStatus, before: MemberRow, release: str | No
     has_new_start = None not in (before.started_ms, member.started_ms) and member.started_ms != before.started_ms
     if member.release == before.release and not has_new_start:
         return [f"{name} has not restarted"]
-    return [] if status.has_quorum else ["the cluster has no quorum"]
+    return [] if status.has_quorum else [status.quorum_problem]

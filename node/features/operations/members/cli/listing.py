@@ -84,7 +84,7 @@ def _connection_problems(status: ClusterStatus) -> Iterator[tuple[str, str]]:
     """Yield the name and the problem of each member that is not up, or that cannot reach a responding member."""
     for member in status.members:
         if member.alarm or member.reason:
-            yield member.member, member.alarm or member.reason
+            yield member.member, member.alarm or member.observation
     for link in status.links:
         if link.problem and status.is_responding(link.target):
             yield link.source, f"cannot reach {link.target} at {link.address}: {link.problem}"

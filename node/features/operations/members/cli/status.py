@@ -40,9 +40,10 @@ def status(client: ApiClient, as_json: bool) -> None:
     Every user sees the regions, and whether writes work. The permission inspect adds the members, the number of
     failures that the cluster can tolerate, and the images that cannot be pulled. Long lists are complete in --json.
 
-    STATE is "degraded" if a member is up, but one of its health checks has a fault. HEALTHZ is the check that DNS uses.
-    BLOBS shows whether its store, its replicator and its connections to the other members work. SINGLE COPY counts the
-    blobs that no other reachable member has.
+    STATE is "degraded" if a member is up, but one of its health checks has a fault. It is "waiting" if the member has
+    no leader, "timeout" if it did not answer in time, and "refused" if it refused the connection. HEALTHZ is the check
+    that DNS uses. BLOBS shows whether its store, its replicator and its connections to the other members work. SINGLE
+    COPY counts the blobs that no other reachable member has.
 
     This works without a quorum, and on a halted or joining node. Exits with code 3 if it finds no quorum.
 
@@ -124,7 +125,14 @@ def member_state(member: MemberRow) -> str:
         return "degraded" if faults(member.checks) else "up"
     if faults(member.checks, [Check.METADATA, Check.STATE]):
         return "failed"
+    if member.failure:
+        return "waiting" if member.failure == "no_leader" else member.failure
     return "waiting" if member.release else "unreachable"
+
+
+def _is_running(member: MemberRow) -> bool:
+    state = member_state(member)
+    return state in {"up", "degraded", "waiting"} or (state == "timeout" and bool(member.release))
 
 
 def _blob_state(member: MemberRow) -> str | None:
@@ -192,7 +200,7 @@ def _problem_lines(result: ClusterStatus) -> Iterator[str]:
 
     for member in result.members:
         if member.alarm or member.reason:
-            yield f"{member.member}: {member.alarm or member.reason}"
+            yield f"{member.member}: {member.alarm or member.observation}"
         for check in member_problems(result, member):
             yield f"{member.member}: {check.name}: {check.cause}"
     if result.engine_problem and all(member.reason != result.engine_problem for member in result.members):
@@ -212,6 +220,9 @@ def _problem_lines(result: ClusterStatus) -> Iterator[str]:
 def _quorum_lines(result: ClusterStatus) -> Iterator[str]:
     """Yield the lines about the failures that the cluster can tolerate."""
     voters = [member for member in result.members if member.voter]
+    if result.is_quorum_unknown and not result.engine_problem:
+        yield f"{result.quorum_problem}, although most voters are running. Run this again"
+        return
     if not result.has_quorum and result.engine == "etcd":
         yield f"{result.reported_by} cannot use the log in etcd, so its writes fail: see {_ETCD_GUIDE}"
         return
@@ -222,7 +233,7 @@ def _quorum_lines(result: ClusterStatus) -> Iterator[str]:
         yield f"writes fail here, but the others may have a quorum: see {QUORUM_GUIDE}"
         return
     if not result.has_quorum:
-        running = sum(member_state(member) in {"up", "degraded", "waiting"} for member in voters)
+        running = sum(_is_running(member) for member in voters)
         yield f"voters running: {running} of {len(voters)}. There is no quorum for writes: see {QUORUM_GUIDE}"
         return
 

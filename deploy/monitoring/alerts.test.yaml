@@ -2,6 +2,7 @@
 # A test compares the list of all firing alerts, so it also fails if an unexpected alert fires.
 rule_files: [alerts.yaml]
 evaluation_interval: 1m
+group_eval_order: [meridian-records, meridian-pages, meridian-warnings]
 tests:
   - name: Prometheus has no targets.
     interval: 1m
@@ -122,11 +123,11 @@ tests:
     promql_expr_test:
       - {expr: *firing, eval_time: 1m}
       - expr: *firing
-        eval_time: 7m
+        eval_time: 8m
         exp_samples:
           - {value: 1, labels: '{alertname="MeridianNoQuorum", severity="critical"}'}
           - value: 1
-            labels: '{alertname="MeridianProcessRestarting", severity="warning", instance="eu-1", process="metadata"}'
+            labels: '{alertname="MeridianHealthCheckFailing", severity="warning", instance="eu-1", check="restarts", process="metadata"}'
           - value: 1
             labels: '{alertname="MeridianHealthCheckFailing", severity="warning", instance="eu-1", check="metadata"}'
   - name: A store is degraded and then fails. One clock differs from that of Prometheus.
@@ -189,15 +190,142 @@ tests:
         eval_time: 20m
         exp_samples:
           - {value: 1, labels: '{alertname="MeridianHistoryFull", severity="warning"}'}
-  - name: Requests fail and are slow.
+  - name: The pushes of one region fail from minute 10 to 20. Its pulls, and a busier region, work.
+    interval: 1m
+    input_series:
+      - {series: 'up{job="meridian", instance="eu-1"}', values: 1x30}
+      - {series: 'meridian_build_info{job="meridian", instance="eu-1", region="eu"}', values: 1x30}
+      - {series: 'up{job="meridian", instance="us-1"}', values: 1x30}
+      - {series: 'meridian_build_info{job="meridian", instance="us-1", region="us"}', values: 1x30}
+      - series: 'meridian_http_requests_total{job="meridian", instance="eu-1", method="GET", route="manifest", status="200"}'
+        values: 0+900x30
+      - series: 'meridian_http_requests_total{job="meridian", instance="eu-1", method="GET", route="manifest", status="404"}'
+        values: 0+900x30
+      - series: 'meridian_http_requests_total{job="meridian", instance="eu-1", method="GET", route="manifest", status="503"}'
+        values: 0x30
+      - series: 'meridian_http_requests_total{job="meridian", instance="eu-1", method="PUT", route="manifest", status="201"}'
+        values: 0+10x10 100x9 110+10x9
+      - series: 'meridian_http_requests_total{job="meridian", instance="eu-1", method="PUT", route="manifest", status="503"}'
+        values: 0x10 10+10x9 100x9
+      - series: 'meridian_http_requests_total{job="meridian", instance="eu-1", method="GET", route="health", status="503"}'
+        values: 0+900x30
+      - series: 'meridian_http_requests_total{job="meridian", instance="us-1", method="POST", route="uploads", status="202"}'
+        values: 0+9000x30
+    promql_expr_test:
+      - {expr: *firing, eval_time: 14m}
+      - expr: *firing
+        eval_time: 15m
+        exp_samples:
+          - value: 1
+            labels: '{alertname="MeridianErrorBudgetBurn", severity="critical", region="eu", requests="pushes"}'
+      - {expr: *firing, eval_time: 22m}
+  - name: One of a region's two nodes fails 5% of its pulls.
+    interval: 1m
+    input_series:
+      - {series: 'up{job="meridian", instance="eu-1"}', values: 1x10}
+      - {series: 'meridian_build_info{job="meridian", instance="eu-1", region="eu"}', values: 1x10}
+      - {series: 'up{job="meridian", instance="eu-2"}', values: 1x10}
+      - {series: 'meridian_build_info{job="meridian", instance="eu-2", region="eu"}', values: 1x10}
+      - series: 'meridian_http_requests_total{job="meridian", instance="eu-1", method="GET", route="blob", status="200"}'
+        values: 0+100x10
+      - series: 'meridian_http_requests_total{job="meridian", instance="eu-2", method="GET", route="blob", status="200"}'
+        values: 0+95x10
+      - series: 'meridian_http_requests_total{job="meridian", instance="eu-2", method="GET", route="blob", status="500"}'
+        values: 0+5x10
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 5m
+        exp_samples:
+          - value: 1
+            labels: '{alertname="MeridianErrorBudgetBurn", severity="critical", region="eu", requests="pulls"}'
+  - name: One region fails 1% of its pulls, which is a slow burn. Another fails 0.5%.
+    interval: 1m
+    input_series:
+      - {series: 'up{job="meridian", instance="eu-1"}', values: 1x30}
+      - {series: 'meridian_build_info{job="meridian", instance="eu-1", region="eu"}', values: 1x30}
+      - {series: 'up{job="meridian", instance="us-1"}', values: 1x30}
+      - {series: 'meridian_build_info{job="meridian", instance="us-1", region="us"}', values: 1x30}
+      - series: 'meridian_http_requests_total{job="meridian", instance="eu-1", method="GET", route="blob", status="200"}'
+        values: 0+990x30
+      - series: 'meridian_http_requests_total{job="meridian", instance="eu-1", method="GET", route="blob", status="503"}'
+        values: 0+10x30
+      - series: 'meridian_http_requests_total{job="meridian", instance="us-1", method="GET", route="blob", status="200"}'
+        values: 0+995x30
+      - series: 'meridian_http_requests_total{job="meridian", instance="us-1", method="GET", route="blob", status="503"}'
+        values: 0+5x30
+    promql_expr_test:
+      - {expr: *firing, eval_time: 15m}
+      - expr: *firing
+        eval_time: 20m
+        exp_samples:
+          - value: 1
+            labels: '{alertname="MeridianErrorBudgetBurn", severity="critical", region="eu", requests="pulls"}'
+  - name: Three drills, ten minutes apart, each fail every request of an idle region for a minute.
+    interval: 15s
+    input_series:
+      - {series: 'up{job="meridian", instance="eu-1"}', values: 1x240}
+      - {series: 'meridian_build_info{job="meridian", instance="eu-1", region="eu"}', values: 1x240}
+      - series: 'meridian_http_requests_total{job="meridian", instance="eu-1", method="GET", route="manifest", status="200"}'
+        values: 0x240
+      - series: 'meridian_http_requests_total{job="meridian", instance="eu-1", method="GET", route="manifest", status="503"}'
+        values: 0x5 75+75x3 300x35 375+75x3 600x35 675+75x3 900x150
+    promql_expr_test:
+      - {expr: 'count_over_time(ALERTS{alertstate="firing"}[1h])', eval_time: 1h}
+  - name: A drill that a person started has failed. A schedule is overdue, and is deleted at minute 10.
+    interval: 1m
+    input_series:
+      - {series: 'up{job="meridian", instance="us-1"}', values: 1x60}
+      - series: 'meridian_drill_failed{job="meridian", instance="us-1", schedule=""}'
+        values: 1x30
+      - series: 'meridian_drill_overdue{job="meridian", instance="us-1", schedule="weekly"}'
+        values: 1x9 stale
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 12m
+        exp_samples:
+          - value: 1
+            labels: '{alertname="MeridianDrillFailing", severity="warning", reason="failed"}'
+          - value: 1
+            labels: '{alertname="MeridianDrillFailing", severity="warning", reason="overdue", schedule="weekly"}'
+      - expr: *firing
+        eval_time: 25m
+        exp_samples:
+          - value: 1
+            labels: '{alertname="MeridianDrillFailing", severity="warning", reason="failed"}'
+  - name: A drill fails at minute 5, and the next passes at minute 20. There is no leader from minute 10 to 13.
+    interval: 1m
+    input_series:
+      - {series: 'up{job="meridian", instance="us-1"}', values: 1x60}
+      - series: 'meridian_drill_failed{job="meridian", instance="eu-1", schedule="weekly"}'
+        values: 0x4 1x4 stale
+      - series: 'meridian_drill_failed{job="meridian", instance="us-1", schedule="weekly"}'
+        values: _x13 1x6 0x1 stale
+      - series: 'meridian_drill_overdue{job="meridian", instance="us-1", schedule="weekly"}'
+        values: _x13 0x8 stale
+    promql_expr_test:
+      - {expr: *firing, eval_time: 4m}
+      - expr: *firing
+        eval_time: 5m
+        exp_samples:
+          - value: 1
+            labels: '{alertname="MeridianDrillFailing", severity="warning", reason="failed", schedule="weekly"}'
+      - expr: *firing
+        eval_time: 12m
+        exp_samples:
+          - value: 1
+            labels: '{alertname="MeridianDrillFailing", severity="warning", reason="failed", schedule="weekly"}'
+      - expr: *firing
+        eval_time: 14m
+        exp_samples:
+          - value: 1
+            labels: '{alertname="MeridianDrillFailing", severity="warning", reason="failed", schedule="weekly"}'
+      - {expr: *firing, eval_time: 20m}
+      - {expr: *firing, eval_time: 23m}
+  - name: Requests are slow.
     interval: 1m
     input_series:
       - {series: 'up{job="meridian", instance="eu-1"}', values: 1x20}
       - {series: 'meridian_caught_up{job="meridian", instance="eu-1"}', values: 1x20}
-      - {series: 'meridian_http_requests_total{job="meridian", instance="eu-1", route="blob", status="200"}',
-         values: 0+90x20}
-      - {series: 'meridian_http_requests_total{job="meridian", instance="eu-1", route="blob", status="503"}',
-         values: 0+10x20}
       - {series: 'meridian_http_request_seconds_bucket{job="meridian", instance="eu-1", route="manifest", method="GET", le="1.0"}',
          values: 0+80x20}
       - {series: 'meridian_http_request_seconds_bucket{job="meridian", instance="eu-1", route="manifest", method="GET", le="5.0"}',
@@ -212,7 +340,6 @@ tests:
       - expr: *firing
         eval_time: 18m
         exp_samples:
-          - {value: 1, labels: '{alertname="MeridianRequestErrors", severity="critical", instance="eu-1"}'}
           - {value: 1, labels: '{alertname="MeridianRequestsSlow", severity="warning", instance="eu-1", requests="pulls"}'}
           - {value: 1, labels: '{alertname="MeridianRequestsSlow", severity="warning", instance="eu-1", requests="writes"}'}
   - name: The disk fills up.

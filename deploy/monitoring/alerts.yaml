@@ -1,6 +1,54 @@
-# Prometheus alert rules for Meridian. They expect the label job="meridian" on the nodes of one cluster.
+# Prometheus rules for Meridian. They expect the label job="meridian" on the nodes of one cluster.
 # docs.example.com/meridian is a placeholder for the address of your copy of the docs. See docs/how-to/monitor.md.
 groups:
+  - name: meridian-records
+    rules:
+      # The share of each region's pull requests, and of its push requests, that should not get a 5xx status.
+      - record: meridian:availability:objective
+        expr: vector(0.999)
+        labels: {job: meridian}
+      - record: meridian:responses:rate2m
+        expr: |
+          sum by (job, region, requests, status) (
+            (
+              label_replace(
+                rate(meridian_http_requests_total{job="meridian", route=~"uploads?"}[2m])
+                or rate(meridian_http_requests_total{job="meridian", route=~"manifest|blob", method=~"PUT|DELETE"}[2m]),
+                "requests", "pushes", "", "")
+              or ignoring (requests) label_replace(
+                rate(meridian_http_requests_total{job="meridian",
+                  route=~"base|token|catalog|manifest|blob|tags|referrers"}[2m]),
+                "requests", "pulls", "", "")
+            )
+            * on (job, instance) group_left (region)
+              topk by (job, instance) (1, meridian_build_info{job="meridian"})
+          )
+      - record: meridian:requests:rate2m
+        expr: sum without (status) (meridian:responses:rate2m)
+      - record: meridian:request_errors:rate2m
+        expr: sum without (status) (meridian:responses:rate2m{status=~"5.."})
+      # A burn rate is the share of failed requests, divided by the share that the objective allows.
+      - record: meridian:error_budget:burn_rate2m
+        expr: |
+          meridian:request_errors:rate2m / (meridian:requests:rate2m > 0)
+            / on (job) group_left () (1 - meridian:availability:objective)
+      - record: meridian:error_budget:burn_rate30m
+        expr: |
+          sum_over_time(meridian:request_errors:rate2m[30m]) / (sum_over_time(meridian:requests:rate2m[30m]) > 0)
+            / on (job) group_left () (1 - meridian:availability:objective)
+      - record: meridian:error_budget:burn_rate1h
+        expr: |
+          sum_over_time(meridian:request_errors:rate2m[1h]) / (sum_over_time(meridian:requests:rate2m[1h]) > 0)
+            / on (job) group_left () (1 - meridian:availability:objective)
+      - record: meridian:error_budget:burn_rate6h
+        expr: |
+          sum_over_time(meridian:request_errors:rate2m[6h]) / (sum_over_time(meridian:requests:rate2m[6h]) > 0)
+            / on (job) group_left () (1 - meridian:availability:objective)
+      # Only the leader reports drills. These series have no instance, so they continue under the next leader.
+      - record: meridian:drill_failed:max
+        expr: max by (job, schedule) (meridian_drill_failed{job="meridian"})
+      - record: meridian:drill_overdue:max
+        expr: max by (job, schedule) (meridian_drill_overdue{job="meridian"})
   - name: meridian-pages
     rules:
       - alert: MeridianNoMetrics
@@ -21,18 +69,24 @@ groups:
           summary: The cluster has no quorum.
           description: None of the scraped members can reach a leader, so they reject pushes.
           runbook_url: https://docs.example.com/meridian/reference/alerts/#meridiannoquorum
-      - alert: MeridianRequestErrors
+      # The long windows and the factors are those of the Site Reliability Workbook, "Alerting on SLOs". In a quiet
+      # region, the errors of one failover exceed them. So the errors must also last: for over 2 minutes in the first
+      # case, which is `for` minus the short window, and for half of the short window in the second.
+      - alert: MeridianErrorBudgetBurn
         expr: |
-          sum by (job, instance) (rate(meridian_http_requests_total{job="meridian", status=~"5..",
-            route=~"base|token|catalog|manifest|blob|uploads?|tags|referrers"}[5m]))
-          / sum by (job, instance) (rate(meridian_http_requests_total{job="meridian",
-            route=~"base|token|catalog|manifest|blob|uploads?|tags|referrers"}[5m])) > 0.05
-        for: 10m
+          (meridian:error_budget:burn_rate1h > 14.4 and meridian:error_budget:burn_rate2m > 14.4)
+          or (
+            meridian:error_budget:burn_rate6h > 6 and meridian:error_budget:burn_rate30m > 6
+            and count_over_time((meridian:request_errors:rate2m > 0)[30m:1m]) >= 15
+          )
+        for: 4m
         labels: {severity: critical}
         annotations:
           summary: Pulls or pushes are failing.
-          description: "{{ $value | humanizePercentage }} of the requests to {{ $labels.instance }} get a 5xx status."
-          runbook_url: https://docs.example.com/meridian/reference/alerts/#meridianrequesterrors
+          description: >-
+            The {{ $labels.requests }} in region {{ $labels.region }} fail {{ $value | printf "%.0f" }} times as often
+            as the objective allows.
+          runbook_url: https://docs.example.com/meridian/reference/alerts/#meridianerrorbudgetburn
       - alert: MeridianDataAtRisk
         expr: |
           label_replace(max by (job) (meridian_lost_blobs{job="meridian"}) > 0, "reason", "lost_blobs", "", "")
@@ -73,11 +127,13 @@ groups:
           runbook_url: https://docs.example.com/meridian/reference/alerts/#meridiannodedown
       - alert: MeridianHealthCheckFailing
         expr: |
-          max by (job, instance, check) (
+          max by (job, instance, check, process) (
             meridian_health_check{job="meridian", state!="ok"} == 1
             or label_replace(
               abs(meridian_clock_timestamp_seconds{job="meridian"} - timestamp(meridian_clock_timestamp_seconds)) > 30,
               "check", "clock", "", "")
+            or label_replace(
+              increase(meridian_process_restarts_total{job="meridian"}[20m]) > 2, "check", "restarts", "", "")
           )
           unless on (job, check) label_replace(ALERTS{alertname="MeridianNoQuorum"}, "check", "cluster", "", "")
           unless on (job, instance) meridian_alarm{kind!="damaged"} > 0
@@ -106,13 +162,6 @@ groups:
           summary: A member is unreachable from other members.
           description: The peer API of {{ $labels.member }} is unreachable from {{ $value }} of the members.
           runbook_url: https://docs.example.com/meridian/reference/alerts/#meridianpeerunreachable
-      - alert: MeridianProcessRestarting
-        expr: increase(meridian_process_restarts_total{job="meridian"}[15m]) > 2
-        labels: {severity: warning}
-        annotations:
-          summary: A process keeps dying.
-          description: The {{ $labels.process }} process of {{ $labels.instance }} was restarted repeatedly.
-          runbook_url: https://docs.example.com/meridian/reference/alerts/#meridianprocessrestarting
       - alert: MeridianRequestsSlow
         expr: |
           label_replace(histogram_quantile(0.9, sum by (job, instance, le) (
@@ -147,6 +196,17 @@ groups:
           summary: A backup, a mirror, a webhook or another job does not work.
           description: The labels of this alert name the job. Run meridian doctor.
           runbook_url: https://docs.example.com/meridian/reference/alerts/#meridianjobfailing
+      - alert: MeridianDrillFailing
+        expr: |
+          label_replace(last_over_time(meridian:drill_failed:max[15m]) > 0, "reason", "failed", "", "")
+          or label_replace(last_over_time(meridian:drill_overdue:max[15m]) > 0, "reason", "overdue", "", "")
+        labels: {severity: warning}
+        annotations:
+          summary: A drill has failed or is overdue.
+          description: >-
+            A drill{{ with $labels.schedule }} of the schedule {{ . }}{{ end }} is reported as {{ $labels.reason }}.
+            Run meridian drill history.
+          runbook_url: https://docs.example.com/meridian/reference/alerts/#meridiandrillfailing
       - alert: MeridianReplicationBehind
         expr: |
           label_replace(

@@ -16,7 +16,9 @@ pytestmark = pytest.mark.e2e
 
 MONITORING = ROOT / "deploy/monitoring"
 DASHBOARDS = sorted(MONITORING.glob("dashboards/*.json"))
-RULES = [rule for each in yaml.safe_load((MONITORING / "alerts.yaml").read_text())["groups"] for rule in each["rules"]]
+GROUPS = yaml.safe_load((MONITORING / "alerts.yaml").read_text())["groups"]
+RULES = [rule for group in GROUPS for rule in group["rules"] if "alert" in rule]
+RECORDS = {rule["record"] for group in GROUPS for rule in group["rules"] if "record" in rule}
 
 
 @pytest.mark.deploy
@@ -58,6 +60,7 @@ def test_alerts_and_dashboards_name_only_existing_metrics() -> None:
     assert set(re.findall(r"meridian_\w+", text)) <= {
         each.name + end for each in families for end in suffixes[each.type]
     }
+    assert set(re.findall(r"meridian:[\w:]+", text)) == RECORDS
 
 
 @pytest.mark.parametrize("name", ["cluster", "replication", "requests"])

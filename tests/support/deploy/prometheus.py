@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
+from typing import Any
 
 import httpx
 import yaml
@@ -17,6 +19,7 @@ from tests.support.deploy.tools import ROOT, tool
 # A rule that waits for longer is about a slow trend, and keeps its delay. alerts.test.yaml checks the real delays.
 SHORTENED_DELAYS = ("1m", "2m", "5m")
 SHORT_DELAY = "2s"
+_UNIT_SECONDS = {"m": 60, "h": 3600}
 
 
 class Prometheus:
@@ -42,16 +45,39 @@ class Prometheus:
         return [series["metric"] for series in response.raise_for_status().json()["data"]["result"]]
 
 
-@contextmanager
-def running_prometheus(directory: Path, targets: Mapping[str, str]) -> Iterator[Prometheus]:
-    """Scrape the admin addresses in `targets`, which are keyed by instance name, every three seconds."""
-    directory.mkdir(parents=True)
-    rules = yaml.safe_load((ROOT / "deploy/monitoring/alerts.yaml").read_text())
+def _shipped_rules() -> Any:
+    return yaml.safe_load((ROOT / "deploy/monitoring/alerts.yaml").read_text())
+
+
+def rules_with_short_delays() -> Any:
+    """Return the shipped rules, in which the alerts about sudden failures fire almost at once."""
+    rules = _shipped_rules()
     for group in rules["groups"]:
         for rule in group["rules"]:
             if rule.get("for") in SHORTENED_DELAYS:
                 rule["for"] = SHORT_DELAY
-    (directory / "alerts.yaml").write_text(yaml.safe_dump(rules))
+    return rules
+
+
+def faster_rules(factor: int) -> Any:
+    """Return the shipped rules with every window, step and delay divided by `factor`. Nothing else changes."""
+
+    def divide(duration: re.Match[str]) -> str:
+        return f"{int(duration[1]) * _UNIT_SECONDS[duration[2]] // factor}s"
+
+    rules = _shipped_rules()
+    for group in rules["groups"]:
+        for rule in group["rules"]:
+            for key in rule.keys() & {"expr", "for"}:
+                rule[key] = re.sub(r"\b(\d+)([mh])\b", divide, rule[key])
+    return rules
+
+
+@contextmanager
+def running_prometheus(directory: Path, targets: Mapping[str, str], rules: Any = None) -> Iterator[Prometheus]:
+    """Scrape the admin addresses in `targets`, which are keyed by instance name, every three seconds."""
+    directory.mkdir(parents=True)
+    (directory / "alerts.yaml").write_text(yaml.safe_dump(rules or rules_with_short_delays()))
 
     instances = [{"targets": [address], "labels": {"instance": name}} for name, address in targets.items()]
     config = {

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 INTERVAL_MS = 5 * 60_000
 HISTORY_MS = 24 * 3600_000
 
-# The routes of registry clients, as in the alert MeridianRequestErrors.
+# The routes of registry clients, as in the recording rule meridian:responses:rate2m.
 _CLIENT_ROUTES = {"base", "token", "catalog", "manifest", "blob", "upload", "uploads", "tags", "referrers"}
 
 log = logging.getLogger(__name__)

@@ -14,8 +14,9 @@ from consensus.state.read.events import EventType
 # The first row of `events` is the last event that was trimmed. The next one can be from the same log entry.
 _TRIMMED_RUNS = (
     "SELECT name FROM resources INDEXED BY resources_by_version"
-    " WHERE kind = ? AND version <= (SELECT entry FROM events ORDER BY cursor LIMIT 1)"
-    " AND version IS NOT (SELECT entry FROM events ORDER BY cursor LIMIT 1 OFFSET 1) ORDER BY version, name"
+    " WHERE kind = ? AND version <= (SELECT entry FROM events WHERE cursor = (SELECT min(cursor) FROM events))"
+    " AND version IS NOT (SELECT entry FROM events WHERE cursor = (SELECT min(cursor) FROM events) + 1)"
+    " ORDER BY version, name"
 )
 
 

@@ -17,13 +17,11 @@ from consensus.version import SCHEDULED_DRILLS_VERSION
 _SELECT = "SELECT kind, name, spec, version, owner, time_ms, actor FROM resources"
 _NEWEST = f"{_SELECT} INDEXED BY resources_by_version WHERE kind = ? AND version < ? ORDER BY version DESC LIMIT ?"
 _NEWEST_OF_SCHEDULE = (
-    f"{_SELECT} INDEXED BY drill_runs_by_schedule"
-    " WHERE kind IN ('DrillRun', 'DrillSkip') AND owner = ? ORDER BY version DESC LIMIT ?"
+    "SELECT r.kind, r.name, r.spec, r.version, r.owner, r.time_ms, r.actor FROM scheduled_runs s"
+    " CROSS JOIN resources r ON r.kind = s.kind AND r.name = s.name"
+    " WHERE s.schedule = ? ORDER BY s.version DESC LIMIT ?"
 )
-_EVIDENCE_CURSORS = (
-    "SELECT cursor FROM events INDEXED BY evidence_events WHERE (type GLOB 'drill.*' OR type = 'backup.verified')"
-    " AND time_ms >= ? AND cursor > (SELECT min(cursor) FROM events) LIMIT ?"
-)
+_EVIDENCE_CURSORS = "SELECT cursor FROM evidence_events WHERE time_ms >= ? LIMIT ?"
 _BATCH_SIZE = 50
 
 

@@ -123,8 +123,10 @@ def _read_period(since_ms: int, txn: ReadTxn) -> _Period:
     since = timestamp(since_ms)
     chained = []
     for cursor in cursors:
-        previous = read_changes(txn, cursor - 2, 1).records[0]
-        event = read_changes(txn, cursor - 1, 1).records[0]
+        found = [record for after in (cursor - 2, cursor - 1) for record in read_changes(txn, after, 1).records]
+        if [record.cursor for record in found] != [cursor - 1, cursor]:
+            raise ChainBroken(f"the stored drills do not match the hash chain: an event at {cursor} is missing")
+        previous, event = found
         if event.time >= since or event.resource in resources:
             chained.append(ChainedEvent(as_anchor(previous), event))
     return _Period(runs, chained, events.anchor(txn).time_ms)

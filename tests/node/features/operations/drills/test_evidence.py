@@ -96,6 +96,7 @@ async def test_any_edit_omission_or_addition_fails(api: ManagedNode) -> None:
     [
         "DELETE FROM resources WHERE kind = 'DrillRun' AND name = 'b'",
         "UPDATE resources SET spec = CAST(replace(spec, '4.5', '1.0') AS BLOB) WHERE kind = 'DrillRun'",
+        "DELETE FROM events WHERE type = 'drill.finished'",
         "UPDATE events SET detail = 'passed' WHERE type = 'drill.finished'",
     ],
 )

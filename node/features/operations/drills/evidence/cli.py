@@ -66,7 +66,7 @@ def _cells(row: HistoryRow) -> dict[str, object]:
 @click.command()
 @click.option("--since", metavar="DURATION", callback=parse_time, help=f"{_SINCE_HELP} The default is 90d.")
 @click.option(
-    "--output", "-o", metavar="DIR", type=click.Path(path_type=Path, file_okay=False), help="A new or empty directory."
+    "--output", metavar="DIR", type=click.Path(path_type=Path, file_okay=False), help="A new or empty directory."
 )
 @click.option(
     "--verify",

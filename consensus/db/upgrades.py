@@ -20,10 +20,10 @@ UPGRADES: dict[int, tuple[str, ...]] = {
     19: (
         # An index on `resources` or `events` would make the upgrade read all of their rows.
         (
-            "CREATE TABLE scheduled_runs (name TEXT PRIMARY KEY, kind TEXT NOT NULL, schedule TEXT NOT NULL,"
+            "CREATE TABLE drill_runs (name TEXT PRIMARY KEY, kind TEXT NOT NULL, schedule TEXT NOT NULL,"
             " version INTEGER NOT NULL) STRICT, WITHOUT ROWID"
         ),
-        "CREATE INDEX scheduled_runs_by_schedule ON scheduled_runs (schedule, version)",
+        "CREATE INDEX drill_runs_by_schedule ON drill_runs (schedule, version)",
         "CREATE TABLE evidence_events (cursor INTEGER PRIMARY KEY, time_ms INTEGER NOT NULL) STRICT",
         "CREATE INDEX evidence_events_by_time ON evidence_events (time_ms)",
     ),

@@ -11,7 +11,7 @@ from consensus.state.commands.drills import RecordDrill
 from consensus.state.commands.resources import ResourceWrite
 from consensus.state.read.events import EventType
 
-_WRITE_SCHEDULED_RUN = "INSERT OR REPLACE INTO scheduled_runs (name, kind, schedule, version) VALUES (?, ?, ?, ?)"
+_WRITE_RUN = "INSERT OR REPLACE INTO drill_runs (name, kind, schedule, version) VALUES (?, ?, ?, ?)"
 # The first row of `events` is the last event that was trimmed. The next one can be from the same log entry.
 _TRIMMED_RUNS = (
     "SELECT name FROM resources INDEXED BY resources_by_version"
@@ -32,8 +32,7 @@ def record_drill(ctx: ApplyContext, command: RecordDrill) -> CommandResult:
         return result
     if run:
         resources.store(ctx, run)
-        if run.owner:
-            ctx.write(_WRITE_SCHEDULED_RUN, run.name, run.kind, run.owner, ctx.index)
+        ctx.write(_WRITE_RUN, run.name, run.kind, run.owner, ctx.index)
 
     for event in command.events:
         changes = [FieldChange(name, new=value) for name, value in sorted(event.facts.items())]
@@ -57,4 +56,4 @@ def forget_trimmed(ctx: ApplyContext) -> None:
     for kind in (RUN_KIND, SKIP_KIND):
         for (name,) in ctx.rows(_TRIMMED_RUNS, kind):
             resources.store(ctx, ResourceWrite(kind, name, None))
-            ctx.write("DELETE FROM scheduled_runs WHERE name = ?", name)
+            ctx.write("DELETE FROM drill_runs WHERE name = ?", name)

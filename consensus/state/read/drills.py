@@ -17,7 +17,7 @@ from consensus.version import SCHEDULED_DRILLS_VERSION
 _SELECT = "SELECT kind, name, spec, version, owner, time_ms, actor FROM resources"
 _NEWEST = f"{_SELECT} INDEXED BY resources_by_version WHERE kind = ? AND version < ? ORDER BY version DESC LIMIT ?"
 _NEWEST_OF_SCHEDULE = (
-    "SELECT r.kind, r.name, r.spec, r.version, r.owner, r.time_ms, r.actor FROM scheduled_runs s"
+    "SELECT r.kind, r.name, r.spec, r.version, r.owner, r.time_ms, r.actor FROM drill_runs s"
     " CROSS JOIN resources r ON r.kind = s.kind AND r.name = s.name"
     " WHERE s.schedule = ? ORDER BY s.version DESC LIMIT ?"
 )
@@ -73,7 +73,7 @@ def evidence_cursors(txn: ReadTxn, since_ms: int, limit: int) -> list[int]:
 
 
 def newest_runs_of_schedule(txn: ReadTxn, schedule: str, limit: int) -> list[StoredResource]:
-    """Return up to `limit` runs of a schedule, including the skipped ones, newest first."""
+    """Return up to `limit` runs of a schedule, including the skipped ones, newest first. "" selects people's."""
     txn.kind_mod_index(RUN_KIND, SKIP_KIND)
     if txn.cluster_version < SCHEDULED_DRILLS_VERSION:
         return []

@@ -39,6 +39,8 @@ def test_restore_keeps_only_the_internal_kinds_that_outlive_a_cluster() -> None:
         "AdvisoryTask",
         "AuditCheckpoint",
         "AuditKey",
+        "DrillRun",
+        "DrillSkip",
         "ExternalUser",
         "ClusterSettings.history",
         "ClusterSettings.scan",

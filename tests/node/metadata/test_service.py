@@ -282,4 +282,5 @@ def test_command_label_values_are_fixed() -> None:
         "record_notices",
         "record_usage",
         "trim_usage",
+        "record_drill",
     }

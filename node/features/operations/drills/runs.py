@@ -6,7 +6,6 @@ is always the one that has changed last.
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
@@ -53,11 +52,6 @@ def new_run_id() -> str:
 def started_by_schedule(schedule: str) -> str:
     """Return the `started_by` of a schedule's runs. No account can have this name."""
     return SCHEDULE_PREFIX + schedule
-
-
-def scheduled_run_id(schedule: str, due_ms: int) -> str:
-    """Return the id of one occurrence of a schedule, which is the same whether it runs or is skipped."""
-    return hashlib.sha256(f"{schedule}\n{due_ms}".encode()).hexdigest()[:16]
 
 
 def decode_run(stored: StoredResource) -> DrillRun:

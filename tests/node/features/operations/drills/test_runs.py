@@ -80,7 +80,7 @@ async def test_another_principal_cannot_record_the_result(api: ManagedNode) -> N
 
 async def test_an_occurrence_of_a_schedule_is_run_or_skipped_once(api: ManagedNode) -> None:
     commit = partial(runs.commit, api.services.read, api.services.proposer)
-    first, second = (runs.scheduled_run_id("weekly", due_ms) for due_ms in (1, 2))
+    first, second = runs.new_run_id(), runs.new_run_id()
     progress = DrillProgress("region-loss", ("eu",))
     for _ in range(2):
         await commit(partial(runs.begin_change, first, "schedule:weekly", api.services.caller.name, progress))

@@ -86,6 +86,8 @@ def _with_open_claim(claim_id: str, txn: ReadTxn) -> Schedule | None:
 
 async def _start(services: Services, schedule: Schedule, claim: Claim) -> None:
     """Raise Conflict if the run must not begin. The runner checks the health and the quorum, as for any drill."""
+    if schedule.is_record_outdated or not schedule.spec.regions_among([claim.region]):
+        raise Conflict("the schedule was changed before the run began")
     if reason := describe_upgrade(await get_cluster_version.handler(services, ApiRequest())):
         raise Conflict(f"the cluster is being upgraded: {reason}")
     if blob := await _find_blob_at_risk(services, claim.region):

@@ -184,6 +184,21 @@ async def test_new_leader_completes_a_claim_and_repeats_no_run(cluster: Cluster)
     assert [run["started_by"] for run in await cluster.node.admin.items("/drill-runs")] == ["schedule:daily"]
 
 
+@pytest.mark.parametrize("edit", [{"regions": ["us"]}, {"schedule": "0 4 * * *"}])
+async def test_claimed_run_does_not_begin_after_an_edit_excludes_it(cluster: Cluster, edit: Json) -> None:
+    await cluster.apply()
+    cluster.is_call_lost = True
+    await cluster.settle(FIRST_MS)
+    await cluster.apply(**edit)
+    cluster.is_call_lost = False
+    await cluster.settle(FIRST_MS + 5000)
+    assert not cluster.jobs
+
+    await cluster.settle(FIRST_MS + 10 * MINUTE_MS)
+    await cluster.settle(FIRST_MS + HOUR_MS)
+    assert [job.region for job in cluster.jobs] == edit.get("regions", ["ap"])
+
+
 async def test_claim_of_a_silent_member_ends_and_the_run_is_tried_again(cluster: Cluster) -> None:
     await cluster.apply()
     cluster.is_call_lost = True

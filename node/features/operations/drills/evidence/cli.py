@@ -23,6 +23,7 @@ from node.features.operations.drills.history import HistoryRow, history_row
 from node.units import format_count, format_duration
 
 _FILE_NAME = re.compile(rf"({REPORTS_DIRECTORY}/)?[0-9A-Za-z][0-9A-Za-z.-]*")
+_PUBLIC_KEY = re.compile(r"[0-9a-f]{64}")
 _SINCE_HELP = "The start of the period: a duration ago such as 90d, or an RFC 3339 time."
 
 
@@ -93,7 +94,7 @@ def evidence(since: datetime | None, output: Path | None, verify: Path | None, k
       meridian drill evidence --since 90d --output evidence
       meridian drill evidence --verify evidence --public-key KEY
     """
-    trusted = [key.strip().lower() for key in keys]
+    trusted = [_parse_key(key) for key in keys]
     try:
         if output and not verify:
             _export(since, output, trusted)
@@ -103,6 +104,13 @@ def evidence(since: datetime | None, output: Path | None, verify: Path | None, k
             raise click.UsageError("give either --since and --output, or --verify")
     except OSError as error:
         raise click.ClickException(f"cannot use {error.filename}: {error.strerror}") from error
+
+
+def _parse_key(text: str) -> str:
+    key = text.removeprefix("\N{BYTE ORDER MARK}").strip().lower()
+    if not _PUBLIC_KEY.fullmatch(key):
+        raise click.UsageError(f"--public-key takes the key itself, which has 64 hexadecimal digits, and not {text!a}")
+    return key
 
 
 def _export(since: datetime | None, directory: Path, keys: Sequence[str]) -> None:

@@ -138,6 +138,8 @@ async def test_commands_list_export_and_verify_without_the_cluster(api: ManagedN
     assert f"{key}, which was taken from the evidence itself" in unpinned.stdout
     pinned = verify(copy, "--public-key", key)
     assert (pinned.exit_code, pinned.stderr) == (0, "")
+    assert verify(copy, "--public-key", f"\N{BYTE ORDER MARK}{key}\r\n").exit_code == 0
+    assert "takes the key itself" in verify(copy, "--public-key", "cluster.pub").stderr
     assert "is not trusted" in verify(copy, "--public-key", "0" * 64).stderr
 
     (copy / "reports/b.json").unlink()

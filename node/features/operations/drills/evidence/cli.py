@@ -23,6 +23,7 @@ from node.features.operations.drills.history import HistoryRow, history_row
 from node.units import format_count, format_duration
 
 _FILE_NAME = re.compile(rf"({REPORTS_DIRECTORY}/)?[0-9A-Za-z][0-9A-Za-z.-]*")
+_FILE_MANAGER_FILES = (".DS_Store", "Thumbs.db", "desktop.ini")  # Opening a directory can create them.
 _PUBLIC_KEY = re.compile(r"[0-9a-f]{64}")
 _SINCE_HELP = "The start of the period: a duration ago such as 90d, or an RFC 3339 time."
 
@@ -138,8 +139,13 @@ def _export(since: datetime | None, directory: Path, keys: Sequence[str]) -> Non
 
 
 def _verify(directory: Path, keys: Sequence[str]) -> None:
-    paths = (path for path in directory.rglob("*") if path.is_file())
-    files = {path.relative_to(directory).as_posix(): path.read_bytes() for path in paths}
+    files = {}
+    for path in directory.rglob("*"):
+        name = path.relative_to(directory).as_posix()
+        if path.name in _FILE_MANAGER_FILES and path.is_file():
+            warn(printable(f"{name} is not part of the evidence, and was ignored. File managers create such files."))
+        elif path.is_file():
+            files[name] = path.read_bytes()
     verified = _checked(files, keys, str(directory))
 
     click.echo(f"{directory} is intact: {_describe(verified)}")

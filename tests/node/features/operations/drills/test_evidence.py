@@ -142,6 +142,10 @@ async def test_commands_list_export_and_verify_without_the_cluster(api: ManagedN
     assert "takes the key itself" in verify(copy, "--public-key", "cluster.pub").stderr
     assert "is not trusted" in verify(copy, "--public-key", "0" * 64).stderr
 
+    (copy / "reports/.DS_Store").touch()
+    browsed = verify(copy, "--public-key", key)
+    assert (browsed.exit_code, "reports/.DS_Store is not part of the evidence" in browsed.stderr) == (0, True)
+
     (copy / "reports/b.json").unlink()
     incomplete = verify(copy)
     assert (incomplete.exit_code, "reports/b.json is missing" in incomplete.stderr) == (1, True)

@@ -108,7 +108,14 @@ class WarmingRun:
                 statistics = await self._pulls_of_all()
                 has_asked_again = True
             else:
-                return summary.problems, summary.warnings
+                return [*summary.problems, *self._problems_of_empty_plan(plan)], summary.warnings
+
+    def _problems_of_empty_plan(self, plan: WarmingPlan) -> list[str]:
+        """A region must not take clients because it was warmed like one that had none."""
+        job = self._job
+        if job.like is None or job.drain_version is None or plan.images or plan.denied_images:
+            return []
+        return [f"the pulls of region {job.like} select no image. Choose another region or a longer time"]
 
     async def _pulls_of_all(self) -> PullStatistics:
         """Collect the pulls until all members have supplied theirs, or STATISTICS_SECONDS have passed."""

@@ -162,8 +162,9 @@ def summarize(region: str, statistics: PullStatistics, plan: WarmingPlan) -> War
         warnings.append(f"residency rules keep {format_count(plan.denied_images, 'image')} out of region {region}")
     if len(statistics.counts) > MAX_IMAGES:
         warnings.append(f"only the {MAX_IMAGES:,} most pulled manifests are considered")
-    if not statistics.counts and not statistics.unavailable:
-        warnings.append("nothing was pulled in that time")
+    has_images = plan.images or plan.denied_images or plan.beyond_cache or plan.beyond_disk
+    if not has_images and not statistics.unavailable:
+        warnings.append("no image that still exists was pulled in that time")
 
     return WarmingPreview(
         region=region,

@@ -137,6 +137,7 @@ async def test_job_copies_in_order_follows_a_new_residency_rule_and_undrains(
 
 async def test_cancelled_job_and_a_later_drain_leave_the_region_drained(regions: Regions) -> None:
     services = regions.eu.management
+    await regions.pulled_image("a", 1)
     run = await regions.start()
     with pytest.raises(Conflict, match="other options"):
         await regions.start(WarmingRequest("us"))
@@ -151,6 +152,13 @@ async def test_cancelled_job_and_a_later_drain_leave_the_region_drained(regions:
     await run.run()
     assert "drained again" in (await regions.job()).warnings[-1]
     assert regions.is_drained
+
+
+async def test_region_stays_drained_if_its_model_has_no_pulls(regions: Regions) -> None:
+    await (await regions.start()).run()
+    job = await regions.job()
+    assert (job.state, regions.is_drained) == ("failed", True)
+    assert job.problems == ("the pulls of region eu select no image. Choose another region or a longer time",)
 
 
 async def test_job_without_a_blob_or_without_statistics_fails_but_copies_the_rest(

@@ -20,6 +20,7 @@ from node.features.operations.drills.schemas import MAX_ERROR_LENGTH, DrillRun
 
 RECORD_KIND = "DrillScheduleStatus"  # An internal kind, with one resource for each schedule.
 OVERDUE_SKIPS = 2
+MAX_CLOCK_STEP_MS = 86_400_000  # A clock that is set back by up to this much repeats no run.
 
 
 class Claim(msgspec.Struct, frozen=True):
@@ -117,8 +118,9 @@ class Schedule(NamedTuple):
 
     @property
     def is_record_outdated(self) -> bool:
-        """Whether the record's times belong to other fields, or come from a fast clock."""
-        return self.record.timing != self.timing or clock.is_future(self.record.after_ms, clock.cluster_ms())
+        """Whether the record's times belong to other fields, or come from a clock that was far ahead."""
+        is_far_ahead = self.record.after_ms > clock.cluster_ms() + MAX_CLOCK_STEP_MS
+        return self.record.timing != self.timing or is_far_ahead
 
     @property
     def due_ms(self) -> int:

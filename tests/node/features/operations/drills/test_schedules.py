@@ -263,6 +263,12 @@ async def test_corrected_clock_makes_the_next_real_time_due(cluster: Cluster) ->
     assert (await cluster.state())["last_success_ms"] == 0
 
 
+async def test_clock_that_is_set_back_a_little_repeats_no_run(cluster: Cluster) -> None:
+    await cluster.apply()
+    await cluster.drill_on_day(0)
+    assert await cluster.settle(FIRST_MS - HOUR_MS) == FIRST_MS + 24 * HOUR_MS
+
+
 async def test_schedules_that_are_due_together_run_one_after_the_other(cluster: Cluster) -> None:
     await cluster.apply("first")
     await cluster.apply("second")

@@ -73,7 +73,7 @@ def fuzz_join(data: bytes) -> None:
         return
     with suppress(InvalidRequest, Conflict):
         join._check_settings(_NODE, request)
-        join._reserve_name(join.JoinState({}, {}, {}, _MEMBERS), StoredToken(), request, "key")
+        join._reserve_name(join.JoinState({}, {}, {}, _MEMBERS, {}), StoredToken(), request, "key")
         assert request.name != "eu"
 
 

@@ -101,7 +101,7 @@ def fuzz_parameter(data: bytes) -> None:
 
     assert 0 <= (parse_time(text) or 0) <= MAX_TIME_MS
     with suppress(InvalidRequest):
-        assert abs(audit._parse_time(text, "since", 0)) < 2**63
+        assert abs(audit.parse_time(text, "since", 0)) < 2**63
     with suppress(InvalidRequest):
         cursor = audit._parse_cursor(base64.urlsafe_b64encode(zlib.compress(data)).decode())
         assert 0 <= cursor.end_ms < 2**63

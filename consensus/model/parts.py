@@ -9,7 +9,10 @@ All later parts are `PART_BYTES` long. This module performs no I/O.
 
 from __future__ import annotations
 
-from blake3 import blake3
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from blake3 import blake3
 
 PART_BYTES = 4 * 1024 * 1024  # Must be a power of two.
 FIRST_PART_BYTES = 16 * 1024
@@ -47,6 +50,13 @@ def valid_part_digests(parts: bytes, size_bytes: int) -> bool:
     return not parts or len(parts) == part_count(size_bytes) * PART_DIGEST_BYTES
 
 
+def new_hasher(content: bytes = b"") -> blake3:
+    """Return a BLAKE3 hasher that has hashed `content`."""
+    from blake3 import blake3  # Only nodes hash parts, so the client does not install it.
+
+    return blake3(content)
+
+
 def part_digest(hasher: blake3) -> bytes:
     """Return the digest of a part from a hasher that has consumed the whole part."""
     return hasher.digest(PART_DIGEST_BYTES)
@@ -60,7 +70,7 @@ class PartHasher:
         self._finished = bytearray(finished)
         self._part = len(finished) // PART_DIGEST_BYTES
         self._offset = part_start(self._part)
-        self._hasher = blake3()
+        self._hasher = new_hasher()
 
     @property
     def offset(self) -> int:
@@ -100,7 +110,7 @@ class PartHasher:
             if self._offset == stop:
                 self._finished += part_digest(self._hasher)
                 self._part += 1
-                self._hasher = blake3()
+                self._hasher = new_hasher()
 
     def digests(self, size_bytes: int) -> bytes:
         """Return all part digests of a fully hashed blob of this size, or empty bytes if it has no parts."""

@@ -14,10 +14,10 @@ import zlib
 from dataclasses import dataclass
 
 import msgpack
-from blake3 import blake3
 
 from consensus.errors import InvalidName
 from consensus.model.names import Digest
+from consensus.model.parts import new_hasher
 
 HEADER_BYTES = 512
 _FORMAT = 2
@@ -65,7 +65,7 @@ class DownloadStateHeader:
 
 def checksum_parts(parts: bytes) -> bytes:
     """Return a checksum that identifies a list of part digests."""
-    return blake3(parts).digest(16)
+    return new_hasher(parts).digest(16)
 
 
 def write_entry(descriptor: int, piece: int, received: int) -> None:

@@ -18,11 +18,10 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 import msgpack
-from blake3 import blake3
 
 from consensus.errors import InvalidName
 from consensus.model.names import Digest
-from consensus.model.parts import MAX_PARTS, PART_DIGEST_BYTES
+from consensus.model.parts import MAX_PARTS, PART_DIGEST_BYTES, new_hasher
 from replication.stores import MAX_RECEIVED_BODIES, ReceivedBody
 
 _HEADER_BYTES = 1024  # Fits in one disk block, and is large enough for any field values.
@@ -134,7 +133,7 @@ def _decode_bodies(content: bytes) -> tuple[ReceivedBody, ...]:
 
 
 def _checksum(parts: bytes) -> bytes:
-    return blake3(parts).digest(_CHECKSUM_BYTES)
+    return new_hasher(parts).digest(_CHECKSUM_BYTES)
 
 
 def _write(descriptor: int, content: bytes, position: int) -> None:

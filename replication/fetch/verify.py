@@ -7,11 +7,9 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Protocol
 
-from blake3 import blake3
-
 from consensus.model import parts
 from consensus.model.names import Digest
-from consensus.model.parts import PART_DIGEST_BYTES, part_at, part_digest, part_start, part_stop
+from consensus.model.parts import PART_DIGEST_BYTES, new_hasher, part_at, part_digest, part_start, part_stop
 
 
 class _Hash(Protocol):
@@ -63,7 +61,7 @@ class PartDigests:
 
 class _PartHash:
     def __init__(self) -> None:
-        self._hasher = blake3()
+        self._hasher = new_hasher()
         self.update: Callable[[memoryview], object] = self._hasher.update
 
     def digest(self) -> bytes:

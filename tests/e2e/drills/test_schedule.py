@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -126,8 +126,15 @@ def deployment(tmp_path: Path) -> Iterator[Deployment]:
         )
         log = stack.enter_context(powerdns(tmp_path / "pdns"))
         eventually(lambda: "ready to distribute questions" in log.read_text())
-        url = f"--url=https://{NAME}:{port}"
-        deployment.run("region", "dns", "check", NAME, url, f"--nameserver=127.0.0.1:{dns_port}", *subnets)
+        options = (f"--url=https://{NAME}:{port}", f"--nameserver=127.0.0.1:{dns_port}", *subnets)
+
+        def is_dns_ready() -> bool:
+            """PowerDNS starts its health checks at the first query, and knows no healthy region until they end."""
+            with suppress(AssertionError):
+                return bool(deployment.run("region", "dns", "check", NAME, *options))
+            return False
+
+        eventually(is_dns_ready, poll_seconds=1)
         yield deployment
 
 

@@ -16,10 +16,11 @@ from consensus.state.apply import usage as handlers
 from consensus.state.commands.usage import DAY_MS, MAX_COUNTS, RecordUsage, UsageCount, UsageKind
 from consensus.system import clock
 from node.features.lifecycle.usage import counting, history, metrics, queries, sending, stored
-from node.features.lifecycle.usage.counting import LinkTraffic, UsageRecorder, traffic_of
+from node.features.lifecycle.usage.counting import UsageRecorder
 from node.features.lifecycle.usage.export import safe_cell
 from node.features.lifecycle.usage.periods import parse_month
 from node.features.lifecycle.usage.reports import date_of
+from node.features.lifecycle.usage.traffic import LinkTraffic, traffic_of
 from node.features.lifecycle.usage.usage_file import UsageFile
 from tests.support.access import secured_node
 from tests.support.console.client import Browser

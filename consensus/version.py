@@ -7,14 +7,15 @@ which schema the state has. See docs/contributing/internals/upgrades.md.
 RELEASE = "1.0.0rc3"  # In the normal form of PEP 440.
 SEMANTIC_VERSION = RELEASE.replace(".dev", "-dev.").replace("rc", "-rc.")  # For Helm and SARIF, which require SemVer.
 INITIAL_CLUSTER_VERSION = 15  # The version of an empty state, and the lowest one that this build supports.
-MAX_CLUSTER_VERSION = 19  # Each version above the initial one needs an entry in `consensus.db.upgrades.UPGRADES`.
+MAX_CLUSTER_VERSION = 20  # Each version above the initial one needs an entry in `consensus.db.upgrades.UPGRADES`.
 # The release that introduced each cluster version.
-FIRST_RELEASES = {15: "1.0.0rc2", 16: "1.0.0rc3", 17: "1.0.0rc3", 18: "1.0.0rc3", 19: "1.0.0rc3"}
+FIRST_RELEASES = {15: "1.0.0rc2"} | dict.fromkeys(range(16, 21), "1.0.0rc3")
 SECOND_COPY_VERSION = 16  # From this version on, pushes wait for a second copy, and copies can be verified.
 FIRST_BLOB_VERSION = 16  # From this version on, one entry records a blob and opens a write intent.
 SAFE_DEFAULTS_VERSION = 17  # From this version on, backups are whole or fail, and access ends with its source.
 OUTSIDE_SERVICES_VERSION = 18  # From this version on, caches fetch lazily, and outside services have more settings.
 SCHEDULED_DRILLS_VERSION = 19  # From this version on, drills have schedules and evidence, and regions can be warmed.
+PULLS_AND_TRANSFERS_VERSION = 20  # From this version on, transfers have causes, and changes record their key.
 
 CONVERTIBLE_CLUSTER_VERSION = 11  # The version of 1.0.0rc1, whose data `meridian admin convert` takes.
 CONVERT_ADVICE = (  # The remedy for data or a configuration from before the initial cluster version.

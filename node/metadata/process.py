@@ -28,15 +28,18 @@ import apsw
 from consensus.db import files
 from consensus.db.damage import Damage, damage_of, read_damage, report_damage
 from consensus.db.integrity import check_integrity
-from consensus.errors import ConsensusError, LogCorrupt, MemberHalted, VersionUnsupported
+from consensus.errors import ConsensusError, LogCorrupt, LogFull, MemberHalted, VersionUnsupported
 from consensus.leases.last_confirmed import LastConfirmedFile
 from consensus.leases.service import LeaseService
 from consensus.leases.shared_status import LeaseStatusWriter, boot_id, open_shared_status
 from consensus.log.port import Entry, Log, LogStatus
+from consensus.proposer import Proposer
 from consensus.replica import Replica
+from consensus.state.commands.cluster import RaiseClusterVersion
 from consensus.state.machine import StateMachine
 from consensus.system import clock, sqlite
 from consensus.system.tasks import in_background
+from consensus.version import MAX_CLUSTER_VERSION
 from node.config.schema import Config
 from node.metadata import engines, growth
 from node.metadata.fitness import report_fitness
@@ -267,6 +270,9 @@ async def _serve_replica(
     ):
         service = MetadataService(replica, leases, require_space=partial(growth.require_space, spec.config))
         member = engine.member
+        if member is None:
+            await _raise_version_of_new_log(replica, service)
+
         server = serve_metadata(
             service,
             spec.metadata_socket,
@@ -286,6 +292,13 @@ async def _serve_replica(
             await engines.step_down(engine.log)
             if leases:
                 await leases.drain()
+
+
+async def _raise_version_of_new_log(replica: Replica, service: MetadataService) -> None:
+    """Give a new standalone node the highest cluster version, so that its first request can use every feature."""
+    if await replica.read_index() == 0:
+        with suppress(LogFull):  # The `upgrade` controller raises the version when there is room.
+            await Proposer(service, "metadata").propose(RaiseClusterVersion(MAX_CLUSTER_VERSION))
 
 
 def _reset_lease_status(spec: ProcessSpec) -> LeaseStatusWriter | None:

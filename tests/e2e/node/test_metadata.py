@@ -7,7 +7,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 
 import msgspec
@@ -15,6 +15,7 @@ import pytest
 
 from consensus.model.names import RepositoryName
 from consensus.state.read.view import StateReader
+from consensus.version import MAX_CLUSTER_VERSION
 from node.config.schema import Config, NodeConfig
 from node.metadata.rpc import MetadataClient
 from node.runtime.identity import NodeIdentity
@@ -77,6 +78,14 @@ async def register(data: Path) -> tuple[int, int]:
         return identity, (await client.status()).applied
     finally:
         await client.close()
+
+
+def test_new_node_has_the_highest_cluster_version_before_it_serves(tmp_path: Path) -> None:
+    NodeIdentity.load_or_create(tmp_path)
+    with metadata_server(tmp_path) as (_, ready):
+        assert os.read(ready, 1) == STARTED
+        with closing(StateReader(tmp_path / "state")) as state_reader:
+            assert state_reader.read_blocking(lambda txn: txn.cluster_version) == MAX_CLUSTER_VERSION
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL])

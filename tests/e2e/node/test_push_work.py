@@ -28,7 +28,7 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeProcess]:
     with running_node(tmp_path_factory.mktemp("push-work"), gateways=1, settings=access.RBAC, start=False) as node:
         record_work(node, python_calls=True)
         node.start_and_wait()
-        node.wait_for("cluster_version_raised")
+        node.wait_for("controllers_started")
         yield node
 
 

@@ -14,6 +14,7 @@ import shlex
 import shutil
 import signal
 import subprocess
+import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -34,6 +35,7 @@ from consensus.state.read.view import StateReader
 from consensus.system import entropy
 from consensus.system.clock import monotonic
 from consensus.system.directories import make_directory
+from consensus.version import MAX_CLUSTER_VERSION
 from node.config.addresses import split_address
 from node.config.contacts import CONTACTS_FILE, Contacts, store_contacts, with_contacts
 from node.config.loader import load_with_origins
@@ -206,10 +208,21 @@ class ProcessCluster:
             await asyncio.to_thread(self.initialize)
 
     def initialize(self) -> None:
-        """Set `default_copies` in the settings of the running cluster. Only the first call has an effect."""
-        if not self._is_initialized:
-            next(iter(self.nodes.values())).change_settings(default_copies=self.default_copies)
-            self._is_initialized = True
+        """Set `default_copies`, and wait for the cluster version. Only the first call has an effect.
+
+        Raises:
+            NodeNotReady: the cluster refused the settings, or did not raise its version in time.
+        """
+        if self._is_initialized:
+            return
+
+        next(iter(self.nodes.values())).change_settings(default_copies=self.default_copies)
+        deadline = monotonic() + READY_TIMEOUT_SECONDS
+        while not all(map(_has_final_version, self.nodes.values())):
+            if monotonic() > deadline:
+                raise NodeNotReady(f"the cluster version was not raised: {self.log_tails()}")
+            time.sleep(_POLL_SECONDS)
+        self._is_initialized = True
 
     async def wait_metadata_serving(self, name: str) -> None:
         """Wait, without a timeout, until the metadata server of a node that was just started is serving."""
@@ -376,6 +389,17 @@ def loopback_cluster(  # noqa: PLR0913
 
 def _free_listeners() -> dict[str, str]:
     return dict(zip(LISTENERS, free_addresses(2), strict=True))
+
+
+def _has_final_version(node: NodeProcess) -> bool:
+    """Return whether a node's cluster version is held, or is the highest that one of the members supports."""
+    with contextlib.closing(StateReader(node.data_dir / "state")) as reader:
+        if reader.read_blocking(lambda txn: txn.cluster_version) >= MAX_CLUSTER_VERSION:
+            return True
+
+    versions = node.api("/cluster/version").json()
+    supported = [member["max_cluster_version"] for member in versions["members"]]
+    return bool(versions["held"]) or versions["cluster_version"] in supported
 
 
 def _described_member(config: Config) -> Member:

@@ -25,7 +25,6 @@ from chaos.harness.node import KILL_ON_PARENT_EXIT, NodeProcess, Settings
 from chaos.harness.policy import replace_policy_request
 from consensus.model.members import JoinRole
 from consensus.state.read.view import StateReader
-from consensus.version import MAX_CLUSTER_VERSION
 from node.cluster.members import published_stores
 from node.cluster.settings import ClusterSettings
 from tests.support.cli import meridian
@@ -94,7 +93,7 @@ def running_cluster(  # noqa: PLR0913
             node.start()
         wait_until_ready(*cluster.nodes.values())
         cluster.initialize()
-        eventually(lambda: all(_has_settled(node, len(cluster.nodes)) for node in cluster.nodes.values()))
+        eventually(lambda: all(_has_stores(node, len(cluster.nodes)) for node in cluster.nodes.values()))
         yield cluster
 
 
@@ -103,17 +102,10 @@ def use_default_copies(cluster: ProcessCluster) -> None:
     cluster.default_copies = ClusterSettings().default_copies
 
 
-def _has_settled(node: NodeProcess, members: int) -> bool:
-    """Return whether a node has the members' stores and the highest version. Both come soon after the start."""
-    with contextlib.closing(StateReader(node.data_dir / "state")) as reader, reader.snapshot() as txn:
-        if len(published_stores(txn)) < members:
-            return False
-        if txn.cluster_version >= MAX_CLUSTER_VERSION:
-            return True
-    versions = node.api("/cluster/version").json()
-    return versions["held"] or versions["cluster_version"] in [
-        each["max_cluster_version"] for each in versions["members"]
-    ]
+def _has_stores(node: NodeProcess, members: int) -> bool:
+    """Return whether a node has the stores of all members, which they publish soon after their start."""
+    with contextlib.closing(StateReader(node.data_dir / "state")) as reader:
+        return len(reader.read_blocking(published_stores)) >= members
 
 
 def wait_until_ready(*members: NodeProcess) -> None:

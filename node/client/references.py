@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
-from typing import Any, NamedTuple, TypeVar
+from typing import NamedTuple, TypeVar
 from urllib.parse import urlsplit
 
 import click
@@ -22,9 +22,12 @@ from node.client.api import ApiClient
 from node.client.connection import cluster_urls, region_urls
 from node.client.logins import read_logins
 from node.client.output import warn
-from node.schemas.api import MAX_PAGE_SIZE, Page
+from node.schemas.images import DIGEST_PREFIX_PATTERN, ImageLocations
 
 _SHORT_DIGEST = re.compile(r"sha(256|512):[0-9a-f]{12}")
+_FULL_DIGEST = re.compile(r"sha256:[0-9a-f]{64}|sha512:[0-9a-f]{128}")
+_DIGEST_PREFIX = re.compile(DIGEST_PREFIX_PATTERN)
+_RUNTIME_SCHEME = re.compile(r"^docker-pullable://")
 _SCHEME = re.compile(r"(?:docker|oci|https?)://")
 _HOST = re.compile(r"(?P<name>[A-Za-z0-9._-]+|\[[0-9A-Fa-f:.]+\])(?::(?P<port>[0-9]{1,5}))?")
 _DEFAULT_PORTS = {"http": 80, "https": 443}
@@ -41,6 +44,28 @@ class ReferenceParts(NamedTuple):
     digest: str
 
 
+class FoundImages(NamedTuple):
+    """The result of `find_images`.
+
+    Attributes:
+        digest: The whole digest, or the given one if no image matches.
+        repository: The repository that the text names, or "". It need not have the image.
+        locations: All repositories that have the image and that the user may pull.
+    """
+
+    digest: str
+    repository: str
+    locations: ImageLocations
+
+
+class OtherRegistry(click.UsageError):
+    """A reference has a host that is not an address of the connected cluster."""
+
+    def __init__(self, message: str, host: str) -> None:
+        super().__init__(message)
+        self.host = host
+
+
 def parse_image(client: ApiClient, text: str) -> tuple[RepositoryName, Reference]:
     """Parse the reference of an image. As in Docker, the default tag is `latest`, and a digest overrides a tag.
 
@@ -54,19 +79,51 @@ def parse_image(client: ApiClient, text: str) -> tuple[RepositoryName, Reference
     return repository, _validated(Digest.parse, parts.digest) if parts.digest else tag
 
 
-def _complete_digest(client: ApiClient, repository: RepositoryName, prefix: str) -> Digest:
-    digests = []
-    after: str | None = "0"
-    while after is not None:
-        query = [("after", after), ("limit", str(MAX_PAGE_SIZE))]
-        response = client.request("GET", f"repositories/{repository}/manifests", query, None)
-        page = client.decode(response, Page[dict[str, Any]])
-        digests += [manifest["digest"] for manifest in page.items if manifest["digest"].startswith(prefix)]
-        after = page.next
+def find_images(client: ApiClient, text: str) -> FoundImages | None:
+    """Find the repositories and tags of the image that a digest names, or return None if the text has no digest.
 
-    if len(digests) != 1:
-        raise click.ClickException(f"{repository}@{prefix} matches {len(digests)} images; see `meridian image list`")
+    The digest may be abbreviated, may lack its algorithm, and may follow a repository as it does in the status of a
+    pod. A digest names the same content everywhere, so the host of another registry is ignored with its repository.
+
+    Raises:
+        ClickException: an abbreviated digest matches several images.
+    """
+    name, _, prefix = _RUNTIME_SCHEME.sub("docker://", text.strip()).rpartition("@")
+    prefix = prefix if name else prefix.removeprefix("docker://")
+    if not _DIGEST_PREFIX.fullmatch(prefix):
+        return None
+
+    repository = _repository_before_digest(client, name) if name else ""
+    if repository and not _FULL_DIGEST.fullmatch(prefix):
+        prefix = str(_complete_digest(client, RepositoryName(repository), prefix))
+    locations = _search_digests(client, prefix, "")
+    is_repository_name = not locations.digests and not name and ":" not in prefix and len(prefix) < 64
+    return None if is_repository_name else FoundImages(next(iter(locations.digests), prefix), repository, locations)
+
+
+def _repository_before_digest(client: ApiClient, name: str) -> str:
+    try:
+        parts = split_reference(client, name)
+    except OtherRegistry as error:
+        warn(f"{error.host} is not an address of {client.server}, so only the digest is used")
+        return ""
+    return _validated(RepositoryName.parse, parts.repository).value
+
+
+def _complete_digest(client: ApiClient, repository: RepositoryName, prefix: str) -> Digest:
+    digests = _search_digests(client, prefix, repository.value).digests
+    if not digests:
+        raise click.ClickException(f"{repository}@{prefix} matches 0 images; see `meridian image list`")
     return Digest.parse(digests[0])
+
+
+def _search_digests(client: ApiClient, prefix: str, repository: str) -> ImageLocations:
+    response = client.request("GET", "search/digests", [("digest", prefix), ("within", repository)], None)
+    locations = client.decode(response, ImageLocations)
+    if len(locations.digests) > 1:
+        candidates = "".join(f"\n  {digest}" for digest in locations.digests)
+        raise click.ClickException(f"{prefix} matches several images; use one of these digests:{candidates}")
+    return locations
 
 
 def repository_of(client: ApiClient, text: str) -> RepositoryName:
@@ -115,9 +172,10 @@ def without_host(client: ApiClient, text: str) -> str:
         return rest
 
     if is_certainly_host or any(_is_address_of(host, login.server) for login in read_logins().logins):
-        raise click.UsageError(
+        raise OtherRegistry(
             f"{text} is on {first_segment}, but this command is connected to {client.server}; "
-            f"add --server {first_segment}, or use {rest} if that is the same cluster"
+            f"add --server {first_segment}, or use {rest} if that is the same cluster",
+            first_segment,
         )
     if not globs.has_wildcard(text) and not _is_repository(client, text):
         warn(f"{first_segment} is not the address of {client.server}, so it counts as a part of the repository's name")

@@ -4,7 +4,7 @@ from node.features.declaration import CliCommand, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
-    from node.features.content.catalog import api, documents, images, search
+    from node.features.content.catalog import api, digests, documents, images, search
 
     return ServerParts(
         operations=(
@@ -13,6 +13,7 @@ def _server_parts() -> ServerParts:
             api.list_manifests,
             search.search_repositories,
             search.search_tags,
+            digests.search_digests,
             images.list_images,
             images.describe_image,
             documents.get_image_documents,

@@ -77,6 +77,32 @@ class TagCount(NamedTuple):
     matching_tags: int
 
 
+class FoundManifest(NamedTuple):
+    """A manifest in one repository. `digest` is in hexadecimal, with the byte of the algorithm."""
+
+    digest: str
+    repository: str
+    repository_id: int
+
+
+def find_by_digest(txn: ReadTxn, first: bytes, last: bytes) -> list[FoundManifest]:
+    """Return the manifests of all repositories in a range of digests, sorted. This reads no other manifests."""
+    source = (
+        "(SELECT hex(c.digest) AS digest, r.name, r.id FROM contents c CROSS JOIN manifests m ON m.content = c.id"
+        " CROSS JOIN repositories r ON r.id = m.repository WHERE c.digest BETWEEN ? AND ?)"
+    )
+    return sorted(_scan(txn, list[FoundManifest], "digest, name, id", source, first, last))
+
+
+def tags_of(txn: ReadTxn, repository: int, digest: bytes, limit: int) -> list[str]:
+    """Return up to `limit` tags of a manifest, sorted."""
+    query = (
+        "SELECT t.name FROM contents c CROSS JOIN tags t INDEXED BY tags_by_content"
+        " ON t.repository = ? AND t.content = c.id WHERE c.digest = ? LIMIT ?"
+    )
+    return sorted(name for (name,) in txn.query(query, repository, digest, limit))
+
+
 def get_tag(txn: ReadTxn, repository: int, name: str) -> ListedTag | None:
     """Return a tag, or None if it does not exist."""
     rows = txn.query(f"{_SELECT_TAGS} AND t.name = ?2", repository, name)

@@ -31,6 +31,7 @@ PACKAGES = (
     "operations.etcd",
     "external.mirrors",
     "identity.projects",
+    "identity.pulls",
     "lifecycle.promotion",
     "operations.regions",
     "placement.replication",

@@ -80,10 +80,12 @@ class Caller:
     Attributes:
         name: The principal, such as `user:alice`, `robot:ci` or `anonymous`.
         has_credentials: Whether the request has an Authorization header. An anonymous client can have a token too.
+        key: The id of the robot key or personal access token with which the caller logged in, or "".
     """
 
     name = ANONYMOUS
     has_credentials = True
+    key = ""
 
     def allows(self, action: Action, repositories: str = ALL_REPOSITORIES) -> bool:
         """Return whether the action is allowed on a repository, or on every repository that matches a glob."""

@@ -27,7 +27,7 @@ UPGRADES: dict[int, tuple[str, ...]] = {
         "CREATE TABLE evidence_events (cursor INTEGER PRIMARY KEY, time_ms INTEGER NOT NULL) STRICT",
         "CREATE INDEX evidence_events_by_time ON evidence_events (time_ms)",
     ),
-    20: (),
+    20: ("CREATE TABLE event_keys (cursor INTEGER PRIMARY KEY, key TEXT NOT NULL) STRICT",),
 }
 
 

@@ -86,6 +86,7 @@ class Principal(Caller):
 
         self.account = account = state.accounts.get(login.principal)
         self.credential = credential = account.credentials.get(login.credential) if account else None
+        self.key = credential.id if credential and credential.type == "key" else ""
         self.expires_ms = login.expires_ms
         self.lost_creator = ""
         self.limits = list[Rule]()

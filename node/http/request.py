@@ -188,7 +188,7 @@ class Request:
     @property
     def actor(self) -> Actor:
         """The actor that the events of this request record."""
-        return Actor(self.caller.name, self.address)
+        return Actor(self.caller.name, self.address, key=self.caller.key)
 
     @property
     def base_url(self) -> str:

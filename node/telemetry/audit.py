@@ -101,7 +101,7 @@ class AuditRecord(Schema, frozen=True, omit_defaults=True, gc=False):
         member: The member that served the request.
         id: The unique id of a request.
         cursor: The position of a change among the events. `previous`, `resource`, `other_repository`, `index`,
-            `hash` and `changes` are the event's.
+            `key`, `hash` and `changes` are the event's.
     """
 
     time: Time
@@ -122,6 +122,7 @@ class AuditRecord(Schema, frozen=True, omit_defaults=True, gc=False):
     index: int = 0
     hash: str = ""
     changes: tuple[FieldChange, ...] = ()
+    key: str = ""
 
 
 def _category(type_: AuditType, *, is_anonymous: bool) -> str:

@@ -8,7 +8,7 @@ from consensus.state.apply.context import ApplyContext, LastEvent
 from consensus.state.commands.usage import DAY_MS
 from consensus.state.read.drills import drill_using
 from consensus.state.read.events import EventType, chain_hash
-from consensus.version import SCHEDULED_DRILLS_VERSION
+from consensus.version import PULLS_AND_TRANSFERS_VERSION, SCHEDULED_DRILLS_VERSION
 
 _MAX_ADJUSTMENT_MS = 60_000  # See `event_time`. The state depends on this value, so it must never change.
 _PROBE_TYPES = (EventType.MANIFEST_PUSHED, EventType.MANIFEST_DELETED, EventType.TAG_SET, EventType.TAG_DELETED)
@@ -49,7 +49,8 @@ def record(  # noqa: PLR0913
 ) -> None:
     """Append an event for a change that the current command has made. The default `actor` is that of the command."""
     actor = actor or ctx.actor.name
-    address = ctx.actor.address if actor == ctx.actor.name else ""
+    is_by_proposer = actor == ctx.actor.name
+    address = ctx.actor.address if is_by_proposer else ""
     name = str(repository)
     if is_for_drills(name) and not (resource or other_repository):
         resource = _drill_that_caused(ctx, event_type, name)
@@ -63,6 +64,8 @@ def record(  # noqa: PLR0913
     event_hash = chain_hash(last_hash, (*head_fields, digest or "", previous or "", *tail_fields))
     packed = (digest.packed if digest else b"", previous.packed if previous else b"")
     ctx.write(_INSERT, *head_fields, *packed, *tail_fields, event_hash)
+    if is_by_proposer and ctx.actor.key:
+        ctx.write("INSERT INTO event_keys (cursor, key) VALUES (?, ?)", cursor, ctx.actor.key)
     ctx.changes_bytes += len(changes)
     ctx.last_event = LastEvent(cursor, time_ms, event_hash)
 
@@ -89,6 +92,8 @@ def add_events(ctx: ApplyContext, count: int) -> None:
 
 
 def forget_trimmed(ctx: ApplyContext) -> None:
-    """Delete the counts of the days whose events have all been trimmed."""
+    """Delete the keys of trimmed events, and the counts of the days whose events have all been trimmed."""
     (first_ms,) = ctx.row(_FIRST_EVENT_TIME)
     ctx.write("DELETE FROM event_counts WHERE day < ?", first_ms // DAY_MS)
+    if ctx.cluster_version >= PULLS_AND_TRANSFERS_VERSION:
+        ctx.write("DELETE FROM event_keys WHERE cursor <= (SELECT min(cursor) FROM events)")

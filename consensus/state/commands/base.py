@@ -110,6 +110,7 @@ class Actor(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaul
     `source_time` is set if the client copies tags from another registry.
     `share` is the share of the log that the command uses, and is empty for the registry's own commands.
     `cheap_only` makes a command fail with TOO_COSTLY if its size does not bound its cost (see `Cost`).
+    `key` is the id of the robot key or personal access token with which the client logged in.
     """
 
     name: Annotated[str, Meta(pattern=r"^[^\x00-\x1f]{1,255}\Z")]
@@ -118,6 +119,11 @@ class Actor(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaul
     source_time: SourceTime | None = None
     share: Annotated[str, Meta(pattern=r"^[ -~]{0,280}\Z")] = ""
     cheap_only: bool = False
+    key: OptionalLabel = ""
+
+    def without_key(self) -> Actor:
+        """Return the actor in the form that releases before PULLS_AND_TRANSFERS_VERSION can decode."""
+        return msgspec.structs.replace(self, key="")
 
 
 SYSTEM = Actor("system")

@@ -24,6 +24,7 @@ from consensus.model.names import Digest
 from consensus.state.read.repository_names import name_periods
 from consensus.state.read.view import ReadTxn
 from consensus.system.clock import MAX_CLOCK_SKEW_MS
+from consensus.version import PULLS_AND_TRANSFERS_VERSION
 
 MAX_SCANNED = 5000  # Rows examined for one filtered page, which takes a few milliseconds.
 MAX_PAGE_BYTES = 512 * 1024  # A page ends early once its old and new values have this size.
@@ -97,7 +98,7 @@ class Event(NamedTuple):
     `entry` is the log index of the command. `digest` is what was pushed or deleted, or the new target of a tag.
     `previous` is the former target of a tag that was moved or deleted. `resource` is `<kind>/<name>`.
     `other_repository` is a repository that `detail` names, such as the source of a promotion.
-    The old and new values of a resource are read separately, with `changes_of`.
+    The old and new values of a resource are read separately, with `changes_of`, and the key with `keys_of`.
     """
 
     cursor: int
@@ -215,6 +216,14 @@ def changes_of(txn: ReadTxn, cursors: Sequence[int]) -> dict[int, tuple[FieldCha
         if size_bytes >= MAX_PAGE_BYTES:
             break
     return found
+
+
+def keys_of(txn: ReadTxn, cursors: Sequence[int]) -> dict[int, str]:
+    """Return the ids of the keys that made changes, by the cursor of the event. Other events are left out."""
+    if txn.cluster_version < PULLS_AND_TRANSFERS_VERSION:
+        return {}
+    rows = txn.unobserved_rows_in("SELECT cursor, CAST(key AS BLOB) FROM event_keys WHERE cursor IN", cursors)
+    return {cursor: key.decode(errors="replace") for cursor, key in rows}
 
 
 def upcoming_repositories(txn: ReadTxn, after: int | None) -> tuple[list[str], int]:

@@ -237,7 +237,8 @@ async def _dispatch(context: Context, match: RouteMatch, request: Request, refer
 
     if request.method not in ("GET", "HEAD"):
         is_mirror = await authorize_mirror(context, request)
-        current_actor.set(Actor(request.caller.name, request.address, is_mirror, share=request.share))
+        caller = request.caller
+        current_actor.set(Actor(caller.name, request.address, is_mirror, share=request.share, key=caller.key))
     return await endpoint.handle(context, request, *arguments)
 
 

@@ -95,6 +95,7 @@ class PendingRecords:
     def add(self, pending: PendingBlob, actor: Actor) -> PendingRecord:
         """Durably store a record. Raises FileNotFoundError if its intent has been closed."""
         path = self._new_path(pending, _PENDING)
+        actor = actor.without_key()  # The record of a blob has no event, and must survive the rollback of an upgrade.
         stored = _StoredRecord(encode_command(RecordPendingBlobs((pending,))), actor, clock.wall_ms())
         self._reuse_spare(path + atomic_file.TEMPORARY_SUFFIX)
         atomic_file.put(path, msgspec.msgpack.encode(stored))

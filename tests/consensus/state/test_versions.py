@@ -161,6 +161,16 @@ def test_open_readers_keep_working_across_a_upgrade(node: StateNode) -> None:
     assert cache.find(REPOSITORY, V1).value == manifest
 
 
+async def test_log_has_no_key_while_members_may_be_unable_to_decode_it(replica: Replica) -> None:
+    proposer = await replica.register("test")
+    commands = (AddLeaseHolder("before"), RaiseClusterVersion(MAX_CLUSTER_VERSION), AddLeaseHolder("after"))
+    for sequence, command in enumerate(commands, 1):
+        await replica.propose(proposer, sequence, 0, command, Actor("robot:ci", key="1f"))
+
+    actors = [msgpack.unpackb(entry.payload)["actor"] for entry in await anext(replica._log.entries(proposer))]
+    assert actors == [{"name": "robot:ci"}, {"name": "robot:ci"}, {"name": "robot:ci", "key": "1f"}]
+
+
 @pytest.mark.usefixtures("next_release", "new_command")
 async def test_propose_refuses_a_new_command_until_the_version_is_raised(replica: Replica) -> None:
     proposer = await replica.register("test")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from functools import partial
@@ -90,7 +90,9 @@ class EventRecord(Schema, frozen=True):
         cursor: The position of the event, which is the same in every region.
         index: The log index of the change. The events of one atomic change have the same index.
         actor: The user or component that made the change.
-        address: The IP address of the client. It is empty unless the caller has the permission audit, as is `hash`.
+        address: The IP address of the client. It is empty unless the caller has the permission audit, as are `key`
+            and `hash`.
+        key: The id of the robot key or personal access token that made the change.
         region: The region that received the request.
         digest: The manifest or blob that was pushed or deleted, or the target of the tag that was set or deleted.
         previous: The former target of a tag that was moved or deleted.
@@ -117,6 +119,7 @@ class EventRecord(Schema, frozen=True):
     other_repository: str
     hash: str
     changes: tuple[FieldChange, ...]
+    key: str = ""
 
 
 class EventPage(Schema, frozen=True):
@@ -200,13 +203,14 @@ async def list_tag_history(services: Services, query: TagHistoryQuery) -> Page[E
         return found
 
     history = await read_in_background(services, read)
-    records = [_to_history_record(services.caller, event, query.repository) for event in history]
+    keys = await _keys_of(services, history)
+    records = [_to_history_record(services.caller, event, keys, query.repository) for event in history]
     return page_of(records, query.limit, lambda record: record.cursor)
 
 
-def _to_history_record(caller: Caller, event: events.Event, repository: str) -> EventRecord:
+def _to_history_record(caller: Caller, event: events.Event, keys: Mapping[int, str], repository: str) -> EventRecord:
     """An event under a former name that the caller may not see shows only how the tag changed, and when."""
-    record = _to_record(caller, event)
+    record = _to_record(caller, event, keys)
     if _is_visible(caller, event.repository):
         return record
     return msgspec.structs.replace(
@@ -319,10 +323,22 @@ async def _to_records(services: Services, found: list[events.Event]) -> list[Eve
     if len(changes) < len(readable):
         first_omitted = readable[len(changes)]
         found = list(takewhile(lambda event: event.cursor != first_omitted, found))
-    return [_to_record(services.caller, event, changes.get(event.cursor, ())) async for event in services.paced(found)]
+
+    keys = await _keys_of(services, found)
+    return [
+        _to_record(services.caller, event, keys, changes.get(event.cursor, ())) async for event in services.paced(found)
+    ]
 
 
-def _to_record(caller: Caller, event: events.Event, changes: tuple[FieldChange, ...] = ()) -> EventRecord:
+async def _keys_of(services: Services, found: Sequence[events.Event]) -> dict[int, str]:
+    """Read the keys of events that have been read already, which needs no quorum."""
+    cursors = [event.cursor for event in found]
+    return await services.this_member.read_local(partial(events.keys_of, cursors=cursors)) if cursors else {}
+
+
+def _to_record(
+    caller: Caller, event: events.Event, keys: Mapping[int, str], changes: tuple[FieldChange, ...] = ()
+) -> EventRecord:
     event = events.redact(event, partial(_is_visible, caller))
     may_audit = caller.allows(Action.AUDIT, event.repository or ALL_REPOSITORIES)
     return EventRecord(
@@ -342,4 +358,5 @@ def _to_record(caller: Caller, event: events.Event, changes: tuple[FieldChange, 
         other_repository=event.other_repository,
         hash=event.hash.hex() if may_audit else "",
         changes=changes,
+        key=keys.get(event.cursor, "") if may_audit else "",
     )

@@ -9,11 +9,13 @@ from contextlib import closing
 from functools import partial
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from consensus.errors import InvalidName
 from consensus.model.changes import decode_changes
 from consensus.model.names import Digest
 from consensus.state.commands.base import MAX_TIME_MS
-from consensus.state.read.events import MAX_PAGE_BYTES
+from consensus.state.read.events import MAX_PAGE_BYTES, keys_of
 from consensus.state.read.view import ReadTxn
 from consensus.system import sqlite
 from node.telemetry.audit import AuditRecord
@@ -93,7 +95,8 @@ def anchor_row(txn: ReadTxn) -> AnchorRow | None:
 
 def read_changes(txn: ReadTxn, after: int, limit: int) -> FoundChanges:
     """Return up to `limit` events that follow a cursor. After -1, the first is the anchor."""
-    return txn.inspect(partial(_read_page, f"{_EVENTS_AFTER} ORDER BY cursor", (after,), limit))
+    found = txn.inspect(partial(_read_page, f"{_EVENTS_AFTER} ORDER BY cursor", (after,), limit))
+    return _with_keys(txn, found)
 
 
 def search_changes(txn: ReadTxn, after: int, limit: int, wanted: ChangeFilter) -> FoundChanges:
@@ -103,7 +106,14 @@ def search_changes(txn: ReadTxn, after: int, limit: int, wanted: ChangeFilter) -
         " AND (instr(repository, ?) = 1 OR instr(type, 'resource.') = 1) AND instr(type, ?) = 1 ORDER BY cursor"
     )
     values = (after, *wanted)  # The filter's fields are in the order of the conditions.
-    return txn.inspect(partial(_read_page, query, values, limit))
+    found = txn.inspect(partial(_read_page, query, values, limit))
+    return _with_keys(txn, found)
+
+
+def _with_keys(txn: ReadTxn, found: FoundChanges) -> FoundChanges:
+    keys = keys_of(txn, [record.cursor for record in found.records])
+    records = [replace(record, key=keys.get(record.cursor, "")) for record in found.records]
+    return FoundChanges(records, found.is_full)
 
 
 def _read_page(query: str, values: tuple[object, ...], limit: int, connection: sqlite.Connection) -> FoundChanges:

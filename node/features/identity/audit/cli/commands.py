@@ -47,9 +47,9 @@ def audit() -> None:
 def list_records(client: ApiClient, /, *, principal: str, types: str, as_json: bool, **filters: object) -> None:
     """List the audit records of all regions, roughly in time order.
 
-    Each line shows a record's time, type, region, principal, address and subject. The old and new values of a
-    resource follow it. If a member is unreachable, the command lists the other records, names the member, and exits
-    with 3.
+    Each line shows a record's time, type, region, principal, address and subject, and the key that made a change. The
+    old and new values of a resource follow it. If a member is unreachable, the command lists the other records, names
+    the member, and exits with 3.
 
     Without a filter, --json prints an export for `meridian audit verify` if you may audit and inspect the cluster. Its
     first line has the checkpoints and their public keys. The whole chain of changes follows, and then the requests.
@@ -131,6 +131,8 @@ def _format(record: AuditRecord) -> str:
         detail=record.detail,
     )
     origin = f"{record.region or '-':<4}  {record.principal or '-'}  {record.address or '-'}"
+    if record.key:
+        origin += f"  key {record.key}"
     line = f"{record.time}  {record.type:<17}  {origin}  {subject}".rstrip()
     # Clients choose some of the text, which must not forge a line or control the terminal.
     if not line.isprintable():

@@ -40,6 +40,7 @@ from node.management.operation import operation
 from node.management.services import Services
 from node.schemas.api import MAX_PAGE_SIZE, ApiRequest, Limit
 from node.schemas.base import Schema
+from node.schemas.images import DIGEST_PREFIX_PATTERN
 from node.telemetry.audit import AUDIT_DIRECTORY, CATEGORIES, AuditRecord
 from node.telemetry.logs import timestamp
 
@@ -48,6 +49,7 @@ MAX_CURSOR_BYTES = 32_768  # Before compression, without which the cursor of a l
 
 _Glob = Annotated[globs.TextGlob, Meta(max_length=255)]
 _Text = Annotated[str, Meta(max_length=255)]
+_Digest = Annotated[str, Meta(pattern=f"^{DIGEST_PREFIX_PATTERN}?{globs.END}")]
 
 
 class _Source(NamedTuple):
@@ -68,6 +70,7 @@ class AuditQuery(ApiRequest, frozen=True):
     until: Annotated[_Text, Meta(description="The latest time, in RFC 3339 format.")] = ""
     after: Annotated[str, Meta(description="The `next` value of the previous page.")] = ""
     limit: Limit = 100
+    digest: Annotated[_Digest, Meta(description="The start of the record's `digest`, or of its `previous` one.")] = ""
 
 
 class AuditPage(Schema, frozen=True):
@@ -88,6 +91,7 @@ class AuditSearch(Schema, frozen=True, kw_only=True):
     principal: str = ""
     repositories: str = ""
     types: str = ""
+    digest: str = ""
     since: str
     until: str
     positions: dict[str, dict[str, Position]]
@@ -112,7 +116,18 @@ class AuditSearch(Schema, frozen=True, kw_only=True):
             and self.since <= record.time <= self.until
             and (not self.types or globs.matches((self.types,), record.type))
             and (not self.repositories or (repository != "" and globs.matches((self.repositories,), repository)))
+            and (
+                not self.digest
+                or _starts_with(record.digest, self.digest)
+                or _starts_with(record.previous, self.digest)
+            )
         )
+
+
+def _starts_with(digest: str, prefix: str) -> bool:
+    """Return whether a digest starts with a prefix, which may lack the algorithm."""
+    _, _, hexadecimal = digest.partition(":")
+    return digest.startswith(prefix) or hexadecimal.startswith(prefix)
 
 
 class MemberAuditScans(Schema, frozen=True):
@@ -164,7 +179,9 @@ async def list_audit_records(services: Services, query: AuditQuery) -> AuditPage
     since_ms = parse_time(query.since, "since", 0)
     until_ms = parse_time(query.until, "until", MAX_TIME_MS)
     by_time = AuditSearch(since=timestamp(since_ms), until=timestamp(until_ms), positions=cursor.positions)
-    wanted = replace(by_time, principal=query.principal, repositories=query.repositories, types=query.types)
+    wanted = replace(
+        by_time, principal=query.principal, repositories=query.repositories, types=query.types, digest=query.digest
+    )
 
     @cache
     def may_see(repositories: str) -> bool:
@@ -265,6 +282,7 @@ def _scan_events(search: AuditSearch, txn: ReadTxn) -> AuditScan:
         principal=search.principal,
         repository_prefix=globs.literal_prefix(search.repositories),
         type_prefix=globs.literal_prefix(search.types),
+        hexadecimal=search.digest.rpartition(":")[2].upper(),
     )
     found, is_full = search_changes(txn, after, MAX_PAGE_SIZE, wanted)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import sys
 from collections.abc import Iterator
 from itertools import chain
@@ -22,6 +23,7 @@ from node.features.identity.audit.cli.members import MemberCopy
 from node.features.identity.audit.cli.verify import export_header, verify
 from node.features.identity.audit.query import AuditQuery, list_audit_records
 from node.schemas.api import ApiRequest
+from node.schemas.images import DIGEST_PREFIX_PATTERN
 from node.telemetry.audit import AuditRecord, AuditType
 
 _TIME = "an RFC 3339 time, or a duration ago such as 15m, 2h or 3d"
@@ -36,10 +38,21 @@ def audit() -> None:
     """
 
 
+def _parse_digest(_context: click.Context, _parameter: click.Parameter, text: str | None) -> str:
+    """Return a digest or its start, without the repository that precedes it in the status of a pod."""
+    if text is None:
+        return ""
+    digest = text.strip().rpartition("@")[2].removeprefix("docker://")
+    if not re.fullmatch(DIGEST_PREFIX_PATTERN, digest):
+        raise click.BadParameter(f"expected a digest or its start, such as sha256:1295a9258f9d, got {text!r}")
+    return digest
+
+
 @audit.command("list")
 @click.option("--principal", metavar="NAME", default="", help="Show only this principal or login name.")
 @click.option("--repository", "repositories", metavar="GLOB", default="", help="Show only matching repositories.")
 @click.option("--type", "types", metavar="GLOB", default="", help="Show only matching types, such as 'login.*'.")
+@click.option("--digest", callback=_parse_digest, help="Show only this manifest or blob. It can be abbreviated.")
 @click.option("--since", metavar="TIME", callback=parse_time, help=f"The earliest time: {_TIME}.")
 @click.option("--until", metavar="TIME", callback=parse_time, help="The latest time.")
 @pass_client
@@ -58,6 +71,7 @@ def list_records(client: ApiClient, /, *, principal: str, types: str, as_json: b
     Examples:
       meridian audit list --principal robot:ci --since 2h
       meridian audit list --repository 'team/**' --type '*.pulled' --json
+      meridian audit list --digest sha256:1295a9258f9d
       meridian audit list --json > audit.jsonl
     """
     is_filtered = principal or types or any(filters.values())

@@ -116,6 +116,22 @@ async def test_records_of_all_sources_are_merged_and_filtered(
     assert await pair.find(until="2000-01-01T00:00:00Z") == await pair.find(since="2999-01-01T00:00:00Z") == []
 
 
+async def test_digest_selects_its_push_its_pulls_and_the_tags_that_left_it(pair: Pair) -> None:
+    digest = await pair.api.node.push_image("team/web", "v1", seed="old")
+    record(pair.us, (PULL, "user:bob", "team/web"), digest=digest)
+    await pair.api.node.push_image("team/web", "v1", seed="new")
+
+    expected = ["manifest.pushed log", "tag.set log", "manifest.pulled us", "tag.set log"]
+    for text in (digest, digest[:11], digest[7:19]):
+        assert await pair.find(digest=text) == expected
+    assert await pair.find(digest=digest[20:40]) == []
+
+    listed = await run_audit(pair.api, "list", "--digest", f"docker-pullable://registry.example.com/team/web@{digest}")
+    assert len(listed.stdout.splitlines()) == len(expected)
+    refused = await run_audit(pair.api, "list", "--digest", "team/web:v1")
+    assert (refused.exit_code, "expected a digest" in refused.stderr) == (2, True)
+
+
 async def test_unreachable_member_is_named_and_loses_no_record_when_it_returns(pair: Pair) -> None:
     pair.is_down = True
     page = await pair.api.get("/audit/records", limit=4)

@@ -163,6 +163,13 @@ def test_check_reports_each_problem(cluster: Cluster) -> None:
     assert cluster.problems("--subnet=eu=10.2.0.0/16") == ["expected region eu, which is healthy"]
     assert "does not resolve" in cluster.problems(name=f"other.{NAME}")[0]
     assert "failed" in cluster.problems(f"--url=https://{NAME}:1")[0]
+    assert (
+        cluster.problems(name=f"{NAME}:{cluster.port}")
+        == cluster.problems(name=f"https://{NAME}:{cluster.port}/")
+        == []
+    )
+    assert ":1/healthz failed" in cluster.problems(name=f"{NAME}:1")[0]
+    assert cluster.run("check", f"{NAME}:port").exit_code == 2
     cluster.drained = {"eu"}
     assert cluster.problems("--subnet=eu=10.2.0.0/16", "--subnet=eu=10.1.0.0/16") == ["region eu is drained"]
     cluster.headers[US] = "sa"

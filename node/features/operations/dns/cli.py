@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from ipaddress import ip_address, ip_network
 from itertools import chain
 from pathlib import Path, PurePath
-from typing import Any
+from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
 import click
@@ -40,6 +40,22 @@ def _region_option(
 def _parse_nameserver(text: str) -> tuple[str, int]:
     parts = urlsplit(f"//{text}")
     return str(ip_address(parts.hostname or text)), parts.port or 53
+
+
+class _Name(NamedTuple):
+    """A host name, and the port or the whole URL if the user has given them."""
+
+    host: str
+    port: int | None
+    url: str | None
+
+
+def _parse_name(text: str) -> _Name:
+    is_url = "://" in text
+    parts = urlsplit(text if is_url else f"//{text}")
+    if not parts.hostname:
+        raise ValueError(f"expected a name such as registry.example.com or registry.example.com:8443, got {text!r}")
+    return _Name(parts.hostname, parts.port, text if is_url else None)
 
 
 _subnet_option = _region_option("--subnet", "subnets", ip_network, "CIDR", "A subnet of the region's clients.")
@@ -132,19 +148,20 @@ def generate(client: ApiClient, /, *, name: str, output: Path, **options: Any) -
 
 
 @dns.command("check")
-@click.argument("name")
+@click.argument("name", type=_parse_name)
 @click.option("--nameserver", type=_parse_nameserver, metavar="IP[:PORT]", help="Ask this server, not the system's.")
 @_subnet_option
 @_url_option
 @pass_client
 @json_option
 def check(
-    client: ApiClient, /, *, name: str, subnets: Sequence[tuple[str, Network]], as_json: bool, **options: Any
+    client: ApiClient, /, *, name: _Name, subnets: Sequence[tuple[str, Network]], as_json: bool, **options: Any
 ) -> None:
     """Resolve NAME, and check that each answer leads to a healthy region of this cluster.
 
-    The name is also resolved for each subnet, which must get its own region if that is healthy. Many resolvers drop the
-    client subnet from a query, so give an authoritative --nameserver. Exits with code 1 if there is a problem.
+    NAME can end with the port that clients use, which is by default that of the members. The name is also resolved for
+    each subnet, which must get its own region if that is healthy. Many resolvers drop the client subnet from a query,
+    so give an authoritative --nameserver. Exits with code 1 if there is a problem.
 
     \b
     Example:
@@ -153,16 +170,16 @@ def check(
     from node.features.operations.dns.check import Checker
 
     regions = _regions(client, subnets)
-    scheme, port = _scheme_and_port(regions, options["url"])
+    scheme, port = _scheme_and_port(regions, options["url"] or name.url, name.port)
     tls = client.context_with_system_cas()
-    checker = Checker(name.removesuffix("."), scheme, port, tls, regions, options["nameserver"])
+    checker = Checker(name.host.removesuffix("."), scheme, port, tls, regions, options["nameserver"])
     answers = checker.check()
     for region, subnet in subnets:
         answers += checker.check(subnet, region)
 
     is_ok = not any(answer.problem for answer in answers)
     if as_json:
-        show_json({"name": name, "ok": is_ok, "answers": answers})
+        show_json({"name": name.host, "ok": is_ok, "answers": answers})
     else:
         show_table(["subnet", "address", "ttl seconds", "region", "problem"], [row_of(answer) for answer in answers])
     click.get_current_context().exit(0 if is_ok else 1)
@@ -178,23 +195,23 @@ def _regions(client: ApiClient, named: Iterable[tuple[str, object]]) -> dict[str
     return regions
 
 
-def _scheme_and_port(regions: Mapping[str, RegionStatus], url: str | None) -> tuple[str, int]:
+def _scheme_and_port(regions: Mapping[str, RegionStatus], url: str | None, port: int | None = None) -> tuple[str, int]:
     members = chain.from_iterable(status.members for status in regions.values())
     urls = [url] if url else [member.url for member in members]
     found = set()
     try:
         for parts in map(urlsplit, urls):
             default_port = 80 if parts.scheme == "http" else 443
-            found.add((parts.scheme, parts.port or default_port))
+            found.add((parts.scheme, port or parts.port or default_port))
     except ValueError as error:
         raise click.BadParameter(str(error), param_hint="'--url'") from error
     if len(found) != 1:
         raise click.UsageError("the members differ in their scheme or port; give the URL that clients use with --url")
 
-    scheme, port = found.pop()
+    scheme, found_port = found.pop()
     if scheme not in {"http", "https"}:
         raise click.BadParameter("expected an http or https URL", param_hint="'--url'")
-    return scheme, port
+    return scheme, found_port
 
 
 def _addresses(region: RegionStatus, public: Iterable[tuple[str, Address]]) -> list[Address]:

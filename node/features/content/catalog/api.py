@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from functools import partial
+from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -22,6 +24,8 @@ from node.management.services import Services
 from node.schemas.api import MAX_PAGE_SIZE, ApiRequest, Limit, NameCursor, NumberCursor, Page, Repository, Time, page_of
 from node.schemas.base import Schema
 from node.telemetry.logs import timestamp
+
+Row = TypeVar("Row", catalog.ListedRepository, queries.LastDeletion)
 
 
 class RepositoryQuery(ApiRequest, frozen=True):
@@ -94,6 +98,15 @@ class TagSummary(Schema, frozen=True):
     undated: bool = False
 
 
+class RestorableRepository(Schema, frozen=True):
+    """A repository, with the time of its last deletion and the numbers of tags and manifests that it removed."""
+
+    name: str
+    deleted: Time
+    tags: int
+    manifests: int
+
+
 class ManifestSummary(Schema, frozen=True):
     """A manifest in a repository.
 
@@ -117,21 +130,33 @@ class ManifestSummary(Schema, frozen=True):
 @operation("GET", "/repositories", Action.LIST, delegated=Action.LIST)
 async def list_repositories(services: Services, query: RepositoryQuery) -> Page[RepositorySummary]:
     """List the repositories that the caller may list, sorted by name."""
-    rows: list[catalog.ListedRepository] = []
+    rows = await _listable(services, query, catalog.repositories)
+    summaries = [repository_summary(row) for row in rows]
+    return page_of(summaries, query.limit, lambda repository: repository.name)
+
+
+@operation("GET", "/deleted-repositories", Action.LIST, delegated=Action.LIST)
+async def list_deleted_repositories(services: Services, query: RepositoryQuery) -> Page[RestorableRepository]:
+    """List the repositories that the caller may list and whose deletion can be undone, sorted by name."""
+    rows = await _listable(services, query, queries.deleted_repositories)
+    deleted = [RestorableRepository(row.name, timestamp(row.time_ms), row.tags, row.manifests) for row in rows]
+    return page_of(deleted, query.limit, lambda repository: repository.name)
+
+
+async def _listable(services: Services, query: RepositoryQuery, read_batch: Callable[..., list[Row]]) -> list[Row]:
+    """Return the rows of a page that the caller may list, and at least one more if another page follows."""
+    rows: list[Row] = []
     after = query.after
     prefix = f"{query.project}/" if query.project else ""
     batch_size = query.limit + 1
     while True:
-        batch = await services.read(partial(catalog.repositories, after=after, limit=batch_size, prefix=prefix))
+        batch = await services.read(partial(read_batch, after=after, limit=batch_size, prefix=prefix))
         rows += [row async for row in services.paced(batch) if services.caller.allows(Action.LIST, row.name)]
         if len(rows) > query.limit or len(batch) < batch_size:
-            break
+            return rows
         after = batch[-1].name
         batch_size = MAX_PAGE_SIZE
         await asyncio.sleep(0)
-
-    summaries = [repository_summary(row) for row in rows]
-    return page_of(summaries, query.limit, lambda repository: repository.name)
 
 
 @operation("GET", "/repositories/{repository}/tags", Action.PULL, NotFound)

@@ -19,9 +19,10 @@ def repo() -> None:
 
 @repo.command("list")
 @click.option("--project", default="", help="List only the repositories of this project.")
+@click.option("--deleted", is_flag=True, help="List those that `meridian repo restore` can bring back instead.")
 @pass_client
 @json_option
-def list_repositories(client: ApiClient, project: str, as_json: bool) -> None:
+def list_repositories(client: ApiClient, project: str, deleted: bool, as_json: bool) -> None:
     """List repositories, sorted by name.
 
     SIZE counts each blob of a repository once, including blobs that await garbage collection.
@@ -30,7 +31,12 @@ def list_repositories(client: ApiClient, project: str, as_json: bool) -> None:
     Examples:
       meridian repo list
       meridian repo list --project payments --json
+      meridian repo list --deleted
     """
+    if deleted:
+        _list_deleted(client, project, as_json=as_json)
+        return
+
     repositories = list(client.items(api.list_repositories, api.RepositoryQuery(project=project)))
     if as_json:
         show_json({"repositories": [repository.name for repository in repositories], "items": repositories})
@@ -45,6 +51,18 @@ def list_repositories(client: ApiClient, project: str, as_json: bool) -> None:
             for repository in repositories
         ]
         show_table(["repository", "tags", "size", "updated"], rows)
+
+
+def _list_deleted(client: ApiClient, project: str, *, as_json: bool) -> None:
+    repositories = list(client.items(api.list_deleted_repositories, api.RepositoryQuery(project=project)))
+    if as_json:
+        show_json({"repositories": [repository.name for repository in repositories], "items": repositories})
+    else:
+        rows = [
+            row_of(repository, repository=repository.name, deleted=format_age(repository.deleted))
+            for repository in repositories
+        ]
+        show_table(["repository", "tags", "manifests", "deleted"], rows)
 
 
 @click.group("image")

@@ -9,6 +9,7 @@ def _server_parts() -> ServerParts:
     return ServerParts(
         operations=(
             api.list_repositories,
+            api.list_deleted_repositories,
             api.list_tags,
             api.list_manifests,
             search.search_repositories,

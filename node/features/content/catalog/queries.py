@@ -150,6 +150,25 @@ def find_project_repositories(txn: ReadTxn, project: str, sort: SortKey, *, desc
     return _scan(txn, list[FoundRepository], "id, name", source, f"{project}/", f"{project}0")  # "0" follows "/".
 
 
+class LastDeletion(NamedTuple):
+    """The name of a repository, and the last of its deletions that can be undone."""
+
+    name: str
+    time_ms: int
+    tags: int
+    manifests: int
+
+
+def deleted_repositories(txn: ReadTxn, after: str, limit: int, prefix: str) -> list[LastDeletion]:
+    """Return up to `limit` deleted repositories whose names extend `prefix` and follow `after`."""
+    query = (
+        "SELECT r.name, d.time_ms, d.tags, d.manifests FROM repository_deletions d"
+        " CROSS JOIN repositories r ON r.id = d.repository WHERE r.name > ? AND r.name < ?"
+        " AND d.id = (SELECT max(id) FROM repository_deletions WHERE repository = r.id) ORDER BY r.name LIMIT ?"
+    )
+    return [LastDeletion(*row) for row in txn.query(query, max(after, prefix), f"{prefix}~", limit)]
+
+
 def get_repository(txn: ReadTxn, repository: int) -> ListedRepository:
     """Return a repository by its id."""
     return ListedRepository(*txn.query(_REPOSITORY, repository)[0])

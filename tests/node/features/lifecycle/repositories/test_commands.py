@@ -200,6 +200,25 @@ async def test_deletion_does_not_continue_in_the_next_repository_with_the_name(
     assert "cannot continue" in problems(response, 409)[""]
 
 
+async def test_deleted_repositories_are_listed_until_they_are_restored(team: Team) -> None:
+    for name in ("pay/app", "pay/web", "other/app", "pay/app"):
+        await push(team.node, name)
+        await team.run("root", f"repo delete {name} --yes")
+    await push(team.node, "pay/kept")
+
+    paged = await team.node.admin.items("/deleted-repositories", limit=1)
+    assert [(row["name"], row["tags"]) for row in paged] == [("other/app", 1), ("pay/app", 1), ("pay/web", 1)]
+    assert (await team.json("root", "repo list --deleted --project other"))["repositories"] == ["other/app"]
+    assert (await team.json("carol", "repo list --deleted"))["repositories"] == ["pay/app", "pay/web"]
+
+    await team.run("carol", "repo restore pay/web")
+    table = await team.run("carol", "repo list --deleted")
+    assert [line.split()[:3] for line in table.splitlines()] == [
+        ["REPOSITORY", "TAGS", "MANIFESTS"],
+        ["pay/app", "1", "1"],
+    ]
+
+
 async def test_restore_reports_that_the_first_events_of_the_deletion_are_trimmed(team: Team) -> None:
     await push(team.node, "pay/app")
     deleted = await team.json("carol", "repo delete pay/app --yes")

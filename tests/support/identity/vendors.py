@@ -15,7 +15,7 @@ Response = tuple[int, object]
 
 
 class Grant(NamedTuple):
-    """What a user has approved: the parameters of the login, and the user's id."""
+    """The parameters of a login that a user has approved, and the user's id."""
 
     parameters: dict[str, str]
     subject: str

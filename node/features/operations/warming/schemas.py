@@ -31,7 +31,7 @@ class WarmingRequest(ApiRequest, frozen=True):
 
 
 class WarmingPreview(Schema, frozen=True):
-    """What warming a region would copy. Each platform of an index counts as one image.
+    """The images that warming a region would copy. Each platform of an index counts as one image.
 
     Attributes:
         images: The number of pulled images that the region would have afterwards.

@@ -65,7 +65,7 @@ class EvidenceFiles(Schema, frozen=True):
 
 
 class _Period(NamedTuple):
-    """What the state has of a period. The runs are newest first, and the events oldest first."""
+    """The stored runs and events of a period. The runs are newest first, and the events oldest first."""
 
     runs: list[StoredResource]
     events: list[ChainedEvent]

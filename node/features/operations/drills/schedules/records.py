@@ -1,4 +1,4 @@
-"""What the log records about each schedule: its next run, the claim on that run, and its results."""
+"""The records of each schedule in the log: its next run, the claim on that run, and its results."""
 
 from __future__ import annotations
 

@@ -32,7 +32,7 @@ _SKIPPED = ""  # The label under which unusable records are counted.
 _MALFORMED = (AttributeError, LookupError, TypeError, ValueError, RecursionError)
 
 
-class _Tally:
+class _RecordCounts:
     """The numbers and the times of the records that have been written to a feed."""
 
     def __init__(self) -> None:
@@ -78,31 +78,31 @@ class _Tally:
 def convert_feed(request: ConvertRequest, stream: object = None) -> FeedSummary:
     """Write the parts of the feed. Raise InspectionFailed if the file is damaged or has no usable record."""
     path = Path(request.path)
-    tally = _Tally()
+    counts = _RecordCounts()
     try:
         with path.open("rb") as file:
             max_unpacked_bytes = MAX_RECORD_BYTES + MAX_COMPRESSION_RATIO * path.stat().st_size
             texts = _split(file, max_unpacked_bytes)
-            parts.write_parts(_convert(texts, tally), Path(request.directory))
+            parts.write_parts(_convert(texts, counts), Path(request.directory))
     except parts.DECODING_ERRORS as error:
         raise InspectionFailed(f"the file cannot be converted: {str(error)[:200]}") from None
-    return tally.summary()
+    return counts.summary()
 
 
 def update_feed(request: UpdateRequest, stream: object = None) -> FeedSummary:
     """Write the parts of a feed with its changes. Raise InspectionFailed if a file is not the expected record."""
-    tally = _Tally()
+    counts = _RecordCounts()
     outdated = {*request.changes.changed, *request.changes.removed}
 
     def unchanged_lines() -> Iterator[bytes]:
         for record in parts.read_parts(request.parts, "to update"):
             if record.id not in outdated:
-                tally.add(record)
+                counts.add(record)
                 yield parts.encode_line(record)
 
     texts = map(_read_record, request.changes.changed, request.records)
-    parts.write_parts(chain(unchanged_lines(), _convert(texts, tally)), Path(request.directory))
-    return tally.summary()
+    parts.write_parts(chain(unchanged_lines(), _convert(texts, counts)), Path(request.directory))
+    return counts.summary()
 
 
 def _read_record(name: str, path: str) -> bytes:
@@ -174,18 +174,18 @@ def _split_array(text: str, file: Any) -> Iterator[bytes]:
             end = 0
 
 
-def _convert(texts: Iterator[bytes], tally: _Tally) -> Iterator[bytes]:
+def _convert(texts: Iterator[bytes], counts: _RecordCounts) -> Iterator[bytes]:
     """Yield the line for each well-formed record. One without supported packages still supersedes its older copies."""
     for text in texts:
         try:
             records, copied = _parse(text)
             lines = list(map(parts.encode_line, records))
         except _MALFORMED:
-            tally.skip()
+            counts.skip()
             continue
 
         for record in records:
-            tally.add(record, copied)
+            counts.add(record, copied)
         yield from lines
 
 

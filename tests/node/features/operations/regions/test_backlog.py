@@ -1,4 +1,4 @@
-"""What an undrain reports about the region's replication rules."""
+"""The backlog of the region's replication rules, as an undrain reports it."""
 
 from __future__ import annotations
 

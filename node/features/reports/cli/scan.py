@@ -15,12 +15,12 @@ from node.client.connection import pass_client
 from node.client.options import Duration
 from node.client.output import json_option, printable, row_of, show_json, show_table, spinner, warn
 from node.client.references import parse_image
-from node.features.reports.upgrades import group_by_upgrade
 from node.features.reports.verdicts import ImageVerdict, list_verdicts
 from node.features.security.inspection.model import SEVERITIES, Severity
 from node.features.security.scanning import api
 from node.features.security.scanning.report import ScanFinding, ScanReport
 from node.features.security.scanning.sarif import to_sarif
+from node.features.security.scanning.upgrades import group_by_upgrade
 from node.schemas.api import DigestsQuery
 from node.units import format_count
 

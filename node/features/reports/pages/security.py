@@ -8,11 +8,11 @@ from node.console.routing import PageGroup
 from node.console.view import View
 from node.features.identity.access.pages import has_permission
 from node.features.reports.security_totals import get_security_totals
-from node.features.reports.upgrades import group_by_upgrade
 from node.features.security.admission import api as admission
 from node.features.security.inspection.model import SEVERITIES
 from node.features.security.scanning import api as scanning
 from node.features.security.scanning.search import api as search
+from node.features.security.scanning.upgrades import group_by_upgrade
 from node.schemas.api import ApiRequest
 
 PAGE_SIZE = 200

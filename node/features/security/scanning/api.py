@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Annotated
 
 from msgspec import Meta
+from msgspec.structs import replace
 
 from consensus.model.names import Digest, RepositoryName, parse_reference
 from consensus.state.commands.scans import JobPriority
@@ -15,6 +16,7 @@ from node.errors import Conflict, ManifestUnknown, NotFound, TooLarge
 from node.features.security.scanning.assignment import Assignments, assign, plan_jobs
 from node.features.security.scanning.report import ReportBuilder, ScanReport
 from node.features.security.scanning.settings import ScanSettings
+from node.features.security.scanning.upgrades import with_upgrades
 from node.management.operation import operation
 from node.management.reads import read_in_background
 from node.management.services import Services
@@ -47,7 +49,12 @@ class ScanRequest(ImageSelector, frozen=True):
 @operation("GET", "/scans/{repository}", Action.PULL, NotFound, Conflict, TooLarge)
 async def get_scan(services: Services, query: ImageSelector) -> ScanReport:
     """Get the vulnerability report of an image, or of all platforms of an index."""
-    return await read_in_background(services, lambda txn: _builder(query, txn).build())
+
+    def read(txn: ReadTxn) -> ScanReport:
+        report = _builder(query, txn).build()
+        return replace(report, findings=with_upgrades(report.findings))
+
+    return await read_in_background(services, read)
 
 
 @operation("POST", "/scans/{repository}", Action.PUSH, NotFound, Conflict, TooLarge)

@@ -78,6 +78,7 @@ class ScanFinding(Schema, frozen=True):
         known_exploited: Whether it is in CISA's catalog of known exploited vulnerabilities.
         found: When it became known for this image, if that was after the image's push.
         suppressed_by: The exception or VEX statement because of which it does not count, or "".
+        upgrade_to: The lowest version that fixes all `findings` of the package that have a fix, or "".
     """
 
     package: str
@@ -94,6 +95,7 @@ class ScanFinding(Schema, frozen=True):
     found: Time | None
     suppressed_by: str = ""
     earlier_ratings: tuple[EarlierRating, ...] = ()
+    upgrade_to: str = ""
 
 
 class ScanReport(Schema, frozen=True):

@@ -8,8 +8,6 @@ from functools import lru_cache
 from itertools import groupby
 from typing import Any, NamedTuple
 
-from univers import maven, versions
-
 from node.features.security.inspection.advisories.parts import AffectedPackage, RangeEvents
 
 # These substitutions bring versions into a form that univers orders correctly.
@@ -60,6 +58,8 @@ class _Boundary(NamedTuple):
 @lru_cache(maxsize=100_000)
 def parse_version(scheme: str, text: str) -> Any:
     """Return a value that can be compared with others of the scheme, or None if the version is invalid."""
+    from univers import maven, versions  # The CLI imports this module, and does not install univers.
+
     if len(text) > 256 or not re.search("[0-9]", text):  # Some schemes would accept words such as UNKNOWN.
         return None
 
@@ -76,6 +76,8 @@ def parse_version(scheme: str, text: str) -> Any:
 
 
 def _parse_python_version(text: str) -> _PythonVersion | None:
+    from univers import versions
+
     try:
         return _PythonVersion(True, versions.PypiVersion(text))
     except ValueError:

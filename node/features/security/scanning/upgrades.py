@@ -4,13 +4,17 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from functools import cmp_to_key, partial
 from typing import NamedTuple
+
+from msgspec.structs import replace
 
 from node.features.security.scanning.report import ScanFinding
 from node.features.security.scanning.search.packages import compare_versions
 from node.features.security.scanning.suppression.products import parse_package
+
+_Key = tuple[str, str, bool]  # A package, its version, and whether the findings have a fix.
 
 
 class Upgrade(NamedTuple):
@@ -29,18 +33,32 @@ class Upgrade(NamedTuple):
         return f"No fix is known for {self.package} {self.version}"
 
 
-def group_by_upgrade(findings: Iterable[ScanFinding]) -> list[Upgrade]:
-    """Group ranked findings. The groups are in the order of their first findings."""
-    groups = defaultdict[tuple[str, str, bool], list[ScanFinding]](list)
-    for finding in findings:
-        groups[finding.package, finding.version, bool(finding.fixed_in)].append(finding)
-
-    upgrades = []
-    for (package, version, _), group in groups.items():
+def with_upgrades(findings: Sequence[ScanFinding]) -> tuple[ScanFinding, ...]:
+    """Return the findings with `upgrade_to`. This compares versions, which only the server can do."""
+    targets = {}
+    for key, group in _groups(findings).items():
         compare = partial(_compare, parse_package(group[0].package_url).type)
-        target = max((finding.fixed_in for finding in group), key=cmp_to_key(compare))
-        upgrades.append(Upgrade(package, version, target, group))
-    return upgrades
+        targets[key] = max((finding.fixed_in for finding in group), key=cmp_to_key(compare))
+    return tuple(replace(finding, upgrade_to=targets[_key(finding)]) for finding in findings)
+
+
+def group_by_upgrade(findings: Iterable[ScanFinding]) -> list[Upgrade]:
+    """Group the ranked findings of a report. The groups are in the order of their first findings."""
+    return [
+        Upgrade(package, version, group[0].upgrade_to or group[0].fixed_in, group)
+        for (package, version, _), group in _groups(findings).items()
+    ]
+
+
+def _groups(findings: Iterable[ScanFinding]) -> dict[_Key, list[ScanFinding]]:
+    groups = defaultdict[_Key, list[ScanFinding]](list)
+    for finding in findings:
+        groups[_key(finding)].append(finding)
+    return groups
+
+
+def _key(finding: ScanFinding) -> _Key:
+    return finding.package, finding.version, bool(finding.fixed_in)
 
 
 def _compare(package_type: str, left: str, right: str) -> int:

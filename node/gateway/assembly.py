@@ -28,6 +28,7 @@ from node.metadata.consistency import Consistency, LinearizableReader
 from node.metadata.watch import StateWatch
 from node.registry.integrity.table import CopyTable
 from node.registry.integrity.verifier import PullVerifier
+from node.registry.pulls import Pull, PullListener, audit_pull
 from node.registry.service import Registry
 from node.registry.upload_ids import UploadIds
 from node.registry.upstreams import NO_UPSTREAMS
@@ -39,7 +40,7 @@ from node.runtime.identity import NodeIdentity
 from node.runtime.launch import ACTIVITY_FILE, CHECKED_COPIES_FILE, THROTTLE_FILE, ProcessSpec
 from node.schemas.scrub import scrub_file
 from node.storage.base import NodeStore
-from node.telemetry.audit import Auditor, AuditType, no_audit
+from node.telemetry.audit import Auditor, no_audit
 from replication.stores import UploadStore
 
 if TYPE_CHECKING:
@@ -135,8 +136,8 @@ async def assemble_gateway(inputs: GatewayInputs, stack: AsyncExitStack) -> Gate
         if hook.on_start:
             await hook.on_start()
 
-    audit = _with_pull_listeners(services.audit, hooks)
-    access_control = AccessControl(services.authenticator, issue_token, audit, refusal)
+    on_pull = _to_all([partial(audit_pull, services.audit), *(hook.on_pull for hook in hooks if hook.on_pull)])
+    access_control = AccessControl(services.authenticator, issue_token, services.audit, refusal, on_pull)
     return Gateway(inputs, services, access_control, probe, hooks)
 
 
@@ -249,28 +250,9 @@ def _first_reason(checks: Sequence[Callable[[], str]]) -> Callable[[], str]:
     return first_reason
 
 
-def _with_pull_listeners(audit: Auditor, hooks: Sequence[GatewayHooks]) -> Auditor:
-    """Call the listeners for each audited pull. Both the fast path and the handlers report their pulls that way."""
-    listeners = [hook.on_pull for hook in hooks if hook.on_pull]
-    download_listeners = [hook.on_download for hook in hooks if hook.on_download]
+def _to_all(listeners: Sequence[PullListener]) -> PullListener:
+    def emit(pull: Pull) -> None:
+        for listener in listeners:
+            listener(pull)
 
-    def record(  # noqa: PLR0913
-        type_: AuditType,
-        principal: str,
-        address: str,
-        repository: str = "",
-        *,
-        tag: str = "",
-        digest: str = "",
-        detail: str = "",
-        **fields: str,
-    ) -> None:
-        audit(type_, principal, address, repository, tag=tag, digest=digest, detail=detail, **fields)
-        if type_ is AuditType.MANIFEST_PULLED:
-            for listener in listeners:
-                listener(repository, digest, principal)
-            if not detail.startswith("HEAD"):
-                for download_listener in download_listeners:
-                    download_listener(repository, digest)
-
-    return record
+    return emit

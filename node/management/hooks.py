@@ -18,13 +18,11 @@ if TYPE_CHECKING:
     from node.metadata.consistency import LinearizableReader
     from node.metadata.watch import StateWatch
     from node.registry.admission import AdmissionCheck
+    from node.registry.pulls import PullListener
     from node.registry.upstreams import UpstreamAccess
     from node.replicator.rpc import ReplicatorClient
     from node.runtime.launch import ProcessSpec
     from node.storage.base import NodeStore
-
-PullListener = Callable[[str, str, str], None]  # Takes the repository, the manifest's digest and the principal.
-DownloadListener = Callable[[str, str], None]  # Takes the repository and the manifest's digest.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -57,8 +55,7 @@ class GatewayHooks:
 
     Attributes:
         on_start: Runs once the services exist, and before the first request.
-        on_pull: Is called after a client has pulled a manifest. It must return within microseconds.
-        on_download: Is like `on_pull`, but is not called for HEAD requests.
+        on_pull: Is called after a client has pulled or resolved a manifest. It must return within microseconds.
         refusal: Returns the message with which a member refuses all clients, or "". It is called for each request.
         withdrawal: Returns the reason why DNS should send clients to another member, or "".
         client_middleware: Wraps the application of /v2/, /token and /healthz. Requests on the fast path bypass it,
@@ -71,7 +68,6 @@ class GatewayHooks:
 
     on_start: Callable[[], Awaitable[None]] | None = None
     on_pull: PullListener | None = None
-    on_download: DownloadListener | None = None
     refusal: Callable[[], str] | None = None
     withdrawal: Callable[[], str] | None = None
     client_middleware: Callable[[ASGIApp], ASGIApp] | None = None

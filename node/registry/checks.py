@@ -34,10 +34,8 @@ from node.registry.admission import AdmissionCheck
 from node.registry.purposes import ContentCheck, Purpose, Requester
 from node.registry.rules import Addition, allowed_blob_bytes, check_additions, require_project
 from node.registry.unrestricted import UnrestrictedRepositories
-from node.telemetry.audit import AuditRecord, AuditType
+from node.telemetry.audit import AuditType
 from replication.placement.rules import denied_regions
-
-_ADMISSION_WARNING = "admission warning"
 
 REFUSALS = (AccessDenied, ImageRefused, RegionDenied, TargetLessRestricted, RuleViolated)
 ROLLBACK_ACTIONS = (Action.PULL, Action.PUSH, Action.DELETE)
@@ -346,15 +344,14 @@ def record_read(
 ) -> None:
     """Record a read that was authorized as a dry run, because it could still fail for another reason.
 
-    `warning` is that of its `ReadGrant`.
+    `warning` is that of its `ReadGrant`. A client's pull of a manifest is emitted as a `Pull` instead.
     """
     if not requester.needs(ContentCheck.AUDIT):
         return
 
-    details = [] if requester.purpose is Purpose.PULL else [_describe(requester, destination)]
+    detail = "" if requester.purpose is Purpose.PULL else _describe(requester, destination)
     if warning:
-        details.append(f"{_ADMISSION_WARNING}: {warning}")
-    detail = "; ".join(details)
+        detail = warning_detail(detail, warning)
     record = partial(
         requester.audit,
         principal=requester.caller.name,
@@ -364,8 +361,8 @@ def record_read(
     )
     match requester.purpose:
         case Purpose.PULL:
-            record(AuditType.BLOB_PULLED if blob else AuditType.MANIFEST_PULLED, tag=tag, detail=detail)
-        case Purpose.RESOLVE | Purpose.PROMOTION:
+            record(AuditType.BLOB_PULLED)
+        case Purpose.PROMOTION:
             record(AuditType.MANIFEST_PULLED, tag=tag, detail=detail)
         case Purpose.MOUNT:
             record(AuditType.BLOB_MOUNTED, detail=f"into {destination.repository}")
@@ -373,10 +370,9 @@ def record_read(
             record(AuditType.CONTENT_READ, tag=tag, detail=detail)
 
 
-def is_download(record: AuditRecord) -> bool:
-    """Return whether a record is that of a client's GET of a manifest, and not of a HEAD request or a promotion."""
-    has_purpose_pull = not record.detail or record.detail.startswith(_ADMISSION_WARNING)
-    return record.type == AuditType.MANIFEST_PULLED and has_purpose_pull
+def warning_detail(detail: str, warning: str) -> str:
+    """Add an admission warning to the detail of an audit record, which may be empty."""
+    return f"{detail}; admission warning: {warning}".removeprefix("; ")
 
 
 def is_recorded(error: Exception) -> bool:

@@ -66,7 +66,7 @@ def cheap_passwords(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def quick_usage_reports(monkeypatch: pytest.MonkeyPatch) -> None:
     """Remove the pauses of about a second in a usage report, for tests that call every page or operation."""
-    monkeypatch.setattr("node.features.lifecycle.usage.counting.FLUSH_SECONDS", 0.01)
+    monkeypatch.setattr("node.features.identity.pulls.file.FLUSH_SECONDS", 0.01)
     monkeypatch.setattr("node.features.lifecycle.usage.sending.FLUSH_INTERVAL_MS", 0)
 
 

@@ -14,6 +14,7 @@ from node.config.schema import LimitsConfig
 from node.http.errors import ClientLimitExceeded, Overloaded
 from node.http.request import Request
 from node.http.response import JSON, Response
+from node.registry.pulls import PullListener
 from node.registry.service import Registry
 from node.runtime.fair_share import PerClientUsage
 from node.telemetry.audit import Auditor, no_audit
@@ -84,12 +85,14 @@ class AccessControl:
     """The authentication and the audit of requests. Without `issue_token`, /token is not served.
 
     `refusal` returns the message with which all clients are refused, because of a drill or a foreign store, or "".
+    `on_pull` passes each served manifest to the audit trail and to the features.
     """
 
     authenticator: Authenticator
     issue_token: TokenEndpoint | None = None
     audit: Auditor = no_audit
     refusal: Callable[[], str] = lambda: ""
+    on_pull: PullListener = lambda _: None
 
 
 @dataclass(frozen=True, slots=True)

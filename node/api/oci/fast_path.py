@@ -21,6 +21,7 @@ from node.api.oci.context import TOKEN_HEADERS, Context
 from node.api.oci.errors import challenge_response
 from node.api.oci.manifests import manifest_headers
 from node.api.oci.pagination import PageRequest, parse_page
+from node.api.oci.pulls import client_of, is_use
 from node.api.oci.ranges import parse_ranges
 from node.api.oci.tags import try_get_tags
 from node.api.oci.upstreams import is_oras, is_own_host, skips_existing_images
@@ -30,6 +31,7 @@ from node.http.head import RequestHead
 from node.http.request import MIN_SENDFILE_BYTES, Observer, Query, get_base_url, get_request_id, public_url
 from node.http.response import COMMON_HEADERS, Header, with_cache_control
 from node.http.writer import SocketWriter
+from node.registry.pulls import Pull
 from node.storage.reader import FileReader
 from node.telemetry.audit import AuditType
 from node.telemetry.records import RequestRecord
@@ -71,7 +73,8 @@ class _Exchange:
     Attributes:
         head_suffix: The last header lines of the response, and the empty line that follows them.
         record: The telemetry record. Its status is 0 until the response has been written.
-        digest: The digest of the manifest or blob that was sent.
+        pull: The manifest that was sent or resolved.
+        blob: The digest of the blob that was sent.
         denial: The reason for a challenge that must be audited.
     """
 
@@ -82,7 +85,8 @@ class _Exchange:
     head_suffix: bytes
     record: RequestRecord
     principal: str = ANONYMOUS
-    digest: Digest | None = None
+    pull: Pull | None = None
+    blob: Digest | None = None
     denial: str = ""
 
     def respond(self, status: int, lines: bytes, body: bytes) -> None:
@@ -101,6 +105,7 @@ class PullFastPath:
         self._token_lines = _OK + _lines(*TOKEN_HEADERS, is_private=False)
         self._access = context.access.authenticator
         self._audit = context.access.audit
+        self._on_pull = context.access.on_pull
         self._refusal = context.access.refusal
         self._registry = context.registry
         self._pulls = context.registry.fast_pulls
@@ -149,19 +154,15 @@ class PullFastPath:
         reference = exchange.target.reference
         if exchange.denial:
             access.audit_denial(self._audit, exchange.principal, record, str(reference or ""), exchange.denial)
-        elif exchange.digest:
+        elif exchange.pull:
+            self._on_pull(exchange.pull)
+            self._pulls.record_read()
+        elif exchange.blob:
             self._audit(
-                AuditType.BLOB_PULLED if route is routes.BLOB else AuditType.MANIFEST_PULLED,
-                exchange.principal,
-                record.client,
-                record.repository,
-                tag="" if isinstance(reference, Digest) else str(reference),
-                digest=str(exchange.digest),
-                detail="HEAD" if record.method == "HEAD" else "",
+                AuditType.BLOB_PULLED, exchange.principal, record.client, record.repository, digest=str(exchange.blob)
             )
             self._pulls.record_read()
-            if route is routes.BLOB:
-                self._registry.record_pull(RepositoryName(record.repository), exchange.digest)
+            self._registry.record_pull(RepositoryName(record.repository), exchange.blob)
         elif route is routes.TAGS:
             self._pulls.record_read()
         self._observer.request_started()
@@ -192,7 +193,7 @@ class PullFastPath:
             elif target.route is routes.BLOB and isinstance(target.reference, Digest):
                 self._blob(exchange, repository, target.reference)
             elif target.reference:
-                self._manifest(exchange, repository, target.reference)
+                self._manifest(exchange, caller, repository, target.reference)
 
         if record.status:
             self._access.record_request(caller, record.client)
@@ -240,11 +241,12 @@ class PullFastPath:
         lines = _lines(*response.headers, length, is_private=exchange.principal != ANONYMOUS)
         exchange.respond(200, _OK + lines, response.body)
 
-    def _manifest(self, exchange: _Exchange, repository: RepositoryName, reference: Reference) -> None:
+    def _manifest(self, exchange: _Exchange, caller: Caller, repository: RepositoryName, reference: Reference) -> None:
         view = self._pulls.resolve(repository, reference)
         if view is None:
             return
-        content = b"" if exchange.record.method == "HEAD" else self._pulls.content(view)
+        is_head = exchange.record.method == "HEAD"
+        content = b"" if is_head else self._pulls.content(view)
         if content is None or len(content) >= MIN_SENDFILE_BYTES:
             return
 
@@ -252,7 +254,16 @@ class PullFastPath:
         is_private = exchange.principal != ANONYMOUS
         lines = _manifest_lines(view.digest, view.media_type, view.size_bytes, by_digest, is_private)
         exchange.respond(200, lines, content)
-        exchange.digest = view.digest
+        exchange.pull = Pull(
+            repository=repository.value,
+            digest=str(view.digest),
+            tag="" if by_digest else str(reference),
+            principal=caller.name,
+            address=exchange.record.client,
+            client=client_of(exchange.headers),
+            is_head=is_head,
+            is_use=is_use(caller, repository.value, exchange.headers, is_head=is_head),
+        )
 
     def _blob(self, exchange: _Exchange, repository: RepositoryName, digest: Digest) -> None:
         ranges = exchange.headers.get(b"range")
@@ -286,7 +297,7 @@ class PullFastPath:
             reader.close()
         exchange.record.status = status
         exchange.record.bytes_out = count
-        exchange.digest = digest
+        exchange.blob = digest
 
 
 def _send(writer: SocketWriter, lines: bytes, reader: FileReader, offset: int, count: int) -> bool:

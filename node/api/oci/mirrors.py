@@ -11,12 +11,12 @@ from node.api.oci.context import Context
 from node.http.request import Request
 from node.registry.headers import MIRROR_HEADER, MIRROR_KIND
 
-_HEADER = MIRROR_HEADER.lower().encode()
+MIRROR_HEADER_NAME = MIRROR_HEADER.lower().encode()
 
 
 def has_mirror_header(request: Request) -> bool:
     """Return whether a request claims to come from a mirror."""
-    return bool(request.header(_HEADER))
+    return bool(request.header(MIRROR_HEADER_NAME))
 
 
 async def authorize_mirror(context: Context, request: Request) -> bool:

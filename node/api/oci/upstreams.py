@@ -89,10 +89,14 @@ def precedes_push(request: Request, reference: Reference | None = None) -> bool:
     if request.method != "HEAD":
         return False
 
-    accepted = request.headers.get(b"accept", b"*/*").split(b", ")
-    if accepted[-1] == b"*/*":
-        return len(accepted) == 2
+    if request.headers.get(b"accept", b"*/*").rpartition(b", ")[2] == b"*/*":
+        return accepts_one_type(request.headers)
     return isinstance(reference, Digest)
+
+
+def accepts_one_type(headers: Mapping[bytes, bytes]) -> bool:
+    """Return whether the Accept header has one type and `*/*`, as when containerd pushes."""
+    return headers.get(b"accept", b"").partition(b", ")[2] == b"*/*"
 
 
 def is_oras(headers: Mapping[bytes, bytes]) -> bool:

@@ -22,7 +22,6 @@ from consensus.state.read.view import ReadTxn
 from consensus.system import clock, sqlite
 from node.access import Action
 from node.cluster.calls import MemberContext, peer_call
-from node.features.lifecycle.retention.pulls import with_pulls_file
 from node.features.lifecycle.usage.usage_file import UnsentPulls, UsageFile
 from node.features.reports import queries
 from node.features.reports.verdicts import MAX_IMAGES
@@ -42,8 +41,8 @@ class ManifestPulls(Schema, frozen=True):
     """The pulls of a manifest in all regions, by any tag or by its digest.
 
     Attributes:
-        pulls: Its downloads in the last 30 days.
-        last_pull: The time that retention policies use. It includes HEAD requests, and honors `ignore_pulls_by`.
+        pulls: Its pulls in the last 30 days. A HEAD request and the GET that follows it are one.
+        last_pull: The time that retention policies use. It honors `ignore_pulls_by`.
     """
 
     pulls: int
@@ -75,21 +74,20 @@ class RecentPulls(Schema, frozen=True):
 
 @peer_call("pulls/recent")
 async def recent_pulls(context: MemberContext, query: RecentPullsQuery) -> RecentPulls:
-    """Return the pulls of some manifests that are still in the member's files."""
+    """Return the pulls of some manifests that are still in the member's file."""
     member = context.this_member
     data_dir = member.state_dir.parent
     names = await member.read_local(partial(_recent_names, query.repository))
 
-    def read_counts() -> list[UnsentPulls]:
-        counts = []
+    def read_file() -> RecentPulls:
+        unsent = []
         with closing(UsageFile(data_dir)) as file:
             for name, days in _counted_days(names).items():
-                counts += file.unsent_pulls(name, query.digests, days)
-        return counts
+                unsent += file.unsent_pulls(name, query.digests, days)
+            times_ms = queries.unlogged_last_pulls_ms(names, query.digests, file.connection)
+        return RecentPulls(member.member, member.region, unsent, times_ms)
 
-    unsent = await asyncio.to_thread(read_counts)
-    times_ms = await with_pulls_file(data_dir, partial(queries.unlogged_last_pulls_ms, names, query.digests))
-    return RecentPulls(member.member, member.region, unsent, times_ms)
+    return await asyncio.to_thread(read_file)
 
 
 def _recent_names(repository: str, txn: ReadTxn) -> list[NameTimes]:

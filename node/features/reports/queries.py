@@ -14,7 +14,7 @@ from consensus.system import sqlite
 
 
 def logged_pulls(txn: ReadTxn, name: str, digest: Digest, days: set[int]) -> int:
-    """Return the downloads of a manifest that the log has for a name and days."""
+    """Return the pulls of a manifest that the log has for a name and days."""
     query = (
         "SELECT coalesce(sum(amount), 0) FROM usage_counts WHERE day IN (SELECT value FROM json_each(?))"
         " AND kind = ? AND project = ? AND subject = ? AND detail = ?"

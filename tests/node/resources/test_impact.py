@@ -6,7 +6,6 @@ import asyncio
 import json
 import threading
 from collections.abc import AsyncIterator
-from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -14,12 +13,12 @@ import pytest
 
 from chaos.harness.access import binding
 from node.features.lifecycle.retention import impact as retention_impact
-from node.features.lifecycle.retention.pulls import PullRecorder
 from node.features.loaded import IMPACT_CHECKS, KINDS
 from node.resources import impact
 from node.resources.comparison import Comparison, ImpactCheck
 from replication.placement.planner import ClusterMember
 from tests.support.access import advance_wall_clock, secured_node
+from tests.support.gateway.pulls import pull_of, record_pulls
 from tests.support.gateway.quotas import quota
 from tests.support.identity.project_resources import in_project, maintainer_of, projects
 from tests.support.lifecycle.retention import Repo, policy
@@ -213,8 +212,7 @@ async def test_ending_any_protection_from_retention_removes_images(repo: Repo) -
 
 async def test_recent_pull_keeps_an_image(repo: Repo, monkeypatch: pytest.MonkeyPatch) -> None:
     advance_wall_clock(monkeypatch, 3 * 86_400)
-    with closing(PullRecorder(repo.api.node.directory, repo.api.node.state_reader)) as recorder:
-        recorder.record(repo.name, (await repo.tags())["v1"], "user:alice")
+    record_pulls(repo.api.node.directory, pull_of(repo.name, (await repo.tags())["v1"]))
     assert await preview(repo.api, policy(keep_pulled_within="1d")) == [("remove", 3)]
 
 

@@ -7,7 +7,8 @@ from collections.abc import Iterator
 import click
 
 from node.client.output import format_age, row_of, show_fields, show_table
-from node.features.identity.pulls.consumers import CONSUMER_DAYS, ImageConsumers
+from node.features.identity.pulls.consumers import ImageConsumers
+from node.features.identity.pulls.queries import CONSUMER_DAYS
 
 MAX_ROWS = 50
 

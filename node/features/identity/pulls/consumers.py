@@ -10,6 +10,7 @@ from itertools import islice
 import msgspec
 
 from consensus.model.names import Digest, RepositoryName
+from consensus.state.commands.usage import DAY_MS
 from consensus.state.read.repository_names import NameTimes, name_times
 from consensus.state.read.view import ReadTxn
 from consensus.system import clock, sqlite
@@ -27,7 +28,6 @@ from node.schemas.api import Time
 from node.schemas.base import Schema
 from node.telemetry.logs import timestamp
 
-CONSUMER_DAYS = 30
 MAX_CONSUMERS = 1000
 MAX_REPLY_BYTES = 240_000  # The peer client accepts a little more.
 MAX_NAMES = 5  # The current and the former names of a repository.
@@ -133,7 +133,7 @@ async def collect_consumers(services: Services, repositories: Sequence[str], dig
 
 def _pulled_images(caller: Caller, repositories: Sequence[str], digest: Digest, txn: ReadTxn) -> list[PulledImage]:
     """A former name can belong to another project, whose audit trail has the pulls of that time."""
-    earliest_ms = clock.cluster_ms() - CONSUMER_DAYS * 86_400_000
+    earliest_ms = clock.cluster_ms() - queries.CONSUMER_DAYS * DAY_MS
     images = []
     for repository in repositories:
         names = [
@@ -167,7 +167,7 @@ async def member_consumers(context: MemberContext, query: ConsumersQuery) -> Mem
     await wait_for_gateways()
     try:
         return await with_file(member.state_dir.parent, read)
-    except sqlite.Error:
+    except (sqlite.Error, OSError):
         return MemberConsumers(member.member, member.region, None)
 
 

@@ -1,50 +1,107 @@
-"""The SQLite file in which a member records its pulls and its usage counts. It also works without a quorum."""
+"""The SQLite file in which a member records its pulls and its usage counts. It also works without a quorum.
+
+Release 1.0.0rc2 has the table `pulls` in a file of its own. Its rows are moved here, and that file is replaced by a
+symbolic link to this one, so a node that is rolled back still finds every pull time.
+"""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import TypeVar
 
-from consensus.system import sqlite
+from consensus.system import clock, sqlite
 
 USAGE_FILE = "usage.sqlite"
+RC2_PULLS_FILE = "pulls.sqlite"
 FLUSH_SECONDS = 0.2  # How long a gateway buffers pulls and counts.
 
+# `pulls` has the times that are not in the log yet. The rows of the other tables stay on this member.
 _SCHEMA = """
 PRAGMA journal_mode = WAL;
+CREATE TABLE IF NOT EXISTS pulls (
+  repository TEXT, digest TEXT, time_ms INTEGER, first_ms INTEGER, PRIMARY KEY (repository, digest)
+) WITHOUT ROWID;
 CREATE TABLE IF NOT EXISTS pulled_images (
-  repository TEXT, digest TEXT, day INTEGER, pulls INTEGER, last_ms INTEGER, has_omissions INTEGER,
-  UNIQUE (repository, digest, day)
+  id INTEGER PRIMARY KEY, repository TEXT, digest TEXT, last_ms INTEGER, daily_pulls BLOB,
+  omitted_ms INTEGER DEFAULT 0, -- the last pull by a consumer that was dropped
+  UNIQUE (repository, digest)
 );
+CREATE INDEX IF NOT EXISTS pulled_images_by_time ON pulled_images (last_ms);
+CREATE TABLE IF NOT EXISTS unknown_pulls (until_ms INTEGER); -- the upgrade from a release without `pulled_images`
 CREATE TABLE IF NOT EXISTS consumers (
-  project TEXT, repository TEXT, digest TEXT, principal TEXT, address TEXT, client TEXT,
+  id INTEGER PRIMARY KEY, repository TEXT, digest TEXT, principal TEXT, address TEXT, client TEXT, project TEXT,
   pulls INTEGER, direct_pulls INTEGER, open_heads INTEGER, last_ms INTEGER,
   UNIQUE (repository, digest, principal, address, client)
 );
+CREATE INDEX IF NOT EXISTS consumers_by_time ON consumers (last_ms);
+CREATE INDEX IF NOT EXISTS consumers_by_principal ON consumers (project, principal, last_ms);
+CREATE TABLE IF NOT EXISTS consumer_counts (
+  project TEXT, principal TEXT, consumers INTEGER, PRIMARY KEY (project, principal)
+) WITHOUT ROWID;
+CREATE TRIGGER IF NOT EXISTS consumer_added AFTER INSERT ON consumers BEGIN
+  INSERT INTO consumer_counts VALUES (new.project, new.principal, 1)
+  ON CONFLICT DO UPDATE SET consumers = consumers + 1;
+END;
+CREATE TRIGGER IF NOT EXISTS consumer_removed AFTER DELETE ON consumers BEGIN
+  UPDATE consumer_counts SET consumers = consumers - 1 WHERE project = old.project AND principal = old.principal;
+  DELETE FROM consumer_counts WHERE project = old.project AND principal = old.principal AND consumers = 0;
+END;
 """
+_MERGE_PULL = (
+    "INSERT INTO pulls VALUES (?, ?, ?, ?) ON CONFLICT DO UPDATE"
+    " SET time_ms = max(time_ms, excluded.time_ms), first_ms = min(first_ms, excluded.first_ms)"
+)
 
 T = TypeVar("T")
 
 
-def open_file(data_dir: Path) -> sqlite.Connection:
-    """Open a member's file, and create the tables of pulls if they are missing. Raises sqlite.Error."""
-    connection = sqlite.connect(data_dir / USAGE_FILE)
+def prepare_file(connection: sqlite.Connection) -> None:
+    """Create the tables of pulls in a member's file if they are missing. Raises sqlite.Error."""
+    sqlite.run_script(connection, _SCHEMA)
+
+
+def adopt_rc2_file(connection: sqlite.Connection, data_dir: Path) -> None:
+    """Move the pull times of 1.0.0rc2 to a prepared file, unless that has been done. Several processes may do it.
+
+    Raises:
+        sqlite.Error, OSError: the old file is unreadable, and stays in place.
+    """
+    path = data_dir / RC2_PULLS_FILE
+    if path.is_symlink():
+        return
+
+    connection.execute("PRAGMA synchronous = FULL")  # The copy must be on the disk before the original is deleted.
     try:
-        sqlite.run_script(connection, _SCHEMA)
-    except sqlite.Error:
-        connection.close()
-        raise
-    return connection
+        with sqlite.transaction(connection):
+            if path.exists() and not path.is_symlink():
+                connection.executemany(_MERGE_PULL, _read_rc2_file(path))
+                connection.execute("INSERT INTO unknown_pulls VALUES (?)", (clock.cluster_ms(),))
+    finally:
+        connection.execute("PRAGMA synchronous = NORMAL")
+
+    with sqlite.transaction(connection):  # Its lock keeps other processes from reading the old file meanwhile.
+        path.unlink(missing_ok=True)
+        with suppress(OSError):  # Only a rollback needs the link.
+            path.symlink_to(USAGE_FILE)
+
+
+def _read_rc2_file(path: Path) -> list[tuple[str, str, int, int]]:
+    with closing(sqlite.connect(path, "rw")) as connection:
+        has_table = connection.execute("SELECT 1 FROM sqlite_schema WHERE name = 'pulls'").fetchall()
+        query = "SELECT repository, digest, time_ms, first_ms FROM pulls"
+        return connection.execute(query).fetchall() if has_table else []
 
 
 async def with_file(data_dir: Path, function: Callable[[sqlite.Connection], T]) -> T:
-    """Run a function in a thread, on a member's file. Raises sqlite.Error."""
+    """Run a function in a thread, on a member's file. Raises sqlite.Error or OSError."""
 
     def run() -> T:
-        with closing(open_file(data_dir)) as connection:
+        with closing(sqlite.connect(data_dir / USAGE_FILE)) as connection:
+            prepare_file(connection)
+            adopt_rc2_file(connection, data_dir)
             return function(connection)
 
     return await asyncio.to_thread(run)

@@ -25,7 +25,6 @@ def _server_parts() -> ServerParts:
         peer_calls=(pulls.pending_pulls,),
         metrics=metrics.METRICS,
         pages=(pages.PAGES,),
-        gateway_hooks=pulls.gateway_hooks,
         internal_kinds=(InternalKind(runs.RUN_KIND),),
     )
 

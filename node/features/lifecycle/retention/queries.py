@@ -320,16 +320,6 @@ def tracked_since_ms(txn: ReadTxn) -> int:
 # A member's file of pulls, in which `first_ms` is the time since which a row has waited to be moved to the log
 
 
-def prepare_pulls_file(connection: sqlite.Connection) -> None:
-    """Configure a new connection, and create the table if it is missing."""
-    sqlite.run_script(
-        connection,
-        "PRAGMA journal_mode = WAL; PRAGMA synchronous = NORMAL;"
-        " CREATE TABLE IF NOT EXISTS pulls (repository TEXT, digest TEXT, time_ms INTEGER, first_ms INTEGER,"
-        " PRIMARY KEY (repository, digest)) WITHOUT ROWID",
-    )
-
-
 def write_pulls(connection: sqlite.Connection, pulls: Sequence[PendingPull]) -> None:
     """Advance the last-pull times of manifests."""
     connection.executemany(

@@ -85,7 +85,7 @@ class UsagePeriod(Schema, frozen=True):
 
 
 class PullCount(Schema, frozen=True):
-    """The pulls of a repository or, with a `digest`, the downloads of one of its manifests.
+    """The pulls of a repository or, with a `digest`, those of one of its manifests.
 
     An empty `repository` stands for all that were beyond the project's daily limit on names.
     """

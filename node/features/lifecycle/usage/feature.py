@@ -4,7 +4,7 @@ from node.features.declaration import CliCommand, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
-    from node.features.lifecycle.usage import api, counting, history, metrics, pages, sending
+    from node.features.lifecycle.usage import api, history, metrics, pages, recorder, sending
 
     return ServerParts(
         controllers=(sending.CONTROLLER, history.CONTROLLER, metrics.CONTROLLER),
@@ -12,7 +12,7 @@ def _server_parts() -> ServerParts:
         peer_calls=(sending.flush_usage,),
         metrics=metrics.METRICS,
         pages=(pages.PAGES,),
-        gateway_hooks=counting.gateway_hooks,
+        gateway_hooks=recorder.gateway_hooks,
     )
 
 

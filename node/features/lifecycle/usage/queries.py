@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from consensus.model.manifest import DOCKER_LIST, OCI_INDEX
 from consensus.model.names import Digest
 from consensus.model.projects import PROJECT_KIND, project_of
 from consensus.state.commands.usage import UsageKind
@@ -159,13 +158,13 @@ def totals_by_project(txn: ReadTxn, day: int, kind: UsageKind) -> dict[str, int]
     return dict(txn.unobserved_rows(query, day, kind))
 
 
-def is_index_or_referrer(txn: ReadTxn, repository: str, digest: Digest) -> bool:
-    """Return whether a repository has the manifest, and it is an index or has a subject."""
+def is_referrer(txn: ReadTxn, repository: str, digest: Digest) -> bool:
+    """Return whether a repository has the manifest, and it has a subject."""
     query = (
         "SELECT 1 FROM manifests WHERE content = (SELECT id FROM contents WHERE digest = ?)"
-        " AND repository = (SELECT id FROM repositories WHERE name = ?) AND (media_type IN (?, ?) OR subject NOT NULL)"
+        " AND repository = (SELECT id FROM repositories WHERE name = ?) AND subject NOT NULL"
     )
-    return bool(txn.unobserved_rows(query, digest.packed, repository, OCI_INDEX, DOCKER_LIST))
+    return bool(txn.unobserved_rows(query, digest.packed, repository))
 
 
 def repositories_of_blob(txn: ReadTxn, digest: Digest) -> list[str]:

@@ -21,7 +21,8 @@ from node.cluster.client import UnreachableMember
 from node.cluster.inventory_db import inventory_file
 from node.cluster.this_member import ThisMember
 from node.errors import RegistryError
-from node.features.lifecycle.usage import counting, queries
+from node.features.identity.pulls.file import wait_for_gateways
+from node.features.lifecycle.usage import queries
 from node.features.lifecycle.usage.stored import measure_store
 from node.features.lifecycle.usage.usage_file import UsageFile
 from node.management.controllers import Controller, ControllerContext
@@ -119,7 +120,7 @@ async def open_sender(member: ThisMember, proposer: Proposer) -> AsyncIterator[U
 async def flush_usage(services: Services, request: NoArguments) -> UsageFlush:
     """Move the counts that the member has collected until now to the log."""
     member = services.this_member
-    await asyncio.sleep(2 * counting.FLUSH_SECONDS)  # The gateways need time to write their buffers.
+    await wait_for_gateways()
     current_actor.set(Actor(f"system:{CONTROLLER.name}"))
 
     is_current = False

@@ -16,8 +16,7 @@ from consensus.model.projects import project_of
 from consensus.state.apply.usage import add_counts
 from consensus.state.commands.usage import MAX_COUNTS, UsageCount, UsageKind
 from consensus.system import clock, entropy, sqlite
-
-USAGE_FILE = "usage.sqlite"
+from node.features.identity.pulls.file import USAGE_FILE, prepare_file
 
 _SCHEMA = (
     "CREATE TABLE usage_counts (id INTEGER PRIMARY KEY AUTOINCREMENT, day INTEGER, kind INTEGER, project TEXT,"
@@ -63,13 +62,18 @@ class UsageFile:
     def __init__(self, data_dir: Path, *, is_synced: bool = False) -> None:
         self._connection = sqlite.connect(data_dir / USAGE_FILE)
         try:
-            self._connection.execute("PRAGMA journal_mode = WAL")
+            prepare_file(self._connection)
             self._connection.execute(f"PRAGMA synchronous = {'FULL' if is_synced else 'NORMAL'}")
             if not self._has_schema():
                 self._create_schema()
         except sqlite.Error:
             self.close()
             raise
+
+    @property
+    def connection(self) -> sqlite.Connection:
+        """The connection, for the tables of pulls that the file also has."""
+        return self._connection
 
     def close(self) -> None:
         """Close the connection."""

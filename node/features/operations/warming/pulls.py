@@ -1,53 +1,48 @@
-"""The images that the clients of some regions have pulled lately, counted from the members' audit files."""
+"""The images that the clients of some regions have pulled lately, according to the members' files."""
 
 from __future__ import annotations
 
-import asyncio
 from collections import Counter
 from collections.abc import Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Literal, get_args
 
-from consensus.state.commands.base import MAX_TIME_MS
-from consensus.system import clock
+from consensus.state.commands.base import TimeMs
+from consensus.system import sqlite
 from consensus.system.tasks import run_all
 from node.cluster.calls import peer_call
 from node.cluster.client import ClusterClient, UnreachableMember
 from node.config.schema import Config
-from node.features.identity.audit.files import START, Position, scan_files
+from node.features.identity.audit.files import START, Position
+from node.features.identity.pulls import queries
+from node.features.identity.pulls.file import wait_for_gateways, with_file
 from node.management.services import Services
-from node.registry.checks import is_download
 from node.schemas.base import Schema
-from node.telemetry.audit import AUDIT_DIRECTORY, CATEGORIES, AuditRecord, audit_files
 from node.telemetry.logs import timestamp
 from replication.placement.planner import ClusterMember
 
+# Members of 1.0.0rc2 keep their pulls in three categories of audit files. Later members have all in the first.
 PullCategory = Literal["pulls", "busy-pulls", "anonymous-pulls"]
 PulledImage = tuple[str, str]  # The repository at the time of the pull, and the manifest's digest.
 
-FLUSH_SECONDS = 0.25  # The gateways need this long to write their buffers.
-SCANS_PER_PAGE = 8
-IMAGES_PER_PAGE = 500  # No further scan starts with this many, so that a reply fits in the peer client's limit.
-SCAN_RESULT_BYTES = 300_000
-FULL_SHARE = 0.9  # Files that use this much of their category's share have displaced older ones.
+IMAGES_PER_PAGE = 500  # With the longest names, a reply still fits in the peer client's limit.
 
 
 class PullsQuery(Schema, frozen=True):
-    """A request for the pulls since a Unix time, from a position in one category of a member's audit files."""
+    """A request for the pulls since a Unix time. `position` is the `next` value of the previous page."""
 
-    since_ms: int
+    since_ms: TimeMs
     category: PullCategory
     position: Position = START
 
 
 class PullsPage(Schema, frozen=True):
-    """The downloads of manifests in a part of a member's files.
+    """A page of the manifests that a member has served, with their numbers of pulls.
 
     Attributes:
         next: The position from which to continue, or None at the end.
         problem: The reason why the member has no statistics, or "".
-        kept_since_ms: The Unix time at which the files begin, if they may have lost later pulls than `since_ms`.
+        kept_since_ms: The Unix time at which the member's records begin, if that is later than `since_ms`.
     """
 
     member: str
@@ -70,57 +65,28 @@ class PullStatistics:
 @peer_call("warming/pulls", processing_seconds=lambda _: 10.0, needs_store=False)
 async def pulled_images(services: Services, query: PullsQuery) -> PullsPage:
     """Return a page of the member's pulls."""
-    return await asyncio.to_thread(read_page, services.config, query)
+    return await read_page(services.config, query)
 
 
-def read_page(config: Config, query: PullsQuery) -> PullsPage:
-    """Count a page of this member's pulls. This blocks."""
+async def read_page(config: Config, query: PullsQuery) -> PullsPage:
+    """Return a page of this member's pulls."""
     node = config.node
-    if not config.audit.enabled:
-        return PullsPage(node.name, node.region, problem="it records no pulls, because audit.enabled is false")
+    if query.category != "pulls":
+        return PullsPage(node.name, node.region)
+
+    def read(connection: sqlite.Connection) -> PullsPage:
+        _, after_id = query.position
+        images = queries.read_image_pulls(connection, query.since_ms, after_id, IMAGES_PER_PAGE)
+        pulls = tuple(((image.repository, image.digest), image.pulls) for image in images)
+        position = (0, images[-1].id) if len(images) == IMAGES_PER_PAGE else None
+        known_since_ms = queries.known_since_ms(connection)
+        kept_since_ms = known_since_ms if known_since_ms > query.since_ms else None
+        return PullsPage(node.name, node.region, pulls, position, kept_since_ms=kept_since_ms)
+
     try:
-        counts, position = _count_pulls(config, query)
-        kept_since_ms = _kept_since_ms(config, query)
-    except OSError as error:
-        return PullsPage(node.name, node.region, problem=f"its audit files are unreadable: {error.strerror}")
-    return PullsPage(node.name, node.region, tuple(counts.items()), position, kept_since_ms=kept_since_ms)
-
-
-def _count_pulls(config: Config, query: PullsQuery) -> tuple[Counter[PulledImage], Position | None]:
-    counts = Counter[PulledImage]()
-    since = timestamp(query.since_ms)
-
-    def count(record: AuditRecord) -> bool:
-        """Count a download, and return whether its image is new."""
-        if not is_download(record) or record.time < since:
-            return False
-        counts[record.repository, record.digest] += 1
-        return counts[record.repository, record.digest] == 1
-
-    directory = config.data / AUDIT_DIRECTORY / query.category
-    times_ms = (query.since_ms, MAX_TIME_MS)
-    position = query.position
-    for _ in range(SCANS_PER_PAGE):
-        scan = scan_files(directory, config.node.name, position, SCAN_RESULT_BYTES, select=count, times_ms=times_ms)
-        if scan.reached is None:
-            return counts, None
-        position = scan.end
-        if len(counts) >= IMAGES_PER_PAGE:
-            break
-    return counts, position
-
-
-def _kept_since_ms(config: Config, query: PullsQuery) -> int | None:
-    files = audit_files(config.data / AUDIT_DIRECTORY / query.category)
-    size_bytes = 0
-    for file in files:
-        with suppress(FileNotFoundError):
-            size_bytes += file.stat().st_size
-
-    kept_since_ms = clock.cluster_ms() - int(1000 * config.audit.max_age_seconds)
-    if size_bytes >= FULL_SHARE * config.audit.max_bytes * CATEGORIES[query.category]:
-        kept_since_ms = max(kept_since_ms, int(files[0].stem))
-    return kept_since_ms if kept_since_ms > query.since_ms else None
+        return await with_file(config.data, read)
+    except (sqlite.Error, OSError) as error:
+        return PullsPage(node.name, node.region, problem=f"its file of pulls is unreadable: {error}")
 
 
 async def collect_pulls(
@@ -135,7 +101,7 @@ async def collect_pulls(
 
     async def ask(member: ClusterMember, query: PullsQuery) -> PullsPage:
         if member.name == config.node.name:
-            return await asyncio.to_thread(read_page, config, query)
+            return await read_page(config, query)
         reply = await cluster.call(member.name, pulled_images, query)
         if isinstance(reply, UnreachableMember):
             return PullsPage(member.name, member.region, problem=f"it did not respond ({reply.reason})")
@@ -159,6 +125,6 @@ async def collect_pulls(
         if kept_since_ms:
             statistics.warnings.append(f"{subject} are complete only since {timestamp(kept_since_ms)}")
 
-    await asyncio.sleep(FLUSH_SECONDS)
+    await wait_for_gateways()
     await run_all(map(add_pulls_of, members))
     return statistics

@@ -130,7 +130,7 @@ async def test_pulls_count_once_on_their_way_to_the_log(
 
     async def is_counted() -> bool:
         idle, used = await node.api.items(TAGS)
-        return (idle["pulls"], idle["last_pull"], used["pulls"], bool(used["last_pull"])) == (0, None, 2, True)
+        return (idle["pulls"], idle["last_pull"], used["pulls"], bool(used["last_pull"])) == (0, None, 3, True)
 
     await until(is_counted)
     monkeypatch.setattr(UsageFile, "acknowledge", lambda *_: None)  # The batch is then in both the file and the log.

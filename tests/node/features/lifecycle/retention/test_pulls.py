@@ -14,11 +14,12 @@ from consensus.model.names import Digest, RepositoryName
 from consensus.state.commands.images import LastPull, RecordPulls
 from consensus.state.commands.usage import DAY_MS, RecordUsage, UsageCount, UsageKind
 from consensus.system import clock, sqlite
+from node.features.identity.pulls.file import RC2_PULLS_FILE, USAGE_FILE
 from node.features.lifecycle.retention import pulls
 from node.features.lifecycle.retention.decisions import CANARY_TYPE
-from node.features.lifecycle.retention.pulls import PULLS_FILE, PullRecorder
 from tests.support.access import advance_wall_clock
 from tests.support.consensus.state_node import mark_as_restored
+from tests.support.gateway.pulls import pull_of, record_pulls
 from tests.support.lifecycle.retention import Repo, policy, signature_tag
 from tests.support.management import managed_node
 from tests.support.waiting import until
@@ -27,13 +28,11 @@ pytestmark = pytest.mark.e2e
 
 
 def record(repo: Repo, *digests: str, principal: str = "user:alice") -> None:
-    with closing(PullRecorder(repo.api.node.directory, repo.api.node.state_reader)) as recorder:
-        for digest in digests:
-            recorder.record(repo.name, digest, principal)
+    record_pulls(repo.api.node.directory, *(pull_of(repo.name, digest, principal) for digest in digests))
 
 
 def pending(repo: Repo) -> int:
-    with closing(sqlite.connect(repo.api.node.directory / PULLS_FILE)) as connection:
+    with closing(sqlite.connect(repo.api.node.directory / USAGE_FILE)) as connection:
         return int(connection.execute("SELECT count(*) FROM pulls").fetchone()[0])
 
 
@@ -141,7 +140,8 @@ async def test_unreadable_pulls_stop_only_last_pull_rules(repo: Repo, monkeypatc
     await repo.images("app", "ci-1", "ci-2")
     await repo.api.apply(policy("a", tags=["app"], keep_pulled_within="1s"), policy("b", tags=["ci-*"], keep_last=1))
     advance_wall_clock(monkeypatch, 10)
-    (repo.api.node.directory / PULLS_FILE).write_bytes(b"corrupt" * 1000)
+    (repo.api.node.directory / RC2_PULLS_FILE).unlink()
+    (repo.api.node.directory / RC2_PULLS_FILE).write_bytes(b"corrupt" * 1000)
     record(repo, repo.pushed[0])  # A gateway keeps serving.
     assert (await repo.decisions())["app"] == "keep: waiting for the pulls of region eu"
     assert (await repo.run())["unknown_regions"] == ["eu"]

@@ -15,16 +15,18 @@ import pytest
 from consensus.state.apply import usage as handlers
 from consensus.state.commands.usage import DAY_MS, MAX_COUNTS, RecordUsage, UsageCount, UsageKind
 from consensus.system import clock
-from node.features.lifecycle.usage import counting, history, metrics, queries, sending, stored
-from node.features.lifecycle.usage.counting import UsageRecorder
+from node.features.identity.pulls import file as pulls_file
+from node.features.lifecycle.usage import history, metrics, queries, sending, stored
 from node.features.lifecycle.usage.export import safe_cell
 from node.features.lifecycle.usage.periods import parse_month
+from node.features.lifecycle.usage.recorder import Recorder
 from node.features.lifecycle.usage.reports import date_of
 from node.features.lifecycle.usage.traffic import LinkTraffic, traffic_of
 from node.features.lifecycle.usage.usage_file import UsageFile
 from tests.support.access import secured_node
 from tests.support.console.client import Browser
 from tests.support.gateway.controllers import controller_context
+from tests.support.gateway.pulls import pull_of
 from tests.support.lifecycle.retention import Repo
 from tests.support.management import Json, ManagedNode, document, managed_node, problems
 from tests.support.waiting import until
@@ -40,7 +42,7 @@ def short_waits_at_noon(monkeypatch: pytest.MonkeyPatch) -> None:
     wall_ms = clock.wall_ms
     offset_ms = NOON_MS - wall_ms()
     monkeypatch.setattr(clock, "wall_ms", lambda: wall_ms() + offset_ms)
-    monkeypatch.setattr(counting, "FLUSH_SECONDS", 0.005)
+    monkeypatch.setattr(pulls_file, "FLUSH_SECONDS", 0.005)
     monkeypatch.setattr(sending, "FLUSH_INTERVAL_MS", 0)
     monkeypatch.setattr(sending, "FLUSH_TIMEOUT_SECONDS", 60)
 
@@ -88,7 +90,7 @@ def text(day: int) -> str:
     return date_of(day).isoformat()
 
 
-async def test_a_pull_is_a_download_of_an_image_manifest_on_either_path(tmp_path: Path) -> None:
+async def test_the_requests_for_an_image_are_one_pull_on_either_path(tmp_path: Path) -> None:
     async with secured_node(tmp_path) as node, node.real_server() as server:
         repo = Repo(node.admin)
         platform = await repo.image()
@@ -98,20 +100,20 @@ async def test_a_pull_is_a_download_of_an_image_manifest_on_either_path(tmp_path
 
         for method, reference in (
             ("HEAD", "v1"),
-            ("HEAD", platform),
-            ("GET", "v1"),
+            ("GET", index),
             ("GET", platform),
             ("GET", signature),
         ):
             response = await server.send_on_both_paths(f"/v2/team/app/manifests/{reference}", reader, method)
             assert response.status_code == 200
+        await server.send_on_both_paths("/v2/team/app/manifests/v1", reader, "HEAD")  # The content is cached now.
         assert (await server.send("/v2/team/app/manifests/v1", None)).status_code == 401
         await node.admin.post("/promotions", images=[{"source": "team/app:v1", "target": "team/prod:v1"}])
 
-        await expect_pulls(node.admin, "team", {index: 2, platform: 2, signature: 2}, by="image")
-        assert await pulls(node.admin, "team") == {"team/app": 2}
+        await expect_pulls(node.admin, "team", {index: 4, platform: 2, signature: 2}, by="image")
+        assert await pulls(node.admin, "team") == {"team/app": 4}
         assert len(await pulls(node.admin, "team", "image", limit=1)) == 3
-        assert (await node.admin.get("/usage/team"))["days"][-1]["pulls"] == 2
+        assert (await node.admin.get("/usage/team"))["days"][-1]["pulls"] == 4
 
 
 async def test_a_shared_blob_counts_once_and_in_full_for_each_project(
@@ -203,7 +205,7 @@ async def test_an_unknown_name_is_an_error_only_for_callers_who_may_see_its_usag
 
 async def test_counts_survive_a_restart(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as patch:
-        patch.setattr(counting, "FLUSH_SECONDS", 3600)
+        patch.setattr(pulls_file, "FLUSH_SECONDS", 3600)
         async with secured_node(tmp_path) as node:
             await Repo(node.admin).image("v1")
             assert await node.pull("team/app", await node.robot("ci", "reader", "team/**")) == 200
@@ -229,22 +231,20 @@ async def test_a_batch_that_is_sent_again_counts_once(api: ManagedNode, monkeypa
     assert gaps(await api.get("/usage/team")) == [("", text(TODAY - 29), text(TODAY))]
 
 
-async def test_counts_that_cannot_be_written_wait_in_bounded_memory(
-    api: ManagedNode, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_counts_that_cannot_be_written_wait_in_memory(api: ManagedNode, monkeypatch: pytest.MonkeyPatch) -> None:
     attempts = []
 
-    def fail(_: UsageFile, counts: list[UsageCount]) -> None:
+    def fail(_: object, counts: list[UsageCount]) -> None:
         attempts.append(counts)
         raise apsw.IOError("database or disk is full")
 
-    monkeypatch.setattr(counting, "MAX_DAILY_NAMES", 2)
-    with closing(UsageRecorder(api.node.directory)) as recorder, monkeypatch.context() as patch:
-        patch.setattr(UsageFile, "add", fail)
+    monkeypatch.setattr(handlers, "MAX_DAILY_NAMES", 2)
+    with closing(Recorder(api.node.directory)) as recorder, monkeypatch.context() as patch:
+        patch.setattr("node.features.lifecycle.usage.recorder.add_counts", fail)
         for number in range(10):
-            recorder.count_pull("noisy/app", f"sha256:{number:064x}")
+            recorder.record_pull(pull_of("noisy/app", f"sha256:{number:064x}"))
         await until(lambda: attempts)
-        recorder.count_pull("quiet/app", DIGEST)
+        recorder.record_pull(pull_of("quiet/app", DIGEST))
         await until(lambda: any(count.project == "quiet" for count in attempts[-1]))
 
     assert await pulls(api, "quiet", "image") == {DIGEST: 1}

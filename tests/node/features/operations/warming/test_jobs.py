@@ -18,15 +18,15 @@ from consensus.state.read.resources import get_resource
 from consensus.version import MAX_CLUSTER_VERSION
 from node.cluster.members import publish_store
 from node.errors import Conflict, NotFound
+from node.features.identity.pulls import file as pulls_file
 from node.features.operations.regions.api import RegionRequest
 from node.features.operations.warming import api, controller, pulls
 from node.features.operations.warming.jobs import WARMING_KIND
 from node.features.operations.warming.schemas import Warming, WarmingRequest
 from node.metadata.drains import DRAIN_KIND, Drain, active_drains
-from node.telemetry.audit import AuditType
 from tests.support.consensus.images import resource
-from tests.support.gateway.audit import record
 from tests.support.gateway.cluster import ClusterNode, InProcessCluster, set_roles, two_regions
+from tests.support.gateway.pulls import pull_of, record_pulls
 from tests.support.membership.member_certificates import CLUSTER_ID
 from tests.support.replication.platforms import image_of
 
@@ -49,8 +49,7 @@ class Regions:
         (
             await oci.send(self.eu.client, oci.put_manifest(repository, "v1", manifest, IMAGE_MANIFEST))
         ).raise_for_status()
-        requests = [(AuditType.MANIFEST_PULLED, "ann", repository)] * pull_count
-        record(self.eu.config, *requests, digest=digest_of(manifest))
+        record_pulls(self.eu.config.data, *[pull_of(repository, digest_of(manifest))] * pull_count)
         return digest
 
     async def drain(self, since_ms: int = 1) -> None:
@@ -77,7 +76,7 @@ class Regions:
 
 @pytest.fixture
 async def regions(cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Regions]:
-    monkeypatch.setattr(pulls, "FLUSH_SECONDS", 0)
+    monkeypatch.setattr(pulls_file, "FLUSH_SECONDS", 0)
     monkeypatch.setattr(controller, "POLL_SECONDS", 0.01)
     monkeypatch.setattr(controller, "STATISTICS_SECONDS", 0)
     monkeypatch.setattr(controller, "MAX_REQUESTED_BLOBS", 1)
@@ -182,7 +181,7 @@ async def test_job_without_a_blob_or_without_statistics_fails_but_copies_the_res
     assert job.problems[0].startswith(f"1 blob could not be copied, such as lost@{lost}")
 
     file.write_bytes(content)
-    monkeypatch.setattr(pulls, "_count_pulls", Mock(side_effect=OSError(5, "I/O error")))
+    monkeypatch.setattr(pulls, "with_file", Mock(side_effect=OSError(5, "I/O error")))
     await (await regions.start()).run()
     job = await regions.job()
     assert (job.state, regions.is_drained) == ("failed", True)

@@ -1,4 +1,4 @@
-"""Counting the pulls in a member's audit files."""
+"""Counting the pulls in a member's file."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ import pytest
 
 from consensus.system import clock
 from node.cluster.client import UnreachableMember
-from node.config.schema import AuditConfig, Config, NodeConfig
+from node.config.schema import Config, NodeConfig
+from node.features.identity.pulls import file as pulls_file
 from node.features.operations.warming import pulls
-from node.telemetry.audit import AuditType
 from replication.placement.planner import ClusterMember
-from tests.support.gateway.audit import record
+from tests.support.gateway.pulls import pull_of, record_pulls
 
-PULL = AuditType.MANIFEST_PULLED
+DIGEST = "sha256:" + "d" * 64
 
 
 async def collect(config: Config, since_ms: int) -> pulls.PullStatistics:
@@ -24,26 +24,25 @@ async def collect(config: Config, since_ms: int) -> pulls.PullStatistics:
 
 @pytest.fixture
 def config(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Config:
-    monkeypatch.setattr(pulls, "FLUSH_SECONDS", 0)
+    monkeypatch.setattr(pulls_file, "FLUSH_SECONDS", 0)
     return Config(node=NodeConfig(name="eu-1", region="eu", data_dir=str(tmp_path)))
 
 
-async def test_only_recent_downloads_count_and_each_once_across_pages(
+async def test_only_recent_uses_count_and_each_once_across_pages(
     config: Config, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(pulls, "SCAN_RESULT_BYTES", 1)
     monkeypatch.setattr(pulls, "IMAGES_PER_PAGE", 1)
     now_ms = clock.wall_ms()
     monkeypatch.setattr(clock, "wall_ms", lambda: now_ms)
-    record(config, (PULL, "ann", "old"), digest="d")
+    record_pulls(config.data, pull_of("a", DIGEST))
+    now_ms += 2 * 86_400_000
+    record_pulls(config.data, pull_of("old", DIGEST))
     now_ms += 1000
-    record(config, *[(PULL, "ann", name) for name in "abaca"], (PULL, "anonymous", "b"), digest="d")
-    record(config, (AuditType.BLOB_PULLED, "ann", "blob"), digest="d")
-    record(config, (PULL, "ann", "resolved"), digest="d", detail="HEAD")
-    record(config, (PULL, "ann", "warned"), digest="d", detail="admission warning: it is not signed")
+    record_pulls(config.data, *[pull_of(name, DIGEST) for name in "abaca"], pull_of("b", DIGEST, "anonymous"))
+    record_pulls(config.data, pull_of("resolved", DIGEST, is_head=True), pull_of("pushed", DIGEST, is_use=False))
 
     statistics = await collect(config, now_ms)
-    assert statistics.counts == {("a", "d"): 3, ("b", "d"): 2, ("c", "d"): 1, ("warned", "d"): 1}
+    assert statistics.counts == {("a", DIGEST): 3, ("b", DIGEST): 2, ("c", DIGEST): 1, ("resolved", DIGEST): 1}
     assert statistics.unavailable == statistics.warnings == []
 
 
@@ -56,8 +55,9 @@ async def test_silent_member_is_a_problem_unless_it_is_an_edge(config: Config) -
     assert statistics.warnings == [f"the pull statistics of shop-1 in region shop {reason}"]
 
 
-async def test_expired_and_disabled_files_are_reported(config: Config) -> None:
+async def test_expired_and_unreadable_pulls_are_reported(config: Config) -> None:
     (warning,) = (await collect(config, 0)).warnings
     assert warning.startswith("the pull statistics of eu-1 in region eu are complete only since")
-    (problem,) = (await collect(Config(node=config.node, audit=AuditConfig(enabled=False)), 0)).unavailable
-    assert problem.endswith("are unavailable: it records no pulls, because audit.enabled is false")
+    (config.data / pulls_file.USAGE_FILE).write_bytes(b"corrupt" * 1000)
+    (problem,) = (await collect(config, 0)).unavailable
+    assert "are unavailable: its file of pulls is unreadable" in problem

@@ -1,0 +1,25 @@
+"""The pull times and the usage counts in the files of 1.0.0rc2 are kept."""
+
+import asyncio
+import shutil
+from contextlib import closing
+
+from consensus.system import sqlite
+from node.features.identity.pulls.file import with_file
+
+
+def rows(path, table):
+    with closing(sqlite.connect(path)) as connection:
+        return connection.execute(f"SELECT * FROM {table}").fetchall()
+
+
+def test_one_file_has_the_rows_of_both_and_both_names(frozen, tmp_path):
+    for name in ("pulls.sqlite", "usage.sqlite"):
+        shutil.copy(frozen / "eu" / name, tmp_path)
+    tables = {"pulls": "pulls.sqlite", "usage_counts": "usage.sqlite", "source": "usage.sqlite"}
+    before = {table: rows(tmp_path / name, table) for table, name in tables.items()}
+    assert before["pulls"]
+
+    asyncio.run(with_file(tmp_path, lambda _: None))
+    assert (tmp_path / "pulls.sqlite").samefile(tmp_path / "usage.sqlite")
+    assert {table: rows(tmp_path / name, table) for table, name in tables.items()} == before

@@ -22,6 +22,7 @@ from node.config.schema import Config
 from node.errors import Conflict
 from node.features.operations.warming.plan import Image, ImageBlob, StoreRoom, WarmingPlan, plan_warming
 from node.features.operations.warming.pulls import PulledImage, PullStatistics, collect_pulls
+from node.features.operations.warming.queries import entries_with_pulls
 from node.features.operations.warming.schemas import WarmingPreview
 from node.management.services import Services
 from node.runtime.disk_space import SpaceLimit
@@ -33,6 +34,7 @@ from replication.placement.planner import ClusterMember
 from replication.placement.scan import PolicyScan
 
 MAX_IMAGES = 50_000  # Only the most pulled manifests are considered.
+MAX_PLATFORMS = 100
 IMAGES_PER_READ = 200
 
 
@@ -107,13 +109,36 @@ class Survey:
         return present
 
     async def _images(self, counts: Counter[PulledImage]) -> list[Image]:
-        ranked = sorted(counts.items(), key=lambda item: (-item[1], item[0]))[:MAX_IMAGES]
+        ranked = _most_pulled(counts)
+        resolved = Counter[PulledImage]()
+        for start in range(0, len(ranked), IMAGES_PER_READ):
+            batch = dict(ranked[start : start + IMAGES_PER_READ])
+            resolved |= await self.cluster.this_member.read_local(partial(self._platforms_in_use, batch, counts))
+
+        ranked = _most_pulled(counts | resolved)
         images: dict[PulledImage, Image] = {}
         known_blobs: dict[Digest, ImageBlob] = {}
         for start in range(0, len(ranked), IMAGES_PER_READ):
             batch = dict(ranked[start : start + IMAGES_PER_READ])
             await self.cluster.this_member.read_local(partial(self._add_images, batch, images, known_blobs))
         return list(images.values())
+
+    def _platforms_in_use(
+        self, batch: Mapping[PulledImage, int], counts: Counter[PulledImage], txn: ReadTxn
+    ) -> Counter[PulledImage]:
+        """Pass the pulls of the indexes in a batch on to their entries, which a client with a cache does not request.
+
+        The entries in use are those in `counts`, or else those that were ever pulled, or else all.
+        """
+        platforms = Counter[PulledImage]()
+        for (pulled_name, digest), pulls in batch.items():
+            _, manifest = self._find_manifest(txn, pulled_name, digest)
+            entries = entries_with_pulls(txn, manifest, MAX_PLATFORMS) if manifest else {}
+            pulled_lately = [entry for entry in entries if (pulled_name, entry) in counts]
+            pulled_ever = [entry for entry, was_pulled in entries.items() if was_pulled]
+            for entry in pulled_lately or pulled_ever or entries:
+                platforms[pulled_name, entry] += pulls
+        return platforms
 
     def _add_images(
         self,
@@ -122,10 +147,11 @@ class Survey:
         known_blobs: dict[Digest, ImageBlob],
         txn: ReadTxn,
     ) -> None:
-        """Add the manifests that still exist and have blobs. An index has none, so only pulled platforms count."""
+        """Add the manifests that still exist and have blobs. An index has none."""
         scan = PolicyScan(txn.policy().policy, self.region, lambda _: False)
         for (pulled_name, digest), pulls in counts.items():
-            repository, sizes = self._find_blobs(txn, pulled_name, digest)
+            repository, manifest = self._find_manifest(txn, pulled_name, digest)
+            sizes = queries.blobs_of_manifest(txn, manifest, MAX_IMAGE_BLOBS) if manifest else []
             for blob, size_bytes in sizes:
                 if blob not in known_blobs:
                     stores = frozenset(txn.blob_locations(blob))
@@ -136,13 +162,17 @@ class Survey:
                 blobs = tuple(known_blobs[blob] for blob, _ in sizes)
                 images[repository, digest] = Image(repository, pulls + (earlier.pulls if earlier else 0), blobs)
 
-    def _find_blobs(self, txn: ReadTxn, pulled_name: str, digest: str) -> tuple[str, list[tuple[Digest, int]]]:
-        """Return the present name of a pulled manifest's repository, and its blobs with their sizes."""
+    def _find_manifest(self, txn: ReadTxn, pulled_name: str, digest: str) -> tuple[str, queries.LinkedManifest | None]:
+        """Return the present name of a pulled manifest's repository, and the manifest if it still exists."""
         for name in (pulled_name, *renamed_since(txn, pulled_name, self.since_ms)):
             with suppress(InvalidName):
                 for manifest in queries.find_manifest(txn, RepositoryName.parse(name), Digest.parse(digest)):
-                    return name, queries.blobs_of_manifest(txn, manifest, MAX_IMAGE_BLOBS)
-        return pulled_name, []
+                    return name, manifest
+        return pulled_name, None
+
+
+def _most_pulled(counts: Counter[PulledImage]) -> list[tuple[PulledImage, int]]:
+    return sorted(counts.items(), key=lambda item: (-item[1], item[0]))[:MAX_IMAGES]
 
 
 def _unreachable(reply: UnreachableMember) -> RegionUnreachable:

@@ -11,7 +11,7 @@ import msgspec
 import pytest
 
 from chaos.harness import oci
-from chaos.harness.images import IMAGE_MANIFEST, digest_of
+from chaos.harness.images import IMAGE_INDEX, IMAGE_MANIFEST, digest_of
 from consensus.state.commands.cluster import RaiseClusterVersion
 from consensus.state.commands.resources import ResourceWrite, WriteResources
 from consensus.state.read.resources import get_resource
@@ -26,6 +26,7 @@ from node.features.operations.warming.schemas import Warming, WarmingRequest
 from node.metadata.drains import DRAIN_KIND, Drain, active_drains
 from tests.support.consensus.images import resource
 from tests.support.gateway.cluster import ClusterNode, InProcessCluster, set_roles, two_regions
+from tests.support.gateway.node import index
 from tests.support.gateway.pulls import pull_of, record_pulls
 from tests.support.membership.member_certificates import CLUSTER_ID
 from tests.support.replication.platforms import image_of
@@ -151,6 +152,20 @@ async def test_cancelled_job_and_a_later_drain_leave_the_region_drained(regions:
     await run.run()
     assert "drained again" in (await regions.job()).warnings[-1]
     assert regions.is_drained
+
+
+@pytest.mark.parametrize(("platform_pulls", "expected"), [(0, 2), (1, 1)])
+async def test_resolved_index_selects_its_platforms(regions: Regions, platform_pulls: int, expected: int) -> None:
+    await regions.pulled_image("app", 0)
+    await regions.eu.push(b"arm", "app")
+    platforms = [image_of(b"app"), image_of(b"arm")]
+    (await oci.send(regions.eu.client, oci.put_manifest("app", "arm", platforms[1], IMAGE_MANIFEST))).raise_for_status()
+    content = index(*platforms)
+    (await oci.send(regions.eu.client, oci.put_manifest("app", "all", content, IMAGE_INDEX))).raise_for_status()
+
+    downloads = [pull_of("app", digest_of(platforms[0]))] * platform_pulls
+    record_pulls(regions.eu.config.data, pull_of("app", digest_of(content), is_head=True), *downloads)
+    assert (await api.preview_warming.handler(regions.eu.management, REQUEST)).images == expected
 
 
 async def test_region_stays_drained_if_its_model_has_no_pulls(regions: Regions) -> None:

@@ -58,14 +58,6 @@ class FoundImages(NamedTuple):
     locations: ImageLocations
 
 
-class OtherRegistry(click.UsageError):
-    """A reference has a host that is not an address of the connected cluster."""
-
-    def __init__(self, message: str, host: str) -> None:
-        super().__init__(message)
-        self.host = host
-
-
 def parse_image(client: ApiClient, text: str) -> tuple[RepositoryName, Reference]:
     """Parse the reference of an image. As in Docker, the default tag is `latest`, and a digest overrides a tag.
 
@@ -83,7 +75,7 @@ def find_images(client: ApiClient, text: str) -> FoundImages | None:
     """Find the repositories and tags of the image that a digest names, or return None if the text has no digest.
 
     The digest may be abbreviated, may lack its algorithm, and may follow a repository as it does in the status of a
-    pod. A digest names the same content everywhere, so the host of another registry is ignored with its repository.
+    pod. A whole digest names the same content everywhere, so any host may precede its repository.
 
     Raises:
         ClickException: an abbreviated digest matches several images.
@@ -93,21 +85,35 @@ def find_images(client: ApiClient, text: str) -> FoundImages | None:
     if not _DIGEST_PREFIX.fullmatch(prefix):
         return None
 
-    repository = _repository_before_digest(client, name) if name else ""
-    if repository and not _FULL_DIGEST.fullmatch(prefix):
-        prefix = str(_complete_digest(client, RepositoryName(repository), prefix))
+    if name and not _FULL_DIGEST.fullmatch(prefix):
+        repository = _validated(RepositoryName.parse, split_reference(client, name).repository)
+        digest = str(_complete_digest(client, repository, prefix))
+        return FoundImages(digest, repository.value, _search_digests(client, digest, ""))
+
     locations = _search_digests(client, prefix, "")
-    is_repository_name = not locations.digests and not name and ":" not in prefix and len(prefix) < 64
-    return None if is_repository_name else FoundImages(next(iter(locations.digests), prefix), repository, locations)
+    if name:
+        return FoundImages(prefix, _named_repository(client, name, locations), locations)
+    if locations.digests:
+        return FoundImages(locations.digests[0], "", locations)
+
+    may_be_repository = ":" not in prefix and len(prefix) < 64
+    return None if may_be_repository else FoundImages(prefix, "", locations)
 
 
-def _repository_before_digest(client: ApiClient, name: str) -> str:
-    try:
-        parts = split_reference(client, name)
-    except OtherRegistry as error:
-        warn(f"{error.host} is not an address of {client.server}, so only the digest is used")
-        return ""
-    return _validated(RepositoryName.parse, parts.repository).value
+def _named_repository(client: ApiClient, name: str, locations: ImageLocations) -> str:
+    """Return the repository before a digest. A pod can know the registry by another host, or use it as a mirror."""
+    first_segment, has_slash, rest = _SCHEME.sub("", name).partition("/")
+    has_host = has_slash and ("." in first_segment or ":" in first_segment or first_segment == "localhost")
+    if not (has_host and locations.items):
+        return _validated(RepositoryName.parse, split_reference(client, name).repository).value
+
+    path, _, _ = rest.partition(":")
+    repositories = {location.repository for location in locations.items}
+    for repository in (path, f"{first_segment}/{path}"):
+        if repository in repositories:
+            return repository
+    warn(f"{path} does not have the image, so only the digest is used")
+    return ""
 
 
 def _complete_digest(client: ApiClient, repository: RepositoryName, prefix: str) -> Digest:
@@ -172,10 +178,9 @@ def without_host(client: ApiClient, text: str) -> str:
         return rest
 
     if is_certainly_host or any(_is_address_of(host, login.server) for login in read_logins().logins):
-        raise OtherRegistry(
+        raise click.UsageError(
             f"{text} is on {first_segment}, but this command is connected to {client.server}; "
-            f"add --server {first_segment}, or use {rest} if that is the same cluster",
-            first_segment,
+            f"add --server {first_segment}, or use {rest} if that is the same cluster"
         )
     if not globs.has_wildcard(text) and not _is_repository(client, text):
         warn(f"{first_segment} is not the address of {client.server}, so it counts as a part of the repository's name")

@@ -47,7 +47,7 @@ FEATURE = Feature(
         CliCommand(
             "image show",
             f"{__package__}.cli.show:show",
-            "Show what an image is, where it is stored, and whether it is admitted.",
+            "Show what an image is, where it is stored, whether it is admitted, and who pulls it.",
         ),
         CliCommand(
             "image scan",

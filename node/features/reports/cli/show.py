@@ -5,13 +5,17 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 import click
+from msgspec.structs import asdict
 
 from consensus.errors import InvalidName
 from consensus.model.names import Digest
-from node.client.api import SLOW_TIMEOUT_SECONDS, ApiClient
+from node.client.api import SLOW_TIMEOUT_SECONDS, ApiClient, ApiError
 from node.client.connection import pass_client
 from node.client.output import format_age, json_option, row_of, show_fields, show_json, show_table, warn
-from node.client.references import parse_image
+from node.client.references import FoundImages, find_images, parse_image
+from node.features.content.catalog.digests import DigestSearch, search_digests
+from node.features.identity.pulls.cli import show_consumers
+from node.features.identity.pulls.consumers import ImageConsumers, list_consumers
 from node.features.placement.replication.api import BlobQuery, get_blob
 from node.features.placement.replication.cli.progress import (
     platforms_suffix,
@@ -22,7 +26,7 @@ from node.features.placement.replication.schemas import RegionPlacement
 from node.features.reports.cli.lists import format_findings
 from node.features.reports.image import ImageReport, get_image_report
 from node.features.reports.verdicts import SignatureState, VerdictState
-from node.schemas.images import ImageQuery
+from node.schemas.images import ImageLocation, ImageLocations, ImageQuery
 from node.units import format_duration, format_size
 from replication.reports import PullStatsReport
 
@@ -48,35 +52,71 @@ _VERDICTS: dict[VerdictState, str] = {
 @pass_client
 @json_option
 def show(client: ApiClient, image: str, as_json: bool) -> None:
-    """Show what an image is, where it is stored, and whether it is admitted.
+    """Show what an image is, where it is stored, whether it is admitted, and who pulls it.
 
-    IMAGE is REPOSITORY:TAG or REPOSITORY@DIGEST. The command also shows who pushed the image, and whether it is signed
-    or vulnerable. It does not count as a pull. To fail a pipeline for a blocked image, use `meridian image check`.
+    IMAGE is REPOSITORY:TAG, REPOSITORY@DIGEST, the image ID in a pod's status, or a digest or its first 12 digits. The
+    command lists every repository and tag that has the image. With the permission audit, it lists the clients that
+    have pulled it in the last 30 days: from REPOSITORY if you give one, and otherwise from any. It does not count as a
+    pull. To fail a pipeline for a blocked image, use `meridian image check`.
 
-    A digest without a repository names a blob. The command then shows which members store that blob, and why the
-    others do not. That needs the permission inspect.
+    For the digest of a layer, the command shows which members store that blob, and why the others do not. That needs
+    the permission inspect.
 
     \b
     Examples:
       meridian image show team/app:1.0
-      meridian image show team/app:1.0 --json
+      meridian image show sha256:3f1c9a7be204 --json
     """
     client.timeout = SLOW_TIMEOUT_SECONDS
-    if image.startswith(("sha256:", "sha512:")):
-        _show_blob(client, image, as_json=as_json)
+    found = _find_by_digest(client, image)
+    if found is None:
+        repository, reference = parse_image(client, image)
+        report = client.call(get_image_report, ImageQuery(str(repository), str(reference)))
+        found = FoundImages(report.digest, str(repository), client.call(search_digests, DigestSearch(report.digest)))
+    elif found.repository or found.locations.items:
+        shown = found.repository or found.locations.items[0].repository
+        report = client.call(get_image_report, ImageQuery(shown, found.digest))
+    else:
+        _show_blob(client, found.digest, as_json=as_json)
         return
 
-    repository, reference = parse_image(client, image)
-    report = client.call(get_image_report, ImageQuery(str(repository), str(reference)))
-    if as_json:
-        show_json(report)
-    else:
-        show_fields(_fields(report))
-        click.echo()
-        show_table(["region", "stored", "why"], [_region_row(report, region) for region in report.regions])
-        show_fields(("note", note) for note in _notes(report))
+    consumers = client.call(list_consumers, DigestSearch(found.digest, within=found.repository))
+    _show_image(report, found.locations, consumers, as_json=as_json)
     if not report.confirmed:
         warn("cannot confirm that this node's copy of the policy is the latest version")
+
+
+def _find_by_digest(client: ApiClient, text: str) -> FoundImages | None:
+    """A user who may inspect blobs needs no permission to pull."""
+    try:
+        return find_images(client, text)
+    except ApiError as error:
+        if not (text.startswith(("sha256:", "sha512:")) and error.problems[0].code == "DENIED"):
+            raise
+        return FoundImages(text, "", ImageLocations((), (), is_truncated=False))
+
+
+def _show_image(report: ImageReport, locations: ImageLocations, consumers: ImageConsumers, *, as_json: bool) -> None:
+    if as_json:
+        all_locations = {"locations": locations.items, "has_more_locations": locations.is_truncated}
+        show_json(asdict(report) | all_locations | asdict(consumers))
+        return
+
+    show_fields(_fields(report))
+    click.echo()
+    show_table(["repository", "tags"], [_location_row(location) for location in locations.items])
+    if locations.is_truncated:
+        click.echo("Further repositories, indexes or tags have the image.")
+    click.echo()
+    show_table(["region", "stored", "why"], [_region_row(report, region) for region in report.regions])
+    show_fields(("note", note) for note in _notes(report))
+    click.echo()
+    show_consumers(consumers)
+
+
+def _location_row(location: ImageLocation) -> dict[str, object]:
+    index_tags = [f"{tag} (index)" for index in location.indexes for tag in index.tags]
+    return {"repository": location.repository, "tags": ", ".join([*location.tags, *index_tags])}
 
 
 def _fields(report: ImageReport) -> Iterator[tuple[str, str]]:
@@ -144,12 +184,19 @@ def _prefetch_line(stats: PullStatsReport) -> str:
 
 
 def _show_blob(client: ApiClient, text: str, *, as_json: bool) -> None:
+    """Show the blob with a digest that no visible image has."""
+    no_image = f"no repository that you may pull has the image {text}"
     try:
-        digest = Digest.parse(text)
-    except InvalidName as error:
-        raise click.BadParameter(f"{error}. For an image, give REPOSITORY@DIGEST", param_hint="'IMAGE'") from error
+        digest = Digest.parse(text if ":" in text else f"sha256:{text}")
+    except InvalidName:
+        raise click.ClickException(f"{no_image}. For a layer, give the whole digest") from None
 
-    blob = client.call(get_blob, BlobQuery(str(digest)))
+    try:
+        blob = client.call(get_blob, BlobQuery(str(digest)))
+    except ApiError:
+        warn(f"{no_image}, so it was looked up as a layer")
+        raise
+
     if as_json:
         show_json(blob)
         return

@@ -72,5 +72,5 @@ async def test_reader_sees_a_blocked_index_and_nothing_of_other_projects(
     assert child["indexes"] == [index]
     assert "secret" not in str(child)
     assert "manifest.pulled" not in str(node.audited)
-    for hidden in ("secret/app:v1", "secret/absent:v1", IMAGE.digest):
+    for hidden in ("secret/app:v1", "secret/absent:v1", f"secret/app@{IMAGE.digest}"):
         assert "access denied" in await terminal.run(f"image show {hidden}", code=1)

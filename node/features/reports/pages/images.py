@@ -11,9 +11,12 @@ from node.console.rendering import image_path, short_digest
 from node.console.routing import PageGroup
 from node.console.view import View
 from node.features.content.catalog import images
+from node.features.content.catalog.digests import DigestSearch
 from node.features.content.catalog.documents import ImageDocuments, get_image_documents
 from node.features.content.history import events, rollback
 from node.features.identity.access.pages import has_permission
+from node.features.identity.pulls.consumers import MAX_CONSUMERS, list_consumers
+from node.features.identity.pulls.queries import CONSUMER_DAYS
 from node.features.lifecycle.promotion.api import ImagePair, PromotionRequest, promote_images
 from node.features.lifecycle.repositories import images as deletion
 from node.features.lifecycle.repositories.readme import render_in_background
@@ -28,6 +31,7 @@ from node.units import format_count
 
 HISTORY_LENGTH = 20
 MAX_PINS = 5
+LATEST_CONSUMERS = 10
 
 PAGES = PageGroup(__file__)
 
@@ -44,7 +48,13 @@ async def show_image(view: View) -> Response:
             return await _show_history(view, query, None)
         raise
 
-    tabs = {"": _show_overview, "contents": _show_contents, "history": _show_history, "manage": _show_actions}
+    tabs = {
+        "": _show_overview,
+        "contents": _show_contents,
+        "history": _show_history,
+        "manage": _show_actions,
+        "consumers": _show_consumers,
+    }
     if view["tab"] not in tabs:
         raise Refusal(404, "there is no such tab")
     return await tabs[view["tab"]](view, query, image)
@@ -72,6 +82,19 @@ async def _show_overview(view: View, query: ImageQuery, image: images.ImageDetai
         may_push=await has_permission(view, "push", repository),
         documents=documents,
         readme=await render_in_background(_without_front_matter(documents.readme)),
+    )
+
+
+async def _show_consumers(view: View, query: ImageQuery, image: images.ImageDetails) -> Response:
+    """The overview fetches the latest rows from here, so that a slow member never delays it."""
+    return view.render(
+        "image_consumers",
+        repository=query.repository,
+        reference=query.reference,
+        image=image,
+        result=await view.api.call(list_consumers, DigestSearch(image.summary.digest, within=query.repository)),
+        max_rows=LATEST_CONSUMERS if view["summary"] else MAX_CONSUMERS,
+        days=CONSUMER_DAYS,
     )
 
 

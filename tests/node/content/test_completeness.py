@@ -50,7 +50,7 @@ WITHOUT_CONTENT = """
     remove_pin replace_member replication retention rotate_ca rotate_signing_key run_retention save_profiles
     scan-planner scan-summaries search_contents search_repositories search_tags set_password signing-key
     list_tag_details list_verdicts get_security_totals count_pulls recent_pulls list_packages check_pull check_member
-    member-signing-key key-replacement removal-proof get_exposed_keys
+    member-signing-key key-replacement removal-proof get_exposed_keys search_digests list_consumers member_consumers
     certificate-renewal hash-comparison key-uses key_uses list_external_scanners relay_inspection
     delete_join_token expiring-keys list_join_tokens list_key_warnings update_user
     delete_repository delete_tags list_deletions get_repository_description set_repository_description

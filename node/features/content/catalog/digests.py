@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from functools import partial
 from typing import Annotated
 
@@ -59,9 +60,9 @@ def locate_digest(caller: Caller, query: DigestSearch, txn: ReadTxn) -> ImageLoc
 
 
 def visible_manifests(
-    caller: Caller, query: DigestSearch, txn: ReadTxn
+    caller: Caller, query: DigestSearch, txn: ReadTxn, actions: Sequence[Action] = (Action.PULL,)
 ) -> list[tuple[Digest, queries.FoundRepository]]:
-    """Return each matching digest with each repository that has it and that the caller may pull, sorted."""
+    """Return each matching digest with each repository that has it and allows the caller any action, sorted."""
     algorithm, _, digits = query.digest.rpartition(":")
     found = []
     for name, length in _HEX_DIGITS.items():
@@ -70,11 +71,11 @@ def visible_manifests(
             last = Digest(name, digits.ljust(length, "f"))
             found += queries.find_by_digest(txn, first.packed, last.packed)
 
-    may_pull = caller.repository_filter(Action.PULL)
+    is_visible = caller.repository_filter(*actions)
     return [
         (Digest.from_bytes(bytes.fromhex(digest)), queries.FoundRepository(repository_id, repository))
         for digest, repository, repository_id in found
-        if query.within in ("", repository) and may_pull(repository)
+        if query.within in ("", repository) and is_visible(repository)
     ]
 
 

@@ -91,16 +91,17 @@ class MemberConsumers(Schema, frozen=True):
     is_truncated: bool = False
 
 
-@operation("GET", "/consumers", Action.PULL, NotFound, Conflict, delegated=Action.PULL)
+@operation("GET", "/consumers", Action.AUDIT, NotFound, Conflict, delegated=Action.PULL)
 async def list_consumers(services: Services, query: DigestSearch) -> ImageConsumers:
     """List the clients that have pulled an image, its index or its platforms in the last 30 days, in all regions.
 
     Only the consumers of the repositories that the caller may audit are included.
     """
-    manifests = await read_in_background(services, partial(visible_manifests, services.caller, query))
+    find = partial(visible_manifests, services.caller, query, actions=(Action.PULL, Action.AUDIT))
+    manifests = await read_in_background(services, find)
     digests = {digest for digest, _ in manifests}
     if not digests:
-        raise NotFound(f"no repository that you may pull has the image {query.digest}")
+        raise NotFound(f"no repository that you may see has the image {query.digest}")
     if len(digests) > 1:
         raise Conflict(f"{query.digest} matches {len(digests)} images; give more of the digest")
     return await collect_consumers(services, [repository.name for _, repository in manifests], digests.pop())

@@ -133,6 +133,9 @@ async def test_consumers_are_shown_only_for_audited_repositories_and_as_text(ter
     assert "robot:shop" not in text
     assert "hidden without the permission audit on shop/app" in text
 
+    everything = await node.call(await node.robot("audit", "auditor", "**"), "GET", "/consumers", digest=digest)
+    assert {consumer["principal"] for consumer in everything.json()["consumers"]} == {"robot:team", "robot:shop"}
+
     browser = await Browser(node).log_in(user)
     assert "?tab=consumers" in (await browser.get("/ui/images/team/app:v1")).text
     assert "&lt;b&gt;?[2J?" in (await browser.get("/ui/images/team/app:v1?tab=consumers")).text

@@ -10,6 +10,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from consensus.model.drills import is_for_drills
 from consensus.proposer import Proposer
 from consensus.state.read.view import StateReader
 from node.access import UNAUTHENTICATED, UNRESTRICTED, NoAuthentication
@@ -136,7 +137,7 @@ async def assemble_gateway(inputs: GatewayInputs, stack: AsyncExitStack) -> Gate
         if hook.on_start:
             await hook.on_start()
 
-    on_pull = _to_all([partial(audit_pull, services.audit), *(hook.on_pull for hook in hooks if hook.on_pull)])
+    on_pull = _pull_emitter(inputs.audit, services.audit, hooks)
     access_control = AccessControl(services.authenticator, issue_token, services.audit, refusal, on_pull)
     return Gateway(inputs, services, access_control, probe, hooks)
 
@@ -250,8 +251,12 @@ def _first_reason(checks: Sequence[Callable[[], str]]) -> Callable[[], str]:
     return first_reason
 
 
-def _to_all(listeners: Sequence[PullListener]) -> PullListener:
+def _pull_emitter(audit: Auditor, drill_audit: Auditor, hooks: Sequence[GatewayHooks]) -> PullListener:
+    """Return the function that passes a pull to its readers. Only drills need the slower auditor that marks them."""
+    listeners = [hook.on_pull for hook in hooks if hook.on_pull]
+
     def emit(pull: Pull) -> None:
+        audit_pull(drill_audit if is_for_drills(pull.repository) else audit, pull)
         for listener in listeners:
             listener(pull)
 

@@ -7,7 +7,6 @@ from collections.abc import Callable
 import msgspec
 
 from node.registry.checks import warning_detail
-from node.registry.purposes import Purpose
 from node.telemetry.audit import Auditor, AuditType
 
 MAX_CLIENT_CHARACTERS = 200
@@ -40,7 +39,7 @@ PullListener = Callable[[Pull], None]
 
 def audit_pull(audit: Auditor, pull: Pull) -> None:
     """Add a pull to the audit trail."""
-    detail = Purpose.RESOLVE.label if pull.is_head else ""
+    detail = "HEAD" if pull.is_head else ""
     if pull.warning:
         detail = warning_detail(detail, pull.warning)
     audit(

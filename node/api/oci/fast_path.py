@@ -21,7 +21,7 @@ from node.api.oci.context import TOKEN_HEADERS, Context
 from node.api.oci.errors import challenge_response
 from node.api.oci.manifests import manifest_headers
 from node.api.oci.pagination import PageRequest, parse_page
-from node.api.oci.pulls import client_of, is_use
+from node.api.oci.pulls import describe_pull
 from node.api.oci.ranges import parse_ranges
 from node.api.oci.tags import try_get_tags
 from node.api.oci.upstreams import is_oras, is_own_host, skips_existing_images
@@ -245,8 +245,8 @@ class PullFastPath:
         view = self._pulls.resolve(repository, reference)
         if view is None:
             return
-        is_head = exchange.record.method == "HEAD"
-        content = b"" if is_head else self._pulls.content(view)
+        record = exchange.record
+        content = b"" if record.method == "HEAD" else self._pulls.content(view)
         if content is None or len(content) >= MIN_SENDFILE_BYTES:
             return
 
@@ -254,15 +254,9 @@ class PullFastPath:
         is_private = exchange.principal != ANONYMOUS
         lines = _manifest_lines(view.digest, view.media_type, view.size_bytes, by_digest, is_private)
         exchange.respond(200, lines, content)
-        exchange.pull = Pull(
-            repository=repository.value,
-            digest=str(view.digest),
-            tag="" if by_digest else str(reference),
-            principal=caller.name,
-            address=exchange.record.client,
-            client=client_of(exchange.headers),
-            is_head=is_head,
-            is_use=is_use(caller, repository.value, exchange.headers, is_head=is_head),
+        tag = "" if isinstance(reference, Digest) else reference.value
+        exchange.pull = describe_pull(
+            caller, record.client, record.method, exchange.headers, repository.value, tag, view.digest
         )
 
     def _blob(self, exchange: _Exchange, repository: RepositoryName, digest: Digest) -> None:

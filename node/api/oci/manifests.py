@@ -21,7 +21,7 @@ from node.access import Action, Unauthenticated
 from node.api.oci.access import reauthenticate, requester_of
 from node.api.oci.context import Context
 from node.api.oci.preconditions import entity_tag, is_fresh, parse_condition, require_match
-from node.api.oci.pulls import client_of, is_use
+from node.api.oci.pulls import describe_pull
 from node.api.oci.upstreams import is_oras, may_be_pushing, precedes_push, skips_existing_images, upstreams_for
 from node.errors import ContentTooLarge, ImageRefused, ManifestUnknown, UpstreamUnavailable
 from node.http.errors import BodyTimeout, ClientClosedRequest, MalformedRequest, MalformedTag, TooManyParameters
@@ -31,7 +31,6 @@ from node.registry.chart_push import is_pushing_chart
 from node.registry.checks import record_read
 from node.registry.headers import IMPORT_HEADER, TAG_TIME_HEADER, parse_time
 from node.registry.manifest_push import ManifestPush
-from node.registry.pulls import Pull
 from node.registry.purposes import Exemption, Purpose
 from node.registry.rules import Addition
 
@@ -91,7 +90,8 @@ async def get_manifest(context: Context, request: Request, repository: Repositor
     if requester.purpose is Purpose.IMPORT_CHECK:
         record_read(requester, repository, manifest=view.digest, tag=tag, warning=grant.warning)
     else:
-        context.access.on_pull(_pull_of(request, repository, view.digest, tag, grant.warning))
+        sender = (request.caller, request.address, request.method, request.headers)
+        context.access.on_pull(describe_pull(*sender, repository.value, tag, view.digest, grant.warning))
 
     may_be_blocked = is_read_back or requester.purpose is Purpose.IMPORT_CHECK
     headers = manifest_headers(view.digest, view.media_type, not tag and not may_be_blocked)
@@ -102,21 +102,6 @@ async def get_manifest(context: Context, request: Request, repository: Repositor
     if request.method == "HEAD":
         return Response(200, headers, length=view.size_bytes)
     return Response(200, headers, content)
-
-
-def _pull_of(request: Request, repository: RepositoryName, digest: Digest, tag: str, warning: str) -> Pull:
-    is_head = request.method == "HEAD"
-    return Pull(
-        repository=repository.value,
-        digest=str(digest),
-        tag=tag,
-        principal=request.caller.name,
-        address=request.address,
-        client=client_of(request.headers),
-        is_head=is_head,
-        is_use=is_use(request.caller, repository.value, request.headers, is_head=is_head),
-        warning=warning,
-    )
 
 
 def _purpose_of_read(request: Request) -> Purpose:

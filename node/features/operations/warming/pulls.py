@@ -5,15 +5,17 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Literal, get_args
+from typing import Annotated
 
+from msgspec import Meta
+
+from consensus.model.manifest import MAX_INTEGER
 from consensus.state.commands.base import TimeMs
 from consensus.system import sqlite
 from consensus.system.tasks import run_all
 from node.cluster.calls import peer_call
 from node.cluster.client import ClusterClient, UnreachableMember
 from node.config.schema import Config
-from node.features.identity.audit.files import START, Position
 from node.features.identity.pulls import queries
 from node.features.identity.pulls.file import wait_for_gateways, with_file
 from node.management.services import Services
@@ -21,19 +23,16 @@ from node.schemas.base import Schema
 from node.telemetry.logs import timestamp
 from replication.placement.planner import ClusterMember
 
-# Members of 1.0.0rc2 keep their pulls in three categories of audit files. Later members have all in the first.
-PullCategory = Literal["pulls", "busy-pulls", "anonymous-pulls"]
 PulledImage = tuple[str, str]  # The repository at the time of the pull, and the manifest's digest.
 
 IMAGES_PER_PAGE = 500  # With the longest names, a reply still fits in the peer client's limit.
 
 
 class PullsQuery(Schema, frozen=True):
-    """A request for the pulls since a Unix time. `position` is the `next` value of the previous page."""
+    """A request for the pulls since a Unix time. `after` is the `next` value of the previous page."""
 
     since_ms: TimeMs
-    category: PullCategory
-    position: Position = START
+    after: Annotated[int, Meta(ge=0, le=MAX_INTEGER)] = 0
 
 
 class PullsPage(Schema, frozen=True):
@@ -48,7 +47,7 @@ class PullsPage(Schema, frozen=True):
     member: str
     region: str
     pulls: tuple[tuple[PulledImage, int], ...] = ()
-    next: Position | None = None
+    next: int | None = None
     problem: str = ""
     kept_since_ms: int | None = None
 
@@ -71,14 +70,11 @@ async def pulled_images(services: Services, query: PullsQuery) -> PullsPage:
 async def read_page(config: Config, query: PullsQuery) -> PullsPage:
     """Return a page of this member's pulls."""
     node = config.node
-    if query.category != "pulls":
-        return PullsPage(node.name, node.region)
 
     def read(connection: sqlite.Connection) -> PullsPage:
-        _, after_id = query.position
-        images = queries.read_image_pulls(connection, query.since_ms, after_id, IMAGES_PER_PAGE)
+        images = queries.read_image_pulls(connection, query.since_ms, query.after, IMAGES_PER_PAGE)
         pulls = tuple(((image.repository, image.digest), image.pulls) for image in images)
-        position = (0, images[-1].id) if len(images) == IMAGES_PER_PAGE else None
+        position = images[-1].id if len(images) == IMAGES_PER_PAGE else None
         known_since_ms = queries.known_since_ms(connection)
         kept_since_ms = known_since_ms if known_since_ms > query.since_ms else None
         return PullsPage(node.name, node.region, pulls, position, kept_since_ms=kept_since_ms)
@@ -109,21 +105,18 @@ async def collect_pulls(
 
     async def add_pulls_of(member: ClusterMember) -> None:
         subject = f"the pull statistics of {member.name} in region {member.region}"
-        kept_since_ms = 0
-        for category in get_args(PullCategory):
-            position: Position | None = START
-            while position is not None:
-                page = await ask(member, PullsQuery(since_ms, category, position))
-                if page.problem:
-                    is_optional = has_full_member and not member.is_full_region
-                    remarks = statistics.warnings if is_optional else statistics.unavailable
-                    remarks.append(f"{subject} are unavailable: {page.problem}")
-                    return
-                statistics.counts.update(dict(page.pulls))
-                kept_since_ms = max(kept_since_ms, page.kept_since_ms or 0)
-                position = page.next
-        if kept_since_ms:
-            statistics.warnings.append(f"{subject} are complete only since {timestamp(kept_since_ms)}")
+        after: int | None = 0
+        while after is not None:
+            page = await ask(member, PullsQuery(since_ms, after))
+            if page.problem:
+                is_optional = has_full_member and not member.is_full_region
+                remarks = statistics.warnings if is_optional else statistics.unavailable
+                remarks.append(f"{subject} are unavailable: {page.problem}")
+                return
+            statistics.counts.update(dict(page.pulls))
+            after = page.next
+        if page.kept_since_ms:
+            statistics.warnings.append(f"{subject} are complete only since {timestamp(page.kept_since_ms)}")
 
     await wait_for_gateways()
     await run_all(map(add_pulls_of, members))

@@ -87,13 +87,19 @@ def show(client: ApiClient, image: str, as_json: bool) -> None:
 
 
 def _find_by_digest(client: ApiClient, text: str) -> FoundImages | None:
-    """A user who may inspect blobs needs no permission to pull."""
-    try:
+    """Return the result of `find_images`. A user who may pull nothing can still ask for a layer."""
+    if not text.startswith(("sha256:", "sha512:")):
         return find_images(client, text)
+
+    try:
+        found = find_images(client, text)
     except ApiError as error:
-        if not (text.startswith(("sha256:", "sha512:")) and error.problems[0].code == "DENIED"):
+        if error.problems[0].code != "DENIED":
             raise
         return FoundImages(text, "", ImageLocations((), (), is_truncated=False))
+    if found is None:
+        raise click.BadParameter("a digest has at least 4 hexadecimal digits in lower case", param_hint="'IMAGE'")
+    return found
 
 
 def _show_image(report: ImageReport, locations: ImageLocations, consumers: ImageConsumers, *, as_json: bool) -> None:

@@ -61,6 +61,7 @@ async def test_every_form_of_a_digest_finds_the_visible_repositories(terminal: T
         assert shown["consumers"] is None
         assert "secret" not in str(shown)
     assert "Consumers are hidden" in await terminal.run(f"image show {digest[7:]}")
+    assert "hexadecimal" in await terminal.run("image show sha256:xyz", code=2)
 
 
 async def test_hidden_images_neither_match_nor_make_a_prefix_ambiguous(terminal: Terminal) -> None:

@@ -2,11 +2,27 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
+from consensus.model.names import StoreId
 from replication.fetch.sources import BlobLost, SourcesUnreachable, TransferAborted, TransferCorrupt, TransferError
 from replication.stores import BlobDenied, StoreError, StoreFull, StoreUnavailable
+
+
+@dataclass(frozen=True, slots=True)
+class BytesBySource:
+    """The bytes of one transfer, by the store that sent them or would have sent them."""
+
+    received: Counter[StoreId] = field(default_factory=Counter)
+    reused: Counter[StoreId] = field(default_factory=Counter)
+    chunk_lists: Counter[StoreId] = field(default_factory=Counter)
+
+    def count_reuse(self, source: StoreId, *, reused_bytes: int = 0, chunk_list_bytes: int = 0) -> None:
+        """Count bytes that were copied from a local blob, and bytes of the list of chunks that `source` sent."""
+        self.reused[source] += reused_bytes
+        self.chunk_lists[source] += chunk_list_bytes
 
 
 @dataclass(frozen=True, slots=True)

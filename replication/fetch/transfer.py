@@ -31,6 +31,7 @@ from consensus.model.names import StoreId
 from consensus.system import clock
 from consensus.system.coalesce import result_of
 from replication.fetch import ledbat, stripes
+from replication.fetch.outcomes import BytesBySource
 from replication.fetch.progress import RangeSubscription, TransferProgress
 from replication.fetch.ratelimit import BandwidthLimiter
 from replication.fetch.scheduler import MAX_REQUESTS, FailureCause, RangeRequest, RangeScheduler
@@ -99,6 +100,7 @@ class Transfer(TransferProgress):
         self.hashed_bytes = 0  # Progress of the whole-blob hash.
         self.already_present = False  # The blob was already in the local store.
         self.received_bytes = 0  # Includes corrupt and duplicate bytes.
+        self.by_source = BytesBySource()
         self.used_sources: set[StoreId] = set()
         self.reader_sources: set[StoreId] = set()  # Sources that readers named when they subscribed.
         self.bad_sources: set[StoreId] = set()  # Sources that sent corrupt data.
@@ -405,6 +407,7 @@ class Transfer(TransferProgress):
                     self._wakeup.set()
 
                 self.received_bytes += len(chunk)
+                self.by_source.received[request.source] += len(chunk)
                 self.used_sources.add(request.source)
                 write = self._spawn(self._write_chunk(download, scheduler, request, offset=offset, chunk=chunk))
                 await result_of(write)

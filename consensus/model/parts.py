@@ -50,7 +50,7 @@ def valid_part_digests(parts: bytes, size_bytes: int) -> bool:
     return not parts or len(parts) == part_count(size_bytes) * PART_DIGEST_BYTES
 
 
-def new_hasher(content: bytes = b"") -> blake3:
+def new_hasher(content: bytes | memoryview = b"") -> blake3:
     """Return a BLAKE3 hasher that has hashed `content`."""
     from blake3 import blake3  # Only nodes hash parts, so the client does not install it.
 

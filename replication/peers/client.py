@@ -259,6 +259,23 @@ class PeerClient:
             await response.content.read(1)  # The connection can be reused only after the end of the response.
 
     @asynccontextmanager
+    async def stream(
+        self, store: StoreId, path: str, status: int, *, headers: Sequence[tuple[str, str]] = (), body: bytes = b""
+    ) -> AsyncIterator[aiohttp.ClientResponse]:
+        """Send a GET, or a POST of `body`, and yield the response if it has `status`. Failed reads raise PeerError."""
+        member = await self.directory.find_by_store(store)
+        if member is None:
+            raise PeerUnreachable(f"no reachable member has store {store}")
+
+        options = {"data": body or None, "headers": [*headers, (REGION_HEADER, self._region)]}
+        method = "POST" if body else "GET"
+        async with self._send(member, method, path, timeout=_timeout(STALL_SECONDS), **options) as response:
+            if response.status != status:
+                raise PeerProtocolError(f"member {member} returned HTTP status {response.status} for {path}")
+            with self._translate_errors(member):
+                yield response
+
+    @asynccontextmanager
     async def stream_upload(
         self, remote_upload: RemoteUpload, start: int, stop: int | None = None
     ) -> AsyncIterator[AsyncIterator[bytes]]:

@@ -24,6 +24,11 @@ BLOB_SENT = b"\x01"  # In the response to a batch, this precedes the content of 
 BLOB_OMITTED = b"\x00"  # This replaces a blob that cannot be sent. A request for that blob alone returns the reason.
 BATCHED_BLOB_KEY = "meridian.batched_blob"  # The key of the BatchedBlob in the ASGI message that has its content.
 
+CHUNK_LIST_PATH = "/meridian/peer/v1/chunk-lists"
+MAX_LISTED_RANGES = 32
+MIN_AVERAGE_CHUNK_BYTES = 2 * 1024
+MAX_AVERAGE_CHUNK_BYTES = 1024 * 1024
+
 
 class BatchedBlob(msgspec.Struct, frozen=True, array_like=True):
     """One item of a batch, which is a request for several whole blobs. `project` is as in PROJECT_HEADER."""
@@ -37,6 +42,14 @@ class BlobBatchRequest(msgspec.Struct, frozen=True):
     """The body of a request for several blobs, which the response has in the same order."""
 
     blobs: Annotated[tuple[BatchedBlob, ...], msgspec.Meta(max_length=MAX_BATCH_BLOBS)]
+
+
+class ChunkListRequest(msgspec.Struct, frozen=True):
+    """The body of a request for the chunks in some half-open ranges of a blob (`replication.fetch.chunks`)."""
+
+    digest: Annotated[str, msgspec.Meta(max_length=160)]
+    average_bytes: Annotated[int, msgspec.Meta(ge=MIN_AVERAGE_CHUNK_BYTES, le=MAX_AVERAGE_CHUNK_BYTES)]
+    ranges: Annotated[tuple[tuple[int, int], ...], msgspec.Meta(max_length=MAX_LISTED_RANGES)]
 
 
 @dataclass(frozen=True, slots=True)

@@ -24,6 +24,7 @@ from node.api.oci.app import OciApp, create_app
 from node.api.oci.context import AccessControl, Context
 from node.api.oci.routes import Endpoint, Route, RouteMatch
 from node.api.peer.batches import BLOB_BATCH
+from node.api.peer.chunk_lists import ChunkLists
 from node.cluster.inventory_db import read_inventory_page
 from node.config.schema import Config
 from node.http.errors import MalformedRequest, Overloaded, RouteUnknown
@@ -32,7 +33,7 @@ from node.http.response import Header, Response, json_response
 from node.registry.service import Registry
 from node.runtime.identity import NodeIdentity
 from replication.peers.inventory import INVENTORY_PATH, LONG_POLL_SECONDS
-from replication.peers.messages import BLOB_BATCH_PATH
+from replication.peers.messages import BLOB_BATCH_PATH, CHUNK_LIST_PATH
 
 IDENTITY_PATH = b"/meridian/peer/v1/identity"
 BLOBS_PREFIX = b"/meridian/peer/v1/blobs/"
@@ -108,6 +109,7 @@ def create_peer_app(
         IDENTITY_PATH: Route("identity", {"GET": Endpoint(None, get_identity)}),
         INVENTORY_PATH.encode(): Route("inventory", {"GET": Endpoint(None, get_inventory)}),
         BLOB_BATCH_PATH.encode(): BLOB_BATCH,
+        CHUNK_LIST_PATH.encode(): ChunkLists().route,
         **extra_routes,
     }
     member_access = AccessControl(NoAuthentication(UNRESTRICTED))  # The listener accepts only members' certificates.

@@ -33,6 +33,7 @@ from node.metadata.background_reads import background_reader
 from node.metadata.jobs import run_with_restarts
 from node.metadata.rpc import MetadataClient
 from node.metadata.watch import StateWatch
+from node.replicator.delta import create_delta_context
 from node.replicator.eviction import CacheEvictor
 from node.replicator.gossip import run_gossip
 from node.replicator.locations import BlobLocations, CombinedCacheIndex, check_residency, may_be_needed
@@ -55,6 +56,7 @@ from node.telemetry.heartbeat import start_heartbeat
 from node.telemetry.logs import configure_logging
 from node.telemetry.tracing import export_spans
 from replication.durability.upload_prefetch import ThrottledUploads, UploadPrefetcher
+from replication.fetch.delta import DeltaContext
 from replication.fetch.fetcher import Fetcher
 from replication.fetch.ratelimit import BandwidthLimiter
 from replication.fetch.work_source import ChainedWorkSource, WorkSource
@@ -109,8 +111,10 @@ async def run_replicator(
         evictor = _create_evictor(config, blobs, peers, metadata, placement, listing=listing)
 
         is_wanted = partial(may_be_needed, locations, spec.config.data)
+        delta = create_delta_context(region, state_dir, peers, blobs, limiter)
+        work_sources = (placement, repairer)
         fetcher = _create_fetcher(
-            peers, blobs, downloads, cache_index, limiter, work_sources=(placement, repairer), is_wanted=is_wanted
+            peers, blobs, downloads, cache_index, limiter, work_sources=work_sources, is_wanted=is_wanted, delta=delta
         )
         await stack.enter_async_context(fetcher)
         upload_prefetcher = _create_upload_prefetcher(peers, limiter, uploads, blobs, fetcher)
@@ -172,6 +176,7 @@ def _create_fetcher(
     *,
     work_sources: Sequence[WorkSource],
     is_wanted: Callable[[Digest], bool],
+    delta: DeltaContext,
 ) -> Fetcher:
     return Fetcher(
         peers,
@@ -184,6 +189,7 @@ def _create_fetcher(
         max_stripes=peers.max_stripes,
         batch_source=peers,
         is_wanted=is_wanted,
+        delta=delta,
     )
 
 

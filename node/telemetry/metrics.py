@@ -221,6 +221,9 @@ class Metrics:
             "meridian_fetches_total", "Finished blob fetches from other nodes, by outcome.", ["outcome"]
         )
         self.fetched_bytes: Counter = Counter("meridian_fetched_bytes_total", "Blob bytes fetched from other nodes.")
+        self.reused_bytes: Counter = Counter(
+            "meridian_reused_bytes_total", "Blob bytes that were copied from a similar local blob and not fetched."
+        )
         self.fetches_in_progress: Gauge = _gauge(
             "meridian_fetches_in_progress", "Blobs currently being fetched from other nodes."
         )
@@ -339,6 +342,7 @@ def observe_transfer(record: TransferRecord) -> None:
     """Record a finished blob fetch from another node, whether it succeeded or failed."""
     metrics().fetches.labels(record.outcome).inc()
     metrics().fetched_bytes.inc(record.received_bytes)
+    metrics().reused_bytes.inc(record.reused_bytes)
     for cause, count in record.source_errors.items():
         metrics().fetch_errors.labels(cause).inc(count)
     if record.lag_seconds is not None:

@@ -29,6 +29,7 @@ from consensus.system import clock, tracing
 from consensus.system.turns import in_turns, may_take_more
 from replication.fetch import stripes
 from replication.fetch.batches import BatchFetcher, BatchSource
+from replication.fetch.delta import DeltaContext
 from replication.fetch.outcomes import TransferObserver, TransferRecord, failure_outcome
 from replication.fetch.progress import RangeSubscription
 from replication.fetch.ratelimit import PASSTHROUGH_CONSUMER, UNLIMITED, BandwidthLimiter
@@ -112,6 +113,7 @@ class Fetcher:
         max_stripes: Callable[[StoreId], int] = lambda _: 1,
         batch_source: BatchSource | None = None,
         is_wanted: Callable[[Digest], bool] = lambda _: True,
+        delta: DeltaContext | None = None,
     ) -> None:
         """Create a fetcher that writes to `downloads` and commits finished blobs to `blobs`.
 
@@ -119,6 +121,7 @@ class Fetcher:
         applies to all incoming data. `max_stripes` returns how many connections to a store small blobs may share.
         Without `batch_source`, every blob gets a transfer of its own. A copy or repair is dropped if `is_wanted`
         returns False when its turn comes, so that it cannot bring back a blob that was purged while it waited.
+        Without `delta`, every blob is fetched whole.
         """
         self._source = source
         self._blobs = blobs
@@ -130,6 +133,7 @@ class Fetcher:
         self._limiter = limiter or BandwidthLimiter()
         self._max_stripes = max_stripes
         self._is_wanted = is_wanted
+        self._delta = delta
         self._batches = BatchFetcher(
             batch_source,
             downloads,
@@ -315,6 +319,7 @@ class Fetcher:
             self._rebalance,
             limiter=self._limiter,
             is_wanted=partial(self._is_wanted, request.digest),
+            delta=self._delta,
         )
         lock_holders = [task for other, task in self._tasks.items() if other.blob_request.digest == request.digest]
         if request.digest in self._blocking_tasks:
@@ -518,7 +523,10 @@ class Fetcher:
             outcome = "stored"
             lag_seconds = self._record_stored(transfer.blob_request)
         source_errors = {str(cause): count for cause, count in transfer.source_errors.items()}
-        self._observe(TransferRecord(outcome, seconds, transfer.received_bytes, source_errors, lag_seconds))
+        reused_bytes = transfer.by_source.reused.total()
+        self._observe(
+            TransferRecord(outcome, seconds, transfer.received_bytes, source_errors, lag_seconds, reused_bytes)
+        )
 
     def _record_batched(self, request: BlobRequest, seconds: float | None) -> None:
         if seconds is not None:

@@ -45,6 +45,7 @@ class TransferRecord:
     received_bytes: int
     source_errors: Mapping[str, int]
     lag_seconds: float | None = None
+    reused_bytes: int = 0
 
 
 TransferObserver = Callable[[TransferRecord], None]

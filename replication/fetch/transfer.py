@@ -4,7 +4,8 @@ The blob is fetched with several parallel range requests, chosen by `replication
 disk as it arrives. For a distant source, each request covers a span, which is a fraction of a piece. The piece that
 readers are waiting for is then fetched in parallel too, and the end of the transfer does not depend on the slowest
 request. A small blob from a distant source is one span, which is fetched in stripes (`replication.fetch.stripes`).
-Readers see only verified bytes (`replication.fetch.verify`), and those never change.
+Readers see only verified bytes (`replication.fetch.verify`), and those never change. A background copy takes
+unchanged ranges from a similar local blob (`replication.fetch.delta`).
 
 A very large blob has no part digests, and its readers would time out while they waited for all of it. They get its
 bytes as they arrive, except for the last one of their range, so a response with wrong bytes never completes.
@@ -31,6 +32,8 @@ from consensus.model.names import StoreId
 from consensus.system import clock
 from consensus.system.coalesce import result_of
 from replication.fetch import ledbat, stripes
+from replication.fetch.chunks import Matches
+from replication.fetch.delta import Delta, DeltaContext, DeltaFailed
 from replication.fetch.outcomes import BytesBySource
 from replication.fetch.progress import RangeSubscription, TransferProgress
 from replication.fetch.ratelimit import BandwidthLimiter
@@ -72,6 +75,7 @@ class _Slice(NamedTuple):
 
     stop: int
     stripe_bytes: int
+    matches: Matches
     on_response: Callable[[], None] = lambda: None
 
 
@@ -92,6 +96,7 @@ class Transfer(TransferProgress):
         *,
         limiter: BandwidthLimiter | None = None,
         is_wanted: Callable[[], bool] = lambda: True,
+        delta: DeltaContext | None = None,
     ) -> None:
         super().__init__(on_last_unsubscribe)
         self.blob_request = blob_request
@@ -114,12 +119,13 @@ class Transfer(TransferProgress):
         self._source = source
         self._is_wanted = is_wanted
         self._limiter = limiter or BandwidthLimiter()
+        self._delta = Delta(blob_request, delta, self.by_source)
         self._wakeup = asyncio.Event()
         self._requests: dict[RangeRequest, asyncio.Task[None]] = {}
         self._striped_spans: set[int] = set()
         self._writes: set[asyncio.Task[None]] = set()
         self._locks: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
-        # The sources of each piece's unverified bytes. None stands for bytes from an earlier attempt.
+        # The sources of each piece's unverified bytes. None stands for bytes from an earlier attempt or a base.
         self._unverified_sources: defaultdict[int, set[StoreId | None]] = defaultdict(set)
         self._needs_whole_pieces = False  # A corrupt part was assembled from several sources.
         self._disk_failure: StoreError | None = None
@@ -210,14 +216,16 @@ class Transfer(TransferProgress):
 
         resumable = False
         try:
-            await self._receive(download)
+            async with self._delta.searching(self, self._wakeup.set):
+                await self._receive(download)
             if self.streams_unverified:  # The readers need not wait for the store, which can take minutes.
                 self.matches_digest = download.has_digest(blob_request.digest)
                 self.notify()
             await download.commit(blob_request.digest)
         except DigestMismatch as error:
-            if len(self.used_sources) == 1 and not self.resumed_bytes:
+            if len(self.used_sources) == 1 and not self.resumed_bytes and not self._delta.was_used:
                 self.bad_sources |= self.used_sources
+            self._delta.give_up("the blob does not match its digest")
             raise TransferCorrupt(
                 f"the fetched content has digest {error.actual}, expected {error.expected}", blob_request.digest
             ) from error
@@ -225,6 +233,7 @@ class Transfer(TransferProgress):
             resumable = download.pieces.received_bytes > 0
             raise
         finally:
+            self._delta.count_reuse(download.pieces.received_bytes - self.resumed_bytes - self.received_bytes)
             with suppress(StoreError):  # Any leftovers expire later.
                 if resumable:
                     await download.suspend()
@@ -289,7 +298,8 @@ class Transfer(TransferProgress):
         for request in scheduler.requests_to_cancel(now):
             self._requests[request].cancel()
 
-        scheduler.max_requests = self.max_requests
+        waits_for_matches = self._delta.is_worth_waiting_for and not self.subscriptions
+        scheduler.max_requests = 0 if waits_for_matches else self.max_requests
         scheduler.add_sources(self._advertised.poll(now, exhausted=scheduler.is_exhausted(now)))
         needed_offsets = self.needed_offsets(download)
         while new_request := scheduler.next(needed_offsets, now):
@@ -363,23 +373,26 @@ class Transfer(TransferProgress):
             if may_stripe and 0 < self.stripe_bytes < span_stop - request.position:
                 self._striped_spans.add(request.piece)
                 stripe_count = max(stripe_count, math.ceil((span_stop - request.position) / self.stripe_bytes))
-            async with self._reserve_slice(scheduler, request, span_stop, stripe_count) as next_slice:
-                scheduler.resume(request, clock.monotonic())
-                await self._receive_slice(download, scheduler, request, next_slice)
+            with suppress(DeltaFailed):
+                async with self._reserve_slice(scheduler, request, span_stop, stripe_count) as next_slice:
+                    scheduler.resume(request, clock.monotonic())
+                    await self._receive_slice(download, scheduler, request, next_slice)
 
     @asynccontextmanager
     async def _reserve_slice(
         self, scheduler: RangeScheduler, request: RangeRequest, span_stop: int, stripe_count: int
     ) -> AsyncIterator[_Slice]:
-        """Wait until the next slice of the span may be requested."""
-        missing_bytes = span_stop - request.position
+        """Wait until the next slice of the span may be requested. Bytes from a base need no bandwidth."""
+        matches = self._delta.matches
+        missing_bytes = matches.gap_bytes(request.position, span_stop)
         background = self._ledbat_queue(request.source)
         queue = background or self._limiter.pull_queue(self, request.source, self._source.rtt_seconds(request.source))
-        if queue is None:
+        if queue is None or not missing_bytes:
             count = min(missing_bytes, self._limiter.max_slice_bytes(self, request.source))
             scheduler.pause(request)
             await self._limiter.acquire(self, request.source, count)
-            yield _Slice(request.position + count, self.stripe_bytes if stripe_count > 1 else 0)
+            stop = matches.stop_after(request.position, span_stop, count)
+            yield _Slice(stop, self.stripe_bytes if stripe_count > 1 else 0, matches)
             return
 
         slice_bytes = queue.window.slice_bytes if background else queue.share_bytes(len(self._requests), stripe_count)
@@ -387,7 +400,8 @@ class Transfer(TransferProgress):
         if queue.must_wait(count):  # Otherwise the timeouts keep running, so that a slow source is detected.
             scheduler.pause(request)
         async with queue.reserve(count, is_urgent=lambda: bool(background and self.subscriptions)) as on_response:
-            yield _Slice(request.position + count, stripes.stripe_size(count, stripe_count), on_response)
+            stop = matches.stop_after(request.position, span_stop, count)
+            yield _Slice(stop, stripes.stripe_size(count, stripe_count), matches, on_response)
 
     async def _receive_slice(
         self, download: Download, scheduler: RangeScheduler, request: RangeRequest, next_slice: _Slice
@@ -406,11 +420,13 @@ class Transfer(TransferProgress):
                     finishing = True
                     self._wakeup.set()
 
-                self.received_bytes += len(chunk)
-                self.by_source.received[request.source] += len(chunk)
+                sent_bytes = next_slice.matches.gap_bytes(offset, offset + len(chunk))
+                self.received_bytes += sent_bytes
+                self.by_source.received[request.source] += sent_bytes
                 self.used_sources.add(request.source)
-                write = self._spawn(self._write_chunk(download, scheduler, request, offset=offset, chunk=chunk))
-                await result_of(write)
+                origin = request.source if sent_bytes == len(chunk) else None
+                write = self._write_chunk(download, scheduler, request, offset=offset, chunk=chunk, origin=origin)
+                await result_of(self._spawn(write))
                 if request.invalidated:
                     return
         if request.position < stop:
@@ -421,7 +437,11 @@ class Transfer(TransferProgress):
         """Send the request, and report the start of each response."""
         blob = self.blob_request
         stop = next_slice.stop
-        if 0 < next_slice.stripe_bytes < stop - request.position:
+        if any(next_slice.matches.within(request.position, stop)):
+            span = range(request.position, stop)
+            async with self._delta.open(request.source, span, next_slice.matches, next_slice.on_response) as stream:
+                yield stream
+        elif 0 < next_slice.stripe_bytes < stop - request.position:
             striped = stripes.StripedRange(blob, request.position, stop, next_slice.stripe_bytes)
             async with striped.open(self._source, request.source, next_slice.on_response):
                 yield striped
@@ -461,7 +481,14 @@ class Transfer(TransferProgress):
         return task
 
     async def _write_chunk(
-        self, download: Download, scheduler: RangeScheduler, request: RangeRequest, *, offset: int, chunk: bytes
+        self,
+        download: Download,
+        scheduler: RangeScheduler,
+        request: RangeRequest,
+        *,
+        offset: int,
+        chunk: bytes,
+        origin: StoreId | None,
     ) -> None:
         pieces = download.pieces
         piece = pieces.index_at(offset)
@@ -472,12 +499,12 @@ class Transfer(TransferProgress):
                     return
 
                 verified_before = pieces.verified_end(piece)
-                self._unverified_sources[piece].add(request.source)
+                self._unverified_sources[piece].add(origin)
                 is_valid = await download.write(request.piece, chunk[duplicate_bytes:])
                 if pieces.verified_end(piece) > verified_before:
                     scheduler.suspect_pieces.discard(piece)
                     if _uses_whole_pieces(download):  # With spans, other sources may have sent the following bytes.
-                        self._unverified_sources[piece] = {request.source}
+                        self._unverified_sources[piece] = {origin}
 
                 if not is_valid:
                     self._handle_corrupt_part(download, scheduler, piece)
@@ -499,6 +526,7 @@ class Transfer(TransferProgress):
         self._wakeup.set()
         source, *others = self._unverified_sources.pop(piece)
         if others or source is None:
+            self._delta.give_up("a part does not match its digest")
             if _uses_whole_pieces(download):
                 scheduler.suspect_pieces.add(piece)
             self._needs_whole_pieces = True

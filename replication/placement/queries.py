@@ -107,6 +107,26 @@ def blobs_of_manifest(txn: ReadTxn, manifest: LinkedManifest, limit: int) -> lis
     return [(Digest.from_bytes(packed), size_bytes) for packed, size_bytes in rows]
 
 
+def nearby_manifests(
+    txn: ReadTxn, repository: RepositoryName, digest: Digest, limit: int, max_bytes: int
+) -> list[tuple[Digest, bytes]]:
+    """Return a manifest and up to `limit` that were first pushed on each side of it, the nearest first.
+
+    Each comes with its content. Those larger than `max_bytes` are left out.
+    """
+    query = (
+        "WITH own AS (SELECT id FROM contents WHERE digest = ?2), nearby AS ("
+        " SELECT * FROM (SELECT content FROM manifests WHERE repository = ?1 AND content <= (SELECT id FROM own)"
+        " ORDER BY content DESC LIMIT ?3 + 1) UNION ALL"
+        " SELECT * FROM (SELECT content FROM manifests WHERE repository = ?1 AND content > (SELECT id FROM own)"
+        " ORDER BY content LIMIT ?3))"
+        " SELECT c.digest, c.bytes FROM nearby n CROSS JOIN contents c ON c.id = n.content WHERE c.size_bytes <= ?4"
+        " ORDER BY abs(c.id - (SELECT id FROM own)), c.id"
+    )
+    rows = txn.query(query, txn.repository_id(repository), digest.packed, limit, max_bytes)
+    return [(Digest.from_bytes(packed), content) for packed, content in rows]
+
+
 class References(NamedTuple):
     """The blobs of one manifest, and its children and referrers. The repository may lack some of the children."""
 

@@ -9,16 +9,14 @@ protects it from garbage collection for an hour.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
-from contextvars import ContextVar
 from dataclasses import replace
 from functools import partial
 from typing import Any
 
 from consensus.errors import StateRejected
 from consensus.model.names import Digest, RepositoryName, StoreId
-from consensus.model.projects import project_of
 from consensus.state.read.view import ReadTxn
 from consensus.system import clock, sqlite
 from consensus.system.tasks import run_all, task_group
@@ -27,6 +25,7 @@ from node.cluster.calls import MemberContext, PeerCall, peer_call
 from node.cluster.client import ClusterClient, UnreachableMember
 from node.cluster.members import members
 from node.cluster.this_member import ThisMember
+from node.cluster.traffic import count_received
 from node.schemas.replication import (
     CopyPriority,
     KeepRequest,
@@ -36,6 +35,7 @@ from node.schemas.replication import (
 )
 from node.storage.verification import verify_stored
 from replication.fetch.sources import BlobRequest, TransferError
+from replication.peers.messages import TransferCause, TransferReason
 from replication.placement.planner import Blob, ClusterMember, Exclusion, Layout
 from replication.stores import StoreError, StoreFailed, StoreFull, StoreUnavailable
 
@@ -46,9 +46,6 @@ FIRST_POLL_SECONDS = 0.01
 POLL_SECONDS = 0.1  # The longest pause between two looks at the store or the state.
 MIN_VERIFY_BYTES_PER_SECOND = 2_000_000  # The caller's timeout assumes this rate.
 MAX_VERIFY_BYTES = 256 * 1024 * 1024  # In one request, unless it has only one blob.
-
-# It is called with the project and the size in bytes of each blob that arrives within a request.
-count_content: ContextVar[Callable[[str, int], None]] = ContextVar("count_content", default=lambda *_: None)
 
 
 def _processing_seconds(request: KeepRequest) -> float:
@@ -103,6 +100,7 @@ class _Copy:
     def __init__(self, this_member: ThisMember, request: KeepRequest) -> None:
         self._this_member = this_member
         self._request = request
+        self._reason = TransferReason(request.cause, request.repository)
         self._deadline = clock.monotonic() + request.wait_seconds
         self.sizes = {Digest.parse(text): size_bytes for text, size_bytes in request.blobs}
         self.missing = set(self.sizes)
@@ -119,7 +117,7 @@ class _Copy:
 
     async def _store(self, digest: Digest, content: bytes) -> None:
         """Store a blob. After a failure it is fetched, which reports the reason."""
-        count_content.get()(project_of(self._request.repository), len(content))
+        count_received(self._reason, len(content))
         with suppress(StoreError):
             await self._this_member.store_content(digest, content)
             self.missing.discard(digest)
@@ -176,8 +174,7 @@ class _Copy:
         if recorded := [digest for digest in digests if digest not in described]:
             fetches += (await self._this_member.blob_requests(recorded)).values()
 
-        project = project_of(self._request.repository)
-        return [replace(fetch, project=project) for fetch in fetches]
+        return [replace(fetch, reason=self._reason) for fetch in fetches]
 
     async def _poll(self, digests: Sequence[Digest]) -> None:
         while digests:
@@ -264,7 +261,8 @@ async def verify_copies(
     async def verify_at(member: ClusterMember) -> None:
         blobs = [blob for blob, stores in stores_by_blob.items() if member.store in stores]
         for batch in verification_batches(blobs):
-            reply = await request_copies(cluster, member, KeepRequest(blob_sizes(batch), "background", verify=True))
+            request = KeepRequest(blob_sizes(batch), "background", verify=True, cause=TransferCause.REPAIR)
+            reply = await request_copies(cluster, member, request)
             if isinstance(reply, UnreachableMember):
                 return
             for blob in batch:

@@ -52,13 +52,14 @@ from node.schemas.scrub import read_scrub_report, scrub_file
 from node.storage.base import NodeStore
 from replication.fetch.fetcher import MAX_PREFETCH_QUEUE, MAX_TRANSFERS
 from replication.fetch.sources import BlobRequest, Priority
-from replication.peers.messages import RemoteUpload
+from replication.peers.messages import RemoteUpload, TransferCause, TransferReason
 from replication.placement.backlog import PlannedFetch
 from replication.placement.scan import PolicyScan, is_denied
 from replication.reports import MemberReport, PullStatsReport, ReplicatorReport
 from replication.stores import BlobNotFound, StoreError, UploadStore
 
 MAX_CONCURRENT_STATS = 8
+REQUESTED_FETCH = TransferReason(TransferCause.WARMING)
 MAX_COPY_REPOSITORIES = 64  # A copy belongs to a project if that many of the blob's repositories all do.
 MAX_CONCURRENT_CONFIRMS = 4
 CONFIRMS_PER_JOB = 16  # Passing a job to a thread costs more than looking for a missing file.
@@ -224,7 +225,9 @@ class ThisMember:
             round_trips={} if digests else await self.round_trips(),
         )
 
-    async def request_fetch(self, digests: Sequence[Digest]) -> FetchBlobsResponse:
+    async def request_fetch(
+        self, digests: Sequence[Digest], reason: TransferReason = REQUESTED_FETCH
+    ) -> FetchBlobsResponse:
         """Queue the blobs that are in the log but missing locally, at a lower priority than client pulls.
 
         If there are more than the replicator can queue, a different random subset is chosen each time. Callers repeat
@@ -241,7 +244,8 @@ class ThisMember:
         allowed = [] if is_witness else self._allowed_requests(records)
 
         offset = int(entropy.fraction() * len(allowed))
-        requests = [*allowed[offset:], *allowed[:offset]][:MAX_PREFETCH_QUEUE]
+        chosen = [*allowed[offset:], *allowed[:offset]][:MAX_PREFETCH_QUEUE]
+        requests = [replace(request, reason=reason) for request in chosen]
         accepted = self._replicator is not None and await self._replicator.prefetch(requests)
         return FetchBlobsResponse(
             member=self.member,
@@ -291,9 +295,11 @@ class ThisMember:
         """Queue blobs behind those that the policy requires, and under the same bandwidth limits."""
 
         def as_copy(txn: ReadTxn, request: BlobRequest) -> BlobRequest:
-            projects = set(map(project_of, txn.repositories_with(request.digest, MAX_COPY_REPOSITORIES)))
-            project = projects.pop() if len(projects) == 1 else request.project
-            return replace(request, priority=Priority.POLICY, project=project)
+            reason = request.reason
+            repositories = txn.repositories_with(request.digest, MAX_COPY_REPOSITORIES)
+            if not reason.repository and len(set(map(project_of, repositories))) == 1:
+                reason = TransferReason(reason.cause, repositories[0])
+            return replace(request, priority=Priority.POLICY, reason=reason)
 
         if self._replicator:
             await self._replicator.prefetch(
@@ -454,8 +460,10 @@ class ThisMember:
                 yield chunk
                 offset += len(chunk)
 
-    async def fetch(self, digests: Sequence[Digest]) -> None:
+    async def fetch(self, digests: Sequence[Digest], repository: str = "") -> None:
         """Fetch those of the blobs that this member lacks, and wait for as long as that makes progress.
+
+        The bytes count as an internal read of `repository`.
 
         Raises:
             BlobNotFound: nothing has arrived for FETCH_STALL_SECONDS, or a blob cannot be fetched to this region.
@@ -473,7 +481,7 @@ class ThisMember:
                 progress = current
                 deadline = clock.monotonic() + FETCH_STALL_SECONDS
 
-            reply = await self.request_fetch(missing)
+            reply = await self.request_fetch(missing, TransferReason(TransferCause.INTERNAL_READ, repository))
             if clock.monotonic() > deadline or reply.unknown or reply.denied or not self._replicator:
                 raise BlobNotFound(f"blob {missing[0]} could not be fetched to member {self.member}")
             await asyncio.sleep(FETCH_POLL_SECONDS)

@@ -146,7 +146,7 @@ class ControllerContext:
         """
         requester = self.requester(purpose)
         grants = [await self.checks.authorize_read(requester, repository, blob=digest) for digest in digests]
-        await self.cluster.this_member.fetch(digests)
+        await self.cluster.this_member.fetch(digests, repository.value)
         return grants
 
     async def propose_or_raise(self, command: Command) -> CommandResult:

@@ -30,6 +30,7 @@ from node.registry.integrity.verifier import CorruptCopy, PullVerifier
 from node.registry.remote import failover
 from node.registry.remote.failover import FailoverReader, LocalSource
 from replication.fetch.sources import BlobRequest, HoldersUnreachable, SourcesUnreachable
+from replication.peers.messages import TransferCause, TransferReason
 from replication.placement.scan import build_blob_request, is_denied
 from replication.stores import BlobDenied, BlobNotFound, BlobReader, BlobStore, StoreFailed, StoreUnavailable
 
@@ -286,7 +287,7 @@ class BlobAccess:
 
         def repair() -> None:
             if self._remote:
-                self._remote.prefetch([self._request(grant, size_bytes)])
+                self._remote.prefetch([self._request(grant, size_bytes, TransferCause.REPAIR)])
 
         project = project_of(grant.repository.value)
         return await self._verifier.check(grant.digest, stored, project, is_whole=is_whole, repair=repair)
@@ -310,8 +311,8 @@ class BlobAccess:
 
         return await remote.pass_through(self._request(grant, size_bytes), start, stop)
 
-    def _request(self, grant: ReadGrant, size_bytes: int) -> BlobRequest:
-        build = partial(build_blob_request, repository=grant.repository.value)
+    def _request(self, grant: ReadGrant, size_bytes: int, cause: TransferCause = TransferCause.PULL) -> BlobRequest:
+        build = partial(build_blob_request, reason=TransferReason(cause, grant.repository.value))
         return self._views.read_blocking(lambda txn: build(txn, grant.digest, size_bytes, self._blobs.store_id))
 
     async def _is_stored(self, digest: Digest, size_bytes: int) -> bool:

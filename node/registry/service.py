@@ -66,6 +66,7 @@ from node.registry.upload_ids import UploadIds
 from node.registry.uploads import UploadLimits, UploadListener, UploadService
 from node.registry.upstreams import NO_UPSTREAMS, UpstreamAccess
 from replication.fetch.sources import BlobRequest
+from replication.peers.messages import TransferCause, TransferReason
 from replication.placement.rules import denied_regions
 from replication.placement.scan import build_blob_request, is_allowed, is_denied
 from replication.stores import BlobReader, BlobStore, StoreUnavailable, UploadStore
@@ -503,16 +504,14 @@ class Registry:
         if self._remote_blobs is None or self._remote_blobs.is_prefetch_requested(digest):
             return
         local_store = self._blobs.store_id
+        reason = TransferReason(TransferCause.PULL, repository.value)
 
         def locate(txn: ReadTxn) -> list[BlobRequest]:
             view = txn.blob(repository, digest)
             if view is None:
                 return []
             blobs = [(digest, view.size_bytes), *txn.sibling_layers(repository, digest, _MAX_SIBLING_LAYERS)]
-            return [
-                build_blob_request(txn, blob, size_bytes, local_store, repository=repository.value)
-                for blob, size_bytes in blobs
-            ]
+            return [build_blob_request(txn, blob, size_bytes, local_store, reason=reason) for blob, size_bytes in blobs]
 
         if not await self._access.is_missing(digest):
             return

@@ -39,6 +39,7 @@ from node.storage.base import NodeStore
 from node.telemetry import metrics
 from replication.fetch.ratelimit import BandwidthLimiter
 from replication.fetch.sources import BlobRequest, Priority
+from replication.peers.messages import TransferCause, TransferReason
 from replication.placement.backlog import MAX_BACKLOG_ENTRIES, Backlog, PlannedFetch
 from replication.placement.rules import RegionRequirement
 from replication.placement.scan import PolicyScan, ScanCursor, build_blob_request
@@ -350,8 +351,9 @@ class PlacementController:
         requests = {}
         for fetch in planned:
             if txn.repositories_with(fetch.digest, 1):
+                reason = TransferReason(TransferCause.RULE, fetch.repository, fetch.rule)
                 request = build_blob_request(
-                    txn, fetch.digest, fetch.size_bytes, local_store, Priority.POLICY, repository=fetch.repository
+                    txn, fetch.digest, fetch.size_bytes, local_store, Priority.POLICY, reason=reason
                 )
                 requests[fetch.digest] = replace(request, needed_ms=fetch.needed_ms or txn.policy().set_ms)
         return requests

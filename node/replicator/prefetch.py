@@ -26,7 +26,7 @@ from node.storage.base import NodeStore
 from node.telemetry import metrics
 from replication.placement.backlog import PlannedFetch
 from replication.placement.pull_model import PullModel, ScheduledPrefetch
-from replication.placement.rules import allows_prefetch
+from replication.placement.rules import allows_prefetch, prefetch_rule
 from replication.placement.scan import MAX_BLOBS
 from replication.placement.tag_events import read_tag_events
 from replication.reports import MAX_PULL_STATS, PullStatsReport
@@ -166,7 +166,8 @@ class Prefetcher:
         self, scheduled: ScheduledPrefetch, policy: ReplicationPolicy, txn: ReadTxn
     ) -> list[PlannedFetch]:
         repository = scheduled.pattern.repository
-        if not allows_prefetch(policy, repository, self._region):
+        rule = prefetch_rule(policy, repository, self._region)
+        if rule is None or not allows_prefetch(policy, repository, self._region):
             return []
 
         blobs = txn.image_blobs(RepositoryName(repository), Digest.parse(scheduled.digest), MAX_BLOBS).blobs
@@ -176,7 +177,9 @@ class Prefetcher:
                 continue
             if metadata := txn.blob_metadata(digest):
                 fetches.append(
-                    PlannedFetch(digest, size_bytes, PREFETCH_PRIORITY, metadata.pushed_ms, repository=repository)
+                    PlannedFetch(
+                        digest, size_bytes, PREFETCH_PRIORITY, metadata.pushed_ms, repository=repository, rule=rule.name
+                    )
                 )
             if len(fetches) == MAX_BLOBS_PER_STEP:
                 break

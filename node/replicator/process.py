@@ -33,6 +33,7 @@ from node.metadata.background_reads import background_reader
 from node.metadata.jobs import run_with_restarts
 from node.metadata.rpc import MetadataClient
 from node.metadata.watch import StateWatch
+from node.replicator.arrivals import ArrivalRecorder
 from node.replicator.delta import create_delta_context
 from node.replicator.eviction import CacheEvictor
 from node.replicator.gossip import run_gossip
@@ -58,6 +59,7 @@ from node.telemetry.tracing import export_spans
 from replication.durability.upload_prefetch import ThrottledUploads, UploadPrefetcher
 from replication.fetch.delta import DeltaContext
 from replication.fetch.fetcher import Fetcher
+from replication.fetch.outcomes import TransferRecord
 from replication.fetch.ratelimit import BandwidthLimiter
 from replication.fetch.work_source import ChainedWorkSource, WorkSource
 from replication.peers.client import PeerClient
@@ -110,11 +112,20 @@ async def run_replicator(
         repairer = Repairer(region, blobs, listing, cache_index)
         evictor = _create_evictor(config, blobs, peers, metadata, placement, listing=listing)
 
+        arrivals = await stack.enter_async_context(_record_arrivals(config, peers, on_failure))
         is_wanted = partial(may_be_needed, locations, spec.config.data)
         delta = create_delta_context(region, state_dir, peers, blobs, limiter)
         work_sources = (placement, repairer)
         fetcher = _create_fetcher(
-            peers, blobs, downloads, cache_index, limiter, work_sources=work_sources, is_wanted=is_wanted, delta=delta
+            peers,
+            blobs,
+            downloads,
+            cache_index,
+            limiter,
+            work_sources=work_sources,
+            is_wanted=is_wanted,
+            delta=delta,
+            arrivals=arrivals,
         )
         await stack.enter_async_context(fetcher)
         upload_prefetcher = _create_upload_prefetcher(peers, limiter, uploads, blobs, fetcher)
@@ -128,12 +139,24 @@ async def run_replicator(
             spec.replicator_socket,
             directory=peers.directory,
             extend_report=partial(_extend_report, peers, placement, repairer),
-            read_tracker=_ReadTracker(prefetcher, evictor),
+            read_tracker=_ReadTracker(prefetcher, evictor, arrivals),
             upload_prefetcher=upload_prefetcher,
             until_inventory_changed=gossip.until_changed,
         )
         await stack.enter_async_context(server)
         yield fetcher
+
+
+@asynccontextmanager
+async def _record_arrivals(
+    config: Config, peers: PeerClient, on_failure: Callable[[], None]
+) -> AsyncIterator[ArrivalRecorder]:
+    recorder = ArrivalRecorder(config.data, config.node.region, peers.region_of)
+    try:
+        async with background(recorder.run(), on_failure):
+            yield recorder
+    finally:
+        await recorder.close()
 
 
 async def _repair_and_evict(
@@ -167,7 +190,7 @@ def _open_staging(
     return uploads, downloads
 
 
-def _create_fetcher(
+def _create_fetcher(  # noqa: PLR0913
     peers: PeerClient,
     blobs: NodeStore,
     downloads: DownloadStore,
@@ -177,12 +200,17 @@ def _create_fetcher(
     work_sources: Sequence[WorkSource],
     is_wanted: Callable[[Digest], bool],
     delta: DeltaContext,
+    arrivals: ArrivalRecorder,
 ) -> Fetcher:
+    def observe(record: TransferRecord) -> None:
+        metrics.observe_transfer(record)
+        arrivals.record_transfer(record)
+
     return Fetcher(
         peers,
         blobs,
         downloads,
-        observe=metrics.observe_transfer,
+        observe=observe,
         cache_index=cache_index,
         work_source=ChainedWorkSource(*work_sources),
         limiter=limiter,
@@ -243,15 +271,17 @@ def _with_rtt(member: MemberReport, peers: PeerClient) -> MemberReport:
 
 
 class _ReadTracker:
-    """The ReadTracker that passes client reads to the prefetcher and the cache evictor."""
+    """The ReadTracker that passes client reads to the prefetcher, the cache evictor and the record of arrivals."""
 
-    def __init__(self, prefetcher: Prefetcher, evictor: CacheEvictor | None) -> None:
+    def __init__(self, prefetcher: Prefetcher, evictor: CacheEvictor | None, arrivals: ArrivalRecorder) -> None:
+        self._arrivals = arrivals
         self._prefetcher = prefetcher
         self._evictor = evictor
         self.pull_stats = prefetcher.pull_stats
 
     async def record_reads(self, blobs: Sequence[BlobRead]) -> None:
-        """Record recent client reads, for both prefetching and eviction."""
+        """Record recent client reads."""
+        self._arrivals.record_reads(digest for _, digest in blobs)
         self._prefetcher.record_reads(blobs)
         if self._evictor:
             await self._evictor.record_reads([digest for _, digest in blobs])

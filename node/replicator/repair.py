@@ -22,6 +22,7 @@ from node.storage.base import NodeStore
 from node.telemetry import metrics
 from replication.fetch.sources import BlobRequest, Priority
 from replication.peers.inventory import CacheIndex
+from replication.peers.messages import TransferCause, TransferReason
 from replication.placement.scan import build_blob_request, is_allowed
 from replication.reports import MAX_LOST_DIGESTS, RepairReport
 
@@ -126,10 +127,13 @@ class Repairer:
     def _build_requests(self, digests: list[Digest], txn: ReadTxn) -> list[BlobRequest]:
         """Return a request for each of the blobs that is still missing, and that still belongs in this store."""
         store = self._blobs.store_id
+        reason = TransferReason(TransferCause.REPAIR)
         requests = []
         for digest in sorted(txn.blobs_in_store(store, digests)):
             metadata = txn.blob_metadata(digest)
             belongs_here = bool(txn.repositories_with(digest, 1)) and is_allowed(txn, self._region, digest)
             if metadata and belongs_here and not self._blobs.contains(digest):
-                requests.append(build_blob_request(txn, digest, metadata.size_bytes, store, Priority.REPAIR))
+                requests.append(
+                    build_blob_request(txn, digest, metadata.size_bytes, store, Priority.REPAIR, reason=reason)
+                )
         return requests

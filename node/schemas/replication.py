@@ -16,6 +16,7 @@ from consensus.state.commands.blobs import BlobDescriptor
 from node.schemas.base import Schema
 from node.schemas.leases import LeaseReport
 from node.schemas.scrub import ScrubReport
+from replication.peers.messages import TransferCause
 from replication.reports import FailureReport, PullStatsReport, ReplicatorReport, TransferReport
 
 MAX_DIGESTS = 1000  # The maximum number of digests in one request.
@@ -138,6 +139,7 @@ class KeepRequest(Schema, frozen=True):
         verify: Whether the member first reads the stored blobs, and discards the corrupt ones.
         unrecorded: Those of the blobs that the member fetches from `source_store`, whether or not the log has them.
         contents: The bytes of small blobs by digest. They save the round trip and the work of a fetch.
+        cause: The cause under which the usage report counts the bytes.
     """
 
     blobs: BlobSizes
@@ -148,6 +150,7 @@ class KeepRequest(Schema, frozen=True):
     unrecorded: Annotated[tuple[UnrecordedBlob, ...], Meta(max_length=MAX_DIGESTS)] = ()
     source_store: Annotated[str, Meta(max_length=32)] = ""
     contents: Annotated[dict[DigestText, bytes], Meta(max_length=MAX_DIGESTS)] = field(default_factory=dict)
+    cause: TransferCause = TransferCause.SECOND_COPY
 
 
 class Rc2CopiesRequest(Schema, frozen=True):

@@ -342,7 +342,7 @@ def observe_transfer(record: TransferRecord) -> None:
     """Record a finished blob fetch from another node, whether it succeeded or failed."""
     metrics().fetches.labels(record.outcome).inc()
     metrics().fetched_bytes.inc(record.received_bytes)
-    metrics().reused_bytes.inc(record.reused_bytes)
+    metrics().reused_bytes.inc(record.by_source.reused.total())
     for cause, count in record.source_errors.items():
         metrics().fetch_errors.labels(cause).inc(count)
     if record.lag_seconds is not None:

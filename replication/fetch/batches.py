@@ -32,7 +32,7 @@ MAX_WINDOW_SHARE = 4  # A blob that is larger than this part of the LEDBAT windo
 RESPONSE_SECONDS = 10.0  # The time for a whole response.
 PAUSE_SECONDS = 30.0  # How long a store gets no batches after one has failed.
 
-StoredObserver = Callable[[BlobRequest, float | None], None]
+StoredObserver = Callable[[BlobRequest, StoreId, float | None], None]
 
 
 class BatchSource(Protocol):
@@ -62,9 +62,9 @@ class _Batch:
 class BatchFetcher:
     """The batches of one fetcher. Without a `source`, it accepts no blobs.
 
-    `on_stored` gets each blob that is now present, with the seconds that its fetch took, or None if it was there
-    already. `on_done` is called after each batch. The owner must take the blobs that were not stored from `failed`.
-    A batch fails if `is_wanted` returns False for one of its blobs.
+    `on_stored` gets each blob that is now present, with the batch's store and the seconds that the fetch took, or None
+    if the blob was there already. `on_done` is called after each batch. The owner must take the blobs that were not
+    stored from `failed`. A batch fails if `is_wanted` returns False for one of its blobs.
     """
 
     def __init__(
@@ -155,7 +155,7 @@ class BatchFetcher:
 
         def finish(digest: Digest, seconds: float | None) -> None:
             self.digests.discard(digest)
-            self._on_stored(remaining.pop(digest), seconds)
+            self._on_stored(remaining.pop(digest), batch.store, seconds)
 
         async def commit(download: DownloadBatch, digest: Digest, content: bytes) -> None:
             with suppress(StoreError):
@@ -179,7 +179,10 @@ class BatchFetcher:
 
     async def _receive(self, source: BatchSource, batch: _Batch, requests: list[BlobRequest]) -> dict[Digest, bytes]:
         """Return the contents that have arrived, even if the request has failed afterwards."""
-        blobs = [BatchedBlob(str(request.digest), request.size_bytes, request.project) for request in requests]
+        blobs = [
+            BatchedBlob(str(request.digest), request.size_bytes, request.project, request.reason)
+            for request in requests
+        ]
         size_bytes = sum(blob.size_bytes for blob in blobs)
         contents: dict[Digest, bytes] = {}
         queue = self._limiter.ledbat_queue(batch, batch.store, source.rtt_seconds(batch.store))

@@ -29,7 +29,7 @@ from replication.fetch.ratelimit import BandwidthConsumer, BandwidthLimiter
 from replication.fetch.sources import BlobRequest, Priority, RangeResponse
 from replication.peers.client import BlobStream
 from replication.peers.directory import PeerError, PeerProtocolError
-from replication.peers.messages import MAX_LISTED_RANGES
+from replication.peers.messages import MAX_LISTED_RANGES, TransferReason
 from replication.stores import BlobNotFound, BlobReader, BlobStore, StoreError, StoreFailed
 
 MIN_BLOB_BYTES = 4 * 1024 * 1024 + 1  # A smaller blob arrives in about the time that its chunk list would take.
@@ -64,7 +64,7 @@ class DeltaSource(Protocol):
         """Return the records of the chunks in these ranges of the blob, which take at most `max_bytes`."""
 
     def stream_ranges(
-        self, store: StoreId, digest: Digest, ranges: Sequence[range], project: str
+        self, store: StoreId, digest: Digest, ranges: Sequence[range], reason: TransferReason
     ) -> AbstractAsyncContextManager[Callable[[range], AsyncIterator[bytes]]]:
         """Request ranges of the blob at once, and yield a function that streams each of them, in their order."""
 
@@ -142,7 +142,7 @@ class Delta:
             async with AsyncExitStack() as stack:
                 read_gap = None
                 if gaps:
-                    response = self._context.source.stream_ranges(store, request.digest, gaps, request.project)
+                    response = self._context.source.stream_ranges(store, request.digest, gaps, request.reason)
                     read_gap = await stack.enter_async_context(response)
                     on_response()
                 parts = sorted([*gaps, *matches.within(span.start, span.stop)], key=lambda part: part.start)

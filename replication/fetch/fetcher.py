@@ -18,7 +18,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -30,7 +30,7 @@ from consensus.system.turns import in_turns, may_take_more
 from replication.fetch import stripes
 from replication.fetch.batches import BatchFetcher, BatchSource
 from replication.fetch.delta import DeltaContext
-from replication.fetch.outcomes import TransferObserver, TransferRecord, failure_outcome
+from replication.fetch.outcomes import BytesBySource, TransferObserver, TransferRecord, failure_outcome
 from replication.fetch.progress import RangeSubscription
 from replication.fetch.ratelimit import PASSTHROUGH_CONSUMER, UNLIMITED, BandwidthLimiter
 from replication.fetch.scheduler import MAX_REQUESTS
@@ -523,16 +523,15 @@ class Fetcher:
             outcome = "stored"
             lag_seconds = self._record_stored(transfer.blob_request)
         source_errors = {str(cause): count for cause, count in transfer.source_errors.items()}
-        reused_bytes = transfer.by_source.reused.total()
-        self._observe(
-            TransferRecord(outcome, seconds, transfer.received_bytes, source_errors, lag_seconds, reused_bytes)
-        )
+        details = (transfer.blob_request, transfer.by_source, transfer.was_requested)
+        self._observe(TransferRecord(outcome, seconds, transfer.received_bytes, source_errors, lag_seconds, *details))
 
-    def _record_batched(self, request: BlobRequest, seconds: float | None) -> None:
+    def _record_batched(self, request: BlobRequest, source: StoreId, seconds: float | None) -> None:
         if seconds is not None:
             self._stats.record_received(request.size_bytes)
             lag_seconds = self._record_stored(request)
-            self._observe(TransferRecord("stored", seconds, request.size_bytes, {}, lag_seconds))
+            by_source = BytesBySource(Counter({source: request.size_bytes}))
+            self._observe(TransferRecord("stored", seconds, request.size_bytes, {}, lag_seconds, request, by_source))
         self._work_source.on_finished(request.digest, stored=True)
 
     def _record_stored(self, request: BlobRequest) -> float | None:

@@ -7,7 +7,14 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
 from consensus.model.names import StoreId
-from replication.fetch.sources import BlobLost, SourcesUnreachable, TransferAborted, TransferCorrupt, TransferError
+from replication.fetch.sources import (
+    BlobLost,
+    BlobRequest,
+    SourcesUnreachable,
+    TransferAborted,
+    TransferCorrupt,
+    TransferError,
+)
 from replication.stores import BlobDenied, StoreError, StoreFull, StoreUnavailable
 
 
@@ -37,7 +44,7 @@ class TransferRecord:
     - The name that `failure_outcome` returns for the error.
 
     `source_errors` counts the failed range requests by cause. `lag_seconds` is the lag of a stored blob, as
-    `LagReport` defines it.
+    `LagReport` defines it. `request` is None for a pass-through. `was_requested` means that the blob had a reader.
     """
 
     outcome: str
@@ -45,7 +52,9 @@ class TransferRecord:
     received_bytes: int
     source_errors: Mapping[str, int]
     lag_seconds: float | None = None
-    reused_bytes: int = 0
+    request: BlobRequest | None = None
+    by_source: BytesBySource = field(default_factory=BytesBySource)
+    was_requested: bool = False
 
 
 TransferObserver = Callable[[TransferRecord], None]

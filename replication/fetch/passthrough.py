@@ -133,7 +133,7 @@ class PartStream:
         try:
             async with AsyncExitStack() as stack:
                 opening = self.source.stream_blob(
-                    store, self.request.digest, self.offset, self.stop, self.request.project
+                    store, self.request.digest, self.offset, self.stop, self.request.reason
                 )
                 stream = await budget.wait(stack.enter_async_context(opening))
                 require_size(stream, self.request.size_bytes)

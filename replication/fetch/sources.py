@@ -22,6 +22,7 @@ from consensus.model.names import Digest, StoreId
 from consensus.system import clock, tracing
 from replication.fetch.verify import PartDigests
 from replication.peers.directory import PeerProtocolError
+from replication.peers.messages import NO_REASON, TransferReason
 
 LOOKUP_SECONDS = 0.25  # The time between two lookups of a blob's advertised sources.
 
@@ -117,9 +118,9 @@ class BlobSource(Protocol):
     """A client that reads blobs from other stores."""
 
     def stream_blob(
-        self, store: StoreId, digest: Digest, start: int, stop: int, project: str = ""
+        self, store: StoreId, digest: Digest, start: int, stop: int, reason: TransferReason = NO_REASON
     ) -> AbstractAsyncContextManager[RangeResponse]:
-        """Stream the bytes from `start` to `stop` (exclusive) of the blob in `store`, for `BlobRequest.project`.
+        """Stream the bytes from `start` to `stop` (exclusive) of the blob in `store`. That store counts them.
 
         Raises:
             PeerError: the request failed. Every wait has a timeout.
@@ -144,8 +145,8 @@ class BlobRequest:
 
     `sources` lists the other stores that have the blob. `priority` applies while no reader is waiting for it.
     `traceparent` names the span in which the request was created. A transfer belongs to the trace that started it.
-    `is_for_cache` means that only the pulls of clients need the blob here. `project` is the project for which the
-    blob is fetched, and to which the bytes are accounted. It is empty for a copy that serves all of its projects.
+    `is_for_cache` means that only the pulls of clients need the blob here. The usage report counts the bytes
+    under `reason`.
     `needed_ms` is the time since which this node has needed the blob. Lag starts then, but not before the push.
     """
 
@@ -157,8 +158,13 @@ class BlobRequest:
     priority: Priority = Priority.PREFETCH
     is_for_cache: bool = False
     traceparent: str = field(default_factory=tracing.traceparent, compare=False)
-    project: str = field(default="", compare=False)
+    reason: TransferReason = field(default=NO_REASON, compare=False)
     needed_ms: int = field(default_factory=clock.cluster_ms, compare=False)
+
+    @property
+    def project(self) -> str:
+        """The project whose share the fetch uses. It is empty for a copy that serves all of its projects."""
+        return self.reason.project
 
     @property
     def part_digests(self) -> PartDigests | None:

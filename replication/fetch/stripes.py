@@ -47,7 +47,7 @@ class StripedRange:
         self.size_bytes = blob.size_bytes
         self.chunks = self._in_order()
         self._digest = blob.digest
-        self._project = blob.project
+        self._reason = blob.reason
         count = math.ceil((stop - start) / stripe_bytes)
         step = math.ceil((stop - start) / count)
         self._stripes = [_Stripe(offset, min(offset + step, stop)) for offset in range(start, stop, step)]
@@ -78,7 +78,7 @@ class StripedRange:
     ) -> None:
         missing_bytes = stripe.stop - stripe.start
         try:
-            async with source.stream_blob(store, self._digest, stripe.start, stripe.stop, self._project) as stream:
+            async with source.stream_blob(store, self._digest, stripe.start, stripe.stop, self._reason) as stream:
                 on_response()
                 require_size(stream, self.size_bytes)
                 async for chunk in stream.chunks:

@@ -447,7 +447,7 @@ class Transfer(TransferProgress):
                 yield striped
         else:
             async with self._source.stream_blob(
-                request.source, blob.digest, request.position, stop, blob.project
+                request.source, blob.digest, request.position, stop, blob.reason
             ) as stream:
                 next_slice.on_response()
                 yield stream

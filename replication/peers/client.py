@@ -44,7 +44,7 @@ from replication.peers.messages import (
     BLOB_OMITTED,
     BLOB_SENT,
     FAULTS_PATH,
-    PROJECT_HEADER,
+    NO_REASON,
     RECIPIENT_HEADER,
     REGION_HEADER,
     SIZE_HEADER,
@@ -56,6 +56,7 @@ from replication.peers.messages import (
     PeerRequest,
     PeerResponse,
     RemoteUpload,
+    TransferReason,
 )
 from replication.peers.pool import MAX_HANDSHAKES, PeerConnector
 
@@ -192,7 +193,7 @@ class PeerClient:
 
     @asynccontextmanager
     async def stream_blob(
-        self, store: StoreId, digest: Digest, start: int, stop: int, project: str = ""
+        self, store: StoreId, digest: Digest, start: int, stop: int, reason: TransferReason = NO_REASON
     ) -> AsyncIterator[BlobStream]:
         """Stream the bytes from `start` to `stop` (exclusive) of a blob in the given store.
 
@@ -203,7 +204,7 @@ class PeerClient:
         if member is None:
             raise PeerUnreachable(f"no reachable member has store {store}")
 
-        headers = [("range", f"bytes={start}-{stop - 1}"), (REGION_HEADER, self._region), (PROJECT_HEADER, project)]
+        headers = [("range", f"bytes={start}-{stop - 1}"), (REGION_HEADER, self._region), *reason.headers]
         path = f"{BLOBS_PATH}/{digest}"
         started_at = clock.monotonic()
         responded = False
@@ -324,7 +325,8 @@ class PeerClient:
     async def _request_upload(
         self, remote_upload: RemoteUpload, start: int, last: str = "", *, stream_index: int = 0, method: str = "GET"
     ) -> AsyncIterator[aiohttp.ClientResponse]:
-        headers = [("range", f"bytes={start}-{last}"), (REGION_HEADER, self._region)]
+        reason = TransferReason(remote_upload.cause, remote_upload.repository)
+        headers = [("range", f"bytes={start}-{last}"), (REGION_HEADER, self._region), *reason.headers]
         path = f"{UPLOADS_PATH}/{remote_upload.token}?repository={remote_upload.repository}&stream={stream_index}"
         timeout = _timeout(STALL_SECONDS)
         async with self._send(remote_upload.member, method, path, headers=headers, timeout=timeout) as response:

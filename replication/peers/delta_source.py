@@ -12,7 +12,7 @@ from aiohttp.http import HttpProcessingError
 from consensus.model.names import Digest, StoreId
 from replication.peers.client import BLOBS_PATH, PeerClient
 from replication.peers.directory import PeerProtocolError
-from replication.peers.messages import CHUNK_LIST_PATH, PROJECT_HEADER, ChunkListRequest
+from replication.peers.messages import CHUNK_LIST_PATH, ChunkListRequest, TransferReason
 
 _MAX_ENDING_BYTES = 256
 
@@ -38,10 +38,10 @@ class PeerDeltaSource:
 
     @asynccontextmanager
     async def stream_ranges(
-        self, store: StoreId, digest: Digest, ranges: Sequence[range], project: str
+        self, store: StoreId, digest: Digest, ranges: Sequence[range], reason: TransferReason
     ) -> AsyncIterator[Callable[[range], AsyncIterator[bytes]]]:
         """Request ranges of the blob. Several arrive as multipart/byteranges (RFC 9110, section 14.6)."""
-        headers = [("range", "bytes=" + ",".join(map(_inclusive, ranges))), (PROJECT_HEADER, project)]
+        headers = [("range", "bytes=" + ",".join(map(_inclusive, ranges))), *reason.headers]
         async with self._peers.stream(store, f"{BLOBS_PATH}/{digest}", 206, headers=headers) as response:
             yield lambda span: _read_range(response, span, is_multipart=len(ranges) > 1)
 

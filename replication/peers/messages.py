@@ -2,17 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Sequence
-from dataclasses import dataclass
+from collections.abc import AsyncIterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from enum import StrEnum, auto
 from typing import Annotated, Protocol
 
 import msgspec
+
+from consensus.errors import DECODE_ERRORS
+from consensus.model.projects import project_of
 
 FAULTS_PATH = "/meridian/peer/v1/faults/"  # The faults of drills do not affect the calls below this path.
 REGION_HEADER = "meridian-region"  # The region of the member that sends a request.
 RECIPIENT_HEADER = "meridian-recipient"  # The qualified id of the member for which a request is meant.
 WRONG_RECIPIENT = "the node at this address is in another cluster, or is still joining"
-PROJECT_HEADER = "meridian-project"  # The project for which a blob is requested, if it is only one.
+REASON_HEADER = "meridian-reason"  # The TransferReason of a request for blob data, as JSON.
+PROJECT_HEADER = "meridian-project"  # Its project, which is all that members below cluster version 20 send and read.
 SIZE_HEADER = "meridian-size"  # The number of bytes that an upload has received so far.
 UPLOAD_PREFETCH_STREAMS = 4  # The number of parallel connections over which an upload is prefetched.
 UPLOAD_PREFETCH_BLOCK_BYTES = 128 * 1024  # The size of the blocks that are sent round-robin over those connections.
@@ -22,7 +28,60 @@ MAX_BATCH_BLOBS = 64
 MAX_BATCHED_BLOB_BYTES = 1024 * 1024
 BLOB_SENT = b"\x01"  # In the response to a batch, this precedes the content of a blob.
 BLOB_OMITTED = b"\x00"  # This replaces a blob that cannot be sent. A request for that blob alone returns the reason.
-BATCHED_BLOB_KEY = "meridian.batched_blob"  # The key of the BatchedBlob in the ASGI message that has its content.
+
+_Name = Annotated[str, msgspec.Meta(pattern=r"^[ -~]{0,255}\Z")]
+
+
+class TransferCause(StrEnum):
+    """The cause for which blob data goes from one member to another."""
+
+    SECOND_COPY = auto()  # Any copy for durability, including one that replaces that of a drained or removed member.
+    RULE = auto()
+    PULL = auto()
+    WARMING = auto()
+    REPAIR = auto()
+    RESIDENCY = auto()
+    BACKUP = auto()
+    INTERNAL_READ = auto()  # The registry itself reads the blob, for example to scan or mirror an image.
+    FORWARDED_UPLOAD = auto()
+    UNKNOWN = auto()
+
+
+CAUSES_FOR_PULLS = (TransferCause.RULE, TransferCause.WARMING, TransferCause.PULL)  # The others need no pull.
+
+
+class TransferReason(msgspec.Struct, frozen=True, array_like=True):
+    """The cause of a transfer, the repository that needs the blob, and the qualified name of the rule, if any.
+
+    `repository` is empty if the transfer serves all repositories that have the blob.
+    """
+
+    cause: TransferCause = TransferCause.UNKNOWN
+    repository: _Name = ""
+    rule: Annotated[str, msgspec.Meta(pattern=r"^[ -~]{0,127}\Z")] = ""
+
+    @classmethod
+    def from_headers(cls, headers: Mapping[bytes, bytes]) -> TransferReason:
+        """Return the reason that a request states. The cause is unknown if it states none that is valid."""
+        with suppress(*DECODE_ERRORS):
+            return msgspec.json.decode(headers.get(REASON_HEADER.encode(), b""), type=cls)
+        with suppress(*DECODE_ERRORS):
+            project = headers.get(PROJECT_HEADER.encode(), b"").decode("latin-1")
+            return cls(repository=msgspec.convert(project, _Name))
+        return cls()
+
+    @property
+    def project(self) -> str:
+        """The project of the repository, or ""."""
+        return project_of(self.repository)
+
+    @property
+    def headers(self) -> list[tuple[str, str]]:
+        """The headers with which a request states this reason."""
+        return [(REASON_HEADER, msgspec.json.encode(self).decode()), (PROJECT_HEADER, self.project)]
+
+
+NO_REASON = TransferReason()
 
 CHUNK_LIST_PATH = "/meridian/peer/v1/chunk-lists"
 MAX_LISTED_RANGES = 32
@@ -35,7 +94,8 @@ class BatchedBlob(msgspec.Struct, frozen=True, array_like=True):
 
     digest: Annotated[str, msgspec.Meta(max_length=160)]
     size_bytes: Annotated[int, msgspec.Meta(ge=0, le=MAX_BATCHED_BLOB_BYTES)]
-    project: Annotated[str, msgspec.Meta(pattern=r"^[ -~]{0,255}\Z")] = ""
+    project: _Name = ""
+    reason: TransferReason | None = None
 
 
 class BlobBatchRequest(msgspec.Struct, frozen=True):
@@ -96,3 +156,4 @@ class RemoteUpload:
     member: str
     repository: str
     token: str
+    cause: TransferCause = field(default=TransferCause.SECOND_COPY, compare=False)

@@ -6,7 +6,7 @@ import heapq
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Callable, Collection, Container, Iterable, Set
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import accumulate
 
 from consensus.model.names import Digest
@@ -24,7 +24,7 @@ MAX_BACKOFF_SECONDS = 60.0
 
 @dataclass(frozen=True, slots=True)
 class PlannedFetch:
-    """A blob that has to be fetched for a repository.
+    """A blob that has to be fetched for a repository, because of the rule with the qualified name `rule`.
 
     `pushed_ms` is the time of the push, and `due_ms` is the deadline, if there is one. Both use the log's clock.
     The region did not need the blob before `needed_ms`, which is 0 if that is unknown.
@@ -37,6 +37,7 @@ class PlannedFetch:
     due_ms: int | None = None
     repository: str = ""
     needed_ms: int = 0
+    rule: str = field(default="", compare=False)
 
     def is_late(self, now_ms: int) -> bool:
         """Return whether the deadline has passed, or there is no deadline."""
@@ -109,6 +110,7 @@ def merge_fetches(fetches: Iterable[PlannedFetch]) -> list[PlannedFetch]:
             due_ms=min(deadlines, default=None),
             repository=newest.repository,
             needed_ms=min(known.needed_ms, fetch.needed_ms),
+            rule=newest.rule,
         )
     return [*merged.values()]
 

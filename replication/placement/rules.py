@@ -178,10 +178,15 @@ def _chosen_regions(policy: ReplicationPolicy, repository: str, rules: Iterable[
     return frozenset(chosen)
 
 
+def prefetch_rule(policy: ReplicationPolicy, repository: str, region: str) -> ReplicationRule | None:
+    """Return the first rule that enables the prefetching of the repository's images in the region, or None."""
+    rules = [rule for rule in policy.prefetch_for(project_of(repository)) if not rule.regions or region in rule.regions]
+    return next((rule for rule in rules if matches(rule.repositories, repository)), None)
+
+
 def allows_prefetch(policy: ReplicationPolicy, repository: str, region: str) -> bool:
     """Return whether the policy allows the region to prefetch the repository's images."""
-    rules = [rule for rule in policy.prefetch_for(project_of(repository)) if not rule.regions or region in rule.regions]
-    is_enabled = any(matches(rule.repositories, repository) for rule in rules)
+    is_enabled = prefetch_rule(policy, repository, region) is not None
     return is_enabled and region not in denied_regions(policy, repository)
 
 

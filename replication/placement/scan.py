@@ -16,9 +16,9 @@ from typing import NamedTuple
 
 from consensus.model.names import Digest, RepositoryName, StoreId
 from consensus.model.policy import ReplicationPolicy
-from consensus.model.projects import project_of
 from consensus.state.read.view import PushedManifest, ReadTxn
 from replication.fetch.sources import BlobRequest, Priority
+from replication.peers.messages import TransferReason
 from replication.placement.backlog import PlannedFetch
 from replication.placement.platforms import PlatformFilter
 from replication.placement.queries import ProjectPosition, descendants, project_manifests
@@ -215,12 +215,15 @@ class PolicyScan:
     ) -> list[PlannedFetch]:
         fetches = []
         repository = str(pushed.repository)
+        rule = requirement.rules[0]
         for digest, size_bytes in blobs:
             blob = None if self.is_present(digest) else txn.blob_metadata(digest)
             if blob:
                 due_ms = blob.pushed_ms + 1000 * requirement.deadline_seconds if requirement.deadline_seconds else None
                 fetches.append(
-                    PlannedFetch(digest, size_bytes, requirement.priority, blob.pushed_ms, due_ms, repository)
+                    PlannedFetch(
+                        digest, size_bytes, requirement.priority, blob.pushed_ms, due_ms, repository, rule=rule
+                    )
                 )
         return fetches
 
@@ -366,16 +369,12 @@ def build_blob_request(
     local_store: StoreId,
     priority: Priority = Priority.PREFETCH,
     *,
-    repository: str = "",
+    reason: TransferReason,
 ) -> BlobRequest:
-    """Build the request to fetch a blob, with its part digests and its locations other than `local_store`.
-
-    `repository` is the one that needs the blob, if the fetch does not serve all of them.
-    """
-    project = project_of(repository)
+    """Build the request to fetch a blob, with its part digests and its locations other than `local_store`."""
     sources = tuple(store for store in txn.blob_locations(digest) if store != local_store)
     blob = txn.blob_metadata(digest)
     if blob is None:
-        return BlobRequest(digest, size_bytes, sources, priority=priority, project=project)
+        return BlobRequest(digest, size_bytes, sources, priority=priority, reason=reason)
     is_for_cache = priority <= Priority.PREFETCH
-    return BlobRequest(digest, size_bytes, sources, blob.parts, blob.pushed_ms, priority, is_for_cache, project=project)
+    return BlobRequest(digest, size_bytes, sources, blob.parts, blob.pushed_ms, priority, is_for_cache, reason=reason)

@@ -8,14 +8,22 @@ from msgspec.structs import astuple, replace
 
 from consensus.state.apply.context import ApplyContext
 from consensus.state.commands.base import CommandResult
-from consensus.state.commands.usage import DAY_MS, MAX_AMOUNT, RecordUsage, TrimUsage, UsageCount, UsageKind
+from consensus.state.commands.usage import (
+    DAY_MS,
+    MAX_AMOUNT,
+    TRANSFER_KINDS,
+    RecordUsage,
+    TrimUsage,
+    UsageCount,
+    UsageKind,
+)
 from consensus.system import sqlite
 
 MAX_DAILY_NAMES = 2000  # The images, and the repositories, that have a count of their own for each project and day.
 MAX_TRIMMED_ROWS = 2000  # Per command.
 
 _KEY = "day, kind, project, subject, detail"
-_LIMITED_KINDS = (UsageKind.REPOSITORY_PULLS, UsageKind.IMAGE_PULLS)
+_LIMITED_KINDS = (UsageKind.REPOSITORY_PULLS, UsageKind.IMAGE_PULLS, *TRANSFER_KINDS)
 _STORED_BYTES = int(UsageKind.STORED_BYTES)
 _COUNT_NAMES = "SELECT count(*) FROM usage_counts WHERE day = ? AND kind = ? AND project = ?"
 _EXISTS = "SELECT 1 FROM usage_counts WHERE day = ? AND kind = ? AND project = ? AND subject = ? AND detail = ?"
@@ -37,6 +45,7 @@ def add_counts(connection: sqlite.Connection, counts: Iterable[UsageCount]) -> N
     """Add counts to the table `usage_counts`, which the members' usage files have too.
 
     Once a project has MAX_DAILY_NAMES images or repositories on a day, further ones are added up without a name.
+    Transfers keep their destination and cause.
     """
     names: dict[tuple[int, int, str], int] = {}
     for count in counts:
@@ -47,7 +56,7 @@ def add_counts(connection: sqlite.Connection, counts: Iterable[UsageCount]) -> N
             if group not in names:
                 (names[group],) = connection.execute(_COUNT_NAMES, group).fetchone()
             if names[group] >= MAX_DAILY_NAMES:
-                stored = replace(count, subject="", detail="")
+                stored = replace(count, subject="", detail=count.detail if count.kind in TRANSFER_KINDS else "")
             names[group] += 1
         connection.execute(_ADD, astuple(stored))
 

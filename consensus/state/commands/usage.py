@@ -25,6 +25,19 @@ class UsageKind(IntEnum):
     IMAGE_PULLS = 2  # The subject is the repository, and the detail is the manifest's digest.
     MOVED_BYTES = 3  # The subject is the source region, and the detail is the destination region.
     STORED_BYTES = 4  # The subject is the region, and the detail is the store. A new amount replaces the old one.
+    # The rest need cluster version 20. The subject is the repository, and the detail has the destination and the cause.
+    TRANSFERRED_BYTES = 5  # The same bytes as MOVED_BYTES.
+    EARLY_BYTES = 6  # Those that were moved for a pull that no client had made yet.
+    EARLY_PULLED_BYTES = 7  # The early bytes that were pulled later. They count on the day of their transfer.
+    SAVED_BYTES = 8  # The bytes that were reused instead of moved.
+
+
+TRANSFER_KINDS = (
+    UsageKind.TRANSFERRED_BYTES,
+    UsageKind.EARLY_BYTES,
+    UsageKind.EARLY_PULLED_BYTES,
+    UsageKind.SAVED_BYTES,
+)
 
 
 class UsageCount(msgspec.Struct, frozen=True, forbid_unknown_fields=True, array_like=True):

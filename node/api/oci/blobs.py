@@ -14,6 +14,7 @@ from node.api.oci.context import Context
 from node.api.oci.preconditions import entity_tag, is_fresh, parse_condition, require_match
 from node.api.oci.ranges import ByteRange, parse_ranges
 from node.api.oci.upstreams import may_be_pushing, upstreams_for
+from node.cluster.traffic import count_sent
 from node.errors import BlobUnknown, UpstreamUnavailable
 from node.http.request import Request
 from node.http.response import IMMUTABLE, NO_STORE, Header, Response
@@ -21,7 +22,7 @@ from node.registry.checks import record_read
 from node.registry.purposes import Exemption, Purpose
 from node.registry.service import UnrecordedBlob
 from node.registry.upstreams import UnstoredBlob
-from replication.peers.messages import REGION_HEADER
+from replication.peers.messages import REGION_HEADER, TransferReason
 from replication.stores import BlobReader
 
 _FoundBlob = BlobView | UnstoredBlob | UnrecordedBlob
@@ -106,7 +107,14 @@ async def get_local_blob(context: Context, request: Request, text: str) -> Respo
     except BaseException:
         reader.close()
         raise
-    return await _blob_response(blob_headers(digest), open_reader, ranges, reader.size_bytes)
+
+    def close() -> None:
+        reader.close()
+        count_sent(TransferReason.from_headers(request.headers), request.bytes_out, digest)
+
+    response = await _blob_response(blob_headers(digest), open_reader, ranges, reader.size_bytes)
+    response.close = close
+    return response
 
 
 async def _blob_response(

@@ -13,6 +13,7 @@ from node.api.oci.access import requester_of
 from node.api.oci.blobs import blob_location
 from node.api.oci.context import Context
 from node.api.oci.ranges import parse_content_range
+from node.cluster.traffic import count_received
 from node.errors import ContentTooLarge, UploadProgress
 from node.http.errors import MalformedRequest, TooManyParameters
 from node.http.request import Request
@@ -21,6 +22,7 @@ from node.registry.checks import ContentDestination
 from node.registry.purposes import Purpose
 from node.registry.rules import Addition
 from node.registry.upload_ids import with_offset
+from replication.peers.messages import TransferCause, TransferReason
 from replication.stores import DigestMismatch
 
 ALGORITHMS = ("sha256", "sha512")
@@ -78,7 +80,10 @@ def route_to_owner(handle: Handler) -> Handler:
             if request.method in _DATA_METHODS:
                 await _authorize_forwarding(context, request, repository, await proxy.region_of(owner))
             return await proxy.forward(request, owner)
-        return await handle(context, request, repository, signed_id)
+        try:
+            return await handle(context, request, repository, signed_id)
+        finally:
+            count_received(TransferReason(TransferCause.FORWARDED_UPLOAD, repository.value), request.bytes_in)
 
     return handle_or_forward
 

@@ -9,17 +9,18 @@ from consensus.model.names import Digest
 from node.api.oci.context import Context
 from node.api.oci.routes import Endpoint, Route
 from node.api.peer.routes import read_body
+from node.cluster.traffic import count_sent
 from node.errors import RegionDenied
 from node.http.errors import Overloaded
 from node.http.request import Request
 from node.http.response import Response
 from replication.peers.messages import (
-    BATCHED_BLOB_KEY,
     BLOB_OMITTED,
     BLOB_SENT,
     REGION_HEADER,
     BatchedBlob,
     BlobBatchRequest,
+    TransferReason,
 )
 from replication.stores import StoreError
 
@@ -38,12 +39,12 @@ async def _send_blobs(context: Context, blobs: list[tuple[Digest, BatchedBlob]],
     region = request.header(REGION_HEADER.encode()) or ""
     await request.send({"type": "http.response.body", "more_body": True})
     for digest, blob in blobs:
-        message = {"type": "http.response.body", "body": BLOB_OMITTED, "more_body": True}
         content = await _read_blob(context, digest, blob.size_bytes, region)
-        if content is not None:
-            message |= {"body": BLOB_SENT + content, BATCHED_BLOB_KEY: blob}
+        body = BLOB_OMITTED if content is None else BLOB_SENT + content
+        await request.send({"type": "http.response.body", "body": body, "more_body": True})
+        if content:
             request.bytes_out += len(content)
-        await request.send(message)
+            count_sent(blob.reason or TransferReason(repository=blob.project), len(content), digest)
     await request.send({"type": "http.response.body"})
 
 

@@ -19,6 +19,7 @@ from consensus.model.names import RepositoryName
 from node.api.oci.access import reauthenticate, requester_of
 from node.api.oci.context import Context
 from node.api.oci.routes import Endpoint, Route
+from node.cluster.traffic import count_sent
 from node.errors import RegionDenied
 from node.http.errors import MalformedRequest
 from node.http.request import Request
@@ -26,7 +27,13 @@ from node.http.response import Response
 from node.registry.checks import ContentDestination
 from node.registry.purposes import Purpose
 from node.storage.upload_tail import UploadTailReader, UploadTails
-from replication.peers.messages import REGION_HEADER, SIZE_HEADER, UPLOAD_PREFETCH_BLOCK_BYTES, UPLOAD_PREFETCH_STREAMS
+from replication.peers.messages import (
+    REGION_HEADER,
+    SIZE_HEADER,
+    UPLOAD_PREFETCH_BLOCK_BYTES,
+    UPLOAD_PREFETCH_STREAMS,
+    TransferReason,
+)
 
 WAIT_SECONDS = 8.0  # How long to wait for more data. The requesting peer waits twice as long.
 
@@ -66,11 +73,17 @@ def upload_tail_route(uploads: UploadTails) -> Route:
         if request.method == "HEAD" or reader.size_bytes <= first:
             with closing(reader):  # Use fstat, because the reader's own size is capped at what it reads at once.
                 return Response(204, ((SIZE_HEADER.encode(), b"%d" % os.fstat(reader.fileno()).st_size),))
+
+        def close() -> None:
+            reader.close()
+            cause = TransferReason.from_headers(request.headers).cause
+            count_sent(TransferReason(cause, repository.value), request.bytes_out)
+
         return Response(
             206,
             ((b"content-type", b"application/octet-stream"), (b"content-range", b"bytes %d-*/*" % start)),
             stream=partial(_send_spans, reader, spans, check),
-            close=reader.close,
+            close=close,
         )
 
     return Route("upload_tail", dict.fromkeys(("GET", "HEAD"), Endpoint(None, get_upload_tail)))

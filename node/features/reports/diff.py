@@ -189,7 +189,7 @@ async def _read_config(services: Services, repository: RepositoryName, image: Ma
 
     with suppress(StoreError, TimeoutError):
         async with asyncio.timeout(FETCH_SECONDS):
-            await services.this_member.fetch([digest])
+            await services.this_member.fetch([digest], repository.value)
         return _Config(await services.this_member.read_blob(grant, MAX_DOCUMENT_BYTES))
     return _Config(problem="could not be fetched to this region; retry later")
 

@@ -17,7 +17,6 @@ from msgspec.structs import replace
 from consensus.errors import StateRejected
 from consensus.model.names import Digest, RepositoryName, StoreId
 from consensus.model.parts import MIN_MULTIPART_BYTES
-from consensus.model.projects import project_of
 from consensus.state.commands.blobs import BlobDescriptor
 from consensus.system import clock, sqlite, tracing
 from node.cluster.calls import MemberContext, peer_call
@@ -28,7 +27,7 @@ from node.registry.durability.waiting_push import region_of, store_of
 from node.registry.policy import PushWait
 from node.schemas.replication import KeepRequest, UnrecordedBlob, UploadPrefetchRequest, UploadPrefetchResponse
 from replication.fetch.sources import BlobRequest
-from replication.peers.messages import RemoteUpload
+from replication.peers.messages import RemoteUpload, TransferCause, TransferReason
 from replication.placement.planner import ClusterMember
 
 MAX_FOLLOWED = 256  # Uploads per gateway.
@@ -54,8 +53,8 @@ async def upload_mirrors(context: MemberContext, request: UploadPrefetchRequest)
     committed = None
     if blob := request.blob:
         sources = (StoreId(request.store_id),)
-        project = project_of(upload.repository)
-        committed = BlobRequest(Digest.parse(blob.digest), blob.size_bytes, sources, blob.parts, project=project)
+        reason = TransferReason(TransferCause.SECOND_COPY, upload.repository)
+        committed = BlobRequest(Digest.parse(blob.digest), blob.size_bytes, sources, blob.parts, reason=reason)
 
     received_bytes = None
     if not this_member.read_blocking(lambda txn: own_exclusion(this_member.member, upload.repository, txn)):

@@ -17,7 +17,7 @@ from node.schemas.replication import KeepRequest
 from node.storage.downloads import discard_partial_copies
 from replication.fetch import batches
 from replication.peers.client import PeerClient
-from replication.peers.messages import BatchedBlob
+from replication.peers.messages import NO_REASON, BatchedBlob
 from replication.placement.scan import build_blob_request
 from tests.support.gateway.cluster import REPOSITORY, InProcessCluster, two_regions
 from tests.support.gateway.replication import set_policy
@@ -116,7 +116,7 @@ async def test_prefetch_of_a_purged_blob_stores_nothing(cluster: InProcessCluste
         await eu.push(b"purged")
         digest = Digest.parse(await us.record_blob(b"purged", eu.store_id))
         request = us.state_reader.read_blocking(
-            lambda txn: build_blob_request(txn, digest, len(b"purged"), us.store_id)
+            lambda txn: build_blob_request(txn, digest, len(b"purged"), us.store_id, reason=NO_REASON)
         )
         await us.proposer.propose(DeleteBlob(RepositoryName(REPOSITORY), digest))
 

@@ -22,6 +22,7 @@ from replication.fetch.fetcher import Fetcher
 from replication.fetch.sources import BlobRequest, TransferError
 from replication.peers.client import BlobStream
 from replication.peers.directory import PeerUnreachable
+from replication.peers.messages import NO_REASON, TransferReason
 from tests.support.content import typed_digest
 from tests.support.virtual_time import on_virtual_time_with_threads
 from tests.support.waiting import until
@@ -57,7 +58,7 @@ class FaultySource:
 
     @asynccontextmanager
     async def stream_blob(
-        self, store: StoreId, digest: Digest, start: int, stop: int, project: str = ""
+        self, store: StoreId, digest: Digest, start: int, stop: int, reason: TransferReason = NO_REASON
     ) -> AsyncIterator[BlobStream]:
         self.requested.append(store)
         await asyncio.sleep(self.rng.uniform(0, 0.004))

@@ -20,7 +20,7 @@ from replication.fetch.outcomes import TransferRecord
 from replication.fetch.ratelimit import BandwidthLimiter
 from replication.fetch.sources import BlobRequest, Priority
 from replication.peers.directory import PeerProtocolError
-from replication.peers.messages import MAX_BATCH_BLOBS, BatchedBlob
+from replication.peers.messages import MAX_BATCH_BLOBS, BatchedBlob, TransferReason
 from replication.stores import BlobDenied
 from tests.support.content import noise
 from tests.support.replication.fetching import OTHER, STORE, GatedSource, bandwidth_limiter, follow, until_idle
@@ -41,7 +41,10 @@ class BatchingSource(GatedSource):
 
     def copies(self, count: int, size_bytes: int = 100, project: str = "team") -> list[BlobRequest]:
         requests = (self.add(noise(size_bytes, f"{project} {number}"), STORE, OTHER) for number in range(count))
-        return [replace(request, priority=Priority.POLICY, project=project) for request in requests]
+        return [
+            replace(request, priority=Priority.POLICY, reason=TransferReason(repository=project))
+            for request in requests
+        ]
 
     @asynccontextmanager
     async def stream_batch(

@@ -14,6 +14,7 @@ from node.storage.filesystem import FilesystemStore
 from replication.fetch import fetcher as fetcher_module
 from replication.fetch import scheduler
 from replication.fetch.sources import BlobLost, BlobRequest, SourcesUnreachable, TooManyTransfers, TransferCorrupt
+from replication.peers.messages import TransferReason
 from replication.stores import StoreFailed, StoreUnavailable
 from tests.support.content import noise
 from tests.support.gateway.traces import PARENT_ID, TRACEPARENT, recorded_spans
@@ -328,8 +329,13 @@ async def test_one_project_leaves_transfers_and_queue_space_to_another(
     monkeypatch.setattr(fetcher_module, "MAX_PREFETCH_QUEUE", 4)
     gate = GatedSource()
     async with running_fetcher(store, gate) as (fetcher, _):
-        flood = [replace(gate.add(b"%d" % number), project="flood") for number in range(20)]
-        wanted, later = (replace(gate.add(content), project="quiet") for content in (b"wanted", b"later"))
+        flood = [
+            replace(gate.add(b"%d" % number), reason=TransferReason(repository="flood/app")) for number in range(20)
+        ]
+        wanted, later = (
+            replace(gate.add(content), reason=TransferReason(repository="quiet/app"))
+            for content in (b"wanted", b"later")
+        )
         readers = [asyncio.create_task(follow(fetcher, request)) for request in flood[:2]]
         await asyncio.sleep(0)
         with pytest.raises(TooManyTransfers, match="2 blobs of project flood"):

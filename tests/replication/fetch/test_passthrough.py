@@ -22,6 +22,7 @@ from replication.fetch.passthrough import PassthroughManager
 from replication.fetch.ratelimit import PASSTHROUGH_CONSUMER, BandwidthLimiter
 from replication.fetch.sources import BlobRequest, SourcesUnreachable
 from replication.peers.client import BlobStream
+from replication.peers.messages import NO_REASON, TransferReason
 from tests.support.content import typed_digest
 from tests.support.virtual_time import on_virtual_time
 
@@ -53,7 +54,7 @@ class SlowSource:
 
     @asynccontextmanager
     async def stream_blob(
-        self, store: StoreId, digest: Digest, start: int, stop: int, project: str = ""
+        self, store: StoreId, digest: Digest, start: int, stop: int, reason: TransferReason = NO_REASON
     ) -> AsyncIterator[BlobStream]:
         self.requested.append(store)
         try:

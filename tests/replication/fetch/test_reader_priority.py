@@ -18,6 +18,7 @@ from replication.fetch.fetcher import Fetcher
 from replication.fetch.scheduler import RangeScheduler
 from replication.fetch.sources import BlobRequest
 from replication.peers.client import BlobStream
+from replication.peers.messages import NO_REASON, TransferReason
 from replication.pieces import Pieces
 from tests.support.content import MIB, typed_digest
 from tests.support.waiting import until
@@ -39,7 +40,7 @@ class HangingSource:
 
     @asynccontextmanager
     async def stream_blob(
-        self, store: StoreId, digest: Digest, start: int, stop: int, project: str = ""
+        self, store: StoreId, digest: Digest, start: int, stop: int, reason: TransferReason = NO_REASON
     ) -> AsyncIterator[BlobStream]:
         self.offsets_mib.append(start // MIB)
         yield BlobStream(len(CONTENT), _hang())

@@ -19,6 +19,7 @@ from replication.fetch.ratelimit import BandwidthConsumer, BandwidthLimiter
 from replication.fetch.sources import BlobRequest, Priority
 from replication.peers.client import BlobStream
 from replication.peers.directory import PeerError
+from replication.peers.messages import NO_REASON, TransferReason
 from tests.support.content import MIB, noise, single_chunk
 from tests.support.replication.fetching import OTHER, STORE, GatedSource, bandwidth_limiter, follow, until_idle
 from tests.support.waiting import until
@@ -39,7 +40,7 @@ class DistantSource(GatedSource):
 
     @asynccontextmanager
     async def stream_blob(
-        self, store: StoreId, digest: Digest, start: int, stop: int, project: str = ""
+        self, store: StoreId, digest: Digest, start: int, stop: int, reason: TransferReason = NO_REASON
     ) -> AsyncIterator[BlobStream]:
         self.ranges.append(range(start, stop))
         self.in_flight += 1

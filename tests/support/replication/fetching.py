@@ -21,6 +21,7 @@ from replication.fetch.transfer import Transfer
 from replication.fetch.work_source import WorkSource
 from replication.peers.client import BlobStream
 from replication.peers.directory import PeerBlobNotFound, PeerUnreachable
+from replication.peers.messages import NO_REASON, TransferReason
 from tests.support.content import MIB, single_chunk, typed_digest
 from tests.support.waiting import until
 
@@ -57,7 +58,7 @@ class GatedSource:
 
     @asynccontextmanager
     async def stream_blob(
-        self, store: StoreId, digest: Digest, start: int, stop: int, project: str = ""
+        self, store: StoreId, digest: Digest, start: int, stop: int, reason: TransferReason = NO_REASON
     ) -> AsyncIterator[BlobStream]:
         self.requests.append((store, digest))
         await self.open.wait()
@@ -87,7 +88,7 @@ class ZeroSource:
 
     @asynccontextmanager
     async def stream_blob(
-        self, store: StoreId, digest: Digest, start: int, stop: int, project: str = ""
+        self, store: StoreId, digest: Digest, start: int, stop: int, reason: TransferReason = NO_REASON
     ) -> AsyncIterator[BlobStream]:
         self.requests.append(stop - start)
         yield BlobStream(8 * MIB, single_chunk(bytes(stop - start)))

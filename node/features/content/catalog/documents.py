@@ -101,7 +101,7 @@ async def _read_layer(services: Services, repository: RepositoryName, layer: Ima
     if stored is None or stored.size_bytes > MAX_LAYER_BYTES:  # The manifest may state another size.
         return {"note": "The documents in a layer of more than 4 MiB are not shown."}
 
-    await services.this_member.fetch([digest])
+    await services.this_member.fetch([digest], repository.value)
     content = await services.this_member.read_blob(grant, MAX_LAYER_BYTES)
     if ".tar" not in layer.media_type or not _is_archive(content):
         return {_field_of(layer): _as_text(content)} if _field_of(layer) else {}

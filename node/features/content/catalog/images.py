@@ -32,6 +32,7 @@ from node.schemas.api import Page, Repository, Time
 from node.schemas.base import Schema
 from node.schemas.images import ImageQuery
 from node.telemetry.logs import timestamp
+from replication.peers.messages import TransferCause, TransferReason
 from replication.stores import StoreError
 
 MAX_ATTACHMENTS = 20
@@ -312,7 +313,9 @@ async def _read_configs(
     missing = [grant.digest for grant in grants if grant.digest not in found]
     if missing:
         with suppress(StoreError):
-            await services.this_member.request_fetch(missing)
+            await services.this_member.request_fetch(
+                missing, TransferReason(TransferCause.INTERNAL_READ, repository.value)
+            )
     return [found.get(image.config) for image in images]
 
 

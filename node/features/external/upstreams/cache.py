@@ -48,7 +48,7 @@ from node.runtime.ipc_calls import serve_calls
 from node.runtime.launch import UPSTREAM_SOCKET
 from node.storage.upload_tail import UploadTailReader, UploadTails
 from replication.fetch.sources import TransferAborted
-from replication.peers.messages import RemoteUpload
+from replication.peers.messages import RemoteUpload, TransferCause, TransferReason
 from replication.placement.scan import build_blob_request
 from replication.stores import BlobReader, UploadNotFound
 
@@ -425,7 +425,7 @@ class UpstreamCache(UpstreamAccess):
         registry = self._services.registry
         repository = RepositoryName(request.repository)
         digest = Digest.parse(request.reference)
-        upload = RemoteUpload(started.member, early.repository, early.signed_upload_id)
+        upload = RemoteUpload(started.member, early.repository, early.signed_upload_id, TransferCause.PULL)
         replicator = None if started.member == self._services.this_member.member else self._replicator
 
         async def open_upload() -> UploadTailReader | None:
@@ -438,7 +438,8 @@ class UpstreamCache(UpstreamAccess):
 
         async def open_stored(offset: int) -> BlobReader:
             store = self._services.this_member.store_id
-            blob = await self._services.read(lambda txn: build_blob_request(txn, digest, early.size_bytes, store))
+            build = partial(build_blob_request, reason=TransferReason(TransferCause.PULL, repository.value))
+            blob = await self._services.read(lambda txn: build(txn, digest, early.size_bytes, store))
             try:
                 grant = await registry.checks.authorize_read(CONTINUATION, repository, blob=digest)
             except (BlobUnknown, RegionDenied) as error:

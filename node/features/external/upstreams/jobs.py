@@ -24,6 +24,7 @@ from consensus.proposer import current_actor
 from consensus.state.commands.base import Actor
 from consensus.system import clock, entropy, sqlite
 from consensus.system.turns import may_take_more
+from node.cluster.traffic import count_sent
 from node.errors import (
     ContentTooLarge,
     RegionDenied,
@@ -52,6 +53,7 @@ from node.http.errors import RequestError
 from node.management.services import Services
 from node.runtime.ipc import IpcClient
 from node.runtime.ipc_calls import ipc_call
+from replication.peers.messages import TransferCause, TransferReason
 from replication.stores import DigestMismatch, StoreError, StoreFull
 
 EARLY_SECONDS = 1.0  # Most small images are stored within this time, and their pulls then take the ordinary path.
@@ -130,13 +132,15 @@ class UpstreamJobs:
             await _wait_for_small_images(images)
 
         start = bisect_right(job.tags, request.after)
+        content = job.content[request.offset : request.offset + MAX_CONTENT_BYTES]
+        count_sent(TransferReason(TransferCause.PULL, request.repository), len(content))
         return reply(
             job=job.id,
             is_done=job.task.done(),
             failure=job.failure,
             fresh_seconds=max(0.0, job.fresh_until - clock.monotonic()),
             early=self._early_content(job, request),
-            content=job.content[request.offset : request.offset + MAX_CONTENT_BYTES],
+            content=content,
             tags=tuple(job.tags[start : start + TAGS_PER_REPLY]),
         )
 

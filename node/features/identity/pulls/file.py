@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import TypeVar
 
 from consensus.system import clock, sqlite
+from node.replicator.arrivals import USAGE_FILE
 
-USAGE_FILE = "usage.sqlite"
 RC2_PULLS_FILE = "pulls.sqlite"
 FLUSH_SECONDS = 0.2  # How long a gateway buffers pulls and counts.
 

@@ -108,10 +108,14 @@ def daily_amounts(txn: ReadTxn, days: Days, kind: UsageKind, project: str) -> li
     return [DailyAmount(*row) for row in txn.unobserved_rows(query, *days, kind, project)]
 
 
-def total_amounts(txn: ReadTxn, days: Days, kind: UsageKind, project: str) -> list[TotalAmount]:
-    """Return the sums of a project's counts of one kind, sorted by subject and detail."""
-    query = f"SELECT subject, detail, sum(amount) FROM {_COUNTS} AND project = ?4 GROUP BY 1, 2 ORDER BY 1, 2"  # noqa: S608
-    return [TotalAmount(*row) for row in txn.unobserved_rows(query, *days, kind, project)]
+def total_amounts(txn: ReadTxn, days: Days, kind: UsageKind, project: str, *, subject: str = "") -> list[TotalAmount]:
+    """Return the sums of a project's counts of one kind, or only those of a `subject`, sorted by subject and detail."""
+    only_subject = "AND subject = ?5" if subject else "AND ?5 = ''"
+    query = (
+        f"SELECT subject, detail, sum(amount) FROM {_COUNTS} AND project = ?4 {only_subject}"  # noqa: S608
+        " GROUP BY 1, 2 ORDER BY 1, 2"
+    )
+    return [TotalAmount(*row) for row in txn.unobserved_rows(query, *days, kind, project, subject)]
 
 
 def most_pulled(txn: ReadTxn, days: Days, kind: UsageKind, project: str, limit: int) -> list[TotalAmount]:
@@ -165,15 +169,6 @@ def is_referrer(txn: ReadTxn, repository: str, digest: Digest) -> bool:
         " AND repository = (SELECT id FROM repositories WHERE name = ?) AND subject NOT NULL"
     )
     return bool(txn.unobserved_rows(query, digest.packed, repository))
-
-
-def repositories_of_blob(txn: ReadTxn, digest: Digest) -> list[str]:
-    """Return the names of all repositories that have a blob."""
-    query = (
-        "SELECT r.name FROM blobs b CROSS JOIN links l ON l.blob = b.id"
-        " CROSS JOIN repositories r ON r.id = l.repository WHERE b.digest = ?"
-    )
-    return [name for (name,) in txn.unobserved_rows(query, digest.packed)]
 
 
 def has_more_links_than(txn: ReadTxn, count: int) -> bool:

@@ -17,9 +17,10 @@ from consensus.errors import StateRejected
 from consensus.state.apply.usage import add_counts
 from consensus.state.commands.usage import DAY_MS
 from consensus.system import clock, sqlite
+from node.cluster.traffic import LinkTraffic
 from node.features.identity.pulls import file as pulls_file
 from node.features.lifecycle.usage.pull_buffer import PullBuffer
-from node.features.lifecycle.usage.traffic import LinkTraffic, TrafficBuffer, with_traffic_counts
+from node.features.lifecycle.usage.traffic import TrafficBuffer, with_traffic_counts
 from node.features.lifecycle.usage.usage_file import UsageFile
 from node.management.hooks import GatewayHooks, HookContext
 from node.metadata.background_reads import ReaderPool

@@ -7,27 +7,34 @@ import logging
 import math
 from collections.abc import AsyncIterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
 
 from consensus.errors import ConsensusError
 from consensus.proposer import Proposer, current_actor
 from consensus.state.commands.base import Actor
-from consensus.state.commands.usage import MAX_COUNTS, RecordUsage
+from consensus.state.commands.usage import DAY_MS, MAX_COUNTS, RecordUsage, UsageCount
 from consensus.system import clock, sqlite
+from consensus.system.tasks import run_all
+from consensus.version import PULLS_AND_TRANSFERS_VERSION
 from node.cluster.calls import peer_call
-from node.cluster.client import UnreachableMember
+from node.cluster.client import ClusterClient, UnreachableMember
 from node.cluster.inventory_db import inventory_file
+from node.cluster.members import members
 from node.cluster.this_member import ThisMember
 from node.errors import RegistryError
 from node.features.identity.pulls.file import wait_for_gateways
 from node.features.lifecycle.usage import queries
+from node.features.lifecycle.usage.blob_reads import BlobReadsRequest, list_blob_reads
+from node.features.lifecycle.usage.history import first_kept_day
 from node.features.lifecycle.usage.stored import measure_store
+from node.features.lifecycle.usage.traffic import arrival_counts
 from node.features.lifecycle.usage.usage_file import UsageFile
 from node.management.controllers import Controller, ControllerContext
 from node.management.services import Services
 from node.metadata.outcomes import propose_or_raise
+from node.replicator.arrivals import ArrivalChange
 from node.runtime import threads
 from node.schemas.base import NoArguments, Schema
 
@@ -36,6 +43,7 @@ SEND_INTERVAL_SECONDS = 300.0
 MEASURE_INTERVAL_SECONDS = 6 * 3600.0  # The stored bytes are a daily figure.
 FLUSH_INTERVAL_MS = 1000  # However many reports are requested, they make a member send only this often.
 FLUSH_TIMEOUT_SECONDS = 3.0
+READS_TIMEOUT_SECONDS = 1.0  # For the other members of the region. The next round gets the rest of their reads.
 POLL_SECONDS = 0.1  # While another process is sending.
 MAX_LINKS_MEASURED_FOR_REPORT = 5000  # A larger registry is measured only by the maintenance process.
 
@@ -65,6 +73,35 @@ class UsageSender:
         await threads.run(self._worker, partial(self._file.add, counts or []))
         return counts is not None
 
+    async def add_arrivals(self, cluster: ClusterClient) -> None:
+        """Add the counts of the blobs that have arrived from other regions, or that the region has pulled since."""
+        member = self._member
+        listed = await member.read_local(members)
+        neighbors = [other.name for other in listed if other.region == member.region and other.name != member.member]
+        if member.has_cluster_version(PULLS_AND_TRANSFERS_VERSION):
+            with suppress(TimeoutError):
+                async with asyncio.timeout(READS_TIMEOUT_SECONDS):
+                    await run_all(self._add_reads_of(cluster, name) for name in neighbors)
+
+        since_ms = first_kept_day(clock.cluster_ms() // DAY_MS) * DAY_MS
+        has_more = True
+        while has_more:
+            has_more = await threads.run(self._worker, partial(self._file.count_arrivals, self._counts_of, since_ms))
+
+    async def _add_reads_of(self, cluster: ClusterClient, name: str) -> None:
+        while True:
+            after = await threads.run(self._worker, partial(self._file.read_cursor, name))
+            reply = await cluster.call(name, list_blob_reads, BlobReadsRequest(after))
+            if isinstance(reply, UnreachableMember) or reply.last_id == after:
+                return
+            await threads.run(self._worker, partial(self._file.add_reads, name, reply.reads, reply.last_id))
+
+    def _counts_of(self, changes: list[ArrivalChange]) -> list[UsageCount]:
+        region = self._member.region
+        return self._member.read_blocking(
+            lambda txn: [count for change in changes for count in arrival_counts(txn, region, change)]
+        )
+
     async def send(self) -> None:
         """Send all counts that the file has now, in at least one batch.
 
@@ -81,7 +118,7 @@ class UsageSender:
             if batch.until_ms == mark.time_ms and len(batch.counts) < MAX_COUNTS:
                 return
 
-    async def send_for_report(self, inventory: Path | None) -> None:
+    async def send_for_report(self, inventory: Path | None, cluster: ClusterClient) -> None:
         """Return once the log has the counts that the file has now, with the errors of `send`.
 
         Concurrent reports share one round of sending, and a round without new counts writes nothing to the log.
@@ -97,6 +134,7 @@ class UsageSender:
         )
         if not is_large:
             await self.add_stored_bytes(inventory)
+        await self.add_arrivals(cluster)
         if not await threads.run(self._worker, self._file.confirm_if_empty):
             await self.send()
 
@@ -126,7 +164,7 @@ async def flush_usage(services: Services, request: NoArguments) -> UsageFlush:
     is_current = False
     try:
         async with asyncio.timeout(FLUSH_TIMEOUT_SECONDS), open_sender(member, services.proposer) as sender:
-            await sender.send_for_report(_find_inventory(services))
+            await sender.send_for_report(_find_inventory(services), services.cluster)
             is_current = True
     except (TimeoutError, sqlite.Error, ConsensusError, RegistryError) as error:
         log.info("usage_not_sent", extra={"reason": str(error) or "timeout"})
@@ -162,6 +200,7 @@ async def send_usage(context: ControllerContext) -> None:
             is_due = clock.monotonic() >= measured_at + MEASURE_INTERVAL_SECONDS
             if is_due and await sender.add_stored_bytes(context.inventory):
                 measured_at = clock.monotonic()
+            await sender.add_arrivals(context.cluster)
             await sender.send()
 
 

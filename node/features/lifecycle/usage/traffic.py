@@ -1,49 +1,33 @@
-"""Counts the blob data that crosses a link between regions.
+"""Turns the blob data that crosses a link between regions into counts for a project and for a repository.
 
-It is counted on the peer API of the member that answers the request, because every kind of transfer ends there,
-including the parts of one that fails.
+The figures by link and the figures by cause come from the same bytes, so they have the same total.
 """
 
 from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Callable, Iterator
-from contextlib import suppress
-from functools import partial
-from typing import TYPE_CHECKING, NamedTuple
-from urllib.parse import parse_qsl
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
 
-from consensus.errors import InvalidName
 from consensus.model.names import Digest
 from consensus.model.projects import project_of
-from consensus.state.commands.usage import UsageCount, UsageKind
+from consensus.state.commands.usage import DAY_MS, UsageCount, UsageKind
 from consensus.state.read.view import ReadTxn
-from node.cluster.keeping import count_content, keep
-from node.features.lifecycle.usage import queries
-from replication.peers.messages import BATCHED_BLOB_KEY, BLOB_BATCH_PATH, PROJECT_HEADER, REGION_HEADER
+from consensus.version import PULLS_AND_TRANSFERS_VERSION
+from node.cluster.traffic import LinkTraffic, PeerLink, TrafficCounter, current_link
+from node.features.lifecycle.usage.transfers import TransferDetail
+from node.replicator.arrivals import ArrivalChange
+from replication.peers.messages import REGION_HEADER
+from replication.placement.rules import denied_regions
+from replication.placement.scan import FIRST_REPOSITORIES
 
 if TYPE_CHECKING:
-    from starlette.types import ASGIApp, Message, Receive, Scope, Send
+    from starlette.types import ASGIApp, Receive, Scope, Send
 
 MAX_UNATTRIBUTED_BLOBS = 100_000  # In memory, which fills only while the file cannot be written.
 
-_BLOB_PATH = re.compile(r"/meridian/peer/v1/blobs/(?P<digest>[^/]+)")
-_UPLOAD_TAIL_PATH = re.compile(r"/meridian/peer/v1/uploads/[^/]+")
-_FORWARDED_UPLOAD_PATH = re.compile(r"/v2/(?P<repository>.+)/blobs/uploads/[^/]+")
-_LABEL = re.compile(r"[ -~]{0,255}")
-
-
-class LinkTraffic(NamedTuple):
-    """Blob data on its way between two regions. It is for one `project`, or else for all that have the `blob`."""
-
-    source: str
-    destination: str
-    project: str = ""
-    blob: str = ""
-
-
-TrafficCounter = Callable[[LinkTraffic, int], None]
+_REGION = re.compile(r"[!-~]{1,64}")
 
 
 class TrafficBuffer:
@@ -57,7 +41,9 @@ class TrafficBuffer:
 
     def add(self, traffic: LinkTraffic, size_bytes: int) -> None:
         """Count bytes that have crossed a link."""
-        if traffic.project or traffic in self._moved_bytes or len(self._moved_bytes) < MAX_UNATTRIBUTED_BLOBS:
+        if traffic.reason.repository:
+            self._moved_bytes[traffic._replace(blob=None)] += size_bytes
+        elif traffic in self._moved_bytes or len(self._moved_bytes) < MAX_UNATTRIBUTED_BLOBS:
             self._moved_bytes[traffic] += size_bytes
 
     def merge(self, other: TrafficBuffer) -> None:
@@ -66,96 +52,55 @@ class TrafficBuffer:
             self.add(traffic, size_bytes)
 
     def counts(self, txn: ReadTxn, day: int) -> Iterator[UsageCount]:
-        """Attribute the bytes to projects."""
+        """Attribute the bytes to projects and repositories."""
         for traffic, size_bytes in self._moved_bytes.items():
-            projects = {traffic.project}
-            if not traffic.project:
-                projects = set(map(project_of, queries.repositories_of_blob(txn, Digest.parse(traffic.blob))))
-            link = (traffic.source, traffic.destination)
-            for project in projects:
-                yield UsageCount(day, UsageKind.MOVED_BYTES, project, *link, size_bytes)
+            yield from _counts(txn, day, traffic, {UsageKind.TRANSFERRED_BYTES: size_bytes})
 
 
-def traffic_of(scope: Scope, own_region: str) -> LinkTraffic | None:
-    """Describe the blob data that a request on the peer API moves between regions, or return None if it moves none."""
-    headers = dict(scope["headers"])
-    region = headers.get(REGION_HEADER.encode(), b"").decode("latin-1")
-    if not region or region == own_region:
-        return None
+def arrival_counts(txn: ReadTxn, region: str, change: ArrivalChange) -> Iterator[UsageCount]:
+    """Return the counts for a change to an arrival in `region`. They belong to the day of the transfer."""
+    arrival = change.arrival
+    amounts = {}
+    if change.is_new:
+        amounts[UsageKind.TRANSFERRED_BYTES] = arrival.chunk_list_bytes
+        amounts[UsageKind.EARLY_BYTES] = arrival.early_bytes
+        amounts[UsageKind.SAVED_BYTES] = max(0, arrival.reused_bytes - arrival.chunk_list_bytes)
+    if change.is_pulled:
+        amounts[UsageKind.EARLY_PULLED_BYTES] = arrival.early_bytes
 
-    traffic = None
-    if match := _BLOB_PATH.fullmatch(scope["path"]):
-        project = headers.get(PROJECT_HEADER.encode(), b"").decode("latin-1")
-        with suppress(InvalidName):
-            traffic = LinkTraffic(own_region, region, project, "" if project else str(Digest.parse(match["digest"])))
-    elif _UPLOAD_TAIL_PATH.fullmatch(scope["path"]):
-        repository = dict(parse_qsl(scope["query_string"].decode("latin-1"))).get("repository", "")
-        traffic = LinkTraffic(own_region, region, project_of(repository))
-    elif match := _FORWARDED_UPLOAD_PATH.fullmatch(scope["path"]):
-        traffic = LinkTraffic(region, own_region, project_of(match["repository"]))
+    traffic = LinkTraffic(arrival.source, region, arrival.reason, Digest.parse(arrival.digest))
+    return _counts(txn, arrival.started_ms // DAY_MS, traffic, amounts)
 
-    is_valid = traffic is not None and bool(traffic.project or traffic.blob) and all(map(_LABEL.fullmatch, traffic))
-    return traffic if is_valid else None
+
+def _counts(txn: ReadTxn, day: int, traffic: LinkTraffic, amounts: dict[UsageKind, int]) -> Iterator[UsageCount]:
+    repository = _charged_repository(txn, traffic)
+    if not repository:
+        return
+    project = project_of(repository)
+    if moved_bytes := amounts.get(UsageKind.TRANSFERRED_BYTES):
+        yield UsageCount(day, UsageKind.MOVED_BYTES, project, traffic.source, traffic.destination, moved_bytes)
+
+    if txn.cluster_version >= PULLS_AND_TRANSFERS_VERSION:
+        detail = TransferDetail(traffic.destination, traffic.reason.cause, traffic.reason.rule).encode()
+        yield from (UsageCount(day, kind, project, repository, detail, size) for kind, size in amounts.items() if size)
+
+
+def _charged_repository(txn: ReadTxn, traffic: LinkTraffic) -> str:
+    """Return the repository that needed the blob, or else the oldest one that may have it in the destination, or ""."""
+    if traffic.reason.repository or traffic.blob is None:
+        return traffic.reason.repository
+    policy = txn.policy().policy
+    names = txn.repositories_with(traffic.blob, FIRST_REPOSITORIES)
+    return min(names, key=lambda name: traffic.destination in denied_regions(policy, name), default="")
 
 
 def with_traffic_counts(count: TrafficCounter, own_region: str, app: ASGIApp) -> ASGIApp:
-    """Return a peer API application that counts the blob data which it exchanges with other regions."""
+    """Return a peer API application whose handlers count the blob data that they exchange with other regions."""
 
     async def serve(scope: Scope, receive: Receive, send: Send) -> None:
-        if scope.get("path") == BLOB_BATCH_PATH:
-            return await app(scope, receive, _with_batch_counts(count, scope, own_region, send))
-
-        if scope.get("path") == keep.path:
-            count_content.set(partial(_count_content, count, scope, own_region))
-
-        traffic = traffic_of(scope, own_region) if scope["type"] == "http" else None
-        if traffic is None:
-            return await app(scope, receive, send)
-        is_success = False
-
-        async def counting_receive() -> Message:
-            message = await receive()
-            if body := message.get("body"):
-                count(traffic, len(body))
-            return message
-
-        async def counting_send(message: Message) -> None:
-            nonlocal is_success
-            await send(message)
-            size_bytes = message.get("count") or len(message.get("body", b""))
-            if message["type"] == "http.response.start":
-                is_success = message["status"] < 300
-            elif is_success and size_bytes:
-                count(traffic, size_bytes)
-
-        if traffic.source == own_region:
-            return await app(scope, receive, counting_send)
-        return await app(scope, counting_receive, send)
+        region = dict(scope["headers"]).get(REGION_HEADER.encode(), b"").decode("latin-1")
+        is_other_region = region != own_region and _REGION.fullmatch(region)
+        current_link.set(PeerLink(own_region, region, count) if is_other_region else None)
+        await app(scope, receive, send)
 
     return serve
-
-
-def _other_region(scope: Scope, own_region: str) -> str | None:
-    region = dict(scope["headers"]).get(REGION_HEADER.encode(), b"").decode("latin-1")
-    return region if region and region != own_region and _LABEL.fullmatch(region) else None
-
-
-def _count_content(count: TrafficCounter, scope: Scope, own_region: str, project: str, size_bytes: int) -> None:
-    if region := _other_region(scope, own_region):
-        count(LinkTraffic(region, own_region, project), size_bytes)
-
-
-def _with_batch_counts(count: TrafficCounter, scope: Scope, own_region: str, send: Send) -> Send:
-    """Return a `send` that counts each blob of a batch as if it had been requested alone."""
-    region = _other_region(scope, own_region)
-    if region is None:
-        return send
-
-    async def counting_send(message: Message) -> None:
-        await send(message)
-        blob = message.get(BATCHED_BLOB_KEY)
-        if blob and blob.size_bytes:
-            traffic = LinkTraffic(own_region, region, blob.project, "" if blob.project else blob.digest)
-            count(traffic, blob.size_bytes)
-
-    return counting_send

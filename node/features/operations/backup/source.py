@@ -30,6 +30,7 @@ from node.storage.factory import open_store
 from node.supervisor.handles import runtime_directory
 from node.telemetry.audit import Auditor, no_audit, open_auditor
 from replication.peers.directory import PeerError
+from replication.peers.messages import TransferCause, TransferReason
 from replication.stores import StoreError
 
 if TYPE_CHECKING:
@@ -99,7 +100,8 @@ class BackupSource:
     async def _read(self, store: StoreId, digest: Digest, size_bytes: int) -> Chunks:
         try:
             if self.peers and store != self.store.store_id:
-                async with self.peers.stream_blob(store, digest, 0, size_bytes) as stream:
+                reason = TransferReason(TransferCause.BACKUP)
+                async with self.peers.stream_blob(store, digest, 0, size_bytes, reason) as stream:
                     async for chunk in stream.chunks:
                         yield chunk
             elif size_bytes:

@@ -44,6 +44,7 @@ from node.management.controllers import Controller, ControllerContext
 from node.metadata.drains import DRAIN_KIND
 from node.schemas.replication import MAX_DIGESTS, CopyPriority, DigestsRequest, KeepRequest, KeepResponse
 from node.units import format_count
+from replication.peers.messages import TransferCause
 from replication.placement.eta import EtaEstimator
 from replication.placement.planner import ClusterMember
 
@@ -202,7 +203,9 @@ class WarmingRun:
 
         replies = await run_all(
             request_copies(
-                self._context.cluster, member, KeepRequest(tuple(blobs), priority, wait_seconds=POLL_SECONDS)
+                self._context.cluster,
+                member,
+                KeepRequest(tuple(blobs), priority, wait_seconds=POLL_SECONDS, cause=TransferCause.WARMING),
             )
             for member, blobs in sizes.items()
         )

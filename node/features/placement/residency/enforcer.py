@@ -37,6 +37,7 @@ from node.metadata.background_reads import throttle
 from node.runtime import threads
 from node.schemas.replication import CopyPriority, KeepRequest
 from node.storage.base import age_cutoff
+from replication.peers.messages import TransferCause
 from replication.placement.planner import SAFE_COPIES, Blob, ClusterMember, CopyPlan, Layout, plan_copies
 from replication.placement.rules import cluster_durability_of
 from replication.placement.scan import is_allowed
@@ -187,7 +188,9 @@ class ResidencyEnforcer:
         """Record the copies that a member has or gets soon, and return whether the log has accepted one."""
         if not blobs:
             return False
-        request = KeepRequest(blob_sizes(blobs), priority, wait_seconds=COPY_WAIT_SECONDS)
+        request = KeepRequest(
+            blob_sizes(blobs), priority, wait_seconds=COPY_WAIT_SECONDS, cause=TransferCause.RESIDENCY
+        )
         reply = await request_copies(self._cluster, target, request)
         if isinstance(reply, UnreachableMember):  # The rest of the round does without it.
             self._probes = {name: value for name, value in self._probes.items() if name != target.name}

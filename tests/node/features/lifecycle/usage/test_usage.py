@@ -21,7 +21,6 @@ from node.features.lifecycle.usage.export import safe_cell
 from node.features.lifecycle.usage.periods import parse_month
 from node.features.lifecycle.usage.recorder import Recorder
 from node.features.lifecycle.usage.reports import date_of
-from node.features.lifecycle.usage.traffic import LinkTraffic, traffic_of
 from node.features.lifecycle.usage.usage_file import UsageFile
 from tests.support.access import secured_node
 from tests.support.console.client import Browser
@@ -306,25 +305,6 @@ async def test_history_outlives_its_member_until_it_is_too_old(
     report = await api.get("/usage/team", first_day=text(TODAY - 99))
     assert report["total"]["pulls"] == 2
     assert ("eu-0", text(TODAY - 5), text(TODAY)) in gaps(report)
-
-
-@pytest.mark.parametrize(
-    ("target", "headers", "expected"),
-    [
-        (f"/meridian/peer/v1/blobs/{DIGEST}", {"region": "us", "project": "a"}, LinkTraffic("eu", "us", "a")),
-        (f"/meridian/peer/v1/blobs/{DIGEST}", {"region": "us"}, LinkTraffic("eu", "us", "", DIGEST)),
-        ("/meridian/peer/v1/uploads/id?repository=a/b&stream=0", {"region": "us"}, LinkTraffic("eu", "us", "a")),
-        ("/v2/a/b/blobs/uploads/id?digest=x", {"region": "us"}, LinkTraffic("us", "eu", "a")),
-        (f"/meridian/peer/v1/blobs/{DIGEST}", {"region": "eu"}, None),
-        (f"/meridian/peer/v1/blobs/{DIGEST}", {"region": "u" * 256}, None),
-        ("/meridian/peer/v1/blobs/presence", {"region": "us"}, None),
-        ("/meridian/peer/v1/inventory", {"region": "us"}, None),
-    ],
-)
-def test_peer_requests_that_move_blob_data(target: str, headers: dict[str, str], expected: LinkTraffic | None) -> None:
-    path, _, query = target.partition("?")
-    lines = [(f"meridian-{name}".encode(), value.encode()) for name, value in headers.items()]
-    assert traffic_of({"path": path, "query_string": query.encode(), "headers": lines}, "eu") == expected
 
 
 def test_metrics_name_only_the_largest_projects() -> None:

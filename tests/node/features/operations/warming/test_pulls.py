@@ -12,6 +12,7 @@ from node.cluster.client import UnreachableMember
 from node.config.schema import Config, NodeConfig
 from node.features.identity.pulls import file as pulls_file
 from node.features.operations.warming import pulls
+from node.replicator.arrivals import USAGE_FILE
 from replication.placement.planner import ClusterMember
 from tests.support.gateway.pulls import pull_of, record_pulls
 
@@ -58,6 +59,6 @@ async def test_silent_member_is_a_problem_unless_it_is_an_edge(config: Config) -
 async def test_expired_and_unreadable_pulls_are_reported(config: Config) -> None:
     (warning,) = (await collect(config, 0)).warnings
     assert warning.startswith("the pull statistics of eu-1 in region eu are complete only since")
-    (config.data / pulls_file.USAGE_FILE).write_bytes(b"corrupt" * 1000)
+    (config.data / USAGE_FILE).write_bytes(b"corrupt" * 1000)
     (problem,) = (await collect(config, 0)).unavailable
     assert "are unavailable: its file of pulls is unreadable" in problem

@@ -9,6 +9,7 @@ from datetime import date
 from typing import Annotated, Literal, TypeVar
 
 from msgspec import Meta
+from msgspec.structs import replace
 
 from consensus.model.globs import END
 from consensus.model.projects import PROJECT_PATTERN, project_of, repositories_of
@@ -21,7 +22,9 @@ from node.features.lifecycle.usage.history import HISTORY_DAYS, current_sources,
 from node.features.lifecycle.usage.queries import Days, TotalAmount
 from node.features.lifecycle.usage.reports import DailyUsage, ProjectUsage, UsageGap, UsageReader, date_of, day_of
 from node.features.lifecycle.usage.sending import flush_all
+from node.features.lifecycle.usage.transfers import TransferUsage, add_up, by_cause, read_transfers
 from node.management.operation import operation
+from node.management.projects import allows_in_project
 from node.management.services import Services
 from node.schemas.api import ApiRequest, Limit, NameCursor, Repository, page_of
 from node.schemas.base import Schema
@@ -73,6 +76,13 @@ class ProjectPullsQuery(ProjectUsageQuery, frozen=True):
     limit: Limit = 100
 
 
+class ProjectTransfersQuery(ProjectUsageQuery, frozen=True):
+    """A request for the transfers of a project, or of only one of its repositories."""
+
+    repository: Repository = ""
+    limit: Limit = 100
+
+
 class UsagePeriod(Schema, frozen=True):
     """The days that a report covers, in UTC and inclusive. The figures are complete only if there are no `gaps`.
 
@@ -119,6 +129,23 @@ class ProjectUsageReport(Schema, frozen=True):
     days: tuple[DailyUsage, ...]
     top_repositories: tuple[PullCount, ...]
     top_images: tuple[PullCount, ...]
+
+
+class TransfersReport(Schema, frozen=True):
+    """The blob data that was sent between regions. Both lists begin with the most bytes that were never pulled.
+
+    Attributes:
+        moved_bytes: The sum of either list. For a project, it is also the sum of its figures by link.
+        causes: The sums of all repositories.
+        repositories: The first `limit` rows. The rest are added up in rows without a repository.
+    """
+
+    period: UsagePeriod
+    moved_bytes: int
+    never_pulled_bytes: int
+    saved_bytes: int
+    causes: tuple[TransferUsage, ...]
+    repositories: tuple[TransferUsage, ...]
 
 
 @operation("GET", "/usage", Action.INSPECT, InvalidRequest, Conflict, delegated=Action.PULL)
@@ -176,14 +203,7 @@ async def list_project_pulls(services: Services, query: ProjectPullsQuery) -> Pu
     A caller without the permission inspect needs a role that lets it pull `repository` or, without that parameter,
     every repository of the project.
     """
-    if query.repository and project_of(query.repository) != query.project:
-        raise InvalidRequest(f"the repository is not in the project {query.project}")
-    _authorize(services.caller, query.repository or repositories_of(query.project))
-    report = await _prepare(services, query, is_first_page=not query.after)
-    if query.repository:
-        await _require_repository(services, report.days, query.repository)
-    else:
-        await _require_project(services, report.days, query.project)
+    report = await _prepare_for_repository(services, query, is_first_page=not query.after)
 
     kind = UsageKind.IMAGE_PULLS if query.by == "image" else UsageKind.REPOSITORY_PULLS
     after_repository, _, after_digest = query.after.partition("@")
@@ -196,6 +216,56 @@ async def list_project_pulls(services: Services, query: ProjectPullsQuery) -> Pu
     page = page_of(rows, query.limit, lambda row: f"{row.subject}@{row.detail}")
     items = _visible_pulls(services.caller, query.project, page.items)
     return PullsPage(period=report.period, items=items, next=page.next)
+
+
+@operation(
+    "GET", "/usage/{project}/transfers", Action.INSPECT, InvalidRequest, NotFound, Conflict, delegated=Action.PULL
+)
+async def get_project_transfers(services: Services, query: ProjectTransfersQuery) -> TransfersReport:
+    """Show the bytes that were sent between regions for a project in a period, by cause and by repository.
+
+    The permissions are those of the list of pulls. The names of rules need the permission inspect, or the role of a
+    maintainer of the project.
+    """
+    report = await _prepare_for_repository(services, query)
+    rows = await services.this_member.read_local(
+        lambda txn: read_transfers(txn, report.days, query.project, query.repository)
+    )
+    rows = add_up(_visible_transfers(services.caller, query.project, rows))
+    named = [row for row in rows if row.repository][: query.limit]
+    others = by_cause(set(rows).difference(named))
+    return TransfersReport(
+        period=report.period,
+        moved_bytes=sum(row.moved_bytes for row in rows),
+        never_pulled_bytes=sum(row.never_pulled_bytes or 0 for row in rows),
+        saved_bytes=sum(row.saved_bytes for row in rows),
+        causes=tuple(by_cause(rows)),
+        repositories=(*named, *others),
+    )
+
+
+async def _prepare_for_repository(
+    services: Services, query: ProjectPullsQuery | ProjectTransfersQuery, *, is_first_page: bool = True
+) -> _Report:
+    """Authorize and prepare a report on the query's repository or, without one, on its whole project."""
+    if query.repository and project_of(query.repository) != query.project:
+        raise InvalidRequest(f"the repository is not in the project {query.project}")
+    _authorize(services.caller, query.repository or repositories_of(query.project))
+    report = await _prepare(services, query, is_first_page=is_first_page)
+    if query.repository:
+        await _require_repository(services, report.days, query.repository)
+    else:
+        await _require_project(services, report.days, query.project)
+    return report
+
+
+def _visible_transfers(caller: Caller, project: str, rows: Sequence[TransferUsage]) -> Sequence[TransferUsage]:
+    """Remove the names of the rules that the caller may not read, and of a repository that `_visible_pulls` omits."""
+    if not allows_in_project(caller, Action.INSPECT, project):
+        rows = [replace(row, rule="") for row in rows]
+    if not _may_see(caller, project):
+        rows = [replace(row, repository="") if row.repository == project else row for row in rows]
+    return rows
 
 
 def _may_see(caller: Caller, repositories: str) -> bool:

@@ -20,6 +20,7 @@ from node.features.lifecycle.usage.api import PullCount, UsagePeriod
 from node.features.lifecycle.usage.export import OTHER_NAMES, usage_csv
 from node.features.lifecycle.usage.periods import parse_month
 from node.features.lifecycle.usage.reports import ProjectUsage
+from node.features.lifecycle.usage.transfers import TransferUsage
 from node.schemas.api import MAX_PAGE_SIZE
 from node.units import format_size
 
@@ -42,6 +43,7 @@ def _parse_day(ctx: click.Context, param: click.Parameter, value: str | None) ->
 @click.option(
     "--until", metavar="DAY", callback=_parse_day, help="The last day, which is included. It defaults to today."
 )
+@click.option("--transfers", is_flag=True, help="Show the bytes between regions by cause and by repository.")
 @click.option("--csv", "as_csv", is_flag=True, help="Print the result as CSV, with one figure in each row.")
 @pass_client
 @json_option
@@ -52,6 +54,7 @@ def usage(
     month: str | None,
     since: date | None,
     until: date | None,
+    transfers: bool,
     as_csv: bool,
     as_json: bool,
 ) -> None:
@@ -65,10 +68,15 @@ def usage(
     Examples:
       meridian project usage
       meridian project usage payments --since 7d
+      meridian project usage payments --transfers
       meridian project usage --month last --csv
     """
     if as_csv and as_json:
         raise click.UsageError("give either --csv or --json")
+    if transfers and not name:
+        raise click.UsageError("--transfers needs the name of a project")
+    if transfers and as_csv:
+        raise click.UsageError("--transfers has no CSV. Use --json")
     if month and (since or until):
         raise click.UsageError("give either --month, or --since and --until")
     if month:
@@ -80,10 +88,13 @@ def usage(
     output: Format = "csv" if as_csv else "table"
     if as_json:
         output = "json"
+    repository = name if name and "/" in name else ""
     if not name:
         period = _show_projects(client, api.UsageQuery(since, until, limit=MAX_PAGE_SIZE), output)
+    elif transfers:
+        request = api.ProjectTransfersQuery(project_of(name), since, until, repository=repository, limit=MAX_PAGE_SIZE)
+        period = _show_transfers(client, request, output)
     else:
-        repository = name if "/" in name else ""
         query = api.ProjectPullsQuery(project_of(name), since, until, repository=repository, limit=MAX_PAGE_SIZE)
         period = _show_project(client, query, output)
 
@@ -141,6 +152,37 @@ def _show_project(client: ApiClient, query: api.ProjectPullsQuery, output: Forma
         if images:
             _show_pulls(["repository", "image", "pulls"], images)
     return period
+
+
+def _show_transfers(client: ApiClient, query: api.ProjectTransfersQuery, output: Format) -> UsagePeriod:
+    report = client.call(api.get_project_transfers, query)
+    period = report.period
+    if output == "json":
+        show_json(report)
+        return period
+
+    click.echo(f"Transfers of {query.repository or query.project} from {period.first_day} to {period.last_day} (UTC)")
+    columns = ["cause", "to", "moved", "never pulled", "saved"]
+    causes = list(map(_transfer_row, report.causes))
+    _show_section(columns, causes, "No transfers between regions have been recorded for this period.")
+    if causes:
+        _show_section(["repository", *columns], list(map(_transfer_row, report.repositories)), "")
+        click.echo(
+            f"\nMoved {format_size(report.moved_bytes)}, of which {format_size(report.never_pulled_bytes)} was sent "
+            f"for pulls that have not come. Sending only changed chunks saved {format_size(report.saved_bytes)}."
+        )
+    return period
+
+
+def _transfer_row(row: TransferUsage) -> dict[str, object]:
+    return {
+        "repository": row.repository or OTHER_NAMES,
+        "cause": row.label,
+        "to": row.destination,
+        "moved": format_size(row.moved_bytes),
+        "never pulled": None if row.never_pulled_bytes is None else format_size(row.never_pulled_bytes),
+        "saved": format_size(row.saved_bytes),
+    }
 
 
 def _show_totals(projects: Sequence[ProjectUsage]) -> None:

@@ -8,7 +8,7 @@ def _server_parts() -> ServerParts:
 
     return ServerParts(
         controllers=(sending.CONTROLLER, history.CONTROLLER, metrics.CONTROLLER),
-        operations=(api.list_usage, api.get_project_usage, api.list_project_pulls),
+        operations=(api.list_usage, api.get_project_usage, api.list_project_pulls, api.get_project_transfers),
         peer_calls=(sending.flush_usage, blob_reads.list_blob_reads),
         metrics=metrics.METRICS,
         pages=(pages.PAGES,),

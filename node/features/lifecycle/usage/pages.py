@@ -21,6 +21,7 @@ from node.features.lifecycle.usage.reports import ProjectUsage
 from node.schemas.api import MAX_PAGE_SIZE
 
 MAX_LISTED_PROJECTS = 50
+MAX_LISTED_TRANSFERS = 20
 
 PAGES = PageGroup(__file__, Tab("Usage", "/activity/usage", position=90, actions=("pull", "inspect")))
 
@@ -62,8 +63,13 @@ async def show_project_usage(view: View) -> Response:
     if view["format"] != "csv":
         is_project_tab = view.request.scope["path"].startswith(f"{PREFIX}/projects/")
         project = await find_project(view) if is_project_tab else None
+        transfers = await view.api.call(
+            api.get_project_transfers,
+            api.ProjectTransfersQuery(view["project"], *days, limit=MAX_LISTED_TRANSFERS, flush=False),
+        )
+        totals = _totals(report.total)
         return view.render(
-            "project_usage", project=project, report=report, period=report.period, totals=_totals(report.total)
+            "project_usage", project=project, report=report, period=report.period, totals=totals, transfers=transfers
         )
 
     query = api.ProjectPullsQuery(view["project"], *days, limit=MAX_PAGE_SIZE)

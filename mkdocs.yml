@@ -119,6 +119,7 @@ nav:
           - reference/logs.md
           - reference/drills.md
           - reference/warming.md
+          - reference/transfers.md
           - reference/data-directory.md
           - reference/fair-shares.md
           - reference/scanner-coverage.md

@@ -19,7 +19,7 @@ from replication.peers.messages import MAX_AVERAGE_CHUNK_BYTES, MIN_AVERAGE_CHUN
 from replication.stores import BlobReader
 
 TARGET_CHUNKS = 1 << 16  # A blob that would have more chunks gets larger ones.
-READ_BYTES = 4 * 1024 * 1024  # For one job in a thread. No chunk is longer.
+READ_BYTES = 1024 * 1024  # For one job in a thread. A gateway would map new memory for each larger buffer.
 MIN_MATCH_BYTES = 2 * 1024  # A shorter match is not worth another range in a request.
 
 _DIGEST_BYTES = 8
@@ -58,10 +58,11 @@ class Chunker:
         if isinstance(reader, _ReadsAhead):
             reader.read_ahead_stop = span.stop
 
+        read_bytes = max(READ_BYTES, 4 * average_bytes)
         offset = span.start
         rest = b""
         while offset < span.stop:
-            block = await reader.read(offset, min(READ_BYTES, span.stop - offset))
+            block = await reader.read(offset, min(read_bytes, span.stop - offset))
             offset += len(block)
             async with self._turn:
                 records, rest = await asyncio.to_thread(_cut, rest, block, average_bytes, offset == span.stop)

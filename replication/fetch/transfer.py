@@ -395,7 +395,9 @@ class Transfer(TransferProgress):
             yield _Slice(stop, self.stripe_bytes if stripe_count > 1 else 0, matches)
             return
 
-        slice_bytes = queue.window.slice_bytes if background else queue.share_bytes(len(self._requests), stripe_count)
+        slice_bytes = queue.window.slice_bytes
+        if matches.total_bytes or not background:  # The gaps may lie in too few spans to fill the window otherwise.
+            slice_bytes = queue.share_bytes(len(self._requests), stripe_count)
         count = min(missing_bytes, slice_bytes)
         if queue.must_wait(count):  # Otherwise the timeouts keep running, so that a slow source is detected.
             scheduler.pause(request)

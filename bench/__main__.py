@@ -43,6 +43,7 @@ BENCHMARKS = {
     "leases": Benchmark("leases.benchmark", "Reads and writes while other regions are frozen or crash"),
     "backlog": Benchmark("transfers.backlog", "Background copies: their rate, and the delay of pulls (needs root)"),
     "cold": Benchmark("transfers.cold", "Cold pulls of small images (needs root)"),
+    "delta": Benchmark("transfers.delta", "The bytes and the time that a changed model or layer takes to copy"),
     "large-model": Benchmark("transfers.large_model", "The push of a 5 GB layer, and its cold pull by five clients"),
     "anomalies": Benchmark("anomalies.benchmark", "The detection of unusual activity in a generated audit trace"),
     "pulls": Benchmark("pulls.benchmark", "Placement strategies on a generated trace of pulls"),

@@ -29,7 +29,7 @@ from replication.fetch.ratelimit import BandwidthConsumer, BandwidthLimiter
 from replication.fetch.sources import BlobRequest, Priority, RangeResponse
 from replication.peers.client import BlobStream
 from replication.peers.directory import PeerError, PeerProtocolError
-from replication.peers.messages import MAX_LISTED_RANGES, TransferReason
+from replication.peers.messages import MAX_LISTED_RANGES, TransferCause, TransferReason
 from replication.stores import BlobNotFound, BlobReader, BlobStore, StoreError, StoreFailed
 
 MIN_BLOB_BYTES = 4 * 1024 * 1024 + 1  # A smaller blob arrives in about the time that its chunk list would take.
@@ -259,7 +259,8 @@ async def _in_time(reading: Awaitable[T]) -> T:
 
 
 def _is_eligible(request: BlobRequest) -> bool:
-    return request.priority >= Priority.POLICY and MIN_BLOB_BYTES <= request.size_bytes <= MAX_BLOB_BYTES
+    is_background = request.priority >= Priority.POLICY or request.reason.cause is TransferCause.WARMING
+    return is_background and MIN_BLOB_BYTES <= request.size_bytes <= MAX_BLOB_BYTES
 
 
 async def _is_plain_gzip(reader: BlobReader) -> bool:

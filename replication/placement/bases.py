@@ -62,7 +62,7 @@ def find_bases(request: BlobRequest, txn: ReadTxn) -> list[Digest]:
     if len({project_of(name) for name, _ in references}) != 1:  # The saved bytes would tell one project about another.
         return []
 
-    name, manifest = references[0]
+    name, manifest = min(references, key=lambda reference: reference[0] != request.reason.repository)
     repository = RepositoryName(name)
     nearby = queries.nearby_manifests(txn, repository, manifest, NEARBY_MANIFESTS, MAX_MANIFEST_BYTES)
     layers = list(_layers_of(nearby))

@@ -95,10 +95,11 @@ def report(lab: Lab) -> Any:
 
 
 def never_pulled(lab: Lab) -> dict[tuple[str, str], int]:
-    """Return the whole layers that were never pulled, by repository and rule or cause."""
+    """Return the whole layers that were never pulled in ap, by repository and rule or cause."""
     layers = {
         (row["repository"], row["rule"] or row["cause"]): round((row["never_pulled_bytes"] or 0) / LAYER_BYTES)
         for row in report(lab)["repositories"]
+        if row["destination"] == "ap"
     }
     return {names: count for names, count in layers.items() if count}
 
@@ -117,13 +118,13 @@ def test_report_agrees_with_the_links(lab: Lab) -> None:
     pull(ap, "team/cold")
     pull(eu, "team/warmed")
 
-    eu.apply(document("ReplicationRule", "useful", {"repositories": ["team/used"], "regions": ["ap"]}))
-    eventually(lambda: used <= blobs_at(ap))
+    eu.apply(document("ReplicationRule", "useful", {"repositories": ["team/used"], "regions": ["us", "ap"]}))
+    eventually(lambda: used <= blobs_at(ap) & blobs_at(lab["us"]))
     pull(ap, "team/used")
     run(lab, "region", "warm", "ap", "--like", "eu")
 
-    changed = push(eu, "team/used", layer_of("header", MIB) + model, tag="v2")
-    eventually(lambda: changed <= blobs_at(ap))
+    changed = push(eu, "team/used", layer_of("header", MIB) + model, tag="v2")  # The second copy is sent whole.
+    eventually(lambda: changed <= blobs_at(ap) & blobs_at(lab["us"]))
     pull(ap, "team/used", "v2")
 
     fetched_before = fetched_bytes(ap)

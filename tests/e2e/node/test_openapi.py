@@ -254,7 +254,7 @@ def check_rule_operations(call: ValidatingClient) -> None:
     call("POST /apply", 200, {"resources": [quota]})
     assert call("GET /quotas", 200)["items"][0]["tags"] == 1
     assert call("GET /usage", 200)["items"]
-    for path in ("GET /usage/{project}", "GET /usage/{project}/pulls?by=image"):
+    for path in ("GET /usage/{project}", "GET /usage/{project}/pulls?by=image", "GET /usage/{project}/transfers"):
         assert call(path, 200, project="team")["period"]["gaps"]
     assert call("GET /repositories/{repository}/rules?tag=v1", 200, **APP)["rules"]
     for target, status in (("team/app:v2", 409), ("team/app", 200)):

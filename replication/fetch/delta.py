@@ -125,6 +125,11 @@ class Delta:
             self._context.failed.append(self._request.digest)
             self._log_failure(reason)
 
+    def discard(self) -> None:
+        """Record that the whole blob does not match its digest, so that nothing was gained."""
+        self.give_up("the blob does not match its digest")
+        self._store = None
+
     def count_reuse(self, unsent_bytes: int) -> None:
         """Count the bytes that the download has gained beyond those that its sources have sent."""
         if self._store and self.was_used:

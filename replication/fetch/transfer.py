@@ -225,7 +225,7 @@ class Transfer(TransferProgress):
         except DigestMismatch as error:
             if len(self.used_sources) == 1 and not self.resumed_bytes and not self._delta.was_used:
                 self.bad_sources |= self.used_sources
-            self._delta.give_up("the blob does not match its digest")
+            self._delta.discard()
             raise TransferCorrupt(
                 f"the fetched content has digest {error.actual}, expected {error.expected}", blob_request.digest
             ) from error

@@ -17,7 +17,7 @@ from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, aclosing, asynccontextmanager, closing, suppress
 from dataclasses import dataclass, field
-from typing import Protocol, TypeVar
+from typing import NamedTuple, Protocol, TypeVar
 
 from consensus.model.names import Digest, StoreId
 from consensus.system import clock
@@ -27,7 +27,6 @@ from replication.fetch.chunks import Chunker, Match, Matches
 from replication.fetch.outcomes import BytesBySource
 from replication.fetch.ratelimit import BandwidthConsumer, BandwidthLimiter
 from replication.fetch.sources import BlobRequest, Priority, RangeResponse
-from replication.peers.client import BlobStream
 from replication.peers.directory import PeerError, PeerProtocolError
 from replication.peers.messages import MAX_LISTED_RANGES, TransferCause, TransferReason
 from replication.stores import BlobNotFound, BlobReader, BlobStore, StoreError, StoreFailed
@@ -53,6 +52,11 @@ log = logging.getLogger(__name__)
 
 class DeltaFailed(Exception):
     """A range could not be assembled from the base and a source. Request it again without the base."""
+
+
+class _AssembledRange(NamedTuple):
+    size_bytes: int
+    chunks: AsyncIterator[bytes]
 
 
 class DeltaSource(Protocol):
@@ -152,7 +156,7 @@ class Delta:
                     on_response()
                 parts = sorted([*gaps, *matches.within(span.start, span.stop)], key=lambda part: part.start)
                 content = await stack.enter_async_context(aclosing(self._assemble(parts, read_gap)))
-                yield BlobStream(request.size_bytes, content)
+                yield _AssembledRange(request.size_bytes, content)
         except (PeerError, StoreError) as error:
             self.give_up(str(error))
             raise DeltaFailed from error

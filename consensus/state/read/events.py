@@ -383,6 +383,19 @@ def targets_at(txn: ReadTxn, repository: str, cursor: int) -> dict[str, Digest |
     return {tag: Digest.from_bytes(previous) if previous else None for tag, previous, _ in rows}
 
 
+def tag_actors(txn: ReadTxn, repository: str, cursor: int) -> set[tuple[str, str]]:
+    """Return each tag that has changed since the event at `cursor`, paired with each actor that has changed it."""
+    query = (
+        "SELECT DISTINCT tag, actor FROM events WHERE repository = ? AND tag <> '' AND type GLOB 'tag.*'"
+        " AND +cursor > ? AND +cursor < ?"
+    )
+    pairs: set[tuple[str, str]] = set()
+    for period in name_periods(txn, repository):
+        rows = txn.query(query, period.name, max(cursor, period.after), period.before)
+        pairs.update((tag, actor) for tag, actor in rows)
+    return pairs
+
+
 def event_times(txn: ReadTxn, after: int, limit: int) -> list[EventTime]:
     """Return the cursor and the time of up to `limit` events that follow the cursor `after`."""
     rows = txn.query("SELECT cursor, time_ms FROM events WHERE cursor > ? ORDER BY cursor LIMIT ?", after, limit)

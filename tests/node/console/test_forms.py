@@ -124,6 +124,14 @@ async def test_a_rollback_makes_only_the_change_that_was_confirmed(secured: Secu
     assert await tags(secured) == {"v1": fourth}
 
 
+async def test_the_changes_of_the_last_actor_can_be_undone(secured: SecuredNode, admin: Browser) -> None:
+    first, second = [await secured.admin.node.push_image("team/app", "v1", seed) for seed in "ab"]
+    await confirm(secured, admin, HISTORY, "Roll back")
+    assert await tags(secured) == {"v1": first}
+    await confirm(secured, admin, HISTORY, "Undo changes", "Roll back")
+    assert await tags(secured) == {"v1": second}
+
+
 async def test_the_last_manifest_of_a_repository_can_be_deleted(secured: SecuredNode, admin: Browser) -> None:
     await secured.admin.node.push_image("team/app", "v1")
     response = await confirm(secured, admin, MANAGE, "Delete image", "Delete")

@@ -19,15 +19,18 @@ MAX_PUSH_MS = 24 * 3600 * 1000  # A child that kept the tag for longer was a rel
 BATCH_EVENTS = 200
 
 
-def tag_changes(txn: ReadTxn, repository: str, tag: str, newest: int | None = None) -> Iterator[Event]:
+def tag_changes(
+    txn: ReadTxn, repository: str, tag: str, newest: int | None = None, *, per_actor: bool = False
+) -> Iterator[Event]:
     """Yield the changes to a tag, newest first, starting with the one at the cursor `newest` if that is given.
 
     The `previous` of each change is the tag's target before the whole push. Repeated pushes of one index are left out.
+    With `per_actor`, the push of a child by another actor is a change of its own.
     Any number of events may be read, so do not call this on an event loop.
     """
     change = None
     for event, is_step in _classified_events(txn, repository, tag, newest):
-        if change and is_step:
+        if change and is_step and (event.actor == change.actor or not per_actor):
             change = change._replace(previous=event.previous)
             continue
 

@@ -9,7 +9,9 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
+from difflib import get_close_matches
 from functools import partial
+from itertools import takewhile
 from typing import Annotated, NamedTuple
 
 import msgspec
@@ -45,6 +47,7 @@ MAX_MOVES = 2000  # All other writes wait while the tags move.
 # The limits for anyone but an administrator.
 MAX_DELEGATED_MOVES = 1000
 MAX_DELEGATED_REFERENCES = 120_000
+MAX_NAMED_ACTORS = 10
 REASON = "rollback"
 
 _EPOCH = datetime.fromtimestamp(0, UTC)
@@ -53,17 +56,18 @@ _CHANGED = "the tags have changed since the preview, so nothing was rolled back;
 
 
 class RollbackRequest(ApiRequest, frozen=True):
-    """A request to move tags back. Without `to` and `at`, it undoes the last change to one tag.
+    """A request to move tags back. Without `to`, `at` and `by`, it undoes the last change to one tag.
 
     Attributes:
-        repositories: A repository. With `at`, it can be a glob.
-        tags: A tag. With `at`, it can be a glob.
+        repositories: A repository. With `at` or `by`, it can be a glob.
+        tags: A tag. With `at` or `by`, it can be a glob.
         to: The digest to point the tag at. It can be a deleted manifest within the rollback window, and the tag can
             be new.
         at: The time whose state to restore. Tags that were created later are deleted.
-        keep_new: Whether to keep the tags that were created after `at`.
+        keep_new: Whether to keep the tags that were created after `at`, or by `by`.
         dry_run: Whether to only return the plan.
         plan: The `plan` of an earlier dry run. The rollback then fails unless it would make exactly those changes.
+        by: The principal whose changes to undo, such as `robot:ci`. With `at`, only its later changes are undone.
     """
 
     repositories: globs.RepositoryGlob
@@ -73,6 +77,7 @@ class RollbackRequest(ApiRequest, frozen=True):
     keep_new: bool = False
     dry_run: bool = False
     plan: Annotated[str, Meta(max_length=64)] = ""
+    by: Annotated[str, Meta(min_length=1, max_length=255)] | None = None
 
 
 class TagRollback(Schema, frozen=True):
@@ -93,12 +98,29 @@ class TagRollback(Schema, frozen=True):
     problem: str
 
 
+class SkippedTag(Schema, frozen=True):
+    """A tag that stays as it is, because `actor` changed it after the principal. `current` is null if it is deleted."""
+
+    repository: str
+    tag: str
+    current: str | None
+    actor: str
+
+
 class RollbackResult(Schema, frozen=True):
     """The changes that a rollback made, or would make if it is a dry run. `plan` is a checksum of those changes."""
 
     dry_run: bool
     changes: tuple[TagRollback, ...]
     plan: str
+    skipped: tuple[SkippedTag, ...] = ()
+
+
+class WantedMoves(NamedTuple):
+    """The moves that a request asks for, and the tags that it leaves alone."""
+
+    moves: list[TagMove]
+    skipped: tuple[SkippedTag, ...] = ()
 
 
 class _Plan(NamedTuple):
@@ -106,6 +128,7 @@ class _Plan(NamedTuple):
 
     moves: tuple[TagMove, ...]
     changes: tuple[TagRollback, ...]
+    skipped: tuple[SkippedTag, ...]
 
 
 @operation("POST", "/rollbacks", Action.MANAGE, NotFound, Conflict, Gone, delegated=Action.DELETE)
@@ -119,11 +142,11 @@ async def roll_back_tags(services: Services, request: RollbackRequest) -> Rollba
 
 
 async def move_tags_back(
-    services: Services, find_moves: Callable[[ReadTxn], list[TagMove]], *, dry_run: bool, plan: str = ""
+    services: Services, find_moves: Callable[[ReadTxn], WantedMoves], *, dry_run: bool, plan: str = ""
 ) -> RollbackResult:
     """Check some moves and make them atomically. The caller must have checked the access to their repositories."""
     requester = services.requester(Purpose.ROLLBACK)
-    moves, changes = await read_in_background(services, partial(_plan, find_moves, services))
+    moves, changes, skipped = await read_in_background(services, partial(_plan, find_moves, services))
     checksum = hashlib.sha256(msgspec.json.encode(changes)).hexdigest()
     if plan and plan != checksum:
         raise Conflict(_CHANGED)
@@ -138,7 +161,7 @@ async def move_tags_back(
     except InvalidCommand as error:
         raise TooLarge(f"cannot roll back {len(changes)} tags at once; use a narrower glob") from error
 
-    response = RollbackResult(dry_run=dry_run, changes=changes, plan=checksum)
+    response = RollbackResult(dry_run=dry_run, changes=changes, plan=checksum, skipped=skipped)
     if dry_run or not changes:
         return response
 
@@ -159,16 +182,21 @@ async def move_tags_back(
     return response
 
 
-def _find_moves(request: RollbackRequest, txn: ReadTxn) -> list[TagMove]:
+def _find_moves(request: RollbackRequest, txn: ReadTxn) -> WantedMoves:
     if request.at and request.to:
         raise InvalidRequest(Problem("give either a digest or a time, not both", "to"))
+    if request.by and request.to:
+        raise InvalidRequest(Problem("give either a digest or a principal, not both", "to"))
     if not _is_glob(request.repositories):
         require_repository(txn, request.repositories)
-    return _moves_to_time(txn, request, request.at) if request.at else [_single_move(txn, request)]
+
+    if request.by:
+        return _moves_by_principal(txn, request)
+    return WantedMoves(_moves_to_time(txn, request, request.at) if request.at else [_single_move(txn, request)])
 
 
-def _plan(find_moves: Callable[[ReadTxn], list[TagMove]], services: Services, txn: ReadTxn) -> _Plan:
-    wanted = find_moves(txn)
+def _plan(find_moves: Callable[[ReadTxn], WantedMoves], services: Services, txn: ReadTxn) -> _Plan:
+    wanted, skipped = find_moves(txn)
     if len(wanted) > MAX_DELEGATED_MOVES and not services.caller.allows(Action.MANAGE):
         raise TooLarge(
             f"a rollback of more than {MAX_DELEGATED_MOVES} tags would delay other projects; use a narrower glob, or "
@@ -190,7 +218,7 @@ def _plan(find_moves: Callable[[ReadTxn], list[TagMove]], services: Services, tx
         if move.current != move.target or change.restored_manifests:
             moves.append(move)
             changes.append(change)
-    return _Plan(tuple(moves), tuple(changes))
+    return _Plan(tuple(moves), tuple(changes), skipped)
 
 
 def _single_move(txn: ReadTxn, request: RollbackRequest) -> TagMove:
@@ -210,32 +238,90 @@ def _single_move(txn: ReadTxn, request: RollbackRequest) -> TagMove:
     return _move(txn, repository, tag, Digest.parse(last_change.previous))
 
 
-def _moves_to_time(txn: ReadTxn, request: RollbackRequest, at: datetime) -> list[TagMove]:
+def _cursor_at(txn: ReadTxn, at: datetime) -> int:
     time_ms = max(0, (at - _EPOCH) // timedelta(milliseconds=1))
     if clock.is_future(time_ms, clock.cluster_ms()):
         raise InvalidRequest(Problem("the time is in the future; check its time zone", "at"))
 
-    candidates = catalog.repositories_with_prefix(txn, globs.literal_prefix(request.repositories))
-    names = [name for name, _ in candidates if globs.matches((request.repositories,), name)]
-    if not names:
-        raise NotFound(f"no repository matches {request.repositories}")
-
     try:
-        cursor = events.cursor_at(txn, time_ms, clock.cluster_ms())
+        return events.cursor_at(txn, time_ms, clock.cluster_ms())
     except CursorExpired as error:
         oldest = timestamp(events.anchor(txn).time_ms)
         raise Gone(Problem(f"{error}; the earliest possible time is {oldest}", "at")) from error
 
+
+def _matching_repositories(txn: ReadTxn, glob: str) -> list[str]:
+    candidates = catalog.repositories_with_prefix(txn, globs.literal_prefix(glob))
+    names = [name for name, _ in candidates if globs.matches((glob,), name)]
+    if not names:
+        raise NotFound(f"no repository matches {glob}")
+    return names
+
+
+def _moves_by_principal(txn: ReadTxn, request: RollbackRequest) -> WantedMoves:
+    """Move each tag that the principal changed last to the value that it had before the principal's changes."""
+    cursor = _cursor_at(txn, request.at) if request.at else events.anchor(txn).cursor
+
+    def is_undone(change: events.Event) -> bool:
+        return change.actor == request.by and change.cursor > cursor
+
     moves = []
-    for name in names:
+    skipped = []
+    for name, tag in _tags_changed_by_principal(txn, request, cursor):
+        undone = list(takewhile(is_undone, tag_changes(txn, name, tag, per_actor=True)))
+        if undone:
+            target = Digest.parse(undone[-1].previous) if undone[-1].previous else None
+            move = _move(txn, RepositoryName(name), Tag(tag), target)
+            if _is_wanted(move, request):
+                moves.append(move)
+        else:
+            (last,) = events.tag_history(txn, name, tag, None, 1)
+            current = last.digest if last.type == events.EventType.TAG_SET else None
+            if last.actor != request.by:
+                skipped.append(SkippedTag(name, tag, current, last.actor))
+
+        if len(moves) + len(skipped) > MAX_MOVES:
+            raise TooLarge(f"{request.by} has changed more than {MAX_MOVES} tags; use a narrower glob or a later time")
+    return WantedMoves(moves, tuple(skipped))
+
+
+def _tags_changed_by_principal(txn: ReadTxn, request: RollbackRequest, cursor: int) -> list[tuple[str, str]]:
+    """Return the repositories and the tags. Raises NotFound if there are none, because the name may be misspelt."""
+    changed = []
+    actors = set()
+    for name in _matching_repositories(txn, request.repositories):
+        for tag, actor in sorted(events.tag_actors(txn, name, cursor)):
+            if globs.matches((request.tags,), tag):
+                actors.add(actor)
+                if actor == request.by:
+                    changed.append((name, tag))
+    if changed:
+        return changed
+
+    period = " since that time" if request.at else ""
+    similar = get_close_matches(request.by or "", actors, MAX_NAMED_ACTORS, cutoff=0)
+    others = f"; the changes were made by {', '.join(similar)}" if similar else ""
+    raise NotFound(
+        f"{request.by} has changed no tag that matches {request.repositories}:{request.tags}{period}{others}"
+    )
+
+
+def _is_wanted(move: TagMove, request: RollbackRequest) -> bool:
+    is_kept = move.target is None and request.keep_new
+    return move.current != move.target and not is_kept
+
+
+def _moves_to_time(txn: ReadTxn, request: RollbackRequest, at: datetime) -> list[TagMove]:
+    cursor = _cursor_at(txn, at)
+    moves = []
+    for name in _matching_repositories(txn, request.repositories):
         for tag, recorded in sorted(events.targets_at(txn, name, cursor).items()):
             if not globs.matches((request.tags,), tag):
                 continue
 
             target = _release_at(txn, name, tag, cursor) if recorded else None
             move = _move(txn, RepositoryName(name), Tag(tag), target)
-            is_kept = move.target is None and request.keep_new
-            if move.current != move.target and not is_kept:
+            if _is_wanted(move, request):
                 moves.append(move)
             if len(moves) > MAX_MOVES:
                 raise TooLarge(f"cannot roll back more than {MAX_MOVES} tags at once; use a narrower glob")

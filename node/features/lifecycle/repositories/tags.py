@@ -15,7 +15,7 @@ from consensus.state.read.view import ReadTxn
 from node.access import Action
 from node.errors import Conflict, InvalidRequest, NotFound, Problem, RuleViolated
 from node.features.content.catalog.api import require_repository
-from node.features.content.history.rollback import RollbackResult, move_tags_back
+from node.features.content.history.rollback import RollbackResult, WantedMoves, move_tags_back
 from node.features.lifecycle.repositories import queries
 from node.features.lifecycle.repositories.conditions import undo_notes
 from node.management.operation import operation
@@ -132,7 +132,7 @@ def _plan_deletion(expected: _Expected, txn: ReadTxn) -> tuple[list[TagMove], li
     return moves, consequences + undo_notes(txn, misnamed)
 
 
-def _plan_restore(expected: _Expected, txn: ReadTxn) -> list[TagMove]:
+def _plan_restore(expected: _Expected, txn: ReadTxn) -> WantedMoves:
     moves = []
     for name, digest in expected.items():
         if txn.resolve(*name):
@@ -145,4 +145,4 @@ def _plan_restore(expected: _Expected, txn: ReadTxn) -> list[TagMove]:
         if digest not in (None, str(target)):
             raise Conflict(f"tag {name} last pointed to another image, so no tag was restored")
         moves.append(TagMove(name.repository, name.tag, None, target))
-    return moves
+    return WantedMoves(moves)

@@ -227,26 +227,34 @@ async def delete_image(view: View) -> Response:
 
 @PAGES.post("/roll-back")
 async def roll_back(view: View) -> Response:
-    """Show the plan of a rollback, and then make exactly that change."""
+    """Show the plan of a rollback to a digest or of one principal's changes, and then make exactly that change."""
     repository = view["repository"]
     tag = view["reference"]
     is_preview = not view.form.get("confirmed")
-    request = rollback.RollbackRequest(repository, tag, view["digest"], dry_run=is_preview, plan=view["plan"])
+    principal = view["by"] or None
+    digest = None if principal else view["digest"]
+    request = rollback.RollbackRequest(repository, tag, digest, by=principal, dry_run=is_preview, plan=view["plan"])
     result = await view.api.call(rollback.roll_back_tags, request)
 
     back = image_path(repository, tag) + "?tab=history"
-    target = short_digest(view["digest"])
+    if result.skipped:
+        return view.redirect(back, f"The tag was left alone, because {result.skipped[0].actor} has changed it since.")
     if not result.changes:
-        return view.redirect(back, f"The tag already points to {target}.")
+        unchanged = f"The tag already points to {short_digest(digest)}." if digest else "There is nothing to undo."
+        return view.redirect(back, unchanged)
     change = result.changes[0]
     if change.problem:
         raise Refusal(409, f"cannot roll back {repository}:{tag}: {change.problem}")
 
     view.form["plan"] = result.plan
+    target = short_digest(change.target or "")
     effects = [f"Clients in every region get {target} the next time that they pull this tag."]
+    if not target:
+        effects = [f"This deletes the tag, because {principal} created it."]
     if change.current:
         effects.append(f"The tag now points to {short_digest(change.current)}.")
     if change.restored_manifests:
         effects.append(f"This restores {format_count(change.restored_manifests, 'manifest')}.")
     question = view.confirm(f"Roll back {repository}:{tag}?", "Roll back", back, effects)
-    return question or view.redirect(back, f"Rolled back {repository}:{tag} to {target}.")
+    done = f"Rolled back {repository}:{tag} to {target}." if target else f"Deleted the tag {repository}:{tag}."
+    return question or view.redirect(back, done)

@@ -14,7 +14,7 @@ from consensus.model.globs import has_wildcard
 from consensus.model.names import RepositoryName
 from node.client.api import SLOW_TIMEOUT_SECONDS, ApiClient
 from node.client.connection import pass_client
-from node.client.options import can_ask, parse_time, yes_option
+from node.client.options import can_ask, parse_principal, parse_time, yes_option
 from node.client.output import format_age, json_option, row_of, short_digest, show_json, show_table
 from node.client.references import ReferenceParts, split_reference
 from node.features.content.history.events import TagHistoryQuery, list_tag_history
@@ -69,17 +69,19 @@ def history(client: ApiClient, image: str, as_json: bool) -> None:
     callback=parse_time,
     help="Restore the tags as they were at this time: an RFC 3339 time, or a duration ago such as 15m, 2h or 3d.",
 )
-@click.option("--keep-new", is_flag=True, help="With --at, keep the tags that were created later.")
+@click.option("--by", metavar="PRINCIPAL", help="Undo only the changes of this principal, such as robot:ci.")
+@click.option("--keep-new", is_flag=True, help="With --at or --by, keep the tags that were created later.")
 @click.option("--dry-run", is_flag=True, help="Show the changes without making them.")
 @yes_option
 @pass_client
 @json_option
-def rollback(
+def rollback(  # noqa: PLR0913
     client: ApiClient,
     *,
     image: str,
     to: str | None,
     at: datetime | None,
+    by: str | None,
     keep_new: bool,
     dry_run: bool,
     yes: bool,
@@ -87,12 +89,15 @@ def rollback(
 ) -> None:
     """Move tags back to earlier manifests.
 
-    Without --to and --at, this undoes the last change to the tag. A deleted manifest is restored if it is within the
+    Without options, this undoes the last change to the tag. A deleted manifest is restored if it is within the
     rollback window, which is 14 days by default.
 
     With --at, the repository and the tag can be globs, and tags that were created later are deleted. All tags change
     atomically. On a terminal, a rollback asks for confirmation if it has a glob or deletes a tag. If any change is
     impossible, or the tags change after the preview, nothing is rolled back and the exit code is 1.
+
+    --by takes globs too. It undoes that principal's changes since --at, or else in the whole history. A tag that
+    someone else has changed since is listed and left alone.
 
     \b
     Examples:
@@ -100,18 +105,22 @@ def rollback(
       meridian tag rollback team/app:latest --to sha256:...
       meridian tag rollback 'team/**:*' --at 2h --dry-run
       meridian tag rollback 'team/**:v*' --at 2026-01-31T12:00:00Z --keep-new --yes
+      meridian tag rollback 'team/**:*' --by robot:ci --at 2d
     """
     parts = _parse_tag(client, image)
     repositories, tags, digest = parts
     if at and to is not None:
         raise click.UsageError("--to and --at cannot be combined")
+    if by is not None and to is not None:
+        raise click.UsageError("--to and --by cannot be combined")
     is_glob = has_wildcard(repositories + tags)
-    if not at and (is_glob or keep_new):
-        raise click.UsageError(f"{'a glob' if is_glob else '--keep-new'} needs --at")
+    if not (at or by) and (is_glob or keep_new):
+        raise click.UsageError(f"{'a glob' if is_glob else '--keep-new'} needs --at or --by")
     if digest:
         _require_digest(client, parts)
 
-    request = RollbackRequest(repositories=repositories, tags=tags, to=to, at=at, keep_new=keep_new, dry_run=dry_run)
+    principal = None if by is None else parse_principal(by)
+    request = RollbackRequest(repositories, tags, to=to, at=at, by=principal, keep_new=keep_new, dry_run=dry_run)
     _roll_back(client, request, is_glob=is_glob, may_ask=not yes and can_ask(), as_json=as_json)
 
 
@@ -130,6 +139,8 @@ def _roll_back(client: ApiClient, request: RollbackRequest, *, is_glob: bool, ma
     with contextlib.redirect_stdout(sys.stderr if as_json else sys.stdout):
         if result.changes and (must_ask or not as_json):
             _show_changes(result)
+        if must_ask or not as_json:
+            _show_skipped(result)
         if must_ask and not click.confirm(f"Roll back {count}?", err=True):
             raise click.ClickException("nothing was rolled back")
     if will_commit:
@@ -157,6 +168,12 @@ def _show_changes(result: RollbackResult) -> None:
         target = short_digest(change.target) if change.target else "(deleted)"
         rows.append(row_of(change, current=short_digest(change.current or ""), target=target))
     show_table(columns, rows)
+
+
+def _show_skipped(result: RollbackResult) -> None:
+    for tag in result.skipped:
+        change = f"set it to {short_digest(tag.current)}" if tag.current else "deleted it"
+        click.echo(f"{tag.repository}:{tag.tag} is left alone, because {tag.actor} has {change} since")
 
 
 def _count(tags: Sequence[object]) -> str:

@@ -24,7 +24,7 @@ def event(cursor: int) -> str:
     "arguments",
     [
         *("team/app", "team/** --at 1h", "a@sha256:1", "team/*:v1", "a:b --keep-new", "a:b --to x --at 1h"),
-        *("a:b --at 15", "a:b --at 2030-01-31T12:00:00"),
+        *("a:b --at 15", "a:b --at 2030-01-31T12:00:00", "a:b --to x --by robot:ci"),
     ],
 )
 def test_rollback_rejects_wrong_usage(server: ScriptedServer, arguments: str) -> None:
@@ -39,6 +39,14 @@ def test_rollback_commits_the_plan_of_its_dry_run(server: ScriptedServer) -> Non
     preview, commit = (json.loads(each.body) for each in server.requests)
     assert (preview.pop("dry_run"), commit.pop("plan")) == (True, "checksum")
     assert preview == commit
+
+
+def test_rollback_by_a_login_name_reports_the_tags_that_it_leaves_alone(server: ScriptedServer) -> None:
+    skipped = {"repository": "a", "tag": "b", "current": None, "actor": "user:alice"}
+    server.add({"dry_run": True, "changes": [], "plan": "checksum", "skipped": [skipped]})
+    result = server.run("tag rollback a:* --by robot+ci")
+    assert json.loads(server.requests[0].body)["by"] == "robot:ci"
+    assert "a:b is left alone, because user:alice has deleted it since" in result.output
 
 
 def test_follow_resumes_from_the_last_complete_message(server: ScriptedServer, monkeypatch: pytest.MonkeyPatch) -> None:

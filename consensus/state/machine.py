@@ -91,6 +91,7 @@ from consensus.state.commands.images import (
 )
 from consensus.state.commands.intents import EndIntents, OpenIntent, RecordFirstBlob, RecordPendingBlobs
 from consensus.state.commands.manifests import (
+    BlockImage,
     DeleteManifest,
     DeleteTag,
     ExpireManifests,
@@ -132,6 +133,7 @@ HANDLERS: dict[type[Command], Callable[[ApplyContext, Any], CommandResult]] = {
     DeleteManifest: manifests.delete_manifest,
     DeleteTag: tags.delete_tag,
     MoveTags: history.move_tags,
+    BlockImage: history.block_image,
     DeleteImage: removal.delete_image,
     RemoveImages: removal.remove_images,
     RestoreImages: history.restore_images,
@@ -453,7 +455,7 @@ class StateMachine:
         result = _apply_envelope(ctx, envelope)
 
         event_count = events.last_event(ctx).cursor - cursor
-        changed_resources = isinstance(command, WriteResources) and event_count > 0
+        changed_resources = isinstance(command, WriteResources | BlockImage) and event_count > 0
         if changed_resources:
             ctx.rules()  # Otherwise the next push would be charged for compiling them.
         if isinstance(command, AssignJobs) and envelope.actor.share:

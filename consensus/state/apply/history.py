@@ -21,10 +21,10 @@ from consensus.model.names import Digest, RepositoryName, Tag
 from consensus.model.rules import HISTORY_SETTINGS, attachment_subject
 from consensus.state.apply import drills, events, gc, manifests, removal, resources, tags
 from consensus.state.apply.context import ApplyContext, StoredRepository, find_repository, repository_by_id
-from consensus.state.commands.base import CommandResult, ResultReason
+from consensus.state.commands.base import CommandResult, ResultReason, ResultStatus
 from consensus.state.commands.events import SaveCursor, TrimEvents
 from consensus.state.commands.images import RemovalStep, RestoreImages
-from consensus.state.commands.manifests import ExpireManifests, MoveTags
+from consensus.state.commands.manifests import BlockImage, ExpireManifests, MoveTags, TagMove
 from consensus.state.read import reachability
 from consensus.state.read.events import EventType
 from consensus.state.read.rows import IN_CHUNK_SIZE, select_in
@@ -94,6 +94,12 @@ class _Attachment(NamedTuple):
 class _Image(NamedTuple):
     repository: int
     digest: Digest
+
+
+class _CheckedMove(NamedTuple):
+    repository: int
+    tag: tags.TagRow
+    target: Digest | None
 
 
 @dataclass
@@ -251,27 +257,35 @@ def _finish_attachments(ctx: ApplyContext, command: MoveTags | RestoreImages, at
             _restore_tag(ctx, named, tag, tag.digest or step.digest, command.reason, is_exempt=True)
 
 
-def move_tags(ctx: ApplyContext, command: MoveTags) -> CommandResult:
-    """Move all of the tags or none of them."""
-    if len({(move.repository, move.tag) for move in command.moves}) < len(command.moves):
+def _check_moves(ctx: ApplyContext, moves: Sequence[TagMove]) -> list[_CheckedMove] | CommandResult:
+    """Return the moves with their rows, or the command's result if a tag is not where its move expects it."""
+    if len({(move.repository, move.tag) for move in moves}) < len(moves):
         return ctx.rejected(ResultReason.MALFORMED, mod_index=0)
 
-    checked: list[tuple[int, tags.TagRow, Digest | None]] = []
-    visited: set[tuple[int, Digest]] = set()
-    restores: list[manifests.ManifestRows] = []
-    for move in command.moves:
+    checked = []
+    for move in moves:
         repository = find_repository(ctx, move.repository)
         if repository is None:
             return ctx.not_found(ResultReason.REPOSITORY_UNKNOWN, mod_index=0)
         (tag,) = tags.find_tags(ctx, repository, [move.tag])
         if tag.digest != move.current:
             return ctx.conflict(ctx.index, (tag.digest,) if tag.digest else ())
-        checked.append((repository, tag, move.target))
+        checked.append(_CheckedMove(repository, tag, move.target))
+    return checked
+
+
+def move_tags(ctx: ApplyContext, command: MoveTags) -> CommandResult:
+    """Move all of the tags or none of them."""
+    checked = _check_moves(ctx, command.moves)
+    if isinstance(checked, CommandResult):
+        return checked
 
     images = [_Image(repository, target) for repository, _, target in checked if target]
     if batch_result := _restore_batch_if_large(ctx, command, images):
         return batch_result
 
+    visited: set[tuple[int, Digest]] = set()
+    restores: list[manifests.ManifestRows] = []
     for image in images:
         plan = plan_restore(ctx.connection, *image, visited, sparse=command.sparse)
         if plan.missing:
@@ -283,6 +297,29 @@ def move_tags(ctx: ApplyContext, command: MoveTags) -> CommandResult:
         _restore_tag(ctx, StoredRepository(repository, move.repository), tag, target, command.reason)
     _restore_steps(ctx, attachments, command.reason, sparse=command.sparse)
     return ctx.done(ctx.index)
+
+
+def block_image(ctx: ApplyContext, command: BlockImage) -> CommandResult:
+    """Write the policies and move all of the tags, or do none of that."""
+    rollback = command.rollback
+    checked = _check_moves(ctx, rollback.moves)
+    if isinstance(checked, CommandResult):
+        return checked
+
+    visited: set[tuple[int, Digest]] = set()
+    budget = RestoreBudget(reads=MAX_READ_COST)
+    for repository, tag, target in checked:
+        if tag.digest is None or target is None:
+            return ctx.rejected(ResultReason.MALFORMED, mod_index=ctx.index)
+        plan = plan_restore(ctx.connection, repository, target, visited, sparse=rollback.sparse, budget=budget)
+        if plan.missing or plan.restores:
+            return ctx.not_found(ResultReason.MANIFEST_UNKNOWN, [target], mod_index=ctx.index)
+
+    result = resources.write_resources(ctx, command.policies)
+    if result.status is ResultStatus.DONE:
+        for repository, tag, target in checked:
+            tags.write_tag(ctx, repository_by_id(ctx, repository), tag, target, rollback.reason)
+    return result
 
 
 def restore_images(ctx: ApplyContext, command: RestoreImages) -> CommandResult:

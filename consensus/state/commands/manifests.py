@@ -29,6 +29,8 @@ from consensus.state.commands.base import (
     TimeMs,
 )
 from consensus.state.commands.intents import PendingBlob
+from consensus.state.commands.resources import WriteResources
+from consensus.version import PULLS_AND_TRANSFERS_VERSION
 
 MAX_STAGED_PART_BYTES = 96 * 1024
 MAX_PARTS = 64  # Per staged manifest. The largest one, 4 MiB, needs 43 parts of 96 KiB.
@@ -186,6 +188,21 @@ class MoveTags(Command, frozen=True):
     def charged_repositories(self) -> set[RepositoryName]:
         """Return the repositories in which a tag is set."""
         return {move.repository for move in self.moves if move.target}
+
+
+class BlockImage(Command, frozen=True):
+    """A command that atomically writes the policies that block an image, and moves tags away from that image.
+
+    Unlike `MoveTags`, it restores nothing, so each move needs a target that can be pulled as it is.
+    """
+
+    since = PULLS_AND_TRANSFERS_VERSION
+    cost = COSTLY
+    limits = Limit.TAG_RULES | Limit.EVENT_RATE
+    max_bytes: ClassVar[int] = MAX_BULK_COMMAND_BYTES
+
+    policies: WriteResources
+    rollback: MoveTags
 
 
 class ExpireManifests(Command, frozen=True):

@@ -248,6 +248,7 @@ def test_command_label_values_are_fixed() -> None:
         "delete_image",
         "delete_blob",
         "move_tags",
+        "block_image",
         "remove_images",
         "restore_images",
         "purge_images",

@@ -61,6 +61,7 @@ from consensus.state.commands.images import (
 from consensus.state.commands.intents import EndIntents, OpenIntent, PendingBlob, RecordFirstBlob, RecordPendingBlobs
 from consensus.state.commands.manifests import (
     MAX_PARTS,
+    BlockImage,
     DeleteManifest,
     DeleteTag,
     ExpireManifests,
@@ -229,6 +230,7 @@ _FIELDS: dict[type[Command], tuple[st.SearchStrategy[Any], ...]] = {
     AddLeaseHolder: (LABELS,),
     RemoveLeaseHolder: (LABELS,),
     WriteResources: (short_tuples(WRITES), st.dictionaries(LABELS, COUNTS, max_size=1)),
+    BlockImage: (st.builds(WriteResources, short_tuples(WRITES)), st.builds(MoveTags, short_tuples(MOVES), LABELS)),
     RecordDrill: (
         st.none() | WRITES | st.builds(ResourceWrite, st.just("DrillRun"), LABELS, st.binary(max_size=8)),
         short_tuples(st.builds(DrillEventItem, st.just("drill.finished"), LABELS, LABELS, LABELS, DIGESTS)),

@@ -53,6 +53,7 @@ from consensus.state.commands.images import (
 from consensus.state.commands.intents import EndIntents, OpenIntent, PendingBlob, RecordFirstBlob, RecordPendingBlobs
 from consensus.state.commands.manifests import (
     ABSENT,
+    BlockImage,
     DeleteManifest,
     DeleteTag,
     ExpireManifests,
@@ -382,12 +383,25 @@ def _write_images(log: LogWriter) -> None:
     log.propose(DeleteManifest(APP, first.digest))
     moves = (TagMove(APP, STABLE, second.digest, first.digest), TagMove(APP, LATEST, None, second.digest))
     log.propose(MoveTags(moves, "rollback", sparse=True))
+    _write_block(log, TagMove(APP, STABLE, first.digest, second.digest))
     expired, restorable = (put(image(small, annotations={"name": name})) for name in ("expired", "restorable"))
     for manifest in (expired, restorable):
         log.propose(manifest)
     log.propose(DeleteManifest(APP, expired.digest))
     log.propose(ExpireManifests(before_ms=log.now_ms, policy_version=0))
     log.propose(DeleteManifest(APP, restorable.digest))
+
+
+def _write_block(log: LogWriter, move: TagMove) -> None:
+    """Append a block, its refusals, and the rollback that moves its tag forward again."""
+    policies = WriteResources((ResourceWrite("AdmissionPolicy", "image-blocks", b"{}", expected=0),))
+    block = BlockImage(policies, MoveTags((move,), "image block"))
+    to_unknown = MoveTags((replace(move, target=blob("unknown").digest),), "image block")
+    log.propose(replace(block, rollback=to_unknown), ResultStatus.NOT_FOUND)
+    log.propose(block)
+    log.propose(block, ResultStatus.CONFLICT)
+    log.propose(MoveTags((replace(move, current=move.target, target=move.current),), "rollback"))
+    log.propose(block, ResultStatus.CONFLICT)
 
 
 def _write_nested_indexes(log: LogWriter) -> None:

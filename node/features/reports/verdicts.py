@@ -56,6 +56,7 @@ class ImageVerdict(Schema, frozen=True):
         stale_advisories: The age of the advisories behind the findings and the verdict, where it is above the limit.
         signature: "verified" if a signer that a policy trusts has signed the image, and "attested" if such a signer
             made only an attestation. "unverified" if one is merely attached. "unknown" if there are too many to read.
+        blocked_digest: The digest to unblock, if `meridian image block` has stopped the image.
     """
 
     digest: str
@@ -67,6 +68,7 @@ class ImageVerdict(Schema, frozen=True):
     signature: SignatureState
     suppressed: int = 0
     stale_advisories: tuple[str, ...] = ()
+    blocked_digest: str | None = None
 
     @property
     def is_admitted(self) -> bool:
@@ -163,6 +165,7 @@ def _summarize(reader: ManifestReader, digest: Digest, criteria: Criteria, verdi
         signature=signature,
         suppressed=suppressed,
         stale_advisories=stale_advisories,
+        blocked_digest=verdict.block.digest if verdict.block else None,
     )
 
 

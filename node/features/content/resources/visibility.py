@@ -41,7 +41,7 @@ RULE_KINDS = (
     "TagRule",
 )
 _VIEWED_KINDS = (*RULE_KINDS, SETTINGS_KIND)
-_ACCOUNT_FIELDS = ("ignore_pulls_by",)  # These can name the robots of other projects.
+_HIDDEN_FIELDS = ("ignore_pulls_by", "blocks")  # These can name the robots and the images of other projects.
 
 
 def maintained_projects(txn: ReadTxn, caller: Caller) -> list[str]:
@@ -125,7 +125,7 @@ class VisibleResources:
         if not relevant:
             return None
 
-        spec: dict[str, Any] = {name: value for name, value in document.spec.items() if name not in _ACCOUNT_FIELDS}
+        spec: dict[str, Any] = {name: value for name, value in document.spec.items() if name not in _HIDDEN_FIELDS}
         return replace(document, spec=spec | {"repositories": relevant}, read_only=True)
 
     def _view_of_default_quota(self, stored: StoredResource, projects: Collection[str]) -> ResourceDocument | None:

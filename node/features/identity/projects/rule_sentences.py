@@ -136,6 +136,8 @@ def _admission(settings: _Settings) -> str:
             settings.remaining["vulnerabilities"] = options
     if digests := settings.value("blocked_digests"):
         faults.append(f"are on a list of {format_count(len(digests), 'digest')}")
+    if blocks := settings.value("blocks"):
+        faults.append(f"are on a list of {format_count(len(blocks), 'blocked image')}")
     if expression := settings.value("expression"):
         faults.append(f"do not satisfy `{expression}`")
 

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from functools import partial
 from typing import NamedTuple
 
-from consensus.model.names import RepositoryName
+from consensus.model.names import Digest, RepositoryName
 from consensus.model.policy import REPLICATION_KIND, RESIDENCY_KIND, ReplicationPolicy
 from consensus.model.projects import project_of
 from consensus.model.rules import TAG_RULE_KIND
@@ -26,6 +26,7 @@ from node.auth.principal import Principal
 from node.errors import Conflict, InvalidRequest, NotFound, Problem, RuleViolated, TooLarge
 from node.features.lifecycle.repositories import queries
 from node.features.lifecycle.repositories.conditions import RESERVED_PREFIX, require_removable
+from node.features.security.admission.kinds import blocks_in
 from node.features.security.scanning.signatures import ADMISSION_KIND
 from node.management.operation import operation
 from node.management.reads import read_in_background
@@ -113,6 +114,7 @@ def _plan(services: Services, old: RepositoryName, new: RepositoryName, txn: Rea
     if not counts.manifests:
         raise NotFound(f"repository {old} not found")
     _check_names(services, txn, old, new)
+    _check_blocks(txn, old, new)
 
     command = RenameRepository(
         repository=old,
@@ -130,6 +132,16 @@ def _plan(services: Services, old: RepositoryName, new: RepositoryName, txn: Rea
 
     consequences = _consequences(txn.policy().policy, old.value, new.value, counts)
     return _Plan(command, counts, list(consequences))
+
+
+def _check_blocks(txn: ReadTxn, old: RepositoryName, new: RepositoryName) -> None:
+    kept = {block.digest for block in blocks_in(txn, new.value)}
+    for block in blocks_in(txn, old.value):
+        if block.digest not in kept and txn.resolve(old, Digest.parse(block.digest)):
+            raise Conflict(
+                f"{block.digest} is blocked in {old}, but would not be in {new}. Run `meridian image block` with only "
+                "that digest, which covers every repository, or unblock it."
+            )
 
 
 def _check_names(services: Services, txn: ReadTxn, old: RepositoryName, new: RepositoryName) -> None:

@@ -109,7 +109,7 @@ class AdmissionGate:
         key = _Key(repository, digest, target, is_pull)
         deadline = clock.monotonic() + WAIT_SECONDS
         verdict = verdict_for(caller, repository, await self._verdict(key))
-        is_exempt = caller.is_exempt_from_admission(repository.value)
+        is_exempt = caller.is_exempt_from_admission(repository.value) and not verdict.block
         has_room = self._waiting[key.project] < MAX_WAITING - self._waiting.total()  # Others get as much room.
         may_wait = has_room and not is_exempt and not is_stale_request()
         if may_wait and verdict.is_pending:
@@ -210,13 +210,14 @@ def enforce(verdict: Verdict, name: str, *, is_promotion: bool = False, is_exemp
     """Return the warning for an image that messages call `name`, or "". Raises ImageRefused if it is blocked."""
     if not verdict.violations:
         return ""
-    if is_exempt or not verdict.enforced:
+    if (is_exempt and not verdict.block) or not verdict.enforced:
         return f"{name} does not meet {describe_violations(verdict.violations)}"
 
     reason = f"{name} is blocked by {describe_violations(verdict.enforced).removesuffix('.')}"
     if verdict.is_pending:
         raise ImageRefused(reason, "Retry shortly.", is_pending=True)
-    advice = "Nothing was promoted." if is_promotion else PULL_ADVICE
+    pull_advice = "Use another image." if verdict.block else PULL_ADVICE
+    advice = "Nothing was promoted." if is_promotion else pull_advice
     raise ImageRefused(reason, advice, is_pending=False)
 
 

@@ -2,22 +2,35 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Mapping
 from typing import Annotated, Literal
 
 from msgspec import Meta
 
-from consensus.model.globs import ends_in_single_star
-from consensus.model.projects import split_name
+from consensus.model.globs import END, RepositoryGlob, ends_in_single_star, has_wildcard
+from consensus.model.projects import repositories_of, split_name
 from consensus.model.rules import RuleIndex, ScopedSpec
-from consensus.model.spec import CLUSTER_WIDE_ONLY, ResourceSpec
+from consensus.model.spec import CLUSTER_WIDE_ONLY, ResourceSpec, since
 from consensus.state.read.view import ReadTxn
+from consensus.version import PULLS_AND_TRANSFERS_VERSION
+from node.access import ALL_REPOSITORIES
 from node.features.security.admission.expression import compile_expression, unknown_fields
 from node.features.security.inspection.model import SEVERITIES, Severity
 from node.features.security.scanning.coverage import NOT_COVERED_REASONS, GapReason
 from node.features.security.scanning.kinds import DigestText, ShortGlob, Signers
 from node.features.security.scanning.signatures import ADMISSION_KIND
 from node.resources.kinds import KindGroup, ResourceKind, Review
+from node.units import format_count
 
+BLOCK_POLICY_NAME = "image-blocks"  # The policy that `meridian image block` writes, in the cluster or in a project.
+MAX_BLOCKS = 1000  # In one policy.
+MAX_SELECTED_REPOSITORIES = 64  # The limit of `ScopedSpec.repositories`.
+
+BlockReason = Annotated[
+    str,
+    Meta(min_length=1, max_length=200, pattern=rf"^[^\x00-\x1f\x7f-\x9f]+{END}", examples=["Leaks a key, see INC-42"]),
+    Meta(description="One line that clients get with each refusal."),
+]
 _Choice = Literal["deny", "allow"]
 _Globs = Annotated[tuple[ShortGlob, ...], Meta(max_length=32)]
 
@@ -72,6 +85,24 @@ class VulnerabilityRule(ResourceSpec, frozen=True):
         return reason in NOT_COVERED_REASONS and self.not_covered == "deny"
 
 
+class ImageBlock(ResourceSpec, frozen=True):
+    """An image or an index that nobody can pull, not even with the permission pull-unverified."""
+
+    digest: Annotated[DigestText, Meta(description="The full digest of the image or index.")]
+    reason: BlockReason
+    repository: Annotated[
+        RepositoryGlob | None, Meta(description="The name of one repository. The default is all of the policy's.")
+    ] = None
+
+    def __post_init__(self) -> None:
+        if self.repository and has_wildcard(self.repository):
+            raise ValueError("repository must be a name, not a glob")
+
+    def covers(self, repository: str) -> bool:
+        """Return whether the block applies in a repository that its policy selects."""
+        return self.repository in (None, repository)
+
+
 class AdmissionPolicy(ScopedSpec, frozen=True):
     """Conditions for pulling an image from some repositories, or promoting it into them. All policies must be met."""
 
@@ -114,10 +145,15 @@ class AdmissionPolicy(ScopedSpec, frozen=True):
         Meta(description="Whether the vulnerability exceptions of projects count against this cluster-wide policy."),
         CLUSTER_WIDE_ONLY,
     ] = False
+    blocks: Annotated[
+        tuple[ImageBlock, ...],
+        Meta(max_length=MAX_BLOCKS, description="The images that `meridian image block` has stopped."),
+        since(PULLS_AND_TRANSFERS_VERSION),
+    ] = ()
 
     def __post_init__(self) -> None:
         rules = (self.require_signature, self.require_provenance, self.vulnerabilities)
-        if not (any(rules) or self.blocked_digests or self.expression):
+        if not (any(rules) or self.blocked_digests or self.blocks or self.expression):
             raise ValueError(
                 "require_signature, require_provenance, vulnerabilities, blocked_digests or expression is required"
             )
@@ -141,6 +177,22 @@ def admission_policies(txn: ReadTxn) -> RuleIndex[AdmissionPolicy]:
     return txn.indexed(_POLICIES)
 
 
+def block_policy(project: str, blocks: Iterable[ImageBlock]) -> AdmissionPolicy:
+    """Return the policy for some blocks. It selects few repositories, because each pull there needs a verdict."""
+    blocks = tuple(blocks)
+    everywhere = repositories_of(project) if project else ALL_REPOSITORIES
+    selected = {block.repository or everywhere for block in blocks}
+    if everywhere in selected or len(selected) > MAX_SELECTED_REPOSITORIES:
+        selected = {everywhere}
+    return AdmissionPolicy(repositories=tuple(sorted(selected)), blocks=blocks)
+
+
+def blocks_in(txn: ReadTxn, repository: str) -> list[ImageBlock]:
+    """Return the blocks that apply in a repository."""
+    policies = admission_policies(txn).of(repository).values()
+    return [block for policy in policies for block in policy.blocks if block.covers(repository)]
+
+
 def check_expression(name: str, policy: AdmissionPolicy) -> None:
     """Raise ValueError if a policy, given with its qualified name, has an invalid or forbidden expression.
 
@@ -159,9 +211,32 @@ def check_expression(name: str, policy: AdmissionPolicy) -> None:
             raise ValueError(f"{ADMISSION_KIND} {name} cannot be used, because its {error}") from None
 
 
+def _review_blocks(review: Review, old: Mapping[str, AdmissionPolicy], new: Mapping[str, AdmissionPolicy]) -> None:
+    """Keep a document, such as an old export, from lifting blocks. Deleting their policy only causes a warning."""
+    for name in sorted(old.keys() | new.keys()):
+        project, short_name = split_name(name)
+        if short_name != BLOCK_POLICY_NAME:
+            continue
+
+        policy = new.get(name)
+        old_blocks = set(old[name].blocks if name in old else ())
+        lifted = sorted({block.digest for block in old_blocks.difference(policy.blocks if policy else ())})
+        if policy is None and lifted:
+            images = format_count(len(lifted), "image")
+            review.warnings.append(f"deleting {ADMISSION_KIND} {name} unblocks {images}, such as {lifted[0]}")
+        elif policy and (lifted or (policy.blocks and policy != block_policy(project, policy.blocks))):
+            raise ValueError(
+                f"{ADMISSION_KIND} {name} holds the blocks of `meridian image block`, which this document could lift; "
+                "leave it out, and use `meridian image unblock`"
+            )
+
+
 async def _review(review: Review) -> None:
-    changed = set(review.after) - set(review.before)
-    for name, policy in _POLICIES.filled(changed).all.items():
+    old = _POLICIES.filled(set(review.before) - set(review.after)).all
+    new = _POLICIES.filled(set(review.after) - set(review.before)).all
+    _review_blocks(review, old, new)
+
+    for name, policy in new.items():
         check_expression(name, policy)
         if policy.vulnerabilities:
             grace_seconds = policy.vulnerabilities.grace_period_seconds

@@ -19,7 +19,7 @@ from consensus.system import clock
 from node.errors import TooLarge
 from node.features.security.admission.cached_indexes import is_cached_index, is_older_than_policy, was_pulled
 from node.features.security.admission.expression import SIGNATURE_FIELDS, ExpressionFailed, evaluate, uses_variable
-from node.features.security.admission.kinds import AdmissionPolicy, ProvenanceRule, VulnerabilityRule
+from node.features.security.admission.kinds import AdmissionPolicy, ImageBlock, ProvenanceRule, VulnerabilityRule
 from node.features.security.inspection.model import Claim
 from node.features.security.scanning.kinds import Signers
 from node.features.security.scanning.report import ReportBuilder, ScanFinding, ScanReport
@@ -56,6 +56,7 @@ class Verdict(NamedTuple):
 
     `grace_ends_ms` is the Unix time at which the first running grace period of an enforcing policy ends.
     `build_cache` is the status of the config if the manifest is labeled as a build cache, and otherwise None.
+    `block` is the entry of `blocks` that refuses the image, if any. The permission pull-unverified does not lift it.
     """
 
     violations: tuple[PolicyViolation, ...] = ()
@@ -63,6 +64,7 @@ class Verdict(NamedTuple):
     expires_ms: int = NEVER_MS
     grace_ends_ms: int = NEVER_MS
     build_cache: ContentStatus | None = None
+    block: ImageBlock | None = None
 
     def for_writer(self) -> Verdict:
         """Return the verdict for a caller who may push to the repository, and may therefore use its build caches."""
@@ -116,6 +118,7 @@ def decide(criteria: Criteria, repository: RepositoryName, digest: Digest, txn: 
     """Check a manifest of a repository against the policies, whether or not they select that repository."""
     decision = _Decision(ManifestReader(txn, repository), digest, criteria)
     violations = []
+    enforced_block = None
     for name, policy in criteria.policies.items():
         try:
             broken = list(decision.check(name, policy))
@@ -123,14 +126,17 @@ def decide(criteria: Criteria, repository: RepositoryName, digest: Digest, txn: 
             broken = [_BrokenRule("error", str(error))]
 
         note = f" ({policy.message})" if policy.message else ""
-        for rule, reason, pending in broken:
+        for rule, reason, pending, block in broken:
             violations.append(PolicyViolation(name, policy.mode, rule, reason + note, pending))
+            if block and policy.mode == "enforce":
+                enforced_block = block
 
     dependencies = decision.dependencies
     enforced = [policy.vulnerabilities for policy in criteria.policies.values() if policy.mode == "enforce"]
     grace_ends_ms = min((dependencies.grace_ends_ms.get(rule, NEVER_MS) for rule in enforced if rule), default=NEVER_MS)
     missing = tuple(dependencies.missing)
-    return Verdict(tuple(violations), missing, dependencies.expires_ms, grace_ends_ms, decision.build_cache)
+    expires_ms = dependencies.expires_ms
+    return Verdict(tuple(violations), missing, expires_ms, grace_ends_ms, decision.build_cache, enforced_block)
 
 
 def needs_scan(policy: AdmissionPolicy) -> bool:
@@ -142,6 +148,7 @@ class _BrokenRule(NamedTuple):
     rule: _Rule
     reason: str
     pending: bool = False
+    block: ImageBlock | None = None
 
 
 @dataclass
@@ -230,11 +237,18 @@ class _Decision:
         return all(is_cached_index(self._reader, index) for index in indexes)
 
     def _check_blocked(self, digest: Digest, policy: AdmissionPolicy) -> Iterator[_BrokenRule]:
-        if policy.blocked_digests:
-            relatives = {*map(str, self._reader.with_relatives(digest)), *self._reader.absent_entries(digest)}
-            blocked = relatives.intersection(policy.blocked_digests)
-            if blocked:
-                yield _BrokenRule("blocked_digests", f"the digest {min(blocked)} is blocked")
+        repository = self._criteria.target or self._reader.repository.value
+        blocks = {block.digest: block for block in policy.blocks if block.covers(repository)}
+        if not (blocks or policy.blocked_digests):
+            return
+
+        relatives = {*map(str, self._reader.with_relatives(digest)), *self._reader.absent_entries(digest)}
+        if blocked := min(relatives.intersection(blocks), default=None):
+            block = blocks[blocked]
+            reason = f"{block.reason} (the digest {blocked} is blocked)"  # A status line has only the start of it.
+            yield _BrokenRule("blocked_digests", reason, block=block)
+        elif blocked := min(relatives.intersection(policy.blocked_digests), default=None):
+            yield _BrokenRule("blocked_digests", f"the digest {blocked} is blocked")
 
     def _check_entries(self, entries: list[ManifestInfo], policy: AdmissionPolicy) -> list[_BrokenRule]:
         """Return the broken rules of one entry, and prefer an entry that no pending job can admit."""

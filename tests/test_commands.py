@@ -22,7 +22,7 @@ Tree = dict[str, click.Command]
 STABLE_COMMANDS = {
     "": "login logout whoami status doctor events api serve version completion "
     "apply diff get edit delete explain export",
-    "image": "list show check scan packages diff search promote replicate pin import export delete purge",
+    "image": "list show check scan packages diff search promote replicate pin import export delete purge block unblock",
     "tag": "list history rollback delete restore",
     "repo": "list show update rename delete restore",
     "project": "list show create update delete usage add-member remove-member",

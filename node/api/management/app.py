@@ -222,7 +222,7 @@ class ManagementApp:
             self._audit(AuditType.API_CALLED, record, "dry run" if getattr(parsed, "dry_run", False) else "done")
 
         # The removal of a member replaces keys too, but must not depend on the members that are down.
-        reports_members = services.logins is not None and not operation.path.startswith(f"{PREFIX}/cluster/")
+        reports_members = not operation.path.startswith(f"{PREFIX}/cluster/")
         unconfirmed = await revocations.unconfirmed_members() if reports_members else []
         headers = {UNCONFIRMED_HEADER: ", ".join(unconfirmed)} if unconfirmed else None
         return Response(msgspec.json.encode(result), operation.status, headers, JSON)

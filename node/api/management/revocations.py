@@ -1,4 +1,4 @@
-"""Finds the members that have not confirmed a request's revocations.
+"""Finds the members that have not confirmed a request's revocations. The block of an image counts as one.
 
 A write is acknowledged once every lease holder has applied it. Any other member may be cut off and still serve its old
 state, and so may a stopped one if it starts without reaching a quorum. Every member is therefore asked, whatever its
@@ -13,6 +13,7 @@ from contextlib import contextmanager, suppress
 
 from consensus.proposer import before_proposal
 from consensus.state.commands.base import Command
+from consensus.state.commands.manifests import BlockImage
 from consensus.state.commands.resources import WriteResources
 from node.auth.ending_access import is_revocation
 from node.cluster import calls
@@ -51,7 +52,11 @@ class Revocations:
         return [member for member, confirms in zip(members, confirmations, strict=True) if not confirms]
 
     def _examine(self, command: Command) -> None:
-        if isinstance(command, WriteResources) and not self._has_any and self._services.cluster.others:
+        if self._has_any or not self._services.cluster.others:
+            return
+        if isinstance(command, BlockImage):
+            self._has_any = True
+        elif isinstance(command, WriteResources) and self._services.logins is not None:
             with self._services.state.snapshot() as txn:
                 self._has_any = any(is_revocation(txn, write) for write in command.writes)
 

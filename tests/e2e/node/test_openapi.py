@@ -285,6 +285,8 @@ def check_retention_operations(call: ValidatingClient, layer: str) -> None:
 def check_scan_operations(call: ValidatingClient, manifest: bytes) -> None:
     spec = {"repositories": ["team/**"], "blocked_digests": [digest_of(manifest)]}
     assert call("POST /admission-preview", 200, {"spec": spec})["items"][0]["tag"] == "v1"
+    call("POST /image-blocks", 200, {"reference": digest_of(manifest), "reason": "broken"})
+    assert call("POST /image-unblocks", 200, {"reference": digest_of(manifest)})["policies"]
     call("GET /admission-preview", 200)
     call("GET /admission-preview?name=missing", 404)
     assert call("GET /admissions/{repository}?reference=v1", 200, repository="team/app")["admitted"]

@@ -109,7 +109,7 @@ _OPERATION_GROUPS = {
     "list_audit_records": holders("maintainer auditor admin", ALL, OWN, OTHER),
     "get_drill_evidence list_audit_chain list_checkpoints": holders("maintainer auditor admin", ALL),
     "list_all_resources list_resources get_resource get_choices": MAINTAINERS | INSPECTORS,
-    """put_resource delete_resource apply_resources roll_back_tags
+    """put_resource delete_resource apply_resources roll_back_tags block_image unblock_image
        create_robot_key list_robot_keys delete_robot_key""": MAINTAINERS,
     "list_key_warnings": MAINTAINERS | INSPECTORS,
     "list_join_tokens get_exposed_keys": INSPECTORS,

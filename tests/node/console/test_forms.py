@@ -11,7 +11,7 @@ from chaos.harness.access import binding
 from node.console import forms
 from node.console.fields import fields_of
 from tests.support.access import Credentials, SecuredNode
-from tests.support.console.client import Browser, Document, console_node
+from tests.support.console.client import LIVE, Browser, Document, console_node
 from tests.support.management import document
 
 pytestmark = pytest.mark.e2e
@@ -130,6 +130,21 @@ async def test_the_changes_of_the_last_actor_can_be_undone(secured: SecuredNode,
     assert await tags(secured) == {"v1": first}
     await confirm(secured, admin, HISTORY, "Undo changes", "Roll back")
     assert await tags(secured) == {"v1": second}
+
+
+async def test_an_image_is_blocked_after_a_preview_and_unblocked(secured: SecuredNode, admin: Browser) -> None:
+    good, bad = [await secured.admin.node.push_image("team/app", "v1", seed) for seed in "ab"]
+    question = await admin.submit(MANAGE, "Block image", reason="<b>Leaks</b>")
+    assert f"team/app:v1 moves back from {bad[:19]} to {good[:19]}" in Document(question).text
+    assert (await secured.admin.get("/admissions/team/app", reference="v1"))["digest"] == bad
+
+    path = (await admin.submit(question, "Block")).headers["location"]
+    page = await admin.get(path, headers=LIVE)
+    assert "<b>Leaks</b>" in Document(page).text
+    assert await tags(secured) == {"v1": good}
+
+    await admin.submit(await admin.submit(page, "Unblock"), "Unblock")
+    assert (await secured.admin.get("/admissions/team/app", reference=bad))["admitted"]
 
 
 async def test_the_last_manifest_of_a_repository_can_be_deleted(secured: SecuredNode, admin: Browser) -> None:

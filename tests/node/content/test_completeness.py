@@ -24,7 +24,7 @@ WITHOUT_CONTENT = """
     abort_migration anomalies apply_resources audit-checkpoints audit-event-export audit-expiry
     audit-file-export audit_chain audit_requests blob-report
     store-gc residency scrub get_cluster_settings configured_settings get_choices
-    address call_back locate rejoin
+    address call_back locate rejoin unblock_image
     check_outbound member-removal contacts blob_presence ca-rotation cancel_removal
     change_fault check_permission clear_fault create_checkpoint create_personal_token create_robot_key
     create_tokens delete_blob delete_image delete_manifest delete_personal_token delete_resource
@@ -93,6 +93,7 @@ CONTENT_USES: dict[str, tuple[int, str]] = {
     "features/reports/diff.py": (1, "Purpose.DESCRIPTION"),
     "features/operations/divergence/salvage.py": (1, "exports from the files of a halted member"),
     "features/content/history/rollback.py": (1, "Purpose.ROLLBACK"),
+    "features/security/admission/blocks/api.py": (1, "Purpose.ROLLBACK"),
     "features/external/mirrors/transfer.py": (2, "Purpose.MIRROR"),
     "features/lifecycle/promotion/plan.py": (1, "Purpose.PROMOTION"),
     "features/lifecycle/repositories/deletion.py": (1, "Purpose.ROLLBACK"),

@@ -40,7 +40,7 @@ WAYS = (
     Way("Push a manifest", paths.push_manifest, (R, P, P, P, R), "manifest.pushed", "put_manifest"),
     Way("Mount into", paths.mount_into, (R, P, P, P, R), "blob.pushed", "post_upload"),
     Way("Promote into", paths.promote_into, (R, R, P, P, R), "tag.set", "promote_images"),
-    Way("Roll back", paths.roll_back, (R, P, P, P, R), "manifest.restored", "roll_back_tags"),
+    Way("Roll back", paths.roll_back, (R, P, P, P, R), "manifest.restored", "roll_back_tags block_image"),
     Way("Undo retention", paths.undo_retention, (S, P, P, P, R), "manifest.restored", "undo_retention_run"),
     Way("Rename into", paths.rename_into, (R, P, P, P, R), "repository.renamed", "rename_repository"),
     Way("Restore a repository", paths.restore_repository, (R, P, P, P, R), "manifest.restored", "restore_repository"),

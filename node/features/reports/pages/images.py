@@ -139,6 +139,7 @@ async def _show_actions(view: View, query: ImageQuery, image: images.ImageDetail
         reference=query.reference,
         image=image,
         rules=await _tag_rules(view, query),
+        may_block=view.can("manage") or await has_permission(view, "grant", query.repository),
         may_delete=await has_permission(view, "delete", query.repository),
     )
 

@@ -58,3 +58,9 @@ def tags_after(txn: ReadTxn, repository: str, after: str, limit: int) -> list[Ta
         " CROSS JOIN contents c ON c.id = t.content WHERE r.name = ? AND t.name > ? ORDER BY t.name LIMIT ?"
     )
     return [TagTarget(name, Digest.from_bytes(packed)) for name, packed in txn.query(query, repository, after, limit)]
+
+
+def tags_with_detail(txn: ReadTxn, repository: str, detail: str, limit: int) -> list[str]:
+    """Return up to `limit` tags of a repository that have an event with this detail, sorted by name."""
+    query = "SELECT DISTINCT tag FROM events WHERE repository = ? AND tag <> '' AND detail = ? ORDER BY tag LIMIT ?"
+    return [tag for (tag,) in txn.query(query, repository, detail, limit)]

@@ -1,0 +1,241 @@
+"""Blocks stop an image within the caller's rights, and move its tags back in the same write."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import httpx
+import pytest
+
+from consensus.db import files
+from consensus.state.commands.base import Command, CommandResult
+from consensus.state.commands.manifests import BlockImage
+from node.features.security.admission.blocks import api as blocks
+from node.features.security.admission.blocks import policies
+from tests.node.features.content.history.test_rollback import tags
+from tests.support.access import SecuredNode, binding, headers_of, secured_node
+from tests.support.gateway.node import CLUSTER_ID
+from tests.support.identity.project_resources import in_project, maintainer_of, projects
+from tests.support.management import Json, ManagedNode, document, managed_node
+from tests.support.security.images import image_of, index_of
+from tests.support.security.node import ScanningNode
+
+REASON = "Leaks a key"
+
+
+@pytest.fixture
+async def node(tmp_path: Path) -> AsyncIterator[SecuredNode]:
+    async with secured_node(tmp_path) as running:
+        yield running
+
+
+@pytest.fixture
+def api(node: SecuredNode) -> ManagedNode:
+    return node.admin
+
+
+async def block(api: ManagedNode, reference: str, **fields: Any) -> Json:
+    return await api.post("/image-blocks", **{"reference": reference, "reason": REASON, **fields})
+
+
+async def refusal(api: ManagedNode, repository: str, reference: str) -> str:
+    return await ScanningNode(api).refusal(repository, reference)
+
+
+async def push_versions(api: ManagedNode, seeds: str, tag: str = "v1", repository: str = "team/app") -> list[str]:
+    return [await api.node.push_image(repository, tag, seed) for seed in seeds]
+
+
+def targets(result: Json) -> dict[str, str | None]:
+    return {f"{tag['repository']}:{tag['tag']}": tag["target"] for tag in result["tags"]}
+
+
+async def test_one_entry_blocks_the_image_and_moves_its_tags_back(api: ManagedNode) -> None:
+    good, bad = await push_versions(api, "ab")
+    await push_versions(api, "ab", repository="other/app")
+    preview = await block(api, bad, roll_back=True, dry_run=True)
+    assert not await refusal(api, "team/app", bad)
+
+    result = await block(api, bad, roll_back=True)
+    assert targets(result) == targets(preview) == await tags(api) == {"other/app:v1": good, "team/app:v1": good}
+    assert REASON in await refusal(api, "team/app", bad)
+
+    applied, *moved = (await api.items("/events"))[-3:]
+    assert (applied["resource"], REASON in str(applied["changes"])) == ("AdmissionPolicy/image-blocks", True)
+    assert [(event["index"], event["detail"]) for event in moved] == [(applied["index"], "image block")] * 2
+
+
+async def test_a_block_of_a_platform_rolls_back_the_tag_of_its_index(api: ManagedNode) -> None:
+    bad = image_of(b"bad")
+    good, current = [await ScanningNode(api).push("team/app", index_of(image), "v1") for image in (image_of(b"a"), bad)]
+    assert targets(await block(api, bad.digest, roll_back=True)) == await tags(api) == {"team/app:v1": good}
+    assert REASON in await refusal(api, "team/app", current)
+
+
+async def test_a_tag_skips_the_images_that_are_deleted_blocked_or_refused(api: ManagedNode) -> None:
+    good, refused, blocked, deleted, bad = await push_versions(api, "abcde")
+    await api.apply(document("AdmissionPolicy", "own", {"repositories": ["**"], "blocked_digests": [refused]}))
+    await block(api, blocked, reason="An earlier incident")
+    (await api.node.client.delete(f"/v2/team/app/manifests/{deleted}")).raise_for_status()
+
+    await block(api, bad, roll_back=True)
+    assert await tags(api) == {"team/app:v1": good}
+    assert "An earlier incident" in await refusal(api, "team/app", blocked)
+
+
+async def test_a_tag_that_cannot_go_back_is_reported_and_stays_blocked(api: ManagedNode) -> None:
+    _, bad = await push_versions(api, "ab")
+    await push_versions(api, "b", "first")
+    await api.apply(document("TagRule", "releases", {"repositories": ["**"], "immutable": ["v*"]}))
+
+    first, immutable = (await block(api, bad, roll_back=True))["tags"]
+    assert ("no earlier image" in first["problem"], "immutable" in immutable["problem"]) == (True, True)
+    assert REASON in await refusal(api, "team/app", "v1")
+
+
+@pytest.mark.parametrize("is_persistent", [False, True])
+async def test_a_concurrent_push_is_not_undone_and_does_not_prevent_the_block(
+    api: ManagedNode, monkeypatch: pytest.MonkeyPatch, *, is_persistent: bool
+) -> None:
+    await push_versions(api, "a")
+    bad = image_of(b"bad")
+    await ScanningNode(api).push("team/app", bad, "v1")
+    propose = api.services.proposer.propose
+    pushed = []
+
+    async def push_first(command: Command) -> CommandResult:
+        if isinstance(command, BlockImage) and command.rollback.moves:
+            content = index_of(bad if is_persistent else image_of(b"new"), annotations={"push": str(len(pushed))})
+            pushed.append(await ScanningNode(api).push("team/app", content, "v1"))
+        return await propose(command)
+
+    monkeypatch.setattr(api.services.proposer, "propose", push_first)
+    result = await block(api, "v1", repository="team/app", roll_back=True)
+
+    assert len(pushed) == (blocks.MAX_ROLLBACK_CONFLICTS if is_persistent else 1)
+    assert targets(result) == ({"team/app:v1": None} if is_persistent else {})
+    assert (await api.get("/admissions/team/app", reference="v1"))["digest"] == pushed[-1]
+    assert REASON in await refusal(api, "team/app", bad.digest)
+
+
+async def test_repeating_a_block_by_tag_spares_the_image_to_which_it_went_back(api: ManagedNode) -> None:
+    good, bad = await push_versions(api, "ab")
+    request = {"reference": "v1", "repository": "team/app"}
+    await block(api, **request, roll_back=True)
+    events = await api.items("/events")
+
+    assert (await block(api, **request, roll_back=True))["digest"] == bad
+    assert (await api.client.post("/image-blocks", json=request | {"reason": "Another"})).status_code == 409
+    assert await api.items("/events") == events
+
+    result = await api.post("/image-unblocks", **request)
+    assert result["rolled_back"] == [{"repository": "team/app", "tag": "v1", "digest": bad}]
+    assert (await refusal(api, "team/app", bad), await tags(api)) == ("", {"team/app:v1": good})
+    assert (await api.items("/events"))[-1]["type"] == "resource.deleted"
+    assert (await api.post("/image-unblocks", reference=bad))["policies"] == []
+
+
+async def test_a_named_repository_limits_the_block_but_the_image_cannot_leave_it(api: ManagedNode) -> None:
+    (bad,) = await push_versions(api, "a")
+    await push_versions(api, "a", repository="team/copy")
+    (other,) = await push_versions(api, "b", "v2", "team/copy")
+    await block(api, other, repository="team/copy")
+
+    assert (await block(api, bad, repository="team/app"))["left_out"] == ["team/copy"]
+    assert not await refusal(api, "team/copy", bad)
+    promotion = await api.client.post("/promotions", json={"images": [{"source": "team/app:v1", "target": "prod/a"}]})
+    rename = await api.client.post("/repository-renames/team/app", json={"target": "team/new"})
+    assert (promotion.status_code, rename.status_code) == (403, 409)
+
+
+async def test_a_block_covers_later_pushes_and_holds_against_exemptions(node: SecuredNode, api: ManagedNode) -> None:
+    (bad,) = await push_versions(api, "a")
+    signer = await node.robot("signer")
+    role = document("Role", "signer", {"actions": ["pull", "pull-unverified"]})
+    await api.apply(role, binding("signer", "robot:signer", "signer"))
+    await block(api, bad)
+
+    await push_versions(api, "a", repository="new/app")
+    response = await node.client.get("/v2/new/app/manifests/v1", headers=headers_of(signer))
+    assert (response.status_code, REASON in response.text) == (403, True)
+    assert REASON in str(await api.get("/pull-checks/new/app", reference="v1"))
+
+
+async def test_a_maintainer_blocks_only_in_their_project(node: SecuredNode, api: ManagedNode) -> None:
+    await api.apply(*projects("team"))
+    lead = await maintainer_of(node, "team")
+    await api.apply(binding("visible", "user:lead", "reader", "visible/**"))
+    for repository in ("team/app", "visible/app", "hidden/app"):
+        (bad,) = await push_versions(api, "a", repository=repository)
+
+    async def call(path: str, **fields: Any) -> httpx.Response:
+        return await node.call(lead, "POST", path, reference=bad, **fields)
+
+    result = (await call("/image-blocks", reason=REASON)).json()
+    assert (result["repositories"], result["left_out"]) == (["team/app"], ["visible/app"])
+    assert [bool(await refusal(api, name, bad)) for name in ("team/app", "visible/app")] == [True, False]
+    for repository in ("visible/app", "hidden/app", "hidden/missing"):
+        assert (await call("/image-blocks", reason=REASON, repository=repository)).status_code == 403
+
+    await block(api, bad, reason="By an administrator")
+    await block(api, bad, repository="hidden/app")
+    result = (await call("/image-unblocks")).json()
+    assert result["policies"] == ["team/image-blocks"]
+    assert [entry["repository"] for entry in result["remaining"]] == ["team/app", "visible/app"]
+    assert "hidden/app" not in (await node.call(lead, "GET", "/resources/AdmissionPolicy")).text
+
+
+async def test_a_project_with_the_most_policies_can_still_block(node: SecuredNode, api: ManagedNode) -> None:
+    other = "sha256:" + "0" * 64
+    full = [in_project("team", "AdmissionPolicy", f"p{number}", blocked_digests=[other]) for number in range(10)]
+    await api.apply(*projects("team"), *full)
+    lead = await maintainer_of(node, "team")
+    (bad,) = await push_versions(api, "a")
+    await node.call(lead, "POST", "/image-blocks", reference=bad, reason=REASON)
+    assert REASON in await refusal(api, "team/app", bad)
+
+
+async def test_applying_documents_does_not_lift_a_block_silently(api: ManagedNode) -> None:
+    first, second = await push_versions(api, "ab")
+    await block(api, first)
+    exported = await api.get("/resources/AdmissionPolicy/image-blocks")
+    old = document("AdmissionPolicy", "image-blocks", exported["spec"])
+    await api.apply(old, owner="git")
+    assert (await api.try_apply(old | {"spec": old["spec"] | {"mode": "warn"}})).status_code == 400
+
+    await block(api, second)
+    assert (await api.try_apply(old)).status_code == 400
+    await api.apply(*projects("team"), owner="git", prune=True)
+    assert await refusal(api, "team/app", second)
+    assert "unblocks 2 images" in (await api.client.delete("/resources/AdmissionPolicy/image-blocks")).text
+
+
+async def test_a_deleted_image_can_be_unblocked_to_make_room(api: ManagedNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(policies, "MAX_BLOCKS", 1)
+    first, second = await push_versions(api, "ab")
+    await block(api, first)
+    assert (await api.client.post("/image-blocks", json={"reference": second, "reason": REASON})).status_code == 409
+
+    (await api.node.client.delete(f"/v2/team/app/manifests/{first}")).raise_for_status()
+    await api.post("/image-unblocks", reference=first)
+    await block(api, second)
+
+
+async def test_invalid_requests_change_nothing(api: ManagedNode) -> None:
+    (bad,) = await push_versions(api, "a")
+    cases = [({"reason": "a\x1b[2J"}, 400), ({"reason": ""}, 400), ({"reference": "v1"}, 400)]
+    cases += [({"reference": "sha256:" + "0" * 64}, 404), ({"repository": "team/other"}, 404)]
+    for fields, status in cases:
+        response = await api.client.post("/image-blocks", json={"reference": bad, "reason": REASON} | fields)
+        assert response.status_code == status, fields
+    assert not await api.items("/resources/AdmissionPolicy")
+
+
+async def test_a_block_waits_for_the_cluster_version(tmp_path: Path) -> None:
+    files.create(tmp_path / "state", CLUSTER_ID)
+    async with managed_node(tmp_path) as api:
+        (bad,) = await push_versions(api, "a")
+        response = await api.client.post("/image-blocks", json={"reference": bad, "reason": REASON})
+        assert (response.status_code, "blocked_digests" in response.text) == (409, True)

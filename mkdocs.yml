@@ -42,6 +42,7 @@ nav:
       - how-to/log-in.md
       - how-to/run-on-kubernetes.md
       - how-to/scan-images.md
+      - how-to/stop-a-bad-image.md
       - how-to/manage-repositories.md
   - Evaluate:
       - tutorial.md

@@ -23,7 +23,6 @@ from node.resources.kinds import KindGroup, ResourceKind, Review
 from node.units import format_count
 
 BLOCK_POLICY_NAME = "image-blocks"  # The policy that `meridian image block` writes, in the cluster or in a project.
-MAX_BLOCKS = 1000  # In one policy.
 MAX_SELECTED_REPOSITORIES = 64  # The limit of `ScopedSpec.repositories`.
 
 BlockReason = Annotated[
@@ -147,7 +146,7 @@ class AdmissionPolicy(ScopedSpec, frozen=True):
     ] = False
     blocks: Annotated[
         tuple[ImageBlock, ...],
-        Meta(max_length=MAX_BLOCKS, description="The images that `meridian image block` has stopped."),
+        Meta(max_length=1000, description="The images that `meridian image block` has stopped."),
         since(PULLS_AND_TRANSFERS_VERSION),
     ] = ()
 

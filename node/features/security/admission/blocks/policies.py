@@ -16,13 +16,13 @@ from node.access import Action, Caller
 from node.errors import Conflict
 from node.features.security.admission.kinds import (
     BLOCK_POLICY_NAME,
-    MAX_BLOCKS,
     AdmissionPolicy,
     ImageBlock,
     admission_policies,
     block_policy,
 )
 from node.features.security.scanning.signatures import ADMISSION_KIND
+from node.resources.validation import MAX_SPEC_BYTES
 from node.schemas.resources import MANUAL_OWNER
 
 
@@ -72,9 +72,10 @@ def with_block(txn: ReadTxn, project: str, block: ImageBlock) -> PolicyChange:
 
     blocks = {(old.digest, old.repository): old for old in (stored.blocks if stored else ())}
     blocks[block.digest, block.repository] = block
-    if len(blocks) > MAX_BLOCKS:
-        raise Conflict(f"{ADMISSION_KIND} {name} is full with {MAX_BLOCKS} blocks; delete an old image, and unblock it")
-    return PolicyChange(project, _version(txn, name), list(blocks.values()))
+    change = PolicyChange(project, _version(txn, name), list(blocks.values()))
+    if len(msgspec.json.encode(change.policy)) > MAX_SPEC_BYTES:
+        raise Conflict(f"{ADMISSION_KIND} {name} has no room for another block; delete an old image, and unblock it")
+    return change
 
 
 def without_blocks(txn: ReadTxn, caller: Caller, digest: str, repository: str | None) -> list[PolicyChange]:

@@ -213,7 +213,7 @@ async def test_applying_documents_does_not_lift_a_block_silently(api: ManagedNod
 
 
 async def test_a_deleted_image_can_be_unblocked_to_make_room(api: ManagedNode, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(policies, "MAX_BLOCKS", 1)
+    monkeypatch.setattr(policies, "MAX_SPEC_BYTES", 200)
     first, second = await push_versions(api, "ab")
     await block(api, first)
     assert (await api.client.post("/image-blocks", json={"reference": second, "reason": REASON})).status_code == 409

@@ -7,6 +7,7 @@ import json
 import subprocess
 import tempfile
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -35,6 +36,13 @@ Ctr = Callable[..., str]
 @pytest.fixture
 def ctr(workspace: Workspace) -> Iterator[Ctr]:
     """A function that runs `ctr` against a private containerd and returns its stdout and stderr."""
+    with running_containerd(workspace) as call:
+        yield call
+
+
+@contextmanager
+def running_containerd(workspace: Workspace) -> Iterator[Ctr]:
+    """Run a private containerd, and yield the function that calls it. A failed call raises AssertionError."""
     find_program("ctr")
     # A Unix socket path is limited to 107 bytes, and pytest's temporary directories can be longer than that.
     with tempfile.TemporaryDirectory(prefix="ctr-") as directory:

@@ -55,6 +55,7 @@ class TagDetails(TagSummary, frozen=True, kw_only=True):
     pulls: int | None
     last_pull: Time | None
     missing_members: tuple[str, ...]
+    blocked_digest: str | None = None
 
 
 @operation("GET", "/tag-details/{repository}", Action.PULL, NotFound)

@@ -53,6 +53,7 @@ PROJECT_KINDS = [kind for kind in KINDS if kind.max_per_project]
 
 # The required fields that do not select what an operation acts on.
 OTHER_FIELDS: Json = {
+    "reason": "broken",
     "action": "pull",
     "after": "latest",
     "password": "a new and long password",

@@ -10,7 +10,8 @@ from node.console.client import Refusal
 from node.console.rendering import image_path, short_digest
 from node.console.routing import PageGroup
 from node.console.view import View
-from node.features.identity.pulls.consumers import CONSUMER_DAYS, ImageConsumers
+from node.features.identity.pulls.consumers import ImageConsumers
+from node.features.identity.pulls.queries import CONSUMER_DAYS
 from node.features.security.admission.blocks import api, messages
 from node.units import format_count
 

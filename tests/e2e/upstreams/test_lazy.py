@@ -8,7 +8,7 @@ from chaos.harness.images import digest_of
 from tests.support.content import MIB
 from tests.support.distribution.origin import STORED_ONLY, get_manifest, is_stored, new_image, pull
 from tests.support.security.images import image_of, index_of, tag_attachment
-from tests.support.security.remote import apply_resource
+from tests.support.security.remote import apply_resource, push
 from tests.support.security.signing import SigningKey
 from tests.support.waiting import eventually
 
@@ -179,6 +179,23 @@ def test_top_layer_belongs_to_the_image_that_was_read_last_even_after_an_edit(no
     client.get(f"/v2/{origin.cached}/blobs/{digest_of(top)}")  # The client has the base.
     eventually(lambda: is_stored(client, origin.cached, "debian") and is_stored(client, origin.cached, "base"))
     assert digest_of(alpine) not in downloaded(origin)
+
+
+def test_block_in_all_repositories_keeps_the_cache_lazy_and_stops_its_image(node, client, origin):
+    origin.apply(node)
+    bad, good = new_image(), new_image()
+    for tag, image in (("bad", bad), ("index", index_of(bad)), ("good", good)):
+        origin.publish(tag, image)
+    push(client, "team/blocked", bad, "v1")
+    node.api("/image-blocks", {"reference": bad.digest, "reason": "Leaks a key"}).raise_for_status()
+    try:
+        poll(client, origin, "good")
+        assert downloaded(origin) == {digest_of(good.blobs[0])}
+        for tag in ("index", "bad"):
+            refused = get_manifest(client, origin.cached, tag)
+            assert (refused.status_code, "Leaks a key" in refused.text) == (403, True)
+    finally:
+        node.api("/image-unblocks", {"reference": bad.digest}).raise_for_status()
 
 
 def test_stalled_layer_does_not_hold_up_other_images_under_a_quota(node, client, origin):

@@ -30,6 +30,7 @@ from node.features.external.upstreams.messages import (
     MAX_RANGE_BYTES,
     POLL_SECONDS,
     TAGS_PER_REPLY,
+    EarlyContent,
     JobReply,
     JobRequest,
     JobType,
@@ -81,6 +82,11 @@ class _ManifestState(NamedTuple):
     follows_upstream: bool
     has_policy: bool
     is_admission_enforced: bool
+    blocked_digests: list[str]
+
+    def may_block(self, early: EarlyContent) -> bool:
+        """Return whether a manifest is blocked or names a blocked one. It must then be stored, to get a verdict."""
+        return any(digest == early.digest or digest.encode() in early.manifest for digest in self.blocked_digests)
 
 
 class _StillFetching(UpstreamUnavailable):
@@ -157,15 +163,35 @@ class UpstreamCache(UpstreamAccess):
             return None
 
         def read_state(txn: ReadTxn) -> _ManifestState:
-            policies = admission_policies(txn).of(repository.value).values()
+            selecting = admission_policies(txn).of(repository.value).values()
+            policies = [policy for policy in selecting if policy.concerns(txn, repository)]
             return _ManifestState(
                 is_stored=txn.resolve(repository, reference) is not None,
                 follows_upstream=self.fresh_until(txn, repository, reference) is not None,
                 has_policy=bool(policies),
                 is_admission_enforced=any(policy.mode == "enforce" for policy in policies),
+                blocked_digests=[block.digest for policy in selecting for block in policy.blocks],
             )
 
         state = await self._services.read(read_state)
+        early = await self._unstored_manifest(route, repository, reference, state, must_be_stored=must_be_stored)
+        if early and state.may_block(early):
+            judged = state._replace(has_policy=True, is_admission_enforced=True)
+            early = await self._unstored_manifest(route, repository, reference, judged, must_be_stored=must_be_stored)
+        if early is None:
+            return None
+        return ManifestView(Digest.parse(early.digest), early.media_type, early.size_bytes, 0), early.manifest
+
+    async def _unstored_manifest(
+        self,
+        route: UpstreamRoute,
+        repository: RepositoryName,
+        reference: Reference,
+        state: _ManifestState,
+        *,
+        must_be_stored: bool,
+    ) -> EarlyContent | None:
+        """Fetch or refresh a manifest, and return it if it may be served before its image is stored."""
         key = _key(route, "manifest", repository, reference)
         is_lazy = not (must_be_stored or state.has_policy)  # A policy judges only stored images.
         key = key._replace(request=replace(key.request, is_lazy=is_lazy))
@@ -178,11 +204,7 @@ class UpstreamCache(UpstreamAccess):
                 raise ManifestUnknown(repository, reference) from None
         elif state.follows_upstream:
             reply = await self._refresh(route, key, may_be_early=may_be_early)
-
-        if reply is None or reply.early is None:
-            return None
-        early = reply.early
-        return ManifestView(Digest.parse(early.digest), early.media_type, early.size_bytes, 0), early.manifest
+        return reply.early if reply else None
 
     async def store_whole(self, repository: RepositoryName, reference: Reference) -> None:
         """See `UpstreamAccess.store_whole`."""

@@ -8,6 +8,7 @@ from typing import Annotated, Literal
 from msgspec import Meta
 
 from consensus.model.globs import END, RepositoryGlob, ends_in_single_star, has_wildcard
+from consensus.model.names import Digest, RepositoryName
 from consensus.model.projects import repositories_of, split_name
 from consensus.model.rules import RuleIndex, ScopedSpec
 from consensus.model.spec import CLUSTER_WIDE_ONLY, ResourceSpec, since
@@ -150,9 +151,19 @@ class AdmissionPolicy(ScopedSpec, frozen=True):
         since(PULLS_AND_TRANSFERS_VERSION),
     ] = ()
 
-    def __post_init__(self) -> None:
+    @property
+    def has_conditions(self) -> bool:
+        """Whether the policy has more than blocks."""
         rules = (self.require_signature, self.require_provenance, self.vulnerabilities)
-        if not (any(rules) or self.blocked_digests or self.blocks or self.expression):
+        return any((*rules, self.blocked_digests, self.expression))
+
+    def concerns(self, txn: ReadTxn, repository: RepositoryName) -> bool:
+        """Return False if the policy has only blocks, and the repository has none of their images."""
+        digests = (Digest.parse(block.digest) for block in self.blocks)
+        return self.has_conditions or any(txn.resolve(repository, digest) for digest in digests)
+
+    def __post_init__(self) -> None:
+        if not (self.has_conditions or self.blocks):
             raise ValueError(
                 "require_signature, require_provenance, vulnerabilities, blocked_digests or expression is required"
             )

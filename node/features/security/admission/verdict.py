@@ -123,7 +123,7 @@ def decide(criteria: Criteria, repository: RepositoryName, digest: Digest, txn: 
         try:
             broken = list(decision.check(name, policy))
         except TooLarge as error:
-            broken = [_BrokenRule("error", str(error))]
+            broken = [_BrokenRule("error", str(error))] if policy.concerns(txn, repository) else []
 
         note = f" ({policy.message})" if policy.message else ""
         for rule, reason, pending, block in broken:

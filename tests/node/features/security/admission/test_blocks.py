@@ -14,6 +14,7 @@ from consensus.state.commands.base import Command, CommandResult
 from consensus.state.commands.manifests import BlockImage
 from node.features.security.admission.blocks import api as blocks
 from node.features.security.admission.blocks import policies
+from node.registry.images import graph
 from tests.node.features.content.history.test_rollback import tags
 from tests.support.access import SecuredNode, binding, headers_of, secured_node
 from tests.support.gateway.node import CLUSTER_ID
@@ -65,6 +66,16 @@ async def test_one_entry_blocks_the_image_and_moves_its_tags_back(api: ManagedNo
     applied, *moved = (await api.items("/events"))[-3:]
     assert (applied["resource"], REASON in str(applied["changes"])) == ("AdmissionPolicy/image-blocks", True)
     assert [(event["index"], event["detail"]) for event in moved] == [(applied["index"], "image block")] * 2
+
+
+async def test_a_block_does_not_refuse_the_large_images_of_other_repositories(
+    api: ManagedNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (bad,) = await push_versions(api, "a")
+    await ScanningNode(api).push("other/app", index_of(image_of(b"amd64"), image_of(b"arm64")), "v1")
+    await block(api, bad)
+    monkeypatch.setattr(graph, "MAX_RELATIVES", 1)
+    assert not await refusal(api, "other/app", "v1")
 
 
 async def test_a_block_of_a_platform_rolls_back_the_tag_of_its_index(api: ManagedNode) -> None:

@@ -297,6 +297,8 @@ def check_scan_operations(call: ValidatingClient, manifest: bytes) -> None:
     call("GET /cluster/traffic", 200)
     call("GET /images/{repository}/documents/{reference}", 200, repository="team/app", reference="v1")
     call("GET /pull-counts/{repository}?digests=" + digest_of(manifest), 200, repository="team/app")
+    assert call("GET /search/digests?digest=" + digest_of(manifest)[:19], 200)["items"]
+    call("GET /consumers?digest=" + digest_of(manifest), 200)
     call("GET /packages/{repository}?reference=v1", 200, repository="team/app")
     call("GET /comparisons/{repository}?reference=v1&old_reference=v1", 200, repository="team/app")
     call("GET /image-reports/{repository}?reference=v1", 200, repository="team/app")

@@ -71,7 +71,8 @@ def test_report_matches_known_pushes_and_pulls(tmp_path: Path) -> None:
         eu, us, ap = regions.clients
         eventually(lambda: regions.nodes[EU].api("/usage").is_success)  # The cluster has raised its version.
         residency = document("ResidencyRule", "not-ap", {"repositories": ["web/**"], "denied_regions": ["ap"]})
-        retry_on_503(lambda: regions.nodes[EU].api("/apply", {"resources": [residency]})).raise_for_status()
+        one_copy = document("DurabilityRule", "one-copy", {"repositories": ["twin/**"], "copies": 1})
+        retry_on_503(lambda: regions.nodes[EU].api("/apply", {"resources": [residency, one_copy]})).raise_for_status()
 
         # The default second copy of this blob can go only to us.
         push_blob(eu, noise(70_000, 1), "web/site")

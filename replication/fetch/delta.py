@@ -154,7 +154,8 @@ class Delta:
                     response = self._context.source.stream_ranges(store, request.digest, gaps, request.reason)
                     read_gap = await stack.enter_async_context(response)
                     on_response()
-                parts = sorted([*gaps, *matches.within(span.start, span.stop)], key=lambda part: part.start)
+                parts: list[range | Match] = [*gaps, *matches.within(span.start, span.stop)]
+                parts.sort(key=lambda part: part.start)
                 content = await stack.enter_async_context(aclosing(self._assemble(parts, read_gap)))
                 yield _AssembledRange(request.size_bytes, content)
         except (PeerError, StoreError) as error:

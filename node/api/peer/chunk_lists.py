@@ -23,11 +23,12 @@ class ChunkLists:
     """Computes chunk lists on request, and stores nothing."""
 
     def __init__(self) -> None:
-        self.route = Route("peer_chunk_list", {"POST": Endpoint(None, self._post)})
+        self.route = Route("peer_chunk_list", {"POST": Endpoint(None, self.get_chunk_list)})
         self._chunker = Chunker()
         self._readers: set[BlobReader] = set()
 
-    async def _post(self, context: Context, request: Request) -> Response:
+    async def get_chunk_list(self, context: Context, request: Request) -> Response:
+        """Stream the records of the requested ranges, with the same checks as for the blob itself."""
         wanted = await read_body(request, ChunkListRequest)
         region = request.header(REGION_HEADER.encode()) or ""
         reader = await context.registry.open_local(Digest.parse(wanted.digest), region)

@@ -65,13 +65,14 @@ WITHOUT_CONTENT = """
 # Members copy blobs to each other by digest. tests/node/multiregion crosses these entry points with residency rules.
 BETWEEN_MEMBERS = """
     get_local_blob get_blob_batch get_upload_tail copies upload_mirrors fetches keep_blobs fetch_image blob-safety drain
-    keep store-outages warming
+    keep store-outages warming get_chunk_list
 """
 
 # The code that reaches content, with the number of its uses by module, and the authorization that precedes them.
 CONTENT_USES: dict[str, tuple[int, str]] = {
     "api/oci/blobs.py": (2, "Purpose.PULL, and Registry.open_local for members"),
     "api/peer/batches.py": (1, "Registry.open_local for members"),
+    "api/peer/chunk_lists.py": (1, "Registry.open_local for members"),
     "api/oci/fast_path.py": (1, "ContentChecks.pullable_until"),
     "api/oci/manifests.py": (2, "Purpose.PULL, RESOLVE and PUSH_MANIFEST"),
     "api/oci/uploads.py": (5, "Purpose.PUSH_BLOB and MOUNT"),

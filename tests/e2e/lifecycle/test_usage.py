@@ -96,8 +96,8 @@ def test_report_matches_known_pushes_and_pulls(tmp_path: Path) -> None:
         applied = regions.status(EU)["applied"]
         for region, count in PULLS.items():
             for _ in range(count):
-                assert regions.get(region, "v1", "shop/app") == manifest
                 regions.clients[region].head("/v2/shop/app/manifests/v1").raise_for_status()
+                assert regions.get(region, "v1", "shop/app") == manifest
         pulls = 1 + sum(PULLS.values())
         eventually(lambda: figures(regions, "shop")[0] == pulls)
         assert regions.status(EU)["applied"] - applied < 30

@@ -56,6 +56,7 @@ WITHOUT_CONTENT = """
     delete_repository delete_tags list_deletions get_repository_description set_repository_description
     create_project delete_project get_project list_projects remove_project_member set_project_member update_project
     usage usage-history usage-metrics flush_usage list_usage get_project_usage list_project_pulls
+    get_project_transfers list_blob_reads list_deleted_repositories
     start_authorization start_check start_device_login start_migration state-check store_key undrain_region
     update_member upgrade version delete_unknown_blobs get_unknown_blobs purge_blobs scan_store
     backup-report backup_destination

@@ -43,6 +43,7 @@ PROGRESS_SECONDS = 0.05  # The pause between two questions about the progress, w
 IDLE_PROGRESS_SECONDS = 0.5
 IDLE_SECONDS = 10.0  # A gateway forgets an upload that has not grown for this long.
 KEEP_SECONDS = 1.0
+ADOPTION_SECONDS = 3.0  # The longest wait of a response until the members know which blob the upload has become.
 
 
 @peer_call("upload-mirrors")
@@ -108,6 +109,8 @@ class FollowedUpload:
         self.grown_at = clock.monotonic()
         self.blob: BlobDescriptor | None = None
         self.received_bytes: dict[str, int] = {}  # By the members for which the client waits.
+        self.adopted_by: set[str] = set()  # The members that know which blob the upload has become.
+        self.is_adopted = asyncio.Event()  # It is set when all of them know, or when nobody follows any more.
         self._progressed_at = self.grown_at  # When the copies last grew, or were complete.
         self._pauses: deque[tuple[int, float]] = deque()  # The offset and the seconds of each recent pause.
 
@@ -143,9 +146,22 @@ class FollowedUpload:
         self.backlog.has_waiters.set()
 
     async def before_response(self) -> None:
-        """Wait while the copies of this and of earlier uploads are far behind."""
+        """Wait while the copies of this and of earlier uploads are far behind, and until they have the digest.
+
+        A member that gets the manifest's request first would fetch the whole blob again.
+        """
         await asyncio.sleep(0)  # The task of a small blob chooses its members first.
         await self.on_growing(self.size_bytes)
+        if self.size_bytes >= MIN_MULTIPART_BYTES:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(ADOPTION_SECONDS):
+                    await self.is_adopted.wait()
+
+    def on_adopted(self, member: str) -> None:
+        """Note that a member knows which blob the upload has become."""
+        self.adopted_by.add(member)
+        if self.adopted_by.issuperset(self.received_bytes):
+            self.is_adopted.set()
 
     def report(self, member: str, received_bytes: int) -> None:
         """Note the progress of a member's copy."""
@@ -205,6 +221,7 @@ class UploadFollowers:
                     if all(results):
                         return
         finally:
+            upload.is_adopted.set()
             del backlog.uploads[signed_id]
             backlog.advance(0)
             if not backlog.uploads:
@@ -279,6 +296,7 @@ class _Copy:
             adoption = await self._announce(UnrecordedBlob.of(blob))  # The member keeps what it has received.
             if isinstance(adoption, UnreachableMember):
                 return False
+            self.upload.on_adopted(self.member.name)
 
         request = KeepRequest(
             ((str(blob.digest), blob.size_bytes),),

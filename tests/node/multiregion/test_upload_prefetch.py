@@ -12,6 +12,8 @@ import pytest
 from chaos.harness.images import IMAGE_MANIFEST, digest_of
 from consensus.model.names import Digest
 from consensus.model.policy import BandwidthLimit, ReplicationPolicy, ResidencyRule
+from node.cluster.this_member import ThisMember
+from node.registry.durability import followers
 from node.replicator import process
 from replication.durability import upload_prefetch
 from replication.fetch import ledbat, ratelimit
@@ -113,6 +115,29 @@ async def test_chunked_upload_is_prefetched_without_blob_fetch(cluster: InProces
             await us.record_blob(content, eu.store_id)
         await eu.push(EMPTY)
         assert (await put(eu, layer)).status_code == 201
+
+
+@pytest.mark.e2e
+@on_uvloop
+async def test_upload_ends_only_when_its_follower_has_the_digest(
+    cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise the manifest's request for copies could arrive first, and the layer would cross the link twice."""
+    adopted = []
+    follow_upload = ThisMember.follow_upload
+
+    async def follow_from_afar(member, upload, blob):
+        await asyncio.sleep(0.2)
+        adopted.extend([str(blob.digest)] if blob else [])
+        return await follow_upload(member, upload, blob)
+
+    monkeypatch.setattr(ThisMember, "follow_upload", follow_from_afar)
+    monkeypatch.setattr(followers, "ADOPTION_SECONDS", 30.0)
+    async with durable_regions(cluster) as (eu, _):
+        layer = noise(MIB + 1000, "distant")
+        location = await patch(eu, await start_upload(eu), layer, 0)
+        await finish_upload(eu, location, layer)
+        assert adopted == [digest_of(layer)]
 
 
 @pytest.mark.e2e

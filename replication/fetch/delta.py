@@ -17,6 +17,7 @@ from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, aclosing, asynccontextmanager, closing, suppress
 from dataclasses import dataclass, field
+from itertools import takewhile
 from typing import NamedTuple, Protocol, TypeVar
 
 from consensus.model.names import Digest, StoreId
@@ -169,7 +170,7 @@ class Delta:
             base = _BaseReader(reader, [part for part in parts if isinstance(part, Match)])
             for part in parts:
                 if isinstance(part, Match):
-                    content = base.read(part)
+                    content = base.read_next()
                 else:
                     assert read_gap
                     content = read_gap(part)
@@ -238,22 +239,25 @@ class _BaseReader:
 
     def __init__(self, reader: BlobReader, matches: Sequence[Match]) -> None:
         self._reader = reader
-        self._matches = matches
+        self._unread = deque(matches)
         self._block_start = 0
         self._block = b""
 
-    async def read(self, match: Match) -> AsyncIterator[bytes]:
+    async def read_next(self) -> AsyncIterator[bytes]:
+        match = self._unread.popleft()
         offset = match.base_start
         while offset < match.base_stop:
             if not 0 <= offset - self._block_start < len(self._block):
-                await self._load(offset)
+                await self._load(offset, match.base_stop)
             content = self._block[offset - self._block_start : match.base_stop - self._block_start]
             offset += len(content)
             yield content
 
-    async def _load(self, offset: int) -> None:
+    async def _load(self, offset: int, stop: int) -> None:
+        """Read a range, and also the next matches as long as they lie in the same block."""
         max_stop = offset + BASE_READ_BYTES
-        stop = max(match.base_stop for match in self._matches if match.base_start < max_stop)
+        for match in takewhile(lambda match: offset <= match.base_start < max_stop, self._unread):
+            stop = max(stop, match.base_stop)
         self._block = await _in_time(self._reader.read(offset, min(stop, max_stop) - offset))
         self._block_start = offset
         if not self._block:

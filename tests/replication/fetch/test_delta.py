@@ -7,6 +7,7 @@ import gzip
 from collections.abc import Callable, Sequence
 from contextlib import asynccontextmanager, closing
 from dataclasses import dataclass, field, replace
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -160,6 +161,21 @@ async def test_scattered_changes_share_requests(region: Region) -> None:
     assert transfer.received_bytes < len(scattered) / 3
     assert sum(map(len, region.source.gap_requests)) > 120
     assert len(region.source.gap_requests) + len(region.source.requests) <= 2 * transfer.download.spans.count
+
+
+@pytest.mark.parametrize(("direction", "expected_reads"), [(1, 1), (-1, 64)], ids=["same order", "reversed"])
+async def test_base_is_read_once_in_any_order_of_the_matches(direction: int, expected_reads: int) -> None:
+    size = 16 * 1024
+    base_starts = range(0, MIB, size)[::direction]
+    matches = [chunks.Match(number * size, (number + 1) * size, start) for number, start in enumerate(base_starts)]
+    reader = AsyncMock()
+    reader.read.side_effect = lambda offset, count: OLD[offset : offset + count]
+
+    base = delta._BaseReader(reader, matches)
+    for start in base_starts:
+        assert [block async for block in base.read_next()] == [OLD[start : start + size]]
+    counts = [call.args[1] for call in reader.read.call_args_list]
+    assert (len(counts), sum(counts)) == (expected_reads, MIB)
 
 
 async def test_bandwidth_limit_counts_the_list_and_the_gaps(region: Region) -> None:

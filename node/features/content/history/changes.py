@@ -17,6 +17,7 @@ from consensus.state.read.view import ReadTxn
 
 MAX_PUSH_MS = 24 * 3600 * 1000  # A child that kept the tag for longer was a release of its own.
 BATCH_EVENTS = 200
+BLOCK_DETAIL = "image block"  # In the events of the tags that a block moves.
 
 
 def tag_changes(

@@ -7,7 +7,7 @@ effect completely or not at all. If it needs many deleted manifests, they are re
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from datetime import UTC, datetime, timedelta
 from difflib import get_close_matches
 from functools import partial
@@ -31,7 +31,7 @@ from consensus.system import clock
 from node.access import Action
 from node.errors import Conflict, Gone, InvalidRequest, NotFound, Problem, RuleViolated, TooLarge
 from node.features.content.catalog.api import require_repository
-from node.features.content.history.changes import tag_changes
+from node.features.content.history.changes import BLOCK_DETAIL, tag_changes
 from node.management.operation import operation
 from node.management.reads import read_in_background
 from node.management.services import Services
@@ -268,7 +268,7 @@ def _moves_by_principal(txn: ReadTxn, request: RollbackRequest) -> WantedMoves:
     moves = []
     skipped = []
     for name, tag in _tags_changed_by_principal(txn, request, cursor):
-        undone = list(takewhile(is_undone, tag_changes(txn, name, tag, per_actor=True)))
+        undone = _undone_changes(tag_changes(txn, name, tag, per_actor=True), is_undone)
         if undone:
             target = Digest.parse(undone[-1].previous) if undone[-1].previous else None
             move = _move(txn, RepositoryName(name), Tag(tag), target)
@@ -283,6 +283,14 @@ def _moves_by_principal(txn: ReadTxn, request: RollbackRequest) -> WantedMoves:
         if len(moves) + len(skipped) > MAX_MOVES:
             raise TooLarge(f"{request.by} has changed more than {MAX_MOVES} tags; use a narrower glob or a later time")
     return WantedMoves(moves, tuple(skipped))
+
+
+def _undone_changes(changes: Iterator[events.Event], is_undone: Callable[[events.Event], bool]) -> list[events.Event]:
+    """Return the principal's last changes, newest first. A block that went back to one of them does not hide them."""
+    latest = list(takewhile(lambda change: is_undone(change) or change.detail == BLOCK_DETAIL, changes))
+    undone = list(filter(is_undone, latest))
+    has_target_of_principal = any(change.digest == latest[0].digest for change in undone)
+    return undone if has_target_of_principal else []
 
 
 def _tags_changed_by_principal(txn: ReadTxn, request: RollbackRequest, cursor: int) -> list[tuple[str, str]]:

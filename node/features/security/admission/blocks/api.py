@@ -25,6 +25,7 @@ from consensus.system import clock
 from node.access import Action, Forbidden
 from node.errors import Conflict, InvalidRequest, NotFound, Problem, TooLarge
 from node.features.content.catalog.digests import DigestSearch, visible_manifests
+from node.features.content.history.changes import BLOCK_DETAIL
 from node.features.identity.pulls.consumers import ImageConsumers, collect_consumers
 from node.features.security.admission.blocks import policies, tags
 from node.features.security.admission.blocks.tags import MAX_TAGS, BlockedTag
@@ -280,7 +281,7 @@ async def _authorized_rollback(services: Services, result: BlockResult) -> MoveT
     )
     if repositories := {move.repository for move in moves}:
         await services.registry.checks.authorize_add(services.requester(Purpose.ROLLBACK), *map(Addition, repositories))
-    return MoveTags(moves, tags.ROLLBACK_DETAIL, services.config.registry.sparse_indexes)
+    return MoveTags(moves, BLOCK_DETAIL, services.config.registry.sparse_indexes)
 
 
 def _plan_unblock(

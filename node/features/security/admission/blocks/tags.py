@@ -14,7 +14,7 @@ from consensus.system import clock
 from node.errors import RuleViolated, TooLarge
 from node.features.content.catalog.api import require_repository
 from node.features.content.catalog.queries import tags_of
-from node.features.content.history.changes import tag_changes
+from node.features.content.history.changes import BLOCK_DETAIL, tag_changes
 from node.features.security.admission import queries
 from node.features.security.admission.kinds import AdmissionPolicy, admission_policies
 from node.features.security.admission.verdict import Criteria, decide
@@ -24,7 +24,6 @@ from node.registry.checks import ROLLBACK_ACTIONS
 from node.registry.images.graph import ManifestReader
 from node.schemas.base import Schema
 
-ROLLBACK_DETAIL = "image block"  # In the events of the tags that a block moves.
 MAX_TAGS = 1000  # In one request.
 MAX_EARLIER_IMAGES = 50  # Of one tag.
 
@@ -56,7 +55,7 @@ def stopped_manifests(txn: ReadTxn, repository: RepositoryName, digest: Digest) 
 def moved_by_block(txn: ReadTxn, repository: str, tag: str) -> Digest | None:
     """Return the former image of a tag if the last change to the tag was the rollback of a block."""
     for change in events.tag_history(txn, repository, tag, None, 1):
-        if change.detail == ROLLBACK_DETAIL:
+        if change.detail == BLOCK_DETAIL:
             return Digest.parse(change.previous)
     return None
 
@@ -64,7 +63,7 @@ def moved_by_block(txn: ReadTxn, repository: str, tag: str) -> Digest | None:
 def rolled_back_tags(txn: ReadTxn, repository: RepositoryName, digest: Digest) -> Iterator[tuple[str, Digest]]:
     """Yield each tag that a block of a digest has moved and nobody has changed since, with its former image."""
     stopped = set(stopped_manifests(txn, repository, digest))
-    for tag in queries.tags_with_detail(txn, repository.value, ROLLBACK_DETAIL, MAX_TAGS):
+    for tag in queries.tags_with_detail(txn, repository.value, BLOCK_DETAIL, MAX_TAGS):
         former = moved_by_block(txn, repository.value, tag)
         if former and former in stopped:
             yield tag, former

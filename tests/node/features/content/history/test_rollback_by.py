@@ -65,6 +65,18 @@ async def test_a_time_keeps_the_earlier_changes_of_the_principal(api: ManagedNod
     assert await tags(api) == {"team/app:v1": good, "team/app:v2": bad}
 
 
+async def test_a_block_that_went_back_to_an_image_of_the_principal_does_not_keep_it(api: ManagedNode) -> None:
+    good, _, bad, worse = await push_images(api)
+    for tag, targets in (("twice", (bad, worse)), ("once", (worse,))):
+        await move(api, ALICE, tag, good)
+        await move(api, THIEF, tag, *targets)
+    await api.post("/image-blocks", reference=worse, reason="A leaked key", roll_back=True)
+    assert await tags(api) == {"team/app:twice": bad, "team/app:once": good}
+
+    await api.post("/rollbacks", **ALL, by=THIEF)
+    assert await tags(api) == {"team/app:twice": good, "team/app:once": good}
+
+
 async def test_an_index_around_the_image_of_someone_else_is_undone_alone(api: ManagedNode) -> None:
     image = await api.node.push_image("team/app", "v1")
     content = index(image)

@@ -27,6 +27,11 @@ from node.schemas.base import Schema
 MAX_TAGS = 1000  # In one request.
 MAX_EARLIER_IMAGES = 50  # Of one tag.
 
+_SHARES_PLATFORM = (
+    "its earlier image shares a platform with the blocked one, and so is blocked too; if that platform is good, block "
+    "only the digests of the others"
+)
+
 
 class BlockedTag(Schema, frozen=True):
     """A tag whose image the block stops.
@@ -86,10 +91,15 @@ class RollbackPlanner:
     def blocked_tags(self, digest: Digest) -> Iterator[BlockedTag]:
         """Yield the tags that a block of a digest stops. There may be more if it yields over MAX_TAGS."""
         obstacle = self._repository_obstacle()
-        for manifest in stopped_manifests(self._txn, self._repository, digest):
+        stopped = stopped_manifests(self._txn, self._repository, digest)
+        for manifest in stopped:
             for tag in tags_of(self._txn, self._id, manifest.packed, MAX_TAGS + 1):
-                target = None if obstacle else self._last_admitted(tag)
-                problem = obstacle or self._tag_obstacle(tag, target)
+                earlier = [] if obstacle else self._earlier_images(tag)
+                target = next(filter(self._is_usable, earlier), None)
+                if target is None and any(image != manifest and image in stopped for image in earlier):
+                    problem = _SHARES_PLATFORM
+                else:
+                    problem = obstacle or self._tag_obstacle(tag, target)
                 target_text = None if problem else str(target)
                 yield BlockedTag(self._repository.value, tag, str(manifest), target_text, problem)
 
@@ -107,10 +117,9 @@ class RollbackPlanner:
             return str(RuleViolated(violation, self._txn.rules())).partition(". ")[0]  # The advice is for pushes.
         return ""
 
-    def _last_admitted(self, tag: str) -> Digest | None:
+    def _earlier_images(self, tag: str) -> list[Digest]:
         changes = tag_changes(self._txn, self._repository.value, tag, per_actor=True)
-        earlier = (Digest.parse(change.previous) for change in islice(changes, MAX_EARLIER_IMAGES) if change.previous)
-        return next(filter(self._is_usable, earlier), None)
+        return [Digest.parse(change.previous) for change in islice(changes, MAX_EARLIER_IMAGES) if change.previous]
 
     def _is_whole_and_admitted(self, digest: Digest) -> bool:
         sparse = self._services.config.registry.sparse_indexes

@@ -85,6 +85,16 @@ async def test_a_block_of_a_platform_rolls_back_the_tag_of_its_index(api: Manage
     assert REASON in await refusal(api, "team/app", current)
 
 
+async def test_an_earlier_index_with_a_common_platform_is_explained(api: ManagedNode) -> None:
+    common, bad = image_of(b"common"), image_of(b"bad")
+    good = await ScanningNode(api).push("team/app", index_of(common, image_of(b"good")), "v1")
+    current = await ScanningNode(api).push("team/app", index_of(common, bad), "v1")
+
+    (tag,) = (await block(api, current, roll_back=True, dry_run=True))["tags"]
+    assert "shares a platform" in tag["problem"]
+    assert targets(await block(api, bad.digest, roll_back=True)) == {"team/app:v1": good}
+
+
 async def test_a_tag_skips_the_images_that_are_deleted_blocked_or_refused(api: ManagedNode) -> None:
     good, refused, blocked, deleted, bad = await push_versions(api, "abcde")
     await api.apply(document("AdmissionPolicy", "own", {"repositories": ["**"], "blocked_digests": [refused]}))

@@ -20,7 +20,7 @@ from msgspec.structs import replace
 
 from consensus.errors import DECODE_ERRORS
 from consensus.model import globs
-from consensus.model.changes import AUDITED_KINDS
+from consensus.model.changes import AUDITED_KINDS, encode_changes
 from consensus.model.drills import is_drill_traffic, is_for_drills
 from consensus.model.projects import project_of_resource, repositories_of
 from consensus.state.commands.base import MAX_TIME_MS, TimeMs
@@ -70,7 +70,7 @@ class AuditQuery(ApiRequest, frozen=True):
     until: Annotated[_Text, Meta(description="The latest time, in RFC 3339 format.")] = ""
     after: Annotated[str, Meta(description="The `next` value of the previous page.")] = ""
     limit: Limit = 100
-    digest: Annotated[_Digest, Meta(description="The start of the record's `digest`, or of its `previous` one.")] = ""
+    digest: Annotated[_Digest, Meta(description="The start of a digest in `digest`, `previous` or `changes`.")] = ""
 
 
 class AuditPage(Schema, frozen=True):
@@ -116,18 +116,14 @@ class AuditSearch(Schema, frozen=True, kw_only=True):
             and self.since <= record.time <= self.until
             and (not self.types or globs.matches((self.types,), record.type))
             and (not self.repositories or (repository != "" and globs.matches((self.repositories,), repository)))
-            and (
-                not self.digest
-                or _starts_with(record.digest, self.digest)
-                or _starts_with(record.previous, self.digest)
-            )
+            and (not self.digest or _names_digest(record, self.digest))
         )
 
 
-def _starts_with(digest: str, prefix: str) -> bool:
-    """Return whether a digest starts with a prefix, which may lack the algorithm."""
-    _, _, hexadecimal = digest.partition(":")
-    return digest.startswith(prefix) or hexadecimal.startswith(prefix)
+def _names_digest(record: AuditRecord, prefix: str) -> bool:
+    """Return whether a record or its changed values have a digest. `prefix` may lack the algorithm."""
+    digests = f"{record.digest} {record.previous} {encode_changes(record.changes)}"
+    return (prefix if ":" in prefix else f":{prefix}") in digests
 
 
 class MemberAuditScans(Schema, frozen=True):
@@ -187,15 +183,6 @@ async def list_audit_records(services: Services, query: AuditQuery) -> AuditPage
     def may_see(repositories: str) -> bool:
         return services.caller.allows(Action.AUDIT, repositories or ALL_REPOSITORIES)
 
-    def is_listed(record: AuditRecord) -> bool:
-        return wanted.matches(record) and may_see(_repositories_of(record))
-
-    # If the sources filtered records that are hidden from the caller, their positions would reveal which ones match.
-    search = wanted if may_see(query.repositories) else by_time
-    scans, unreachable = await _scan_sources(services, search, files_until_ms=min(until_ms, cursor.end_ms))
-    for scan in scans.values():
-        scan.records[:] = [scanned async for scanned in services.paced(scan.records) if is_listed(scanned.record)]
-
     def redact(record: AuditRecord) -> AuditRecord:
         if record.changes and not may_read_values(services.resources, services.caller, record.resource):
             record = replace(record, changes=())
@@ -203,6 +190,16 @@ async def list_audit_records(services: Services, query: AuditQuery) -> AuditPage
         if not other or may_see(other) or services.caller.allows(Action.PULL, other):
             return record
         return replace(record, detail=redacted_detail(record.type, record.resource), other_repository="")
+
+    def is_listed(record: AuditRecord) -> bool:
+        visible = redact(record) if query.digest else record  # A match must not reveal a hidden value.
+        return wanted.matches(visible) and may_see(_repositories_of(record))
+
+    # If the sources filtered records that are hidden from the caller, their positions would reveal which ones match.
+    search = wanted if may_see(query.repositories) else by_time
+    scans, unreachable = await _scan_sources(services, search, files_until_ms=min(until_ms, cursor.end_ms))
+    for scan in scans.values():
+        scan.records[:] = [scanned async for scanned in services.paced(scan.records) if is_listed(scanned.record)]
 
     oldest = _take_oldest(list(scans.values()), query.limit)
     records = tuple(map(redact, oldest))
@@ -282,7 +279,7 @@ def _scan_events(search: AuditSearch, txn: ReadTxn) -> AuditScan:
         principal=search.principal,
         repository_prefix=globs.literal_prefix(search.repositories),
         type_prefix=globs.literal_prefix(search.types),
-        hexadecimal=search.digest.rpartition(":")[2].upper(),
+        hexadecimal=search.digest.rpartition(":")[2],
     )
     found, is_full = search_changes(txn, after, MAX_PAGE_SIZE, wanted)
 

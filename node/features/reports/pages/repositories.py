@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from typing import Any, NamedTuple
 
 from starlette.responses import Response
@@ -12,6 +13,7 @@ from node.console.references import split_host
 from node.console.routing import PageGroup
 from node.console.view import View
 from node.features.content.catalog import images, search
+from node.features.content.catalog.digests import DigestSearch, search_digests
 from node.features.identity.projects.pages import find_project
 from node.features.lifecycle.repositories.pages import repository_heading
 from node.features.placement.replication.api import locate_images
@@ -20,6 +22,7 @@ from node.features.placement.replication.schemas import ImageStatus, MemberImage
 from node.features.reports.pulls import PullCounts, count_pulls
 from node.features.reports.verdicts import ImageVerdict, list_verdicts
 from node.schemas.api import DigestsQuery
+from node.schemas.images import DIGEST_PREFIX_PATTERN
 
 PAGES = PageGroup(__file__, Tab("Repositories", "/repositories", position=10))
 
@@ -90,7 +93,13 @@ def copies_by_region(image: ImageStatus) -> list[RegionCopy]:
 
 @PAGES.get("/repositories")
 async def show_repositories(view: View) -> Response:
-    """List the repositories. A search also lists the matching tags."""
+    """List the repositories. A search also lists the matching tags, or the repositories that have a digest."""
+    digest = view["q"].strip().rpartition("@")[2]
+    if view.can("pull") and re.fullmatch(DIGEST_PREFIX_PATTERN, digest):
+        locations = await view.api.call(search_digests, DigestSearch(digest))
+        if locations.digests:
+            return view.render("digest_search", locations=locations)
+
     text = _search_text(view)
     found = None
     tags = None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Protocol
 
 from consensus.model.names import Digest, RepositoryName
@@ -17,6 +18,9 @@ class AdmissionCheck(Protocol):
 
         Return None if no policy selects the repository, and 0 if the caller must use `check`. This takes microseconds.
         """
+
+    def block_reason(self, txn: ReadTxn, repository: RepositoryName, digests: Sequence[Digest]) -> str:
+        """Return the reason of a block that stops one of these manifests, or "". They need not be stored."""
 
     async def check(
         self,

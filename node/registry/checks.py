@@ -217,6 +217,11 @@ class ContentChecks:
                 _record_denial(error, requester, name, HERE)
             raise
 
+    def why_not_move_tag(self, txn: ReadTxn, repository: RepositoryName, *manifests: Digest) -> str:
+        """Return why an existing tag must not move to an image with these manifests, or "". Its pulls would fail."""
+        reason = self._verdicts.block_reason(txn, repository, manifests)
+        return f"the image is blocked: {reason}" if reason else ""
+
     def pullable_until(self, txn: ReadTxn, repository: RepositoryName, manifest: Digest | None = None) -> int | None:
         """Return how long `authorize_read` grants a pull in this state to every caller who has the permission.
 

@@ -38,6 +38,7 @@ from consensus.system.fair_queue import FairQueue
 from consensus.system.tasks import task_group
 from node.cluster.copy_records import CopyRecorder, record_copies
 from node.errors import (
+    ImageRefused,
     ManifestDigestMismatch,
     ManifestIncomplete,
     OutcomeUnknown,
@@ -62,6 +63,7 @@ T = TypeVar("T")
 
 _INLINE_BYTES = 64 * 1024  # Up to this size, parsing on the event loop is faster than handing off to a thread.
 _MAX_ATTEMPTS = 5  # For a tag that other clients keep moving, and for staged parts that other pushes evict.
+_MAX_CHECKED_ENTRIES = 100  # Of an index, for blocks. The check of a pull covers all of them.
 _MAX_CONCURRENT_STAGING = 2  # Multi-part manifests per gateway. The state holds 64 MiB of parts across all gateways.
 _MAX_SIMPLE_VALUES = 100_000  # A manifest with more values than this can take up to 100 MB while it is being pushed.
 _MAX_CONCURRENT_COMPLEX = 1
@@ -79,7 +81,8 @@ class ManifestPush:
     is the key for per-client limits. `raise_on_disconnect` waits until the client disconnects and then raises.
     `sparse` allows an index with missing child manifests, whatever the configuration. `require_delete`
     is called if the push takes something away from an existing image, and raises if the client may not do that.
-    Without `waits_by_default`, the push waits only for copies that a rule requires.
+    Without `waits_by_default`, the push waits only for copies that a rule requires. With `avoids_blocks`, it
+    moves no existing tag to a blocked image.
     """
 
     content: bytes
@@ -92,6 +95,7 @@ class ManifestPush:
     sparse: bool = False
     require_delete: Callable[[], None] | None = None
     waits_by_default: bool = True
+    avoids_blocks: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -212,6 +216,8 @@ class ManifestPusher:
 
         if push.require_delete and await self._is_destructive(repository, push, digest, parsed.facts):
             push.require_delete()
+        if push.tags and push.avoids_blocks:
+            self._views.read_blocking(partial(self._require_not_blocked, repository, push.tags, digest, parsed.facts))
 
         is_plain = _is_small(parsed) and not (parsed.ambiguous or parsed.optional)
         blobs = parsed.facts.blobs if is_plain else ()
@@ -225,6 +231,16 @@ class ManifestPusher:
 
         lookup = await self._look_up_all(repository, push, parsed, ())  # The log lacked a blob.
         return await self._commit(repository, push, digest, parsed, lookup)
+
+    def _require_not_blocked(
+        self, repository: RepositoryName, tags: Sequence[Tag], digest: Digest, facts: ManifestFacts, txn: ReadTxn
+    ) -> None:
+        """Keep a repeated CI job from undoing the rollback of a block. Raises ImageRefused."""
+        reason = self._checks.why_not_move_tag(txn, repository, digest, *facts.manifests[:_MAX_CHECKED_ENTRIES])
+        for tag in tags if reason else ():
+            current = txn.resolve(repository, tag)
+            if current and current.digest != digest:
+                raise ImageRefused(f"{repository}:{tag} was not moved, because {reason}")
 
     async def _is_destructive(
         self, repository: RepositoryName, push: ManifestPush, digest: Digest, facts: ManifestFacts

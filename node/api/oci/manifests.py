@@ -165,6 +165,7 @@ async def put_manifest(context: Context, request: Request, repository: Repositor
             client=sender,
             raise_on_disconnect=partial(_raise_on_disconnect, request),
             require_delete=_delete_check(request, repository),
+            avoids_blocks=True,
         )
         pushed = await context.registry.push_manifest(repository, push)
     finally:

@@ -367,6 +367,8 @@ def _describe(txn: ReadTxn, move: TagMove, services: Services, restore: RestoreP
         problem = f"{restore.missing} is not in the repository and cannot be restored"
     elif move.target is None and not services.config.registry.delete_tags:
         problem = "the tag would be deleted, but registry.delete_tags is false"
+    elif move.target and move.current not in (None, move.target):
+        problem = services.registry.checks.why_not_move_tag(txn, move.repository, move.target)
 
     violation = txn.check_tag(move.repository.value, move.tag.value, _kind_of_change(move), move.target)
     if violation and move.current != move.target:

@@ -12,6 +12,7 @@ from node.access import ALL_REPOSITORIES, UNAUTHENTICATED, UNRESTRICTED, Action,
 from node.errors import ImageRefused, ManifestUnknown, NotFound, RegionDenied, TooLarge
 from node.features.reports.check.results import PullStep
 from node.features.reports.platforms import images_by_platform, require_platform
+from node.features.security.admission.blocks.lookup import block_reason
 from node.features.security.admission.gate import enforce, verdict_for
 from node.features.security.admission.kinds import admission_policies
 from node.features.security.admission.verdict import Criteria, Verdict, decide
@@ -163,6 +164,8 @@ class _Reader(Caller):
 
 class _ReadOnlyAdmission:
     """An `AdmissionCheck` that requests no scans, counts no violations, and keeps its verdicts."""
+
+    block_reason = staticmethod(block_reason)
 
     def __init__(self, services: Services) -> None:
         self._services = services

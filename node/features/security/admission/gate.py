@@ -29,6 +29,7 @@ from node.access import UNAUTHENTICATED, Action, Caller
 from node.cluster.this_member import ThisMember
 from node.errors import ImageRefused
 from node.features.security.admission import queries
+from node.features.security.admission.blocks.lookup import block_reason
 from node.features.security.admission.kinds import AdmissionPolicy, admission_policies
 from node.features.security.admission.metrics import VIOLATIONS
 from node.features.security.admission.verdict import Criteria, PolicyViolation, Use, Verdict, decide, needs_scan
@@ -71,6 +72,8 @@ class _CachedVerdict(NamedTuple):
 
 class AdmissionGate:
     """The implementation of `node.registry.admission.AdmissionCheck`."""
+
+    block_reason = staticmethod(block_reason)
 
     def __init__(
         self, read: LinearizableReader, this_member: ThisMember, proposer: Proposer, watch: StateWatch

@@ -9,6 +9,7 @@ from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.access import UNAUTHENTICATED, Caller
 from node.errors import ImageRefused
+from node.features.security.admission.blocks.lookup import block_reason
 from node.features.security.admission.kinds import admission_policies
 from node.features.security.admission.verdict import Criteria, Verdict, decide
 from node.features.security.scanning.settings import ScanSettings
@@ -20,6 +21,8 @@ class StoredVerdicts:
     """An `AdmissionCheck` that uses only the stored results of scans and verifications. It returns no warnings."""
 
     read_local: LocalReader
+
+    block_reason = staticmethod(block_reason)
 
     def admitted_until(self, txn: ReadTxn, repository: RepositoryName, digest: Digest) -> int | None:
         """See `AdmissionCheck.admitted_until`."""

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from consensus.errors import InvalidCommand
 from consensus.model.names import Digest, RepositoryName, Tag, parse_reference
-from consensus.model.projects import PROJECT_KIND
+from consensus.model.projects import NO_PROJECT, PROJECT_KIND
 from consensus.state.commands.base import ResultReason, ResultStatus
 from consensus.state.commands.manifests import BlockImage, MoveTags, TagMove
 from consensus.state.commands.resources import WriteResources
@@ -28,8 +28,9 @@ from node.features.content.catalog.digests import DigestSearch, visible_manifest
 from node.features.content.history.changes import BLOCK_DETAIL
 from node.features.identity.pulls.consumers import ImageConsumers, collect_consumers
 from node.features.security.admission.blocks import policies, tags
+from node.features.security.admission.blocks.lookup import block_of
 from node.features.security.admission.blocks.tags import MAX_TAGS, BlockedTag
-from node.features.security.admission.kinds import BlockReason, ImageBlock, admission_policies, blocks_in
+from node.features.security.admission.kinds import BlockReason, ImageBlock, admission_policies
 from node.features.security.admission.verdict import Criteria, decide
 from node.features.security.scanning.settings import ScanSettings
 from node.management.operation import operation
@@ -78,6 +79,7 @@ class BlockResult(Schema, frozen=True):
         left_out: Up to 100 repositories that have the image and that the caller may pull, but that it does not cover.
         tags: The tags that it stops. With `roll_back`, those with a target are moved.
         has_more_tags: Whether there are too many tags for one request. Repeat it to roll back further ones.
+        is_cluster_wide: Whether it covers every repository, also those that the caller cannot see.
         consumers: The clients that have pulled the image from `repositories`. Only a dry run lists them.
     """
 
@@ -89,6 +91,7 @@ class BlockResult(Schema, frozen=True):
     roll_back: bool
     tags: tuple[BlockedTag, ...]
     has_more_tags: bool
+    is_cluster_wide: bool = False
     consumers: ImageConsumers | None = None
 
 
@@ -194,6 +197,7 @@ def _plan_block(services: Services, request: BlockRequest, txn: ReadTxn) -> _Pla
         roll_back=request.roll_back,
         tags=tuple(blocked_tags),
         has_more_tags=has_more_tags,
+        is_cluster_wide=request.repository is None and projects == [NO_PROJECT],
     )
     return _Plan(write, result)
 
@@ -216,8 +220,8 @@ def _resolve(services: Services, txn: ReadTxn, request: BlockSelector) -> Digest
 
     # Otherwise a repeated request would block the good image to which the first one has moved the tag.
     former = tags.moved_by_block(txn, repository.value, reference.value)
-    earlier = _block_of(txn, repository, former) if former else None
-    if earlier is None or _block_of(txn, repository, current.digest):
+    earlier = block_of(txn, repository, former) if former else None
+    if earlier is None or block_of(txn, repository, current.digest):
         return current.digest
     if isinstance(request, BlockRequest) and request.reason != earlier.reason:
         raise Conflict(
@@ -225,11 +229,6 @@ def _resolve(services: Services, txn: ReadTxn, request: BlockSelector) -> Digest
             "name the one that you mean by its digest"
         )
     return Digest.parse(earlier.digest)
-
-
-def _block_of(txn: ReadTxn, repository: RepositoryName, digest: Digest) -> ImageBlock | None:
-    relatives = set(map(str, tags.stopped_manifests(txn, repository, digest)))
-    return next((block for block in reversed(blocks_in(txn, repository.value)) if block.digest in relatives), None)
 
 
 def _authorize(services: Services, txn: ReadTxn, repository: str) -> None:

@@ -27,6 +27,8 @@ def describe_block(result: BlockResult) -> Iterator[str]:
     if result.left_out:
         advice = "Block the digest alone to cover them." if result.repository else "Ask their maintainers to block it."
         yield f"This does not cover the image in these repositories: {', '.join(result.left_out)}. {advice}"
+    if not (result.repository or result.is_cluster_wide):
+        yield "This covers only the projects that you maintain. An administrator can block the image in all of them."
 
 
 def _fate_of(tag: BlockedTag, result: BlockResult) -> str:
@@ -57,5 +59,5 @@ def describe_remaining(result: UnblockResult) -> str:
     first = result.remaining[0]
     return (
         f"AdmissionPolicy {first.policy} still blocks the image in {first.repository}: {first.reason.rstrip('.')}. "
-        "Run `meridian image unblock` with only that digest, or have an administrator change the policy"
+        "Whoever may change that policy must lift the block, which `meridian image unblock` does with only that digest"
     )

@@ -11,17 +11,18 @@ from consensus.state.apply.history import plan_restore
 from consensus.state.read import events
 from consensus.state.read.view import ReadTxn
 from consensus.system import clock
-from node.errors import RuleViolated, TooLarge
+from node.errors import RuleViolated
 from node.features.content.catalog.api import require_repository
 from node.features.content.catalog.queries import tags_of
 from node.features.content.history.changes import BLOCK_DETAIL, tag_changes
+from node.features.content.history.rollback import REASON as ROLLBACK_DETAIL
 from node.features.security.admission import queries
+from node.features.security.admission.blocks.lookup import stopped_manifests
 from node.features.security.admission.kinds import AdmissionPolicy, admission_policies
 from node.features.security.admission.verdict import Criteria, decide
 from node.features.security.scanning.settings import ScanSettings
 from node.management.services import Services
 from node.registry.checks import ROLLBACK_ACTIONS
-from node.registry.images.graph import ManifestReader
 from node.schemas.base import Schema
 
 MAX_TAGS = 1000  # In one request.
@@ -47,14 +48,6 @@ class BlockedTag(Schema, frozen=True):
     current: str
     target: str | None
     problem: str
-
-
-def stopped_manifests(txn: ReadTxn, repository: RepositoryName, digest: Digest) -> list[Digest]:
-    """Return the manifests that a block of a digest stops in a repository."""
-    try:
-        return ManifestReader(txn, repository).with_relatives(digest) or [digest]
-    except TooLarge:  # Every policy refuses such an image anyway.
-        return [digest]
 
 
 def moved_by_block(txn: ReadTxn, repository: str, tag: str) -> Digest | None:
@@ -118,8 +111,17 @@ class RollbackPlanner:
         return ""
 
     def _earlier_images(self, tag: str) -> list[Digest]:
-        changes = tag_changes(self._txn, self._repository.value, tag, per_actor=True)
-        return [Digest.parse(change.previous) for change in islice(changes, MAX_EARLIER_IMAGES) if change.previous]
+        """Return the former images of a tag, newest first, without those that a rollback has undone."""
+        changes = list(islice(tag_changes(self._txn, self._repository.value, tag, per_actor=True), MAX_EARLIER_IMAGES))
+        earlier = []
+        while changes:
+            change = changes.pop(0)
+            former = [older.previous for older in changes]
+            if change.detail == ROLLBACK_DETAIL and change.digest in former:
+                del changes[: former.index(change.digest) + 1]
+            elif change.previous:
+                earlier.append(Digest.parse(change.previous))
+        return earlier
 
     def _is_whole_and_admitted(self, digest: Digest) -> bool:
         sparse = self._services.config.registry.sparse_indexes

@@ -17,6 +17,7 @@ from node.features.security.admission.blocks import policies
 from node.registry.images import graph
 from tests.node.features.content.history.test_rollback import tags
 from tests.support.access import SecuredNode, binding, headers_of, secured_node
+from tests.support.console.client import Browser, console_node
 from tests.support.gateway.node import CLUSTER_ID
 from tests.support.identity.project_resources import in_project, maintainer_of, projects
 from tests.support.management import Json, ManagedNode, document, managed_node
@@ -66,6 +67,46 @@ async def test_one_entry_blocks_the_image_and_moves_its_tags_back(api: ManagedNo
     applied, *moved = (await api.items("/events"))[-3:]
     assert (applied["resource"], REASON in str(applied["changes"])) == ("AdmissionPolicy/image-blocks", True)
     assert [(event["index"], event["detail"]) for event in moved] == [(applied["index"], "image block")] * 2
+
+
+async def test_no_push_or_rollback_moves_a_tag_back_to_a_blocked_image(api: ManagedNode) -> None:
+    good, bad = await push_versions(api, "ab")
+    manifest = (await api.node.client.get("/v2/team/app/manifests/v1")).content
+    await block(api, bad, roll_back=True)
+
+    repeated = await api.node.push_manifest("team/app", "v1", manifest)
+    assert (repeated.status_code, REASON in repeated.text) == (403, True)
+    rollback = await api.client.post("/rollbacks", json={"repositories": "team/app", "tags": "v1"})
+    assert (rollback.status_code, REASON in rollback.text) == (409, True)
+    assert await tags(api) == {"team/app:v1": good}
+
+    await api.post("/image-unblocks", reference=bad)
+    await api.post("/rollbacks", repositories="team/app", tags="v1", to=bad)
+    assert targets(await block(api, bad, roll_back=True)) == {"team/app:v1": good}
+
+
+async def test_a_block_does_not_return_to_images_that_a_rollback_has_undone(api: ManagedNode) -> None:
+    oldest, current, _, _ = await push_versions(api, "abcd")
+    await api.post("/rollbacks", repositories="team/app", tags="v1", to=current)
+    assert targets(await block(api, current, roll_back=True)) == {"team/app:v1": oldest}
+
+
+async def test_audit_trail_of_a_digest_has_its_block_and_unblock(api: ManagedNode) -> None:
+    (bad,) = await push_versions(api, "a")
+    await block(api, bad)
+    await api.post("/image-unblocks", reference=bad)
+    records = await api.items("/audit/records", digest=bad[:19], types="resource.*")
+    assert [record["type"] for record in records] == ["resource.applied", "resource.deleted"]
+
+
+async def test_console_finds_the_repositories_of_a_digest(data_dir: Path) -> None:
+    async with console_node(data_dir) as secured:
+        (digest,) = await push_versions(secured.admin, "a")
+        await push_versions(secured.admin, "a", repository="other/app")
+        browser = await Browser(secured).log_in(await secured.user("carol", "reader", "team/**"))
+        for text in (digest, digest[7:19], f"docker-pullable://registry.example.com/team/app@{digest}"):
+            page = (await browser.get(f"/ui/repositories?q={text}")).text
+            assert (f"team/app@{digest[:19]}</a>" in page, "other/app" in page) == (True, False)
 
 
 async def test_a_block_does_not_refuse_the_large_images_of_other_repositories(

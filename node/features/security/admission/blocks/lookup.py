@@ -1,0 +1,35 @@
+"""The blocks that stop a manifest."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from consensus.model.names import Digest, RepositoryName
+from consensus.state.read.view import ReadTxn
+from node.errors import TooLarge
+from node.features.security.admission.kinds import ImageBlock, blocks_in
+from node.registry.images.graph import ManifestReader
+
+
+def stopped_manifests(txn: ReadTxn, repository: RepositoryName, digest: Digest) -> list[Digest]:
+    """Return the manifests that a block of a digest stops in a repository."""
+    try:
+        return ManifestReader(txn, repository).with_relatives(digest) or [digest]
+    except TooLarge:  # Every policy refuses such an image anyway.
+        return [digest]
+
+
+def block_of(txn: ReadTxn, repository: RepositoryName, *digests: Digest) -> ImageBlock | None:
+    """Return the newest block that stops one of these manifests."""
+    blocks = blocks_in(txn, repository.value)
+    if not blocks:
+        return None
+
+    relatives = {str(relative) for digest in digests for relative in stopped_manifests(txn, repository, digest)}
+    return next((block for block in reversed(blocks) if block.digest in relatives), None)
+
+
+def block_reason(txn: ReadTxn, repository: RepositoryName, digests: Sequence[Digest]) -> str:
+    """See `AdmissionCheck.block_reason`."""
+    block = block_of(txn, repository, *digests)
+    return block.reason if block else ""

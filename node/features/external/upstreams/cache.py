@@ -170,7 +170,7 @@ class UpstreamCache(UpstreamAccess):
                 follows_upstream=self.fresh_until(txn, repository, reference) is not None,
                 has_policy=bool(policies),
                 is_admission_enforced=any(policy.mode == "enforce" for policy in policies),
-                blocked_digests=[block.digest for policy in selecting for block in policy.blocks],
+                blocked_digests=[digest for policy in selecting for block in policy.blocks for digest in block.digests],
             )
 
         state = await self._services.read(read_state)

@@ -24,11 +24,17 @@ from node.resources.kinds import KindGroup, ResourceKind, Review
 from node.units import format_count
 
 BLOCK_POLICY_NAME = "image-blocks"  # The policy that `meridian image block` writes, in the cluster or in a project.
+MAX_BLOCKED_PLATFORMS = 32  # Further ones are blocked only while their repository has the index.
 MAX_SELECTED_REPOSITORIES = 64  # The limit of `ScopedSpec.repositories`.
 
 BlockReason = Annotated[
     str,
-    Meta(min_length=1, max_length=200, pattern=rf"^[^\x00-\x1f\x7f-\x9f]+{END}", examples=["Leaks a key, see INC-42"]),
+    Meta(
+        min_length=1,
+        max_length=200,
+        pattern=rf"^ *[^\x00-\x20\x7f-\x9f][^\x00-\x1f\x7f-\x9f]*{END}",
+        examples=["Leaks a key, see INC-42"],
+    ),
     Meta(description="One line that clients get with each refusal."),
 ]
 _Choice = Literal["deny", "allow"]
@@ -93,6 +99,17 @@ class ImageBlock(ResourceSpec, frozen=True):
     repository: Annotated[
         RepositoryGlob | None, Meta(description="The name of one repository. The default is all of the policy's.")
     ] = None
+    platforms: Annotated[
+        tuple[DigestText, ...],
+        Meta(
+            max_length=MAX_BLOCKED_PLATFORMS, description="The images of the index, which are blocked without it too."
+        ),
+    ] = ()
+
+    @property
+    def digests(self) -> tuple[str, ...]:
+        """The blocked digest and those of its platforms."""
+        return (self.digest, *self.platforms)
 
     def __post_init__(self) -> None:
         if self.repository and has_wildcard(self.repository):
@@ -159,7 +176,7 @@ class AdmissionPolicy(ScopedSpec, frozen=True):
 
     def concerns(self, txn: ReadTxn, repository: RepositoryName) -> bool:
         """Return False if the policy has only blocks, and the repository has none of their images."""
-        digests = (Digest.parse(block.digest) for block in self.blocks)
+        digests = (Digest.parse(digest) for block in self.blocks for digest in block.digests)
         return self.has_conditions or any(txn.resolve(repository, digest) for digest in digests)
 
     def __post_init__(self) -> None:

@@ -238,14 +238,14 @@ class _Decision:
 
     def _check_blocked(self, digest: Digest, policy: AdmissionPolicy) -> Iterator[_BrokenRule]:
         repository = self._criteria.target or self._reader.repository.value
-        blocks = {block.digest: block for block in policy.blocks if block.covers(repository)}
+        blocks = {named: block for block in policy.blocks if block.covers(repository) for named in block.digests}
         if not (blocks or policy.blocked_digests):
             return
 
         relatives = {*map(str, self._reader.with_relatives(digest)), *self._reader.absent_entries(digest)}
         if blocked := min(relatives.intersection(blocks), default=None):
             block = blocks[blocked]
-            reason = f"{block.reason} (the digest {blocked} is blocked)"  # A status line has only the start of it.
+            reason = f"{block.reason} (the digest {block.digest} is blocked)"  # A status line has only the start of it.
             yield _BrokenRule("blocked_digests", reason, block=block)
         elif blocked := min(relatives.intersection(policy.blocked_digests), default=None):
             yield _BrokenRule("blocked_digests", f"the digest {blocked} is blocked")

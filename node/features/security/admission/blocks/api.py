@@ -28,7 +28,7 @@ from node.features.content.catalog.digests import DigestSearch, visible_manifest
 from node.features.content.history.changes import BLOCK_DETAIL
 from node.features.identity.pulls.consumers import ImageConsumers, collect_consumers
 from node.features.security.admission.blocks import policies, tags
-from node.features.security.admission.blocks.lookup import block_of
+from node.features.security.admission.blocks.lookup import block_of, platforms_of
 from node.features.security.admission.blocks.tags import MAX_TAGS, BlockedTag
 from node.features.security.admission.kinds import BlockReason, ImageBlock, admission_policies
 from node.features.security.admission.verdict import Criteria, decide
@@ -177,8 +177,12 @@ def _plan_block(services: Services, request: BlockRequest, txn: ReadTxn) -> _Pla
 
     digest = _resolve(services, txn, request)
     holders = _repositories_with(services, txn, digest)
+    first, *_ = _covered_repositories(services, txn, request, digest, holders)
+    platforms = platforms_of(txn, RepositoryName(first), digest)
+    block = ImageBlock(digest=str(digest), reason=request.reason, repository=request.repository, platforms=platforms)
+
+    holders = sorted({name for text in block.digests for name in _repositories_with(services, txn, Digest.parse(text))})
     covered = _covered_repositories(services, txn, request, digest, holders)
-    block = ImageBlock(digest=str(digest), reason=request.reason, repository=request.repository)
     projects = sorted({policies.project_for(services.caller, name) for name in covered})
     changes = {project: policies.with_block(txn, project, block) for project in projects}
 
@@ -187,7 +191,7 @@ def _plan_block(services: Services, request: BlockRequest, txn: ReadTxn) -> _Pla
     unchanged = {section.label: section_mod_index(txn, section) for section in sections}
     write = WriteResources(tuple(change.write() for change in changes.values()), unchanged)
 
-    blocked_tags, has_more_tags = _blocked_tags(services, txn, digest, covered, changes)
+    blocked_tags, has_more_tags = _blocked_tags(services, txn, block, covered, changes)
     result = BlockResult(
         dry_run=request.dry_run,
         digest=str(digest),
@@ -254,7 +258,7 @@ def _covered_repositories(
 
 
 def _blocked_tags(
-    services: Services, txn: ReadTxn, digest: Digest, covered: list[str], changes: dict[str, policies.PolicyChange]
+    services: Services, txn: ReadTxn, block: ImageBlock, covered: list[str], changes: dict[str, policies.PolicyChange]
 ) -> tuple[list[BlockedTag], bool]:
     """Return the tags with their targets, and whether the search was cut short."""
     deadline = clock.monotonic() + PLAN_SECONDS
@@ -265,7 +269,7 @@ def _blocked_tags(
         policy = new_policies[project]
         assert policy, "it has the new block"
         planner = tags.RollbackPlanner(services, txn, RepositoryName(name), {changes[project].name: policy})
-        for tag in planner.blocked_tags(digest):
+        for tag in planner.blocked_tags(block):
             if len(found) == MAX_TAGS or (found and clock.monotonic() > deadline):
                 return found, True
             found.append(tag)

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from consensus.model.names import Digest, RepositoryName
 from consensus.state.read.view import ReadTxn
 from node.errors import TooLarge
-from node.features.security.admission.kinds import ImageBlock, blocks_in
+from node.features.security.admission.kinds import MAX_BLOCKED_PLATFORMS, ImageBlock, blocks_in
 from node.registry.images.graph import ManifestReader
 
 
@@ -19,6 +19,15 @@ def stopped_manifests(txn: ReadTxn, repository: RepositoryName, digest: Digest) 
         return [digest]
 
 
+def platforms_of(txn: ReadTxn, repository: RepositoryName, digest: Digest) -> tuple[str, ...]:
+    """Return the digests of the images in an index, for `ImageBlock.platforms`."""
+    try:
+        leaves = ManifestReader(txn, repository).leaves(digest)
+    except TooLarge:
+        return ()
+    return tuple(str(leaf.digest) for leaf in leaves if leaf.digest != digest)[:MAX_BLOCKED_PLATFORMS]
+
+
 def block_of(txn: ReadTxn, repository: RepositoryName, *digests: Digest) -> ImageBlock | None:
     """Return the newest block that stops one of these manifests."""
     blocks = blocks_in(txn, repository.value)
@@ -26,7 +35,7 @@ def block_of(txn: ReadTxn, repository: RepositoryName, *digests: Digest) -> Imag
         return None
 
     relatives = {str(relative) for digest in digests for relative in stopped_manifests(txn, repository, digest)}
-    return next((block for block in reversed(blocks) if block.digest in relatives), None)
+    return next((block for block in reversed(blocks) if relatives.intersection(block.digests)), None)
 
 
 def block_reason(txn: ReadTxn, repository: RepositoryName, digests: Sequence[Digest]) -> str:

@@ -18,7 +18,7 @@ from node.features.content.history.changes import BLOCK_DETAIL, tag_changes
 from node.features.content.history.rollback import REASON as ROLLBACK_DETAIL
 from node.features.security.admission import queries
 from node.features.security.admission.blocks.lookup import stopped_manifests
-from node.features.security.admission.kinds import AdmissionPolicy, admission_policies
+from node.features.security.admission.kinds import AdmissionPolicy, ImageBlock, admission_policies
 from node.features.security.admission.verdict import Criteria, decide
 from node.features.security.scanning.settings import ScanSettings
 from node.management.services import Services
@@ -81,10 +81,14 @@ class RollbackPlanner:
         self._criteria = Criteria(policies, ScanSettings(txn), clock.cluster_ms())
         self._is_usable = cache(self._is_whole_and_admitted)
 
-    def blocked_tags(self, digest: Digest) -> Iterator[BlockedTag]:
-        """Yield the tags that a block of a digest stops. There may be more if it yields over MAX_TAGS."""
+    def blocked_tags(self, block: ImageBlock) -> Iterator[BlockedTag]:
+        """Yield the tags that a block stops. There may be more if it yields over MAX_TAGS."""
         obstacle = self._repository_obstacle()
-        stopped = stopped_manifests(self._txn, self._repository, digest)
+        stopped: dict[Digest, None] = {}
+        for digest in map(Digest.parse, block.digests):
+            if digest not in stopped:
+                stopped |= dict.fromkeys(stopped_manifests(self._txn, self._repository, digest))
+
         for manifest in stopped:
             for tag in tags_of(self._txn, self._id, manifest.packed, MAX_TAGS + 1):
                 earlier = [] if obstacle else self._earlier_images(tag)

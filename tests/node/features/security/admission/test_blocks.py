@@ -85,6 +85,23 @@ async def test_no_push_or_rollback_moves_a_tag_back_to_a_blocked_image(api: Mana
     assert targets(await block(api, bad, roll_back=True)) == {"team/app:v1": good}
 
 
+async def test_the_platforms_of_a_blocked_index_stay_blocked_without_it(api: ManagedNode) -> None:
+    platform = image_of(b"bad")
+    (good,) = await push_versions(api, "a", repository="team/single")
+    index = await ScanningNode(api).push("team/app", index_of(platform), "v1")
+    for repository, tag in (("team/single", "v1"), ("team/app", "v1-amd64")):
+        await ScanningNode(api).push(repository, platform, tag)
+
+    result = await block(api, index, roll_back=True)
+    assert targets(result) == {"team/app:v1": None, "team/app:v1-amd64": None, "team/single:v1": good}
+    assert REASON in await refusal(api, "team/single", platform.digest)
+
+    (await api.node.client.delete(f"/v2/team/app/manifests/{index}")).raise_for_status()
+    assert REASON in await refusal(api, "team/app", "v1-amd64")
+    await api.post("/image-unblocks", reference=index)
+    assert not await refusal(api, "team/app", "v1-amd64")
+
+
 async def test_a_block_does_not_return_to_images_that_a_rollback_has_undone(api: ManagedNode) -> None:
     oldest, current, _, _ = await push_versions(api, "abcd")
     await api.post("/rollbacks", repositories="team/app", tags="v1", to=current)

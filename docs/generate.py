@@ -35,6 +35,15 @@ REFERENCE = Path(__file__).parent / "reference"
 GENERATED_TEXT = re.compile(r"(<!-- generated: (\w+) -->).*?(<!-- end of generated text -->)", re.DOTALL)
 NOTICE = "<!-- Do not edit this part. Change the code, and run `make docs-reference`. -->"
 ROLELESS = {Action.PUBLIC: "None", Action.CONNECT: "Any login"}
+LISTENERS = {
+    "address": (
+        "The registry, `/token`, `/healthz`, the [management API](management-api.md) and `/ui/`",
+        "Tokens or Basic",
+    ),
+    "admin": ("[Probes](health-checks.md#probes), `/metrics` and `/status`", "None"),
+    "raft": ("Raft, between members", "Mutual TLS"),
+    "peer_api": ("Blob transfers and joining, between members", "Mutual TLS, or a join token"),
+}
 
 
 def regenerate(markdown: str) -> str:
@@ -103,6 +112,21 @@ def kinds_reference() -> Iterator[str]:
         yield ""
 
 
+def project_limits_reference() -> Iterator[str]:
+    """Yield a table of the number of resources of each kind that a project can have."""
+    yield "| Kind | Limit |\n| --- | ---: |"
+    for kind in sorted(KINDS, key=lambda kind: kind.name):
+        if kind.max_per_project:
+            yield f"| `{kind.name}` | {kind.max_per_project:,} |"
+
+
+def listeners_reference() -> Iterator[str]:
+    """Yield a table of the addresses on which a node listens."""
+    yield "| Listener | Default | Serves | Authentication |\n| --- | --- | --- | --- |"
+    for key, (purpose, authentication) in LISTENERS.items():
+        yield f"| `listen.{key}` | `{getattr(Config().listen, key)}` | {purpose} | {authentication} |"
+
+
 def operations_reference() -> Iterator[str]:
     """Yield a table of all operations of the management API, sorted by path."""
     yield "| Request | Permission | Description |\n| --- | --- | --- |"
@@ -147,8 +171,10 @@ GENERATORS: dict[str, Callable[[], Iterator[str]]] = {
     "cli": cli_reference,
     "configuration": configuration_reference,
     "kinds": kinds_reference,
+    "listeners": listeners_reference,
     "metrics": metrics_reference,
     "operations": operations_reference,
+    "project_limits": project_limits_reference,
 }
 
 

@@ -33,10 +33,10 @@ from node.metadata.background_reads import background_reader
 from node.metadata.jobs import run_with_restarts
 from node.metadata.rpc import MetadataClient
 from node.metadata.watch import StateWatch
-from node.replicator.arrivals import ArrivalRecorder
 from node.replicator.delta import create_delta_context
 from node.replicator.eviction import CacheEvictor
 from node.replicator.gossip import run_gossip
+from node.replicator.incoming import IncomingRecorder
 from node.replicator.locations import BlobLocations, CombinedCacheIndex, check_residency, may_be_needed
 from node.replicator.placement import PlacementController
 from node.replicator.prefetch import Prefetcher
@@ -112,7 +112,7 @@ async def run_replicator(
         repairer = Repairer(region, blobs, listing, cache_index)
         evictor = _create_evictor(config, blobs, peers, metadata, placement, listing=listing)
 
-        arrivals = await stack.enter_async_context(_record_arrivals(config, peers, on_failure))
+        incoming = await stack.enter_async_context(_record_incoming(config, peers, on_failure))
         is_wanted = partial(may_be_needed, locations, spec.config.data)
         delta = create_delta_context(region, state_dir, peers, blobs, limiter)
         work_sources = (placement, repairer)
@@ -125,7 +125,7 @@ async def run_replicator(
             work_sources=work_sources,
             is_wanted=is_wanted,
             delta=delta,
-            arrivals=arrivals,
+            incoming=incoming,
         )
         await stack.enter_async_context(fetcher)
         upload_prefetcher = _create_upload_prefetcher(peers, limiter, uploads, blobs, fetcher)
@@ -139,7 +139,7 @@ async def run_replicator(
             spec.replicator_socket,
             directory=peers.directory,
             extend_report=partial(_extend_report, peers, placement, repairer),
-            read_tracker=_ReadTracker(prefetcher, evictor, arrivals),
+            read_tracker=_ReadTracker(prefetcher, evictor, incoming),
             upload_prefetcher=upload_prefetcher,
             until_inventory_changed=gossip.until_changed,
         )
@@ -148,10 +148,10 @@ async def run_replicator(
 
 
 @asynccontextmanager
-async def _record_arrivals(
+async def _record_incoming(
     config: Config, peers: PeerClient, on_failure: Callable[[], None]
-) -> AsyncIterator[ArrivalRecorder]:
-    recorder = ArrivalRecorder(config.data, config.node.region, peers.region_of)
+) -> AsyncIterator[IncomingRecorder]:
+    recorder = IncomingRecorder(config.data, config.node.region, peers.region_of)
     try:
         async with background(recorder.run(), on_failure):
             yield recorder
@@ -200,11 +200,11 @@ def _create_fetcher(  # noqa: PLR0913
     work_sources: Sequence[WorkSource],
     is_wanted: Callable[[Digest], bool],
     delta: DeltaContext,
-    arrivals: ArrivalRecorder,
+    incoming: IncomingRecorder,
 ) -> Fetcher:
     def observe(record: TransferRecord) -> None:
         metrics.observe_transfer(record)
-        arrivals.record_transfer(record)
+        incoming.record_transfer(record)
 
     return Fetcher(
         peers,
@@ -271,17 +271,17 @@ def _with_rtt(member: MemberReport, peers: PeerClient) -> MemberReport:
 
 
 class _ReadTracker:
-    """The ReadTracker that passes client reads to the prefetcher, the cache evictor and the record of arrivals."""
+    """The ReadTracker that passes client reads to the prefetcher, the cache evictor and the record of transfers."""
 
-    def __init__(self, prefetcher: Prefetcher, evictor: CacheEvictor | None, arrivals: ArrivalRecorder) -> None:
-        self._arrivals = arrivals
+    def __init__(self, prefetcher: Prefetcher, evictor: CacheEvictor | None, incoming: IncomingRecorder) -> None:
+        self._incoming = incoming
         self._prefetcher = prefetcher
         self._evictor = evictor
         self.pull_stats = prefetcher.pull_stats
 
     async def record_reads(self, blobs: Sequence[BlobRead]) -> None:
         """Record recent client reads."""
-        self._arrivals.record_reads(digest for _, digest in blobs)
+        self._incoming.record_reads(digest for _, digest in blobs)
         self._prefetcher.record_reads(blobs)
         if self._evictor:
             await self._evictor.record_reads([digest for _, digest in blobs])

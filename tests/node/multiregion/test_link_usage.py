@@ -16,8 +16,8 @@ from consensus.version import MAX_CLUSTER_VERSION
 from node.features.identity.pulls import file as pulls_file
 from node.features.lifecycle.usage import traffic
 from node.features.lifecycle.usage.sending import open_sender
-from node.replicator import arrivals, repair
-from node.replicator.arrivals import USAGE_FILE
+from node.replicator import incoming, repair
+from node.replicator.incoming import USAGE_FILE
 from tests.support.content import typed_digest
 from tests.support.gateway.cluster import REPOSITORY, ClusterNode, InProcessCluster, two_regions
 from tests.support.gateway.node import image
@@ -70,16 +70,16 @@ def amounts(node: ClusterNode, kind: UsageKind = UsageKind.TRANSFERRED_BYTES) ->
         return {(subject, detail): amount for subject, detail, amount in connection.execute(query, (kind,))}
 
 
-async def has_arrivals(node: ClusterNode, kind: UsageKind, size_bytes: int) -> bool:
+async def has_incoming(node: ClusterNode, kind: UsageKind, size_bytes: int) -> bool:
     async with open_sender(node.services.this_member, node.proposer) as sender:
-        await sender.add_arrivals(node.management.cluster)
+        await sender.add_incoming(node.management.cluster)
     return sum(amounts(node, kind).values()) == size_bytes
 
 
 @pytest.fixture(autouse=True)
 def short_waits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pulls_file, "FLUSH_SECONDS", 0.005)
-    monkeypatch.setattr(arrivals, "FLUSH_SECONDS", 0.005)
+    monkeypatch.setattr(incoming, "FLUSH_SECONDS", 0.005)
 
 
 @on_uvloop
@@ -93,9 +93,9 @@ async def test_copy_for_a_rule_counts_for_the_project_that_needs_it(cluster: InP
         assert amounts(eu) == {(REPOSITORY, "us rule team"): IMAGE_BYTES}
         assert "peer_blob_batch" in peer_routes(eu)
 
-        await until(lambda: has_arrivals(us, UsageKind.EARLY_BYTES, IMAGE_BYTES))
+        await until(lambda: has_incoming(us, UsageKind.EARLY_BYTES, IMAGE_BYTES))
         assert (await us.client.get(blob_url(str(typed_digest(LAYER))))).content == LAYER
-        await until(lambda: has_arrivals(us, UsageKind.EARLY_PULLED_BYTES, len(LAYER)))
+        await until(lambda: has_incoming(us, UsageKind.EARLY_PULLED_BYTES, len(LAYER)))
 
 
 @on_uvloop
@@ -131,12 +131,12 @@ async def test_pull_through_another_member_of_the_region_counts_and_moves_nothin
         await push_shared_layer(eu, us)
         digest = await neighbor.record_blob(LAYER, us.store_id)
         await us.services.this_member.request_fetch([Digest.parse(digest)])
-        await until(lambda: has_arrivals(us, UsageKind.EARLY_BYTES, len(LAYER)))
+        await until(lambda: has_incoming(us, UsageKind.EARLY_BYTES, len(LAYER)))
 
         neighbor.prefer_sources(us.store_id)
         await eu.stop_peer_api()
         assert (await neighbor.client.get(blob_url(digest))).content == LAYER
-        await until(lambda: has_arrivals(us, UsageKind.EARLY_PULLED_BYTES, len(LAYER)))
+        await until(lambda: has_incoming(us, UsageKind.EARLY_PULLED_BYTES, len(LAYER)))
         assert amounts(us, UsageKind.EARLY_PULLED_BYTES) == {(REPOSITORY, "us warming"): len(LAYER)}
         assert amounts(us, UsageKind.MOVED_BYTES) == {}
 

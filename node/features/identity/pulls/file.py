@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from consensus.system import clock, sqlite
-from node.replicator.arrivals import USAGE_FILE
+from node.replicator.incoming import USAGE_FILE
 
 RC2_PULLS_FILE = "pulls.sqlite"
 FLUSH_SECONDS = 0.2  # How long a gateway buffers pulls and counts.

@@ -12,8 +12,8 @@ from msgspec import Meta
 from consensus.system import sqlite
 from node.cluster.calls import MemberContext, peer_call
 from node.http.errors import Overloaded
-from node.replicator import arrivals
-from node.replicator.arrivals import USAGE_FILE, BlobRead
+from node.replicator import incoming
+from node.replicator.incoming import USAGE_FILE, BlobRead
 from node.schemas.base import Schema
 
 PAGE_SIZE = 1000
@@ -47,5 +47,5 @@ async def list_blob_reads(context: MemberContext, request: BlobReadsRequest) -> 
 
 def _read_page(data_dir: Path, after: int) -> tuple[list[BlobRead], int]:
     with closing(sqlite.connect(data_dir / USAGE_FILE)) as connection:
-        arrivals.create_tables(connection)
-        return arrivals.reads_after(connection, after, PAGE_SIZE)
+        incoming.create_tables(connection)
+        return incoming.reads_after(connection, after, PAGE_SIZE)

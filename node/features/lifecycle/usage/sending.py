@@ -29,12 +29,12 @@ from node.features.lifecycle.usage import queries
 from node.features.lifecycle.usage.blob_reads import BlobReadsRequest, list_blob_reads
 from node.features.lifecycle.usage.history import first_kept_day
 from node.features.lifecycle.usage.stored import measure_store
-from node.features.lifecycle.usage.traffic import arrival_counts
+from node.features.lifecycle.usage.traffic import incoming_counts
 from node.features.lifecycle.usage.usage_file import UsageFile
 from node.management.controllers import Controller, ControllerContext
 from node.management.services import Services
 from node.metadata.outcomes import propose_or_raise
-from node.replicator.arrivals import ArrivalChange
+from node.replicator.incoming import IncomingChange
 from node.runtime import threads
 from node.schemas.base import NoArguments, Schema
 
@@ -73,7 +73,7 @@ class UsageSender:
         await threads.run(self._worker, partial(self._file.add, counts or []))
         return counts is not None
 
-    async def add_arrivals(self, cluster: ClusterClient) -> None:
+    async def add_incoming(self, cluster: ClusterClient) -> None:
         """Add the counts of the blobs that have arrived from other regions, or that the region has pulled since."""
         member = self._member
         listed = await member.read_local(members)
@@ -86,7 +86,7 @@ class UsageSender:
         since_ms = first_kept_day(clock.cluster_ms() // DAY_MS) * DAY_MS
         has_more = True
         while has_more:
-            has_more = await threads.run(self._worker, partial(self._file.count_arrivals, self._counts_of, since_ms))
+            has_more = await threads.run(self._worker, partial(self._file.count_incoming, self._counts_of, since_ms))
 
     async def _add_reads_of(self, cluster: ClusterClient, name: str) -> None:
         while True:
@@ -96,10 +96,10 @@ class UsageSender:
                 return
             await threads.run(self._worker, partial(self._file.add_reads, name, reply.reads, reply.last_id))
 
-    def _counts_of(self, changes: list[ArrivalChange]) -> list[UsageCount]:
+    def _counts_of(self, changes: list[IncomingChange]) -> list[UsageCount]:
         region = self._member.region
         return self._member.read_blocking(
-            lambda txn: [count for change in changes for count in arrival_counts(txn, region, change)]
+            lambda txn: [count for change in changes for count in incoming_counts(txn, region, change)]
         )
 
     async def send(self) -> None:
@@ -134,7 +134,7 @@ class UsageSender:
         )
         if not is_large:
             await self.add_stored_bytes(inventory)
-        await self.add_arrivals(cluster)
+        await self.add_incoming(cluster)
         if not await threads.run(self._worker, self._file.confirm_if_empty):
             await self.send()
 
@@ -200,7 +200,7 @@ async def send_usage(context: ControllerContext) -> None:
             is_due = clock.monotonic() >= measured_at + MEASURE_INTERVAL_SECONDS
             if is_due and await sender.add_stored_bytes(context.inventory):
                 measured_at = clock.monotonic()
-            await sender.add_arrivals(context.cluster)
+            await sender.add_incoming(context.cluster)
             await sender.send()
 
 

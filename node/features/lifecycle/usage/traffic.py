@@ -17,7 +17,7 @@ from consensus.state.read.view import ReadTxn
 from consensus.version import PULLS_AND_TRANSFERS_VERSION
 from node.cluster.traffic import LinkTraffic, PeerLink, TrafficCounter, current_link
 from node.features.lifecycle.usage.transfers import TransferDetail
-from node.replicator.arrivals import ArrivalChange
+from node.replicator.incoming import IncomingChange
 from replication.peers.messages import REGION_HEADER
 from replication.placement.rules import denied_regions
 from replication.placement.scan import FIRST_REPOSITORIES
@@ -57,19 +57,19 @@ class TrafficBuffer:
             yield from _counts(txn, day, traffic, {UsageKind.TRANSFERRED_BYTES: size_bytes})
 
 
-def arrival_counts(txn: ReadTxn, region: str, change: ArrivalChange) -> Iterator[UsageCount]:
-    """Return the counts for a change to an arrival in `region`. They belong to the day of the transfer."""
-    arrival = change.arrival
+def incoming_counts(txn: ReadTxn, region: str, change: IncomingChange) -> Iterator[UsageCount]:
+    """Return the counts for a change to a transfer in `region`. They belong to the day of the transfer."""
+    transfer = change.transfer
     amounts = {}
     if change.is_new:
-        amounts[UsageKind.TRANSFERRED_BYTES] = arrival.chunk_list_bytes
-        amounts[UsageKind.EARLY_BYTES] = arrival.early_bytes
-        amounts[UsageKind.SAVED_BYTES] = max(0, arrival.reused_bytes - arrival.chunk_list_bytes)
+        amounts[UsageKind.TRANSFERRED_BYTES] = transfer.chunk_list_bytes
+        amounts[UsageKind.EARLY_BYTES] = transfer.early_bytes
+        amounts[UsageKind.SAVED_BYTES] = max(0, transfer.reused_bytes - transfer.chunk_list_bytes)
     if change.is_pulled:
-        amounts[UsageKind.EARLY_PULLED_BYTES] = arrival.early_bytes
+        amounts[UsageKind.EARLY_PULLED_BYTES] = transfer.early_bytes
 
-    traffic = LinkTraffic(arrival.source, region, arrival.reason, Digest.parse(arrival.digest))
-    return _counts(txn, arrival.started_ms // DAY_MS, traffic, amounts)
+    traffic = LinkTraffic(transfer.source, region, transfer.reason, Digest.parse(transfer.digest))
+    return _counts(txn, transfer.started_ms // DAY_MS, traffic, amounts)
 
 
 def _counts(txn: ReadTxn, day: int, traffic: LinkTraffic, amounts: dict[UsageKind, int]) -> Iterator[UsageCount]:

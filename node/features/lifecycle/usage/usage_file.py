@@ -17,10 +17,10 @@ from consensus.state.apply.usage import add_counts
 from consensus.state.commands.usage import MAX_COUNTS, UsageCount, UsageKind
 from consensus.system import clock, entropy, sqlite
 from node.features.identity.pulls.file import prepare_file
-from node.replicator import arrivals
-from node.replicator.arrivals import USAGE_FILE, ArrivalChange, BlobRead
+from node.replicator import incoming
+from node.replicator.incoming import USAGE_FILE, BlobRead, IncomingChange
 
-ARRIVALS_PER_STEP = 1000
+TRANSFERS_PER_STEP = 1000
 
 _SCHEMA = (
     "CREATE TABLE usage_counts (id INTEGER PRIMARY KEY AUTOINCREMENT, day INTEGER, kind INTEGER, project TEXT,"
@@ -70,7 +70,7 @@ class UsageFile:
             self._connection.execute(f"PRAGMA synchronous = {'FULL' if is_synced else 'NORMAL'}")
             if not self._has_schema():
                 self._create_schema()
-            arrivals.create_tables(self._connection)
+            incoming.create_tables(self._connection)
         except sqlite.Error:
             self.close()
             raise
@@ -89,21 +89,21 @@ class UsageFile:
         with sqlite.transaction(self._connection) as connection:
             add_counts(connection, counts)
 
-    def count_arrivals(self, counts_of: Callable[[list[ArrivalChange]], Iterable[UsageCount]], since_ms: int) -> bool:
-        """Add the counts for some changes to the arrivals since a time. Return whether more changes may remain."""
+    def count_incoming(self, counts_of: Callable[[list[IncomingChange]], Iterable[UsageCount]], since_ms: int) -> bool:
+        """Count some changes to the incoming transfers since a time. Return whether more changes may remain."""
         with sqlite.transaction(self._connection) as connection:
-            arrivals.forget_before(connection, since_ms)
-            changes = arrivals.take_changes(connection, ARRIVALS_PER_STEP)
+            incoming.forget_before(connection, since_ms)
+            changes = incoming.take_changes(connection, TRANSFERS_PER_STEP)
             add_counts(connection, counts_of(changes))
-        return len(changes) == ARRIVALS_PER_STEP
+        return len(changes) == TRANSFERS_PER_STEP
 
     def read_cursor(self, member: str) -> int:
         """Return the `last_id` that `add_reads` last got for a member, or 0."""
-        return arrivals.read_cursor(self._connection, member)
+        return incoming.read_cursor(self._connection, member)
 
     def add_reads(self, member: str, reads: Iterable[BlobRead], last_id: int) -> None:
-        """Mark the arrivals that clients have pulled through another member of the region."""
-        arrivals.add_reads_of(self._connection, member, reads, last_id)
+        """Mark the incoming transfers that clients have pulled through another member of the region."""
+        incoming.add_reads_of(self._connection, member, reads, last_id)
 
     def claim_flush(self, interval_ms: int) -> bool:
         """Return True, unless any process of the member got True within the interval."""

@@ -17,7 +17,7 @@ from consensus.system import clock, sqlite
 from node.features.identity.pulls.file import RC2_PULLS_FILE
 from node.features.lifecycle.retention import pulls
 from node.features.lifecycle.retention.decisions import CANARY_TYPE
-from node.replicator.arrivals import USAGE_FILE
+from node.replicator.incoming import USAGE_FILE
 from tests.support.access import advance_wall_clock
 from tests.support.consensus.state_node import mark_as_restored
 from tests.support.gateway.pulls import pull_of, record_pulls

@@ -19,8 +19,8 @@ from node.features.identity.pulls import file as pulls_file
 from node.features.lifecycle.usage import sending
 from node.features.lifecycle.usage.traffic import TrafficBuffer
 from node.features.lifecycle.usage.usage_file import UsageFile
-from node.replicator import arrivals
-from node.replicator.arrivals import ArrivalRecorder
+from node.replicator import incoming
+from node.replicator.incoming import IncomingRecorder
 from replication.fetch.outcomes import BytesBySource, TransferRecord
 from replication.fetch.sources import BlobRequest
 from replication.peers.messages import TransferCause, TransferReason
@@ -77,14 +77,14 @@ async def transfer(
     """Count a transfer at both of its ends. Each call has a new recorder, as after a restart."""
     by_source = BytesBySource(Counter({US: moved})) if isinstance(moved, int) else moved
     send(api, reason, by_source.received[US])
-    recorder = ArrivalRecorder(api.node.directory, "eu", REGIONS.get)
+    recorder = IncomingRecorder(api.node.directory, "eu", REGIONS.get)
     request = BlobRequest(digest, 0, (), reason=reason)
     recorder.record_transfer(TransferRecord("stored", seconds, 0, {}, None, request, by_source, was_requested))
     await recorder.close()
 
 
 async def pull(api: ManagedNode, digest: Digest = LAYER) -> None:
-    recorder = ArrivalRecorder(api.node.directory, "eu", REGIONS.get)
+    recorder = IncomingRecorder(api.node.directory, "eu", REGIONS.get)
     recorder.record_reads([digest])
     await recorder.close()
 
@@ -138,8 +138,8 @@ async def test_the_list_of_chunks_is_moved_and_reduces_the_saving(api: ManagedNo
     ]
 
 
-async def test_the_oldest_arrivals_stay_never_pulled(api: ManagedNode, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(arrivals, "MAX_ARRIVALS", 1)
+async def test_the_oldest_transfers_stay_never_pulled(api: ManagedNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(incoming, "MAX_TRANSFERS", 1)
     newer = typed_digest(b"newer")
     await transfer(api, EVERYWHERE, 100)
     await causes(api)

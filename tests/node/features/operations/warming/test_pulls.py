@@ -12,7 +12,7 @@ from node.cluster.client import UnreachableMember
 from node.config.schema import Config, NodeConfig
 from node.features.identity.pulls import file as pulls_file
 from node.features.operations.warming import pulls
-from node.replicator.arrivals import USAGE_FILE
+from node.replicator.incoming import USAGE_FILE
 from replication.placement.planner import ClusterMember
 from tests.support.gateway.pulls import pull_of, record_pulls
 

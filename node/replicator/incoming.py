@@ -24,29 +24,29 @@ from replication.peers.messages import CAUSES_FOR_PULLS, TransferCause, Transfer
 
 USAGE_FILE = "usage.sqlite"
 FLUSH_SECONDS = 0.2
-MAX_BUFFERED = 20_000  # Arrivals, and reads. The buffers fill only while the file cannot be written.
-MAX_ARRIVALS = 1_000_000  # A blob that is not pulled before this many others have arrived counts as never pulled.
+MAX_BUFFERED = 20_000  # Transfers, and reads. The buffers fill only while the file cannot be written.
+MAX_TRANSFERS = 1_000_000  # A blob that is not pulled before this many others have arrived counts as never pulled.
 KEEP_READS_MS = DAY_MS  # For the other members of the region, and for transfers that are still running.
 
 _SCHEMA = """
 PRAGMA journal_mode = WAL;
-CREATE TABLE IF NOT EXISTS arrivals (
+CREATE TABLE IF NOT EXISTS incoming (
   id INTEGER PRIMARY KEY, digest TEXT, started_ms INTEGER, source TEXT, cause TEXT, repository TEXT, rule TEXT,
   early_bytes INTEGER, reused_bytes INTEGER, chunk_list_bytes INTEGER, is_pulled INTEGER, is_counted INTEGER
 );
-CREATE INDEX IF NOT EXISTS arrivals_by_digest ON arrivals (digest);
-CREATE INDEX IF NOT EXISTS arrivals_to_count ON arrivals (id) WHERE is_pulled OR NOT is_counted;
+CREATE INDEX IF NOT EXISTS incoming_by_digest ON incoming (digest);
+CREATE INDEX IF NOT EXISTS incoming_to_count ON incoming (id) WHERE is_pulled OR NOT is_counted;
 CREATE TABLE IF NOT EXISTS blob_reads (id INTEGER PRIMARY KEY AUTOINCREMENT, digest TEXT UNIQUE, time_ms INTEGER);
 CREATE INDEX IF NOT EXISTS blob_reads_by_time ON blob_reads (time_ms);
 CREATE TABLE IF NOT EXISTS read_cursors (member TEXT PRIMARY KEY, last_id INTEGER);
 """
-_ADD_ARRIVAL = (
-    "INSERT INTO arrivals VALUES (NULL, ?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9,"
+_ADD_TRANSFER = (
+    "INSERT INTO incoming VALUES (NULL, ?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9,"
     " EXISTS (SELECT 1 FROM blob_reads WHERE digest = ?1 AND time_ms >= ?2), 0)"
 )
 _NEXT_CHANGES = (
     "SELECT id, digest, started_ms, source, cause, repository, rule, early_bytes, reused_bytes, chunk_list_bytes,"
-    " NOT is_counted, is_pulled FROM arrivals WHERE is_pulled OR NOT is_counted ORDER BY id LIMIT ?"
+    " NOT is_counted, is_pulled FROM incoming WHERE is_pulled OR NOT is_counted ORDER BY id LIMIT ?"
 )
 
 BlobRead = tuple[str, int]  # A digest, and the time at which a client last pulled that blob.
@@ -54,7 +54,7 @@ BlobRead = tuple[str, int]  # A digest, and the time at which a client last pull
 log = logging.getLogger(__name__)
 
 
-class Arrival(NamedTuple):
+class IncomingTransfer(NamedTuple):
     """The part of one transfer that came from the region `source`. `early_bytes` came before any client asked."""
 
     digest: str
@@ -73,10 +73,10 @@ class Arrival(NamedTuple):
         return TransferReason(TransferCause(self.cause), self.repository, self.rule)
 
 
-class ArrivalChange(NamedTuple):
-    """An arrival that has not been counted yet, or that has been pulled, or both."""
+class IncomingChange(NamedTuple):
+    """A transfer that has not been counted yet, or that has been pulled, or both."""
 
-    arrival: Arrival
+    transfer: IncomingTransfer
     is_new: bool
     is_pulled: bool
 
@@ -87,30 +87,30 @@ def create_tables(connection: sqlite.Connection) -> None:
 
 
 def mark_pulled(connection: sqlite.Connection, reads: Iterable[BlobRead]) -> None:
-    """Mark the arrivals that had started before these reads."""
-    connection.executemany("UPDATE arrivals SET is_pulled = 1 WHERE digest = ? AND started_ms <= ?", list(reads))
+    """Mark the transfers that had started before these reads."""
+    connection.executemany("UPDATE incoming SET is_pulled = 1 WHERE digest = ? AND started_ms <= ?", list(reads))
 
 
-def take_changes(connection: sqlite.Connection, limit: int) -> list[ArrivalChange]:
+def take_changes(connection: sqlite.Connection, limit: int) -> list[IncomingChange]:
     """Return the oldest changes, and record that they are counted. Count them in the same transaction."""
     changes = []
     for row_id, *fields, is_new, is_pulled in connection.execute(_NEXT_CHANGES, (limit,)).fetchall():
-        arrival = Arrival(*fields)
-        if arrival.early_bytes and not is_pulled:
-            connection.execute("UPDATE arrivals SET is_counted = 1 WHERE id = ?", (row_id,))
+        transfer = IncomingTransfer(*fields)
+        if transfer.early_bytes and not is_pulled:
+            connection.execute("UPDATE incoming SET is_counted = 1 WHERE id = ?", (row_id,))
         else:
-            connection.execute("DELETE FROM arrivals WHERE id = ?", (row_id,))
-        changes.append(ArrivalChange(arrival, bool(is_new), bool(is_pulled)))
+            connection.execute("DELETE FROM incoming WHERE id = ?", (row_id,))
+        changes.append(IncomingChange(transfer, bool(is_new), bool(is_pulled)))
     return changes
 
 
 def forget_before(connection: sqlite.Connection, time_ms: int) -> None:
-    """Delete the arrivals that precede the first one that started at or after a time."""
-    first_kept = connection.execute("SELECT id FROM arrivals WHERE started_ms >= ? ORDER BY id LIMIT 1", (time_ms,))
+    """Delete the transfers that precede the first one that started at or after a time."""
+    first_kept = connection.execute("SELECT id FROM incoming WHERE started_ms >= ? ORDER BY id LIMIT 1", (time_ms,))
     if rows := first_kept.fetchall():
-        connection.execute("DELETE FROM arrivals WHERE id < ?", rows[0])
+        connection.execute("DELETE FROM incoming WHERE id < ?", rows[0])
     else:
-        connection.execute("DELETE FROM arrivals")
+        connection.execute("DELETE FROM incoming")
 
 
 def reads_after(connection: sqlite.Connection, last_id: int, limit: int) -> tuple[list[BlobRead], int]:
@@ -135,23 +135,23 @@ def add_reads_of(connection: sqlite.Connection, member: str, reads: Iterable[Blo
         connection.execute("INSERT OR REPLACE INTO read_cursors VALUES (?, ?)", (member, last_id))
 
 
-class ArrivalRecorder:
+class IncomingRecorder:
     """Writes the replicator's finished transfers and its clients' reads to the file, while `run` is running."""
 
     def __init__(self, data_dir: Path, region: str, region_of: Callable[[StoreId], str | None]) -> None:
         self._path = data_dir / USAGE_FILE
         self._region = region
         self._region_of = region_of
-        self._arrivals = deque[Arrival](maxlen=MAX_BUFFERED)
+        self._transfers = deque[IncomingTransfer](maxlen=MAX_BUFFERED)
         self._reads = deque[BlobRead](maxlen=MAX_BUFFERED)
         self._has_work = asyncio.Event()
         self._connection: sqlite.Connection | None = None
-        self._writer = ThreadPoolExecutor(1, thread_name_prefix="arrivals")
+        self._writer = ThreadPoolExecutor(1, thread_name_prefix="incoming")
         self._has_failed = False
 
     def record_transfer(self, record: TransferRecord) -> None:
         """Record a transfer that has ended, whether or not it has succeeded."""
-        self._arrivals.extend(self._arrivals_of(record))
+        self._transfers.extend(self._transfers_of(record))
         self._has_work.set()
 
     def record_reads(self, digests: Iterable[Digest]) -> None:
@@ -174,7 +174,7 @@ class ArrivalRecorder:
         await threads.run(self._writer, self._close_file)
         self._writer.shutdown()
 
-    def _arrivals_of(self, record: TransferRecord) -> Iterator[Arrival]:
+    def _transfers_of(self, record: TransferRecord) -> Iterator[IncomingTransfer]:
         if record.request is None:
             return
         reason = record.request.reason
@@ -189,35 +189,35 @@ class ArrivalRecorder:
             early_bytes = moved.received[store] + moved.chunk_lists[store] if is_early else 0
             sizes = (early_bytes, moved.reused[store], moved.chunk_lists[store])
             if source and source != self._region and any(sizes):
-                yield Arrival(str(record.request.digest), started_ms, source, *names, *sizes)
+                yield IncomingTransfer(str(record.request.digest), started_ms, source, *names, *sizes)
 
     def _flush(self) -> None:
         """Move the buffers to the file. After a failure, the next call writes their records."""
-        arrivals = [self._arrivals.popleft() for _ in range(len(self._arrivals))]
+        transfers = [self._transfers.popleft() for _ in range(len(self._transfers))]
         reads = [self._reads.popleft() for _ in range(len(self._reads))]
-        if not (arrivals or reads):
+        if not (transfers or reads):
             return
 
         try:
-            self._write(arrivals, reads)
+            self._write(transfers, reads)
             self._has_failed = False
         except sqlite.Error as error:
             if not self._has_failed:
                 log.warning("usage_not_recorded", extra={"reason": str(error)})
             self._has_failed = True
-            self._arrivals.extend(arrivals)
+            self._transfers.extend(transfers)
             self._reads.extend(reads)
             self._close_file()
 
-    def _write(self, arrivals: Sequence[Arrival], reads: Sequence[BlobRead]) -> None:
+    def _write(self, transfers: Sequence[IncomingTransfer], reads: Sequence[BlobRead]) -> None:
         if self._connection is None:
             self._connection = sqlite.connect(self._path)
             self._connection.execute("PRAGMA synchronous = NORMAL")
             create_tables(self._connection)
 
         with sqlite.transaction(self._connection) as connection:
-            connection.executemany(_ADD_ARRIVAL, arrivals)
-            connection.execute("DELETE FROM arrivals WHERE id <= (SELECT max(id) FROM arrivals) - ?", (MAX_ARRIVALS,))
+            connection.executemany(_ADD_TRANSFER, transfers)
+            connection.execute("DELETE FROM incoming WHERE id <= (SELECT max(id) FROM incoming) - ?", (MAX_TRANSFERS,))
             mark_pulled(connection, reads)
             connection.executemany("INSERT OR REPLACE INTO blob_reads (digest, time_ms) VALUES (?, ?)", reads)
             connection.execute("DELETE FROM blob_reads WHERE time_ms < ?", (clock.cluster_ms() - KEEP_READS_MS,))

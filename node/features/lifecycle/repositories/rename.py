@@ -137,7 +137,8 @@ def _plan(services: Services, old: RepositoryName, new: RepositoryName, txn: Rea
 def _check_blocks(txn: ReadTxn, old: RepositoryName, new: RepositoryName) -> None:
     kept = {block.digest for block in blocks_in(txn, new.value)}
     for block in blocks_in(txn, old.value):
-        if block.digest not in kept and txn.resolve(old, Digest.parse(block.digest)):
+        has_image = any(txn.resolve(old, Digest.parse(digest)) for digest in block.digests)
+        if has_image and block.digest not in kept:
             raise Conflict(
                 f"{block.digest} is blocked in {old}, but would not be in {new}. Run `meridian image block` with only "
                 "that digest, which covers every repository, or unblock it."

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from consensus.db.damage import verified_manifest
 from consensus.model.names import Digest, RepositoryName
 from consensus.state.read import queries
 from consensus.state.read.view import ReadTxn
@@ -112,7 +113,7 @@ def nearby_manifests(
 ) -> list[tuple[Digest, bytes]]:
     """Return a manifest and up to `limit` that were first pushed on each side of it, the nearest first.
 
-    Each comes with its content. Those larger than `max_bytes` are left out.
+    Each comes with its content. Those larger than `max_bytes` are left out. Raises ManifestDamaged.
     """
     query = (
         "WITH own AS (SELECT id FROM contents WHERE digest = ?2), nearby AS ("
@@ -124,7 +125,8 @@ def nearby_manifests(
         " ORDER BY abs(c.id - (SELECT id FROM own)), c.id"
     )
     rows = txn.query(query, txn.repository_id(repository), digest.packed, limit, max_bytes)
-    return [(Digest.from_bytes(packed), content) for packed, content in rows]
+    manifests = [(Digest.from_bytes(packed), content) for packed, content in rows]
+    return [(found, verified_manifest(found, content)) for found, content in manifests]
 
 
 class References(NamedTuple):

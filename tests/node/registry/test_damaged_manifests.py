@@ -19,6 +19,7 @@ from consensus.state.read.view import ReadTxn, StateReader
 from node.features.content.catalog import queries as catalog
 from node.features.lifecycle.webhooks import queries as webhooks
 from node.registry.images import queries as images
+from replication.placement import queries as placement
 from tests.support.consensus import damage, states
 
 LOADERS: dict[str, Callable[[ReadTxn, RepositoryName, Digest], object]] = {
@@ -27,6 +28,9 @@ LOADERS: dict[str, Callable[[ReadTxn, RepositoryName, Digest], object]] = {
     "node/features/content/catalog/queries.py": lambda txn, *_: catalog.manifest_bytes(txn, 1, 1 << 20),
     "node/features/lifecycle/webhooks/queries.py": lambda txn, name, digest: webhooks.event_manifest(
         txn, txn.repository_id(name), digest
+    ),
+    "replication/placement/queries.py": lambda txn, name, digest: placement.nearby_manifests(
+        txn, name, digest, 1, 1 << 20
     ),
 }
 CHECKS_OF_WHOLE_DATABASES = {"consensus/db/damage.py", "node/features/operations/backup/queries.py"}

@@ -234,7 +234,7 @@ FIELDS: dict[str, tuple[dict[str, Any], dict[str, list[object]]]] = {
     "record_usage": (
         {"source": "f", "sequence": 1, "member": "m", "region": "r", "store": "s", "since_ms": 1, "until_ms": 2}
         | {"counts": [[1, 2, "a", "a/b", "", 3]]},
-        {"source": [""], "counts": [[[1, 5, "a", "", "", 3]], [[1, 0, "a", "", "", -1]], [[-1, 0, "a", "", "", 1]]]},
+        {"source": [""], "counts": [[[1, 9, "a", "", "", 3]], [[1, 0, "a", "", "", -1]], [[-1, 0, "a", "", "", 1]]]},
     ),
     "trim_usage": ({"first_day": 1, "ended_sources": ["f"]}, {"first_day": [-1, 2**40], "ended_sources": [[""]]}),
     "promote_images": (

@@ -254,7 +254,7 @@ def _write_shares(log: LogWriter) -> None:
     tags = tuple(Tag(f"1.0.{patch}") for patch in range(11))
 
     usual_actor = log.actor
-    log.actor = replace(usual_actor, is_mirror=True, share="project:charts", cheap_only=True)
+    log.actor = replace(usual_actor, is_mirror=True, share="project:charts", cheap_only=True, key="0a1b2c3d")
     log.propose(RecordBlobs(charts, EU, (blob("chart"),)))
     log.propose(replace(chart, tags=tags))
     log.propose(chart)

@@ -87,12 +87,11 @@ async def test_a_mount_is_recorded_on_its_source(secured: SecuredNode) -> None:
             AuditType.REQUEST_DENIED,
             "robot:b",
             {
-                "tag": "",
                 "digest": digest_of(b"layer"),
                 "detail": "mount to mine: access denied: robot:b lacks the permission pull on secret/app",
             },
         ),
-        (AuditType.BLOB_MOUNTED, "robot:a", {"tag": "", "digest": digest, "detail": "into mine"}),
+        (AuditType.BLOB_MOUNTED, "robot:a", {"digest": digest, "detail": "into mine"}),
     ]
 
 

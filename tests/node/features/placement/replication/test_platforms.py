@@ -8,7 +8,6 @@ from typing import Any
 from unittest.mock import AsyncMock, Mock, patch
 
 import click
-import msgspec
 import pytest
 from click.testing import CliRunner
 
@@ -19,11 +18,10 @@ from consensus.state.read.view import ReadTxn
 from node.errors import TooLarge
 from node.features.placement.replication.cli.commands import replicate
 from node.features.placement.replication.status import ReplicationStatus
-from node.features.reports.cli.show import show
-from node.features.reports.image import ImageReport
 from replication.placement.planner import ClusterMember, Layout, rank_members
 from tests.support.console.client import LIVE, Browser, Document
 from tests.support.content import typed_digest
+from tests.support.gateway.audit import run_command
 from tests.support.gateway.cluster import REPOSITORY, InProcessCluster
 from tests.support.gateway.replication import management_client, push_manifest, three_regions
 from tests.support.http_server import on_uvloop
@@ -246,8 +244,7 @@ async def test_commands_point_out_an_index_without_the_platform(api: ManagedNode
     await api.apply(rule("linux/s390x"))
     service = ReplicationStatus(api.services)
     image = await service.image(RepositoryName("team/app"), Tag("v1"))
-    report = msgspec.convert(await api.get("/image-reports/team/app", reference="v1"), ImageReport)
 
     hint = "eu: no rule requires this index, because it has no image for linux/s390x"
     assert hint in command_output(replicate, image, "--no-fetch", "--timeout", "1ms")
-    assert hint in command_output(show, report)
+    assert hint in (await run_command(api, "image", "show", "team/app:v1")).output

@@ -7,7 +7,6 @@ from contextlib import closing
 from pathlib import Path
 from unittest.mock import Mock, patch
 
-import msgspec
 import pytest
 from click.testing import CliRunner
 
@@ -17,9 +16,8 @@ from node.cluster.inventory_db import Inventory
 from node.features.placement.replication.cli.commands import replicate
 from node.features.placement.replication.replicated import ReplicatedImageTracker
 from node.features.placement.replication.status import ReplicationStatus
-from node.features.reports.cli.show import show
-from node.features.reports.image import ImageReport
 from tests.support.console.client import LIVE, Browser, Document
+from tests.support.gateway.audit import run_command
 from tests.support.gateway.controllers import controller_context
 from tests.support.lifecycle.webhooks import put_blob, put_manifest
 from tests.support.management import ManagedNode, document, managed_node
@@ -62,11 +60,11 @@ async def uncached(api: ManagedNode, index: bytes) -> list[str]:
 
 async def test_commands_and_console_name_the_platforms_that_are_not_cached(api: ManagedNode) -> None:
     status = await ReplicationStatus(api.services).image(RepositoryName("team/app"), Tag("v1"))
-    report = msgspec.convert(await api.get("/image-reports/team/app", reference="v1"), ImageReport)
-    for command, response in (replicate, status), (show, report):
-        client = Mock(call=Mock(return_value=response))
-        with patch("node.client.connection.connect", return_value=client):
-            output = CliRunner().invoke(command, ["team/app:v1"], catch_exceptions=False).output
+    client = Mock(call=Mock(return_value=status))
+    with patch("node.client.connection.connect", return_value=client):
+        replicated = CliRunner().invoke(replicate, ["team/app:v1"], catch_exceptions=False)
+    shown = await run_command(api, "image", "show", "team/app:v1")
+    for output in (replicated.output, shown.output):
         assert "not cached in any region: linux/arm/v6, linux/riscv64" in " ".join(output.split())
 
     page = Document(await Browser(api, "http://localhost").get("/ui/images/team/app:v1", headers=LIVE))

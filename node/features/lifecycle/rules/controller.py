@@ -46,12 +46,18 @@ async def report_quotas(context: ControllerContext) -> None:
     """Keep the gauges up to date while this member is the leader."""
     try:
         async for _ in context.watch(ANY_WRITE):
-            started = clock.monotonic()
-            _report(await context.read_local(_statuses_to_report))
-            elapsed_seconds = clock.monotonic() - started
+            statuses, elapsed_seconds = await context.read_local(_measure_statuses)
+            _report(statuses)
             await asyncio.sleep(max(INTERVAL_SECONDS, min(PAUSE_FACTOR * elapsed_seconds, MAX_INTERVAL_SECONDS)))
     finally:
         _report(())  # The next leader reports the quotas.
+
+
+def _measure_statuses(txn: ReadTxn) -> tuple[list[QuotaStatus], float]:
+    """Return the statuses, and the CPU seconds that they took. Waiting for a busy machine must not lengthen a pause."""
+    started_seconds = clock.thread_cpu_seconds()
+    statuses = _statuses_to_report(txn)
+    return statuses, clock.thread_cpu_seconds() - started_seconds
 
 
 def _statuses_to_report(txn: ReadTxn) -> list[QuotaStatus]:

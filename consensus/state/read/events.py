@@ -386,13 +386,13 @@ def targets_at(txn: ReadTxn, repository: str, cursor: int) -> dict[str, Digest |
 def tag_actors(txn: ReadTxn, repository: str, cursor: int) -> set[tuple[str, str]]:
     """Return each tag that has changed since the event at `cursor`, paired with each actor that has changed it."""
     query = (
-        "SELECT DISTINCT tag, actor FROM events WHERE repository = ? AND tag <> '' AND type GLOB 'tag.*'"
-        " AND +cursor > ? AND +cursor < ?"
+        "SELECT tag, group_concat(actor, char(10)) FROM events WHERE repository = ? AND tag <> ''"
+        " AND type GLOB 'tag.*' AND +cursor > ? AND +cursor < ? GROUP BY tag"
     )
     pairs: set[tuple[str, str]] = set()
     for period in name_periods(txn, repository):
         rows = txn.query(query, period.name, max(cursor, period.after), period.before)
-        pairs.update((tag, actor) for tag, actor in rows)
+        pairs.update((tag, actor) for tag, actors in rows for actor in actors.split("\n"))
     return pairs
 
 

@@ -70,7 +70,7 @@ _OPERATION_GROUPS = {
     "list_projects get_project get_cluster_summary": LOGGED_IN,
     "update_project set_project_member remove_project_member": MAINTAINERS,
     "create_project delete_project": ADMINS,
-    "list_repositories": BOUND,
+    "list_repositories list_deleted_repositories": BOUND,
     "list_tags list_manifests list_tag_history get_image explain_replication_policy": PULLERS,
     "list_images describe_image get_image_documents locate_images": PULLERS,
     "search_repositories search_tags search_digests": holders("reader writer maintainer admin", ALL, OWN, OTHER),
@@ -89,6 +89,7 @@ _OPERATION_GROUPS = {
     "list_quotas": holders("reader writer maintainer admin", ALL, OWN, OTHER) | INSPECTORS,
     "list_usage get_project_usage list_project_pulls": holders("reader writer maintainer admin", ALL, OWN, OTHER)
     | INSPECTORS,
+    "get_project_transfers": holders("reader writer maintainer admin", ALL, OWN, OTHER) | INSPECTORS,
     "list_pins": holders("reader writer maintainer admin", ALL, OWN, OTHER),
     "preview_retention run_retention undo_retention_run": holders("maintainer admin", ALL, OWN, OTHER),
     "list_retention_runs": MAINTAINERS | INSPECTORS,

@@ -103,6 +103,8 @@ async def call(client: httpx.AsyncClient, operation: Operation[Any, Any], **head
         body["tags"] = [{"repository": "team/app", "tag": "v1"}]
     if operation.name == "pin_images":
         body["images"] = [{"repository": "team/app", "reference": "v1"}]
+    if operation.name == "block_image":
+        body["reason"] = "It leaks a key."
     if operation.name == "preview_admission_draft":
         body = {"spec": {"repositories": ["**"], "expression": "true"}}
     path = operation.path.removeprefix(PREFIX).format(**FIELDS, project="team")

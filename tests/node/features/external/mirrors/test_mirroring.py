@@ -220,7 +220,7 @@ async def test_attachments_follow_their_image_whatever_the_tag_filter(site: Site
 async def test_slow_copy_does_not_write_an_outdated_tag(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     fetching, fetched = asyncio.Event(), asyncio.Event()
 
-    async def fetch_slowly(_: object) -> None:
+    async def fetch_slowly(*_: object) -> None:
         fetching.set()
         await fetched.wait()
 

@@ -17,8 +17,12 @@ PROJECT_KIND = "Project"
 NO_PROJECT = ""  # The project of a cluster-wide resource.
 
 PROJECT_PATTERN = r"[a-z0-9]+((\.|__?|-+)[a-z0-9]+)*"
-ProjectName = Annotated[str, Meta(max_length=63, pattern=f"^{PROJECT_PATTERN}{END}", examples=["payments"])]
-OptionalProject = Annotated[str, Meta(max_length=63, pattern=f"^({PROJECT_PATTERN})?{END}", examples=["payments"])]
+PROJECT_RULE = Meta(
+    examples=["payments"],
+    extra_json_schema={"x-rule": 'use lowercase letters and digits, with a single ".", "_" or "-" between them'},
+)
+ProjectName = Annotated[str, Meta(max_length=63, pattern=f"^{PROJECT_PATTERN}{END}"), PROJECT_RULE]
+OptionalProject = Annotated[str, Meta(max_length=63, pattern=f"^({PROJECT_PATTERN})?{END}"), PROJECT_RULE]
 
 
 def project_of(repository: str) -> str:

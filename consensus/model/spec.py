@@ -10,8 +10,15 @@ from msgspec import Meta
 from consensus.model.globs import END
 from consensus.model.projects import PROJECT_PATTERN
 
+NAME_RULE = Meta(
+    extra_json_schema={"x-rule": 'use only letters, digits, ".", "_" and "-", and start with a letter or a digit'}
+)
+"""Annotates a name with the rule that an error states if the name does not match its pattern."""
+
 ResourceName = Annotated[
-    str, Meta(min_length=1, max_length=63, pattern=f"^[A-Za-z0-9][A-Za-z0-9._-]*{END}", examples=["team-releases"])
+    str,
+    Meta(min_length=1, max_length=63, pattern=f"^[A-Za-z0-9][A-Za-z0-9._-]*{END}", examples=["team-releases"]),
+    NAME_RULE,
 ]
 
 CLUSTER_WIDE_ONLY = Meta(extra_json_schema={"x-cluster-wide": True})
@@ -45,5 +52,6 @@ QualifiedName = Annotated[
     str,
     Meta(max_length=127, pattern=f"^({PROJECT_PATTERN}/)?[A-Za-z0-9][A-Za-z0-9._-]{{0,62}}{END}"),
     Meta(examples=["team-releases", "payments/releases"]),
+    NAME_RULE,
 ]
 """The name under which a resource is stored: `NAME`, or `PROJECT/NAME` if it belongs to a project."""

@@ -80,6 +80,14 @@ def secret_fields_of(schema: Mapping[str, Any]) -> tuple[str, ...]:
     return tuple(name for name, field_schema in schema["properties"].items() if field_schema.get("writeOnly"))
 
 
+class InvalidField(ValueError):
+    """A `review` function refuses a change because of one field of the spec."""
+
+    def __init__(self, field: str, message: str) -> None:
+        super().__init__(message)
+        self.field = field
+
+
 @dataclass(frozen=True, slots=True)
 class Review:
     """A proposed change, to which a kind's `review` function adds warnings and notes.

@@ -29,7 +29,7 @@ from node.resources import glob_limits, origins, revocations
 from node.resources.deletions import AccompanyingWrites, deletion_warnings
 from node.resources.impact import ImpactEstimator
 from node.resources.keys import Keyring
-from node.resources.kinds import HIDDEN_FIELD, ORIGIN_FIELD, KindGroup, ResourceKind, Review
+from node.resources.kinds import HIDDEN_FIELD, ORIGIN_FIELD, InvalidField, KindGroup, ResourceKind, Review
 from node.resources.plan import Key, Plan, Pruning, Wanted, read_plan
 from node.resources.references import check_references
 from node.resources.singletons import omitted_fields
@@ -478,7 +478,7 @@ class ResourceService:
             except ValueError as error:
                 reviewed = [key for key in plan.writes if self.kinds[key.kind].review is function]
                 entries = [wanted[key] for key in reviewed if key in wanted]
-                raise InvalidRequest(_review_problem(str(error), entries)) from error
+                raise InvalidRequest(_review_problem(error, entries)) from error
             reviews.append(review)
         return reviews
 
@@ -563,11 +563,13 @@ def _check_nothing_is_omitted(entry: Wanted, current: ResourceDocument) -> None:
         raise InvalidRequest(entry.problem(message, "spec"))
 
 
-def _review_problem(message: str, entries: list[Wanted]) -> Problem:
+def _review_problem(error: ValueError, entries: list[Wanted]) -> Problem:
     """Locate the error of a review at the document that it names, or else at the first one."""
+    message = str(error)
+    field = f"spec.{error.field}" if isinstance(error, InvalidField) else "spec"
     for entry in entries:
         if f"{entry.document.kind} {Key.of(entry.document).name} " in message:
-            return Problem(message, f"{entry.path}spec")
+            return Problem(message, f"{entry.path}{field}")
     return Problem(message, f"{entries[0].path}spec" if entries else "")
 
 

@@ -23,6 +23,7 @@ from node.resources.singletons import without_resets
 from node.schemas.resources import ResourceDocument
 
 MAX_SPEC_BYTES = 64 * 1024
+MAX_WRONG_FIELDS = 5
 
 K = TypeVar("K")
 
@@ -69,20 +70,7 @@ def validate(
         if kind.has_selector and "repositories" not in given_spec:
             given_spec = {**given_spec, "repositories": [repositories_of(document.project)]}
 
-    try:
-        given_spec = parse_spec(given_spec, kind.spec_type)
-        typed_spec = msgspec.convert(given_spec, kind.spec_type)
-    except msgspec.ValidationError as error:
-        message, path = explain(error, kind.schema)
-        if path in kind.field_hints and path not in kind.schema["properties"]:
-            message = f"unknown field; {kind.field_hints[path]}"
-        elif kind.max_per_project and path == "project":
-            message += "; put `project` next to `kind` and `name`, outside the spec"
-        elif kind.max_per_project and path == "repositories" and path not in given_spec:
-            message += ", unless the document names a project; ** selects all repositories"
-        elif message == "unknown field":
-            message += f"; `meridian explain {kind.name}` lists the fields"
-        raise InvalidRequest(Problem(message, f"spec.{path}".rstrip("."))) from error
+    given_spec, typed_spec = _convert(given_spec, kind)
 
     # A spec type can set further fields, as when a webhook moves a part of its URL to a secret.
     spec: dict[str, Any] = _written_fields(typed_spec, msgspec.to_builtins(typed_spec) | given_spec)
@@ -102,6 +90,51 @@ def validate(
     canonical: dict[str, Any] = msgspec.json.decode(encoded)  # This turns tuples into lists, as in a stored spec.
     _check_version(canonical, type_info(kind.spec_type), cluster_version, "spec")
     return canonical
+
+
+def _convert(spec: dict[str, Any], kind: ResourceKind[Any]) -> tuple[dict[str, Any], object]:
+    """Return a spec with its quantities in their stored form, and as its type.
+
+    msgspec stops at the first wrong field, so that field is removed to find the next one.
+
+    Raises:
+        InvalidRequest: with one problem for each wrong field, up to MAX_WRONG_FIELDS.
+    """
+    problems: list[Problem] = []
+    remaining = dict(spec)
+    while len(problems) < MAX_WRONG_FIELDS:
+        try:
+            parsed = parse_spec(remaining, kind.spec_type)
+            typed = msgspec.convert(parsed, kind.spec_type)
+        except msgspec.ValidationError as error:
+            problem = explain(error, kind.schema)
+            name = re.split(r"[.\[]", problem.field)[0]
+            # A check across fields, or a missing field, can be a mere consequence of an earlier problem.
+            is_about_value = name in remaining and (name not in kind.schema["properties"] or " - at `$" in str(error))
+            if is_about_value or not problems:
+                problems.append(_with_advice(problem, spec, kind))
+            if not is_about_value:
+                break
+            del remaining[name]
+        else:
+            if not problems:
+                return parsed, typed
+            break
+    raise InvalidRequest(*problems)
+
+
+def _with_advice(problem: Problem, spec: Mapping[str, Any], kind: ResourceKind[Any]) -> Problem:
+    """Add what the kind knows about a mistake, and make the field relative to the document."""
+    message, path = problem
+    if path in kind.field_hints and path not in kind.schema["properties"]:
+        message = f"unknown field; {kind.field_hints[path]}"
+    elif kind.max_per_project and path == "project":
+        message += "; put `project` next to `kind` and `name`, outside the spec"
+    elif kind.max_per_project and path == "repositories" and path not in spec:
+        message += ", unless the document names a project; ** selects all repositories"
+    elif message == "unknown field":
+        message += f"; `meridian explain {kind.name}` lists the fields"
+    return Problem(message, f"spec.{path}".rstrip("."))
 
 
 def is_secret_reference(value: object) -> bool:
@@ -284,6 +317,8 @@ def _expected_format(message: str, schema: object) -> str:
     strings = [string for string in _strings_with_pattern(schema) if repr(string["pattern"]) in message]
     examples = next((string["examples"] for string in strings if "examples" in string), None)
     expected = f"expected a value such as {' or '.join(examples)}" if examples else "invalid format"
+    if rule := next((string["x-rule"] for string in strings if "x-rule" in string), None):
+        return f"{expected}; {rule}"
     is_glob = any(string.get("format") == "glob" for string in strings)
     return f"{expected}; {CLASS_ADVICE}" if is_glob else expected
 

@@ -15,7 +15,7 @@ from msgspec import Meta
 from consensus.model.globs import END, TextGlob, literal_prefix, without_classes
 from consensus.model.projects import split_name
 from consensus.model.spec import CLUSTER_WIDE_ONLY, ResourceSpec
-from node.resources.kinds import KindGroup, ResourceKind, Review, Secret
+from node.resources.kinds import InvalidField, KindGroup, ResourceKind, Review, Secret
 
 DEFAULT_SESSION_SECONDS = 3600
 OFFLINE_SCOPE = "offline_access"  # It asks for a refresh token (OpenID Connect Core 1.0, section 11).
@@ -236,10 +236,11 @@ async def review_workloads(review: Review) -> None:
         if not spec.get("claims"):
             raise ValueError(f"{kind} {name} needs audience and claims")
         if spec["issuer"] not in issuers:
-            raise ValueError(
+            raise InvalidField(
+                "issuer",
                 f"{kind} {name} uses the issuer {spec['issuer']}, which is not registered. An administrator registers "
                 f"it with one cluster-wide {kind} that has this issuer and no audience or claims, or by connecting "
-                "GitHub Actions or GitLab to any project in the console."
+                "GitHub Actions or GitLab to any project in the console.",
             )
 
 
@@ -255,9 +256,10 @@ def _check_github_subjects(name: str, claims: Mapping[str, list[str]]) -> None:
     for glob in claims.get("sub", ()):
         keys = literal_prefix(glob).split(":")[:-1:2]
         if set(keys).isdisjoint(_GITHUB_OWNER_KEYS):
-            raise ValueError(
+            raise InvalidField(
+                "claims",
                 f"any repository at GitHub can get a token whose sub matches {glob}, so WorkloadIdentity {name} also "
-                "needs the claim repository_id or repository_owner_id"
+                "needs the claim repository_id or repository_owner_id",
             )
 
 

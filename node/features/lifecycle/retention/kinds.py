@@ -14,7 +14,7 @@ from consensus.model.projects import split_name
 from consensus.model.rules import PIN_KIND, RETENTION_KIND, Pin, RuleIndex, ScopedSpec, TagGlobs
 from consensus.model.spec import CLUSTER_WIDE_ONLY, choices_from
 from consensus.state.read.view import ReadTxn
-from node.resources.kinds import KindGroup, ResourceKind, Review
+from node.resources.kinds import InvalidField, KindGroup, ResourceKind, Review
 from node.schemas.resources import StateSource
 
 _Count = Annotated[int, Meta(ge=1, le=1_000_000)] | None
@@ -162,10 +162,11 @@ async def review_policies(review: Review) -> None:
 
         project, _ = split_name(name)
         if project and fields.get("ignore_pulls_by"):
-            raise ValueError(
+            raise InvalidField(
+                "ignore_pulls_by",
                 f"{RETENTION_KIND} {name} belongs to a project, so it cannot have ignore_pulls_by: ignored pulls are "
                 "not recorded for any policy. Remove the field, or ask an administrator to set it in a cluster-wide "
-                "policy."
+                "policy.",
             )
 
 

@@ -12,7 +12,7 @@ from msgspec import Meta
 from msgspec.structs import replace
 
 from consensus.model.globs import END
-from consensus.model.projects import PROJECT_PATTERN, project_of, repositories_of
+from consensus.model.projects import PROJECT_PATTERN, PROJECT_RULE, project_of, repositories_of
 from consensus.state.commands.usage import DAY_MS, UsageKind
 from consensus.system import clock
 from node.access import Action, Caller, Forbidden
@@ -35,7 +35,7 @@ MOST_PULLED = 10
 T = TypeVar("T")
 
 # The first segment of a repository's name can be longer than the name of a `Project` resource.
-AccountedProject = Annotated[str, Meta(max_length=255, pattern=f"^{PROJECT_PATTERN}{END}", examples=["payments"])]
+AccountedProject = Annotated[str, Meta(max_length=255, pattern=f"^{PROJECT_PATTERN}{END}"), PROJECT_RULE]
 FirstDay = Annotated[
     date | None, Meta(description=f"The first day in UTC. By default, the period has {DEFAULT_DAYS} days.")
 ]

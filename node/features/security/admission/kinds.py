@@ -20,7 +20,7 @@ from node.features.security.inspection.model import SEVERITIES, Severity
 from node.features.security.scanning.coverage import NOT_COVERED_REASONS, GapReason
 from node.features.security.scanning.kinds import DigestText, ShortGlob, Signers
 from node.features.security.scanning.signatures import ADMISSION_KIND
-from node.resources.kinds import KindGroup, ResourceKind, Review
+from node.resources.kinds import InvalidField, KindGroup, ResourceKind, Review
 from node.units import format_count
 
 BLOCK_POLICY_NAME = "image-blocks"  # The policy that `meridian image block` writes, in the cluster or in a project.
@@ -227,15 +227,16 @@ def check_expression(name: str, policy: AdmissionPolicy) -> None:
     """
     project, _ = split_name(name)
     if project and policy.expression:
-        raise ValueError(
+        raise InvalidField(
+            "expression",
             f"{ADMISSION_KIND} {name} belongs to a project, so it cannot have an expression, whose cost has no limit; "
-            "use the other rules, or ask an administrator for a cluster-wide policy"
+            "use the other rules, or ask an administrator for a cluster-wide policy",
         )
     if policy.expression:
         try:
             compile_expression(policy.expression)
         except ValueError as error:
-            raise ValueError(f"{ADMISSION_KIND} {name} cannot be used, because its {error}") from None
+            raise InvalidField("expression", f"{ADMISSION_KIND} {name} cannot be used, because its {error}") from None
 
 
 def _review_blocks(review: Review, old: Mapping[str, AdmissionPolicy], new: Mapping[str, AdmissionPolicy]) -> None:

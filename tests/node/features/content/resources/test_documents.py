@@ -83,7 +83,8 @@ def test_every_document_without_the_form_of_a_resource_is_reported() -> None:
     assert errors("kind: A\nname: a\nspecs: {}\n---\nkind: A\nspec: {}\n---\nkind: A\nname: a b\nspec: {}\n") == (
         "f.yaml:3: specs: unknown field; did you mean spec?",
         "f.yaml:5: name: this field is required",
-        "f.yaml:9: name: expected a value such as team-releases",
+        'f.yaml:9: name: expected a value such as team-releases; use only letters, digits, ".", "_" and "-", and start '
+        "with a letter or a digit",
     )
 
 

@@ -33,7 +33,7 @@ NEVER_MS = 1 << 62
 RECENT_LOGIN_MINUTES = 5
 LOGIN_TOO_OLD = (
     f"this request creates a way to log in, so it needs a login in the last {RECENT_LOGIN_MINUTES} minutes. "
-    "Run `meridian login`, or log out of the console and in again, and retry."
+    "Run `meridian login`, and retry."
 )
 # What a program's credential can still do when the person who created it has been removed.
 REMAINING_ACTIONS = frozenset({Action.LIST, Action.PULL, Action.PULL_UNVERIFIED, Action.PUSH})

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from typing import Any
-from urllib.parse import parse_qsl, urlencode
+from urllib.parse import unquote, urlencode
 
 from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
@@ -18,19 +18,18 @@ from consensus.system import clock
 from node.config.schema import Config
 from node.console.client import ConsoleClient, Refusal
 from node.console.rendering import STATIC_FILES, STATIC_VERSION, load_templates
+from node.console.repeats import RepeatedSubmission, SubmissionClaim
 from node.console.routing import ConsolePage, PageGroup
 from node.console.session import BrowserSession
+from node.console.submission import MAX_FORM_BYTES, MAX_PUBLIC_FORM_BYTES, Submission, read_submission
 from node.console.view import PREFIX, View
 from node.http import request as http
 from node.http.errors import ClientClosedRequest
 from node.management.operation import Operation
-from node.schemas.api import ApiRequest
+from node.runtime.launch import SUBMISSIONS_FILE
+from node.schemas.api import ApiRequest, ErrorDetail
 from node.schemas.identity import CallerIdentity
-
-MAX_FORM_BYTES = 1024 * 1024
-MAX_PUBLIC_FORM_BYTES = 16 * 1024
-MAX_FORM_FIELDS = 1000  # An admission policy with the most signers has about 750.
-FORM_TIMEOUT_SECONDS = 30.0
+from node.supervisor.handles import runtime_directory
 
 # Scripts and styles need a nonce and not just this origin, because the origin also serves whatever users have pushed.
 _POLICY = (
@@ -111,14 +110,8 @@ class Console:
 
     async def _respond(self, view: View, record: http.Request) -> Response:
         """Route a request, and turn a refusal into an error page or a redirect to the login."""
-        by_method: dict[str, ConsolePage] = {}
-        for page in self.pages:
-            if match := self._patterns[page.path].match(record.scope["path"]):
-                by_method[page.method] = page
-                view.request.scope["path_params"] = match.groupdict()
-
         try:
-            return await self._run(view, record, by_method)
+            return await self._run(view, record)
         except InvalidName as error:
             view.refusal = Refusal(400, str(error))
         except Refusal as refusal:
@@ -126,36 +119,98 @@ class Console:
 
         if view.refusal.status != 401 or view.is_live:
             return view.render("error")
-        if "GET" not in by_method:
+        if "GET" not in self._route(view.request):
             return view.redirect("/login")
-        target = record.path + b"?" + record.query if record.query else record.path
-        return view.redirect("/login?" + urlencode({"next": target.decode("latin-1")}))
+        return view.redirect("/login?" + urlencode({"next": view.url}))
 
-    async def _run(self, view: View, record: http.Request, by_method: dict[str, ConsolePage]) -> Response:
+    def _route(self, request: Request) -> dict[str, ConsolePage]:
+        """Return the handlers of a request's path by their method, and set its path parameters."""
+        by_method: dict[str, ConsolePage] = {}
+        for page in self.pages:
+            if match := self._patterns[page.path].match(request.scope["path"]):
+                by_method[page.method] = page
+                request.scope["path_params"] = match.groupdict()
+        return by_method
+
+    async def _run(self, view: View, record: http.Request) -> Response:
+        by_method = self._route(view.request)
         page = by_method.get("GET" if record.method == "HEAD" else record.method)
+        if page and page.method == "POST":
+            return await self._receive_form(view, record, page)
+
         if page is None or not page.is_public:
             await self._identify(view)
-
         if page is None and "POST" in by_method:
             raise Refusal(405, "this address accepts only a form")
         if page is None:
             raise Refusal(404, "there is no such page")
-        if page.method == "GET":
-            return await page.handler(view)
+        return await page.handler(view)
 
-        form = await _read_form(record, MAX_PUBLIC_FORM_BYTES if page.is_public else MAX_FORM_BYTES)
-        view.session.check_form(form.pop("csrf", ""))
-        view.form = form
+    async def _receive_form(self, view: View, record: http.Request, page: ConsolePage) -> Response:
+        """Read a form, ask for a login if it needs one, and run its handler."""
+        if page.is_public:
+            return await self._submit(view, page, await _read_form(view, record))
 
         try:
-            return await page.handler(view)
+            await self._identify(view)
         except Refusal as refusal:
-            needs_login = refusal.status == 401 and not page.is_public
-            if needs_login or "GET" not in by_method:
+            if refusal.status != 401:
                 raise
-            # A 401 would need a challenge, and stands for a missing login here.
-            view.refusal = Refusal(403, *refusal.problems) if refusal.status == 401 else refusal
-            return await by_method["GET"].handler(view)
+        submission = await _read_form_of_user(view, record)
+
+        if submission.username:
+            try:
+                view.session.store(await view.api.log_in(submission.username, submission.password))
+            except Refusal as refusal:
+                return _ask_for_login(view, submission, refusal.problems)
+            await self._identify(view)
+        if view.identity is None:
+            return _ask_for_login(view, submission)
+        return await self._submit(view, page, submission)
+
+    async def _submit(self, view: View, page: ConsolePage, submission: Submission) -> Response:
+        """Run the handler of a form at most once. If it is refused, show the form again."""
+        file = runtime_directory(view.config) / SUBMISSIONS_FILE
+        claim = SubmissionClaim(file, submission.fingerprint(view.request.scope["path"]))
+        authorization = view.api.authorization
+        view.api.before_change = claim.acquire if submission.render_id and not page.is_public else None
+        try:
+            return await page.handler(view)
+        except RepeatedSubmission:
+            back = submission.page.removeprefix(PREFIX) if submission.page.startswith(f"{PREFIX}/") else "/"
+            return view.redirect(back, "The form was submitted twice. Only the first submission was carried out.")
+        except InvalidName as error:
+            refusal = Refusal(400, str(error))
+        except Refusal as error:
+            refusal = error
+
+        await claim.release()
+        view.api.before_change = None
+        view.api.authorization = authorization
+        if refusal.needs_login and not page.is_public:
+            return _ask_for_login(view, submission)
+
+        # A 401 would need a challenge, and stands for a missing login here.
+        view.refusal = Refusal(403, *refusal.problems) if refusal.status == 401 else refusal
+        return await self._show_again(view, submission)
+
+    async def _show_again(self, view: View, submission: Submission) -> Response:
+        """Return the page that had a refused form, with the user's input, or an error page if that page is gone."""
+        raw_path, _, query = submission.page.partition("?")
+        path = unquote(raw_path)
+        returned = view
+        if path and path != view.request.scope["path"]:
+            target = {"path": path, "raw_path": raw_path.encode(), "query_string": query.encode()}
+            request = Request({**view.request.scope, **target, "method": "GET", "path_params": {}})
+            returned = replace(view, request=request, form={})
+
+        page = self._route(returned.request).get("GET")
+        if page and (returned is view or not page.is_public):
+            with suppress(Refusal, InvalidName):
+                response = await page.handler(returned)
+                if not isinstance(response, RedirectResponse):
+                    return response
+        return view.render("error")
 
     async def _identify(self, view: View) -> None:
         """Set the user's identity. Raise Refusal with 401 if there is no login."""
@@ -175,6 +230,33 @@ class Console:
             view.api.authorization = ""
             view.session.set("access", "")
             await self._identify(view)
+
+
+async def _read_form(view: View, record: http.Request) -> Submission:
+    """Read a form into the view. Raise Refusal unless it is from one of the console's pages."""
+    submission = await read_submission(record, MAX_FORM_BYTES if view.identity else MAX_PUBLIC_FORM_BYTES)
+    view.session.check_form(submission.csrf)
+    view.submission = submission
+    view.form = dict(submission.values)
+    return submission
+
+
+async def _read_form_of_user(view: View, record: http.Request) -> Submission:
+    """Read a form that needs a login. Without a login, one that cannot be kept leads to the login page."""
+    try:
+        return await _read_form(view, record)
+    except Refusal as refusal:
+        if view.identity:
+            raise
+        raise Refusal(401, "log in to continue") from refusal
+
+
+def _ask_for_login(view: View, submission: Submission, problems: Sequence[ErrorDetail] = ()) -> Response:
+    view.form = dict(submission.values)
+    username = submission.username or (view.identity.username if view.identity else "")
+    response = view.render("log_in_again", username=username, login_problems=problems)
+    response.status_code = 403
+    return response
 
 
 async def _use_session(api: ConsoleClient, session: BrowserSession) -> None:
@@ -204,19 +286,3 @@ async def _send(view: View, record: http.Request, response: Response) -> None:
     record.status = response.status_code
     await record.send({"type": "http.response.start", "status": record.status, "headers": response.raw_headers})
     await record.send_body(b"" if record.method == "HEAD" else bytes(response.body), more=False)
-
-
-async def _read_form(record: http.Request, max_bytes: int) -> dict[str, str]:
-    body = bytearray()
-    try:
-        async with asyncio.timeout(FORM_TIMEOUT_SECONDS):
-            async for chunk in record.chunks():
-                body += chunk
-                if len(body) > max_bytes:
-                    raise Refusal(413, f"the form exceeds the limit of {max_bytes} bytes")
-        fields = parse_qsl(body.decode(), keep_blank_values=True, errors="strict", max_num_fields=MAX_FORM_FIELDS)
-    except TimeoutError as error:
-        raise Refusal(408, f"the form did not arrive within {FORM_TIMEOUT_SECONDS:g} s") from error
-    except ValueError as error:
-        raise Refusal(400, f"expected at most {MAX_FORM_FIELDS} form fields in percent-encoded UTF-8") from error
-    return {name: value.replace("\r\n", "\n") for name, value in fields}

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 from urllib.parse import quote, urlencode
 
@@ -30,6 +30,11 @@ class Refusal(Exception):
         ]
         super().__init__("; ".join(problem.message for problem in self.problems))
 
+    @property
+    def needs_login(self) -> bool:
+        """Whether the request could succeed after a new login."""
+        return self.status == 401 or any(problem.code == LoginTooOld.code for problem in self.problems)
+
 
 class SessionTokens(msgspec.Struct, frozen=True):
     """A response of the token endpoint. `expires_in` is the lifetime of the access token in seconds."""
@@ -44,12 +49,14 @@ class ConsoleClient:
 
     Attributes:
         authorization: The Authorization header that is sent, or "".
+        before_change: Is awaited before each operation that is neither a read nor a dry run.
         stale_seconds: The greatest age of a response that a region without a quorum has marked as stale, or None.
         unconfirmed_members: The members that have not confirmed a revocation by this client.
     """
 
     def __init__(self, app: ASGIApp, scope: Scope, request_id: str) -> None:
         self.authorization = ""
+        self.before_change: Callable[[], Awaitable[None]] | None = None
         self.stale_seconds: int | None = None
         self.unconfirmed_members = set[str]()
         self._app = app
@@ -70,8 +77,12 @@ class ConsoleClient:
             if name == "repository":
                 RepositoryName.parse(value)
             elif not value or "/" in value or not value.isprintable():  # The path could match another operation.
-                raise Refusal(400, f"the {name} is missing or malformed")
+                raise Refusal(400, ErrorDetail("INVALID", f"the {name} is missing, or has a slash", name))
             path = path.replace(f"{{{name}}}", value, 1)
+
+        is_change = operation.method != "GET" and not getattr(request, "dry_run", False)
+        if is_change and self.before_change:
+            await self.before_change()
 
         if operation.has_body:
             content = await self._send(operation.method, path, body=msgspec.json.encode(fields))
@@ -83,6 +94,12 @@ class ConsoleClient:
         """Return the JSON object at a path below /api/v1/, for a caller that does not know the operation."""
         content = await self._send("GET", f"{PREFIX}/{path}", query=urlencode(query))
         return msgspec.json.decode(content, type=dict[str, Any])
+
+    async def log_in(self, username: str, password: str) -> SessionTokens:
+        """Log in with a password or a key, and return the tokens that a browser may keep."""
+        tokens = await self.request_tokens("password", username=username, password=password)
+        is_key = tokens.refresh_token == password  # A key is its own refresh token.
+        return msgspec.structs.replace(tokens, refresh_token="") if is_key else tokens
 
     async def request_tokens(self, grant_type: str, **fields: str) -> SessionTokens:
         """Log in or renew a login, and use the new access token from now on."""

@@ -1,4 +1,4 @@
-"""The templates, their filters and the static files. Templates escape every value, and none is marked as safe.
+"""The templates, their filters and the static files. Templates escape every value, and mark none as safe.
 
 The files are read at start-up, so that an upgrade of the installed package cannot change a running node's pages.
 """
@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import jinja2
+from markupsafe import Markup
 
 from consensus.system import clock
 from consensus.version import RELEASE
@@ -25,6 +26,9 @@ from node.units import format_count, format_size
 STATIC_FILES = {file.name: file.read_bytes() for file in sorted(Path(__file__).with_name("static").iterdir())}
 STATIC_VERSION = hashlib.sha256(b"".join(STATIC_FILES.values())).hexdigest()[:12]
 
+MAX_BACKTICKS = 200
+
+_CODE = Markup("<code>{}</code>")
 _MODEL_CLIENTS = (  # By the start of the artifact type. ORAS would write no file for these formats.
     ("application/vnd.kitops.", "kit"),
     ("application/vnd.cncf.model.", "modctl"),
@@ -53,6 +57,12 @@ def relative_time(time: str) -> str:
             amount = format_count(round(abs(seconds) / length), unit)
             return f"{amount} ago" if seconds > 0 else f"in {amount}"
     return "just now" if seconds > -5 else "within a minute"
+
+
+def with_code(text: str) -> Markup:
+    """Return a text as HTML, in which the parts between backticks are code."""
+    pieces = text.split("`", MAX_BACKTICKS)
+    return Markup().join(_CODE.format(piece) if index % 2 else piece for index, piece in enumerate(pieces))
 
 
 def pull_command(image: Any, registry_url: str, repository: str, reference: str) -> str:
@@ -102,7 +112,8 @@ def load_templates(directories: Iterable[Path], kind_titles: Mapping[str, str]) 
         "uncapitalize": wording.uncapitalize,
         "kind_title": partial(wording.kind_title, kind_titles),
         "plain": partial(wording.plain, kind_titles),
-        "sentence": partial(wording.sentence, kind_titles),
+        "prose": lambda text: with_code(wording.plain(kind_titles, text)),
+        "sentence": lambda text: with_code(wording.sentence(kind_titles, text)),
     }
     environment.tests["within"] = lambda field, key: field == key or field.startswith((f"{key}.", f"{key}["))
     environment.tests["past"] = lambda time: 1000 * datetime.fromisoformat(time).timestamp() <= clock.cluster_ms()

@@ -21,7 +21,7 @@ H = TypeVar("H", bound=Handler)
 class ConsolePage:
     """A handler of a method on a path below /ui. A public page needs no login.
 
-    If a POST is refused and its path also has a GET handler, that page is shown again with the problems.
+    If a POST is refused, the page that had its form is shown again, with the input and the problems.
     """
 
     method: Method

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Sequence
+import zlib
+from collections import Counter
+from collections.abc import Awaitable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
-from urllib.parse import urlencode
+from urllib.parse import quote, urlencode
 
 import jinja2
 from msgspec.structs import replace
@@ -19,7 +21,8 @@ from node.config.schema import Config
 from node.console.client import ConsoleClient, Refusal
 from node.console.navigation import Navigation, Tab
 from node.console.session import BrowserSession
-from node.console.wording import field_error
+from node.console.submission import Submission
+from node.console.wording import field_error, input_name
 from node.schemas.api import ErrorDetail
 from node.schemas.identity import CallerIdentity
 from node.schemas.impact import Impact
@@ -27,6 +30,7 @@ from node.schemas.revocations import describe_unconfirmed, parse_unconfirmed
 
 PREFIX = "/ui"
 FIRST_RENDER_SECONDS = 0.1
+MAX_REPEATED_URL_CHARACTERS = 1000  # Each form of a page has its URL.
 
 T = TypeVar("T")
 
@@ -38,7 +42,8 @@ class View:
     Attributes:
         origin: The scheme and host that the browser uses.
         identity: The user, or None before a login.
-        form: The fields of a POST request.
+        submission: The form that the browser has sent, or None.
+        form: Its values. They are empty while a page at another path than the form's target is shown again.
         refusal: The reason why the form was refused, if its page is being shown again.
         nonce: The value with which the Content-Security-Policy admits this response's script and style sheet.
     """
@@ -51,18 +56,35 @@ class View:
     templates: jinja2.Environment
     tabs: Sequence[Tab]
     identity: CallerIdentity | None = None
+    submission: Submission | None = None
     form: dict[str, str] = field(default_factory=dict)
     refusal: Refusal | None = None
     nonce: str = field(default_factory=lambda: entropy.token_bytes(16).hex())
+    _render_id: str = field(default_factory=lambda: entropy.token_bytes(8).hex())
+    _forms_by_values: Counter[int] = field(default_factory=Counter)
+    _is_in_submitted_form: bool = True
 
     def __getitem__(self, name: str) -> str:
         """Return a parameter from the path, or else from the form of a POST or the query string of a GET, or "".
 
-        A form is posted to the URL of its page, so a link to that page could otherwise add fields to it.
+        A form is posted to the URL of its page, so a link to that page could otherwise add fields to it. The spaces
+        around the value are removed. Read a password or a long text from `form`.
         """
         fields = self.form if self.request.method == "POST" else self.request.query_params
         value: str = self.request.path_params.get(name) or fields.get(name, "")
-        return value
+        return value.strip()
+
+    @property
+    def url(self) -> str:
+        """The path and the query of this page, percent-encoded."""
+        path = quote(self.request.scope["path"], safe="/:@")
+        query = self.request.scope["query_string"].decode("latin-1")
+        return f"{path}?{query}" if query else path
+
+    @property
+    def is_shown_again(self) -> bool:
+        """Whether this page answers a refused form that was sent to another path."""
+        return self.submission is not None and self.request.method == "GET"
 
     @property
     def is_live(self) -> bool:
@@ -84,6 +106,41 @@ class View:
         """The problems of `refusal`, worded for a form."""
         problems = self.refusal.problems if self.refusal else []
         return [replace(problem, message=field_error(problem.message, problem.field)) for problem in problems]
+
+    def problems_at(self, name: str) -> list[str]:
+        """Return the messages about an input of the form that is being rendered."""
+        if not self._is_in_submitted_form:
+            return []
+        messages = [problem.message for problem in self.problems if input_name(problem.field) == name]
+        return list(dict.fromkeys(messages))
+
+    def begin_form(self, values: Mapping[str, object]) -> dict[str, object]:
+        """Return all hidden fields of a form that posts `values`. The inputs that follow belong to that form."""
+        checksum = zlib.crc32(urlencode(values).encode())
+        self._forms_by_values[checksum] += 1
+        form_id = f"{checksum:x}-{self._forms_by_values[checksum]}"
+        page = self.url if len(self.url) <= MAX_REPEATED_URL_CHARACTERS else ""
+
+        submission = self.submission
+        if submission and not self.is_shown_again:
+            page = submission.page
+        if submission and not self.refusal:  # This is a further step of the form, such as its confirmation.
+            form_id = submission.form_id
+        self._is_in_submitted_form = submission is None or submission.form_id in ("", form_id)
+
+        own = {"console:page": page, "console:form": form_id, "console:render": self._render_id}
+        return {"csrf": self.session.csrf_token, **own, **values}
+
+    @property
+    def entered(self) -> Mapping[str, str] | None:
+        """The values that the user has submitted with the form that is being rendered, or None."""
+        return self.submission.values if self.submission and self._is_in_submitted_form else None
+
+    def input_value(self, name: str, default: str = "") -> str:
+        """Return the value for an input: the one that the user has entered, the one in the URL, or the default."""
+        if self.entered is not None and name in self.entered:
+            return self.entered[name]
+        return default if self.request.method == "POST" else self[name] or default
 
     @property
     def navigation(self) -> Navigation:

@@ -12,6 +12,7 @@ MAX_REWORDED_CHARACTERS = 8192  # A text can repeat a field of a form, and is re
 _CAMEL_CASE = re.compile(r"(?<![^ (])(?:[A-Z][a-z]+){2,}(?![\w/-])")
 _TIME = re.compile(r"(\d{4}-\d\d-\d\d)T(\d\d:\d\d:\d\d)(?:\.\d+)?Z")
 _FLAG_HINT = re.compile(r" \((?:add|use|see) --[^()]*\)")
+_STARTS_WITH_WORD = re.compile(r"[a-z]+(?:'[a-z]+)?[,:;]?(?: |$)")
 _RESOURCE_PREFIX = re.compile(r"^[A-Z][A-Za-z]+ [^ ]+: ")
 _BOUND = re.compile(r"expected (array|object|str|int|float)(?: of length)? ([<>]=?) (-?[0-9]{1,20}(?:\.[0-9]+)?)")
 _COMPARISONS = {">=": "at least", "<=": "at most", ">": "more than", "<": "less than"}
@@ -59,9 +60,16 @@ def plain(titles: Mapping[str, str], text: str) -> str:
 
 
 def sentence(titles: Mapping[str, str], text: str) -> str:
-    """Return the `plain` text with a capital letter and a full stop."""
+    """Return the `plain` text with a full stop, and with a capital letter unless it starts with a name or a URL."""
     text = plain(titles, text)
-    return text[:1].upper() + text[1:] + ("" if text.endswith(".") else ".")
+    if _STARTS_WITH_WORD.match(text):
+        text = text[0].upper() + text[1:]
+    return text if text.endswith((".", "?")) else f"{text}."
+
+
+def input_name(field: str) -> str:
+    """Return the name of the input that a problem's field stands for, such as `tags` for `spec.tags[1]`."""
+    return field.rpartition(".")[2].partition("[")[0]
 
 
 def field_error(message: str, field: str) -> str:

@@ -26,6 +26,7 @@ UPSTREAM_SOCKET = "upstream.sock"
 SOCKETS = (METADATA_SOCKET, REPLICATOR_SOCKET, API_SOCKET, UPSTREAM_SOCKET)
 UNSUPPORTED_FILE = "unsupported"
 THROTTLE_FILE = "rate-limits"
+SUBMISSIONS_FILE = "submitted-forms"
 CHECKED_COPIES_FILE = "checked-copies"
 BLOB_COUNTS_FILE = "blob-counts"
 ACTIVITY_FILE = "last-client"

@@ -135,6 +135,14 @@ function addLine(button) {
   picker.focus();
 }
 
+// A second submission would discard the response to the first, which can have a secret.
+let submittedAt = -Infinity;
+function submitOnce(event) {
+  if (event.target.getAttribute("method") !== "post") return;
+  if (event.timeStamp - submittedAt < REQUEST_TIMEOUT_MS) event.preventDefault();
+  else submittedAt = event.timeStamp;
+}
+
 byId("editor")?.addEventListener("click", (event) => {
   for (const [name, edit] of Object.entries({ addRow, removeRow, addLine })) {
     if (!(name in event.target.dataset)) continue;
@@ -146,6 +154,14 @@ byId("editor")?.addEventListener("input", () => {
   byId("yaml-text")?.remove();
   byId("show-yaml").hidden = false;
 });
+// This page answers a refused form. Its links, forms and updates need its own address.
+if (byId("main").dataset.page) history.replaceState(null, "", byId("main").dataset.page);
+document.addEventListener("submit", submitOnce);
+// The second click of a double click could otherwise confirm the question that the first one has opened.
+document.addEventListener("click", (event) => {
+  if (event.detail > 1 && event.target.closest("button")?.type === "submit") event.preventDefault();
+});
+addEventListener("pageshow", () => (submittedAt = -Infinity));
 document.querySelectorAll("[data-refresh]").forEach(keepUpdated);
 byId("next-step")?.submit(); // A change that takes several requests continues without a click.
 byId("theme").addEventListener("click", switchTheme);
@@ -161,7 +177,7 @@ document.addEventListener("keydown", (event) => {
   }
 });
 // After an edit, the preview no longer shows what would be applied.
-byId("editor")?.addEventListener("input", () => byId("preview")?.remove());
+for (const id of ["editor", "pasted"]) byId(id)?.addEventListener("input", () => byId("preview")?.remove());
 // Reloading a page with a new secret must not send its form again, and the Back button must not show the secret.
 const secretPage = document.querySelector("[data-location]");
 if (secretPage) history.replaceState(null, "", secretPage.dataset.location);

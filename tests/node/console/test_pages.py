@@ -10,7 +10,7 @@ import httpx
 import pytest
 
 from chaos.harness.access import binding
-from node.console.app import MAX_FORM_FIELDS
+from node.console.submission import MAX_FORM_FIELDS
 from node.local.artifacts import build_config, build_index, build_layer, build_manifest, json_blob
 from tests.support.access import SecuredNode
 from tests.support.console.client import LIVE, Browser, Document, console_node, paths
@@ -51,6 +51,9 @@ def check(response: httpx.Response) -> None:
         assert not attributes.get("href", "").startswith(("javascript:", "//")), response.url
 
 
+RANDOM_VALUES = r'nonce="\w+"|name="console:render" value="\w+"'
+
+
 async def create_reader(node: SecuredNode) -> Browser:
     """Log in a user who may pull team/** except for team/secret*, and may list everything."""
     credentials = await node.user("alice", "reader", "team/**")
@@ -75,7 +78,7 @@ async def test_hidden_repositories_change_no_page_of_a_reader(secured: SecuredNo
 
     async def crawl() -> dict[tuple[str, bool], tuple[int, str]]:
         pages = {(each, bool(live)): await browser.get(each, headers=live) for each in targets for live in ({}, LIVE)}
-        return {key: (each.status_code, re.sub(r'nonce="\w+"', "", each.text)) for key, each in pages.items()}
+        return {key: (each.status_code, re.sub(RANDOM_VALUES, "", each.text)) for key, each in pages.items()}
 
     before = await crawl()
     for repository in hidden:

@@ -49,6 +49,8 @@ class Document(HTMLParser):
         if self._in_template:
             return
         self._open, self._name = tag if tag != "option" else "", attributes.get("name", self._name)
+        if "data-page" in attributes:  # The page's script makes this its address.
+            self._url = self._url.join(attributes["data-page"])
         if tag == "form":
             self._form = Form(str(self._url.join(attributes.get("action", ""))))
             self.forms += [self._form] if attributes.get("method") == "post" else []
@@ -98,6 +100,16 @@ class Browser(httpx.AsyncClient):
     async def send_form(self, path: str, fields: dict[str, str], **options: Any) -> httpx.Response:
         """Post fields that need not come from a page, with the right CSRF token unless they have another."""
         return await self.post(path, data={"csrf": self.cookies["__Host-meridian_csrf"], **fields}, **options)
+
+
+def values_of(response: httpx.Response, button: str) -> dict[str, str]:
+    """Return the values of the first form whose button starts with a text."""
+    return next(form.values for form in Document(response).forms if form.button.startswith(button))
+
+
+def invalid_inputs(response: httpx.Response) -> list[str]:
+    """Return the names of the inputs that are marked as invalid."""
+    return [attributes["name"] for _, attributes in Document(response).elements if "aria-invalid" in attributes]
 
 
 def paths(method: str, **values: list[str]) -> list[str]:

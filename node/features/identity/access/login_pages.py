@@ -7,7 +7,6 @@ import hashlib
 import re
 from urllib.parse import parse_qsl, urlencode
 
-from msgspec.structs import replace
 from starlette.responses import RedirectResponse, Response
 
 from consensus.system import entropy
@@ -20,6 +19,7 @@ from node.schemas.api import ApiRequest
 
 SSO_SECONDS = 600
 CALLBACK = "/login/callback"
+DONE = "/login/done"
 
 # A browser resolves `..` in a path, even if it is percent-encoded, and would then leave the console.
 _OWN_PATH = re.compile(rf"{PREFIX}(?![^?]*/(?:\.|%2[eE]){{2}})(/[!-~]{{0,1000}})")
@@ -39,10 +39,7 @@ async def show_login(view: View) -> Response:
 @PAGES.post("/login", is_public=True)
 async def log_in(view: View) -> Response:
     """Log in with the password of a local or LDAP user."""
-    password = view.form.get("password", "")
-    tokens = await view.api.request_tokens("password", username=view["username"].strip(), password=password)
-    if tokens.refresh_token == password:  # A key is its own refresh token, and must not be kept in a cookie.
-        tokens = replace(tokens, refresh_token="")
+    tokens = await view.api.log_in(view["username"], view.form.get("password", ""))
     return _start_session(view, tokens, view["next"])
 
 
@@ -90,6 +87,12 @@ async def finish_single_sign_on(view: View) -> Response:
     return _start_session(view, tokens, pending.get("next", ""))
 
 
+@PAGES.get(DONE)
+async def show_logged_in(view: View) -> Response:
+    """End a login for which a form in another tab is waiting."""
+    return view.render("logged_in")
+
+
 @PAGES.post("/logout", is_public=True)
 async def log_out(view: View) -> Response:
     """Revoke the session in every region. Without a quorum, only this browser's cookies are deleted."""
@@ -124,6 +127,7 @@ async def _revoke_session(view: View) -> None:
 
 def _start_session(view: View, tokens: SessionTokens, target: str) -> Response:
     view.session.store(tokens)
-    view.session.set("csrf", "")
+    if target != PREFIX + DONE:  # The form that waits has the current token.
+        view.session.set("csrf", "")
     match = _OWN_PATH.fullmatch(target)
     return view.redirect(match[1] if match else "/")

@@ -13,7 +13,7 @@ from starlette.responses import Response
 from consensus.model.history import DAY_SECONDS
 from consensus.model.projects import split_name
 from consensus.system import clock
-from node.access import ANONYMOUS
+from node.access import ANONYMOUS, LoginTooOld
 from node.auth.kinds import BUILT_IN_ROLES
 from node.auth.principal import LOGIN_TOO_OLD
 from node.config.schema import MAX_PASSWORD_CHARACTERS, MIN_PASSWORD_CHARACTERS
@@ -26,7 +26,7 @@ from node.features.content.resources.pages import find_choices
 from node.features.identity.access import accounts, key_status, keys, offboarding
 from node.features.identity.access.pull_secret import pull_secret, secret_name
 from node.features.identity.access.sessions import PermissionQuery, check_permission
-from node.schemas.api import Page
+from node.schemas.api import ErrorDetail, Page
 from node.schemas.resources import MANUAL_OWNER, ApplyRequest, ProjectRequest, ResourceDocument
 from node.telemetry.logs import timestamp
 
@@ -76,11 +76,11 @@ async def revoke_token(view: View) -> Response:
 async def change_password(view: View) -> Response:
     """Change the user's own password, for which the API needs the current one."""
     name = view.identity.username if view.identity else ""
-    credentials = base64.b64encode(f"{name}:{view['current']}".encode()).decode()
+    credentials = base64.b64encode(f"{name}:{view.form.get('current', '')}".encode()).decode()
     view.api.authorization = f"Basic {credentials}"
 
     try:
-        await view.api.call(offboarding.set_password, offboarding.PasswordChange(name, view["password"]))
+        await view.api.call(offboarding.set_password, offboarding.PasswordChange(name, view.form.get("password", "")))
     except Refusal as refusal:
         if refusal.status == 401:
             raise Refusal(403, "the current password is wrong") from None
@@ -250,7 +250,7 @@ def _robots_path(project: str) -> str:
 async def _create_account(view: View, account: ResourceDocument) -> tuple[str, ...]:
     """Create a user or robot together with its role binding, and return the warnings."""
     if view.identity and not view.identity.recent_login:  # The account would be left without a credential.
-        raise Refusal(403, LOGIN_TOO_OLD)
+        raise Refusal(403, ErrorDetail(LoginTooOld.code, LOGIN_TOO_OLD))
 
     documents = [account]
     if view["role"]:

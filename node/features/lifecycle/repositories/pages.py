@@ -123,7 +123,7 @@ async def _about(view: View) -> descriptions.RepositoryDescription:
 
 
 async def _describe(view: View, repository: str) -> Response:
-    update = descriptions.DescriptionUpdate(repository, view["description"].strip(), view["readme"])
+    update = descriptions.DescriptionUpdate(repository, view["description"].strip(), view.form.get("readme", ""))
     await view.api.call(descriptions.set_repository_description, update)
     return view.redirect(_README + repository, "Saved the description and the README.")
 

@@ -11,6 +11,7 @@ object has a checkbox under its own path. Further inputs add a suffix to the pat
 from __future__ import annotations
 
 import re
+import zlib
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
@@ -41,15 +42,50 @@ def spec_from(fields: Sequence[FormField], form: Form, current: Mapping[str, Any
         Refusal: a number or time is malformed, a row is empty, or a map has a name twice.
     """
     spec = dict(current)
+    problems = []
     for field in fields:
-        value = _read(field, f"{key}.{field.name}", form, current.get(field.name))
+        try:
+            value = _read(field, f"{key}.{field.name}", form, current.get(field.name))
+        except Refusal as refusal:
+            problems += refusal.problems
+            continue
+
         is_default = field.name not in current and _is_default(field, value)
         was_null = field.name in current and current[field.name] is None
         if (value is None and not was_null) or is_default:
             spec.pop(field.name, None)
         else:
             spec[field.name] = value
+
+    if problems:
+        raise Refusal(400, *problems)
     return spec
+
+
+def checksums(fields: Sequence[FormField], form: Form) -> str:
+    """Return a short text by which `merge` can later tell which of these values the user has edited."""
+    return " ".join(_checksum(field, form) for field in fields)
+
+
+def merge(fields: Sequence[FormField], form: Form, unedited: str, spec: Mapping[str, Any]) -> dict[str, str]:
+    """Return a form in which the fields that the user has not edited have their values from a newer spec.
+
+    `unedited` has the `checksums` of the form as it was first shown.
+    """
+    merged = dict(form)
+    for field in fields:
+        if _checksum(field, form) in unedited.split():
+            own_input = re.compile(rf"spec\.{field.name}(\Z|[.:\[])")
+            merged = {name: text for name, text in merged.items() if not own_input.match(name)}
+            merged |= form_from([field], spec)
+    return merged
+
+
+def _checksum(field: FormField, form: Form) -> str:
+    value = None
+    with suppress(Refusal):
+        value = _read(field, f"spec.{field.name}", form, None)
+    return f"{zlib.crc32(msgspec.json.encode([field.name, value])):x}"
 
 
 def inputs_of(field: FormField, key: str, value: Any) -> dict[str, str]:
@@ -228,7 +264,7 @@ def _parse(field: FormField, key: str, form: Form) -> Any:
         case "number" | "json":
             value = _parse_json(field, key, text)
         case _:
-            value = text
+            value = text if field.control == "long_text" or "\n" in text else text.strip()
     return value
 
 

@@ -49,14 +49,32 @@ def test_editor_asks_before_a_policy_removes_images(page: Page, site: Site) -> N
     expect(page.locator("#effective-spec")).to_contain_text("Ask before removing more than (%): 50")
 
     submit(page, "Apply")
-    expect(heading(page)).to_have_text("Apply retention policy previewed?")
+    expect(page.locator("#preview h2")).to_have_text("Apply retention policy previewed?")
     expect(page.locator("#impact")).to_contain_text("previewed/app:v1")
     assert accessibility_problems(page) == []
     assert stored() == 3
 
-    submit(page, "Apply")
+    submit(page, "Apply anyway")
     assert stored() == 2
     call(site.cluster["eu"], "DELETE", "/resources/RetentionPolicy/previewed")
+
+
+def test_double_click_has_one_result_and_a_mistake_keeps_the_page(page: Page, site: Site) -> None:
+    site.open(page, "/access/robots")
+    page.get_by_label("Name").fill("clicked")
+    page.get_by_label("Repositories").fill("clicked/**")
+    button(page, "Create robot").dblclick()
+    expect(heading(page)).to_have_text("Robot clicked")
+    assert len(call(site.cluster["eu"], "GET", "/robots/clicked/keys")["items"]) == 1
+
+    site.push("clicked/app", image("clicked"), "v1")
+    manage = site.url("/images/clicked/app:v1?tab=manage")
+    page.goto(manage)
+    page.get_by_label("Target").fill("Prod/App")
+    submit(page, "Promote")
+    expect(page.get_by_label("Target")).to_have_value("Prod/App")
+    assert page.url == manage
+    assert accessibility_problems(page) == []
 
 
 def test_image_is_found_and_arrives_in_other_regions(page: Page, site: Site, tmp_path: Path) -> None:

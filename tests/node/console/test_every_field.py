@@ -17,7 +17,7 @@ from node.console.forms import spec_from
 from node.features.loaded import KINDS
 from node.pki.ca import CertificateAuthority
 from node.resources.kinds import ResourceKind
-from tests.support.console.client import Browser, Document
+from tests.support.console.client import Browser, values_of
 from tests.support.management import Json, document, managed_node
 from tests.support.security.signing import SigningKey
 
@@ -126,7 +126,7 @@ async def test_a_fully_populated_resource_of_every_kind_survives_its_form(data_d
             assert await api.get(path) == before
 
             # Without the stored spec, every value must come from the inputs.
-            form = {name: text.replace("\r\n", "\n") for name, text in Document(editor).forms[-1].values.items()}
+            form = {name: text.replace("\r\n", "\n") for name, text in values_of(editor, "Preview").items()}
             rebuilt = spec_from(fields_of(kind.schema), form, {})
             await api.apply(document(kind.name, "default", rebuilt))
             assert await api.get(path) == before

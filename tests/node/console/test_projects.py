@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 
 from tests.support.access import SecuredNode
-from tests.support.console.client import Browser, Document
+from tests.support.console.client import Browser, Document, values_of
 from tests.support.management import document
 
 
@@ -137,4 +137,4 @@ async def test_cluster_wide_fields_are_hidden_in_a_project_unless_set(secured: S
     fields = {"name": "a", "project": "pay", "spec.vulnerabilities": "on", "spec.expression": "true"}
     refused = await admin.submit("/ui/settings/AdmissionPolicy/new", "Preview", **fields)
     assert "cannot have an expression" in refused.text
-    assert Document(refused).forms[-1].values["spec.expression"] == "true"
+    assert values_of(refused, "Preview")["spec.expression"] == "true"

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from node.features.loaded import KINDS
-from tests.support.console.client import Browser, Document
+from tests.support.console.client import Browser, Document, values_of
 from tests.support.management import ManagedNode, document, managed_node
 from tests.support.security.signing import SigningKey
 from tests.support.toy_kinds import HOOK, TOY
@@ -118,7 +118,7 @@ async def test_an_error_marks_its_field_and_keeps_the_input(api: ManagedNode, br
         page = Document(response)
         assert response.status_code == 400, text
         assert [each["name"] for _, each in page.elements if "aria-invalid" in each] == ["spec.size"], page.text
-        assert page.forms[-1].values.items() >= {"spec.size": text, "spec.text": "kept"}.items()
+        assert values_of(response, "Preview").items() >= {"spec.size": text, "spec.text": "kept"}.items()
 
 
 async def test_nested_fields_are_described_and_accept_pasted_pem_text(api: ManagedNode, browser: Browser) -> None:
@@ -134,11 +134,13 @@ async def test_a_concurrent_change_is_never_overwritten(api: ManagedNode, browse
     await api.apply(document("Toy", "a"))
     editor, question = await browser.get(TOY_PAGE), await browser.submit(TOY_PAGE, "Delete")
     await api.apply(document("Toy", "a", {"size": 7}))
-    for _ in range(2):  # The refused form must not adopt the new version.
-        editor = await browser.submit(editor, "Preview", apply="yes", **{"spec.text": "mine"})
-        assert editor.status_code == 409
+    editor = await browser.submit(editor, "Preview", apply="yes", **{"spec.text": "mine"})
+    assert editor.status_code == 409
     assert (await browser.submit(question, "Delete")).status_code == 409
-    assert (await api.get("/resources/Toy/a"))["spec"]["size"] == 7
+    assert (await api.get("/resources/Toy/a"))["spec"] == {"size": 7}
+
+    assert (await browser.submit(editor, "Preview", apply="yes")).status_code == 303
+    assert (await api.get("/resources/Toy/a"))["spec"] == {"size": 7, "text": "mine"}
 
 
 async def test_a_secret_is_kept_replaced_and_removed(api: ManagedNode, browser: Browser) -> None:

@@ -96,6 +96,15 @@ def read_documents(paths: Sequence[Path]) -> list[SourceDocument]:
     return reader.documents
 
 
+def parse_documents(text: str, name: str) -> list[SourceDocument]:
+    """Return the documents of a text, which errors call `name`. Raises InvalidDocuments."""
+    reader = _Reader()
+    reader.read(name, text.encode())
+    if reader.errors:
+        raise InvalidDocuments(*reader.errors)
+    return reader.documents
+
+
 def _files(path: Path, parents: tuple[Path, ...]) -> Iterator[Path]:
     # `Path.rglob` would silently skip an unreadable directory, and pruning would then delete its resources.
     if path == Path("-") or not path.is_dir():

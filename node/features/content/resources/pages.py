@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import difflib
 from collections.abc import Iterable
 from dataclasses import replace
@@ -21,11 +22,11 @@ from node.console.routing import PageGroup
 from node.console.view import View
 from node.features.content.resources import api
 from node.features.content.resources.choices import get_choices
-from node.features.content.resources.documents import to_mapping
+from node.features.content.resources.documents import InvalidDocuments, parse_documents, to_mapping
 from node.features.content.resources.visibility import RULE_KINDS
 from node.resources.kinds import GROUP_PURPOSES, ORIGIN_FIELD, SINGLETON_NAME, KindGroup
 from node.resources.singletons import with_resets
-from node.schemas.api import ApiRequest
+from node.schemas.api import ApiRequest, ErrorDetail
 from node.schemas.resources import MANUAL_OWNER, ApplyResult, ProjectRequest, ResourceDocument
 
 _NEW = "/settings/{kind}/new"
@@ -33,6 +34,7 @@ _EXISTING = "/settings/{kind}/resources/{name:path}"
 _ACCESS_KINDS = (PROJECT_KIND, "Robot", "RoleBinding", "WorkloadIdentity")  # Pruning these would lock people out.
 
 RESOURCES_PER_KIND = 5  # On the page of a group.
+MAX_YAML_CHARACTERS = 128 * 1024
 
 PAGES = PageGroup(__file__, Tab("Settings", "/settings", position=10))
 
@@ -72,7 +74,8 @@ async def show_editor(view: View, preview: ApplyResult | None = None) -> Respons
     """Show the form of a new or existing resource, and the result of a dry run if there is one."""
     kind = await _find_kind(view)
     current = await _find_resource(view)
-    project = current.project if current else view["project"].strip()
+    shown = preview.changes[0].after if preview else current  # The API has removed the secrets of both.
+    project = shown.project if shown else view["project"]
     choices = await find_choices(view, project)
     own_projects = choices.get("projects", ()) if kind.max_per_project and not view.can("manage") else ()
     if own_projects and not (current or view.form or project in own_projects):
@@ -81,7 +84,8 @@ async def show_editor(view: View, preview: ApplyResult | None = None) -> Respons
     fields = _fields(kind, project, current)
     unsuitable = {field.name for field in fields if project and field.schema.get("x-cluster-wide")}
     fields = [field for field in fields if field.name not in unsuitable or _has_value(view, field, current)]
-    shown = preview.changes[0].after if preview else current  # The API has removed the secrets of both.
+    stored_form = forms.form_from(fields, current.spec if current else {})
+    is_form_submitted = bool(view.form) and "yaml" not in view.form
     return view.render(
         "editor",
         kind=kind,
@@ -90,7 +94,9 @@ async def show_editor(view: View, preview: ApplyResult | None = None) -> Respons
         back=_list_path(kind.name, project),
         fields=sorted(fields, key=partial(_position_in_form, kind)),
         folded=_folded_fields(kind, fields, (current, shown)),
-        form=view.form or forms.form_from(fields, current.spec if current else {}),
+        form=view.form if is_form_submitted else forms.form_from(fields, shown.spec if shown else {}),
+        unedited=view.form.get("unedited") or forms.checksums(fields, stored_form),
+        name=shown.name if shown else "",
         choices=choices,
         own_projects=own_projects,
         yaml="" if view.refusal else "\n".join(_yaml_lines(shown)),
@@ -102,38 +108,90 @@ async def show_editor(view: View, preview: ApplyResult | None = None) -> Respons
 @PAGES.post(_NEW)
 @PAGES.post(_EXISTING)
 async def save(view: View) -> Response:
-    """Preview or apply the form. The change is refused if the resource has changed since the form was opened."""
+    """Preview or apply the form or the pasted YAML. A change that may block or remove images needs a confirmation."""
     kind = await _find_kind(view)
     current = await _find_resource(view)
-    version = view.number("version")
-    disables_account = kind.name in ("User", "Robot") and view["spec.disabled"]  # The API then checks the version.
-    if current and current.version != version and not disables_account:
-        message = f"{current.updated_by} has changed this resource since you opened it, so nothing was saved"
-        raise Refusal(409, f"{message}. Open it again to see the change.")
     if current and current.read_only:
         raise Refusal(403, "only an administrator can change a cluster-wide rule")
 
-    project = current.project if current else view["project"].strip()
-    spec = forms.spec_from(_fields(kind, project, current), view.form, current.spec if current else {})
-    if current and kind.singleton:  # The form showed every field of this version, so an empty one was cleared.
-        spec = with_resets(current.spec, spec)
-    if current:
-        name = current.name
-        owner = current.owner
-    else:
-        name = SINGLETON_NAME if kind.singleton else view["name"].strip()
-        owner = MANUAL_OWNER if kind.name in _ACCESS_KINDS else ""
+    document = await _pasted_document(view, kind, current) if "yaml" in view.form else _entered(view, kind, current)
+    version = view.number("version")
+    disables_account = kind.name in ("User", "Robot") and document.spec.get("disabled")  # The API checks its version.
+    if current and current.version != version and not disables_account:
+        _continue_from(view, kind, current)
+        message = f"{current.updated_by} has changed this resource since you opened it, so nothing was saved"
+        raise Refusal(409, f"{message}. Preview your change again, to compare it with the new version.")
 
-    is_preview = not view["apply"]
-    request = api.ResourcePut(kind.name, name, spec, version, owner, dry_run=is_preview, project=project)
-    if not is_preview and (question := await _confirm_impact(view, request)):
-        return question
+    new_owner = MANUAL_OWNER if kind.name in _ACCESS_KINDS else ""
+    owner = current.owner if current else new_owner
+    request = api.ResourcePut(kind.name, document.name, document.spec, version, owner, project=document.project)
+    if not view["confirmed"]:
+        preview = await _put(view, kind, msgspec.structs.replace(request, dry_run=True))
+        if not view["apply"] or (preview.impact and preview.impact.needs_confirmation):
+            return await show_editor(view, preview)
 
-    result = await view.api.call(api.put_resource, request)
-    if is_preview:
-        return await show_editor(view, result)
+    result = await _put(view, kind, request)
     message = f"{kind.title} {request.qualified_name} was {result.changes[0].action}."
-    return view.redirect(_list_path(kind.name, project), message)
+    return view.redirect(_list_path(kind.name, document.project), message)
+
+
+def _continue_from(view: View, kind: api.KindSummary, newer: ResourceDocument) -> None:
+    """Base the submitted form on a newer version of its resource. The fields that the user has edited are kept."""
+    if "yaml" not in view.form:
+        view.form = forms.merge(_fields(kind, newer.project, newer), view.form, view["unedited"], newer.spec)
+    view.form["version"] = str(newer.version)
+    view.form.pop("unedited", None)
+
+
+def _entered(view: View, kind: api.KindSummary, current: ResourceDocument | None) -> ResourceDocument:
+    """Return the resource that the form describes."""
+    project = current.project if current else view["project"]
+    spec = forms.spec_from(_fields(kind, project, current), view.form, current.spec if current else {})
+    if current is None:
+        return ResourceDocument(kind.name, SINGLETON_NAME if kind.singleton else view["name"], spec, project=project)
+
+    if kind.singleton:  # The form showed every field of this version, so an empty one was cleared.
+        spec = with_resets(current.spec, spec)
+    return ResourceDocument(kind.name, current.name, spec, project=project)
+
+
+async def _pasted_document(view: View, kind: api.KindSummary, current: ResourceDocument | None) -> ResourceDocument:
+    """Return the resource in the pasted YAML, which must be the one that is being edited."""
+    text = view.form["yaml"]
+    if not view.can("manage", "grant"):
+        raise Refusal(403, "changing a resource needs the permission manage or grant")
+    if len(text) > MAX_YAML_CHARACTERS:
+        raise _invalid_yaml(f"the text exceeds the limit of {MAX_YAML_CHARACTERS} characters")
+    try:
+        documents = await asyncio.to_thread(parse_documents, text, "YAML")
+    except InvalidDocuments as error:
+        raise _invalid_yaml(*error.args) from error
+
+    if [document.resource.kind for document in documents] != [kind.name]:
+        raise _invalid_yaml(f"paste one document with `kind: {kind.name}`")
+    pasted = documents[0].resource
+    if pasted.read_only:
+        raise _invalid_yaml("this is a partial view of a cluster-wide rule")
+
+    project = pasted.project or (current.project if current else view["project"])
+    document = ResourceDocument(kind.name, pasted.name, pasted.spec, project=project)
+    if current and document.qualified_name != current.qualified_name:
+        raise _invalid_yaml(f"the document describes {document.qualified_name}, and not {current.qualified_name}")
+    return document
+
+
+def _invalid_yaml(*messages: str) -> Refusal:
+    return Refusal(400, *(ErrorDetail("INVALID", message, "yaml") for message in messages))
+
+
+async def _put(view: View, kind: api.KindSummary, request: api.ResourcePut) -> ApplyResult:
+    try:
+        return await view.api.call(api.put_resource, request)
+    except Refusal as refusal:
+        if request.version == 0 and refusal.problems[0].field == "version":
+            message = f"{kind.name} {request.qualified_name} exists already; edit it, or choose another name"
+            raise Refusal(409, ErrorDetail("CONFLICT", message, "name")) from refusal
+        raise
 
 
 @PAGES.post("/settings/{kind}/delete")
@@ -151,19 +209,6 @@ async def delete(view: View) -> Response:
     effects = ["The change takes effect in every region at once.", *result.warnings, *result.notes]
     question = view.confirm(f"Delete {title}?", "Delete", back, effects, result.impact)
     return question or view.redirect(_list_path(kind, project), f"{title} was deleted.")
-
-
-async def _confirm_impact(view: View, request: api.ResourcePut) -> Response | None:
-    """Return a page that asks for confirmation, if the change may block or remove existing images."""
-    if view.form.get("confirmed"):
-        return None
-
-    preview = await view.api.call(api.put_resource, msgspec.structs.replace(request, dry_run=True))
-    if not (preview.impact and preview.impact.needs_confirmation):
-        return None
-
-    question = f"Apply {request.kind} {request.qualified_name}?"
-    return view.confirm(question, "Apply", _list_path(request.kind, request.project), preview.warnings, preview.impact)
 
 
 def _list_path(kind: str, project: str) -> str:

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 from consensus.model.policy import RESIDENCY_KIND
 from consensus.system import clock
+from node import pace
 from node.cluster.settings import SETTINGS_KIND, ClusterSettings, current_settings
 from node.cluster.store_listing import LossCheck
 from node.management.controllers import ControllerContext
@@ -20,7 +21,6 @@ if TYPE_CHECKING:
     from node.storage.bucket.cleanup import BucketCleanup
 
 LISTING_SECONDS = 86400.0  # The time between two listings. A shorter grace period of garbage collection shortens it.
-PAUSE_FACTOR = 20.0  # Even then, the pause is at least this multiple of the time that the last listing took.
 EARLY_LISTING_SECONDS = 600.0  # The delay of the listing that follows a failure, or a change to the residency rules.
 CHECK_SECONDS = 30.0
 
@@ -43,7 +43,8 @@ class ListingSchedule:
             self._rules_version = rules_version
             self._early_at = min(self._early_at, now + EARLY_LISTING_SECONDS)
 
-        pause_seconds = max(settings.capped_by_grace(LISTING_SECONDS), PAUSE_FACTOR * self._duration_seconds)
+        paced_seconds = pace.BUCKET_LISTING.pause_after(self._duration_seconds)
+        pause_seconds = max(settings.capped_by_grace(LISTING_SECONDS), paced_seconds)
         return now >= min(self._early_at, self._ended_at + min(pause_seconds, LISTING_SECONDS))
 
     def record_listing(self, started_at: float, *, has_succeeded: bool) -> None:

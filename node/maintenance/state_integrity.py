@@ -13,10 +13,10 @@ from pathlib import Path
 from consensus.db.damage import read_damage
 from consensus.db.integrity import check_integrity
 from consensus.system import clock
+from node import pace
 
 MIN_PAUSE_SECONDS = 10.0
 MAX_PAUSE_SECONDS = 6 * 3600.0
-PAUSE_RATIO = 500  # A pause is this many times as long as the CPU time of the search before it.
 
 
 async def check_state_periodically(state_dir: Path, *, is_member: bool) -> None:
@@ -34,7 +34,8 @@ async def check_state_periodically(state_dir: Path, *, is_member: bool) -> None:
     cpu_seconds = 0.0
     try:
         while True:
-            await asyncio.sleep(min(max(PAUSE_RATIO * cpu_seconds, MIN_PAUSE_SECONDS), MAX_PAUSE_SECONDS))
+            pause_seconds = pace.STATE_CHECK.pause_after(cpu_seconds)
+            await asyncio.sleep(min(max(pause_seconds, MIN_PAUSE_SECONDS), MAX_PAUSE_SECONDS))
             cpu_seconds = await asyncio.to_thread(search)
     finally:
         stopping.set()

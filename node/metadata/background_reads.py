@@ -14,10 +14,10 @@ from typing import Protocol, TypeVar
 
 from consensus.state.read.view import ReadTxn, StateReader
 from consensus.system import clock
+from node import pace
 from node.runtime import threads
 
 MAX_IDLE_READERS = 2
-SLEEP_RATIO = 0.25  # A scan sleeps this many times as long as it works.
 
 T = TypeVar("T")
 
@@ -90,4 +90,4 @@ async def throttle(started: float) -> None:
 
     `started` is a value of `clock.monotonic`.
     """
-    await asyncio.sleep(SLEEP_RATIO * (clock.monotonic() - started))
+    await asyncio.sleep(pace.BACKGROUND_READ.pause_after(clock.monotonic() - started))

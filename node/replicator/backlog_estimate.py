@@ -15,6 +15,7 @@ from pathlib import Path
 from consensus.state.read.gc_queries import recorded_blobs
 from consensus.state.read.view import ReadTxn
 from consensus.system import clock
+from node import pace
 from node.metadata.background_reads import LocalReader, background_reader
 from node.metadata.jobs import run_with_restarts
 from node.storage.base import NodeStore
@@ -23,8 +24,6 @@ from replication.placement.eta import EtaEstimator
 from replication.placement.scan import PolicyScan
 
 COUNT_INTERVAL_SECONDS = 300.0  # The minimum time between two counts.
-COUNT_INTERVAL_FACTOR = 2.0  # The time between two counts is also at least this multiple of a count's duration.
-COUNT_SLEEP_FACTOR = 4.0  # After each batch, sleep for this multiple of the time that it took.
 BATCH_SIZE = 500  # Blobs per batch.
 
 
@@ -83,7 +82,7 @@ class BacklogEstimator:
                 await self._count(read_local)
                 counted_listing_ms = listed_ms
 
-            pause_seconds = max(COUNT_INTERVAL_SECONDS, COUNT_INTERVAL_FACTOR * (clock.monotonic() - started_at))
+            pause_seconds = max(COUNT_INTERVAL_SECONDS, pace.BACKLOG_COUNT.pause_after(clock.monotonic() - started_at))
             with suppress(TimeoutError):
                 async with asyncio.timeout(pause_seconds):
                     await self._invalidated.wait()
@@ -96,7 +95,7 @@ class BacklogEstimator:
             started_at = clock.monotonic()
             after, size_bytes = await read_local(partial(self._count_batch, after))
             missing_bytes += size_bytes
-            await asyncio.sleep(COUNT_SLEEP_FACTOR * (clock.monotonic() - started_at))
+            await asyncio.sleep(pace.BACKLOG_BATCH.pause_after(clock.monotonic() - started_at))
         if after is None and not self._invalidated.is_set():
             self._eta.record_count(missing_bytes, fetched_before)
 

@@ -23,6 +23,7 @@ from consensus.state.read.events import latest_cursor
 from consensus.state.read.gc_queries import grace_seconds, unlinked_and_unknown_blobs
 from consensus.state.read.view import ReadTxn
 from consensus.system import clock
+from node import pace
 from node.cluster import calls
 from node.cluster.client import build_request
 from node.cluster.roles import placement_policy
@@ -45,7 +46,6 @@ from replication.stores import StoreError, StoreFailed
 
 SCAN_INTERVAL_SECONDS = 60.0  # The time between two scans, or the duration of a scan if that is longer.
 SPACE_CHECK_SECONDS = 5.0  # The time between two checks of the free space, while no scan is needed.
-SCAN_SLEEP_FACTOR = 4.0  # After each shard, sleep for this multiple of the time that it took.
 MIN_AGE_SECONDS = 1200.0  # By this age, even a very slow push that found its blob here has recorded that in the log.
 MAX_CANDIDATES = 10_000  # Per scan.
 BATCH_SIZE = 500
@@ -157,7 +157,7 @@ class CacheEvictor:
             candidates = [CachedBlob(read_at, digest, size_bytes) for digest, size_bytes, read_at in files]
             cached_bytes += sum(candidate.size_bytes for candidate in candidates)
             oldest = least_recently_read([*oldest, *candidates], MAX_CANDIDATES)
-            await asyncio.sleep(SCAN_SLEEP_FACTOR * (clock.monotonic() - started_at))
+            await asyncio.sleep(pace.EVICTION_SHARD.pause_after(clock.monotonic() - started_at))
         return cached_bytes, oldest
 
     async def _evict(

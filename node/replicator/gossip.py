@@ -19,6 +19,7 @@ from consensus.model.names import Digest, StoreId
 from consensus.state.read.view import ReadTxn
 from consensus.system import clock, sqlite
 from consensus.system.backoff import Backoff
+from node import pace
 from node.cluster.inventory_db import Inventory, InventoryReader, inventory_file
 from node.cluster.store_listing import PREFIX_BYTES, Shard, StoreListing
 from node.metadata.background_reads import LocalReader, background_reader, throttle
@@ -41,7 +42,6 @@ MAX_BACKOFF_SECONDS = 8.0  # The longest backoff for a member that is unreachabl
 RESPONSE_TIMEOUT_SECONDS = LONG_POLL_SECONDS + 3.0
 
 SCAN_INTERVAL_SECONDS = 30.0  # The minimum time between two scans of the store.
-SCAN_INTERVAL_FACTOR = 20.0  # The time between two scans is also at least this multiple of a scan's duration.
 SHARDS_PER_STEP = 8
 
 T = TypeVar("T")
@@ -247,7 +247,7 @@ class InventoryIndex:
                 await asyncio.sleep(MAX_BACKOFF_SECONDS)
             else:
                 scan_seconds = clock.monotonic() - started_at
-                await asyncio.sleep(max(SCAN_INTERVAL_SECONDS, SCAN_INTERVAL_FACTOR * scan_seconds))
+                await asyncio.sleep(max(SCAN_INTERVAL_SECONDS, pace.INVENTORY_SCAN.pause_after(scan_seconds)))
 
     async def _fetch_changes(self, member: str, peers: GossipPeers) -> InventoryPage | None:
         """Apply and return the next page of a member's inventory, or return None if nothing has changed."""

@@ -28,6 +28,7 @@ from consensus.state.read.cluster import MEMBERSHIP_KIND
 from consensus.state.read.resources import changed_projects
 from consensus.state.read.view import ReadTxn, StateReader
 from consensus.system import clock, sqlite
+from node import pace
 from node.cluster.roles import placement_policy
 from node.metadata.background_reads import LocalReader, background_reader
 from node.metadata.consistency import CatchUpStatus
@@ -50,7 +51,6 @@ POLL_SECONDS = 1.0  # The time between steps under a policy, whose deadlines, re
 RESCAN_SECONDS = 86400.0  # The time between two full scans.
 POLICY_CHANGE_RESCAN_SECONDS = 120.0  # Deletions that were in progress at a change of the policy have finished by then.
 MIN_READY_BYTES = 16 * 1024 * 1024  # Small blobs are planned in larger numbers, to last until the next step.
-SCAN_SLEEP_FACTOR = 4.0  # After each step, sleep for this multiple of the time that it took.
 
 
 class _ScanResult(NamedTuple):
@@ -221,7 +221,7 @@ class PlacementController:
         self._estimator.update(self._backlog, complete=self._is_complete)
         metrics.metrics().policy.observe(self.report, self._slo_tracker)
 
-        min_seconds = SCAN_SLEEP_FACTOR * (clock.monotonic() - started_at)
+        min_seconds = pace.PLACEMENT_STEP.pause_after(clock.monotonic() - started_at)
         if not is_finished:
             return min_seconds, min_seconds
         return min_seconds, POLL_SECONDS if result.policy.rules or result.policy.prefetch else FALLBACK_SECONDS

@@ -16,6 +16,7 @@ from functools import partial
 from consensus.model.names import Digest
 from consensus.state.read.view import ReadTxn
 from consensus.system import clock
+from node import pace
 from node.cluster.store_listing import PackedDigests, Shard, StoreListing
 from node.metadata.background_reads import LocalReader, throttle
 from node.storage.base import NodeStore
@@ -28,7 +29,6 @@ from replication.reports import MAX_LOST_DIGESTS, RepairReport
 
 STARTUP_DELAY_SECONDS = 5.0  # Gives the other members time to advertise their cached blobs.
 SCAN_INTERVAL_SECONDS = 60.0  # The minimum time between two scans of the recorded blobs.
-SCAN_INTERVAL_FACTOR = 20.0  # The time between two scans is also at least this multiple of a scan's working time.
 FAILURE_DELAY_SECONDS = 0.1  # The delay after a failed repair, which limits the rate of its log messages.
 QUEUE_SIZE = 64  # Blobs that are waiting to be fetched.
 
@@ -75,7 +75,7 @@ class Repairer:
         while True:
             is_maintainer = await self._blobs.is_maintainer()
             working_seconds = await self._scan(on_work, read_local) if is_maintainer else 0.0
-            await asyncio.sleep(max(SCAN_INTERVAL_SECONDS, SCAN_INTERVAL_FACTOR * working_seconds))
+            await asyncio.sleep(max(SCAN_INTERVAL_SECONDS, pace.REPAIR_SCAN.pause_after(working_seconds)))
 
     async def _scan(self, on_work: Callable[[], None], read_local: LocalReader) -> float:
         """Queue the missing blobs, update the report, and return the working time in seconds.

@@ -14,9 +14,9 @@ import os
 from typing import BinaryIO
 
 from consensus.system import clock
+from node import pace
 
 COLLECT_INTERVAL_SECONDS = 30.0
-COLLECT_PAUSE_FACTOR = 1000  # The pause after a collection is at least this multiple of its CPU time.
 CHECK_INTERVAL_SECONDS = 0.5
 TRIM_THRESHOLD_BYTES = 8 * 1024 * 1024  # Growth since the last trim that justifies the milliseconds that a trim takes.
 # From malloc.h. Setting either one disables the dynamic adjustment of both.
@@ -81,7 +81,7 @@ def collect_periodically(loop: asyncio.AbstractEventLoop) -> None:
         if trim:
             trim(0)
         used_seconds = clock.thread_cpu_seconds() - started_at
-        loop.call_later(max(COLLECT_INTERVAL_SECONDS, COLLECT_PAUSE_FACTOR * used_seconds), collect)
+        loop.call_later(max(COLLECT_INTERVAL_SECONDS, pace.CYCLE_COLLECTION.pause_after(used_seconds)), collect)
 
     loop.call_later(COLLECT_INTERVAL_SECONDS, collect)
 

@@ -13,6 +13,7 @@ import pytest
 
 from consensus.model.names import Digest
 from consensus.system import clock
+from node import pace
 from node.registry.remote import blobs
 from node.replicator import eviction
 from node.storage.filesystem import FilesystemStore
@@ -44,7 +45,7 @@ class EvictorControl:
         monkeypatch.setattr(eviction.CacheEvictor, "_run_round", counted_scan)
         monkeypatch.setattr(eviction, "MIN_AGE_SECONDS", 100.0)
         monkeypatch.setattr(eviction, "SCAN_INTERVAL_SECONDS", 0.1)
-        monkeypatch.setattr(eviction, "SCAN_SLEEP_FACTOR", 0.0)
+        monkeypatch.setattr(pace, "EVICTION_SHARD", pace.Pace(1))
 
     def age_blobs(self) -> None:
         """Advance the wall clock, so that all current and future blobs are old enough to be evicted."""

@@ -13,6 +13,7 @@ from consensus.model.policy import ReplicationPolicy, ReplicationRule
 from consensus.state.commands.usage import UsageKind
 from consensus.system import sqlite
 from consensus.version import MAX_CLUSTER_VERSION
+from node import pace
 from node.features.identity.pulls import file as pulls_file
 from node.features.lifecycle.usage import traffic
 from node.features.lifecycle.usage.sending import open_sender
@@ -145,7 +146,7 @@ async def test_pull_through_another_member_of_the_region_counts_and_moves_nothin
 async def test_repair_of_a_shared_layer_counts_once(cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(repair, "STARTUP_DELAY_SECONDS", 0.0)
     monkeypatch.setattr(repair, "SCAN_INTERVAL_SECONDS", 0.1)
-    monkeypatch.setattr(repair, "SCAN_INTERVAL_FACTOR", 1.0)
+    monkeypatch.setattr(pace, "REPAIR_SCAN", pace.Pace(0.5))
     async with two_regions(cluster) as (eu, us):
         await push_shared_layer(eu, us)
         digest = await us.push(LAYER)

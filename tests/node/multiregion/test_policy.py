@@ -25,6 +25,7 @@ from consensus.model.policy import (
 )
 from consensus.state.commands.blobs import BlobDescriptor
 from consensus.system import clock
+from node import pace
 from node.metadata.consistency import LinearizableReader
 from node.replicator import placement, repair
 from tests.support.content import MIB, noise
@@ -81,8 +82,8 @@ async def test_rule_replicates_matching_images_without_pull(cluster: InProcessCl
 async def test_lost_blobs_are_fetched_again(cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(repair, "STARTUP_DELAY_SECONDS", 0.0)
     monkeypatch.setattr(repair, "SCAN_INTERVAL_SECONDS", 0.1)
-    monkeypatch.setattr(repair, "SCAN_INTERVAL_FACTOR", 1.0)
-    monkeypatch.setattr(placement, "SCAN_SLEEP_FACTOR", 0.0)
+    monkeypatch.setattr(pace, "REPAIR_SCAN", pace.Pace(0.5))
+    monkeypatch.setattr(pace, "PLACEMENT_STEP", pace.Pace(1))
     monkeypatch.setattr(placement, "POLL_SECONDS", 0.1)
     monkeypatch.setattr(placement, "RESCAN_SECONDS", 0.5)
     monkeypatch.setattr(placement, "POLICY_CHANGE_RESCAN_SECONDS", 0.5)

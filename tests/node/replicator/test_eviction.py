@@ -14,6 +14,7 @@ from consensus.model.names import StoreId
 from consensus.model.policy import DurabilityRule, ReplicationPolicy
 from consensus.state.commands.blobs import BlobDescriptor, RecordBlobs
 from consensus.system import clock, disk
+from node import pace
 from node.cluster.store_listing import StoreListing
 from node.config.schema import Config, StorageConfig
 from node.metadata.consistency import StandaloneConsistency
@@ -101,7 +102,7 @@ async def running_evictor(
 
 async def test_copy_is_kept_while_push_may_depend_on_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A push may count the copy towards its quorum until the policy's deadline, even after the GC grace period."""
-    monkeypatch.setattr("node.replicator.eviction.SCAN_SLEEP_FACTOR", 0.0)
+    monkeypatch.setattr(pace, "EVICTION_SHARD", pace.Pace(1))
     now_ms = clock.wall_ms()
     long_deadline = ReplicationPolicy(
         durability=(DurabilityRule(repositories=("**",), copies=2, wait_on_push=True, deadline_seconds=600),)
@@ -121,7 +122,7 @@ async def test_copy_is_kept_while_push_may_depend_on_it(tmp_path: Path, monkeypa
 async def test_damaged_entries_do_not_stop_eviction(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr("node.replicator.eviction.SCAN_SLEEP_FACTOR", 0.0)
+    monkeypatch.setattr(pace, "EVICTION_SHARD", pace.Pace(1))
     async with store_with_log(tmp_path) as node:
         digest, stuck = await push(node.stores(), b"content"), await push(node.stores(), b"cannot be removed")
         for each in (digest, stuck):
@@ -142,7 +143,7 @@ async def test_damaged_entries_do_not_stop_eviction(
 
 
 async def test_unknown_blob_is_not_a_cached_copy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("node.replicator.eviction.SCAN_SLEEP_FACTOR", 0.0)
+    monkeypatch.setattr(pace, "EVICTION_SHARD", pace.Pace(1))
     async with store_with_log(tmp_path) as node:
         await push(node.stores(), b"unknown")
         cached = await push(node.stores(), b"content")
@@ -154,7 +155,7 @@ async def test_unknown_blob_is_not_a_cached_copy(tmp_path: Path, monkeypatch: py
 
 
 async def test_fast_clock_does_not_age_a_copy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("node.replicator.eviction.SCAN_SLEEP_FACTOR", 0.0)
+    monkeypatch.setattr(pace, "EVICTION_SHARD", pace.Pace(1))
     now_ms = clock.wall_ms()
     async with store_with_log(tmp_path) as node:
         digest = await push(node.stores(), b"content")
@@ -179,7 +180,7 @@ async def test_reads_in_one_report_keep_their_order(tmp_path: Path) -> None:
 async def test_cache_without_a_limit_is_evicted_when_space_is_low(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("node.replicator.eviction.SCAN_SLEEP_FACTOR", 0.0)
+    monkeypatch.setattr(pace, "EVICTION_SHARD", pace.Pace(1))
     monkeypatch.setattr("node.replicator.eviction.SPACE_CHECK_SECONDS", 0.001)
     now_ms = clock.wall_ms()
     measurements: list[int] = []

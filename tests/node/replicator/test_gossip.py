@@ -21,6 +21,7 @@ from consensus.replica import Replica
 from consensus.state.commands.blobs import BlobDescriptor, RecordBlobs
 from consensus.state.machine import StateMachine
 from consensus.system import sqlite
+from node import pace
 from node.cluster.inventory_db import Inventory, inventory_file, read_inventory_page
 from node.cluster.store_listing import StoreListing
 from node.config.schema import Config
@@ -78,7 +79,7 @@ async def until_advertised(index: InventoryIndex, *digests: Digest) -> None:
 @pytest.fixture(autouse=True)
 def fast_scans(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(gossip, "SCAN_INTERVAL_SECONDS", 0.02)
-    monkeypatch.setattr(gossip, "SCAN_INTERVAL_FACTOR", 0.0)
+    monkeypatch.setattr(pace, "INVENTORY_SCAN", pace.Pace(1))
 
 
 async def test_only_blobs_not_recorded_in_log_are_advertised(tmp_path: Path) -> None:

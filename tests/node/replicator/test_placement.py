@@ -23,6 +23,7 @@ from consensus.state.commands.resources import ResourceWrite, WriteResources
 from consensus.state.read.cluster import MEMBERSHIP_KIND
 from consensus.state.read.view import ReadTxn
 from consensus.system import clock
+from node import pace
 from node.metadata.progress import LeaderStatus, Progress
 from node.metadata.watch import StateWatch
 from node.replicator import placement
@@ -270,7 +271,7 @@ async def test_planning_is_throttled_when_every_fetch_is_skipped(us: RegionNode)
     with suppress(TimeoutError):
         async with asyncio.timeout(2):
             await us.controller._plan_loop(skip_all, read_slowly)
-    assert 0 < plans <= 2 / (3 * 0.02 * placement.SCAN_SLEEP_FACTOR)
+    assert 0 < plans <= 2 / pace.PLACEMENT_STEP.pause_after(3 * 0.02)
 
 
 class ListedStore(FilesystemStore):

@@ -14,6 +14,7 @@ import pytest
 
 from consensus.model.names import Digest, StoreId
 from consensus.state.read.view import ReadTxn
+from node import pace
 from node.cluster.store_listing import StoreListing
 from node.metadata.consistency import StandaloneConsistency
 from node.replicator import repair
@@ -86,7 +87,7 @@ async def test_waiting_for_fetches_does_not_delay_next_scan(us: RegionNode, monk
     monkeypatch.setattr(repair, "STARTUP_DELAY_SECONDS", 0.0)
     monkeypatch.setattr(repair, "FAILURE_DELAY_SECONDS", 1.0)  # Simulates one second of fetching per blob.
     monkeypatch.setattr(repair, "SCAN_INTERVAL_SECONDS", 0.1)
-    monkeypatch.setattr(repair, "SCAN_INTERVAL_FACTOR", 20.0)
+    monkeypatch.setattr(pace, "REPAIR_SCAN", pace.Pace(1 / 21))
     scan_task = asyncio.create_task(us.repairer.run(us.fail, us.read))
     with suppress(TimeoutError):
         # If the waiting counted as scan time, the next scan would start after a minute.

@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 import node
+from node import pace
 from node.runtime import event_loop, malloc
 from tests.support.http_server import on_uvloop
 from tests.support.waiting import until
@@ -62,7 +63,7 @@ def test_reference_cycles_are_freed_without_further_allocations(monkeypatch: pyt
             await until(lambda: not alive)
 
     monkeypatch.setattr(malloc, "COLLECT_INTERVAL_SECONDS", 0.05)
-    monkeypatch.setattr(malloc, "COLLECT_PAUSE_FACTOR", 0)
+    monkeypatch.setattr(pace, "CYCLE_COLLECTION", pace.Pace(1))
     gc.disable()
     try:
         event_loop.run(main())

@@ -9,6 +9,7 @@ from operator import attrgetter
 
 from consensus.state.read.view import ReadTxn
 from consensus.system import clock
+from node import pace
 from node.features.lifecycle.rules import metrics, queries
 from node.features.lifecycle.rules.api import QuotaStatus, quota_statuses
 from node.management.controllers import Controller, ControllerContext
@@ -16,7 +17,6 @@ from node.metadata.watch import ANY_WRITE
 
 INTERVAL_SECONDS = 5.0  # The shortest interval between two reports.
 MAX_INTERVAL_SECONDS = 300.0
-PAUSE_FACTOR = 100  # With many projects, the pause after a report is this many times as long as the report took.
 MAX_REPORTED_PROJECTS = 100  # Writers can create any number of them.
 MAX_REPORTED_CREATORS = 10
 
@@ -46,9 +46,10 @@ async def report_quotas(context: ControllerContext) -> None:
     """Keep the gauges up to date while this member is the leader."""
     try:
         async for _ in context.watch(ANY_WRITE):
-            statuses, elapsed_seconds = await context.read_local(_measure_statuses)
+            statuses, cpu_seconds = await context.read_local(_measure_statuses)
             _report(statuses)
-            await asyncio.sleep(max(INTERVAL_SECONDS, min(PAUSE_FACTOR * elapsed_seconds, MAX_INTERVAL_SECONDS)))
+            pause_seconds = pace.QUOTA_REPORT.pause_after(cpu_seconds)
+            await asyncio.sleep(max(INTERVAL_SECONDS, min(pause_seconds, MAX_INTERVAL_SECONDS)))
     finally:
         _report(())  # The next leader reports the quotas.
 

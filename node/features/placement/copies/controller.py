@@ -17,6 +17,7 @@ from consensus.state.read.cluster import get_membership
 from consensus.state.read.events import EventType, latest_cursor
 from consensus.system import clock
 from consensus.system.tasks import run_all
+from node import pace
 from node.cluster.copy_records import CopyRecorder
 from node.cluster.members import OUTAGE_KIND, STORES_KIND, Probes, read_layout
 from node.cluster.roles import edge_names
@@ -41,8 +42,6 @@ MAX_FULLY_QUERIED_PEERS = 4  # With more, a report asks only about the missing b
 STEP_SECONDS = 0.25  # The pause between two steps of the copier while copies are in progress.
 RETRY_SECONDS = 30.0  # The pause between scans while some blobs cannot be copied.
 SCAN_SECONDS = 86400.0
-PAUSE_FACTOR = 30.0  # A report pauses for this multiple of the time that it took.
-CHANGED_PAUSE_FACTOR = 10.0  # The same if the layout has changed, as it often does while members are overloaded.
 MAX_PAUSE_SECONDS = 120.0  # After a slow report, the gauges must still change before an alert on them fires.
 SMALL_BLOB_BYTES = 256 * 1024  # A scan queues more blobs at a time if their average size is at most this.
 MAX_PENDING = 4096  # Further changed blobs, of the projects that have the most, are left to a scan.
@@ -91,8 +90,8 @@ class _Reporter:
     async def report(self) -> None:
         layout = await self._survey() if self._context.config.cluster.members else None
         started_at = clock.monotonic()
-        pause_factor = PAUSE_FACTOR if layout == self._layout else CHANGED_PAUSE_FACTOR
-        pause_seconds = min(pause_factor * self._last_seconds, MAX_PAUSE_SECONDS)
+        report_pace = pace.COPIES_REPORT if layout == self._layout else pace.COPIES_REPORT_AFTER_CHANGE
+        pause_seconds = min(report_pace.pause_after(self._last_seconds), MAX_PAUSE_SECONDS)
         if started_at < self._ended_at + pause_seconds:
             return
 
@@ -187,7 +186,7 @@ class _CopyController:
                 pause_seconds = retry_seconds if self._copier.has_skipped else SCAN_SECONDS
                 if self._layout.policy.project_durability != layout.policy.project_durability:
                     # The pause keeps a project from causing one scan after another.
-                    pause_seconds = min(retry_seconds, PAUSE_FACTOR * (ended_at - started_at))
+                    pause_seconds = min(retry_seconds, pace.COPIES_REPORT.pause_after(ended_at - started_at))
                 if clock.monotonic() > ended_at + pause_seconds:
                     break
                 await self._next_step()

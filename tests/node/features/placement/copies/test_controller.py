@@ -11,6 +11,7 @@ import pytest
 from consensus.model.policy import DurabilityRule, ReplicationPolicy
 from consensus.model.projects import project_of
 from consensus.system.tasks import in_background
+from node import pace
 from node.config.schema import Config, NodeConfig
 from node.features.placement.copies.controller import _CopyController
 from node.features.placement.copies.copier import Copier
@@ -29,7 +30,7 @@ def layout_with_rule_of(project: str) -> Layout:
 async def test_new_rule_queues_only_the_older_blobs_of_its_project(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("node.features.placement.copies.controller.PAUSE_FACTOR", 0)
+    monkeypatch.setattr(pace, "COPIES_REPORT", pace.Pace(1))
     with closing(StateNode(tmp_path / "state")) as node:
         node.apply(record(count=4))
         config = Config(node=NodeConfig(runtime_dir=str(tmp_path)))

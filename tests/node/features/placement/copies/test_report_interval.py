@@ -5,6 +5,7 @@ from unittest.mock import AsyncMock, MagicMock
 
 import pytest
 
+from node import pace
 from node.features.placement.copies import controller
 from node.features.placement.copies.controller import MAX_REQUESTS_PER_SECOND, URGENT_SECONDS, report_seconds
 from node.features.placement.copies.counts import BlobCounts
@@ -37,7 +38,7 @@ async def test_layout_that_keeps_changing_does_not_make_reports_run_back_to_back
     for _ in range(60):
         await reporter.report()
         await asyncio.sleep(1)
-    assert 3 <= set_gauges.await_count <= 60 / controller.CHANGED_PAUSE_FACTOR + 1
+    assert 3 <= set_gauges.await_count <= 60 / pace.COPIES_REPORT_AFTER_CHANGE.pause_after(1) + 1
 
 
 @on_virtual_time

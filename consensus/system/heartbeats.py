@@ -21,8 +21,8 @@ _SLOTS = 16
 HEARTBEAT_BYTES = _SLOT.size * _SLOTS
 
 
-class Pace(IntEnum):
-    """The rate of progress that the supervisor may expect of a thread."""
+class Work(IntEnum):
+    """What a thread is doing, which sets the rate of progress that the supervisor may expect."""
 
     LOOP = 1  # An event loop, which beats about once per second.
     JOB = 2  # Work that normally ends within seconds.
@@ -34,7 +34,7 @@ class Heartbeat(NamedTuple):
 
     sequence: int
     thread_id: int
-    pace: Pace
+    work: Work
     activity: str
 
 
@@ -42,7 +42,7 @@ class _WatchedThread(threading.local):
     """The slot of the current thread, and what it wrote there last."""
 
     offset: int | None = None
-    pace = Pace.JOB
+    work = Work.JOB
     activity = ""
 
 
@@ -58,12 +58,12 @@ def attach(descriptor: int) -> None:
     _memory = mmap.mmap(descriptor, HEARTBEAT_BYTES)
     _free_offsets[:] = range(_SLOT.size, HEARTBEAT_BYTES, _SLOT.size)
     _current.offset = 0
-    _write(Pace.JOB, "start-up")
+    _write(Work.JOB, "start-up")
 
 
 def beat() -> None:
     """Record that the event loop of the thread that called `attach` is running."""
-    _write(Pace.LOOP, "event loop")
+    _write(Work.LOOP, "event loop")
 
 
 @contextmanager
@@ -75,7 +75,7 @@ def job(activity: str) -> Iterator[None]:
 
     offset = _free_offsets.pop()
     _current.offset = offset
-    _write(Pace.JOB, activity)
+    _write(Work.JOB, activity)
     try:
         yield
     finally:
@@ -87,26 +87,26 @@ def job(activity: str) -> Iterator[None]:
 @contextmanager
 def long_job(activity: str) -> Iterator[None]:
     """Allow a watched thread to spend any amount of CPU time in the block, and to wait for minutes."""
-    outer_pace = _current.pace
+    outer_work = _current.work
     outer_activity = _current.activity
-    _write(Pace.LONG_JOB, activity)
+    _write(Work.LONG_JOB, activity)
     try:
         yield
     finally:
-        _write(outer_pace, outer_activity)
+        _write(outer_work, outer_activity)
 
 
 def read_heartbeats(memory: mmap.mmap) -> list[Heartbeat]:
     """Return the heartbeats of the watched threads. A slot that is being written looks like a new heartbeat."""
     return [
-        Heartbeat(sequence, thread_id, Pace(pace), activity.rstrip(b"\0").decode(errors="replace"))
-        for sequence, thread_id, pace, activity in _SLOT.iter_unpack(memory[:])
-        if pace
+        Heartbeat(sequence, thread_id, Work(work), activity.rstrip(b"\0").decode(errors="replace"))
+        for sequence, thread_id, work, activity in _SLOT.iter_unpack(memory[:])
+        if work
     ]
 
 
-def _write(pace: Pace, activity: str) -> None:
+def _write(work: Work, activity: str) -> None:
     if _memory is not None and _current.offset is not None:
-        _current.pace = pace
+        _current.work = work
         _current.activity = activity
-        _SLOT.pack_into(_memory, _current.offset, next(_sequence), threading.get_native_id(), pace, activity.encode())
+        _SLOT.pack_into(_memory, _current.offset, next(_sequence), threading.get_native_id(), work, activity.encode())

@@ -17,7 +17,7 @@ import msgspec
 
 from consensus.system import clock, linux
 from consensus.system.backoff import Backoff
-from consensus.system.heartbeats import HEARTBEAT_BYTES, Heartbeat, Pace, read_heartbeats
+from consensus.system.heartbeats import HEARTBEAT_BYTES, Heartbeat, Work, read_heartbeats
 from node.config.schema import SupervisorConfig
 from node.runtime.launch import FAILED, MAX_REPORT_BYTES, READY
 from node.runtime.signals import HUNG_SIGNAL, OWN_STACK_SIGNAL
@@ -281,7 +281,7 @@ class Supervised:
     async def _watch(self, child: ChildProcess, heartbeats: mmap.mmap, output: NativeOutput) -> None:
         """Wait until the process has exited, and kill it if it hangs."""
         meter = SilenceMeter(partial(sample_process, child.pid), clock.monotonic())
-        before_first_beat = [Heartbeat(0, child.pid, Pace.JOB, "start-up")]
+        before_first_beat = [Heartbeat(0, child.pid, Work.JOB, "start-up")]
         while not await child.wait(silence.CHECK_SECONDS):
             self._log_output(child, output)
             if self._stopping.is_set():  # `stop` has its own time limit.

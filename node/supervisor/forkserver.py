@@ -35,7 +35,7 @@ import msgspec
 from setproctitle import setproctitle
 
 from consensus.system import clock, heartbeats
-from consensus.system.heartbeats import Heartbeat, Pace
+from consensus.system.heartbeats import Heartbeat, Work
 from node.runtime.launch import FAILED, MAX_REPORT_BYTES, ProcessSpec, failure_report
 from node.runtime.majority_time import MajorityTimeFile
 from node.runtime.signals import HUNG_SIGNAL, OWN_STACK_SIGNAL
@@ -149,7 +149,7 @@ class ForkServer:
     async def _receive(self, connection: socket.socket, pid: int) -> bytes:
         """Return the reply to a request. Raises TimeoutError if the fork server is hung."""
         limit_seconds = FORK_SECONDS if self._is_loaded else LOAD_SECONDS
-        request = [Heartbeat(0, pid, Pace.JOB, "fork" if self._is_loaded else "start-up")]
+        request = [Heartbeat(0, pid, Work.JOB, "fork" if self._is_loaded else "start-up")]
         meter = SilenceMeter(partial(sample_process, pid), clock.monotonic())
         receiving = asyncio.ensure_future(asyncio.get_running_loop().sock_recv(connection, MAX_REPORT_BYTES))
         try:
@@ -176,7 +176,7 @@ class ForkServer:
 
     async def _idle_hang(self, pid: int) -> Silence | None:
         """Return the silence of an idle fork server once it is hung, or None as soon as it is able to run."""
-        waiting = [Heartbeat(0, pid, Pace.JOB, "main thread")]
+        waiting = [Heartbeat(0, pid, Work.JOB, "main thread")]
         meter = SilenceMeter(partial(sample_process, pid), clock.monotonic())
         while self._process and self._process.pid == pid and not self._lock.locked():
             if not any(thread.state in "TtD" for thread in sample_process(pid).values()):

@@ -18,7 +18,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from consensus.system.heartbeats import Heartbeat, Pace
+from consensus.system.heartbeats import Heartbeat, Work
 
 CHECK_SECONDS = 1.0
 SILENT_SECONDS = 8.0  # After this much silence, the health check of the process fails.
@@ -86,28 +86,28 @@ class SilenceMeter:
         return max(extended, key=lambda silence: silence.seconds, default=None)
 
     def _extend(self, silence: Silence, before: ProcessSample, elapsed_seconds: float) -> Silence:
-        _, thread_id, pace, _ = silence.heartbeat
+        _, thread_id, work, _ = silence.heartbeat
         thread = self._threads.get(thread_id, ThreadSample("X"))
         earlier = before.get(thread_id, thread)
         if thread.state in "Tt":
             return replace(silence, seconds=silence.seconds + elapsed_seconds, condition=STOPPED)
 
         cpu_seconds = thread.cpu_seconds - earlier.cpu_seconds
-        has_done_io = pace != Pace.LOOP and thread.io_bytes != earlier.io_bytes
-        if has_done_io or (pace == Pace.LONG_JOB and cpu_seconds > 0):
+        has_done_io = work != Work.LOOP and thread.io_bytes != earlier.io_bytes
+        if has_done_io or (work == Work.LONG_JOB and cpu_seconds > 0):
             return Silence(silence.heartbeat)
         if thread.major_faults != earlier.major_faults:
             return silence
 
         if thread.state == "R":
-            allowance = 1.0 if pace == Pace.LOOP else self.cpu_allowance
+            allowance = 1.0 if work == Work.LOOP else self.cpu_allowance
             seconds = min(elapsed_seconds, cpu_seconds) / allowance
             return replace(silence, seconds=silence.seconds + seconds, condition=BUSY)
 
         seconds = elapsed_seconds
         if any(other.state == "R" for other in self._threads.values()):
             seconds = min(seconds, _cpu_seconds_between(before, self._threads))
-        if pace == Pace.LONG_JOB:
+        if work == Work.LONG_JOB:
             seconds /= LONG_JOB_FACTOR
         condition = IN_KERNEL if thread.state == "D" else BLOCKED
         return replace(silence, seconds=silence.seconds + seconds, condition=condition)

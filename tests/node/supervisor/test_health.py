@@ -2,12 +2,12 @@
 
 import pytest
 
-from consensus.system.heartbeats import Heartbeat, Pace
+from consensus.system.heartbeats import Heartbeat, Work
 from node.health.checks import PASSED, Outcome
 from node.supervisor.health import WARNING_SECONDS, ProcessHealth, combine_gateways
 from node.supervisor.silence import STOPPED, Silence
 
-LOOP = Heartbeat(1, 1, Pace.LOOP, "event loop")
+LOOP = Heartbeat(1, 1, Work.LOOP, "event loop")
 CAUSE = "LogCorrupt: segment 7 is damaged"
 CURE = "Run `meridian admin rejoin`."
 CORRUPT = f"{CAUSE}. {CURE}"

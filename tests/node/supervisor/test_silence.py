@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 import pytest
 
-from consensus.system.heartbeats import Heartbeat, Pace
+from consensus.system.heartbeats import Heartbeat, Work
 from node.supervisor.silence import HUNG_SECONDS, ProcessSample, SilenceMeter, ThreadSample, sample_process
 
 NEVER = math.inf
@@ -26,12 +26,12 @@ BEHAVIORS: dict[str, Behavior] = {
 }
 
 
-def seconds_until_hung(behavior: Behavior, pace: Pace, cpu_allowance: float = 1.0) -> float:
+def seconds_until_hung(behavior: Behavior, work: Work, cpu_allowance: float = 1.0) -> float:
     """Return the time at which the thread counts as hung, or NEVER if that takes more than ten minutes."""
     meter = SilenceMeter(lambda: behavior(second), 0)
     meter.cpu_allowance = cpu_allowance
     for second in range(600):
-        silence = meter.measure(second, [Heartbeat(1, 1, pace, "work")])
+        silence = meter.measure(second, [Heartbeat(1, 1, work, "work")])
         if silence and silence.seconds >= HUNG_SECONDS:
             return second
     return NEVER
@@ -52,18 +52,18 @@ def seconds_until_hung(behavior: Behavior, pace: Pace, cpu_allowance: float = 1.
     ],
 )
 def test_time_until_a_thread_is_hung(behavior: str, loop: float, job: float, long_job: float) -> None:
-    seconds = [seconds_until_hung(BEHAVIORS[behavior], pace) for pace in Pace]
+    seconds = [seconds_until_hung(BEHAVIORS[behavior], work) for work in Work]
     assert seconds == pytest.approx([loop, job, long_job], abs=2)
 
 
 def test_cpu_allowance_extends_only_a_job() -> None:
-    seconds = [seconds_until_hung(BEHAVIORS["spinning"], pace, 4.0) for pace in (Pace.LOOP, Pace.JOB)]
+    seconds = [seconds_until_hung(BEHAVIORS["spinning"], work, 4.0) for work in (Work.LOOP, Work.JOB)]
     assert seconds == pytest.approx([15, 60], abs=2)
 
 
 def test_pause_of_the_supervisor_hardly_counts_and_a_heartbeat_ends_the_silence() -> None:
     meter = SilenceMeter(lambda: {1: ThreadSample("T")}, 0)
-    heartbeat = Heartbeat(1, 1, Pace.LOOP, "event loop")
+    heartbeat = Heartbeat(1, 1, Work.LOOP, "event loop")
     assert meter.measure(1, [heartbeat]) is None
 
     silence = meter.measure(3600, [heartbeat])

@@ -16,7 +16,7 @@ from starlette.routing import Route
 from node.api.node_health import Health
 from node.health.checks import Check
 from node.telemetry.health_metrics import render_health_metrics
-from node.telemetry.metrics import render_metrics
+from node.telemetry.metric_files import render_metrics
 
 
 def create_admin_app(health: Health) -> Starlette:

@@ -257,7 +257,7 @@ class Logins:
         except (InvalidCredentials, RateLimited) as error:
             reason = error.reason if isinstance(error, WorkloadRefused) else str(error)
             self._audit(AuditType.LOGIN_FAILED, claimed or "unknown", address, detail=reason)
-            metrics.metrics().logins.labels("throttled" if isinstance(error, RateLimited) else "failed").inc()
+            metrics.LOGINS.labels("throttled" if isinstance(error, RateLimited) else "failed").inc()
             raise
 
         self._record_success(principal, address, method)
@@ -265,7 +265,7 @@ class Logins:
 
     def _record_success(self, principal: Principal, address: str, method: str) -> None:
         self._audit(AuditType.LOGIN_SUCCEEDED, principal.name, address, detail=method)
-        metrics.metrics().logins.labels("succeeded").inc()
+        metrics.LOGINS.labels("succeeded").inc()
 
     async def _check_key(self, state: AccessState, secret: str, username: str | None = None) -> tuple[Login, str]:
         login = _login_of_key(state, secret, username)

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from node.management.services import Services
     from node.resources.comparison import ImpactCheck
     from node.resources.kinds import InternalKind, ResourceKind
-    from node.telemetry.feature_metrics import Counter, Gauge
+    from node.telemetry.metric_types import Counter, Gauge
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -20,7 +20,7 @@ async def report_certificate_expiry(listen: ListenConfig) -> None:
     while listen.tls_certificate:
         # Gateways keep the previous certificate while the files are unusable, so the gauge keeps its value too.
         with suppress(TlsConfigError, OSError, ValueError):
-            metrics.metrics().tls_expiry.set(await asyncio.to_thread(_read_expiry, listen))
+            metrics.TLS_EXPIRY.set(await asyncio.to_thread(_read_expiry, listen))
         await asyncio.sleep(POLL_SECONDS)
 
 

@@ -66,10 +66,9 @@ def _bytes_by_owner(directory: Path) -> Counter[str]:
 
 async def _update_gauges(uploads: UploadStore, config: Config) -> None:
     uploads_by_owner = await uploads.count()
-    gauges = metrics.metrics()
-    gauges.uploads.set(uploads_by_owner.total())
-    gauges.free_bytes.set(disk.free_bytes(config.data))
-    gauges.size_bytes.set(disk.space(config.data).total_bytes)
+    metrics.OPEN_UPLOADS.set(uploads_by_owner.total())
+    metrics.DISK_FREE_BYTES.set(disk.free_bytes(config.data))
+    metrics.DISK_SIZE_BYTES.set(disk.space(config.data).total_bytes)
 
 
 async def _purge(uploads: UploadStore, limits: LimitsConfig, steady_seconds: float) -> int:

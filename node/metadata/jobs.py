@@ -84,4 +84,4 @@ def _report_failure(name: str, error: BaseException) -> None:
         log.warning("controller_failed", extra={"controller": name, "reason": str(error)})
     else:
         log.warning("controller_failed", extra={"controller": name, "reason": repr(error)}, exc_info=error)
-    metrics.metrics().controller_failures.labels(name).inc()
+    metrics.CONTROLLER_FAILURES.labels(name).inc()

@@ -69,13 +69,12 @@ class InstrumentedLog:
 
     def __init__(self, log: Log) -> None:
         self._log = log
-        self._metrics = metrics.metrics()
 
     async def append(self, payload: bytes) -> int:
         """Append an entry and record how long it took to commit."""
         started_at = clock.monotonic()
         index = await self._log.append(payload)
-        self._metrics.append_seconds.observe(clock.monotonic() - started_at)
+        metrics.APPEND_SECONDS.observe(clock.monotonic() - started_at)
         return index
 
     def entries(self, after: int) -> AsyncIterator[tuple[Entry, ...]]:
@@ -188,7 +187,7 @@ async def _serve_and_repair(spec: ProcessSpec, stopping: asyncio.Event) -> None:
 
         if alarm:
             set_damage_alarm(data_dir, None)
-        metrics.metrics().alarm.labels("damaged").set(0)
+        metrics.ALARM.labels("damaged").set(0)
         try:
             await _serve_replica(spec, status_writer, repair, stopping)
         except (ConsensusError, sqlite.Error) as error:
@@ -228,9 +227,8 @@ def _report_alarm(spec: ProcessSpec, alarm: Alarm) -> None:
         with suppress(OSError):
             (spec.config.data / LAST_CONFIRMED_FILE).unlink()
 
-    gauges = metrics.metrics()
-    gauges.alarm.labels(alarm.kind).set(1)
-    for gauge in (gauges.caught_up, gauges.is_leader):
+    metrics.ALARM.labels(alarm.kind).set(1)
+    for gauge in (metrics.CAUGHT_UP, metrics.IS_LEADER):
         gauge.set(0)
     spec.report_started()
 

@@ -145,7 +145,6 @@ class MetadataService:
         self._stability = stability
         self._quorum = QuorumGuard(lambda: replica.status.quorum, lambda: replica.status.problem)
         self._sync_seconds = sync_seconds
-        self._metrics = metrics.metrics()
         self._coalescer = Coalescer(self._sync_once, max_concurrent=_MAX_CONCURRENT_SYNCS)
         self._confirmed_at = float("-inf")
         self._health = QuorumHealth()
@@ -219,8 +218,8 @@ class MetadataService:
                 )
         except TimeoutError as error:
             raise LogUnavailable(f"the proposal got no result within {MAX_PROPOSAL_SECONDS:g} s") from error
-        self._metrics.commands.labels(command_name(command), result.status.value).inc()
-        self._metrics.applied.set(self._replica.applied)
+        metrics.COMMANDS.labels(command_name(command), result.status.value).inc()
+        metrics.APPLIED_INDEX.set(self._replica.applied)
         return result
 
     async def _wait_until_visible(self, result: CommandResult) -> None:
@@ -334,18 +333,17 @@ class MetadataService:
     def _publish_status(self, reason: str) -> None:
         status = self._replica.status
         caught_up = self.caught_up
-        gauges = self._metrics
-        gauges.applied.set(self._replica.applied)
-        gauges.commit.set(status.commit)
-        gauges.term.set(status.term)
-        gauges.is_leader.set(status.is_leader)
-        gauges.caught_up.set(caught_up)
-        gauges.state_bytes.set(self._replica.state_bytes)
+        metrics.APPLIED_INDEX.set(self._replica.applied)
+        metrics.COMMIT_INDEX.set(status.commit)
+        metrics.TERM.set(status.term)
+        metrics.IS_LEADER.set(status.is_leader)
+        metrics.CAUGHT_UP.set(caught_up)
+        metrics.STATE_BYTES.set(self._replica.state_bytes)
         history = self._replica.history_usage
-        gauges.history_usage.set(history.events / history.policy.max_events)
-        gauges.slowed_shares.set(len(history.slowed))
-        gauges.voters.set(status.voters)
-        gauges.tolerated_failures.set(status.tolerated_failures)
+        metrics.HISTORY_USAGE.set(history.events / history.policy.max_events)
+        metrics.SLOWED_SHARES.set(len(history.slowed))
+        metrics.VOTERS.set(status.voters)
+        metrics.TOLERATED_FAILURES.set(status.tolerated_failures)
 
         if self._last_logged != (caught_up, status.leader):
             self._last_logged = (caught_up, status.leader)

@@ -118,7 +118,7 @@ class CacheEvictor:
             return
 
         cached_bytes, candidates = await self._scan_cache(read_local, shards)
-        metrics.metrics().policy.cache_bytes.set(cached_bytes)
+        metrics.CACHE_BYTES.set(cached_bytes)
         over_limit_bytes = bytes_to_evict(cached_bytes, self._max_bytes) if self._max_bytes else 0
         excess_bytes = max(over_limit_bytes, min(needed_bytes, cached_bytes))
         if excess_bytes and await self._is_caught_up():

@@ -213,7 +213,7 @@ class InventoryIndex:
     async def poll_member(self, member: str, peers: GossipPeers) -> None:
         """Poll the member's inventory until cancelled."""
         backoff = Backoff(2 * POLL_SECONDS, MAX_BACKOFF_SECONDS)
-        gauge = metrics.metrics().peer_cached_blobs.labels(member)
+        gauge = metrics.PEER_CACHED_BLOBS.labels(member)
         last_error = ""
         count = partial(self._inventory.count, member)
         with suppress(sqlite.Error):  # Start with the entries that were received before this process started.

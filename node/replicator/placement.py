@@ -219,7 +219,7 @@ class PlacementController:
 
         self._schedule_rescan()
         self._estimator.update(self._backlog, complete=self._is_complete)
-        metrics.metrics().policy.observe(self.report, self._slo_tracker)
+        metrics.observe_policy(self.report, self._slo_tracker)
 
         min_seconds = pace.PLACEMENT_STEP.pause_after(clock.monotonic() - started_at)
         if not is_finished:

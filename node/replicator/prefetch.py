@@ -186,7 +186,7 @@ class Prefetcher:
         return fetches
 
     def _update_metrics(self) -> None:
-        images = metrics.metrics().policy.prefetch_images
+        images = metrics.PREFETCH_IMAGES
         images.labels("pulled").inc(self._model.useful - self._useful)
         images.labels("wasted").inc(self._model.wasted - self._wasted)
         self._useful = self._model.useful

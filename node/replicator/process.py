@@ -296,8 +296,8 @@ async def _maintenance_loop(fetcher: Fetcher, downloads: DownloadStore, upload_p
 
         previous_misses = misses
         misses = fetcher.sample()
-        metrics.metrics().misses.inc(misses - previous_misses)
-        metrics.metrics().fetches_in_progress.set(fetcher.status.transfers)
+        metrics.MISSES.inc(misses - previous_misses)
+        metrics.FETCHES_IN_PROGRESS.set(fetcher.status.transfers)
 
         if clock.monotonic() - cleaned_at >= CLEANUP_SECONDS:
             cleaned_at = clock.monotonic()

@@ -111,7 +111,7 @@ class Repairer:
                     if lost <= MAX_LOST_DIGESTS:
                         lost_digests.append(str(request.digest))
 
-        metrics.metrics().lost_blobs.set(lost)
+        metrics.LOST_BLOBS.set(lost)
         if lost and lost != self.report.lost:
             log.error("blobs_lost", extra={"blobs": lost, "digests": lost_digests})
         self.report = RepairReport(

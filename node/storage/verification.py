@@ -78,7 +78,7 @@ async def quarantine_if_corrupt(blobs: NodeStore, digest: Digest) -> Corruption 
 def count_quarantined(digest: Digest, reason: str) -> None:
     """Log and count a blob that has just been quarantined."""
     log.error("blob_corrupt", extra={"digest": str(digest), "reason": reason})
-    metrics.metrics().corrupt_blobs.inc()
+    metrics.CORRUPT_BLOBS.inc()
 
 
 class BlobHasher:

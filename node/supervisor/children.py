@@ -28,7 +28,7 @@ from node.supervisor.health import ProcessHealth
 from node.supervisor.native_output import NativeOutput
 from node.supervisor.silence import Silence, SilenceMeter, kernel_function, sample_process
 from node.supervisor.startup import START_ATTEMPTS, StartHistory
-from node.telemetry import metrics
+from node.telemetry import metric_files, metrics
 
 KILL_SECONDS = 5.0  # The time after SIGKILL at which the supervisor stops waiting for a process.
 HUNG_STACKS_SECONDS = 2.0  # The time that a hung process has to write its stacks.
@@ -189,7 +189,7 @@ class Supervised:
             log.warning("process_died", extra=extra)
             self._record_failure()
             with contextlib.suppress(ImportError):  # The children report a broken metrics library.
-                metrics.metrics().restarts.labels(self.kind).inc()
+                metrics.RESTARTS.labels(self.kind).inc()
             await self._pause(delay)
             await self._wait_for_unkillable()
 
@@ -317,7 +317,7 @@ class Supervised:
         if not child.is_reaped:
             self._unkillable.append(child)
         with contextlib.suppress(ImportError):
-            metrics.child_ended(child.pid)
+            metric_files.child_ended(child.pid)
 
     def _read_reports(self, reader: int) -> None:
         try:

@@ -54,7 +54,7 @@ from node.supervisor.health import combine_gateways
 from node.supervisor.refusal import Refuser
 from node.supervisor.reload import plan_reload
 from node.supervisor.startup import can_serve, start_failure
-from node.telemetry import metrics
+from node.telemetry import metric_files
 from node.telemetry.logs import configure_logging
 
 MAX_DRAIN_SECONDS = 24.0  # Together with the later shutdown steps, this keeps the total under 30 s.
@@ -116,7 +116,7 @@ def run(config: Config, config_path: Path | None) -> int:
                 credentials.read_files(config)
             elif not handles.has_data:
                 loader.read_initial_password(config)
-            variables = metrics.prepare_metrics(handles.metrics_directory)
+            variables = metric_files.prepare_metrics(handles.metrics_directory)
             environment = {**loader.environment(), **variables, **GRPC_ENVIRONMENT}
             reason = asyncio.run(NodeSupervisor(config, config_path, handles, environment).serve())
     except (HandleUnavailable, IdentityError, VersionUnsupported, ConfigError, TlsConfigError, OSError) as error:

@@ -26,8 +26,8 @@ from node.access import ANONYMOUS
 from node.config.schema import Config
 from node.schemas.api import Time
 from node.schemas.base import Schema
+from node.telemetry import metrics
 from node.telemetry.logs import Debounce, timestamp
-from node.telemetry.metrics import metrics
 
 AUDIT_DIRECTORY = "audit"
 CATEGORIES = {  # The values are shares.
@@ -153,7 +153,6 @@ class AuditLog:
         self._config = config
         self._region = config.node.region
         self._member = config.node.name
-        self._metrics = metrics()
         self._buffers: defaultdict[str, list[AuditRecord]] = defaultdict(list)
         self._debounce = Debounce(self._submit)
         self._counts: Counter[tuple[AuditType, str]] = Counter()
@@ -239,15 +238,15 @@ class AuditLog:
                     self._writer.submit(self._write, category, records)
                     self._submitted += len(records)
                     continue
-            self._metrics.audit_dropped.inc(len(records))
+            metrics.AUDIT_DROPPED.inc(len(records))
 
     def _write(self, category: str, records: list[AuditRecord]) -> None:
         written = 0
         with suppress(OSError):
             written = _append(self._config, category, _encode(records))
         self._finished += len(records)
-        self._metrics.audit_written.labels(category).inc(written)
-        self._metrics.audit_dropped.inc(len(records) - written)
+        metrics.AUDIT_WRITTEN.labels(category).inc(written)
+        metrics.AUDIT_DROPPED.inc(len(records) - written)
 
 
 @contextmanager

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, get_args
 
 from consensus.system import clock
 from node.schemas.status import CheckResult, CheckState
-from node.telemetry.metrics import metrics
+from node.telemetry import metric_files
 
 if TYPE_CHECKING:
     from prometheus_client.core import GaugeMetricFamily
@@ -27,7 +27,7 @@ class ComputedGauge:
 
     def describe(self) -> list[GaugeMetricFamily]:
         """Return a list with one new family, which has no samples."""
-        metrics()  # This must precede the import.
+        metric_files.open_files()  # This must precede the import.
         from prometheus_client.core import GaugeMetricFamily
 
         return [GaugeMetricFamily(self._name, self._help_text, labels=self._labelnames)]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from consensus.system import heartbeats
-from node.telemetry import metrics
+from node.telemetry import metric_files
 
 INTERVAL_SECONDS = 1.0
 
@@ -23,7 +23,7 @@ def start_heartbeat(stopping: asyncio.Event, *, drain_seconds: float = 0.0) -> N
             remaining_seconds -= INTERVAL_SECONDS
         if remaining_seconds >= 0:
             loop.call_later(INTERVAL_SECONDS, beat, remaining_seconds)
-        metrics.renew_gauges()
+        metric_files.renew_gauges()
 
     # The code up to the first await still belongs to the start-up.
     loop.call_soon(beat, drain_seconds)

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 
 from consensus.system import clock
 from node.config.schema import TelemetryConfig
+from node.telemetry import metrics
 from node.telemetry.logs import AccessLog, Debounce, timestamp
-from node.telemetry.metrics import metrics
 from node.telemetry.records import ReadRecord, RequestRecord
 from node.telemetry.tracing import end_request_span
 
@@ -29,7 +29,6 @@ class RequestObserver:
 
     def __init__(self, process: str, telemetry: TelemetryConfig, *, descriptor: int | None = None) -> None:
         self._process = process
-        self._metrics = metrics()
         self._access_log = AccessLog(descriptor) if telemetry.access_log else None
         self._debounce = Debounce(self._publish)
         self._in_flight = 0
@@ -68,14 +67,14 @@ class RequestObserver:
             self._access_log.flush()
 
     def _publish(self) -> None:
-        self._metrics.in_flight.set(self._in_flight)
-        self._metrics.bytes_in.inc(self._bytes_in)
-        self._metrics.bytes_out.inc(self._bytes_out)
+        metrics.IN_FLIGHT.set(self._in_flight)
+        metrics.BYTES_IN.inc(self._bytes_in)
+        metrics.BYTES_OUT.inc(self._bytes_out)
         for (method, route, status), seconds in self._durations.items():
-            self._metrics.requests.labels(method, route, str(status)).inc(len(seconds))
-            _observe_all(self._metrics.request_seconds.labels(method, route), seconds)
+            metrics.REQUESTS.labels(method, route, str(status)).inc(len(seconds))
+            _observe_all(metrics.REQUEST_SECONDS.labels(method, route), seconds)
         for mode, count in self._reads.items():
-            self._metrics.reads.labels(mode).inc(count)
+            metrics.READS.labels(mode).inc(count)
         self._reads.clear()
         self._bytes_in = self._bytes_out = 0
         self._durations.clear()

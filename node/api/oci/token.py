@@ -78,7 +78,7 @@ class TokenIssuer:
         )
         if is_foreign:
             grant_type = ""
-            metrics.metrics().logins.labels("ignored").inc()
+            metrics.LOGINS.labels("ignored").inc()
 
         try:
             principal = await _log_in(auth, state, address, grant_type, fields)

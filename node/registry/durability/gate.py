@@ -114,7 +114,7 @@ class DurabilityGate:
             outcome = "no_quorum"
             raise
         finally:
-            metrics.metrics().durable_push_wait_seconds.labels(outcome).observe(clock.monotonic() - started_at)
+            metrics.DURABLE_PUSH_WAIT_SECONDS.labels(outcome).observe(clock.monotonic() - started_at)
 
         if copies.warning:
             log.info("push_has_one_copy", extra={"repository": repository.value, "reason": copies.warning})

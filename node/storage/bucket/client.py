@@ -287,7 +287,7 @@ class BucketClient(ABC):
         except TimeoutError as error:
             raise StoreUnavailable(f"{operation}: {describe_timeout(seconds)}"[:300]) from error
         finally:
-            metrics.metrics().s3_requests.labels(operation, status).inc()
+            metrics.S3_REQUESTS.labels(operation, status).inc()
 
     async def _shut_down(self) -> None:
         others = asyncio.all_tasks() - {asyncio.current_task()}

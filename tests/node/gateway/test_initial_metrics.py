@@ -18,11 +18,12 @@ PROGRAM = """
 from node.config.schema import Config, NodeConfig
 from node.gateway.initial_metrics import initialize_metrics
 from node.telemetry.health_metrics import render_health_metrics
-from node.telemetry.metrics import metrics, render_metrics, replace_series
+from node.telemetry import metrics
+from node.telemetry.metric_files import render_metrics
 initialize_metrics(Config(node=NodeConfig(name="eu-1", region="eu")))
-replace_series(metrics().peer_reachable, {"removed": 0, "returned": 0})
-replace_series(metrics().peer_reachable, {})
-replace_series(metrics().peer_reachable, {"returned": 1})
+metrics.PEER_REACHABLE.replace_series({"removed": 0, "returned": 0})
+metrics.PEER_REACHABLE.replace_series({})
+metrics.PEER_REACHABLE.replace_series({"returned": 1})
 print((render_metrics()[0] + render_health_metrics([], None)).decode())
 """
 
@@ -30,7 +31,8 @@ print((render_metrics()[0] + render_health_metrics([], None)).decode())
 def test_every_labelled_counter_and_histogram_has_initial_series() -> None:
     labelled = {each for each in create_collectors() if each._labelnames and each.describe()[0].type != "gauge"}
     labelled -= {metric.collector for metric in METRICS}  # Their declarations have the label values.
-    assert not labelled - initial_series().keys(), "add these to node/gateway/initial_metrics.py"
+    labelled -= {metric.collector for metric in initial_series()}
+    assert all(each._metrics for each in labelled), "declare the label values, or add them to initial_metrics.py"
 
 
 @pytest.mark.e2e

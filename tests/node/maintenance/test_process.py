@@ -47,7 +47,7 @@ async def test_idle_uploads_are_purged_and_gauges_updated(tmp_path: Path) -> Non
     async with running_purge(tmp_path) as uploads:
         await (await uploads.begin()).suspend()
         await until_purged(uploads)
-        [sample] = next(iter(metrics.metrics().free_bytes.collect())).samples
+        [sample] = next(iter(metrics.DISK_FREE_BYTES.collector.collect())).samples
         assert sample.value > 0
 
 

@@ -21,7 +21,7 @@ from node.metadata.consistency import StandaloneConsistency
 from node.replicator.eviction import CacheEvictor
 from node.schemas.replication import BlobPresence, DigestsRequest
 from node.storage.filesystem import FilesystemStore
-from node.telemetry.metrics import metrics
+from node.telemetry import metrics
 from replication.peers.directory import PeerDirectory, PeerIdentity
 from replication.peers.messages import PeerRequest, PeerResponse
 from replication.placement.eviction import CachedBlob, least_recently_read
@@ -150,7 +150,7 @@ async def test_unknown_blob_is_not_a_cached_copy(tmp_path: Path, monkeypatch: py
         await node.log.propose(RecordBlobs(APP, REMOTE_STORE, (BlobDescriptor(cached, len(b"content")),)))
         async with running_evictor(node, grace_seconds=600) as peer:
             await until(lambda: peer.request_count > 0)
-    (sample,) = next(iter(metrics().policy.cache_bytes.collect())).samples
+    (sample,) = next(iter(metrics.CACHE_BYTES.collector.collect())).samples
     assert sample.value == len(b"content")
 
 

@@ -19,9 +19,8 @@ import pytest
 from consensus.system import clock
 from node.access import ANONYMOUS
 from node.config.schema import AuditConfig, Config, NodeConfig, StorageConfig
-from node.telemetry import audit
+from node.telemetry import audit, metrics
 from node.telemetry.audit import CATEGORIES, MAX_TEXT, AuditLog, AuditType, audit_files
-from node.telemetry.metrics import metrics
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.e2e
@@ -56,7 +55,7 @@ def size_of(directory: Path) -> int:
 
 
 def dropped() -> float:
-    return float(metrics().audit_dropped._value.get())
+    return float(metrics.AUDIT_DROPPED.collector._value.get())
 
 
 async def test_record_reaches_a_private_file_without_a_close(tmp_path: Path) -> None:

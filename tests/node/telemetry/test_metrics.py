@@ -19,7 +19,7 @@ from prometheus_client import REGISTRY
 
 from node.config.schema import TelemetryConfig
 from node.telemetry.logs import FLUSH_BYTES, AccessLog, JsonFormatter, request_id, timestamp
-from node.telemetry.metrics import render_metrics
+from node.telemetry.metric_files import render_metrics
 from node.telemetry.records import RequestRecord
 from node.telemetry.requests import PeerObserver, RequestObserver
 from tests.support.waiting import until
@@ -63,7 +63,9 @@ def sample(body: bytes, start: str) -> float:
 
 def run_script(text: str, directory: Path) -> str:
     """Run Python code in a process with a metrics directory, as the supervisor would, and return its output."""
-    program = "from pathlib import Path\nfrom node.telemetry.metrics import *\n"
+    program = (
+        "from pathlib import Path\nfrom node.telemetry.metrics import *\nfrom node.telemetry.metric_files import *\n"
+    )
     program += f"from node.config.schema import TelemetryConfig\n{text}"
     variables = {**os.environ, "PROMETHEUS_MULTIPROC_DIR": str(directory)}
     result = subprocess.run([sys.executable, "-c", program], env=variables, capture_output=True, text=True, check=False)
@@ -280,7 +282,7 @@ def test_library_logs_and_warnings_go_to_stderr_as_json(tmp_path: Path) -> None:
 def test_any_process_reports_totals_that_include_exited_processes(tmp_path: Path) -> None:
     directory = tmp_path / "metrics [a]"
     run_script("print(prepare_metrics(Path(%r)))" % str(directory), directory)  # noqa: UP031
-    work = "import os\nmetrics().bytes_in.inc(3)\nmetrics().uploads.set(5)\nmetrics().append_seconds.observe(0.01)\n"
+    work = "import os\nBYTES_IN.inc(3)\nOPEN_UPLOADS.set(5)\nAPPEND_SECONDS.observe(0.01)\n"
     first = int(run_script(work + "print(os.getpid())", directory))
     second = int(run_script(work + "print(os.getpid())", directory))
     body = run_script("print(render_metrics()[0].decode())", directory).encode()
@@ -304,7 +306,7 @@ def test_prepare_metrics_empties_and_exports_the_directory(tmp_path: Path) -> No
 
 
 def test_metric_files_are_preallocated(tmp_path: Path) -> None:
-    run_script("metrics()", tmp_path)
+    run_script("open_files()", tmp_path)
     files = list(tmp_path.glob("*.db"))
     assert len(files) == 4
     for file in files:
@@ -312,7 +314,7 @@ def test_metric_files_are_preallocated(tmp_path: Path) -> None:
 
 
 def test_process_without_a_metrics_directory_counts_locally(tmp_path: Path) -> None:
-    out = run_script("metrics().bytes_in.inc()\nprint(render_metrics()[0].decode())", tmp_path / "is" / "not" / "there")
+    out = run_script("BYTES_IN.inc()\nprint(render_metrics()[0].decode())", tmp_path / "is" / "not" / "there")
     assert sample(out.encode(), "meridian_http_received_bytes_total") == 1
 
 
@@ -320,7 +322,7 @@ SIMULATE_FULL_DISK = "import resource\nresource.setrlimit(resource.RLIMIT_FSIZE,
 FORK_CHILD = """
 import os
 if (pid := os.fork()) == 0:
-    metrics().bytes_in.inc()
+    BYTES_IN.inc()
     os._exit(0)
 os.waitpid(pid, 0)
 """
@@ -333,7 +335,7 @@ def test_supervisor_counts_restarts_on_a_full_disk(full_from_the_start: bool, tm
         SIMULATE_FULL_DISK + prepare + FORK_CHILD if full_from_the_start else prepare + FORK_CHILD + SIMULATE_FULL_DISK
     )
     out = run_script(
-        before + "child_ended(pid)\nmetrics().restarts.labels('metadata').inc()\nprint(render_metrics()[0].decode())",
+        before + "child_ended(pid)\nRESTARTS.labels('metadata').inc()\nprint(render_metrics()[0].decode())",
         tmp_path,
     )
     assert sample(out.encode(), 'meridian_process_restarts_total{process="metadata"}') == 1
@@ -342,9 +344,9 @@ def test_supervisor_counts_restarts_on_a_full_disk(full_from_the_start: bool, tm
 def test_gauges_of_a_silent_process_expire_and_its_counters_stay(tmp_path: Path) -> None:
     script = """
 from consensus.system import clock
-metrics().is_leader.set(1)
-metrics().uploads.set(5)
-metrics().bytes_in.inc()
+IS_LEADER.set(1)
+OPEN_UPLOADS.set(5)
+BYTES_IN.inc()
 renewed_at = clock.monotonic()
 clock.monotonic = lambda: renewed_at
 renew_gauges()
@@ -366,11 +368,11 @@ FILL_DISK = "import resource\nresource.setrlimit(resource.RLIMIT_FSIZE, (0, reso
 @pytest.mark.e2e
 @pytest.mark.parametrize("obstacle", [FILL_DISK, HOLD_LOCK], ids=["full disk", "stopped lock holder"])
 def test_gauges_of_a_dead_process_go_at_once_and_its_counters_are_merged_later(obstacle: str, tmp_path: Path) -> None:
-    work = "import os\nmetrics().is_leader.set(1)\nmetrics().bytes_in.inc()\nprint(os.getpid())"
+    work = "import os\nIS_LEADER.set(1)\nBYTES_IN.inc()\nprint(os.getpid())"
     pid = int(run_script(work, tmp_path))
     end_child = f"child_ended({pid})\nprint(render_metrics()[0].decode())"
 
-    body = run_script(f"import os\nmetrics()\n{obstacle}{end_child}", tmp_path)
+    body = run_script(f"import os\nopen_files()\n{obstacle}{end_child}", tmp_path)
     assert "\nmeridian_is_leader 1" not in body
     assert sample(body.encode(), "meridian_http_received_bytes_total") == 1
     assert (tmp_path / f"counter_{pid}.db").exists()

@@ -20,5 +20,5 @@ def test_burn_rate_of_a_removed_rule_is_reset() -> None:
     rules = [SloReport(rule=name, deadline_seconds=1, slo=0.95, hour=late, day=late) for name in "ab"]
     for slos in (rules, rules[1:]):
         report = BacklogReport(policy=1, blobs=0, size_bytes=0, complete=True, slos=tuple(slos))
-        metrics.metrics().policy.observe(report, SloTracker(ReplicationPolicy(), "us"))
+        metrics.observe_policy(report, SloTracker(ReplicationPolicy(), "us"))
     assert (burn_rate("a"), burn_rate("b")) == (0.0, 20.0)

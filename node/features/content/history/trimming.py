@@ -93,7 +93,7 @@ async def trim_events(context: ControllerContext) -> None:
             await context.propose_or_raise(trim.command)
             for name, count in trim.missed.items():
                 log.error("controller_missed_events", extra={"controller": name, "events": count})
-                metrics.metrics().controller_missed_events.labels(name).inc(count)
+                metrics.CONTROLLER_MISSED_EVENTS.labels(name).inc(count)
 
 
 CONTROLLER = Controller("history", trim_events)

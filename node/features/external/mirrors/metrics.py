@@ -1,6 +1,6 @@
 """The metrics of the `mirrors` feature."""
 
-from node.telemetry.feature_metrics import Gauge
+from node.telemetry.metric_types import Gauge
 
 MIRROR_FAILING = Gauge(
     "meridian_mirror_failing_seconds",

@@ -1,7 +1,7 @@
 """The metrics of the `anomalies` feature."""
 
 from node.features.identity.anomalies.detector import SIGNALS
-from node.telemetry.feature_metrics import Counter
+from node.telemetry.metric_types import Counter
 
 UNUSUAL_ACTIVITY = Counter("meridian_unusual_activity_total", "Reports of unusual activity.", signal=SIGNALS)
 

@@ -1,6 +1,6 @@
 """The metrics of the `retention` feature."""
 
-from node.telemetry.feature_metrics import Gauge
+from node.telemetry.metric_types import Gauge
 
 RETENTION_HELD = Gauge(
     "meridian_retention_held",

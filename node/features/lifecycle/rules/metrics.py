@@ -1,6 +1,6 @@
 """The metrics of the `rules` feature."""
 
-from node.telemetry.feature_metrics import Gauge
+from node.telemetry.metric_types import Gauge
 
 QUOTA_USED_BYTES = Gauge(
     "meridian_quota_used_bytes", "Bytes that count towards a quota. Only the leader reports it.", "quota"

@@ -15,7 +15,7 @@ from node.features.lifecycle.usage.queries import Days
 from node.features.lifecycle.usage.reports import UsageReader
 from node.management.controllers import Controller, ControllerContext
 from node.metadata.watch import MEMBERSHIP
-from node.telemetry.feature_metrics import Gauge
+from node.telemetry.metric_types import Gauge
 
 TOP_PROJECTS = 20
 OTHER_PROJECTS = "(other)"  # No project can have this name.

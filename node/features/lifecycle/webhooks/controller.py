@@ -164,7 +164,7 @@ class _Sender:
     def _skip_missed(self, missed: range) -> None:
         log.error("webhook_missed_events", extra={"webhook": self._name, "events": len(missed)})
         if not self.project:
-            metrics.metrics().controller_missed_events.labels(CONTROLLER.name).inc(len(missed))
+            metrics.CONTROLLER_MISSED_EVENTS.labels(CONTROLLER.name).inc(len(missed))
 
         self._cursor = missed[-1]
         attempt = DeliveryAttempt(

@@ -1,6 +1,6 @@
 """The metrics of the `webhooks` feature."""
 
-from node.telemetry.feature_metrics import Gauge
+from node.telemetry.metric_types import Gauge
 
 WEBHOOK_FAILING = Gauge(
     "meridian_webhook_failing_seconds",

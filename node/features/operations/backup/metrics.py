@@ -1,6 +1,6 @@
 """The metrics of the `backup` feature."""
 
-from node.telemetry.feature_metrics import Gauge
+from node.telemetry.metric_types import Gauge
 
 BACKUP_LAST_SUCCESS = Gauge(
     "meridian_backup_last_success_timestamp_seconds",

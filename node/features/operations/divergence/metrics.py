@@ -1,6 +1,6 @@
 """The metrics of the `divergence` feature."""
 
-from node.telemetry.feature_metrics import Gauge
+from node.telemetry.metric_types import Gauge
 
 HASHES_DISAGREE = Gauge(
     "meridian_hashes_disagree",

@@ -1,6 +1,6 @@
 """The metrics of the `drills` feature. The label `schedule` is empty for the runs that people start."""
 
-from node.telemetry.feature_metrics import Gauge
+from node.telemetry.metric_types import Gauge
 
 DRILL_FAILED = Gauge(
     "meridian_drill_failed",

@@ -1,6 +1,6 @@
 """The metrics of the `enrollment` feature."""
 
-from node.telemetry.feature_metrics import Gauge
+from node.telemetry.metric_types import Gauge
 
 CERTIFICATE_EXPIRY = Gauge(
     "meridian_certificate_expiry_timestamp_seconds",

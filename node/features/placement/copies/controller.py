@@ -112,7 +112,7 @@ class _Reporter:
         self.peers = len(others)
         edges = await self._context.read_local(edge_names)  # An edge may be switched off.
         reachable = {name: name in probes for name in others if name not in edges}
-        metrics.replace_series(metrics.metrics().peer_reachable, reachable)
+        metrics.PEER_REACHABLE.replace_series(reachable)
         return await self._context.read_local(partial(read_layout, probes))
 
     async def _set_gauges(self, layout: Layout) -> None:
@@ -125,7 +125,7 @@ class _Reporter:
         self._lost_blobs = safety.lost_blobs
         self.missing_blobs = safety.lost_blobs + safety.unreachable_blobs
 
-        metrics.metrics().lost_blobs.set(self.missing_blobs)  # The replicator adds the files that this node has lost.
+        metrics.LOST_BLOBS.set(self.missing_blobs)  # The replicator adds the files that this node has lost.
         SINGLE_COPY_BYTES.set(safety.single_copy_bytes)
         SINGLE_COPY_AGE_SECONDS.set(safety.oldest_seconds or 0)
 

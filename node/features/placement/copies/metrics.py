@@ -1,6 +1,6 @@
 """The metrics of the `copies` feature."""
 
-from node.telemetry.feature_metrics import Counter, Gauge
+from node.telemetry.metric_types import Counter, Gauge
 
 COPY_TIMEOUTS = Counter(
     "meridian_copy_timeouts_total",

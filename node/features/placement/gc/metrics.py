@@ -1,6 +1,6 @@
 """The metrics of the `gc` feature."""
 
-from node.telemetry.feature_metrics import Counter, Gauge
+from node.telemetry.metric_types import Counter, Gauge
 
 UNKNOWN_BLOBS = Gauge(
     "meridian_gc_unknown_blobs",

@@ -25,7 +25,7 @@ from node.management.operation import operation
 from node.management.services import Services
 from node.schemas.api import ApiRequest
 from node.schemas.base import NoArguments, Schema
-from node.telemetry.metrics import collect_metrics
+from node.telemetry.metric_files import collect_metrics
 
 if TYPE_CHECKING:
     from prometheus_client.samples import Sample

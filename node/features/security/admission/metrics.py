@@ -1,6 +1,6 @@
 """The metrics of the `admission` feature."""
 
-from node.telemetry.feature_metrics import Counter
+from node.telemetry.metric_types import Counter
 
 VIOLATIONS = Counter(
     "meridian_admission_violations_total",

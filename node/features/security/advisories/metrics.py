@@ -1,6 +1,6 @@
 """The metrics of the `advisories` feature."""
 
-from node.telemetry.feature_metrics import Gauge
+from node.telemetry.metric_types import Gauge
 
 STALE_ECOSYSTEMS = Gauge(
     "meridian_advisories_stale_ecosystems",

@@ -1,7 +1,7 @@
 """The metrics of the `scanning` feature."""
 
 from consensus.state.commands.scans import JobKind
-from node.telemetry.feature_metrics import Counter, Gauge
+from node.telemetry.metric_types import Counter, Gauge
 
 FINISHED_JOBS = Counter(
     "meridian_scan_jobs_total",

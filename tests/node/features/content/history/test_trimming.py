@@ -133,7 +133,7 @@ async def test_controller_raises_an_alarm_for_missed_events_and_needs_a_correct_
     monkeypatch.setattr(clock, "wall_ms", lambda: START_MS + 2 * RETENTION_MS)
     add_events(state, 0, 0, 0, 0, 0, 179)
     state.apply(SaveCursor("slow", 2))
-    missed = metrics.metrics().controller_missed_events.labels("slow")._value
+    missed = metrics.CONTROLLER_MISSED_EVENTS.labels("slow")._value
     before = missed.get()
     await trim_events(cast(ControllerContext, OnePass(state, is_clock_in_sync=False)))
     assert len(state.events()) == 6

@@ -14,7 +14,7 @@ from chaos.harness.images import digest_of
 from consensus.model import project_limits
 from consensus.model.manifest import OCI_INDEX
 from node.features.lifecycle.rules import controller, metrics
-from node.telemetry.feature_metrics import Gauge
+from node.telemetry.metric_types import Gauge
 from tests.support.access import secured_node
 from tests.support.content import noise
 from tests.support.gateway.node import image

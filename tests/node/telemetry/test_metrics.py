@@ -289,7 +289,8 @@ def test_any_process_reports_totals_that_include_exited_processes(tmp_path: Path
     assert sample(body, "meridian_http_received_bytes_total") == 6
     assert sample(body, "meridian_uploads_open") == 10
     run_script(f"child_ended({first})\nchild_ended({second})\nchild_ended({second})", directory)
-    body = run_script("print(render_metrics()[0].decode())", directory).encode()
+    as_gateway = "[each.collector for each in METRICS]\nprint(render_metrics()[0].decode())"
+    body = run_script(as_gateway, directory).encode()
     assert sample(body, "meridian_http_received_bytes_total") == 6
     assert sample(body, "meridian_uploads_open") == 0
     assert sample(body, 'meridian_log_append_seconds_bucket{le="0.01"}') == 2

@@ -218,7 +218,7 @@ class ProcessCluster:
 
         next(iter(self.nodes.values())).change_settings(default_copies=self.default_copies)
         deadline = monotonic() + READY_TIMEOUT_SECONDS
-        while not all(map(_has_final_version, self.nodes.values())):
+        while not all(_has_final_version(node) for node in self.nodes.values() if node.is_running):
             if monotonic() > deadline:
                 raise NodeNotReady(f"the cluster version was not raised: {self.log_tails()}")
             time.sleep(_POLL_SECONDS)

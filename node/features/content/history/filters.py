@@ -1,0 +1,36 @@
+"""Turns what a user types into the filters of the pages Changes and Audit into the filters of the API."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from consensus.model.globs import has_wildcard
+from node.client.options import parse_principal
+from node.console.references import split_image
+from node.console.view import View
+
+
+class ActivityFilters(NamedTuple):
+    """Globs for the repository and the type, an exact tag and actor, and the start of a digest. "" matches all."""
+
+    repositories: str
+    tag: str
+    digest: str
+    types: str
+    actor: str
+
+
+def activity_filters(view: View) -> ActivityFilters:
+    """Read the fields `repositories`, `types` and `actor`.
+
+    A single word, such as `web` or `pull`, matches any part of a repository or a type. The repository can be that of
+    an image, such as `demo/web:1.9`. The actor can be a login name, such as `rita`, as in the CLI.
+    """
+    image = split_image(view, view["repositories"])
+    repositories = image.name if "/" in image.name else _containing(image.name)
+    types = _containing(view["types"].strip().lower())
+    return ActivityFilters(repositories, image.tag, image.digest, types, parse_principal(view["actor"].strip()))
+
+
+def _containing(text: str) -> str:
+    return f"**{text}**" if text and not has_wildcard(text) else text

@@ -23,14 +23,11 @@ class ActivityFilters(NamedTuple):
 def activity_filters(view: View) -> ActivityFilters:
     """Read the fields `repositories`, `types` and `actor`.
 
-    A single word, such as `web` or `pull`, matches any part of a repository or a type. The repository can be that of
-    an image, such as `demo/web:1.9`. The actor can be a login name, such as `rita`, as in the CLI.
+    The repository can be that of an image, such as `demo/web:1.9`. A type without a wildcard, such as `pull`, matches
+    any part of a type. The actor can be a login name, such as `rita`, as in the CLI.
     """
     image = split_image(view, view["repositories"])
-    repositories = image.name if "/" in image.name else _containing(image.name)
-    types = _containing(view["types"].strip().lower())
-    return ActivityFilters(repositories, image.tag, image.digest, types, parse_principal(view["actor"].strip()))
-
-
-def _containing(text: str) -> str:
-    return f"**{text}**" if text and not has_wildcard(text) else text
+    types = view["types"].strip().lower()
+    if types and not has_wildcard(types):
+        types = f"*{types}*"
+    return ActivityFilters(image.name, image.tag, image.digest, types, parse_principal(view["actor"].strip()))

@@ -2,17 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
-
 from starlette.responses import Response
 
-from consensus.errors import InvalidName
-from consensus.model.names import Digest, RepositoryName, Tag
 from node.access import ANONYMOUS
 from node.auth.kinds import AUTHENTICATED
-from node.console.client import Refusal
-from node.console.references import split_host
+from node.console.mistakes import keeping_form
+from node.console.references import find_image
 from node.console.routing import PageGroup
 from node.console.view import View
 from node.features.reports.check.api import PullCheckQuery, check_pull
@@ -25,22 +20,24 @@ PAGES = PageGroup(__file__)  # No repository name starts with "-", so these path
 @PAGES.get("/images/-/packages")
 async def show_packages(view: View) -> Response:
     """List the packages of an image."""
-    query = ImagePackagesQuery(*_split(view, view["image"]), view["platform"], view["q"].strip(), view["after"])
-    return view.render("image_packages", query=query, packages=await view.api.call(list_packages, query))
+    query = ImagePackagesQuery(*await find_image(view, "image"), view["platform"], view["q"].strip(), view["after"])
+
+    packages = None
+    with keeping_form(view):
+        packages = await view.api.call(list_packages, query)
+    return view.render("image_packages", query=query, packages=packages)
 
 
 @PAGES.get("/images/-/diff")
 async def show_comparison(view: View) -> Response:
     """Compare two images. A tag without a repository is one of the new image's repository."""
-    repository, reference = _split_field(view, view["image"])
-    old = view["old"].strip()
-    is_bare = old.startswith(("sha256:", "sha512:")) or not set("/:@").intersection(old)
-    old_repository, old_reference = (repository, old) if is_bare else _split_field(view, old)
+    repository, reference = await _optional_image(view, "image", view["repository"])
+    old_repository, old_reference = await _optional_image(view, "old", repository) if repository else ("", "")
     query = ComparisonQuery(repository, reference, old_reference, old_repository, view["platform"].strip())
 
     comparison = None
-    if repository and old_repository and old:
-        with _keeping_form(view):
+    if old_repository:
+        with keeping_form(view):
             comparison = await view.api.call(compare_images, query)
     return view.render("image_diff", query=query, comparison=comparison)
 
@@ -51,7 +48,7 @@ async def show_pull_check(view: View) -> Response:
     subject = view["subject"].strip()
     is_user_name = ":" not in subject and subject not in ("", ANONYMOUS, AUTHENTICATED)
     query = PullCheckQuery(
-        *_split_field(view, view["image"]),
+        *await _optional_image(view, "image", view["repository"]),
         subject=f"user:{subject}" if is_user_name else subject,
         region=view["region"].strip(),
         platform=view["platform"].strip(),
@@ -60,43 +57,14 @@ async def show_pull_check(view: View) -> Response:
 
     result = None
     if query.repository:
-        with _keeping_form(view):
+        with keeping_form(view):
             result = await view.api.call(check_pull, query)
     return view.render("image_check", query=query, result=result)
 
 
-def _split(view: View, image: str) -> tuple[str, str]:
-    """Return the repository, and the digest or else the tag. Raise InvalidName, or Refusal for another host."""
-    other_host, image = split_host(view, image)
-    if other_host:
-        raise Refusal(
-            400,
-            f"the host {other_host} is not the address of this console. If it belongs to this cluster, enter {image} "
-            "instead. To check a pull from that host, also give its region.",
-        )
-
-    name, _, digest = image.partition("@")
-    repository, _, tag = name.partition(":")
-    reference = Digest.parse(digest) if digest else Tag.parse(tag or "latest")
-    return RepositoryName.parse(repository).value, str(reference)
-
-
-def _split_field(view: View, image: str) -> tuple[str, str]:
-    """Split a field of a form. The repository is "" if the field is empty or has a mistake, which the page shows."""
-    if image.strip():
-        with _keeping_form(view):
-            return _split(view, image)
+async def _optional_image(view: View, field: str, within: str) -> tuple[str, str]:
+    """Call `find_image`. The repository is "" if the field is empty or has a mistake, which the page shows."""
+    if view[field].strip():
+        with keeping_form(view):
+            return await find_image(view, field, within)
     return "", ""
-
-
-@contextmanager
-def _keeping_form(view: View) -> Iterator[None]:
-    """Show a mistake in the form above that form, instead of on an error page."""
-    try:
-        yield
-    except InvalidName as error:
-        view.refusal = Refusal(400, str(error))
-    except Refusal as refusal:
-        if refusal.status == 401:
-            raise
-        view.refusal = refusal

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import re
 from typing import Any, NamedTuple
 
 from starlette.responses import Response
 
 from node.console.navigation import Tab
-from node.console.references import split_host
+from node.console.references import split_image
 from node.console.routing import PageGroup
 from node.console.view import View
 from node.features.content.catalog import images, search
@@ -22,7 +21,6 @@ from node.features.placement.replication.schemas import ImageStatus, MemberImage
 from node.features.reports.pulls import PullCounts, count_pulls
 from node.features.reports.verdicts import ImageVerdict, list_verdicts
 from node.schemas.api import DigestsQuery
-from node.schemas.images import DIGEST_PREFIX_PATTERN
 
 PAGES = PageGroup(__file__, Tab("Repositories", "/repositories", position=10))
 
@@ -94,11 +92,8 @@ def copies_by_region(image: ImageStatus) -> list[RegionCopy]:
 @PAGES.get("/repositories")
 async def show_repositories(view: View) -> Response:
     """List the repositories. A search also lists the matching tags, or the repositories that have a digest."""
-    digest = view["q"].strip().rpartition("@")[2]
-    if view.can("pull") and re.fullmatch(DIGEST_PREFIX_PATTERN, digest):
-        locations = await view.api.call(search_digests, DigestSearch(digest))
-        if locations.digests:
-            return view.render("digest_search", locations=locations)
+    if found_by_digest := await _search_digest(view):
+        return found_by_digest
 
     text = _search_text(view)
     found = None
@@ -115,8 +110,11 @@ async def show_repositories(view: View) -> Response:
 async def show_project(view: View) -> Response:
     """List the repositories of a project."""
     project = await find_project(view)
+    if found_by_digest := await _search_digest(view):
+        return found_by_digest
+
     order = _order(view, "name")
-    name = _search_text(view).partition(":")[0]
+    name = split_image(view, view["q"]).name
     query = search.RepositorySearch(name, view["after"], project=project.name, **order)
     found = await view.api.call(search.search_repositories, query) if view.can("pull") else None
     return view.render("repositories", project=project, repositories=found, tags=None, order=order)
@@ -126,9 +124,12 @@ async def show_project(view: View) -> Response:
 async def show_repository(view: View) -> Response:
     """List the tags, the untagged manifests or all manifests of a repository, with the regions that store them."""
     repository = view["repository"]
+    if found_by_digest := await _search_digest(view, repository):
+        return found_by_digest
+
     order = _order(view, "updated")
     listed: Any = view["view"] or "tags"
-    text = _search_text(view).removeprefix(f"{repository}:")
+    text = _search_text(view).removeprefix(f"{repository}:").removeprefix(":")
     query = images.ImagesQuery(text, view["after"], repository=repository, view=listed, **order)
     found = await view.api.call(images.list_images, query)
 
@@ -154,10 +155,19 @@ async def _image_columns(view: View, repository: str, digests: list[str]) -> Ima
     )
 
 
+async def _search_digest(view: View, within: str = "") -> Response | None:
+    """Return the page of the digest in the search field, or None if the field has none or no image matches."""
+    digest = split_image(view, view["q"]).digest_prefix
+    if not (digest and view.can("pull")):
+        return None
+    locations = await view.api.call(search_digests, DigestSearch(digest, within))
+    return view.render("digest_search", locations=locations, within=within) if locations.digests else None
+
+
 def _search_text(view: View) -> str:
     """Return the search field without the host and the digest of a pasted reference."""
-    _, reference = split_host(view, view["q"])
-    return reference.partition("@")[0] or reference
+    image = split_image(view, view["q"])
+    return f"{image.name}:{image.tag}" if image.tag else image.name or image.digest
 
 
 def _order(view: View, default: str) -> dict[str, Any]:

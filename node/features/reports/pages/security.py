@@ -3,6 +3,7 @@
 from starlette.responses import Response
 
 from node.console.client import Refusal
+from node.console.mistakes import keeping_form
 from node.console.navigation import Tab
 from node.console.routing import PageGroup
 from node.console.view import View
@@ -31,7 +32,10 @@ async def search_vulnerabilities(view: View) -> Response:
 
     # A search reads every image, so the section's first page shows its form at once and gets the list as a live update.
     is_deferred = not (is_search or view["after"] or view.is_live)
-    images = await view.api.call(search.search_contents, query) if view.can("pull") and not is_deferred else None
+    images = None
+    if view.can("pull") and not is_deferred:
+        with keeping_form(view):
+            images = await view.api.call(search.search_contents, query)
     return view.render(
         "vulnerabilities",
         images=images,

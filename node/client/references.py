@@ -71,6 +71,15 @@ def parse_image(client: ApiClient, text: str) -> tuple[RepositoryName, Reference
     return repository, _validated(Digest.parse, parts.digest) if parts.digest else tag
 
 
+def with_whole_digest(client: ApiClient, text: str) -> str:
+    """Return a reference without a host as it is, unless its digest is abbreviated as in tables."""
+    name, _, digest = text.partition("@")
+    if not _SHORT_DIGEST.fullmatch(digest):
+        return text
+    repository = _validated(RepositoryName.parse, name.partition(":")[0])
+    return f"{name}@{_complete_digest(client, repository, digest)}"
+
+
 def find_images(client: ApiClient, text: str) -> FoundImages | None:
     """Find the repositories and tags of the image that a digest names, or return None if the text has no digest.
 

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
+from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import partial
 from typing import Annotated, NamedTuple
 
@@ -172,16 +174,25 @@ async def _authorize(services: Services, preview: PromotionPreview) -> tuple[Pro
 
 def _parse(pair: ImagePair, field: str) -> _Pair:
     name, has_digest, digest = pair.source.partition("@")
-    source, has_tag, tag = name.partition(":")
-    target, has_new_tag, new_tag = pair.target.partition(":")
-    try:
+    source_name, has_tag, tag = name.partition(":")
+    with _naming_field(f"{field}.source"):
+        source = RepositoryName.parse(source_name)
         expected = Digest.parse(digest) if has_digest else None
         source_tag = Tag.parse(tag) if has_tag else None
-        reference = source_tag or expected
-        if not reference:
-            raise InvalidRequest(Problem(f"the source {pair.source!r} needs a tag or a digest", f"{field}.source"))
+    reference = source_tag or expected
+    if not reference:
+        raise InvalidRequest(Problem(f"the source {pair.source!r} needs a tag or a digest", f"{field}.source"))
+
+    target, has_new_tag, new_tag = pair.target.partition(":")
+    with _naming_field(f"{field}.target"):
         target_tag = Tag.parse(new_tag) if has_new_tag else source_tag
-        return _Pair(RepositoryName.parse(source), reference, expected, RepositoryName.parse(target), target_tag)
+        return _Pair(source, reference, expected, RepositoryName.parse(target), target_tag)
+
+
+@contextmanager
+def _naming_field(field: str) -> Iterator[None]:
+    try:
+        yield
     except InvalidName as error:
         raise InvalidRequest(Problem(str(error), field)) from error
 

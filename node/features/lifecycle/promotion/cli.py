@@ -6,12 +6,13 @@ import re
 from collections.abc import Iterator, Sequence
 
 import click
+from msgspec.structs import replace
 
-from node.client.api import SLOW_TIMEOUT_SECONDS, ApiClient
+from node.client.api import SLOW_TIMEOUT_SECONDS, ApiClient, ApiError
 from node.client.connection import pass_client
 from node.client.output import json_option, row_of, short_digest, show_json, show_table, warn
-from node.client.references import without_host
-from node.features.lifecycle.promotion.api import ImagePair, PromotionRequest, promote_images
+from node.client.references import with_whole_digest, without_host
+from node.features.lifecycle.promotion.api import ImagePair, PromotionRequest, PromotionResult, promote_images
 from node.units import format_count
 
 
@@ -37,10 +38,10 @@ def promote(
       meridian image promote staging/api:v2 staging/web:v2 --to prod/
       meridian image promote team/app:ci-481 --to team/app --tag v1.2.0 --tag stable
     """
-    sources = tuple(without_host(client, source) for source in sources)
+    sources = tuple(with_whole_digest(client, without_host(client, source)) for source in sources)
     to = without_host(client, to)
     client.timeout = SLOW_TIMEOUT_SECONDS
-    result = client.call(promote_images, PromotionRequest(tuple(_pairs(sources, to, tags)), dry_run))
+    result = _call(client, PromotionRequest(tuple(_pairs(sources, to, tags)), dry_run))
     for image in result.images:
         for warning in image.warnings:
             warn(warning)
@@ -59,6 +60,18 @@ def promote(
 
     count = format_count(len(result.images), "image")
     click.echo(f"would promote {count} (dry run)" if dry_run else f"promoted {count}")
+
+
+def _call(client: ApiClient, request: PromotionRequest) -> PromotionResult:
+    """Promote the images. An error names the argument that caused it, and not its place in the request."""
+    try:
+        return client.call(promote_images, request)
+    except ApiError as error:
+        if not any(problem.field.startswith("images[") for problem in error.problems):
+            raise
+        arguments = {"source": "SOURCE", "target": "TARGET"}
+        named = [replace(problem, field=arguments.get(problem.field.partition(".")[2], "")) for problem in error.problems]
+        raise ApiError(*named) from error
 
 
 def _pairs(sources: Sequence[str], to: str, tags: Sequence[str]) -> Iterator[ImagePair]:

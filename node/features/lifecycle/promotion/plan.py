@@ -49,8 +49,8 @@ class PromotedImage(Schema, frozen=True):
         manifests: The number of its manifests, including children, attachments and those that the target already has.
         attachments: The number of those that are signatures, SBOMs or other artifacts attached to a manifest.
         warnings: A warning for each `sha256-*` tag that the target keeps, because it has other content there, for
-            each blocked attachment that is left out, and for the admission policies in warn mode that the image does
-            not meet.
+            each blocked attachment that is left out, for the admission policies in warn mode that the image does not
+            meet, and for a target that is a new top-level repository.
     """
 
     source: str
@@ -178,6 +178,12 @@ def _describe(txn: ReadTxn, image: Promotion, plan: PromotionPlan, new_tags: dic
         return view.digest if view else None
 
     warnings = []
+    if "/" not in image.target.value and txn.tags(image.target, None, 1) is None:  # The user may have meant a tag.
+        warnings.append(
+            f"the target {image.target} is a new repository outside any project. For a tag of that name, use the "
+            f"target {image.source}:{image.target}."
+        )
+
     for tag, digest in plan.attachment_tags:
         new_tags.setdefault(tag, digest_of(tag) or digest)
         if new_tags[tag] != digest:

@@ -7,6 +7,7 @@ import asyncio
 from starlette.responses import Response
 
 from node.console.client import Refusal
+from node.console.references import mistake, read_field
 from node.console.rendering import image_path, short_digest
 from node.console.routing import PageGroup
 from node.console.view import View
@@ -189,18 +190,21 @@ async def replicate(view: View) -> Response:
 
 @PAGES.post("/promote")
 async def promote(view: View) -> Response:
-    """Promote the image that the user saw. Ask first if that moves a tag or leaves an attachment behind."""
+    """Promote the image that the user saw. Ask first if that moves a tag or has a warning."""
     repository = view["repository"]
     source = f"{repository}:{view['tag']}" if view["tag"] else repository
-    pair = ImagePair(f"{source}@{view['digest']}", view["target"].strip())
+    pair = ImagePair(f"{source}@{view['digest']}", _promotion_target(view))
 
     if not view.form.get("confirmed"):
         preview = await view.api.call(promote_images, PromotionRequest((pair,), dry_run=True))
         image = preview.images[0]
-        moved = [tag for tag in image.tags if tag.previous not in (None, image.digest)]
-        effects = [f"The tag {tag.name} now points to {short_digest(tag.previous or '')}." for tag in moved]
+        effects = [
+            _describe_move(f"{image.target}:{tag.name}", tag.previous, image.digest)
+            for tag in image.tags
+            if tag.previous and tag.previous != image.digest
+        ]
         effects += image.warnings
-        back = image_path(repository, view["tag"] or image.digest)
+        back = image_path(repository, view["tag"] or image.digest) + "?tab=manage"
         if effects and (question := view.confirm(f"Promote to {pair.target}?", "Promote", back, effects)):
             return question
 
@@ -209,6 +213,18 @@ async def promote(view: View) -> Response:
     path = image_path(image.target, image.tags[0].name if image.tags else image.digest)
     attachments = format_count(image.attachments, "attachment")
     return view.redirect(path, f"Promoted the image from {repository}, with {attachments}.")
+
+
+def _promotion_target(view: View) -> str:
+    """Return the target as the API takes it. A tag without a repository, such as `:stable`, is one of the source's."""
+    target = read_field(view, "target")
+    if target.digest:
+        raise mistake("target", "a target cannot have a digest. Enter a repository, or a repository and a tag.")
+    return f"{target.name or view['repository']}:{target.tag}" if target.tag else target.name
+
+
+def _describe_move(tag: str, old: str, new: str) -> str:
+    return f"The tag {tag} moves from {short_digest(old)} to {short_digest(new)}."
 
 
 @PAGES.post("/delete-image")

@@ -185,7 +185,7 @@ async def test_console_asks_only_before_it_moves_a_tag(api: ManagedNode) -> None
     assert response.headers["location"] == "/ui/images/prod/app:v1"
     second = await api.node.push_image("stage/app", "*", "second")
     question = await browser.submit(f"/ui/images/stage/app@{second}?tab=manage", "Promote", target="prod/app:v1")
-    assert "The tag v1 now points to" in Document(question).text
+    assert f"The tag prod/app:v1 moves from {first[:19]} to {second[:19]}." in Document(question).text
     assert await digest_at(api, "prod/app", "v1") == first
     await browser.submit(question, "Promote")
     assert await digest_at(api, "prod/app", "v1") == second

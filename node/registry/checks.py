@@ -222,6 +222,20 @@ class ContentChecks:
         reason = self._verdicts.block_reason(txn, repository, manifests)
         return f"the image is blocked: {reason}" if reason else ""
 
+    def needs_verdict(self, txn: ReadTxn, repository: RepositoryName, manifest: Digest) -> bool:
+        """Return False if a pull of the manifest is known to meet all admission policies."""
+        return self._verdicts.admitted_until(txn, repository, manifest) == 0
+
+    async def pull_warning(self, repository: RepositoryName, manifest: Digest, name: str) -> str:
+        """Return the refusal or the warning that an ordinary client would get for a manifest, or "".
+
+        Messages call the manifest `name`. This may wait for a few seconds, and records nothing in the audit files.
+        """
+        try:
+            return await self._verdicts.check(repository, manifest, name, is_pull=True)
+        except ImageRefused as refusal:
+            return f"pulls will be refused{' for now' if refusal.is_pending else ''}, because {refusal.reason}"
+
     def pullable_until(self, txn: ReadTxn, repository: RepositoryName, manifest: Digest | None = None) -> int | None:
         """Return how long `authorize_read` grants a pull in this state to every caller who has the permission.
 

@@ -31,6 +31,7 @@ from consensus.system import clock
 from node.access import Action
 from node.errors import Conflict, Gone, InvalidRequest, NotFound, Problem, RuleViolated, TooLarge
 from node.features.content.catalog.api import require_repository
+from node.features.content.history.admission import admission_warnings
 from node.features.content.history.changes import BLOCK_DETAIL, tag_changes
 from node.management.operation import operation
 from node.management.reads import read_in_background
@@ -88,6 +89,7 @@ class TagRollback(Schema, frozen=True):
         target: The digest that it points to afterwards, or null if it is deleted.
         restored_manifests: The number of deleted manifests that are restored for it, and not for an earlier tag.
         problem: The reason why this change is impossible, which blocks the whole rollback. It is normally empty.
+        warning: In a dry run, the admission policies that `target` does not meet or may not meet, if any.
     """
 
     repository: str
@@ -96,6 +98,7 @@ class TagRollback(Schema, frozen=True):
     target: str | None
     restored_manifests: int
     problem: str
+    warning: str = ""
 
 
 class SkippedTag(Schema, frozen=True):
@@ -160,6 +163,13 @@ async def move_tags_back(
         encode_command(command)
     except InvalidCommand as error:
         raise TooLarge(f"cannot roll back {len(changes)} tags at once; use a narrower glob") from error
+
+    if dry_run:
+        warnings = await admission_warnings(services, moves)
+        changes = tuple(
+            change if change.problem else msgspec.structs.replace(change, warning=warning)
+            for change, warning in zip(changes, warnings, strict=True)
+        )
 
     response = RollbackResult(dry_run=dry_run, changes=changes, plan=checksum, skipped=skipped)
     if dry_run or not changes:

@@ -122,12 +122,16 @@ async def _show_history(view: View, query: ImageQuery, image: images.ImageDetail
         raise Refusal(404, "only a tag has a history")
 
     history_query = events.TagHistoryQuery(query.repository, query.reference, view["after"], HISTORY_LENGTH)
+    history = await view.api.call(events.list_tag_history, history_query)
+    digests = ",".join(event.digest for event in history.items if event.type == "tag.set")
+    verdicts = await view.soon(view.api.call(list_verdicts, DigestsQuery(query.repository, digests))) if digests else None
     return view.render(
         "image_history",
         repository=query.repository,
         reference=query.reference,
         image=image,
-        history=await view.api.call(events.list_tag_history, history_query),
+        history=history,
+        verdicts={verdict.digest: verdict for verdict in verdicts.items} if verdicts else None,
         may_push=await has_permission(view, "push", query.repository),
         may_delete=await has_permission(view, "delete", query.repository),
     )
@@ -264,14 +268,23 @@ async def roll_back(view: View) -> Response:
         raise Refusal(409, f"cannot roll back {repository}:{tag}: {change.problem}")
 
     view.form["plan"] = result.plan
-    target = short_digest(change.target or "")
-    effects = [f"Clients in every region get {target} the next time that they pull this tag."]
-    if not target:
+    question = view.confirm(f"Roll back {repository}:{tag}?", "Roll back", back, _rollback_effects(change, principal))
+    if change.target:
+        return question or view.redirect(back, f"Rolled back {repository}:{tag} to {short_digest(change.target)}.")
+    return question or view.redirect(back, f"Deleted the tag {repository}:{tag}.")
+
+
+def _rollback_effects(change: rollback.TagRollback, principal: str | None) -> list[str]:
+    tag = f"{change.repository}:{change.tag}"
+    if change.target is None:
         effects = [f"This deletes the tag, because {principal} created it."]
-    if change.current:
-        effects.append(f"The tag now points to {short_digest(change.current)}.")
+    elif change.current:
+        effects = [_describe_move(tag, change.current, change.target)]
+    else:
+        effects = [f"The tag {tag} is restored, and points to {short_digest(change.target)}."]
+
     if change.restored_manifests:
         effects.append(f"This restores {format_count(change.restored_manifests, 'manifest')}.")
-    question = view.confirm(f"Roll back {repository}:{tag}?", "Roll back", back, effects)
-    done = f"Rolled back {repository}:{tag} to {target}." if target else f"Deleted the tag {repository}:{tag}."
-    return question or view.redirect(back, done)
+    if change.target:
+        effects.append(change.warning or "Clients in every region get that image the next time that they pull the tag.")
+    return effects

@@ -15,8 +15,8 @@ from consensus.model.names import RepositoryName
 from node.client.api import SLOW_TIMEOUT_SECONDS, ApiClient
 from node.client.connection import pass_client
 from node.client.options import can_ask, parse_principal, parse_time, yes_option
-from node.client.output import format_age, json_option, row_of, short_digest, show_json, show_table
-from node.client.references import ReferenceParts, split_reference
+from node.client.output import format_age, json_option, row_of, short_digest, show_json, show_table, warn
+from node.client.references import ReferenceParts, split_reference, with_whole_digest
 from node.features.content.history.events import TagHistoryQuery, list_tag_history
 from node.features.content.history.rollback import RollbackRequest, RollbackResult, roll_back_tags
 
@@ -93,8 +93,9 @@ def rollback(  # noqa: PLR0913
     rollback window, which is 14 days by default.
 
     With --at, the repository and the tag can be globs, and tags that were created later are deleted. All tags change
-    atomically. On a terminal, a rollback asks for confirmation if it has a glob or deletes a tag. If any change is
-    impossible, or the tags change after the preview, nothing is rolled back and the exit code is 1.
+    atomically. On a terminal, a rollback asks for confirmation if it has a glob, deletes a tag, or has a warning about
+    an admission policy. If any change is impossible, or the tags change after the preview, nothing is rolled back and
+    the exit code is 1.
 
     --by takes globs too. It undoes that principal's changes since --at, or else in the whole history. A tag that
     someone else has changed since is listed and left alone.
@@ -118,6 +119,8 @@ def rollback(  # noqa: PLR0913
         raise click.UsageError(f"{'a glob' if is_glob else '--keep-new'} needs --at or --by")
     if digest:
         _require_digest(client, parts)
+    if to:
+        to = with_whole_digest(client, f"{repositories}@{to}").partition("@")[2]
 
     principal = None if by is None else parse_principal(by)
     request = RollbackRequest(repositories, tags, to=to, at=at, by=principal, keep_new=keep_new, dry_run=dry_run)
@@ -134,13 +137,16 @@ def _roll_back(client: ApiClient, request: RollbackRequest, *, is_glob: bool, ma
     if deleted:
         count += f", deleting {deleted}"
 
+    warnings = dict.fromkeys(change.warning for change in result.changes if change.warning)
     will_commit = bool(result.changes) and not problems and not request.dry_run
-    must_ask = will_commit and may_ask and (is_glob or deleted)
+    must_ask = will_commit and may_ask and (is_glob or deleted or warnings)
     with contextlib.redirect_stdout(sys.stderr if as_json else sys.stdout):
         if result.changes and (must_ask or not as_json):
             _show_changes(result)
         if must_ask or not as_json:
             _show_skipped(result)
+        for warning in warnings:
+            warn(warning)
         if must_ask and not click.confirm(f"Roll back {count}?", err=True):
             raise click.ClickException("nothing was rolled back")
     if will_commit:

@@ -16,7 +16,7 @@ from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.access import Action
 from node.cluster.this_member import ThisMember
-from node.errors import TooLarge
+from node.errors import RegionDenied, TooLarge
 from node.features.security.admission.gate import describe_violations
 from node.features.security.admission.kinds import admission_policies
 from node.features.security.admission.queries import last_changes
@@ -28,8 +28,9 @@ from node.features.security.scanning.signatures import read_claims
 from node.management.operation import operation
 from node.management.reads import read_in_background
 from node.management.services import Services
+from node.registry.checks import denying_rules
 from node.registry.images.graph import ManifestReader
-from node.schemas.api import DigestsQuery, Page, Time
+from node.schemas.api import DigestsQuery, Time
 from node.schemas.base import Schema
 
 MAX_IMAGES = 100
@@ -76,6 +77,18 @@ class ImageVerdict(Schema, frozen=True):
         return self.verdict not in ("blocked", "pending")
 
 
+class ImageVerdicts(Schema, frozen=True):
+    """The verdicts on some images of one repository. `next` is always null.
+
+    Attributes:
+        region_refusal: The reason why this region refuses all pulls from the repository, or "".
+    """
+
+    items: tuple[ImageVerdict, ...]
+    next: str | None
+    region_refusal: str = ""
+
+
 class _Cached(NamedTuple):
     version: object
     valid_ms: range
@@ -87,14 +100,20 @@ _CACHES = WeakKeyDictionary[ThisMember, dict[tuple[RepositoryName, Digest], _Cac
 
 
 @operation("GET", "/verdicts/{repository}", Action.PULL)
-async def list_verdicts(services: Services, query: DigestsQuery) -> Page[ImageVerdict]:
+async def list_verdicts(services: Services, query: DigestsQuery) -> ImageVerdicts:
     """Get the verdicts, findings and signatures of several images. This requests no scans.
 
     An image is left out if it does not exist, or once the request has taken half a second. Ask again for the rest.
     """
     repository, digests = query.parse()
-    found = await read_in_background(services, lambda txn: read_verdicts(txn, services, repository, digests))
-    return Page(items=tuple(found.values()), next=None)
+    region = services.this_member.region
+
+    def read(txn: ReadTxn) -> ImageVerdicts:
+        found = read_verdicts(txn, services, repository, digests)
+        rules = denying_rules(txn, repository, region)
+        return ImageVerdicts(tuple(found.values()), None, str(RegionDenied(repository, region, rules)) if rules else "")
+
+    return await read_in_background(services, read)
 
 
 def read_verdicts(

@@ -77,6 +77,7 @@ async def _show_overview(view: View, query: ImageQuery, image: images.ImageDetai
         reference=query.reference,
         image=image,
         status=verdicts.items[0] if verdicts and verdicts.items else None,
+        region_refusal=verdicts.region_refusal if verdicts else "",
         copies=copies_by_region(progress) if progress else None,
         pins=[pin for pin in pins.items if pin.digest == digest][:MAX_PINS],
         rules=await _tag_rules(view, query),

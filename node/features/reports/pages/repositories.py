@@ -74,6 +74,7 @@ class ImageColumns(NamedTuple):
     copies: dict[str, list[RegionCopy]] | None
     verdicts: dict[str, ImageVerdict]
     pulls: PullCounts | None
+    is_region_denied: bool = False
 
 
 def copies_by_region(image: ImageStatus) -> list[RegionCopy]:
@@ -152,6 +153,7 @@ async def _image_columns(view: View, repository: str, digests: list[str]) -> Ima
         copies={image.digest: copies_by_region(image) for image in located.items} if located else None,
         verdicts={verdict.digest: verdict for verdict in verdicts.items} if verdicts else {},
         pulls=pulls,
+        is_region_denied=bool(verdicts and verdicts.region_refusal),
     )
 
 

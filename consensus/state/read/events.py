@@ -12,6 +12,7 @@ from collections.abc import Callable, Sequence
 from enum import StrEnum
 from functools import cache, lru_cache
 from itertools import islice
+from os.path import commonprefix
 from typing import NamedTuple
 
 import msgspec
@@ -48,9 +49,11 @@ _CANDIDATES = (
     " AND instr(repository, ?) = 1 AND instr(type, ?) = 1"
 )
 # One JSON value is faster than many rows in a thread, where each row takes the global interpreter lock.
+# The last value of a row is whether it has the wanted tag and digest. A packed digest starts with its algorithm.
 _CANDIDATES_AS_JSON = (
-    "SELECT json_group_array(json_array(cursor, repository, type, actor, resource)) FROM events"
-    " WHERE cursor > ? AND cursor <= ? AND instr(repository, ?) = 1 AND instr(type, ?) = 1 AND ? IN ('', actor)"
+    "SELECT json_group_array(json_array(cursor, repository, type, actor, resource, ?6 IN ('', tag) AND (?7 = ''"
+    " OR ?7 IN (substr(hex(digest), 3, length(?7)), substr(hex(previous), 3, length(?7)))))) FROM events"
+    " WHERE cursor > ?1 AND cursor <= ?2 AND instr(repository, ?3) = 1 AND instr(type, ?4) = 1 AND ?5 IN ('', actor)"
 )
 
 
@@ -259,29 +262,37 @@ def recent_events(  # noqa: PLR0913
     is_visible: Callable[[str], bool],
     is_own_resource: Callable[[str], bool] = lambda _: False,
     hide_routine: bool = False,
+    tag: str = "",
+    digest: str = "",
 ) -> tuple[list[Event], int | None]:
     """Return up to `limit` events that precede the cursor `before`, newest first, and the next value of `before`.
 
-    The filters are those of `read_events`, and an optional actor. Up to 10 * MAX_SCANNED rows are examined, which is
-    too slow for an event loop. The next value is None if no older event remains. A drill's own pushes are left out,
-    unless `repositories` asks for them.
+    The filters are those of `read_events`, and an optional actor, tag and start of a digest. The name of one
+    repository also selects its events under former names. Up to 10 * MAX_SCANNED rows are examined, which is too slow
+    for an event loop. The next value is None if no older event remains. A drill's own pushes are left out, unless
+    `repositories` asks for them.
     """
     oldest = anchor(txn).cursor
     latest = latest_cursor(txn)
     upto = latest if before is None else min(before - 1, latest)
     selected = list[int]()
-    filters = _query_filters((globs.literal_prefix(repositories), globs.literal_prefix(types), actor), is_visible)
+    former = _former_names(txn, repositories, is_visible)
+    prefix = commonprefix([globs.literal_prefix(repositories), *former])
+    filters = _query_filters((prefix, globs.literal_prefix(types), actor), is_visible)
+    image = (tag, digest.rpartition(":")[2].upper())
     is_wanted = cache(lambda name: is_visible(name) and _matches(repositories, name))
     is_wanted_resource = cache(lambda resource: not repositories and is_own_resource(resource))
     for _ in range(10):
         start = max(oldest, upto - MAX_SCANNED)
-        ((encoded,),) = txn.unobserved_rows(_CANDIDATES_AS_JSON, start, upto, *filters)
+        ((encoded,),) = txn.unobserved_rows(_CANDIDATES_AS_JSON, start, upto, *filters, *image)
         rows = sorted(msgspec.json.decode(encoded), reverse=True)
         matches = (
             cursor
-            for cursor, name, type_, event_actor, resource in rows
-            if is_wanted(name) or (type_.startswith("resource.") and is_wanted_resource(resource))
-            if actor in ("", event_actor) and _matches(types, type_)
+            for cursor, name, type_, event_actor, resource, has_image in rows
+            if is_wanted(name)
+            or (name in former and any(cursor in period for period in former[name]))
+            or (type_.startswith("resource.") and is_wanted_resource(resource))
+            if has_image and actor in ("", event_actor) and _matches(types, type_)
             if not (hide_routine and is_routine(type_, event_actor))
             if is_for_drills(repositories) or not is_drill_traffic(type_, resource)
         )
@@ -295,6 +306,16 @@ def recent_events(  # noqa: PLR0913
         return found, selected[limit - 1]
     next_before = upto + 1 if upto > oldest else None
     return found, next_before
+
+
+def _former_names(txn: ReadTxn, repositories: str, is_visible: Callable[[str], bool]) -> dict[str, list[range]]:
+    """Return the visible former names of a visible repository, with the cursors at which it had them."""
+    former: dict[str, list[range]] = {}
+    if repositories and not globs.has_wildcard(repositories) and is_visible(repositories):
+        for period in islice(name_periods(txn, repositories), 1, None):
+            if is_visible(period.name):
+                former.setdefault(period.name, []).append(range(period.after + 1, period.before))
+    return former
 
 
 def project_events(txn: ReadTxn, project: str, after: int, limit: int) -> list[Event]:

@@ -36,6 +36,7 @@ from node.metadata.lease_reads import read_options
 from node.metadata.watch import EVENTS
 from node.schemas.api import ApiRequest, Limit, NumberCursor, Page, Repository, Time, page_of
 from node.schemas.base import Schema
+from node.schemas.images import DIGEST_PREFIX_PATTERN
 from node.telemetry.logs import timestamp
 
 LATEST = "latest"
@@ -72,6 +73,10 @@ class RecentEventQuery(ApiRequest, frozen=True):
     hide_system: Annotated[
         bool, Meta(description="Whether to omit the cluster's routine work, such as checkpoints, scans and copies.")
     ] = False
+    tag: Annotated[str, Meta(max_length=128, description="The event's tag.")] = ""
+    digest: Annotated[
+        str, Meta(pattern=f"^{DIGEST_PREFIX_PATTERN}?{END}", description="The start of `digest` or `previous`.")
+    ] = ""
 
 
 class TagHistoryQuery(ApiRequest, frozen=True):
@@ -166,7 +171,8 @@ async def list_events(services: Services, query: EventQuery) -> EventPage:
 async def list_recent_events(services: Services, query: RecentEventQuery) -> Page[EventRecord]:
     """List the events that the caller may see, newest first. A page can be empty although `next` is set.
 
-    A drill's own pushes are listed only if `repositories` starts with `meridian-drill/`.
+    The name of one repository also selects its events from before a rename. A drill's own pushes are listed only if
+    `repositories` starts with `meridian-drill/`.
     """
     may_see = services.caller.repository_filter(Action.PULL, Action.AUDIT)
     read = partial(
@@ -177,6 +183,8 @@ async def list_recent_events(services: Services, query: RecentEventQuery) -> Pag
         types=query.types,
         actor=query.actor,
         hide_routine=query.hide_system,
+        tag=query.tag,
+        digest=query.digest,
         is_visible=lambda name: may_see(name) if name else services.caller.allows(Action.INSPECT),
         is_own_resource=partial(maintains_resource, services.resources, services.caller),
     )

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from consensus.model.globs import has_wildcard
+from consensus.state.read.events import EventType
 from node.client.options import parse_principal
 from node.console.references import split_image
 from node.console.view import View
@@ -28,6 +29,6 @@ def activity_filters(view: View) -> ActivityFilters:
     """
     image = split_image(view, view["repositories"])
     types = view["types"].strip().lower()
-    if types and not has_wildcard(types):
+    if types and not has_wildcard(types) and types not in tuple(EventType):  # A whole type is faster to find.
         types = f"*{types}*"
     return ActivityFilters(image.name, image.tag, image.digest, types, parse_principal(view["actor"].strip()))

@@ -5,10 +5,12 @@ from __future__ import annotations
 from msgspec.structs import replace
 from starlette.responses import Response
 
+from node.console.mistakes import keeping_form
 from node.console.navigation import Tab
 from node.console.routing import PageGroup
 from node.console.view import View
 from node.features.content.history.events import EventRecord, RecentEventQuery, list_recent_events
+from node.features.content.history.filters import activity_filters
 from node.schemas.api import Page
 
 EVENTS_PER_PAGE = 50
@@ -25,11 +27,13 @@ async def show_activity(view: View) -> Response:
     if not view.can("pull", "inspect"):
         return view.render("activity", events=Page(items=(), next=None), refresh_seconds=SLOW_REFRESH_SECONDS)
 
-    hide_system = not (view["system"] or view["types"] or view["actor"])
-    query = RecentEventQuery(
-        view["repositories"], view["types"], view["actor"], view["after"], EVENTS_PER_PAGE, hide_system
-    )
-    events = await view.api.call(list_recent_events, query)
+    filters = activity_filters(view)
+    hide_system = not (view["system"] or filters.types or filters.actor)
+    query = RecentEventQuery(**filters._asdict(), after=view["after"], limit=EVENTS_PER_PAGE, hide_system=hide_system)
+
+    events = Page[EventRecord](items=(), next=None)
+    with keeping_form(view):
+        events = await view.api.call(list_recent_events, query)
     if events.items or not events.next:
         return view.render("activity", events=events, refresh_seconds=REFRESH_SECONDS)
 

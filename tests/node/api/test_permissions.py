@@ -71,7 +71,7 @@ _OPERATION_GROUPS = {
     "update_project set_project_member remove_project_member": MAINTAINERS,
     "create_project delete_project": ADMINS,
     "list_repositories list_deleted_repositories": BOUND,
-    "list_tags list_manifests list_tag_history get_image explain_replication_policy": PULLERS,
+    "list_tags list_manifests list_tag_history get_new_name get_image explain_replication_policy": PULLERS,
     "list_images describe_image get_image_documents locate_images": PULLERS,
     "search_repositories search_tags search_digests": holders("reader writer maintainer admin", ALL, OWN, OTHER),
     "list_consumers": holders("reader writer maintainer admin", ALL, OWN, OTHER) | INSPECTORS,

@@ -33,7 +33,7 @@ WITHOUT_CONTENT = """
     put_drill_progress start_drill stop_drill
     drill-report drill-schedule list_drill_schedules start_scheduled_drill
     external-users fault-expiry fault_state fetch_key first-admin gc get_admission get_advisory_status
-    get_cluster_summary get_project_totals get_traffic member_traffic
+    get_cluster_summary get_new_name get_project_totals get_traffic member_traffic
     get_base get_blob get_blob_safety get_ca get_catalog get_check get_cluster_replication get_cluster_status
     get_cluster_version get_drain get_gc_status get_health get_identity get_identity get_image get_inventory
     get_leases get_migration get_referrers get_removal get_replication get_replication_policy

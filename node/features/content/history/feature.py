@@ -4,12 +4,18 @@ from node.features.declaration import CliCommand, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
-    from node.features.content.history import events, impact, pages, rollback, trimming
+    from node.features.content.history import events, impact, pages, renames, rollback, trimming
 
     return ServerParts(
         impact_checks=(impact.CHECK,),
         controllers=(trimming.CONTROLLER,),
-        operations=(events.list_events, events.list_recent_events, events.list_tag_history, rollback.roll_back_tags),
+        operations=(
+            events.list_events,
+            events.list_recent_events,
+            events.list_tag_history,
+            renames.get_new_name,
+            rollback.roll_back_tags,
+        ),
         pages=(pages.PAGES,),
     )
 

@@ -14,7 +14,7 @@ from node.console.view import View
 from node.features.content.catalog import images
 from node.features.content.catalog.digests import DigestSearch
 from node.features.content.catalog.documents import ImageDocuments, get_image_documents
-from node.features.content.history import events, rollback
+from node.features.content.history import events, renames, rollback
 from node.features.identity.access.pages import has_permission
 from node.features.identity.pulls.consumers import MAX_CONSUMERS, list_consumers
 from node.features.identity.pulls.queries import CONSUMER_DAYS
@@ -45,7 +45,13 @@ async def show_image(view: View) -> Response:
     try:
         image = await view.api.call(images.describe_image, query)
     except Refusal as refusal:
-        if refusal.status == 404 and _is_tag(query):
+        if refusal.status != 404:
+            raise
+        name = await view.api.call(renames.get_new_name, renames.NewNameQuery(repository))
+        if name.renamed_to:
+            message = f"The repository {repository} was renamed to {name.renamed_to}."
+            return view.redirect(image_path(name.renamed_to, reference), message)
+        if _is_tag(query):
             return await _show_history(view, query, None)
         raise
 

@@ -13,6 +13,7 @@ from node.console.routing import PageGroup
 from node.console.view import View
 from node.features.content.catalog import images, search
 from node.features.content.catalog.digests import DigestSearch, search_digests
+from node.features.content.history.renames import NewNameQuery, get_new_name
 from node.features.identity.projects.pages import find_project
 from node.features.lifecycle.repositories.pages import repository_heading
 from node.features.placement.replication.api import locate_images
@@ -136,7 +137,10 @@ async def show_repository(view: View) -> Response:
 
     columns = await _image_columns(view, repository, [image.digest for image in found.items])
     heading = await repository_heading(view)
-    return view.render("repository", **heading, listed=listed, images=found, columns=columns, order=order)
+    new_name = None if heading["about"] else await view.api.call(get_new_name, NewNameQuery(repository))
+    return view.render(
+        "repository", **heading, listed=listed, images=found, columns=columns, order=order, new_name=new_name
+    )
 
 
 async def _image_columns(view: View, repository: str, digests: list[str]) -> ImageColumns:

@@ -42,11 +42,19 @@ class ManifestPulls(Schema, frozen=True):
 
     Attributes:
         pulls: Its pulls in the last 30 days. A HEAD request and the GET that follows it are one.
-        last_pull: The time that retention policies use. It honors `ignore_pulls_by`.
+        last_pull: The time that retention policies use. It honors `ignore_pulls_by`. It also advances with requests that
+            are not counted, such as a scanner's or the check of a client that pushes.
     """
 
     pulls: int
     last_pull: Time | None
+
+    @property
+    def last_counted_pull(self) -> str | None:
+        """`last_pull`, unless it is within the 30 days although no pull was counted in them."""
+        first_day = clock.cluster_ms() // DAY_MS + 1 - PULL_DAYS
+        is_recent = self.last_pull is not None and self.last_pull >= timestamp(first_day * DAY_MS)
+        return None if is_recent and not self.pulls else self.last_pull
 
 
 class PullCounts(Schema, frozen=True):

@@ -35,7 +35,7 @@ async def test_findings_verdicts_and_policies_are_shown(
     pages = {
         "/ui/security": ("critical CVE-2024-2 in jinja 1.0 (fixed in 1.2)",),
         "/ui/security/totals": (
-            "Blocked images 1 of 2 Critical findings 1 High findings 0",
+            "Blocked images 1 Critical findings 1 High findings 0",
             "team/app:bad admission policy safe",
         ),
         "/ui/security?package=click": ("good click 8.0",),

@@ -204,7 +204,7 @@ def compare_findings(old: ImageScan, new: ImageScan) -> Differences[FindingChang
     if reasons := _why_not_scanned(old, new):
         return Differences("unknown", reasons)
     if not (old.report.can_have_findings and new.report.can_have_findings):
-        return Differences("unknown", ("the cluster has no advisories; see `meridian advisories setup`",))
+        return Differences("unknown", ("the cluster has no advisories; an administrator can set them up",))
 
     before = _by_package_and_id(old.report.findings)
     after = _by_package_and_id(new.report.findings)
@@ -240,7 +240,7 @@ def _why_not_scanned(old: ImageScan, new: ImageScan) -> tuple[str, ...]:
         if report.status == "failed":
             reasons.append(f"the scan of the {side} image failed: {report.reason}")
         elif report.status == "pending":
-            reasons.append(f"the {side} image has not been scanned yet; `meridian image scan` requests a scan")
+            reasons.append(f"the {side} image has not been scanned yet; a writer can request a scan")
         elif report.scanned is None:
             reasons.append(f"the {side} manifest is not a container image, so it is not scanned")
     return tuple(reasons)

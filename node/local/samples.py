@@ -31,6 +31,7 @@ _DEBIAN_RELEASE = 99  # It does not exist, so the sample advisories cannot make 
 _CREATED = "2026-01-12T09:30:00Z"
 _PATH = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 _NOT_A_SIGNATURE = "This is a sample from the Meridian demo, and not a real signature."
+_SIGNATURE = base64.b64encode(_NOT_A_SIGNATURE.encode()).decode()
 _EMPTY_CONFIG = json_blob("application/vnd.oci.empty.v1+json", {})
 
 
@@ -215,8 +216,13 @@ def _sbom(subject: BuiltManifest, name: str) -> BuiltManifest:
 
 def _signature(subject: BuiltManifest) -> BuiltManifest:
     media_type = "application/vnd.dev.sigstore.bundle.v0.3+json"
-    bundle = json_blob(media_type, {"mediaType": media_type, "note": _NOT_A_SIGNATURE})
-    return _referrer(subject, bundle, _NOT_A_SIGNATURE)
+    digest = base64.b64encode(hashlib.sha256(subject.content).digest()).decode()
+    bundle = {
+        "mediaType": media_type,
+        "verificationMaterial": {"publicKey": {"hint": "meridian-demo"}},
+        "messageSignature": {"messageDigest": {"algorithm": "SHA2_256", "digest": digest}, "signature": _SIGNATURE},
+    }
+    return _referrer(subject, json_blob(media_type, bundle), _NOT_A_SIGNATURE)
 
 
 def _cosign_signature(subject: BuiltManifest, repository: str) -> Push:
@@ -226,7 +232,7 @@ def _cosign_signature(subject: BuiltManifest, repository: str) -> Push:
         "critical": signed | {"type": "cosign container image signature"},
         "optional": {"note": _NOT_A_SIGNATURE},
     }
-    signature = {"dev.cosignproject.cosign/signature": base64.b64encode(_NOT_A_SIGNATURE.encode()).decode()}
+    signature = {"dev.cosignproject.cosign/signature": _SIGNATURE}
     layers = [json_blob("application/vnd.dev.cosign.simplesigning.v1+json", payload, signature)]
     config = build_config(layers, architecture="", os="")
     manifest = build_manifest(config, layers, annotations={f"{_OCI}.description": _NOT_A_SIGNATURE})

@@ -22,7 +22,13 @@ from node import errors
 from node.access import Action
 from node.cluster.copy_records import record_copies
 from node.errors import Conflict, InvalidRequest, NotDurable, NotFound, Problem
-from node.features.lifecycle.promotion.plan import PromotedImage, PromotionPreview, preview_promotion, refusal_error
+from node.features.lifecycle.promotion.plan import (
+    PromotedImage,
+    PromotionPreview,
+    preview_promotion,
+    refusal_error,
+    refused_attachments,
+)
 from node.http.errors import ClientLimitExceeded, Overloaded
 from node.management.operation import operation
 from node.management.services import Services
@@ -139,9 +145,12 @@ async def _blocked_attachments(services: Services, preview: PromotionPreview) ->
                 raise
             blocked[position, attachment] = error.reason
 
+    if preview.attachments:
+        await services.read(lambda txn: txn.observe(txn.applied))  # The local state must have the latest verdicts.
     for start in range(0, len(preview.attachments), CONCURRENT_VERDICTS):
         batch = preview.attachments[start : start + CONCURRENT_VERDICTS]
-        await asyncio.gather(*(check(position, attachment) for position, attachment in batch))
+        refused = await services.this_member.read_local(partial(refused_attachments, preview.command.images, batch))
+        await asyncio.gather(*(check(position, attachment) for position, attachment in refused))
     return blocked
 
 

@@ -24,11 +24,12 @@ from consensus.state.commands.base import ResultReason
 from consensus.state.commands.images import PromoteImages, Promotion
 from consensus.state.read.resources import Section, section_mod_index
 from consensus.state.read.view import ReadTxn
+from consensus.system import clock
 from node.errors import Conflict, ManagementError, TooLarge
 from node.features.lifecycle.promotion import queries
 from node.features.security.admission.kinds import AdmissionPolicy, admission_policies
-from node.features.security.admission.verdict import needs_scan
-from node.features.security.scanning.settings import PROJECT_SETTINGS_KINDS, SETTINGS_KINDS
+from node.features.security.admission.verdict import Criteria, decide, needs_scan
+from node.features.security.scanning.settings import PROJECT_SETTINGS_KINDS, SETTINGS_KINDS, ScanSettings
 from node.registry.rules import Addition
 from node.schemas.base import Schema
 
@@ -120,6 +121,25 @@ def preview_promotion(
         scans_digest = txn.inspect(partial(digest_of_scans, plans=plans))
         command = replace(command, scans_digest=scans_digest)
     return PromotionPreview(command, described, additions, current.policy, attachments)
+
+
+def refused_attachments(
+    images: Sequence[Promotion], attachments: Sequence[tuple[int, Digest]], txn: ReadTxn
+) -> list[tuple[int, Digest]]:
+    """Return those of a preview's `attachments` that a policy of the source or the target refuses in this state.
+
+    Only these need the gateway's check, which requests and awaits missing results but costs several reads each.
+    """
+    policies = admission_policies(txn)
+    settings = ScanSettings(txn)
+    now_ms = clock.cluster_ms()
+
+    def is_refused(image: Promotion, attachment: Digest) -> bool:
+        of_source = Criteria(policies.of(image.source.value), settings, now_ms, use="copy")
+        of_target = Criteria(policies.of(image.target.value), settings, now_ms, image.target.value, use="copy")
+        return any(decide(criteria, image.source, attachment, txn).enforced for criteria in (of_source, of_target))
+
+    return [(position, attachment) for position, attachment in attachments if is_refused(images[position], attachment)]
 
 
 def _settings_of(txn: ReadTxn, images: Sequence[Promotion]) -> dict[str, int]:

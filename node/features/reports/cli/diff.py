@@ -49,6 +49,8 @@ def diff(client: ApiClient, old: str, new: str, platform: str, as_json: bool) ->
     _show_part("Configuration", result.configuration, _format_value)
     _show_part("Packages", result.packages, _format_value)
     _show_part("Findings", result.findings, _format_finding)
+    if result.findings.state == "unknown":
+        click.echo("  `meridian image scan` shows what each image lacks, and requests a scan.")
 
 
 def _show_images(result: ImageComparison) -> None:

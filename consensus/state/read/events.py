@@ -277,7 +277,7 @@ def recent_events(  # noqa: PLR0913
     upto = latest if before is None else min(before - 1, latest)
     selected = list[int]()
     former = _former_names(txn, repositories, is_visible)
-    prefix = commonprefix([globs.literal_prefix(repositories), *former])
+    prefix = commonprefix([globs.literal_prefix(repositories), *former])  # noqa: RUF071 (These are not paths.)
     filters = _query_filters((prefix, globs.literal_prefix(types), actor), is_visible)
     image = (tag, digest.rpartition(":")[2].upper())
     is_wanted = cache(lambda name: is_visible(name) and _matches(repositories, name))

@@ -42,8 +42,8 @@ class ManifestPulls(Schema, frozen=True):
 
     Attributes:
         pulls: Its pulls in the last 30 days. A HEAD request and the GET that follows it are one.
-        last_pull: The time that retention policies use. It honors `ignore_pulls_by`. It also advances with requests that
-            are not counted, such as a scanner's or the check of a client that pushes.
+        last_pull: The time that retention policies use. It honors `ignore_pulls_by`. It also advances with requests
+            that are not counted, such as a scanner's or the check of a client that pushes.
     """
 
     pulls: int

@@ -70,7 +70,9 @@ def _call(client: ApiClient, request: PromotionRequest) -> PromotionResult:
         if not any(problem.field.startswith("images[") for problem in error.problems):
             raise
         arguments = {"source": "SOURCE", "target": "TARGET"}
-        named = [replace(problem, field=arguments.get(problem.field.partition(".")[2], "")) for problem in error.problems]
+        named = [
+            replace(problem, field=arguments.get(problem.field.partition(".")[2], "")) for problem in error.problems
+        ]
         raise ApiError(*named) from error
 
 

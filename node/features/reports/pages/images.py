@@ -131,7 +131,9 @@ async def _show_history(view: View, query: ImageQuery, image: images.ImageDetail
     history_query = events.TagHistoryQuery(query.repository, query.reference, view["after"], HISTORY_LENGTH)
     history = await view.api.call(events.list_tag_history, history_query)
     digests = ",".join(event.digest for event in history.items if event.type == "tag.set")
-    verdicts = await view.soon(view.api.call(list_verdicts, DigestsQuery(query.repository, digests))) if digests else None
+    verdicts = (
+        await view.soon(view.api.call(list_verdicts, DigestsQuery(query.repository, digests))) if digests else None
+    )
     return view.render(
         "image_history",
         repository=query.repository,

@@ -43,3 +43,10 @@ async def test_changes_show_their_old_and_new_values(secured: SecuredNode, admin
     for path in ("/ui/activity", "/ui/activity/audit"):
         page = await admin.get(path, headers=LIVE)
         assert "spec.description: &#34;old&#34; -&gt; &#34;&lt;new&gt;&#34;" in page.text
+
+
+async def test_filters_take_a_login_name_and_a_part_of_a_type(secured: SecuredNode, admin: Browser) -> None:
+    await secured.robot("by-the-system")
+    await admin.send_form("/ui/projects/-/new", {"name": "by-root"})
+    page = await admin.get("/ui/activity?actor=root&types=applied")
+    assert ("by-root" in page.text, "by-the-system" in page.text) == (True, False)

@@ -116,6 +116,7 @@ async def test_blocked_tag_is_not_green_and_its_pages_explain_why(
         "packages?image=team/app:unscanned": "The packages are unknown",
         "diff?image=team/app:good&old=bad": "Fixed CVE-2024-2",
         "diff?image=team/app:unscanned&old=bad": "Findings unknown",
+        "diff?image=unscanned&old=bad&repository=team/app": "has not been scanned yet; a writer can request a scan",
         "check?image=team/app:bad": "blocked by admission policy safe",
         "check": "Check a pull",
     }.items():

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from node.features.security.inspection.signatures.documents import is_document
 from node.local.artifacts import LAYER_TYPE, digest_of
 from node.local.samples import sample_repositories, sample_resources
 from tests.support.management import managed_node
@@ -30,6 +31,13 @@ def test_image_configs_describe_their_layers() -> None:
         config, layers = json.loads(image.blobs[0].content), image.blobs[1:]
         assert config["rootfs"]["diff_ids"] == [digest_of(gzip.decompress(each.content)) for each in layers]
         assert sum(not step.get("empty_layer") for step in config["history"]) == len(layers)
+
+
+@pytest.mark.e2e
+def test_signatures_and_sboms_pass_the_check_of_attachments() -> None:
+    pushed = [manifest for pushes in sample_repositories().values() for manifest, _ in pushes]
+    layers = [layer for manifest in pushed for layer in manifest.blobs[1:] if layer.media_type.endswith("+json")]
+    assert [is_document(layer.content) for layer in layers] == [True] * 4
 
 
 async def test_resources_are_accepted(tmp_path: Path) -> None:

@@ -69,3 +69,13 @@ def test_follow_resumes_from_the_last_complete_message(server: ScriptedServer, m
 def test_follow_fails_if_the_server_has_never_responded() -> None:
     with closing(ApiClient("127.0.0.1:9")) as client, pytest.raises(RequestFailed):
         next(events.follow_events(client, EventQuery()))
+
+
+def test_rollback_takes_a_short_digest_and_prints_the_warning_of_its_dry_run(server: ScriptedServer) -> None:
+    digest = "sha256:" + "a" * 64
+    change = {"repository": "a", "tag": "b", "current": "x", "target": digest, "restored_manifests": 0, "problem": ""}
+    server.add({"digests": [digest], "items": [], "is_truncated": False})
+    server.add({"dry_run": True, "changes": [change | {"warning": "pulls will be refused"}], "plan": "checksum"})
+    result = server.run(f"tag rollback a:b --to {digest[:19]} --dry-run")
+    assert json.loads(server.requests[1].body)["to"] == digest
+    assert "pulls will be refused" in result.stderr

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import httpx
 import pytest
@@ -13,6 +14,7 @@ from chaos.harness.images import IMAGE_INDEX, IMAGE_MANIFEST, digest_of
 from consensus.model.policy import ReplicationPolicy, ReplicationRule
 from consensus.state.commands.base import Command, CommandResult
 from consensus.state.commands.images import PromoteImages
+from node.features.security.admission.gate import AdmissionGate
 from replication.placement import scan, tag_events
 from tests.support.access import secured_node
 from tests.support.console.client import Browser, Document
@@ -176,6 +178,21 @@ async def test_replication_sees_all_images_of_one_promotion(
         blobs |= {each.digest for each in fetches}
     assert (len(blobs), cursor) == (10, scan.ScanCursor(1, after))  # The images share their config.
     assert read(lambda txn: tag_events.read_tag_events(txn, after - 1, 0))[0] == after
+
+
+async def test_only_a_refused_attachment_gets_a_check_of_its_own(
+    api: ManagedNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    digest = await api.node.push_image("stage/app", "v1")
+    subject = descriptor_for_digest(digest, IMAGE_MANIFEST)
+    blocked, *others = [await api.node.push_image("stage/app", "*", seed, subject=subject) for seed in "abcd"]
+    await api.apply(document("AdmissionPolicy", "prod", PROD | {"blocked_digests": [blocked]}))
+    check = Mock(wraps=AdmissionGate.check)
+    monkeypatch.setattr(AdmissionGate, "check", lambda *arguments, **options: check(*arguments, **options))
+
+    (image,) = (await promote(api, "stage/app:v1 prod/app")).json()["images"]
+    assert (image["attachments"], len(image["warnings"])) == (len(others), 1)
+    assert {str(call.args[2]) for call in check.call_args_list} == {digest, blocked}
 
 
 async def test_console_asks_only_before_it_moves_a_tag(api: ManagedNode) -> None:

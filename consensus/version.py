@@ -16,6 +16,7 @@ SAFE_DEFAULTS_VERSION = 17  # From this version on, backups are whole or fail, a
 OUTSIDE_SERVICES_VERSION = 18  # From this version on, caches fetch lazily, and outside services have more settings.
 SCHEDULED_DRILLS_VERSION = 19  # From this version on, drills have schedules and evidence, and regions can be warmed.
 PULLS_AND_TRANSFERS_VERSION = 20  # From this version on, transfers have causes, and changes record their key.
+UNDO_OVER_QUOTA_VERSION = 20  # From this version on, no quota refuses the undo of a deletion.
 
 CONVERTIBLE_CLUSTER_VERSION = 11  # The version of 1.0.0rc1, whose data `meridian admin convert` takes.
 CONVERT_ADVICE = (  # The remedy for data or a configuration from before the initial cluster version.

@@ -262,9 +262,7 @@ def test_deleting_an_index_makes_room_in_a_quota_and_can_be_undone(
     skopeo.run(*next_push)
 
     _, *undo = deleted["undo"].split()
-    assert "exceeded" in meridian(*undo, cwd=eu.directory).stderr
-    succeeds(eu.directory, "image", "delete", "limited/app:v2", "--yes")
-    succeeds(eu.directory, *undo)
+    succeeds(eu.directory, *undo)  # This takes the project above its quota.
 
     digest = images.tags["multi"]["digest"]
     copy(skopeo, f"{target}:v1", f"oci:{tmp_path}/back:v1", "--all")

@@ -3,6 +3,8 @@
 A command that adds content or changes tags runs in a savepoint. `tags.write_tag` raises `TagRuleBroken` for a
 forbidden change, and the usage of quotas is compared when the command has finished. In both cases its writes are
 rolled back. A command is thus judged by its net effect, and one that lowers the usage is never refused.
+
+No quota refuses the undo of a deletion, because users are promised that they can undo it. It adds no blob to any store.
 """
 
 from __future__ import annotations
@@ -15,7 +17,7 @@ from msgspec.structs import replace
 from consensus.model.project_limits import ProjectLimits
 from consensus.model.projects import project_of
 from consensus.model.rules import Violation
-from consensus.state.apply import blobs
+from consensus.state.apply import blobs, history
 from consensus.state.apply.context import ApplyContext
 from consensus.state.apply.intents import residency_violation
 from consensus.state.apply.tags import TagRuleBroken
@@ -25,6 +27,7 @@ from consensus.state.commands.intents import RecordFirstBlob, RecordPendingBlobs
 from consensus.state.commands.manifests import PutManifest
 from consensus.state.read.rules import quotas
 from consensus.state.read.rules.limits import QuotaState, limits_on, project_exists
+from consensus.version import UNDO_OVER_QUOTA_VERSION
 
 
 def apply_within_rules(
@@ -39,7 +42,9 @@ def apply_within_rules(
         return handler(ctx, command)
 
     projects = ctx.project_limits()
-    before = [quota for target in targets for quota in limits_on(ctx.connection, projects, target, ctx.actor.name)]
+    is_undo = ctx.cluster_version >= UNDO_OVER_QUOTA_VERSION and history.undoes_deletion(ctx, command)
+    limited = [] if is_undo else targets
+    before = [quota for target in limited for quota in limits_on(ctx.connection, projects, target, ctx.actor.name)]
     records = command.pending if isinstance(command, PutManifest | RecordPendingBlobs) else ()
     saved = ctx.last_event, ctx.catalog_mod_index
     ctx.write("SAVEPOINT command")

@@ -21,10 +21,11 @@ from consensus.model.names import Digest, RepositoryName, Tag
 from consensus.model.rules import HISTORY_SETTINGS, attachment_subject
 from consensus.state.apply import drills, events, gc, manifests, removal, resources, tags
 from consensus.state.apply.context import ApplyContext, StoredRepository, find_repository, repository_by_id
-from consensus.state.commands.base import CommandResult, ResultReason, ResultStatus
+from consensus.state.commands.base import Command, CommandResult, ResultReason, ResultStatus
 from consensus.state.commands.events import SaveCursor, TrimEvents
 from consensus.state.commands.images import RemovalStep, RestoreImages
 from consensus.state.commands.manifests import BlockImage, ExpireManifests, MoveTags, TagMove
+from consensus.state.commands.repositories import RestoreRepository
 from consensus.state.read import reachability
 from consensus.state.read.events import EventType
 from consensus.state.read.rows import IN_CHUNK_SIZE, select_in
@@ -42,6 +43,7 @@ MAX_READ_COST = 200_000
 _WRITE_COST = 20  # Of a manifest or an attachment.
 _LOOKUP_COST = 3
 
+_WAS_REMOVED = "SELECT 1 FROM removed_tags WHERE repository = ? AND name = ? AND digest = ?"
 _TAKE_REMOVED_TAG = "DELETE FROM removed_tags WHERE repository = ? AND name = ? AND digest = ? RETURNING time_ms"
 _RESTORE_TAG_ORDER = (
     "UPDATE tags SET set_index = r.set_index, source_ms = r.source_ms FROM removed_tags r"
@@ -272,6 +274,19 @@ def _check_moves(ctx: ApplyContext, moves: Sequence[TagMove]) -> list[_CheckedMo
             return ctx.conflict(ctx.index, (tag.digest,) if tag.digest else ())
         checked.append(_CheckedMove(repository, tag, move.target))
     return checked
+
+
+def undoes_deletion(ctx: ApplyContext, command: Command) -> bool:
+    """Return whether a command only brings back what was deleted. A tag must get its last target again."""
+    if isinstance(command, MoveTags):
+        return all(_is_deleted_tag(ctx, move) for move in command.moves if move.target)
+    return isinstance(command, RestoreImages | RestoreRepository)
+
+
+def _is_deleted_tag(ctx: ApplyContext, move: TagMove) -> bool:
+    if move.current or not move.target:
+        return False
+    return bool(ctx.row(_WAS_REMOVED, find_repository(ctx, move.repository), move.tag.value, move.target.packed))
 
 
 def move_tags(ctx: ApplyContext, command: MoveTags) -> CommandResult:

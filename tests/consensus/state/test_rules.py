@@ -21,14 +21,14 @@ from consensus.state.commands.base import Command, CommandResult, ResultReason, 
 from consensus.state.commands.codec import decode, encode_command
 from consensus.state.commands.images import PromoteImages, Promotion, PurgeImages, RestoreImages
 from consensus.state.commands.manifests import DeleteManifest, DeleteTag, MoveTags, TagMove
-from consensus.state.commands.repositories import RenameRepository
+from consensus.state.commands.repositories import RenameRepository, RestoreRepository
 from consensus.state.commands.resources import ResourceWrite, WriteResources
 from consensus.state.machine import StateMachine
 from consensus.state.read.rules import quotas
 from consensus.system import sqlite
 from tests.support.consensus import invariants
 from tests.support.consensus.commands import staged_put
-from tests.support.consensus.images import ImageNode, digest, manifest, resource, signature_tag, steps
+from tests.support.consensus.images import ImageNode, digest, manifest, resource, signature_tag
 from tests.support.consensus.state_node import REPOSITORY, V1, snapshot_of
 from tests.support.consensus.strategies import MOSTLY_IMAGE_OPERATIONS, logs
 from tests.support.seeds import examples
@@ -124,7 +124,7 @@ def test_quota_that_is_exceeded_allows_whatever_adds_nothing(images: ImageNode) 
     images.run(manifest("a", "v1", "v2"), manifest("b"), manifest("c", into="s"))
     images.run(resource(QUOTA_KIND, "r", max_bytes=0, max_tags=0))
     images.run(manifest("a", "v1"), move("a", "b"), DeleteManifest(REPOSITORY, digest("a")))
-    for command in (move("b", "a"), RestoreImages(REPOSITORY, steps("a"), "undo"), promotion("c", "s")):
+    for command in (move("b", "a"), promotion("c", "s")):
         assert images.refuse(command).violation == Violation("bytes", "r", usage=1, needed=1)
 
 
@@ -162,18 +162,29 @@ def check_tag_change(connection: sqlite.Connection, repository: str, tag: str, c
             assert spec.get(f"allow_{change}"), f"{change} of {repository}:{tag}"
 
 
+def is_undo(connection: sqlite.Connection, command: object) -> bool:
+    """Return whether a command only undoes deletions."""
+    if not isinstance(command, MoveTags):
+        return isinstance(command, RestoreImages | RestoreRepository)
+    query = "SELECT r.name, t.name, t.digest FROM removed_tags t JOIN repositories r ON r.id = t.repository"
+    deleted = {(repository, tag, None, packed) for repository, tag, packed in connection.execute(query)}
+    moves = {(m.repository.value, m.tag.value, m.current, m.target.packed) for m in command.moves if m.target}
+    return moves <= deleted
+
+
 def apply_and_check(state: StateMachine, connection: sqlite.Connection, entry: Entry) -> CommandResult:
     """Apply an entry, and assert that it has broken no rule."""
     rows, tags = invariants.visible_rows(connection), invariants.tags(connection)
     usages, incomplete = invariants.recount_quotas(connection), invariants.incomplete_tags(connection)
+    command = None if entry.is_noop else decode(entry.payload).command
+    may_exceed_quotas = isinstance(command, WriteResources) or is_undo(connection, command)
     (result,) = state.apply([entry])
     invariants.check(connection)  # This compares the usage with a recount, and verifies the events and the counters.
-    command = None if entry.is_noop else decode(entry.payload).command
     if result.status is not ResultStatus.DONE:
         assert invariants.visible_rows(connection) == rows
     if not getattr(command, "sparse", False):
         assert invariants.incomplete_tags(connection) <= incomplete
-    if not isinstance(command, WriteResources):
+    if not may_exceed_quotas:
         recounted = invariants.recount_quotas(connection)
         for name, spec in specs(connection, QUOTA_KIND).items():
             usage = recounted.get(name, (0, 0, 0))

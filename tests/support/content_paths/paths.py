@@ -80,8 +80,8 @@ async def roll_back(site: Site) -> bool:
     await site.push(APP, IMAGE)
     (await site.node.admin.node.client.delete(f"/v2/{APP}/manifests/{IMAGE.digest}")).raise_for_status()
     await site.restrict()
-    await site.call("POST", "/rollbacks", repositories=APP, tags="v1", to=IMAGE.digest)
-    return await site.has_tag(APP)
+    await site.call("POST", "/rollbacks", repositories=APP, tags="v2", to=IMAGE.digest)  # With v1, this is an undo.
+    return await site.has_tag(APP, "v2")
 
 
 async def undo_retention(site: Site) -> bool:

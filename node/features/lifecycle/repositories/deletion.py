@@ -161,7 +161,7 @@ async def list_deletions(services: Services, query: TagQuery) -> RestorableConte
 async def restore_repository(services: Services, request: RepositoryRestoreRequest) -> RestoredRepository:
     """Undo the deletion of a repository within the rollback window. Tags that were set since then stay.
 
-    The caller needs the permissions pull, push and delete. Quotas and tag rules apply.
+    The caller needs the permissions pull, push and delete. Tag rules apply, but quotas do not.
     """
     repository = RepositoryName(request.repository)
     await services.registry.checks.authorize_add(services.requester(Purpose.ROLLBACK), Addition(repository))

@@ -199,8 +199,8 @@ async def list_retention_runs(services: Services, request: ProjectRequest) -> Pa
 async def undo_retention_run(services: Services, request: UndoRequest) -> UndoResult:
     """Restore what a run removed from the repositories in which the caller may pull, push and delete.
 
-    Manifests can be restored within the rollback window. A tag that exists again is left alone. Quotas and tag rules
-    apply: if one refuses a batch, the earlier batches stay restored, and the request can be repeated.
+    Manifests can be restored within the rollback window. A tag that exists again is left alone. Quotas do not
+    apply. If a tag rule refuses a batch, the earlier batches stay restored, and the request can be repeated.
     """
     first_cursor = await services.read(events.latest_cursor) + 1
     is_wanted = partial(_is_wanted, services, request.repositories, ROLLBACK_ACTIONS)

@@ -271,13 +271,11 @@ async def test_records_of_removed_tags_expire_with_the_rollback_window(repo: Rep
     assert not repo.api.node.state_reader.read_blocking(has_expired)
 
 
-async def test_undo_leaves_new_tags_alone_and_obeys_quotas(repo: Repo) -> None:
+async def test_undo_leaves_new_tags_alone_and_exceeds_the_quota(repo: Repo) -> None:
     await repo.images(*builds(3))
     await repo.api.apply(policy(keep_last=1), document("Quota", "team", {"max_tags": 2}))
     run_id = (await repo.run())["id"]
     replacement = await repo.image("ci-00")
-    assert problems(await repo.api.client.post("/retention/undo", json={"run": run_id}), 409)
-    await repo.api.client.delete("/resources/Quota/team")
     assert await repo.api.post("/retention/undo", run=run_id) == {"tags": 1, "manifests": 2, "skipped": 1}
     assert (await repo.tags())["ci-00"] == replacement
     assert problems(await repo.api.client.post("/retention/undo", json={"run": 1}), 404)

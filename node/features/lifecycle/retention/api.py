@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from datetime import datetime
-from functools import partial
+from functools import cache, partial
 from itertools import groupby
 from typing import Annotated, Any, Literal, NamedTuple, cast
 
@@ -11,10 +12,10 @@ from msgspec import Meta
 
 from consensus.model import globs
 from consensus.model.names import Digest, RepositoryName, Tag
+from consensus.model.projects import project_of
 from consensus.state.commands.base import ResultReason, ResultStatus
 from consensus.state.commands.images import LastPull, RecordPulls, RemovalStep, RestoreImages
 from consensus.state.read import events
-from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.access import ALL_REPOSITORIES, Action
 from node.errors import Conflict, NotFound
@@ -178,17 +179,19 @@ async def run_retention(services: Services, request: RetentionRequest) -> runs.R
 async def list_retention_runs(services: Services, request: ProjectRequest) -> Page[runs.RetentionRun]:
     """List the last runs that removed something or needed confirmation, newest first, in one page.
 
-    It has up to 100 cluster-wide runs, and up to 100 that were limited to a project, which keeps its last 20. A
-    maintainer sees only the runs of their projects.
+    It has up to 100 cluster-wide runs, and up to 100 that were limited to a project, which keeps its last 20. With
+    `project`, and for a maintainer, each run has only the part that concerns that project or the maintainer's projects.
     """
     caller = services.caller
     if request.project:
         authorize_in_project(caller, Action.INSPECT, request.project)
-        return Page(items=tuple(await services.read(partial(runs.runs_of_project, request.project))), next=None)
 
-    def read(txn: ReadTxn) -> list[runs.RetentionRun]:
-        return [run for run in runs.recorded_runs(txn) if allows_in_project(caller, Action.INSPECT, run.project)]
+    @cache
+    def is_wanted(project: str) -> bool:
+        return request.project in ("", project) and allows_in_project(caller, Action.INSPECT, project)
 
+    sees_all = not request.project and caller.allows(Action.INSPECT)
+    read = runs.recorded_runs if sees_all else partial(runs.runs_within, is_wanted)
     visible = await read_in_background(services, read)
     of_projects = [run for run in visible if run.project][: runs.MAX_RUNS]
     shown = of_projects + [run for run in visible if not run.project]
@@ -208,28 +211,28 @@ async def undo_retention_run(services: Services, request: UndoRequest) -> UndoRe
     reason = f"undo of {runs.reason_of(request.run)}"
 
     cursor = request.run - 1
-    found = 0
-    attempted = 0
+    found = Counter[str]()  # By project.
+    attempted = Counter[str]()
     while removals := await read_in_background(services, partial(read_removals, after=cursor)):
         cursor = removals[-1].cursor
-        found += len(removals)
+        found.update(project_of(removal.repository) for removal in removals)
         wanted = [removal async for removal in services.paced(removals) if is_wanted(removal.repository)]
         for repository, group in groupby(wanted, key=lambda removal: removal.repository):
             steps = [_step(removal) for removal in group]
-            attempted += len(steps)
+            attempted[project_of(repository)] += len(steps)
             await _restore(services, RepositoryName(repository), steps, reason)
 
     if not attempted:
         raise NotFound(f"retention run {request.run} not found, or it removed nothing that you may restore")
-    if attempted == found:
-        await runs.mark_undone(services.proposer, services.this_member.read_local, request.run)
 
-    counts = await services.this_member.read_local(
-        partial(queries.count_events, detail=reason, first_cursor=first_cursor)
-    )
-    tags = counts.get(events.EventType.TAG_SET, 0)
-    manifests = counts.get(events.EventType.MANIFEST_RESTORED, 0)
-    return UndoResult(tags, manifests, skipped=max(attempted - tags - manifests, 0))
+    read_local = services.this_member.read_local
+    complete = {project for project in attempted if attempted[project] == found[project]}
+    await runs.mark_undone(services.proposer, read_local, request.run, complete, is_whole=attempted == found)
+
+    counts = await read_local(partial(queries.count_events, detail=reason, first_cursor=first_cursor))
+    tags = counts[events.EventType.TAG_SET].total()
+    manifests = counts[events.EventType.MANIFEST_RESTORED].total()
+    return UndoResult(tags, manifests, skipped=max(attempted.total() - tags - manifests, 0))
 
 
 async def _restore(services: Services, repository: RepositoryName, steps: list[RemovalStep], reason: str) -> None:

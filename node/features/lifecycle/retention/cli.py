@@ -124,7 +124,7 @@ def run(  # noqa: PLR0913
 
 
 @retention.command("history")
-@project_option("Show only the runs that were limited to this project.")
+@project_option("Show only what the runs did in this project.")
 @pass_client
 @json_option
 def history(client: ApiClient, project: str, as_json: bool) -> None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from urllib.parse import urlencode
+
 from starlette.responses import Response
 
 from consensus.model.history import DAY_SECONDS
@@ -31,12 +33,11 @@ async def show_retention(view: View) -> Response:
     """List the retention policies, the last runs and the pins."""
     project = view["project"]
     query = ResourcesQuery(view["after"], POLICIES_PER_PAGE, project, kind=RETENTION_KIND, cluster_rules=bool(project))
-    repositories = repositories_of(project) if project else ALL_REPOSITORIES
     return view.render(
         "retention",
         policies=await view.api.call(list_resources, query),
         runs=(await view.api.call(api.list_retention_runs, ProjectRequest(project=project))).items[:MAX_LISTED],
-        pins=(await view.api.call(pins.list_pins, pins.PinQuery(repositories))).items,
+        pins=(await view.api.call(pins.list_pins, pins.PinQuery(_filtered_repositories(view)))).items,
     )
 
 
@@ -44,7 +45,8 @@ async def show_retention(view: View) -> Response:
 async def show_preview(view: View) -> Response:
     """Show what a run would remove and keep."""
     show = "all" if view["show"] == "all" else "remove"
-    query = api.RetentionQuery(view["repositories"] or ALL_REPOSITORIES, show, PREVIEW_ROWS)  # type: ignore[arg-type]
+    repositories = view["repositories"] or _filtered_repositories(view)
+    query = api.RetentionQuery(repositories, show, PREVIEW_ROWS)  # type: ignore[arg-type]
     return view.render("retention_preview", query=query, preview=await view.api.call(api.preview_retention, query))
 
 
@@ -52,7 +54,8 @@ async def show_preview(view: View) -> Response:
 async def run_retention(view: View) -> Response:
     """Remove what a preview has shown."""
     effects = [*view["effects"].splitlines()[:MAX_EFFECTS], "The run can be undone within the rollback window."]
-    if question := view.confirm("Run the retention policies?", "Remove", "/policies/preview", effects):
+    back = _filtered(view, "/policies/preview", "repositories", "show")
+    if question := view.confirm("Run the retention policies?", "Remove", back, effects):
         return question
 
     request = api.RetentionRequest(view["repositories"], view["plan"], confirm=True)
@@ -64,11 +67,15 @@ async def run_retention(view: View) -> Response:
 async def undo_run(view: View) -> Response:
     """Restore what a run has removed."""
     effects = ["Its tags and images come back with their old age, so an unchanged policy removes them again."]
-    if question := view.confirm(f"Undo run {view.number('run')}?", "Undo", "/policies", effects):
+    if question := view.confirm(f"Undo run {view.number('run')}?", "Undo", _filtered(view, "/policies"), effects):
         return question
 
-    done = await view.api.call(api.undo_retention_run, api.UndoRequest(view.number("run")))
-    return _back(view, f"Restored {format_count(done.tags, 'tag')} and {format_count(done.manifests, 'manifest')}.")
+    request = api.UndoRequest(view.number("run"), _filtered_repositories(view))
+    done = await view.api.call(api.undo_retention_run, request)
+    message = f"Restored {format_count(done.tags, 'tag')} and {format_count(done.manifests, 'manifest')}."
+    if done.skipped:
+        message += f" Warning: {done.skipped:,} of its tags and manifests were left out: pushed again or expired."
+    return _back(view, message)
 
 
 @PAGES.post("/policies/pin")
@@ -88,7 +95,7 @@ async def remove_pin(view: View) -> Response:
     result = await view.api.call(pins.remove_pin, request)
 
     effects = ["Policies can then remove the image."]
-    question = view.confirm("Remove the pin?", "Remove", "/policies", effects, result.impact)
+    question = view.confirm("Remove the pin?", "Remove", _filtered(view, "/policies"), effects, result.impact)
     return question or _back(view, "The pin was removed.")
 
 
@@ -108,7 +115,8 @@ async def purge(view: View) -> Response:
     effects += [f"The blob {blob.digest} stays in {blob.repository}" for blob in plan.shared_blobs[:MAX_LISTED]]
 
     question = f"Permanently delete this from {format_count(len(plan.repositories), 'repository', 'repositories')}?"
-    if confirmation := view.confirm(question, "Purge", "/policies", [*effects, "A purge cannot be undone."]):
+    effects.append("A purge cannot be undone.")
+    if confirmation := view.confirm(question, "Purge", _filtered(view, "/policies"), effects):
         return confirmation
 
     result = await view.api.call(purge_digest, PurgeRequest(digest))
@@ -119,5 +127,17 @@ async def purge(view: View) -> Response:
     return _back(view, f"{outcome} Note that {'; '.join(result.other_copies)}.")
 
 
+def _filtered_repositories(view: View) -> str:
+    return repositories_of(view["project"]) if view["project"] else ALL_REPOSITORIES
+
+
+def _filtered(view: View, path: str, *parameters: str) -> str:
+    """Return a path with the project by which the page is filtered, and with some other parameters of the request."""
+    query = urlencode({name: view[name] for name in ("project", *parameters) if view[name]})
+    return f"{path}?{query}" if query else path
+
+
 def _back(view: View, message: str) -> Response:
-    return view.redirect("/policies" if view.can("inspect", "grant") else "/policies/preview", message)
+    if view.can("inspect", "grant"):
+        return view.redirect(_filtered(view, "/policies"), message)
+    return view.redirect(_filtered(view, "/policies/preview", "repositories"), message)

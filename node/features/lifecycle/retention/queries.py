@@ -5,6 +5,7 @@ An integer `repository` is a repository's id, and a `content` is a manifest's id
 
 from __future__ import annotations
 
+from collections import Counter, defaultdict
 from collections.abc import Sequence
 from typing import NamedTuple
 
@@ -290,10 +291,13 @@ def removal_events(txn: ReadTxn, detail: str, after: int) -> list[RemovalEvent]:
     return removals
 
 
-def count_events(txn: ReadTxn, detail: str, first_cursor: int) -> dict[str, int]:
-    """Count the events with a detail by their type, starting at a cursor."""
-    query = "SELECT type, count(*) FROM events WHERE cursor >= ? AND detail = ? GROUP BY type"
-    return dict(txn.query(query, first_cursor, detail))
+def count_events(txn: ReadTxn, detail: str, first_cursor: int) -> defaultdict[str, Counter[str]]:
+    """Count the events with a detail by their type and then by their project, starting at a cursor."""
+    query = "SELECT repository, type, count(*) FROM events WHERE cursor >= ? AND detail = ? GROUP BY repository, type"
+    counts = defaultdict[str, Counter[str]](Counter)
+    for repository, event_type, count in txn.query(query, first_cursor, detail):
+        counts[event_type][project_of(repository)] += count
+    return counts
 
 
 def event_minutes(txn: ReadTxn, until_ms: int) -> list[EventMinute]:

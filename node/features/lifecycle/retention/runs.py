@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import subprocess
 import sys
-from collections.abc import Callable, Container, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Callable, Collection, Container, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import cache, partial
 from pathlib import Path
@@ -40,6 +41,8 @@ RUN_KIND = "RetentionRun"  # An internal kind. The name of a resource is the run
 MAX_RUNS = 100
 MAX_RUNS_PER_PROJECT = 20
 MAX_HELD = 20
+MAX_ATTEMPTS = 8
+MAX_SHARES_BYTES = 200_000  # A record must fit in one command. Only its totals include any further projects.
 MAX_IN_THREAD = 500  # Tags and manifests. A larger plan is made in a process of its own.
 PLAN_TIMEOUT_SECONDS = 600.0
 
@@ -75,6 +78,57 @@ class RetentionRun(Schema, frozen=True):
     finished: bool = False
     undone: bool = False
     project: str = NO_PROJECT
+
+
+class ProjectShare(msgspec.Struct, frozen=True, array_like=True):
+    """The part of a run that concerns one project. The fields are those of `RetentionRun`."""
+
+    policies: tuple[str, ...]
+    tags: int = 0
+    manifests: int = 0
+    skipped: int = 0
+    undone: bool = False
+
+    @property
+    def is_restorable(self) -> bool:
+        """Whether the run has removed something from the project that has not been restored."""
+        return bool(self.tags or self.manifests) and not self.undone
+
+
+class RunRecord(RetentionRun, frozen=True):
+    """A run as it is stored. `shares` is by project, and is empty in the records of earlier releases."""
+
+    shares: dict[str, ProjectShare] = {}  # noqa: RUF012
+
+    def whole(self) -> RetentionRun:
+        """Return the run without its shares."""
+        return RetentionRun(**{field: getattr(self, field) for field in RetentionRun.__struct_fields__})
+
+    def within(self, is_wanted: Callable[[str], bool]) -> RetentionRun | None:
+        """Return the part of the run in some projects, which reveals nothing about the others, or None."""
+        if self.project:
+            return self.whole() if is_wanted(self.project) else None
+        shares = [share for project, share in self.shares.items() if is_wanted(project)]
+        if not shares:
+            return None
+
+        policies = {name for share in shares for name in share.policies}
+        held = tuple(removals for removals in self.held if is_wanted(project_of(removals.repository)))
+        held_policies = {name for removals in held for name in removals.policies}
+        return replace(
+            self.whole(),
+            policies=tuple(sorted(policies)),
+            tags=sum(share.tags for share in shares),
+            manifests=sum(share.manifests for share in shares),
+            skipped=sum(share.skipped for share in shares),
+            held=held,
+            held_policies=tuple(name for name in self.held_policies if name in held_policies),
+            undone=self.undone or _are_undone(shares),
+        )
+
+
+def _are_undone(shares: Collection[ProjectShare]) -> bool:
+    return any(share.undone for share in shares) and not any(share.is_restorable for share in shares)
 
 
 class Selection(NamedTuple):
@@ -149,8 +203,7 @@ async def execute(
     its record displaces only those of a project that it changes.
     """
     held = {removals.repository: removals for removals in plan.repositories if removals.unusual and not is_confirmed}
-    applied = [removals for removals in plan.repositories if removals.repository not in held]
-    run = RetentionRun(
+    run = RunRecord(
         id=None,
         started=timestamp(clock.cluster_ms()),
         actor=current_actor.get().name,
@@ -158,9 +211,10 @@ async def execute(
         held=tuple(held.values())[:MAX_HELD],
         held_policies=_policies_of([*held.values()], request),
         unknown_regions=tuple(request.unknown_regions),
+        shares=_planned_shares(plan, request),
     )
     if not plan.batches:
-        return replace(run, finished=True)
+        return replace(run.whole(), finished=True)
 
     projects = sorted({project_of(removals.repository) for removals in plan.repositories})
     owner = projects[0] if is_delegated else NO_PROJECT
@@ -179,13 +233,43 @@ async def execute(
     await _apply_batches(proposer, request, plan, held, reason)
 
     counts = await read_local(partial(queries.count_events, detail=reason, first_cursor=run_id))
-    tags = counts.get(events.EventType.TAG_DELETED, 0)
-    manifests = counts.get(events.EventType.MANIFEST_DELETED, 0)
-    skipped = sum(removals.tags + removals.manifests for removals in applied) - tags - manifests
-
-    run = replace(run, tags=tags, manifests=manifests, skipped=skipped, finished=True)
+    run = _finished(run, [removals for removals in plan.repositories if removals.repository not in held], counts)
     await _record(proposer, read_local, run, owner, expected=None)
-    return run
+    return run.whole()
+
+
+def _planned_shares(plan: RetentionPlan, request: PlanInputs) -> dict[str, ProjectShare]:
+    by_project = defaultdict[str, list[RepositoryRemovals]](list)
+    for removals in plan.repositories:
+        by_project[project_of(removals.repository)].append(removals)
+
+    shares = {}
+    size_bytes = 0
+    for project, repositories in by_project.items():
+        share = ProjectShare(_policies_of(repositories, request))
+        size_bytes += len(msgspec.json.encode({project: share}))
+        if size_bytes > MAX_SHARES_BYTES:
+            break
+        shares[project] = share
+    return shares
+
+
+def _finished(run: RunRecord, applied: Sequence[RepositoryRemovals], counts: dict[str, Counter[str]]) -> RunRecord:
+    """Return the record with the outcome of the planned removals, for which `counts` has the events."""
+    tags = counts[events.EventType.TAG_DELETED]
+    manifests = counts[events.EventType.MANIFEST_DELETED]
+    skipped = Counter[str]()
+    for removals in applied:
+        skipped[project_of(removals.repository)] += removals.tags + removals.manifests
+    skipped.subtract(tags + manifests)
+
+    shares = {
+        project: replace(share, tags=tags[project], manifests=manifests[project], skipped=skipped[project])
+        for project, share in run.shares.items()
+    }
+    return replace(
+        run, tags=tags.total(), manifests=manifests.total(), skipped=skipped.total(), finished=True, shares=shares
+    )
 
 
 async def _apply_batches(
@@ -222,18 +306,30 @@ def recorded_runs(txn: ReadTxn) -> list[RetentionRun]:
     return [msgspec.json.decode(stored.spec, type=RetentionRun) for stored in reversed(list_resources(txn, RUN_KIND))]
 
 
-def runs_of_project(project: str, txn: ReadTxn) -> list[RetentionRun]:
-    """Return the records of the last runs that were limited to a project, newest first."""
-    specs = queries.owned_specs(txn, RUN_KIND, project).values()
-    recorded = [msgspec.json.decode(spec, type=RetentionRun) for spec in reversed(specs)]
-    return [run for run in recorded if run.project == project]
+def runs_within(is_wanted: Callable[[str], bool], txn: ReadTxn) -> list[RetentionRun]:
+    """Return the parts of the last runs that concern some projects, newest first."""
+    records = (msgspec.json.decode(stored.spec, type=RunRecord) for stored in reversed(list_resources(txn, RUN_KIND)))
+    parts = (record.within(is_wanted) for record in records)
+    return [part for part in parts if part]
 
 
-async def mark_undone(proposer: Proposer, read_local: LocalReader, run_id: int) -> None:
-    """Update the record of a run, if it is still kept."""
-    if stored := await read_local(lambda txn: get_resource(txn, RUN_KIND, _record_name(run_id))):
-        run = msgspec.json.decode(stored.spec, type=RetentionRun)
-        await _record(proposer, read_local, replace(run, undone=True), stored.owner, expected=None)
+async def mark_undone(
+    proposer: Proposer, read_local: LocalReader, run_id: int, projects: Container[str], *, is_whole: bool
+) -> None:
+    """Record that a run has been undone in some projects, or as a whole, if its record is still kept."""
+    for _ in range(MAX_ATTEMPTS):  # The maintainers of other projects may be undoing their parts.
+        stored = await read_local(lambda txn: get_resource(txn, RUN_KIND, _record_name(run_id)))
+        if stored is None:
+            return
+
+        run = msgspec.json.decode(stored.spec, type=RunRecord)
+        shares = {name: replace(share, undone=share.undone or name in projects) for name, share in run.shares.items()}
+        in_shares = sum(share.tags + share.manifests for share in shares.values())
+        has_all_shares = run.finished and in_shares == run.tags + run.manifests
+        is_undone = run.undone or is_whole or (has_all_shares and _are_undone(shares.values()))
+        updated = replace(run, shares=shares, undone=is_undone)
+        if updated == run or await _record(proposer, read_local, updated, stored.owner, expected=stored.version):
+            return
 
 
 def _record_name(run_id: int | None) -> str:
@@ -241,7 +337,7 @@ def _record_name(run_id: int | None) -> str:
 
 
 async def _record(
-    proposer: Proposer, read_local: LocalReader, run: RetentionRun, owner: str, expected: int | None
+    proposer: Proposer, read_local: LocalReader, run: RunRecord, owner: str, expected: int | None
 ) -> bool:
     """Store a run's record if it has the expected version, and delete its owner's oldest. Return whether it had."""
     name = _record_name(run.id)

@@ -137,7 +137,7 @@ async def test_maintainer_sees_and_displaces_only_own_runs(tmp_path: Path, monke
             listed = (await node.call(lead, "GET", "/retention/runs", **query)).json()["items"]
             assert [run["id"] for run in listed] == own[:0:-1]
         assert {run["id"] for run in await node.admin.items("/retention/runs")} == {foreign[0], *own[1:]}
-        assert [run["id"] for run in await node.admin.items("/retention/runs", project="other")] == foreign[1:]
+        assert [run["id"] for run in await node.admin.items("/retention/runs", project="other")] == foreign[::-1]
         assert problems(await node.call(lead, "GET", "/retention/runs", project="other"), 403)
         assert problems(await node.call(lead, "POST", "/retention/undo", run=foreign[1]), 404)
         assert (await node.call(lead, "POST", "/retention/undo", run=own[-1])).json()["tags"] == 2

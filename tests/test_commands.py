@@ -22,7 +22,8 @@ Tree = dict[str, click.Command]
 STABLE_COMMANDS = {
     "": "login logout whoami status doctor events api serve version completion "
     "apply diff get edit delete explain export",
-    "image": "list show check scan packages diff search promote replicate pin import export delete purge block unblock",
+    "image": "list show check scan packages diff search promote replicate pin import export delete restore purge "
+    "block unblock",
     "tag": "list history rollback delete restore",
     "repo": "list show update rename delete restore",
     "project": "list show create update delete usage add-member remove-member",

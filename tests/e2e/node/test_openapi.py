@@ -244,7 +244,10 @@ def check_repository_operations(call: ValidatingClient) -> None:
     for change in ("deletions", "restores"):
         call(f"POST /tag-{change}", 200, {"tags": [{"repository": "team/app", "tag": "v1"}]})
     call("POST /repository-deletions/{repository}", 200, {}, **APP)
-    assert call("GET /repository-deletions/{repository}", 200, **APP)["deletions"]
+    restorable = call("GET /repository-deletions/{repository}", 200, **APP)
+    assert restorable["deletions"]
+    digest = restorable["tags"]["items"][0]["digest"]
+    call("POST /image-restores/{repository}", 200, {"digest": digest, "dry_run": True}, **APP)
     call("POST /repository-restores/{repository}", 200, {}, **APP)
     assert call("GET /repository-descriptions/{repository}", 200, **APP)["readme"] == "# App"
 

@@ -98,7 +98,7 @@ _OPERATION_GROUPS = {
     "purge_digest delete_unknown_blobs import_pull_times": ADMINS,
     "get_unknown_blobs": INSPECTORS,
     "promote_images pin_images remove_pin": holders("writer maintainer admin", ALL, OWN, OTHER),
-    "delete_image delete_repository restore_repository": DELETERS,
+    "delete_image restore_image delete_repository restore_repository": DELETERS,
     "rename_repository": MAINTAINERS,  # The handler refuses all but administrators, with advice.
     "delete_tags restore_tags": MAINTAINERS,
     "get_repository_description list_deletions": PULLERS,

@@ -118,6 +118,11 @@ async def restore_tags(site: Site) -> bool:
     return await _undo_deletion(site, "/tag-restores", tags=[{"repository": APP, "tag": "v1"}])
 
 
+async def restore_image(site: Site) -> bool:
+    await _undo_deletion(site, f"/image-restores/{APP}", digest=IMAGE.digest)
+    return bool(await site.node.admin.items("/events", after=site.first_cursor, types="manifest.restored"))
+
+
 async def _undo_deletion(site: Site, path: str, **fields: object) -> bool:
     await site.push(APP, IMAGE)
     await site.node.admin.post(f"/repository-deletions/{APP}")

@@ -45,6 +45,7 @@ WAYS = (
     Way("Rename into", paths.rename_into, (R, P, P, P, R), "repository.renamed", "rename_repository"),
     Way("Restore a repository", paths.restore_repository, (R, P, P, P, P), "manifest.restored", "restore_repository"),
     Way("Restore tags", paths.restore_tags, (R, P, P, P, P), "manifest.restored", "restore_tags"),
+    Way("Restore an image", paths.restore_image, (R, P, P, P, P), "manifest.restored", "restore_image"),
     Way("Import", paths.import_images, (R, P, R, P, R), "manifest.pushed"),
     Way("Restore", paths.restore, (P, P, S, S, P), ""),
     Way("Cache an image", paths.cache_image, (R, R, R, P, R), "manifest.pushed", "upstream_job"),

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import BinaryIO
 
 import click
 from msgspec.structs import replace
 
+from consensus.errors import InvalidName
 from consensus.model import globs
 from consensus.model.names import Digest, RepositoryName
 from consensus.state.commands.repositories import MAX_README_CHARACTERS
@@ -19,7 +21,8 @@ from node.client.output import json_option, row_of, show_json, show_table
 from node.client.references import parse_image, parse_repositories, split_reference
 from node.features.content.catalog.images import describe_image
 from node.features.lifecycle.repositories import deletion, descriptions, rename, tags
-from node.features.lifecycle.repositories.images import ImageDeletion, delete_image
+from node.features.lifecycle.repositories.images import ImageDeletion, ImageRestoreRequest, delete_image, restore_image
+from node.schemas.api import MAX_PAGE_SIZE
 from node.schemas.images import ImageQuery
 from node.units import format_count
 
@@ -231,6 +234,35 @@ def delete_whole_image(client: ApiClient, image: str, dry_run: bool, yes: bool, 
         click.echo(f"To undo this, run: {result.undo}")
 
 
+@click.command("restore")
+@click.argument("image", metavar="REPOSITORY@DIGEST")
+@_dry_run_option
+@pass_client
+@json_option
+def restore_untagged_image(client: ApiClient, image: str, dry_run: bool, as_json: bool) -> None:
+    """Undo the deletion of an untagged image.
+
+    This restores it with its platforms and signatures within the rollback window. `meridian tag restore` restores an
+    image together with its tag.
+
+    \b
+    Example:
+      meridian image restore team/app@sha256:3f1a9c07be52
+    """
+    client.timeout = SLOW_TIMEOUT_SECONDS
+    parts = split_reference(client, image)
+    if not parts.digest:
+        raise click.UsageError(f"{image!r} has no digest. `meridian tag restore` restores a tag.")
+
+    digest = _deleted_digest(client, parts.repository, parts.digest)
+    result = client.call(restore_image, ImageRestoreRequest(parts.repository, digest, dry_run))
+    name = f"{result.repository}@{result.digest}"
+    if as_json:
+        show_json(result)
+    else:
+        click.echo(f"would restore {name} (dry run)" if dry_run else f"restored {name}")
+
+
 @click.command("delete")
 @click.argument("images", metavar="REPOSITORY:TAG...", nargs=-1, required=True)
 @_dry_run_option
@@ -313,6 +345,25 @@ def _resolve_image(client: ApiClient, text: str) -> tuple[str, str]:
         return repository.value, str(reference)
     details = client.call(describe_image, ImageQuery(repository.value, reference.value))
     return repository.value, details.summary.digest
+
+
+def _deleted_digest(client: ApiClient, repository: str, prefix: str) -> str:
+    """Return the digest of the deleted untagged image that an abbreviation names. A whole digest is not looked up."""
+    with suppress(InvalidName):
+        return str(Digest.parse(prefix))
+
+    matches = []
+    after: str | None = ""
+    while after is not None:
+        query = deletion.RestorableQuery(repository, limit=MAX_PAGE_SIZE, images_after=after)
+        page = client.call(deletion.list_deletions, query).images
+        matches += [image.digest for image in page.items if image.digest.startswith(prefix)]
+        after = page.next
+
+    if len(matches) != 1:
+        count = format_count(len(matches), "deleted untagged image")
+        raise click.ClickException(f"{repository} has {count} whose digest starts with {prefix}. Give the whole one.")
+    return matches[0]
 
 
 def _tag(client: ApiClient, text: str) -> tags.SelectedTag:

@@ -29,7 +29,7 @@ from node.management.reads import read_in_background
 from node.management.services import Services
 from node.registry.purposes import Purpose
 from node.registry.rules import Addition
-from node.schemas.api import ApiRequest, Page, Repository, Time, page_of
+from node.schemas.api import ApiRequest, NumberCursor, Page, Repository, Time, page_of
 from node.schemas.base import Schema
 from node.telemetry.logs import timestamp
 from node.units import format_count, format_size
@@ -53,6 +53,12 @@ class RepositoryRestoreRequest(ApiRequest, frozen=True):
     repository: Repository
     deletion: Annotated[int, Meta(ge=1, le=MAX_INTEGER)] | None = None
     dry_run: bool = False
+
+
+class RestorableQuery(TagQuery, frozen=True):
+    """A request for what can be restored. `after` continues the list of tags, and `images_after` that of images."""
+
+    images_after: NumberCursor = ""
 
 
 class DeletedRepository(Schema, frozen=True):
@@ -111,11 +117,25 @@ class RestorableTag(Schema, frozen=True):
     deleted: Time
 
 
+class RestorableImage(Schema, frozen=True):
+    """A deleted image that no deleted tag points to."""
+
+    digest: str
+    deleted: Time
+
+
 class RestorableContent(Schema, frozen=True):
-    """The 20 newest deletions of a repository that can be undone, and a page of its deleted tags, sorted by name."""
+    """What can be restored in a repository.
+
+    Attributes:
+        deletions: The 20 newest deletions of the whole repository.
+        tags: A page of the deleted tags, sorted by name.
+        images: A page of the deleted untagged images, newest first, without their platforms and attachments.
+    """
 
     deletions: tuple[RestorableDeletion, ...]
     tags: Page[RestorableTag]
+    images: Page[RestorableImage] = Page(items=(), next=None)
 
 
 @operation("POST", "/repository-deletions/{repository}", Action.DELETE, NotFound, Conflict)
@@ -139,8 +159,8 @@ async def delete_repository(services: Services, request: RepositoryDeletionReque
 
 
 @operation("GET", "/repository-deletions/{repository}", Action.PULL, NotFound, Conflict)
-async def list_deletions(services: Services, query: TagQuery) -> RestorableContent:
-    """List the deletions of a repository and of its tags that are within the rollback window."""
+async def list_deletions(services: Services, query: RestorableQuery) -> RestorableContent:
+    """List the deletions of a repository, its tags and its untagged images that are within the rollback window."""
 
     def read(txn: ReadTxn) -> RestorableContent:
         repository = require_repository(txn, query.repository)
@@ -152,9 +172,18 @@ async def list_deletions(services: Services, query: TagQuery) -> RestorableConte
             RestorableTag(name, str(Digest.from_bytes(packed)), timestamp(time_ms))
             for name, packed, time_ms in queries.deleted_tags(txn, repository, query.after, query.limit + 1)
         ]
-        return RestorableContent(deletions, page_of(tags, query.limit, lambda tag: tag.name))
+        tag_page = page_of(tags, query.limit, lambda tag: tag.name)
+        return RestorableContent(deletions, tag_page, _deleted_images(txn, repository, query))
 
     return await read_in_background(services, read)
+
+
+def _deleted_images(txn: ReadTxn, repository: int, query: RestorableQuery) -> Page[RestorableImage]:
+    rows = queries.deleted_untagged_images(txn, repository)
+    start = int(query.images_after or 0)
+    end = start + query.limit
+    images = [RestorableImage(str(Digest.from_bytes(packed)), timestamp(ms)) for packed, ms in rows[start:end]]
+    return Page(items=tuple(images), next=str(end) if end < len(rows) else None)
 
 
 @operation("POST", "/repository-restores/{repository}", Action.DELETE, NotFound, Conflict)
@@ -245,5 +274,8 @@ def _find_deletion(name: str, deletion: int | None, txn: ReadTxn) -> queries.Del
     found = queries.deletions(txn, require_repository(txn, name), deletion or MAX_INTEGER, limit=1)
     if not found or deletion not in (None, found[0].id):
         subject = f"deletion {deletion}" if deletion else "deletion"
-        raise NotFound(f"{name} has no {subject} to undo. It may have been undone, or have left the rollback window.")
+        raise NotFound(
+            f"{name} has no {subject} to undo. It may have been undone, or have left the rollback window. Tags and "
+            "images that were deleted one by one are restored one by one."
+        )
     return found[0]

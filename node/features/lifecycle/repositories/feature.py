@@ -15,6 +15,7 @@ def _server_parts() -> ServerParts:
             deletion.list_deletions,
             deletion.restore_repository,
             images.delete_image,
+            images.restore_image,
             tags.delete_tags,
             tags.restore_tags,
         ),
@@ -36,6 +37,7 @@ FEATURE = Feature(
         CliCommand(
             "image delete", f"{_CLI}:delete_whole_image", "Delete an image with its tags, platforms and signatures."
         ),
+        CliCommand("image restore", f"{_CLI}:restore_untagged_image", "Undo the deletion of an untagged image."),
         CliCommand("tag delete", f"{_CLI}:delete_tags", "Delete tags, either all of them or none."),
         CliCommand("tag restore", f"{_CLI}:restore_tags", "Undo the deletion of tags, either all of them or none."),
     ),

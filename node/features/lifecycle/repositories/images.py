@@ -1,4 +1,4 @@
-"""The operation that deletes one tag, or a whole image with its tags, its children and their attachments."""
+"""The operations that delete one tag or a whole image with its children and attachments, and that restore an image."""
 
 from __future__ import annotations
 
@@ -9,23 +9,30 @@ from msgspec import Meta
 
 from consensus.model.names import Digest, RepositoryName, Tag
 from consensus.model.rules import PINS, pinned_until_ms
+from consensus.state.apply.history import plan_restore
 from consensus.state.commands.base import ResultStatus
-from consensus.state.commands.images import MAX_IMAGE_TAGS, DeleteImage
+from consensus.state.commands.images import MAX_IMAGE_TAGS, DeleteImage, RemovalStep
 from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.access import Action
 from node.errors import Conflict, NotFound, RuleViolated
+from node.features.content.catalog.api import require_repository
 from node.features.lifecycle.repositories.conditions import undo_notes
 from node.features.lifecycle.repositories.tags import SelectedTag, TagSelection, delete_tags
+from node.features.lifecycle.retention.api import undo_removals
 from node.management.operation import operation
 from node.management.reads import read_in_background
 from node.management.services import Services
+from node.registry.checks import ROLLBACK_ACTIONS, require_access
 from node.registry.images.queries import parents
 from node.registry.purposes import Purpose
+from node.schemas.api import ApiRequest, Repository
 from node.schemas.base import Schema
 from node.schemas.images import ImageQuery
 from node.schemas.replication import DigestText
 from node.units import format_count
+
+RESTORE_REASON = "undo of image deletion"
 
 
 class ImageDeletion(ImageQuery, frozen=True):
@@ -40,7 +47,7 @@ class DeletedImage(Schema, frozen=True):
 
     Attributes:
         tags: The deleted tags, without those of attachments.
-        undo: The command that undoes the deletion. It gives an untagged image a new tag.
+        undo: The command that undoes the deletion.
         kept: Up to 20 children and attachments that stay. A dry run does not determine them.
     """
 
@@ -51,6 +58,23 @@ class DeletedImage(Schema, frozen=True):
     consequences: tuple[str, ...]
     undo: str
     kept: tuple[str, ...] = ()
+
+
+class ImageRestoreRequest(ApiRequest, frozen=True):
+    """A request to restore a deleted image without giving it a tag."""
+
+    repository: Repository
+    digest: DigestText
+    dry_run: bool = False
+
+
+class RestoredImage(Schema, frozen=True):
+    """The image that was restored, or would be if it is a dry run. `manifests` counts it with its children."""
+
+    dry_run: bool
+    repository: str
+    digest: str
+    manifests: int
 
 
 @operation("DELETE", "/images/{repository}/manifests/{reference}", Action.DELETE, NotFound, Conflict)
@@ -75,6 +99,40 @@ async def delete_image(services: Services, request: ImageDeletion) -> DeletedIma
     tags = tuple(tag.value for tag in command.tags)
     undo = _undo_command(command)
     return DeletedImage(request.dry_run, request.repository, request.reference, tags, consequences, undo, kept)
+
+
+@operation("POST", "/image-restores/{repository}", Action.DELETE, NotFound, Conflict)
+async def restore_image(services: Services, request: ImageRestoreRequest) -> RestoredImage:
+    """Restore a deleted image with its children, signatures and SBOMs, but without its tags. Quotas do not apply.
+
+    This works within the rollback window. The caller needs the permissions pull, push and delete.
+    """
+    require_access(services.requester(Purpose.ROLLBACK), request.repository, *ROLLBACK_ACTIONS)
+    repository = RepositoryName.parse(request.repository)
+    digest = Digest.parse(request.digest)
+    manifests = await read_in_background(services, partial(_plan_restore, services, repository, digest))
+
+    if not request.dry_run:
+        await undo_removals(services, repository, [RemovalStep(None, digest)], RESTORE_REASON)
+        if not await services.read(lambda txn: txn.resolve(repository, digest) is not None):
+            raise Conflict(f"{repository}@{digest} was not restored, because it has just expired or is too large")
+    return RestoredImage(request.dry_run, request.repository, request.digest, manifests)
+
+
+def _plan_restore(services: Services, repository: RepositoryName, digest: Digest, txn: ReadTxn) -> int:
+    """Return the number of manifests that the state machine would restore, or raise the reason why it would not."""
+    name = f"{repository}@{digest}"
+    repository_id = require_repository(txn, repository.value)
+    if txn.resolve(repository, digest):
+        raise Conflict(f"{name} exists, so there is nothing to restore")
+
+    sparse = services.config.registry.sparse_indexes or services.registry.upstreams.is_cached(repository, txn)
+    plan = txn.inspect(partial(plan_restore, repository=repository_id, digest=digest, visited=set(), sparse=sparse))
+    if plan.missing == digest:
+        raise NotFound(f"{name} was not deleted within the rollback window, or has been purged")
+    if plan.missing:
+        raise Conflict(f"cannot restore {name}: its part {plan.missing} has expired or has been purged")
+    return len(plan.restores)
 
 
 async def _delete_tag(services: Services, request: ImageDeletion) -> DeletedImage:
@@ -114,9 +172,7 @@ def _plan(repository: RepositoryName, digest: Digest, txn: ReadTxn) -> tuple[Del
         if violation := txn.check_tag(repository.value, tag, "delete"):
             raise RuleViolated(violation)
 
-    restored_tags = tags or [_new_tag(digest)]
-    misnamed = sum(1 for tag in restored_tags if txn.check_tag(repository.value, tag, "create", digest))
-
+    misnamed = sum(1 for tag in tags if txn.check_tag(repository.value, tag, "create", digest))
     consequences = (
         "Clients in every region can no longer pull the image.",
         f"This deletes {format_count(len(tags), 'tag')}: {', '.join(tags)}." if tags else "The image has no tags.",
@@ -131,13 +187,8 @@ def _describe_index(txn: ReadTxn, repository: RepositoryName, index: Digest) -> 
     return f"{repository}:{tags[0]}@{index}" if tags else f"{repository}@{index}"
 
 
-def _new_tag(digest: Digest) -> str:
-    """Return the tag that an untagged image gets when its deletion is undone."""
-    return f"restored-{digest.hex[:12]}"
-
-
 def _undo_command(command: DeleteImage) -> str:
     if not command.tags:
-        return f"meridian tag rollback {command.repository}:{_new_tag(command.digest)} --to {command.digest}"
+        return f"meridian image restore {command.repository}@{command.digest}"
     names = " ".join(f"{command.repository}:{tag}" for tag in command.tags)
     return f"meridian tag restore {names}"

@@ -9,11 +9,11 @@ from starlette.responses import Response
 
 from consensus.model.names import RepositoryName
 from node.console.client import Refusal
+from node.console.rendering import image_path
 from node.console.routing import PageGroup
 from node.console.view import View
-from node.features.content.catalog.api import TagQuery
 from node.features.identity.access.pages import has_permission
-from node.features.lifecycle.repositories import deletion, descriptions, rename, tags
+from node.features.lifecycle.repositories import deletion, descriptions, images, rename, tags
 from node.features.lifecycle.repositories.readme import render_in_background
 from node.units import format_count
 
@@ -74,15 +74,19 @@ async def change_repository(view: View) -> Response:
 @PAGES.get(_DELETED + "{repository:path}")
 async def show_deleted(view: View) -> Response:
     """List the deletions that can be undone."""
-    restorable = await view.api.call(deletion.list_deletions, TagQuery(view["repository"], view["after"]))
+    query = deletion.RestorableQuery(view["repository"], view["after"], images_after=view["images_after"])
+    restorable = await view.api.call(deletion.list_deletions, query)
     heading = await repository_heading(view)
     return view.render("repository_deleted", restorable=restorable, **heading)
 
 
 @PAGES.post(_DELETED + "{repository:path}")
 async def restore(view: View) -> Response:
-    """Undo a deletion of the repository, or that of the selected tags."""
+    """Undo a deletion of the repository, of an untagged image, or of the selected tags."""
     repository = view["repository"]
+    if view["digest"]:
+        await view.api.call(images.restore_image, images.ImageRestoreRequest(repository, view["digest"]))
+        return view.redirect(image_path(repository, view["digest"]), "Restored the image.")
     if not view["deletion"]:
         rollback = await view.api.call(tags.restore_tags, tags.TagSelection(_selected_tags(view)))
         return view.redirect(f"/repositories/{repository}", f"Restored {format_count(len(rollback.changes), 'tag')}.")

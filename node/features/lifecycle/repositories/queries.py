@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import NamedTuple
 
+import msgpack
+
 from consensus.state.read.view import ReadTxn
 
 _PAGE_SIZE = 2000
@@ -76,6 +78,32 @@ def deleted_tags(txn: ReadTxn, repository: int, after: str, limit: int) -> list[
         " AND NOT EXISTS (SELECT 1 FROM tags t WHERE t.repository = ?1 AND t.name = d.name) ORDER BY name LIMIT ?3"
     )
     return txn.query(query, repository, after, limit)
+
+
+def deleted_untagged_images(txn: ReadTxn, repository: int) -> list[tuple[bytes, int]]:
+    """Return the digest and the time of deletion of each manifest that no other restore brings back, newest first.
+
+    This leaves out the targets of `deleted_tags`, and the children and attachments of deleted manifests.
+    """
+    query = (
+        "SELECT c.digest, d.time_ms, d.subject, d.children FROM deleted_manifests d CROSS JOIN contents c"
+        " ON c.id = d.content WHERE d.repository = ? ORDER BY d.time_ms DESC, d.content DESC"
+    )
+    rows = txn.query(query, repository)
+    query = (
+        "SELECT digest FROM removed_tags d WHERE repository = ?1"
+        " AND NOT EXISTS (SELECT 1 FROM tags t WHERE t.repository = ?1 AND t.name = d.name)"
+        " UNION SELECT a.digest FROM deleted_manifests d"
+        " CROSS JOIN deleted_attachments a ON a.content = d.content AND a.repository = ?1 WHERE d.repository = ?1"
+    )
+    covered = {digest for (digest,) in txn.query(query, repository)}
+    for *_, children in rows:
+        covered.update(msgpack.unpackb(children))
+
+    deleted = {digest for digest, *_ in rows}
+    return [
+        (digest, time_ms) for digest, time_ms, subject, _ in rows if digest not in covered and subject not in deleted
+    ]
 
 
 def deleted_target(txn: ReadTxn, repository: int, tag: str) -> bytes | None:

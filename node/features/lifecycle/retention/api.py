@@ -220,7 +220,7 @@ async def undo_retention_run(services: Services, request: UndoRequest) -> UndoRe
         for repository, group in groupby(wanted, key=lambda removal: removal.repository):
             steps = [_step(removal) for removal in group]
             attempted[project_of(repository)] += len(steps)
-            await _restore(services, RepositoryName(repository), steps, reason)
+            await undo_removals(services, RepositoryName(repository), steps, reason)
 
     if not attempted:
         raise NotFound(f"retention run {request.run} not found, or it removed nothing that you may restore")
@@ -235,7 +235,7 @@ async def undo_retention_run(services: Services, request: UndoRequest) -> UndoRe
     return UndoResult(tags, manifests, skipped=max(attempted.total() - tags - manifests, 0))
 
 
-async def _restore(services: Services, repository: RepositoryName, steps: list[RemovalStep], reason: str) -> None:
+async def undo_removals(services: Services, repository: RepositoryName, steps: list[RemovalStep], reason: str) -> None:
     """Authorize additions to a repository, and undo removals from it in batches."""
     requester = services.requester(Purpose.ROLLBACK)
     await services.registry.checks.authorize_add(requester, Addition(repository))

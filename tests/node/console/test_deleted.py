@@ -1,0 +1,36 @@
+"""What the console deletes is what the user saw, and it is listed under Deleted."""
+
+from __future__ import annotations
+
+from tests.support.access import SecuredNode
+from tests.support.console.client import Browser, Document
+from tests.support.lifecycle.retention import Repo, signature_tag
+from tests.support.management import document, problems
+
+DELETED = "/ui/repositories/-/deleted/team/app"
+
+
+async def delete_image(repo: Repo, digest: str) -> None:
+    (await repo.api.client.delete(f"/images/{repo.name}/manifests/{digest}")).raise_for_status()
+
+
+async def test_untagged_image_is_listed_once_and_restored_over_the_quota(secured: SecuredNode, admin: Browser) -> None:
+    repo = Repo(secured.admin)
+    tagged, replaced, platform = await repo.images("v1", "v2", "")
+    index = await repo.index("", platform)
+    parts = {platform, await repo.image(subject=index), await repo.image(signature_tag(index))}
+    for digest in (tagged, replaced, index):
+        await delete_image(repo, digest)
+    newer = await repo.image("v2")  # The list of deleted tags no longer leads to the former image.
+    await repo.api.apply(document("Quota", "team", {"max_bytes": 1}))
+
+    first = (await repo.api.get("/repository-deletions/team/app", limit=1))["images"]
+    second = (await repo.api.get("/repository-deletions/team/app", limit=1, images_after=first["next"]))["images"]
+    assert [image["digest"] for image in first["items"] + second["items"]] == [index, replaced]
+    assert second["next"] is None
+
+    assert (await admin.submit(DELETED, "Restore image")).headers["location"] == f"/ui/images/team/app@{index}"
+    assert await repo.manifests() == {newer, index, *parts}
+    assert set(await repo.tags()) == {"v2", signature_tag(index)}
+    for digest, status in ((index, 409), (f"sha256:{'0' * 64}", 404)):
+        assert problems(await repo.api.client.post("/image-restores/team/app", json={"digest": digest}), status)

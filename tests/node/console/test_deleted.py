@@ -34,3 +34,20 @@ async def test_untagged_image_is_listed_once_and_restored_over_the_quota(secured
     assert set(await repo.tags()) == {"v2", signature_tag(index)}
     for digest, status in ((index, 409), (f"sha256:{'0' * 64}", 404)):
         assert problems(await repo.api.client.post("/image-restores/team/app", json={"digest": digest}), status)
+
+
+async def test_selected_tag_that_is_pushed_again_is_not_deleted(secured: SecuredNode, admin: Browser) -> None:
+    repo = Repo(secured.admin)
+    first, second = await repo.images("v1", "v2")
+    page = await admin.get("/ui/repositories/team/app")
+    newer = await repo.image("v1")
+    warning = f"v1 is not deleted, because it was pushed again after you selected it. It now points to {newer[:19]}."
+
+    refused = await admin.submit(page, "Delete selected tags", **{"tag:v1": first})
+    assert (refused.status_code, warning in Document(refused).text) == (409, True)
+
+    question = await admin.submit(page, "Delete selected tags", **{"tag:v1": first, "tag:v2": second})
+    assert warning in Document(question).text
+    assert "Delete 1 tag of team/app?" in Document(question).text
+    await admin.submit(question, "Delete")
+    assert await repo.tags() == {"v1": newer}

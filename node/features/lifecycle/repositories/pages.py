@@ -9,7 +9,7 @@ from starlette.responses import Response
 
 from consensus.model.names import RepositoryName
 from node.console.client import Refusal
-from node.console.rendering import image_path
+from node.console.rendering import image_path, short_digest
 from node.console.routing import PageGroup
 from node.console.view import View
 from node.features.identity.access.pages import has_permission
@@ -111,14 +111,35 @@ async def restore(view: View) -> Response:
 async def delete_selected_tags(view: View) -> Response:
     """Delete the selected tags while they point to the images that the user saw."""
     back = f"/repositories/{RepositoryName.parse(view['repository'])}"
+    warnings = [] if view.form.get("confirmed") else await _deselect_moved_tags(view)
     request = tags.TagSelection(_selected_tags(view), dry_run=not view.form.get("confirmed"))
     result = await view.api.call(tags.delete_tags, request)
 
     count = format_count(len(result.tags), "tag")
     names = ", ".join(deleted.tag for deleted in result.tags)
-    effects = [f"You have selected {names}.", *result.consequences]
+    effects = [*warnings, f"This deletes {names}.", *result.consequences]
     question = view.confirm(f"Delete {count} of {view['repository']}?", "Delete", back, effects)
     return question or view.redirect(back, f"Deleted {count}. To undo this, open the tab Deleted.")
+
+
+async def _deselect_moved_tags(view: View) -> list[str]:
+    """Take the tags that point to another image than the user saw out of the form, and return a warning for each."""
+    seen = {selected.tag: selected.digest for selected in _selected_tags(view)}
+    by_name = tuple(tags.SelectedTag(view["repository"], tag) for tag in seen)
+    current = await view.api.call(tags.delete_tags, tags.TagSelection(by_name, dry_run=True))
+
+    warnings = []
+    for found in current.tags:
+        if found.digest != seen[found.tag]:
+            del view.form[_TAG_FIELD + found.tag]
+            warnings.append(
+                f"The tag {found.tag} is not deleted, because it was pushed again after you selected it. It now points "
+                f"to {short_digest(found.digest or '')}."
+            )
+
+    if len(warnings) == len(seen):
+        raise Refusal(409, *warnings)
+    return warnings
 
 
 async def _about(view: View) -> descriptions.RepositoryDescription:

@@ -53,6 +53,16 @@ class ImpactEstimator:
         """
         kinds = {write.kind for write in writes}
         checks = [check for check in self._checks if kinds.intersection(check.kinds)]
+        return await self.run_checks(checks, caller, scope, writes)
+
+    async def run_checks(
+        self,
+        checks: Sequence[ImpactCheck],
+        caller: Caller,
+        scope: Collection[str],
+        writes: Sequence[ResourceWrite] = (),
+    ) -> Impact:
+        """Like `estimate`, but with the given checks. They can be about a change that writes no resource."""
         if not checks:
             return _impact([], [])
 

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import redirect_stdout, suppress
 from typing import BinaryIO
 
 import click
@@ -18,12 +19,14 @@ from node.client.api import SLOW_TIMEOUT_SECONDS, ApiClient
 from node.client.connection import pass_client
 from node.client.options import can_ask, yes_option
 from node.client.output import json_option, row_of, show_json, show_table
+from node.client.previews import show_impact
 from node.client.references import parse_image, parse_repositories, split_reference
 from node.features.content.catalog.images import describe_image
 from node.features.lifecycle.repositories import deletion, descriptions, rename, tags
 from node.features.lifecycle.repositories.images import ImageDeletion, ImageRestoreRequest, delete_image, restore_image
 from node.schemas.api import MAX_PAGE_SIZE
 from node.schemas.images import ImageQuery
+from node.schemas.impact import Impact
 from node.units import format_count
 
 _dry_run_option = click.option("--dry-run", is_flag=True, help="Show the consequences without making the change.")
@@ -94,7 +97,7 @@ def rename_repository(client: ApiClient, *, old: str, new: str, dry_run: bool, y
     must_ask = not (yes or dry_run) and can_ask()
     if must_ask:
         preview = client.call(rename.rename_repository, replace(request, dry_run=True))
-        _confirm(f"Rename {subject}?", preview.consequences)
+        _confirm(f"Rename {subject}?", preview.consequences, preview.impact)
 
     result = client.call(rename.rename_repository, request)
     if as_json:
@@ -103,6 +106,7 @@ def rename_repository(client: ApiClient, *, old: str, new: str, dry_run: bool, y
     click.echo(f"would rename {subject} (dry run)" if dry_run else f"renamed {subject}")
     if not must_ask:
         click.echo("\n".join(result.consequences))
+    show_impact(result.impact)
 
 
 @click.command("delete")
@@ -391,10 +395,12 @@ def _read_readme(file: BinaryIO) -> str:
     return text
 
 
-def _confirm(question: str, consequences: Sequence[str]) -> None:
+def _confirm(question: str, consequences: Sequence[str], impact: Impact | None = None) -> None:
     if not can_ask():
         raise click.UsageError("nothing was changed: add --yes to confirm, or --dry-run to see the consequences")
     click.echo("\n".join(consequences), err=True)
+    with redirect_stdout(sys.stderr):
+        show_impact(impact)
     if not click.confirm(question, err=True):
         raise click.ClickException("nothing was changed")
 

@@ -158,7 +158,7 @@ async def _rename(view: View, repository: str) -> Response:
     result = await view.api.call(rename.rename_repository, request)
 
     subject = f"{repository} to {result.target}"
-    question = view.confirm(f"Rename {subject}?", "Rename", _SETTINGS + repository, result.consequences)
+    question = view.confirm(f"Rename {subject}?", "Rename", _SETTINGS + repository, result.consequences, result.impact)
     return question or view.redirect(f"/repositories/{result.target}", f"Renamed {subject}.")
 
 

@@ -10,7 +10,7 @@ from functools import partial
 from typing import NamedTuple
 
 from consensus.model.names import Digest, RepositoryName
-from consensus.model.policy import REPLICATION_KIND, RESIDENCY_KIND, ReplicationPolicy
+from consensus.model.policy import REPLICATION_KIND, RESIDENCY_KIND
 from consensus.model.projects import project_of
 from consensus.model.rules import TAG_RULE_KIND
 from consensus.state.apply.repositories.rename import MAX_MOVED_ROWS, has_content, is_too_large, tag_violation
@@ -26,6 +26,7 @@ from node.auth.principal import Principal
 from node.errors import Conflict, InvalidRequest, NotFound, Problem, RuleViolated, TooLarge
 from node.features.lifecycle.repositories import queries
 from node.features.lifecycle.repositories.conditions import RESERVED_PREFIX, require_removable
+from node.features.lifecycle.repositories.rename_impact import describe_management, rename_checks
 from node.features.security.admission.kinds import blocks_in
 from node.features.security.scanning.signatures import ADMISSION_KIND
 from node.management.operation import operation
@@ -36,6 +37,7 @@ from node.registry.purposes import Purpose
 from node.registry.rules import Addition
 from node.schemas.api import ApiRequest, Repository
 from node.schemas.base import Schema
+from node.schemas.impact import Impact
 from node.units import format_count
 from replication.placement.rules import denied_regions
 
@@ -54,7 +56,11 @@ class RenameRequest(ApiRequest, frozen=True):
 
 
 class RenamedRepository(Schema, frozen=True):
-    """The rename that was made, or would be if it is a dry run, with the numbers of tags and manifests."""
+    """The rename that was made, or would be if it is a dry run, with the numbers of tags and manifests.
+
+    Attributes:
+        impact: What the rules of the new name would block, remove or expose. It is null unless this is a dry run.
+    """
 
     dry_run: bool
     repository: str
@@ -62,6 +68,7 @@ class RenamedRepository(Schema, frozen=True):
     tags: int
     manifests: int
     consequences: tuple[str, ...]
+    impact: Impact | None = None
 
 
 class _Plan(NamedTuple):
@@ -94,10 +101,19 @@ async def rename_repository(services: Services, request: RenameRequest) -> Renam
         await _authorize_content(services, plan)
 
         if request.dry_run or await _commit(services, plan):
-            consequences = (*plan.consequences, *_exposure(services.caller, old.value, new.value))
-            counts = plan.counts
-            return RenamedRepository(request.dry_run, old.value, new.value, counts.tags, counts.manifests, consequences)
+            return await _describe(services, plan, dry_run=request.dry_run)
     raise Conflict(f"the images or the rules of {old} keep changing, so it was not renamed. Pause pushes, and retry.")
+
+
+async def _describe(services: Services, plan: _Plan, *, dry_run: bool) -> RenamedRepository:
+    old = plan.command.repository.value
+    new = plan.command.target.value
+    impact = None
+    if dry_run:
+        impact = await services.resources.impact.run_checks(rename_checks(old, new), services.caller, [old])
+
+    consequences = (*plan.consequences, *_exposure(services.caller, old, new))
+    return RenamedRepository(dry_run, old, new, plan.counts.tags, plan.counts.manifests, consequences, impact)
 
 
 def _exposure(caller: Caller, old: str, new: str) -> list[str]:
@@ -130,7 +146,7 @@ def _plan(services: Services, old: RepositoryName, new: RepositoryName, txn: Rea
     if project_of(old.value) != project_of(new.value):
         _check_quota(txn, new.value, counts)
 
-    consequences = _consequences(txn.policy().policy, old.value, new.value, counts)
+    consequences = _consequences(txn, old.value, new.value, counts)
     return _Plan(command, counts, list(consequences))
 
 
@@ -197,13 +213,13 @@ def _check_quota(txn: ReadTxn, new: str, counts: queries.RepositoryCounts) -> No
         raise RuleViolated(violation)
 
 
-def _consequences(policy: ReplicationPolicy, old: str, new: str, counts: queries.RepositoryCounts) -> Iterator[str]:
+def _consequences(txn: ReadTxn, old: str, new: str, counts: queries.RepositoryCounts) -> Iterator[str]:
     content = f"{format_count(counts.tags, 'tag')} and {format_count(counts.manifests, 'manifest')}"
     yield f"{content} move to {new}, with their history, scans and pins."
     yield f"Pulls of {old} fail in every region, and a later push to it starts a new repository."
-    yield f"The role bindings, rules and retention policies that select {new} apply in place of those of {old}."
-    if project_of(old) != project_of(new):
-        yield f"The members of the project {project_of(new)} get access to the images, including deleted ones."
+    yield from describe_management(txn, old, new)
+
+    policy = txn.policy().policy
     if closed := denied_regions(policy, new) - denied_regions(policy, old):
         yield f"A residency rule stops pulls in {closed}, and the layers are moved away from there."
 

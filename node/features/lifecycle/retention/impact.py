@@ -1,4 +1,4 @@
-"""The images that retention would remove only because of a change to policies, pins or tag rules."""
+"""The images that retention would remove only because of a change to policies, pins or tag rules, or a rename."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ class _Removals(NamedTuple):
 def _compare(comparison: Comparison) -> None:
     affected = list(_affected(comparison))
     comparison.total_tags = sum(repository.tags for repository in affected)
-    pulls = _latest_pulls(comparison, affected)
+    pulls = _latest_pulls(comparison, [repository.name for repository in affected])
     inputs = PlanInputs(repositories=[], index=comparison.before.applied, now_ms=clock.cluster_ms(), pulls=pulls)
     timeline = Timeline(comparison.before, inputs.now_ms)
 
@@ -60,6 +60,27 @@ def _compare(comparison: Comparison) -> None:
         _count(comparison, repository.name, graph, _removals(graph, old), _removals(graph, new))
 
 
+def compare_rename(comparison: Comparison, repository: ListedRepository, new_name: str) -> None:
+    """Count what retention would remove from a repository only under a new name. Its pins and pulls move with it."""
+    txn = comparison.before
+    if not retention_policies(txn).of(new_name) or _rules(txn, repository.name) == _rules(txn, new_name):
+        return
+    if repository.tags + repository.manifests > MAX_ITEMS:
+        comparison.unchecked.add(f"{repository.name} is too large for a preview of retention")
+        return
+
+    comparison.total_tags = repository.tags
+    pulls = _latest_pulls(comparison, [repository.name, new_name])
+    inputs = PlanInputs(repositories=[], index=txn.applied, now_ms=clock.cluster_ms(), pulls=pulls)
+    timeline = Timeline(txn, inputs.now_ms)
+
+    repository_id = comparison.id_of(repository)
+    graph = ImageGraph(txn, repository_id)
+    old = circumstances_of(inputs, txn, timeline, repository.name, repository_id)
+    new = circumstances_of(inputs, txn, timeline, repository.name, repository_id, new_name=new_name)
+    _count(comparison, repository.name, graph, _removals(graph, old), _removals(graph, new))
+
+
 def _affected(comparison: Comparison) -> Iterator[ListedRepository]:
     """Yield the repositories that would have a policy, and whose policies or protections change."""
     old_pins = (PIN.get(comparison.before, name) for name in comparison.changed(PIN_KIND))
@@ -73,12 +94,12 @@ def _affected(comparison: Comparison) -> Iterator[ListedRepository]:
             yield repository
 
 
-def _latest_pulls(comparison: Comparison, repositories: list[ListedRepository]) -> dict[str, dict[str, int]]:
+def _latest_pulls(comparison: Comparison, repositories: list[str]) -> dict[str, dict[str, int]]:
     """Return the pulls that are not in the log yet, if a policy needs them."""
     policies: list[RetentionPolicy] = []
     for repository in comparison.until_deadline(repositories):
         for txn in (comparison.before, comparison.after):
-            policies += retention_policies(txn).of(repository.name).values()
+            policies += retention_policies(txn).of(repository).values()
     if not any(policy.keep_pulled_within_seconds or policy.remove_untagged_after_seconds for policy in policies):
         return {}
 

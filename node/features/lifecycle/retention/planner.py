@@ -147,10 +147,14 @@ def make_plan(request: PlanInputs, txn: ReadTxn) -> RetentionPlan:
 
 
 def circumstances_of(
-    request: PlanInputs, txn: ReadTxn, timeline: Timeline, name: str, repository: int
+    request: PlanInputs, txn: ReadTxn, timeline: Timeline, name: str, repository: int, *, new_name: str = ""
 ) -> Circumstances | None:
-    """Return the circumstances of a repository, or None if no active policy applies to it."""
-    policies = retention_policies(txn).of(name)
+    """Return the circumstances of a repository, or None if no active policy applies to it.
+
+    With `new_name`, the policies and the tag rules are those that would apply after a rename.
+    """
+    selected_as = new_name or name
+    policies = retention_policies(txn).of(selected_as)
     active = policies.keys() if request.active is None else policies.keys() & request.active
     if not active:
         return None
@@ -159,7 +163,7 @@ def circumstances_of(
     has_rules = bool(txn.rules().all)
 
     def protecting_rule(tag: str) -> str:
-        violation = txn.check_tag(name, tag, "delete") if has_rules else None
+        violation = txn.check_tag(selected_as, tag, "delete") if has_rules else None
         return violation.rule if violation else ""
 
     return Circumstances(

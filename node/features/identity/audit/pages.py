@@ -11,6 +11,7 @@ from consensus.system import clock
 from node.console.navigation import Tab
 from node.console.routing import PageGroup
 from node.console.view import View
+from node.features.content.history.filters import activity_filters
 from node.features.identity.audit.query import AuditPage, AuditQuery, list_audit_records
 from node.schemas.api import MAX_PAGE_SIZE
 from node.telemetry.audit import AuditRecord
@@ -26,11 +27,24 @@ PAGES = PageGroup(__file__, Tab("Audit", "/activity/audit", position=20, actions
 
 @PAGES.get("/activity/audit")
 async def show_audit(view: View) -> Response:
-    """List the newest audit records of a period, from all members."""
-    period = view["period"] if view["period"] in PERIODS else "hour"
+    """List the newest audit records of a period, from all members. With `resource`, list that resource's history."""
+    default_period = "90 days" if view["resource"] else "hour"
+    period = view["period"] if view["period"] in PERIODS else default_period
     since = timestamp(clock.cluster_ms() - 1000 * PERIODS[period])
-    query = AuditQuery(view["actor"], view["repositories"], view["types"], since, view["until"], view["after"])
-    records = await view.soon(_read_audit(view, replace(query, limit=MAX_PAGE_SIZE)))
+    filters = activity_filters(view)
+    query = AuditQuery(
+        principal=filters.actor,
+        repositories=filters.repositories,
+        types=filters.types,
+        since=since,
+        until=view["until"],
+        after=view["after"],
+        limit=MAX_PAGE_SIZE,
+        digest=filters.digest,
+        tag=filters.tag,
+        resource=view["resource"],
+    )
+    records = await view.soon(_read_audit(view, query))
     is_cut = records is not None and len(records.items) == AUDIT_RECORDS_SHOWN
     return view.render("audit", records=records, is_cut=is_cut, period=period, periods=PERIODS)
 

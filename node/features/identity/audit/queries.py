@@ -47,6 +47,8 @@ class ChangeFilter(NamedTuple):
     repository_prefix: str
     type_prefix: str
     hexadecimal: str  # A part of the digest or of the previous one, or of the changed values.
+    tag: str
+    resource: str
 
 
 class FoundChanges(NamedTuple):
@@ -105,7 +107,8 @@ def search_changes(txn: ReadTxn, after: int, limit: int, wanted: ChangeFilter) -
     query = (
         f"{_EVENTS_AFTER} AND cursor <= ? AND time_ms BETWEEN ? AND ? AND ? IN ('', actor)"
         " AND (instr(repository, ?) = 1 OR instr(type, 'resource.') = 1) AND instr(type, ?) = 1"
-        " AND instr(lower(hex(digest) || hex(previous)) || changes, ?) ORDER BY cursor"
+        " AND instr(lower(hex(digest) || hex(previous)) || changes, ?)"
+        " AND ? IN ('', tag) AND ? IN ('', resource) ORDER BY cursor"
     )
     values = (after, *wanted)  # The filter's fields are in the order of the conditions.
     found = txn.inspect(partial(_read_page, query, values, limit))

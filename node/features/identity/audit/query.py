@@ -49,6 +49,7 @@ MAX_CURSOR_BYTES = 32_768  # Before compression, without which the cursor of a l
 
 _Glob = Annotated[globs.TextGlob, Meta(max_length=255)]
 _Text = Annotated[str, Meta(max_length=255)]
+_Resource = Annotated[str, Meta(max_length=511, pattern=f"^([A-Za-z]+/[ -~]+)?{globs.END}", examples=["Quota/team"])]
 _Digest = Annotated[str, Meta(pattern=f"^{DIGEST_PREFIX_PATTERN}?{globs.END}")]
 
 
@@ -71,6 +72,8 @@ class AuditQuery(ApiRequest, frozen=True):
     after: Annotated[str, Meta(description="The `next` value of the previous page.")] = ""
     limit: Limit = 100
     digest: Annotated[_Digest, Meta(description="The start of a digest in `digest`, `previous` or `changes`.")] = ""
+    tag: Annotated[str, Meta(max_length=128, description="The record's tag.")] = ""
+    resource: Annotated[_Resource, Meta(description="A resource, as `<kind>/<name>`. Only its events match.")] = ""
 
 
 class AuditPage(Schema, frozen=True):
@@ -92,6 +95,8 @@ class AuditSearch(Schema, frozen=True, kw_only=True):
     repositories: str = ""
     types: str = ""
     digest: str = ""
+    tag: str = ""
+    resource: str = ""
     since: str
     until: str
     positions: dict[str, dict[str, Position]]
@@ -113,6 +118,8 @@ class AuditSearch(Schema, frozen=True, kw_only=True):
         repository = _repositories_of(record)
         return (
             self.principal in ("", record.principal)
+            and self.tag in ("", record.tag)
+            and self.resource in ("", record.resource)
             and self.since <= record.time <= self.until
             and (not self.types or globs.matches((self.types,), record.type))
             and (not self.repositories or (repository != "" and globs.matches((self.repositories,), repository)))
@@ -176,7 +183,13 @@ async def list_audit_records(services: Services, query: AuditQuery) -> AuditPage
     until_ms = parse_time(query.until, "until", MAX_TIME_MS)
     by_time = AuditSearch(since=timestamp(since_ms), until=timestamp(until_ms), positions=cursor.positions)
     wanted = replace(
-        by_time, principal=query.principal, repositories=query.repositories, types=query.types, digest=query.digest
+        by_time,
+        principal=query.principal,
+        repositories=query.repositories,
+        types=query.types,
+        digest=query.digest,
+        tag=query.tag,
+        resource=query.resource,
     )
 
     @cache
@@ -196,8 +209,9 @@ async def list_audit_records(services: Services, query: AuditQuery) -> AuditPage
         return wanted.matches(visible) and may_see(_repositories_of(record))
 
     # If the sources filtered records that are hidden from the caller, their positions would reveal which ones match.
-    search = wanted if may_see(query.repositories) else by_time
-    scans, unreachable = await _scan_sources(services, search, files_until_ms=min(until_ms, cursor.end_ms))
+    search = wanted if may_see(query.repositories or _project_glob(query.resource)) else by_time
+    files_until_ms = None if query.resource else min(until_ms, cursor.end_ms)
+    scans, unreachable = await _scan_sources(services, search, files_until_ms)
     for scan in scans.values():
         scan.records[:] = [scanned async for scanned in services.paced(scan.records) if is_listed(scanned.record)]
 
@@ -208,19 +222,25 @@ async def list_audit_records(services: Services, query: AuditQuery) -> AuditPage
 
 def _repositories_of(record: AuditRecord) -> str:
     """Return a record's repository, or the glob of the project whose resource it is about, or ""."""
-    kind, _, name = record.resource.partition("/")
-    if record.repository or kind not in AUDITED_KINDS or kind == EXTERNAL_USER:  # Such a name has a provider.
-        return record.repository
+    return record.repository or _project_glob(record.resource)
+
+
+def _project_glob(resource: str) -> str:
+    kind, _, name = resource.partition("/")
+    if kind not in AUDITED_KINDS or kind == EXTERNAL_USER:  # Such a name has a provider.
+        return ""
     project = project_of_resource(kind, name)
     return repositories_of(project) if project else ""
 
 
 async def _scan_sources(
-    services: Services, search: AuditSearch, files_until_ms: int
+    services: Services, search: AuditSearch, files_until_ms: int | None
 ) -> tuple[dict[_Source, AuditScan], dict[str, str]]:
-    """Return a scan of each source, and the reason for each member that is unreachable."""
+    """Return a scan of each source, and the reason for each member that is unreachable. None skips the files."""
     await services.read(cursor_range)  # From now on, the local state has every acknowledged change.
     scans = {_LOG: await services.this_member.read_local(partial(_scan_events, search))}
+    if files_until_ms is None:
+        return scans, {}
 
     unreachable = {}
     file_search = replace(search, until=timestamp(files_until_ms))
@@ -280,6 +300,8 @@ def _scan_events(search: AuditSearch, txn: ReadTxn) -> AuditScan:
         repository_prefix=globs.literal_prefix(search.repositories),
         type_prefix=globs.literal_prefix(search.types),
         hexadecimal=search.digest.rpartition(":")[2],
+        tag=search.tag,
+        resource=search.resource,
     )
     found, is_full = search_changes(txn, after, MAX_PAGE_SIZE, wanted)
 

@@ -50,9 +50,10 @@ def _parse_digest(_context: click.Context, _parameter: click.Parameter, text: st
 
 @audit.command("list")
 @click.option("--principal", metavar="NAME", default="", help="Show only this principal or login name.")
-@click.option("--repository", "repositories", metavar="GLOB", default="", help="Show only matching repositories.")
+@click.option("--repository", "repositories", metavar="GLOB", default="", help="Show only these, or one image.")
 @click.option("--type", "types", metavar="GLOB", default="", help="Show only matching types, such as 'login.*'.")
 @click.option("--digest", callback=_parse_digest, help="Show only this manifest or blob. It can be abbreviated.")
+@click.option("--resource", metavar="KIND/NAME", default="", help="Show only the history of this resource.")
 @click.option("--since", metavar="TIME", callback=parse_time, help=f"The earliest time: {_TIME}.")
 @click.option("--until", metavar="TIME", callback=parse_time, help="The latest time.")
 @pass_client
@@ -83,7 +84,8 @@ def list_records(client: ApiClient, /, *, principal: str, types: str, as_json: b
     if types and not any(globs.matches((types,), name) for name in known):
         similar = [name for name in known if types in name] or known
         raise click.BadParameter(f"{types!r} matches no type; try {', '.join(similar)}", param_hint="'--type'")
-    filters["repositories"] = split_reference(client, str(filters["repositories"])).repository
+    image = split_reference(client, str(filters["repositories"]))
+    filters |= {"repositories": image.repository, "tag": image.tag, "digest": filters["digest"] or image.digest}
     for record in _records(client, filters | {"principal": parse_principal(principal), "types": types}):
         click.echo(msgspec.json.encode(record) if as_json else _format(record))
 

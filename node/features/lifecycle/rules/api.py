@@ -71,6 +71,22 @@ class QuotaStatus(Schema, frozen=True):
     deleted_bytes: int = 0
     max_deleted_bytes: int | None = None
 
+    @property
+    def reached_limits(self) -> list[str]:
+        """The limits that leave no room, each with its usage, such as "tags: 12 of 10"."""
+        limits = (
+            (self.size_bytes, self.max_bytes, format_size, "images"),
+            (self.tags, self.max_tags, str, "tags"),
+            (self.used_repositories, self.max_repositories, str, "repositories"),
+            (self.metadata_bytes, self.max_metadata_bytes, format_size, "metadata"),
+            (self.deleted_bytes, self.max_deleted_bytes or None, format_size, "deleted layers"),
+        )
+        return [
+            f"{subject}: {show(used)} of {show(limit)}"
+            for used, limit, show, subject in limits
+            if limit is not None and used >= limit
+        ]
+
 
 class RulesQuery(ApiRequest, frozen=True):
     """A request for the rules of a repository, or of one of its tags. Neither needs to exist."""

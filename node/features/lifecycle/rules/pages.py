@@ -5,11 +5,14 @@ from __future__ import annotations
 from starlette.responses import Response
 
 from consensus.model.rules import TAG_RULE_KIND
+from node.console.client import Refusal
 from node.console.navigation import Tab
 from node.console.routing import PageGroup
 from node.console.view import View
 from node.features.content.resources.api import ResourcesQuery, list_resources
-from node.features.lifecycle.rules.api import QuotaQuery, list_quotas
+from node.features.content.resources.pages import find_choices
+from node.features.lifecycle.rules.api import QuotaQuery, QuotaStatus, list_quotas
+from node.schemas.api import MAX_PAGE_SIZE
 
 RULES_PER_PAGE = 25
 
@@ -31,4 +34,27 @@ async def show_tag_rules(view: View) -> Response:
 async def show_quotas(view: View) -> Response:
     """List the quotas with their usage."""
     query = QuotaQuery(view["after"], project=view["project"])
-    return view.render("quotas", quotas=await view.api.call(list_quotas, query))
+    quotas = await view.api.call(list_quotas, query)
+    choices = await find_choices(view) if view.can("manage") and not view.is_live else {}
+    return view.render("quotas", quotas=quotas, projects=choices.get("projects", ()))
+
+
+async def find_quota(view: View, project: str) -> QuotaStatus | None:
+    """Return a project's limits and usage for the template `quota_parts`, or None if the user may not see them."""
+    try:
+        return (await view.api.call(list_quotas, QuotaQuery(project=project))).items[0]
+    except Refusal as refusal:
+        if refusal.status not in (400, 403):  # The first segment of a repository can be too long for a project.
+            raise
+        return None
+
+
+async def find_full_quotas(view: View) -> list[QuotaStatus]:
+    """Return the quotas that the user may see and that have reached a limit."""
+    full = []
+    after = "" if view.can("pull", "inspect") else None
+    while after is not None:
+        page = await view.api.call(list_quotas, QuotaQuery(after, MAX_PAGE_SIZE))
+        full += [quota for quota in page.items if quota.reached_limits]
+        after = page.next
+    return full

@@ -14,6 +14,7 @@ from node.console.navigation import Tab
 from node.console.routing import PageGroup
 from node.console.view import PREFIX, View
 from node.features.identity.projects.pages import find_project
+from node.features.lifecycle.rules.pages import find_quota
 from node.features.lifecycle.usage import api
 from node.features.lifecycle.usage.export import usage_csv
 from node.features.lifecycle.usage.periods import parse_month
@@ -67,9 +68,14 @@ async def show_project_usage(view: View) -> Response:
             api.get_project_transfers,
             api.ProjectTransfersQuery(view["project"], *days, limit=MAX_LISTED_TRANSFERS, flush=False),
         )
-        totals = _totals(report.total)
         return view.render(
-            "project_usage", project=project, report=report, period=report.period, totals=totals, transfers=transfers
+            "project_usage",
+            project=project,
+            report=report,
+            period=report.period,
+            totals=_totals(report.total),
+            transfers=transfers,
+            quota=await find_quota(view, view["project"]),
         )
 
     query = api.ProjectPullsQuery(view["project"], *days, limit=MAX_PAGE_SIZE)

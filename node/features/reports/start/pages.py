@@ -10,6 +10,7 @@ from node.console.routing import PageGroup
 from node.console.view import View
 from node.features.content.history.events import RecentEventQuery, list_recent_events
 from node.features.identity.projects.api import ProjectQuery, ProjectsQuery, list_projects
+from node.features.lifecycle.rules.pages import find_full_quotas
 from node.features.operations.members.examination import check_through_api
 from node.features.operations.members.findings import by_severity
 from node.features.operations.members.status import get_cluster_status, get_cluster_summary
@@ -56,11 +57,11 @@ async def show_traffic(view: View) -> Response:
 
 @PAGES.get("/start/projects")
 async def show_own_projects(view: View) -> Response:
-    """Show the first of the user's projects with their totals."""
+    """Show the first of the user's projects with their totals, and the quotas that are full."""
     projects = await view.api.call(list_projects, ProjectsQuery(limit=MAX_PROJECTS, only_own=True))
 
     totals = {}
     if view.can("pull"):
         for project in projects.items:
             totals[project.name] = await view.api.call(get_project_totals, ProjectQuery(project.name))
-    return view.render("start_projects", projects=projects, totals=totals)
+    return view.render("start_projects", projects=projects, totals=totals, full_quotas=await find_full_quotas(view))

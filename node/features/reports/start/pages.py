@@ -2,13 +2,23 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from typing import NamedTuple
+
 from starlette.responses import Response
 
+from consensus.state.read.events import EventType
 from consensus.system import clock
 from node.console.client import Refusal
 from node.console.routing import PageGroup
 from node.console.view import View
-from node.features.content.history.events import RecentEventQuery, list_recent_events
+from node.features.content.history.events import (
+    EventQuery,
+    EventRecord,
+    RecentEventQuery,
+    list_events,
+    list_recent_events,
+)
 from node.features.identity.projects.api import ProjectQuery, ProjectsQuery, list_projects
 from node.features.lifecycle.rules.pages import find_full_quotas
 from node.features.operations.members.examination import check_through_api
@@ -18,24 +28,58 @@ from node.features.reports.start.charts import build_charts
 from node.features.reports.start.layout import lay_out
 from node.features.reports.start.project_totals import get_project_totals
 from node.features.reports.start.traffic import get_traffic
-from node.schemas.api import ApiRequest
+from node.schemas.api import MAX_PAGE_SIZE, ApiRequest
 
 MAX_PUSHES = 6
 MAX_PROJECTS = 8
+MAX_RENAME_PAGES = 4
 
 PAGES = PageGroup(__file__)
+
+
+class RecentPush(NamedTuple):
+    """A push, and the name that its repository has now. That is "" if the user may not see the new name."""
+
+    event: EventRecord
+    repository: str
 
 
 @PAGES.get("/")
 async def show_start(view: View) -> Response:
     """Show the regions and the recent pushes."""
     summary = await view.soon(view.api.call(get_cluster_summary, ApiRequest()))
+    pushes = await _recent_pushes(view) if view.can("pull", "inspect") else []
+    return view.render("start", summary=summary, pushes=pushes)
 
-    pushes = []
-    if view.can("pull", "inspect"):
-        events = await view.api.call(list_recent_events, RecentEventQuery(types="tag.set", limit=5 * MAX_PUSHES))
-        pushes = [event for event in events.items if not event.tag.startswith("sha256-")]  # These are signatures.
-    return view.render("start", summary=summary, pushes=pushes[:MAX_PUSHES])
+
+async def _recent_pushes(view: View) -> list[RecentPush]:
+    events = await view.api.call(list_recent_events, RecentEventQuery(types="tag.set", limit=5 * MAX_PUSHES))
+    pushes = [event for event in events.items if not event.tag.startswith("sha256-")]  # These are signatures.
+    shown = pushes[:MAX_PUSHES]
+    renames = await _renames_after(view, shown[-1].cursor) if shown else []
+    return [RecentPush(push, _current_name(push, renames)) for push in shown]
+
+
+async def _renames_after(view: View, cursor: str) -> list[EventRecord]:
+    """Return the first of the two events of each rename, which has the old name, oldest first."""
+    by_index: dict[int, EventRecord] = {}
+    for _ in range(MAX_RENAME_PAGES):
+        query = EventQuery(cursor, types=EventType.REPOSITORY_RENAMED.value, limit=MAX_PAGE_SIZE)
+        page = await view.api.call(list_events, query)
+        for event in page.items:
+            by_index.setdefault(event.index, event)
+        if page.next is None:
+            break
+        cursor = page.next
+    return list(by_index.values())
+
+
+def _current_name(push: EventRecord, renames: Iterable[EventRecord]) -> str:
+    name = push.repository
+    for rename in renames:
+        if rename.repository == name and rename.index > push.index:
+            name = rename.other_repository
+    return name
 
 
 @PAGES.get("/start/problems")

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import NamedTuple
 
+from msgspec.structs import replace
 from starlette.responses import Response
 
 from consensus.state.read.events import EventType
@@ -22,17 +23,21 @@ from node.features.content.history.events import (
 from node.features.identity.projects.api import ProjectQuery, ProjectsQuery, list_projects
 from node.features.lifecycle.rules.pages import find_full_quotas
 from node.features.operations.members.examination import check_through_api
-from node.features.operations.members.findings import by_severity
+from node.features.operations.members.findings import Finding, by_severity
 from node.features.operations.members.status import get_cluster_status, get_cluster_summary
 from node.features.reports.start.charts import build_charts
 from node.features.reports.start.layout import lay_out
 from node.features.reports.start.project_totals import get_project_totals
 from node.features.reports.start.traffic import get_traffic
+from node.health.checks import Check
 from node.schemas.api import MAX_PAGE_SIZE, ApiRequest
 
 MAX_PUSHES = 6
 MAX_PROJECTS = 8
 MAX_RENAME_PAGES = 4
+
+# The causes of these checks do not name their process. Without it, they read as if the whole member had the problem.
+_PROCESSES: dict[str, str] = {Check.METADATA: "metadata server", Check.REPLICATOR: "replicator"}
 
 PAGES = PageGroup(__file__)
 
@@ -84,11 +89,26 @@ def _current_name(push: EventRecord, renames: Iterable[EventRecord]) -> str:
 
 @PAGES.get("/start/problems")
 async def show_problems(view: View) -> Response:
-    """Show the errors and warnings that `meridian doctor` finds in the cluster."""
+    """Show the errors and warnings that `meridian doctor` finds in the cluster.
+
+    Only the heading states whether this region accepts writes. It is updated more often, so the two could disagree.
+    """
     status = await view.api.call(get_cluster_status, ApiRequest())
     findings = await check_through_api(view.api, status, (Refusal,))
     problems = [finding for finding in by_severity(findings) if finding.severity != "hint"]
-    return view.render("start_problems", problems=problems)
+    others = [_naming_process(finding) for finding in problems if not _is_about_quorum(finding, status.reported_by)]
+    return view.render("start_problems", problems=others, is_healthy=not problems)
+
+
+def _is_about_quorum(finding: Finding, own_member: str) -> bool:
+    is_own = finding.problem.startswith(f"{own_member}: ")
+    return finding.check == "quorum" or (finding.check == Check.CLUSTER and is_own)
+
+
+def _naming_process(finding: Finding) -> Finding:
+    if finding.check not in _PROCESSES:
+        return finding
+    return replace(finding, problem=f"the {_PROCESSES[finding.check]} of {finding.problem}")
 
 
 @PAGES.get("/start/traffic")

@@ -151,7 +151,7 @@ async def delete_repository(services: Services, request: RepositoryDeletionReque
     if request.dry_run:
         return DeletedRepository(request.dry_run, name, counts.tags, counts.manifests, consequences)
 
-    progress = f"The deletion of {name} has stopped. Repeat it, or undo any part of it with `meridian repo restore`."
+    progress = f"The deletion of {name} has stopped. Repeat it, or undo it (`meridian repo restore`)."
     results = await _propose_batches(services, DeleteRepository(RepositoryName(name), counts.id), progress)
     done = await services.read(partial(_find_deletion, name, None))
     has_more = not results[-1].created
@@ -249,8 +249,8 @@ def _plan_deletion(name: str, continued: int | None, txn: ReadTxn) -> tuple[quer
     for pin in txn.indexed(PINS_BY_REPOSITORY).group(name).values():
         if pin.expires_ms > clock.cluster_ms():
             raise Conflict(
-                f"{name}@{pin.digest} is pinned, so it may be in use. Remove the repository's pins first with "
-                "`meridian image pin delete`."
+                f"{name}@{pin.digest} is pinned, so it may be in use. Remove the repository's pins first "
+                "(`meridian image pin delete`)."
             )
 
     misnamed = 0

@@ -162,11 +162,11 @@ def _plan(repository: RepositoryName, digest: Digest, txn: ReadTxn) -> tuple[Del
         index = _describe_index(txn, repository, indexes[0])
         raise Conflict(f"cannot delete {name}: it is part of the index {index}. Delete that image instead.")
     if pinned_until_ms(txn.indexed(PINS), repository.value, digest.packed) > clock.cluster_ms():
-        raise Conflict(f"{name} is pinned, so it may be in use. Remove its pins with `meridian image pin delete`.")
+        raise Conflict(f"{name} is pinned, so it may be in use. Remove its pins (`meridian image pin delete`).")
 
     tags = sorted(txn.manifest_tags(repository, digest, MAX_IMAGE_TAGS + 1))
     if len(tags) > MAX_IMAGE_TAGS:
-        raise Conflict(f"{name} has more than {MAX_IMAGE_TAGS:,} tags. Delete some first with `meridian tag delete`.")
+        raise Conflict(f"{name} has more than {MAX_IMAGE_TAGS:,} tags. Delete some first (`meridian tag delete`).")
 
     for tag in tags:
         if violation := txn.check_tag(repository.value, tag, "delete"):

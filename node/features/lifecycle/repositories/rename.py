@@ -44,7 +44,7 @@ from replication.placement.rules import denied_regions
 MAX_ATTEMPTS = 8
 
 _CHECKED_KINDS = (RESIDENCY_KIND, TAG_RULE_KIND, "Upstream")
-_PROMOTE_INSTEAD = "Copy the images with `meridian image promote`, and then run `meridian repo delete` on the old name."
+_PROMOTE_INSTEAD = "Promote the images (`meridian image promote`), and delete the old name (`meridian repo delete`)."
 
 
 class RenameRequest(ApiRequest, frozen=True):
@@ -156,8 +156,8 @@ def _check_blocks(txn: ReadTxn, old: RepositoryName, new: RepositoryName) -> Non
         has_image = any(txn.resolve(old, Digest.parse(digest)) for digest in block.digests)
         if has_image and block.digest not in kept:
             raise Conflict(
-                f"{block.digest} is blocked in {old}, but would not be in {new}. Run `meridian image block` with only "
-                "that digest, which covers every repository, or unblock it."
+                f"{block.digest} is blocked in {old}, but would not be in {new}. Block that digest in every "
+                "repository (`meridian image block DIGEST`), or unblock it."
             )
 
 
@@ -167,7 +167,7 @@ def _check_names(services: Services, txn: ReadTxn, old: RepositoryName, new: Rep
         raise Conflict(f"{refusal}: the prefix {RESERVED_PREFIX} is reserved for the registry's own data")
     for name in (old, new):
         if services.registry.upstreams.is_cached(name, txn):
-            raise Conflict(f"{refusal}: {name} is the cache of an upstream. Copy images with `meridian image promote`.")
+            raise Conflict(f"{refusal}: {name} is the cache of an upstream. Promote images (`meridian image promote`).")
     if queries.counts(txn, new.value).manifests:
         raise Conflict(f"{refusal}: {new} already exists. Choose another name.")
     if txn.inspect(partial(has_content, name=new.value)):

@@ -136,7 +136,9 @@ def _plan_restore(expected: _Expected, txn: ReadTxn) -> WantedMoves:
     moves = []
     for name, digest in expected.items():
         if txn.resolve(*name):
-            raise Conflict(f"tag {name} exists, so no tag was restored. Leave it out, or use `meridian tag rollback`.")
+            raise Conflict(
+                f"tag {name} exists, so no tag was restored. Leave it out, or roll it back (`meridian tag rollback`)."
+            )
 
         packed = queries.deleted_target(txn, require_repository(txn, name.repository.value), name.tag.value)
         if packed is None:

@@ -46,7 +46,7 @@ def _compare(comparison: Comparison) -> None:
         if repository.tags + repository.manifests > MAX_ITEMS:
             comparison.unchecked.add(
                 f"{repository.name} is too large for a dry run; apply policies with interval: 0s, "
-                "and use `meridian retention run --dry-run`"
+                "and preview a run (`meridian retention run --dry-run`)"
             )
             continue
         if not any(comparison.caller.allows(action, repository.name) for action in _PREVIEWING_ACTIONS):

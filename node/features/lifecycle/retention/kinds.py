@@ -30,7 +30,7 @@ class RetentionPolicy(ScopedSpec, frozen=True):
     """A policy that removes old tags and images.
 
     A selected tag stays if any rule of any policy that selects it keeps it. An image is removed with its last tag,
-    together with its children and signatures. Preview the effect with `meridian retention run --dry-run`.
+    together with its children and signatures. Preview the effect first (`meridian retention run --dry-run`).
 
     A project's policy never removes what a cluster-wide policy keeps, including the untagged images that it keeps by
     default.

@@ -199,7 +199,7 @@ async def _check_limits(services: Services, new_pins: dict[str, Pin]) -> None:
         if counts[project] > GUARANTEED_PER_PROJECT and not has_room:
             raise Conflict(
                 f"the project {project} has used its share of the cluster's {PIN.max_count} pins; "
-                "remove some with `meridian image pin delete`"
+                "remove some (`meridian image pin delete`)"
             )
 
     own_count = sum(holder.actor == caller.name for holder in holders.values())

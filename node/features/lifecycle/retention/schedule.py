@@ -34,7 +34,7 @@ MIN_PAUSE_SECONDS = 2.0  # Limits the attempts to run an overdue policy while th
 PIN_CLEANUP_SECONDS = 3600.0
 MAX_RUNNING_PROJECTS = 4
 RETRY_SECONDS = 30.0  # After a project's run has failed.
-_HELD_REASON = "an unusual run needs confirmation, as `meridian retention history` shows"
+_HELD_REASON = "an unusual run needs confirmation, as the last runs of retention show (`meridian retention history`)"
 
 log = logging.getLogger(__name__)
 

@@ -197,7 +197,7 @@ async def replay_webhook(services: Services, request: ReplayRequest) -> WebhookS
 def _find(name: str, txn: ReadTxn) -> tuple[StoredResource, WebhookProgress]:
     if stored := get_resource(txn, WEBHOOK.name, name):
         return stored, progress_of_webhook(txn, name)
-    raise NotFound(f"webhook {name} not found. List the webhooks with `meridian get webhooks`.")
+    raise NotFound(f"webhook {name} not found. Check the list of webhooks (`meridian get webhooks`).")
 
 
 def _test_event(services: Services, webhook: str) -> events.Event:

@@ -6,7 +6,7 @@ import httpx
 
 from tests.support.access import SecuredNode
 from tests.support.console.client import Browser, Document
-from tests.support.identity.project_resources import projects
+from tests.support.identity.project_resources import in_project, projects
 from tests.support.lifecycle.retention import Repo, policy
 
 
@@ -64,3 +64,10 @@ async def test_cancel_and_the_run_keep_the_filter(secured: SecuredNode, admin: B
     assert cancel_link(question) == "/ui/policies/preview?project=pay&repositories=pay%2F%2A%2A"
     assert (await admin.submit(question, "Remove")).headers["location"] == "/ui/policies?project=pay"
     assert [len(await repo.tags()) for repo in (pay, shop)] == [1, 2]
+
+
+async def test_dialog_names_the_rule_that_would_refuse_the_undo(secured: SecuredNode, admin: Browser) -> None:
+    await fill(secured, "pay")
+    await secured.admin.apply(in_project("pay", "TagRule", deny=["old"]))
+    question = await admin.submit("/ui/policies/preview", "Run now")
+    assert "refuses 1 tag, so it must change before an undo." in Document(question).text

@@ -40,6 +40,7 @@ from node.registry.rules import Addition
 from node.schemas.api import ApiRequest, Page, Repository
 from node.schemas.base import Schema
 from node.schemas.resources import ProjectRequest
+from node.units import format_count
 
 MAX_ROWS = 250_000
 
@@ -92,6 +93,12 @@ class RetentionPreview(Schema, frozen=True):
     items: tuple[RetentionRow, ...]
     total_items: int
     undated_tags: int = 0
+
+    @property
+    def undo_warning(self) -> str:
+        """A sentence about the removals whose undo would be refused, or ""."""
+        count = sum(removals.misnamed_tags for removals in self.repositories)
+        return f"A TagRule refuses {format_count(count, 'tag')}, so it must change before an undo." if count else ""
 
 
 class RetentionRequest(ApiRequest, frozen=True):

@@ -328,6 +328,8 @@ def _preview(client: ApiClient, glob: str, show: Literal["all", "remove"], limit
             "remove such tags, set `undated_tags: oldest` in it"
         )
 
+    if result.undo_warning:
+        warn(result.undo_warning)
     for removals in result.repositories:
         if removals.unusual:
             warn(f"a run needs confirmation: in {removals.repository}, {removals.unusual}")

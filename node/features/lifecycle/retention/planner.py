@@ -52,6 +52,7 @@ class RepositoryRemovals(Schema, frozen=True):
         size_bytes: The size of the blobs that the repository no longer needs. Other repositories may still do.
         policies: The policies that apply to the repository.
         unusual: The reason why these removals need confirmation, or "".
+        misnamed_tags: The number of the tags that a tag rule would not let an undo create again.
     """
 
     repository: str
@@ -60,6 +61,7 @@ class RepositoryRemovals(Schema, frozen=True):
     size_bytes: int
     policies: tuple[str, ...]
     unusual: str
+    misnamed_tags: int = 0
 
 
 class PlanInputs(msgspec.Struct, frozen=True, kw_only=True):
@@ -138,6 +140,7 @@ def make_plan(request: PlanInputs, txn: ReadTxn) -> RetentionPlan:
                 size_bytes=queries.released_bytes(txn, repository, contents),
                 policies=tuple(circumstances.policies),
                 unusual=decisions.unusual,
+                misnamed_tags=_count_misnamed(txn, name, graph, decisions),
             )
             plan.repositories.append(removals)
 
@@ -180,6 +183,14 @@ def circumstances_of(
         deleted_ms=partial(queries.deleted_ms, txn, repository),
         is_stored=partial(queries.is_in_any_repository, txn),
     )
+
+
+def _count_misnamed(txn: ReadTxn, name: str, graph: ImageGraph, decisions: Decisions) -> int:
+    """Count the removed tags whose undo a rule refuses. Those of attachments come back with their subjects."""
+    if not txn.rules().of(name):
+        return 0
+    tags = [item for item in decisions.removed if isinstance(item, str) and item not in graph.subjects]
+    return sum(1 for tag in tags if txn.check_tag(name, tag, "create", Digest.from_bytes(graph.digest_of(tag))))
 
 
 def _kept_items(graph: ImageGraph, decisions: Decisions) -> list[Item]:

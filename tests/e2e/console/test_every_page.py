@@ -61,6 +61,7 @@ PATHS = {
     "readme": "/repositories/-/readme/demo/shop/api",
     "manage-repository": "/repositories/-/settings/demo/shop/api",
     "deleted": "/repositories/-/deleted/demo/shop/api",
+    "deleted-repositories": "/repositories/-/deleted",
     "untagged": "/repositories/demo/shop/worker?view=untagged",
     "image": "/images/demo/shop/web:latest",
     "image-contents": "/images/demo/shop/api:latest?tab=contents",

@@ -51,3 +51,13 @@ async def test_selected_tag_that_is_pushed_again_is_not_deleted(secured: Secured
     assert "Delete 1 tag of team/app?" in Document(question).text
     await admin.submit(question, "Delete")
     assert await repo.tags() == {"v1": newer}
+
+
+async def test_deleted_repositories_link_to_their_tab_deleted(secured: SecuredNode, admin: Browser) -> None:
+    for name in ("team/app", "other/app"):
+        await Repo(secured.admin, name).image("v1")
+        await secured.admin.post(f"/repository-deletions/{name}")
+
+    page = await admin.get("/ui/repositories/-/deleted?project=team")
+    assert f'href="{DELETED}"' in page.text
+    assert "other/app" not in page.text

@@ -12,6 +12,7 @@ from node.console.client import Refusal
 from node.console.rendering import image_path, short_digest
 from node.console.routing import PageGroup
 from node.console.view import View
+from node.features.content.catalog.api import RepositoryQuery, list_deleted_repositories
 from node.features.identity.access.pages import has_permission
 from node.features.lifecycle.repositories import deletion, descriptions, images, rename, tags
 from node.features.lifecycle.repositories.readme import render_in_background
@@ -69,6 +70,13 @@ async def change_repository(view: View) -> Response:
     if view["change"] not in handlers:
         raise Refusal(400, "the form names no known change")
     return await handlers[view["change"]](view, view["repository"])
+
+
+@PAGES.get(_DELETED.removesuffix("/"))
+async def show_deleted_repositories(view: View) -> Response:
+    """List the deleted repositories that can be restored."""
+    query = RepositoryQuery(view["after"], project=view["project"])
+    return view.render("deleted_repositories", repositories=await view.api.call(list_deleted_repositories, query))
 
 
 @PAGES.get(_DELETED + "{repository:path}")

@@ -43,7 +43,8 @@ MAX_RUNS_PER_PROJECT = 20
 MAX_HELD = 20
 MAX_ATTEMPTS = 8
 MAX_SHARES_BYTES = 200_000  # A record must fit in one command. Only its totals include any further projects.
-MAX_IN_THREAD = 500  # Tags and manifests. A larger plan is made in a process of its own.
+# Tags and manifests. A larger plan is made in a process of its own, whose start costs more than a plan of this size.
+MAX_IN_THREAD = 10_000
 PLAN_TIMEOUT_SECONDS = 600.0
 
 _PLANNER = "from node.features.lifecycle.retention.planner import main; main()"

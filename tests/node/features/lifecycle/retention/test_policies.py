@@ -5,6 +5,7 @@ from __future__ import annotations
 from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -279,6 +280,15 @@ async def test_undo_leaves_new_tags_alone_and_exceeds_the_quota(repo: Repo) -> N
     assert await repo.api.post("/retention/undo", run=run_id) == {"tags": 1, "manifests": 2, "skipped": 1}
     assert (await repo.tags())["ci-00"] == replacement
     assert problems(await repo.api.client.post("/retention/undo", json={"run": 1}), 404)
+
+
+async def test_preview_of_a_thousand_images_starts_no_process(repo: Repo, monkeypatch: pytest.MonkeyPatch) -> None:
+    await repo.images(*builds(2))
+    await repo.api.apply(policy(keep_last=1))
+    sizes = {repo.name: 2000}
+    monkeypatch.setattr("node.features.lifecycle.retention.queries.repository_sizes", Mock(return_value=sizes))
+    monkeypatch.setattr(runs, "_plan_in_process", None)
+    assert (await repo.decisions())["ci-00"].startswith("remove")
 
 
 async def test_large_plan_is_made_in_another_process(repo: Repo, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -8,7 +8,6 @@ from typing import NamedTuple
 from msgspec.structs import replace
 from starlette.responses import Response
 
-from consensus.state.read.events import EventType
 from consensus.system import clock
 from node.console.client import Refusal
 from node.console.routing import PageGroup
@@ -69,7 +68,7 @@ async def _renames_after(view: View, cursor: str) -> list[EventRecord]:
     """Return the first of the two events of each rename, which has the old name, oldest first."""
     by_index: dict[int, EventRecord] = {}
     for _ in range(MAX_RENAME_PAGES):
-        query = EventQuery(cursor, types=EventType.REPOSITORY_RENAMED.value, limit=MAX_PAGE_SIZE)
+        query = EventQuery(cursor, types="repository.renamed", limit=MAX_PAGE_SIZE)
         page = await view.api.call(list_events, query)
         for event in page.items:
             by_index.setdefault(event.index, event)

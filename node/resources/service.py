@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from functools import partial
 from typing import Any, Literal
@@ -12,7 +12,7 @@ from typing import Any, Literal
 import msgspec
 
 from consensus.errors import InvalidCommand
-from consensus.model.projects import NO_PROJECT, PROJECT_KIND, qualified_name, repositories_of, split_name
+from consensus.model.projects import NO_PROJECT, PROJECT_KIND, repositories_of, split_name
 from consensus.model.resource_index import StoredResource
 from consensus.proposer import Proposer, current_actor
 from consensus.state.commands.base import CommandResult, ResultStatus
@@ -32,6 +32,7 @@ from node.resources.keys import Keyring
 from node.resources.kinds import HIDDEN_FIELD, ORIGIN_FIELD, InvalidField, KindGroup, ResourceKind, Review
 from node.resources.plan import Key, Plan, Pruning, Wanted, read_plan
 from node.resources.references import check_references
+from node.resources.results import result_of
 from node.resources.singletons import omitted_fields
 from node.resources.validation import find_kind, validate
 from node.runtime.pacing import paced
@@ -183,7 +184,7 @@ class ResourceService:
             old_problems = await self._find_problems(plan)
             if not plan.writes or await self._commit(plan):
                 plan.warnings += sorted(await self._find_problems(plan) - old_problems)
-                return _result(plan, wanted, reviews, dry_run=dry_run)
+                return result_of(plan, wanted, reviews, dry_run=dry_run)
 
             if clock.monotonic() > deadline:
                 raise Conflict("other clients keep changing these resources; nothing was changed, so retry later")
@@ -216,7 +217,7 @@ class ResourceService:
             scope.add(repositories_of(key.project) if stays_in_project else ALL_REPOSITORIES)
 
         impact = await self.impact.estimate(list(plan.writes.values()), caller, scope)
-        return msgspec.structs.replace(_result(plan, wanted, reviews, dry_run=True), impact=impact)
+        return msgspec.structs.replace(result_of(plan, wanted, reviews, dry_run=True), impact=impact)
 
     async def _plan(self, wanted: dict[Key, Wanted], pruning: Pruning | None, caller: Caller, *, dry_run: bool) -> Plan:
         pruned_sections = self._pruned_sections(pruning)
@@ -571,27 +572,3 @@ def _review_problem(error: ValueError, entries: list[Wanted]) -> Problem:
         if f"{entry.document.kind} {Key.of(entry.document).name} " in message:
             return Problem(message, f"{entry.path}{field}")
     return Problem(message, f"{entries[0].path}spec" if entries else "")
-
-
-def _result(plan: Plan, wanted: dict[Key, Wanted], reviews: list[Review], *, dry_run: bool) -> ApplyResult:
-    warnings = [*plan.warnings, *_ownership_warnings(plan, wanted)]
-    notes = []
-    for review in reviews:
-        warnings += review.warnings
-        notes += review.notes
-    return ApplyResult(dry_run=dry_run, changes=tuple(plan.changes), warnings=tuple(warnings), notes=tuple(notes))
-
-
-def _ownership_warnings(plan: Plan, wanted: dict[Key, Wanted]) -> Iterator[str]:
-    """Yield a warning for each resource that is updated by a request which does not name its owner."""
-    for change in plan.changes:
-        owner = change.before.owner if change.before else ""
-        if change.action != "updated" or not owner:
-            continue
-
-        name = qualified_name(change.project, change.name)
-        new_owner = wanted[Key(change.kind, name)].document.owner
-        if not new_owner and owner != MANUAL_OWNER:
-            yield f"{change.kind} {name} belongs to the owner {owner}"
-        elif new_owner and new_owner != owner:
-            yield f"{change.kind} {name} belonged to the owner {owner}, and passes to {new_owner}"

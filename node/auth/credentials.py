@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import re
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Collection
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import cache, partial
@@ -28,6 +28,7 @@ from node.auth.kinds import ActionName
 from node.errors import Conflict
 from node.metadata.consistency import LinearizableReader
 from node.resources.kinds import HIDDEN_FIELD
+from node.resources.plan import Approval
 from node.runtime import threads
 
 if TYPE_CHECKING:
@@ -140,11 +141,13 @@ async def update_resource(
     change: Callable[[Spec | None], Spec | None],
     *,
     merge: Callable[[StoredResource, Spec], ResourceMerge] | None = None,
+    approve: Callable[[Collection[ResourceWrite]], Awaitable[Approval]] | None = None,
 ) -> None:
     """Replace a stored spec with the result of `change`, atomically. None stands for a resource that does not exist.
 
     `change` is called again if the resource changes in the meantime. Its exceptions propagate. `merge` takes the
-    stored resource and the new spec, and describes how to make the write despite such a change.
+    stored resource and the new spec, and describes how to make the write despite such a change. `approve` returns further
+    conditions of the write, or raises an error.
 
     Raises:
         Conflict: the resource keeps changing.
@@ -158,7 +161,9 @@ async def update_resource(
 
         write = ResourceWrite(kind, name, encoded, version, owner)
         merges = (merge(stored, spec),) if merge and stored and spec else ()
-        result = await proposer.propose(WriteResources((write,), merges=merges, changes_access=True))
+        approval = await approve([write]) if approve else Approval()
+        command = WriteResources((write, *approval.pinned), approval.unchanged, merges, changes_access=True)
+        result = await proposer.propose(command)
         if result.status is ResultStatus.DONE:
             return
         await asyncio.sleep(0.05 * entropy.fraction())

@@ -240,6 +240,13 @@ class Policy:
         group = self._bindings.group(("allow", "segment", project))
         return bool(group) and any(group.compiled(_Segment).roles_of(subjects))
 
+    def grantees(self, action: Action, glob: str) -> set[str]:
+        """Return the subjects of the bindings that name exactly this glob and grant the action."""
+        bindings = self._bindings.group(("allow", "segment", globs.first_segment(glob))).values()
+        naming = [binding for binding in bindings if glob in binding.repositories]
+        granting = [binding for binding in naming if action in self.roles.get(binding.role, ())]
+        return {subject for binding in granting for subject in binding.subjects}
+
     def cluster_wide_bindings(self, project: str) -> list[Binding]:
         """Return the bindings without a project that apply to some repository of a project, with only those globs."""
         candidates = dict[str, Binding]()

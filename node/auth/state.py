@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from dataclasses import dataclass, field
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import chain
 from typing import Any, TypeVar
@@ -15,6 +15,7 @@ from consensus.model.projects import NO_PROJECT, project_of, repositories_of, sp
 from consensus.model.resource_index import ResourceIndex, StoredResource
 from consensus.model.shares import project_share
 from consensus.state.commands.base import MAX_TIME_MS
+from consensus.state.commands.resources import ResourceWrite
 from consensus.state.read.resources import list_resources
 from consensus.state.read.rows import ResourceRows
 from consensus.state.read.view import ReadTxn
@@ -55,7 +56,7 @@ from node.auth.rules import (
     fold_group,
     group_spellings,
 )
-from node.cluster.settings import SETTINGS_KIND, AccessSettings, current_settings
+from node.cluster.settings import SETTINGS_KIND, AccessSettings, current_settings, decode_settings
 from node.resources.kinds import HIDDEN_FIELD, ResourceKind
 
 # An internal kind for the users of identity providers. The name of a resource is `<provider>/<username>`.
@@ -398,6 +399,41 @@ class StateCache:
             cached = self._parts[kinds] = version, build()
         result: T = cached[1]
         return result
+
+
+def state_after(txn: ReadTxn, state: AccessState, writes: Collection[ResourceWrite]) -> AccessState:
+    """Return the state of `txn` with the writes to users, robots, groups, roles, bindings, providers and settings."""
+
+    def written(kind: str) -> list[StoredResource]:
+        puts = [(write.name, write.spec) for write in writes if write.kind == kind and write.spec]
+        return [StoredResource(kind, name, spec, txn.applied + 1, "", 0, "") for name, spec in puts]
+
+    def resources(kind: str) -> list[StoredResource]:
+        replaced = {write.name for write in writes if write.kind == kind}
+        return [stored for stored in list_resources(txn, kind) if stored.name not in replaced] + written(kind)
+
+    def rows(kind: str) -> ResourceRows:
+        return [(kind, stored.name, stored.spec) for stored in resources(kind)]
+
+    def indexed(empty: ResourceIndex[T]) -> ResourceIndex[T]:
+        index = txn.indexed(empty)
+        deleted = [write.name for write in writes if write.kind == empty.kind and write.spec is None]
+        return index.updated(written(empty.kind), [name for name in deleted if name in index.all])
+
+    providers = {stored.name: stored for stored in resources(OIDC_PROVIDER.name) + resources(LDAP_PROVIDER.name)}
+    accounts = [indexed(index) for index in _ACCOUNTS]
+    memberships = _memberships(rows(GROUP.name))
+    return replace(
+        state,
+        policy=Policy(decode_roles(rows(ROLE.name)), indexed(BINDINGS), indexed(PROJECTS)),
+        accounts=_AccountMap("name", accounts, providers, state.workloads, txn.indexed(_JOBS).all),
+        owners=_AccountMap("credential", accounts, providers, {}, {}),
+        memberships=memberships,
+        providers=providers,
+        listed_spellings=group_spellings(memberships),
+        settings=decode_settings(rows(SETTINGS_KIND)).access,
+        _grants={},
+    )
 
 
 def programs_in(txn: ReadTxn, state: AccessState, project: str | None) -> list[Account]:

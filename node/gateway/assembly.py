@@ -17,6 +17,7 @@ from node.access import UNAUTHENTICATED, UNRESTRICTED, NoAuthentication
 from node.api.health import HealthProbe
 from node.api.node_health import Health
 from node.api.oci.context import AccessControl
+from node.auth.administrators import keep_administrator
 from node.cluster.client import ClusterClient
 from node.cluster.membership import MemberView
 from node.cluster.this_member import ThisMember
@@ -203,6 +204,7 @@ def _create_services(
         this_member=cluster.this_member,
         cluster=cluster,
         impact=ImpactEstimator(IMPACT_CHECKS, cluster),
+        approve=partial(keep_administrator, read),
     )
 
     return Services(

@@ -74,6 +74,20 @@ class Pruning:
         return owner == self.owner and self.project in ("", project)
 
 
+@dataclass(frozen=True, slots=True)
+class Approval:
+    """The conditions under which some writes are allowed, and the warnings about them.
+
+    Attributes:
+        unchanged: Entries for `WriteResources.unchanged`.
+        pinned: Writes that change nothing, and make the command fail if their resources have other versions.
+    """
+
+    unchanged: dict[str, int] = field(default_factory=dict)
+    pinned: tuple[ResourceWrite, ...] = ()
+    warnings: tuple[str, ...] = ()
+
+
 @dataclass(slots=True)
 class Plan:
     """The resources that were read, the mod indexes of their sections, and the changes to make.
@@ -89,6 +103,7 @@ class Plan:
     relied_on: set[Section] = field(default_factory=set)
     revocations: dict[Key, ResourceMerge] = field(default_factory=dict)
     warnings: list[str] = field(default_factory=list)
+    approval: Approval = field(default_factory=Approval)
 
     @property
     def deleted(self) -> list[Key]:
@@ -111,8 +126,8 @@ class Plan:
         return tuple(self.revocations.values())
 
     def preconditions(self) -> dict[str, int]:
-        """Return `relied_on` as the field `unchanged` of `WriteResources`."""
-        return {section.label: self.mod_indexes[section] for section in self.relied_on}
+        """Return the field `unchanged` of `WriteResources`."""
+        return self.approval.unchanged | {section.label: self.mod_indexes[section] for section in self.relied_on}
 
 
 def read_plan(sections: Iterable[Section], txn: ReadTxn) -> Plan:

@@ -12,7 +12,7 @@ from node.schemas.resources import MANUAL_OWNER, ApplyResult
 
 def result_of(plan: Plan, wanted: dict[Key, Wanted], reviews: list[Review], *, dry_run: bool) -> ApplyResult:
     """Return the changes of a plan, with all warnings and notes."""
-    warnings = [*plan.warnings, *_ownership_warnings(plan, wanted)]
+    warnings = [*plan.warnings, *plan.approval.warnings, *_ownership_warnings(plan, wanted)]
     notes = []
     for review in reviews:
         warnings += review.warnings

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
 from typing import Any, Literal
@@ -30,7 +30,7 @@ from node.resources.deletions import AccompanyingWrites, deletion_warnings
 from node.resources.impact import ImpactEstimator
 from node.resources.keys import Keyring
 from node.resources.kinds import HIDDEN_FIELD, ORIGIN_FIELD, InvalidField, KindGroup, ResourceKind, Review
-from node.resources.plan import Key, Plan, Pruning, Wanted, read_plan
+from node.resources.plan import Approval, Key, Plan, Pruning, Wanted, read_plan
 from node.resources.references import check_references
 from node.resources.results import result_of
 from node.resources.singletons import omitted_fields
@@ -47,7 +47,8 @@ MAX_PROBLEMS = 20
 class ResourceService:
     """The operations that change resources.
 
-    Besides the errors that each method lists, they can raise StateUnconfirmed, LogFull and LogUnavailable.
+    Besides the errors that each method lists, they can raise StateUnconfirmed, LogFull and LogUnavailable. `approve`
+    sees the writes of every change and of its dry run, and raises Conflict to refuse them.
     """
 
     def __init__(
@@ -60,6 +61,7 @@ class ResourceService:
         this_member: ThisMember,
         cluster: ClusterClient,
         impact: ImpactEstimator,
+        approve: Callable[[Caller, Collection[ResourceWrite]], Awaitable[Approval]],
     ) -> None:
         self.impact = impact
         self.kinds: Mapping[str, ResourceKind[Any]] = {
@@ -70,6 +72,7 @@ class ResourceService:
         self._keyring = keyring
         self._this_member = this_member
         self._cluster = cluster
+        self.approve = approve
 
     def find_kind(self, text: str) -> ResourceKind[Any]:
         """Return the kind that a user has named. Raises NotFound."""
@@ -178,6 +181,7 @@ class ResourceService:
             plan = await self._plan(wanted, pruning, caller, dry_run=dry_run)
             reviews = await self._review(plan, wanted, caller, dry_run=dry_run)
             await check_references(self._read, self.kinds, plan, wanted, caller)
+            plan.approval = await self.approve(caller, plan.writes.values())
             plan.warnings += await deletion_warnings(self._read, self.kinds, plan, caller)
             if dry_run:
                 return await self._preview(plan, wanted, reviews, caller)
@@ -502,7 +506,7 @@ class ResourceService:
         access_kinds = {kind.name for kind in self.kinds.values() if kind.group is KindGroup.ACCESS}
         changes_access = all(write.kind in access_kinds for write in writes)
         try:
-            command = WriteResources(writes, plan.preconditions(), plan.merges(), changes_access)
+            command = WriteResources((*writes, *plan.approval.pinned), plan.preconditions(), plan.merges(), changes_access)
             return await self._proposer.propose(command)
         except InvalidCommand as error:
             raise TooLarge(

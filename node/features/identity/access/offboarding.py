@@ -8,13 +8,14 @@ created. Otherwise those are listed, as the person's CI identities always are, a
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
 from typing import Annotated
 from weakref import WeakValueDictionary
 
+import msgspec
 from msgspec import Meta
 from msgspec.structs import replace
 
@@ -22,17 +23,25 @@ from consensus.model.merges import ResourceMerge
 from consensus.model.projects import split_name
 from consensus.model.resource_index import StoredResource
 from consensus.model.spec import ResourceName
-from consensus.state.commands.base import CommandResult
+from consensus.state.commands.base import CommandResult, ResultStatus
 from consensus.state.commands.resources import ResourceWrite, WriteResources
 from consensus.state.read.resources import get_resource
 from consensus.state.read.view import ReadTxn
 from node.access import Action, Forbidden
-from node.auth.credentials import Credential, Spec, credentials_of, new_password, update_resource, with_credentials
+from node.auth.credentials import (
+    WRITE_ATTEMPTS,
+    Credential,
+    Spec,
+    credentials_of,
+    new_password,
+    update_resource,
+    with_credentials,
+)
 from node.auth.join_tokens import TOKEN_KIND, reusable_tokens, short_id
 from node.auth.kinds import USER
 from node.auth.principal import Principal
 from node.auth.providers.kinds import WORKLOAD_IDENTITY
-from node.auth.state import EXTERNAL_USER, AccessState, Account, programs_in
+from node.auth.state import EXTERNAL_USER, AccessState, Account, programs_in, state_after
 from node.auth.write_limits import AccountWriteType
 from node.config.passwords import why_guessable
 from node.config.schema import MAX_PASSWORD_CHARACTERS, MIN_PASSWORD_CHARACTERS
@@ -99,6 +108,7 @@ class UserUpdate(ApiRequest, frozen=True):
     user: UserName
     disabled: bool
     revoke_keys: RevokeKeys = False
+    dry_run: DryRun = False
 
 
 class PasswordChange(ApiRequest, frozen=True):
@@ -117,7 +127,7 @@ class UserChanged(AccountChanged, frozen=True):
     """A changed user. `keys` has the robot keys and CI identities that the user created, also through other keys.
 
     `join_tokens` has the ids of the reusable join tokens that the user created. A dry run shows the keys
-    that would end as revoked.
+    in the states that they would have.
     """
 
     keys: tuple[KeyStatus, ...] = ()
@@ -144,36 +154,43 @@ async def delete_user(services: Services, deletion: UserDeletion) -> UserChanged
         return deletion.revoke_keys or (is_robot_key and not deletion.keep_keys)
 
     principal = f"user:{deletion.user}"
-    keys = await _keys_from(services, principal, revoke=False)
+    write = ResourceWrite(EXTERNAL_USER if "/" in deletion.user else USER.name, deletion.user, None)
+    keys = await _keys_from(services, principal, revoke=False, after=[write])
     ended_keys = tuple(_as_revoked(key) for key in keys if is_ended(key))
     join_tokens = await _created_join_tokens(services, principal, revoke=False)
     ended_tokens = () if deletion.keep_keys else join_tokens
     if not (ended_keys or ended_tokens):  # Otherwise the request may repeat one that failed half-way.
         await find_account(services, principal)
-    if deletion.dry_run:
-        kept_keys = [key for key in keys if not is_ended(key)]
-        return UserChanged(principal=principal, keys=(*ended_keys, *kept_keys), join_tokens=join_tokens)
+    approval = await services.resources.approve(services.caller, [write])
 
-    await _delete_account(services, deletion)
-    remaining = await _result(services, principal, revoke_keys=deletion.revoke_keys)
-    kept_keys = [key for key in remaining.keys if not is_ended(key)]
-    warnings = (*_revoked_token_warnings(ended_tokens), *remaining.warnings)
-    return UserChanged(principal=principal, keys=(*ended_keys, *kept_keys), join_tokens=join_tokens, warnings=warnings)
+    if not deletion.dry_run:
+        await _delete_account(services, write, keep_keys=deletion.keep_keys)
+        keys = await _keys_from(services, principal, revoke=deletion.revoke_keys)
+    keys = (*ended_keys, *(key for key in keys if not is_ended(key)))
+    warnings = await _warnings(services, principal, keys, join_tokens, are_tokens_revoked=not deletion.keep_keys)
+    return UserChanged(principal, keys, join_tokens, (*approval.warnings, *warnings))
 
 
-async def _delete_account(services: Services, deletion: UserDeletion) -> None:
+async def _delete_account(services: Services, write: ResourceWrite, *, keep_keys: bool) -> None:
     """Delete a user's record, if there is one, together with its grants and the keys that end with it."""
-    key = plan.Key(EXTERNAL_USER if "/" in deletion.user else USER.name, deletion.user)
-    write = ResourceWrite(key.kind, key.name, None)
 
     async def propose(writes: tuple[ResourceWrite, ...]) -> CommandResult:
-        return await services.proposer.propose(WriteResources((write, *writes), changes_access=True))
+        approval = await services.resources.approve(services.caller, [write])
+        command = WriteResources((write, *writes, *approval.pinned), approval.unchanged, changes_access=True)
+        return await services.proposer.propose(command)
 
-    accompanying = AccompanyingWrites(services.read, {key: remove_grants if deletion.keep_keys else end_access})
-    await accompanying.commit(propose)
+    key = plan.Key(write.kind, write.name)
+    accompanying = AccompanyingWrites(services.read, {key: remove_grants if keep_keys else end_access})
+    for _ in range(WRITE_ATTEMPTS):
+        result = await accompanying.commit(propose)
+        if result.status is ResultStatus.DONE:
+            break
+    else:
+        raise Conflict("other clients keep changing the role bindings; nothing was changed, so retry later")
+
     if not await accompanying.finish(services.proposer):
         raise Conflict(
-            f"user:{deletion.user} was deleted, but some of its grants or keys remain, because they keep changing or "
+            f"user:{write.name} was deleted, but some of its grants or keys remain, because they keep changing or "
             "the user has logged in again; repeat the command, and remove the name from role bindings and groups"
         )
 
@@ -199,16 +216,24 @@ async def update_user(services: Services, update: UserUpdate) -> UserChanged:
 
     write = partial(update_resource, services.read, services.proposer, account.kind, account.resource, change)
     if not update.disabled:
-        await write()
+        if not update.dry_run:
+            await write()
         return UserChanged(principal=account.name)
 
-    await write(merge=merge)
-    result = await _result(services, account.name, revoke_keys=update.revoke_keys)
+    approve = partial(services.resources.approve, services.caller)
+    draft = ResourceWrite(account.kind, account.resource, msgspec.json.encode(change(account.spec)))
+    approval = await approve([draft])
+    if update.dry_run:
+        result = await _preview(services, account.name, draft, revoke_keys=update.revoke_keys)
+    else:
+        await write(merge=merge, approve=approve)
+        result = await _result(services, account.name, revoke_keys=update.revoke_keys)
+
+    warnings = [*approval.warnings, *result.warnings]
     stored = await services.read(lambda txn: get_resource(txn, USER.name, account.resource))
     if stored and stored.owner != MANUAL_OWNER:
-        warning = f"if User {account.resource} comes from a file, the next `meridian apply` enables it again"
-        return replace(result, warnings=(*result.warnings, warning))
-    return result
+        warnings.append(f"if User {account.resource} comes from a file, the next `meridian apply` enables it again")
+    return replace(result, warnings=tuple(warnings))
 
 
 @operation("PUT", "/users/{name}/password", Action.CONNECT, NotFound, Conflict)
@@ -277,10 +302,32 @@ def _with_ended_credentials(before: Spec, after: Spec) -> Spec:
 async def _result(services: Services, principal: str, *, revoke_keys: bool) -> UserChanged:
     """List or revoke the keys that a user created, and warn about everything that the user may still know."""
     keys = await _keys_from(services, principal, revoke=revoke_keys)
-    warnings = key_advice(principal, keys)
     join_tokens = await _created_join_tokens(services, principal, revoke=revoke_keys)
+    warnings = await _warnings(services, principal, keys, join_tokens, are_tokens_revoked=revoke_keys)
+    return UserChanged(principal, keys, join_tokens, warnings)
+
+
+async def _preview(services: Services, principal: str, draft: ResourceWrite, *, revoke_keys: bool) -> UserChanged:
+    """Return what `_result` would return after a write to the user."""
+    keys = await _keys_from(services, principal, revoke=False, after=[draft])
     if revoke_keys:
-        warnings += _revoked_token_warnings(join_tokens)
+        keys = tuple(map(_as_revoked, keys))
+    join_tokens = await _created_join_tokens(services, principal, revoke=False)
+    warnings = await _warnings(services, principal, keys, join_tokens, are_tokens_revoked=revoke_keys)
+    return UserChanged(principal, keys, join_tokens, warnings)
+
+
+async def _warnings(
+    services: Services,
+    principal: str,
+    keys: Sequence[KeyStatus],
+    join_tokens: Sequence[str],
+    *,
+    are_tokens_revoked: bool,
+) -> tuple[str, ...]:
+    warnings = key_advice(principal, keys)
+    if join_tokens and are_tokens_revoked:
+        warnings.append(f"no node can join with the revoked tokens {_some(join_tokens)} any more; replace them")
     elif join_tokens:
         warnings.append(
             f"{principal} may still be able to add a node with the reusable join tokens {_some(join_tokens)}; revoke "
@@ -293,17 +340,16 @@ async def _result(services: Services, principal: str, *, revoke_keys: bool) -> U
     if known:
         warnings.append(f"{principal} set the current password of {_some(known)}, which should be changed")
     warnings += await connection_warnings(services, None, principal)
-    return UserChanged(principal=principal, keys=keys, join_tokens=join_tokens, warnings=tuple(warnings))
+    return tuple(warnings)
 
 
-async def _keys_from(services: Services, principal: str, *, revoke: bool) -> tuple[KeyStatus, ...]:
-    return await created_keys(services, None, lambda _, key: principal in key.credential.creators, revoke=revoke)
+async def _keys_from(
+    services: Services, principal: str, *, revoke: bool, after: Collection[ResourceWrite] = ()
+) -> tuple[KeyStatus, ...]:
+    def is_selected(_: AccessState, key: Key) -> bool:
+        return principal in key.credential.creators
 
-
-def _revoked_token_warnings(join_tokens: Sequence[str]) -> list[str]:
-    if not join_tokens:
-        return []
-    return [f"no node can join with the revoked tokens {_some(join_tokens)} any more; replace them"]
+    return await created_keys(services, None, is_selected, revoke=revoke, after=after)
 
 
 async def _created_join_tokens(services: Services, principal: str, *, revoke: bool) -> tuple[str, ...]:
@@ -336,9 +382,16 @@ async def connection_warnings(services: Services, project: str | None, principal
 
 
 async def created_keys(
-    services: Services, project: str | None, is_selected: KeyFilter, *, revoke: bool
+    services: Services,
+    project: str | None,
+    is_selected: KeyFilter,
+    *,
+    revoke: bool,
+    after: Collection[ResourceWrite] = (),
 ) -> tuple[KeyStatus, ...]:
     """Return the selected robot keys and CI identities of a project, or of all for None, and optionally revoke them.
+
+    They have the states that they would have after the writes in `after`.
 
     Raises:
         Forbidden: the caller may not revoke one of them. None is revoked then.
@@ -347,7 +400,7 @@ async def created_keys(
 
     def read(txn: ReadTxn) -> tuple[AccessState, list[Account]]:
         state = services.access.load(txn)
-        return state, programs_in(txn, state, project)
+        return state_after(txn, state, after) if after else state, programs_in(txn, state, project)
 
     revoked: list[KeyStatus] = []
     for _ in range(REVOCATION_ROUNDS):

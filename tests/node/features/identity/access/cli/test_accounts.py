@@ -133,5 +133,7 @@ async def test_personal_token_has_its_limits_until_it_is_revoked(admin: Terminal
 
 async def test_deny_rule_that_can_lock_out_administrators_causes_a_warning(admin: Terminal) -> None:
     for role, glob, expected in (("admin", "**", True), ("admin", "team/**", False), ("writer", "**", False)):
-        rule = json.dumps(binding("deny", "authenticated", role, glob, effect="deny"))
+        rule = json.dumps(binding("deny", "group:staff", role, glob, effect="deny"))
         assert ("locks out" in await admin.run("apply -f - --dry-run", rule)) == expected
+    everyone = json.dumps(binding("deny", "authenticated", "admin", effect="deny"))
+    assert "no administrator" in await admin.run("apply -f - --dry-run", everyone, code=1)

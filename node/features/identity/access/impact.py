@@ -15,9 +15,10 @@ from node.access import ANONYMOUS, Action
 from node.auth.kinds import AUTHENTICATED, GROUP, ROBOT, ROLE, ROLE_BINDING, USER
 from node.auth.providers.kinds import LDAP_PROVIDER, OIDC_PROVIDER, WORKLOAD_IDENTITY
 from node.auth.rules import BINDINGS
-from node.auth.state import AccessState, Account, StateCache
+from node.auth.state import AccessState, Account, StateCache, programs_in
 from node.cluster.settings import SETTINGS_KIND
 from node.features.identity.access.descendants import descendants_of
+from node.features.identity.access.key_status import keys_of
 from node.management.projects import allows_in_project
 from node.resources.comparison import Comparison, Effect, ImpactCheck
 from node.resources.plan import Key
@@ -27,6 +28,7 @@ _GRANTED = Effect("expose", "more accounts would have access to {}")
 _BLOCKED = Effect("block", "some clients could no longer pull {}")
 _READ_ONLY = Effect("restrict", "some clients could no longer change {}")
 _REVOKED = Effect("block", "{} would be revoked")
+_LIMITED = Effect("restrict", "{} could then only list, pull and push")
 
 _PULL_ACTIONS = {Action.PULL, Action.PULL_UNVERIFIED}
 _ACTIONS = (*_PULL_ACTIONS, Action.PUSH, Action.DELETE)
@@ -74,6 +76,9 @@ def _compare(comparison: Comparison) -> None:
 
     before = StateCache().load(comparison.before)
     after = StateCache().load(comparison.after)
+    if comparison.changed(USER.name):
+        _add_limited_keys(comparison, before, after)
+
     accounts = {*_changed_accounts(comparison, before), *_changed_accounts(comparison, after)}
     if before.settings != after.settings:
         accounts.update(name for name, account in before.accounts.items() if account.credential("key"))
@@ -105,6 +110,14 @@ def _compare(comparison: Comparison) -> None:
                 reasons[effect].append(reason)
         for effect, found in reasons.items():
             comparison.add_repository(effect, repository, found)
+
+
+def _add_limited_keys(comparison: Comparison, before: AccessState, after: AccessState) -> None:
+    """Count the keys and CI identities whose creator is disabled. The keys of a deleted one are revoked."""
+    for key in comparison.until_deadline(keys_of(programs_in(comparison.after, after, None))):
+        creator = after.lost_creator(*key)
+        if creator in after.accounts and not before.lost_creator(*key):
+            comparison.add(_LIMITED, key.title, [f"made by {creator}"], unit="key")
 
 
 def _differences(

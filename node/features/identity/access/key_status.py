@@ -226,7 +226,7 @@ def _how_to_replace(key: Key) -> str:
         return "check it, and apply it again"
     if _rotated_ms(key):
         command = f"meridian robot revoke {key.account.resource} {key.credential.id}"
-        return f"give its clients the newer key, and run `{command}`"
+        return f"give its clients the newer key, and revoke this one with `{command}`"
     return f"give its clients a new key from `meridian robot rotate {key.account.resource}`"
 
 

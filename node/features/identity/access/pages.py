@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import re
 from collections.abc import Iterable, Sequence
 from typing import Any
 from urllib.parse import quote
@@ -32,6 +33,7 @@ from node.telemetry.logs import timestamp
 
 MAX_DAYS = 3650
 
+_COMMAND_HINT = re.compile(r"(?: with| from|; see) (?:`meridian [^`]*`|--[a-z-]+(?: 0)?)")
 _REVOCATION = "Every region refuses it at once, and any robot key that was made with it."
 
 PAGES = PageGroup(
@@ -48,7 +50,8 @@ async def show_tokens(view: View) -> Response:
     """List the user's personal access tokens."""
     has_account = view.identity and view.identity.principal.startswith("user:")
     tokens = await view.api.call(keys.list_personal_tokens, keys.PersonalTokensQuery()) if has_account else None
-    return view.render("tokens", tokens=tokens, min_length=MIN_PASSWORD_CHARACTERS)
+    warnings = [without_commands(token.warning) for token in tokens.items if token.warning] if tokens else []
+    return view.render("tokens", tokens=tokens, warnings=warnings, min_length=MIN_PASSWORD_CHARACTERS)
 
 
 @PAGES.post("/access")
@@ -98,7 +101,7 @@ async def show_robots(view: View) -> Response:
     roles = list(choices["roles"]) if projects else await _roles(view)
     robots = await _list(view, "Robot")
     flagged = (await view.api.call(key_status.list_key_warnings, ProjectRequest())).items if view.can("inspect") else ()
-    warnings = [key.warning for key in flagged if not key.principal.startswith("user:")]
+    warnings = [without_commands(key.warning) for key in flagged if not key.principal.startswith("user:")]
     return view.render("robots", robots=robots, roles=roles, own_projects=projects, warnings=warnings)
 
 
@@ -210,13 +213,36 @@ async def save_user(view: View) -> Response:
 async def delete_user(view: View) -> Response:
     """Delete a user, its grants and, unless they are to be kept, the robot keys that it created."""
     name = view["name"]
-    if not view.form.get("confirmed"):
-        preview = await view.api.call(offboarding.delete_user, offboarding.UserDeletion(name, dry_run=True))
-        return view.render("delete_user", name=name, preview=preview)
-
-    deletion = offboarding.UserDeletion(name, keep_keys=bool(view["keep_keys"]))
+    is_preview = not view.form.get("confirmed")
+    deletion = offboarding.UserDeletion(name, keep_keys=bool(view["keep_keys"]), dry_run=is_preview)
     change = await view.api.call(offboarding.delete_user, deletion)
-    return view.redirect("/access/users", with_warnings(f"Deleted the user {name}.", change.warnings))
+    if is_preview:
+        return _confirm_removal(view, "Delete", change)
+    return view.redirect("/access/users", f"Deleted the user {name}.")
+
+
+@PAGES.post("/access/users/disable")
+async def disable_user(view: View) -> Response:
+    """Disable a user, and revoke the robot keys that it created if that is asked for."""
+    name = view["name"]
+    is_preview = not view.form.get("confirmed")
+    update = offboarding.UserUpdate(name, True, revoke_keys=bool(view["revoke_keys"]), dry_run=is_preview)
+    change = await view.api.call(offboarding.update_user, update)
+    if is_preview:
+        return _confirm_removal(view, "Disable", change)
+    return view.redirect("/access/users", f"Disabled the user {name}.")
+
+
+def _confirm_removal(view: View, verb: str, preview: offboarding.UserChanged) -> Response:
+    warnings = list(map(without_commands, preview.warnings))
+    return view.render("remove_user", name=view["name"], verb=verb, preview=preview, warnings=warnings)
+
+
+@PAGES.post("/access/users/enable")
+async def enable_user(view: View) -> Response:
+    """Let a disabled user log in again."""
+    await view.api.call(offboarding.update_user, offboarding.UserUpdate(view["name"], False))
+    return view.redirect("/access/users", f"Enabled the user {view['name']}.")
 
 
 @PAGES.get("/access/bindings")
@@ -227,7 +253,12 @@ async def show_bindings(view: View) -> Response:
 
 def with_warnings(message: str, warnings: Iterable[str]) -> str:
     """Return the message about a change, followed by its warnings as sentences."""
-    return " ".join((message, *(f"Warning: {warning}." for warning in warnings)))
+    return " ".join((message, *(f"Warning: {without_commands(warning)}." for warning in warnings)))
+
+
+def without_commands(warning: str) -> str:
+    """Remove the commands and flags from a warning's advice, for which the console has buttons."""
+    return _COMMAND_HINT.sub("", warning)
 
 
 async def _list(view: View, kind: str) -> Page[ResourceDocument]:

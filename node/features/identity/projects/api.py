@@ -293,7 +293,7 @@ async def remove_project_member(services: Services, removal: ProjectMemberRemova
     spellings = state.spellings(subject)
     is_member = bool(members.grants_of(spellings, bindings))
     if not is_member and not (removal.revoke_keys and await find_keys(revoke=False)):
-        raise NotFound(f"{subject} is not a member of the project {project}; see `meridian project show {project}`")
+        raise NotFound(f"{subject} is not a member of the project {project}")
     _keep_one_maintainer(state, services.caller, project, subject, bindings)
 
     result = await _change_bindings(services, members.plan_removal(spellings, bindings), dry_run=removal.dry_run)

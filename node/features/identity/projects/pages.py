@@ -21,7 +21,7 @@ from node.features.content.resources import api as resources
 from node.features.content.resources.pages import find_choices
 from node.features.identity.access import keys
 from node.features.identity.access.accounts import binding_of
-from node.features.identity.access.pages import create_robot, create_together, with_warnings
+from node.features.identity.access.pages import create_robot, create_together, with_warnings, without_commands
 from node.features.identity.projects import api, ci_presets
 from node.features.identity.projects.members import parse_subject
 from node.features.identity.projects.rule_sentences import describe_rule
@@ -242,7 +242,8 @@ async def _confirm_visibility(view: View, project: str, back: str, is_public: bo
 
 async def find_project(view: View) -> api.ProjectDetails:
     """Return the project in the page's path, for a template that extends `project`."""
-    return await view.api.call(api.get_project, api.ProjectQuery(view["project"]))
+    project = await view.api.call(api.get_project, api.ProjectQuery(view["project"]))
+    return replace(project, keys=tuple(replace(key, remedy=without_commands(key.remedy)) for key in project.keys))
 
 
 async def _all_resources(view: View, project: str) -> list[ResourceDocument]:

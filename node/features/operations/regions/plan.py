@@ -26,10 +26,7 @@ def next_drain(region: str, wanted: Drain, drains: Mapping[str, Drain], members:
 
     remaining = [report for report in members if report.region != region and report.region not in drains]
     if all(report.reason for report in remaining):
-        raise Conflict(
-            f"cannot drain {region}: no other region is healthy, so clients would have nowhere to go. "
-            "See `meridian status`"
-        )
+        raise Conflict(f"cannot drain {region}: no other region is healthy, so clients would have nowhere to go")
 
     if current is None:
         return wanted

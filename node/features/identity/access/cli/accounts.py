@@ -203,21 +203,26 @@ def list_users(client: ApiClient, as_json: bool) -> None:
 @click.option("--disable/--enable", "disabled", default=None, help="Refuse the user's logins, or allow them again.")
 @revoke_keys_option
 @password_stdin_option
+@dry_run_option
+@yes_option
 @pass_client
 @json_option
-def update_user(
+def update_user(  # noqa: PLR0913
     client: ApiClient,
     name: str | None,
     *,
     disabled: bool | None,
     revoke_keys: bool,
     password_stdin: bool,
+    dry_run: bool,
+    yes: bool,
     as_json: bool,
 ) -> None:
     """Set a local user's password, or disable or enable a user.
 
     NAME is a local user or PROVIDER/USER, and defaults to you. Disabling a user, or resetting another user's password,
-    ends that user's sessions and tokens, and lists the robot keys that the user created.
+    ends that user's sessions and tokens, and lists the robot keys that the user created. On a terminal, disabling asks
+    first.
 
     Changing your own password ends your sessions, and you keep your tokens. Unless you are an administrator, you are
     asked for the current password. With --password-stdin, the new one is on the first line, and the current one on the
@@ -237,6 +242,8 @@ def update_user(
     is_self = caller.principal == f"user:{name}"
 
     if disabled is None:
+        if dry_run:
+            raise click.UsageError("--dry-run needs --disable or --enable")
         change = _set_password(client, name, is_self=is_self, revoke_keys=revoke_keys, from_stdin=password_stdin)
         ended = "sessions" if is_self else "sessions and tokens"
         _show_change(change, f"the password of user:{name} is set, and its {ended} have ended", as_json)
@@ -248,8 +255,13 @@ def update_user(
         raise click.UsageError("--revoke-keys cannot be combined with --enable")
     if disabled and is_self:
         raise click.ClickException("you cannot disable yourself; use another administrator, or --config on a node")
-    change = client.call(offboarding.update_user, offboarding.UserUpdate(name, disabled, revoke_keys))
-    _show_change(change, f"user:{name} {'disabled' if disabled else 'enabled'}", as_json)
+    update = offboarding.UserUpdate(name, disabled, revoke_keys, dry_run)
+    if disabled and not (dry_run or yes) and is_interactive():
+        preview = client.call(offboarding.update_user, msgspec.structs.replace(update, dry_run=True))
+        _confirm(preview, f"Disabling user:{name} also affects the following.")
+    outcome = "disabled" if disabled else "enabled"
+    message = f"user:{name} would be {outcome} (dry run)" if dry_run else f"user:{name} {outcome}"
+    _show_change(client.call(offboarding.update_user, update), message, as_json)
 
 
 def _set_password(
@@ -305,18 +317,18 @@ def delete_user(
         raise click.ClickException("you cannot delete yourself; use another administrator, or --config on a node")
 
     deletion = offboarding.UserDeletion(name, revoke_keys, keep_keys, dry_run)
-    if not (dry_run or yes or keep_keys) and is_interactive():
-        _confirm_deletion(client, deletion)
+    if not (dry_run or yes) and is_interactive():
+        preview = client.call(offboarding.delete_user, msgspec.structs.replace(deletion, dry_run=True))
+        _confirm(preview, f"Deleting user:{name} also affects the following.")
     change = client.call(offboarding.delete_user, deletion)
     _show_change(change, f"user:{name} {'would be deleted (dry run)' if dry_run else 'deleted'}", as_json)
 
 
-def _confirm_deletion(client: ApiClient, deletion: offboarding.UserDeletion) -> None:
-    preview = client.call(offboarding.delete_user, msgspec.structs.replace(deletion, dry_run=True))
-    if not (preview.revoked_keys or preview.join_tokens):
+def _confirm(preview: offboarding.UserChanged, heading: str) -> None:
+    if not (preview.keys or preview.join_tokens or preview.warnings):
         return
     with redirect_stdout(sys.stderr):
-        _show_change(preview, f"Deleting user:{deletion.user} revokes what the user created.", as_json=False)
+        _show_change(preview, heading, as_json=False)
     if not click.confirm("Make this change?", err=True):
         raise click.ClickException("nothing was changed")
 

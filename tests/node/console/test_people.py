@@ -1,0 +1,46 @@
+"""The pages that create and remove users, tokens and members."""
+
+from __future__ import annotations
+
+import httpx
+
+from tests.support.access import SecuredNode
+from tests.support.console.client import Browser, Document
+from tests.support.identity.projects import new_key
+from tests.support.management import document
+
+USERS = "/ui/access/users"
+
+
+def text_of(response: httpx.Response) -> str:
+    return " ".join(Document(response).text.split())
+
+
+async def test_all_keys_and_abandoned_projects_are_shown_before_a_user_is_removed(
+    secured: SecuredNode, admin: Browser
+) -> None:
+    lena = await secured.user("lena")
+    await secured.admin.post("/projects", name="payments", maintainers=["user:lena"])
+    await secured.admin.post("/projects", name="shared", maintainers=["user:lena", "user:root"])
+    await secured.admin.apply(*(document("Robot", f"r{number}", project="payments") for number in range(7)))
+    keys = [await new_key(secured, lena, f"payments/r{number}") for number in range(7)]
+
+    applied = secured.services.state.applied()
+    for button in ("Delete", "Disable"):
+        question = await admin.submit(USERS, button, name="lena")
+        text = text_of(question)
+        assert all(secret.split("_")[1] in text for _, secret in keys)
+        assert text.count("without a maintainer") == text.count("the project payments without a maintainer") == 1
+        assert ("--" in text, "meridian robot" in text) == (False, False)
+
+    preview = await secured.admin.apply(document("User", "lena", {"disabled": True}), dry_run=True)
+    assert preview["warnings"] == ["this leaves the project payments without a maintainer"]
+    assert "7 keys could then only list, pull and push" in str(preview["impact"])
+    assert secured.services.state.applied() == applied
+
+    await admin.submit(question, "Disable")
+    for path in ("/ui/projects/payments/robots", "/ui/access/robots"):
+        text = text_of(await admin.get(path))
+        assert (text.count("give its clients a new key."), "meridian robot" in text) == (7, False)
+    await admin.submit(USERS, "Enable")
+    await secured.bearer(lena)

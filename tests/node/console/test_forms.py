@@ -27,6 +27,10 @@ def key_in(response: httpx.Response) -> Credentials:
     return copied[0], copied[1]
 
 
+def twice(password: str) -> dict[str, str]:
+    return {"password": password, "password_again": password}
+
+
 async def confirm(node: SecuredNode, browser: Browser, path: str, button: str, answer: str = "") -> httpx.Response:
     """Press a button, check that this changes nothing yet, and confirm."""
     applied, question = node.services.state.applied(), await browser.submit(path, button)
@@ -51,7 +55,7 @@ async def test_a_token_is_shown_once_is_limited_and_can_be_revoked(secured: Secu
 
 async def test_a_password_change_needs_the_current_password(secured: SecuredNode, admin: Browser) -> None:
     for current, status in (("wrong", 403), ("the password of root", 303)):
-        response = await admin.submit("/ui/access", "Change password", current=current, password=PASSWORD)
+        response = await admin.submit("/ui/access", "Change password", current=current, **twice(PASSWORD))
         assert response.status_code == status, Document(response).text
     assert (await admin.get("/ui/access")).status_code == 303
     await Browser(secured).log_in(("root", PASSWORD))
@@ -87,10 +91,11 @@ async def test_a_user_is_created_reset_and_deleted(secured: SecuredNode, admin: 
     page = "/ui/access/users"
     refused = [(password, 400) for password in ("short", "x" * 5000, "password1234")]
     for password, status in (*refused, (PASSWORD, 303), ("a third long password", 409)):
-        response = await admin.submit(page, "Create user", name="bob", password=password, repositories="team/**")
+        fields = {"name": "bob", "role": "reader", "repositories": "team/**"}
+        response = await admin.submit(page, "Create user", **fields, **twice(password))
         assert response.status_code == status, Document(response).text
     assert await secured.pull("team/app", ("bob", PASSWORD)) == 200
-    await admin.submit(page, "Set password", name="bob", password=PASSWORD + "!", confirmed="on")
+    await admin.submit(page, "Set password", name="bob", confirmed="on", **twice(PASSWORD + "!"))
     assert [await secured.pull("team/app", ("bob", each)) for each in (PASSWORD, PASSWORD + "!")] == [401, 200]
     await secured.admin.apply(binding("user-bob", "user:bob", "reader", effect="deny"))
     await confirm(secured, admin, page, "Delete")
@@ -156,7 +161,7 @@ async def test_the_last_manifest_of_a_repository_can_be_deleted(secured: Secured
 async def test_a_password_reset_needs_confirmation_and_a_robot_a_possible_lifetime(tmp_path: Path) -> None:
     async with console_node(tmp_path) as node:
         browser, bob = await Browser(node).log_in(await node.user("root", "admin")), await node.user("bob")
-        reset = {"name": "bob", "password": "another long password"}
+        reset = {"name": "bob", **twice(PASSWORD)}
         assert (await browser.submit("/ui/access/users", "Set password", **reset)).status_code == 400
         await node.bearer(bob)
         for days in ("0", "3651"):

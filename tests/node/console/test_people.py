@@ -10,6 +10,7 @@ from tests.support.identity.projects import new_key
 from tests.support.management import document
 
 USERS = "/ui/access/users"
+PASSWORD = "another long password"
 
 
 def text_of(response: httpx.Response) -> str:
@@ -44,3 +45,26 @@ async def test_all_keys_and_abandoned_projects_are_shown_before_a_user_is_remove
         assert (text.count("give its clients a new key."), "meridian robot" in text) == (7, False)
     await admin.submit(USERS, "Enable")
     await secured.bearer(lena)
+
+
+async def test_a_new_password_is_asked_twice_and_a_new_user_has_no_access(secured: SecuredNode, admin: Browser) -> None:
+    fields = {"name": "lena", "password": PASSWORD, "password_again": PASSWORD}
+    mistyped = {"password_again": f"{PASSWORD}!"}
+    mistakes = [
+        (USERS, "Create user", mistyped, "two passwords differ"),
+        (USERS, "Set password", mistyped | {"name": "root", "confirmed": "on"}, "two passwords differ"),
+        ("/ui/access", "Change password", mistyped | {"current": "the password of root"}, "two passwords differ"),
+        (USERS, "Create user", {"role": "reader"}, "the repositories on which to give the role reader"),
+        (USERS, "Create user", {"repositories": "**"}, "the role for these repositories"),
+    ]
+    applied = secured.services.state.applied()
+    for path, button, changes, message in mistakes:
+        response = await admin.submit(path, button, **fields | changes)
+        assert (response.status_code, message in text_of(response)) == (400, True), message
+    assert secured.services.state.applied() == applied
+
+    page = await admin.get(USERS)
+    (repositories,) = (attributes for _, attributes in Document(page).elements if attributes.get("name") == "repositories")
+    assert "required" not in repositories
+    assert (await admin.submit(page, "Create user", **fields)).status_code == 303
+    assert (await secured.call(("lena", PASSWORD), "GET", "/auth/identity")).json()["actions"] == []

@@ -79,14 +79,15 @@ async def revoke_token(view: View) -> Response:
 async def change_password(view: View) -> Response:
     """Change the user's own password, for which the API needs the current one."""
     name = view.identity.username if view.identity else ""
+    password = _new_password(view)
     credentials = base64.b64encode(f"{name}:{view.form.get('current', '')}".encode()).decode()
     view.api.authorization = f"Basic {credentials}"
 
     try:
-        await view.api.call(offboarding.set_password, offboarding.PasswordChange(name, view.form.get("password", "")))
+        await view.api.call(offboarding.set_password, offboarding.PasswordChange(name, password))
     except Refusal as refusal:
         if refusal.status == 401:
-            raise Refusal(403, "the current password is wrong") from None
+            raise _refusal("current", "the current password is wrong", 403) from None
         raise
 
     view.session.end()
@@ -114,7 +115,7 @@ async def create_robot(view: View) -> Response:
     spec: dict[str, Any] = {"repositories": globs} if globs and not project else {}
     if view["days"]:
         if not 1 <= view.number("days") <= MAX_DAYS:
-            raise Refusal(400, f"a robot can be valid for 1 to {MAX_DAYS} days, or for ever if the field is empty")
+            raise _refusal("days", f"a robot can be valid for 1 to {MAX_DAYS} days, or for ever if the field is empty")
         spec["expires"] = timestamp(clock.cluster_ms() + 1000 * DAY_SECONDS * view.number("days"))
 
     robot = ResourceDocument("Robot", name, spec, project=project)
@@ -192,16 +193,16 @@ async def show_users(view: View) -> Response:
 async def save_user(view: View) -> Response:
     """Create a local user with a password and a role binding, or set the password of an existing user."""
     name = view["name"].strip()
-    password = view.form.get("password", "")
+    password = _new_password(view)
     is_new = not view["existing"]
-    if not MIN_PASSWORD_CHARACTERS <= len(password) <= MAX_PASSWORD_CHARACTERS:
-        raise Refusal(400, f"a password must have {MIN_PASSWORD_CHARACTERS} to {MAX_PASSWORD_CHARACTERS} characters")
+    if _globs(view) and not view["role"]:
+        raise _refusal("role", "choose the role for these repositories, or leave them empty for a user without access")
     if not is_new and not view.form.get("confirmed"):
         raise Refusal(400, f"confirm that the sessions and tokens of {name} may end")
     if is_new and view.identity and view.can("manage"):  # A later refusal would leave a user without a password.
         reason = await offboarding.why_guessable_in_thread(password, name, view.identity.principal)
         if reason:
-            raise Refusal(400, reason)
+            raise _refusal("password", reason)
 
     warnings = await _create_account(view, ResourceDocument("User", name, {})) if is_new else ()
     change = await view.api.call(offboarding.set_password, offboarding.PasswordChange(name, password))
@@ -274,6 +275,20 @@ def _globs(view: View) -> list[str]:
     return view["repositories"].replace(",", " ").split()
 
 
+def _new_password(view: View) -> str:
+    password = view.form.get("password", "")
+    if not MIN_PASSWORD_CHARACTERS <= len(password) <= MAX_PASSWORD_CHARACTERS:
+        limits = f"{MIN_PASSWORD_CHARACTERS} to {MAX_PASSWORD_CHARACTERS}"
+        raise _refusal("password", f"a password must have {limits} characters")
+    if view.form.get("password_again") != password:
+        raise _refusal("password_again", "the two passwords differ; enter the same one twice")
+    return password
+
+
+def _refusal(field: str, message: str, status: int = 400) -> Refusal:
+    return Refusal(status, ErrorDetail("INVALID", message, field))
+
+
 def _robots_path(project: str) -> str:
     return f"/projects/{quote(project)}/robots" if project else "/access/robots"
 
@@ -285,6 +300,8 @@ async def _create_account(view: View, account: ResourceDocument) -> tuple[str, .
 
     documents = [account]
     if view["role"]:
+        if not (account.project or _globs(view)):
+            raise _refusal("repositories", f"enter the repositories on which to give the role {view['role']}")
         documents.append(accounts.binding_of(account, view["role"], _globs(view)))
     return await create_together(view, documents)
 
@@ -297,7 +314,7 @@ async def create_together(view: View, documents: Sequence[ResourceDocument]) -> 
     except Refusal as refusal:
         for position, document in enumerate(documents):
             if refusal.problems[0].field == f"resources[{position}].version":
-                raise Refusal(409, accounts.name_taken_message(document)) from refusal
+                raise _refusal("name", accounts.name_taken_message(document), 409) from refusal
         raise
 
 

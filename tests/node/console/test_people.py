@@ -68,3 +68,22 @@ async def test_a_new_password_is_asked_twice_and_a_new_user_has_no_access(secure
     assert "required" not in repositories
     assert (await admin.submit(page, "Create user", **fields)).status_code == 303
     assert (await secured.call(("lena", PASSWORD), "GET", "/auth/identity")).json()["actions"] == []
+
+
+async def test_the_member_anonymous_needs_a_confirmation_and_settings_agree(secured: SecuredNode, admin: Browser) -> None:
+    async def visibility() -> tuple[str, bool]:
+        settings = Document(await admin.get("/ui/projects/payments/settings"))
+        is_checked = any("public" in form.values for form in settings.forms)
+        return (await secured.admin.get("/projects/payments"))["visibility"], is_checked
+
+    await secured.admin.post("/projects", name="payments")
+    question = await admin.submit("/ui/projects/payments/members", "Add member", subject="anonymous")
+    assert "Make payments public?" in text_of(question)
+    assert await visibility() == ("private", False)
+
+    await admin.submit(question, "Make public")
+    await admin.submit("/ui/projects/payments/settings", "Save", description="The payments team")
+    assert await visibility() == ("public", True)
+
+    await admin.submit("/ui/projects/payments/settings", "Save", public="")
+    assert await visibility() == ("private", False)

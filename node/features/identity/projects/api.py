@@ -23,7 +23,7 @@ from consensus.model.spec import ResourceName
 from consensus.state.read import catalog
 from consensus.state.read.resources import Section, get_resource, list_resources, list_section
 from consensus.state.read.view import ReadTxn
-from node.access import Action, Caller
+from node.access import ANONYMOUS, Action, Caller
 from node.auth.kinds import (
     BUILT_IN_ROLES,
     PROJECT,
@@ -222,13 +222,18 @@ async def create_project(services: Services, creation: ProjectCreation) -> Apply
 
 @operation("PUT", "/projects/{project}", Action.MANAGE, NotFound, Conflict, delegated=Action.GRANT)
 async def update_project(services: Services, update: ProjectUpdate) -> ApplyResult:
-    """Change the description or the visibility of a project."""
+    """Change the description or the visibility of a project. Making it private also removes the member `anonymous`."""
     _authorize_maintainer(services.caller, update.project)
     current = services.resources.to_document(await services.read(partial(_find, update.project)))
 
     fields = {"description": update.description, "public": update.public}
     spec = current.spec | {name: value for name, value in fields.items() if value is not None}
-    result = await _apply(services, [replace(current, spec=spec)], dry_run=update.dry_run)
+    removal = BindingChanges()
+    if update.public is False:
+        _, bindings = await services.read(partial(_read_bindings, services, update.project))
+        removal = members.plan_removal({ANONYMOUS}, bindings)
+    documents = [replace(current, spec=spec), *removal.writes]
+    result = await _apply(services, documents, removal.deletions, dry_run=update.dry_run)
 
     warnings = _pipeline_warnings(result)
     if update.public is False and not update.dry_run:

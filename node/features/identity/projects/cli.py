@@ -8,18 +8,19 @@ import click
 import msgspec
 
 from consensus.model.projects import PROJECT_KIND
-from node.auth.kinds import ROLE_BINDING
+from node.access import ANONYMOUS
+from node.auth.kinds import AUTHENTICATED, ROLE_BINDING
 from node.client.api import SLOW_TIMEOUT_SECONDS, ApiClient
 from node.client.connection import pass_client
 from node.client.options import yes_option
 from node.client.output import json_option, printable, row_of, show_json, show_table, warn
-from node.client.previews import confirm_impact, dry_run_option, show_impact
+from node.client.previews import confirm_impact, dry_run_option, is_interactive, show_impact
 from node.features.content.resources import api as resources
 from node.features.content.resources.documents import describe_values
 from node.features.content.resources.options import complete_projects
 from node.features.identity.access.cli.accounts import complete_roles, revoke_keys_option, show_created_keys
 from node.features.identity.projects import api
-from node.features.identity.projects.members import ProjectMember, parse_subject
+from node.features.identity.projects.members import ProjectMember, describe_opening, parse_subject
 from node.schemas.resources import ApplyResult, ResourceDocument
 
 _name_argument = click.argument("name", shell_complete=complete_projects)
@@ -163,7 +164,8 @@ def update_project(
     update = api.ProjectUpdate(name, description, public if public or private else None, dry_run)
     confirm_impact(client, api.update_project, update, skip=yes or dry_run)
     result = client.call(api.update_project, update)
-    _show_result(result, f"project {name} {result.changes[0].action}", as_json=as_json)
+    is_changed = any(change.action != "unchanged" for change in result.changes)
+    _show_result(result, f"project {name} {'updated' if is_changed else 'unchanged'}", as_json=as_json)
 
 
 @project.command("delete")
@@ -219,6 +221,10 @@ def add_member(
     """
     client.timeout = SLOW_TIMEOUT_SECONDS
     request = api.ProjectMemberRole(name, parse_subject(subject), role, dry_run)
+    if request.subject in (ANONYMOUS, AUTHENTICATED) and not (yes or dry_run) and is_interactive():
+        question, effect = describe_opening(name, request.subject, role)
+        if not click.confirm(f"{effect} {question}", err=True):
+            raise click.ClickException("nothing was changed")
     confirm_impact(client, api.set_project_member, request, skip=yes or dry_run)
     result = client.call(api.set_project_member, request)
     _show_result(result, f"{request.subject} has the role {role} in the project {name}", as_json=as_json)

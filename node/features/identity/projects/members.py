@@ -127,6 +127,13 @@ def audience_of(state: AccessState, project: str) -> Audience:
     return Audience("internal" if authenticated else "private", " ".join(sentences))
 
 
+def describe_opening(project: str, subject: str, role: str) -> tuple[str, str]:
+    """Return the question before `anonymous` or `authenticated` becomes a member, and the consequence."""
+    if subject == ANONYMOUS:
+        return f"Make {project} public?", f"Anyone who can reach the registry gets the role {role}, without logging in."
+    return f"Open {project} to every account?", f"Every user, robot and CI identity gets the role {role}."
+
+
 def subject_warning(state: AccessState, caller: Caller, project: str, subject: str) -> str:
     """Return the reason why a subject may be mistyped, or "".
 

@@ -10,7 +10,8 @@ from starlette.responses import Response
 
 from consensus.model.projects import PROJECT_KIND
 from consensus.system.tasks import task_group
-from node.auth.kinds import ROBOT, ROLE_BINDING
+from node.access import ANONYMOUS
+from node.auth.kinds import AUTHENTICATED, ROBOT, ROLE_BINDING
 from node.auth.providers.kinds import WORKLOAD_IDENTITY
 from node.console.client import Refusal
 from node.console.fields import fields_of
@@ -23,7 +24,7 @@ from node.features.identity.access import keys
 from node.features.identity.access.accounts import binding_of
 from node.features.identity.access.pages import create_robot, create_together, with_warnings, without_commands
 from node.features.identity.projects import api, ci_presets
-from node.features.identity.projects.members import parse_subject
+from node.features.identity.projects.members import describe_opening, parse_subject
 from node.features.identity.projects.rule_sentences import describe_rule
 from node.schemas.api import MAX_PAGE_SIZE, ApiRequest, Page
 from node.schemas.resources import ResourceDocument
@@ -81,7 +82,10 @@ async def change_member(view: View) -> Response:
     path = f"/projects/{project}/members"
     subject = parse_subject(view["subject"].strip())
     if not view["remove"]:
-        added = await view.api.call(api.set_project_member, api.ProjectMemberRole(project, subject, view["role"]))
+        request = api.ProjectMemberRole(project, subject, view["role"])
+        if question := await _confirm_audience(view, request, path):
+            return question
+        added = await view.api.call(api.set_project_member, request)
         return view.redirect(path, with_warnings(f"{subject} has the role {view['role']}.", added.warnings))
 
     removal = api.ProjectMemberRemoval(project, subject, dry_run=not view.form.get("confirmed"))
@@ -94,6 +98,17 @@ async def change_member(view: View) -> Response:
 
     is_self = view.identity and view.identity.principal == subject
     return view.redirect("/projects" if is_self else path, with_warnings(f"Removed {subject}.", result.warnings))
+
+
+async def _confirm_audience(view: View, request: api.ProjectMemberRole, back: str) -> Response | None:
+    """Return a page that asks for confirmation, if the new member stands for everyone."""
+    if view.form.get("confirmed") or request.subject not in (ANONYMOUS, AUTHENTICATED):
+        return None
+
+    preview = await view.api.call(api.set_project_member, replace(request, dry_run=True))
+    question, effect = describe_opening(request.project, request.subject, request.role)
+    button = "Make public" if request.subject == ANONYMOUS else "Open the project"
+    return view.confirm(question, button, back, [effect, *preview.warnings], preview.impact)
 
 
 @PAGES.get(f"{_PROJECT}/robots")
@@ -195,7 +210,13 @@ async def show_rules(view: View) -> Response:
 @PAGES.get(f"{_PROJECT}/settings")
 async def show_settings(view: View) -> Response:
     """Show the form for a project's description and visibility."""
-    return view.render("project_settings", project=await find_project(view))
+    project = await find_project(view)
+    return view.render("project_settings", project=project, is_public=_is_public(view, project))
+
+
+def _is_public(view: View, project: api.ProjectDetails) -> bool:
+    """Return whether the setting or a role binding admits anonymous clients. Without logins, only the former counts."""
+    return project.public or (project.visibility == "public" and view.config.auth.mode != "none")
 
 
 @PAGES.post(f"{_PROJECT}/settings")
@@ -204,12 +225,12 @@ async def save_settings(view: View) -> Response:
     project = await find_project(view)
     path = f"/projects/{project.name}/settings"
     is_public = bool(view["public"])
-    if is_public != project.public and (question := await _confirm_visibility(view, project.name, path, is_public)):
+    is_changed = is_public != _is_public(view, project)
+    if is_changed and (question := await _confirm_visibility(view, project.name, path, is_public)):
         return question
 
-    result = await view.api.call(
-        api.update_project, api.ProjectUpdate(project.name, view["description"].strip(), is_public)
-    )
+    update = api.ProjectUpdate(project.name, view["description"].strip(), is_public if is_changed else None)
+    result = await view.api.call(api.update_project, update)
     return view.redirect(path, with_warnings(f"Saved the project {project.name}.", result.warnings))
 
 

@@ -178,6 +178,7 @@ class ResourceKind(Generic[S]):
         is_independent: Whether resources of this kind cannot contradict each other. An administrator's change then does
             not start again if another one changes, so nobody can delay a revocation.
         is_account: Whether deleting or disabling a resource revokes access (see `node.resources.revocations`).
+        has_caseless_names: Whether a new name is refused if it differs from another only in case.
         is_reviewed_per_project: Whether `review` can check a project's resources without the cluster-wide ones of this
             kind, so that a change in a project does not read them all.
         on_delete: A function of the keys of deleted resources. It returns the writes to other resources that accompany
@@ -209,6 +210,7 @@ class ResourceKind(Generic[S]):
     affects_projects: bool = False
     is_independent: bool = False
     is_account: bool = False
+    has_caseless_names: bool = False
     is_reviewed_per_project: bool = False
     on_delete: Callable[[ReadTxn, list[Key]], list[ResourceWrite]] | None = None
     describe_deletion: DeletionEffects | None = None

@@ -259,6 +259,7 @@ class ResourceService:
 
         self._check_projects(plan, wanted)
         self._check_counts(plan, wanted)
+        self._check_case(plan, wanted)
         self._check_globs(plan, wanted)
 
         # A concurrent change to an account counts as the later one, because any user could otherwise prevent pruning.
@@ -363,6 +364,17 @@ class ResourceService:
             if key not in plan.current and counts[key.section] > limit:
                 message = f"a {holder} can have at most {limit} resources of this kind"
                 raise InvalidRequest(entry.problem(message, "kind"))
+
+    def _check_case(self, plan: Plan, wanted: dict[Key, Wanted]) -> None:
+        """Refuse a new name that people would mistake for another. Pairs that are already stored can stay."""
+        spellings: dict[Key, str] = {}
+        for key in plan.specs_after():  # The stored resources come first.
+            if not self.kinds[key.kind].has_caseless_names:
+                continue
+            first = spellings.setdefault(Key(key.kind, key.name.lower()), key.name)
+            if first != key.name and key not in plan.current:
+                message = f"the name differs from that of {first} only in case; choose another name"
+                raise InvalidRequest(wanted[key].problem(message, "name"))
 
     def _check_globs(self, plan: Plan, wanted: dict[Key, Wanted]) -> None:
         """Limit the globs of projects."""

@@ -20,9 +20,10 @@ def _kinds() -> tuple["ResourceKind[Any]", ...]:
     granting = partial(replace, authorize=delegation.authorize_changes)
     removing_people = partial(replace, find_problems=key_status.limit_warnings)
     ending_access = partial(replace, on_delete=descendants.end_access, describe_deletion=descendants.describe_deletion)
+    caseless = partial(replace, has_caseless_names=True)
     reviewed_providers = [
         removing_people(
-            ending_access(kind),
+            ending_access(caseless(kind)),
             review=accounts.review_providers,
             related=provider_names,
             set_credentials=delegation.provider_credentials,
@@ -32,13 +33,13 @@ def _kinds() -> tuple["ResourceKind[Any]", ...]:
 
     return (
         granting(ending_access(kinds.PROJECT)),
-        removing_people(ending_access(kinds.USER), set_credentials=offboarding.user_credentials),
-        granting(ending_access(kinds.ROBOT)),
-        removing_people(kinds.GROUP, references=grants.granted_accounts),
-        removing_people(kinds.ROLE),
+        removing_people(ending_access(caseless(kinds.USER)), set_credentials=offboarding.user_credentials),
+        granting(ending_access(caseless(kinds.ROBOT))),
+        removing_people(caseless(kinds.GROUP), references=grants.granted_accounts),
+        removing_people(caseless(kinds.ROLE)),
         removing_people(granting(kinds.ROLE_BINDING), references=grants.granted_accounts),
         kinds.RATE_LIMIT,
-        granting(ending_access(WORKLOAD_IDENTITY), set_credentials=delegation.workload_credentials),
+        granting(ending_access(caseless(WORKLOAD_IDENTITY)), set_credentials=delegation.workload_credentials),
         *reviewed_providers,
     )
 

@@ -5,15 +5,17 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping
 from datetime import datetime
+from functools import partial
 from ipaddress import ip_network
 from typing import Annotated, Any, Literal
 
 import msgspec
 from msgspec import Meta
 
-from consensus.model.globs import END, RepositoryGlob, ends_in_single_star
+from consensus.model.globs import END, RepositoryGlob, ends_in_single_star, has_wildcard
 from consensus.model.projects import PROJECT_KIND, is_within, repositories_of, split_name
 from consensus.model.spec import ResourceName, ResourceSpec, choices_from, since
+from consensus.state.read.resources import get_resource
 from consensus.state.read.rows import ResourceRows
 from consensus.version import SAFE_DEFAULTS_VERSION
 from node.access import ALL_REPOSITORIES, ANONYMOUS, Action
@@ -192,9 +194,21 @@ async def review_bindings(review: Review) -> None:
             raise ValueError(f"{subject} needs the role {binding.role}, which would not exist (built in: {known})")
         if (kind, name, spec) not in before:
             review.warnings.extend(f"{subject} {warning}" for warning in _warnings(binding, roles[binding.role]))
+            review.warnings += await _project_name_warnings(review, subject, binding)
 
     if review.is_delegated:
         _keep_maintainers(review, roles)
+
+
+async def _project_name_warnings(review: Review, title: str, binding: RoleBinding) -> list[str]:
+    """Warn about the name of a project without `/**`, which matches none of its repositories."""
+    bare_names = [glob for glob in binding.repositories if "/" not in glob and not has_wildcard(glob)]
+    warnings = []
+    for name in bare_names:
+        is_project = await review.this_member.read_local(partial(get_resource, kind=PROJECT_KIND, name=name))
+        if is_project and repositories_of(name) not in binding.repositories:
+            warnings.append(f"{title} does not apply to the project {name}; write {repositories_of(name)} for that")
+    return warnings
 
 
 def _keep_maintainers(review: Review, roles: Mapping[str, frozenset[Action]]) -> None:

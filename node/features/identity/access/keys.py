@@ -9,12 +9,15 @@ from typing import Annotated
 from msgspec import Meta
 from msgspec.structs import replace
 
-from consensus.model.globs import RepositoryGlob
+from consensus.model.globs import RepositoryGlob, has_wildcard
 from consensus.model.history import DAY_SECONDS
-from consensus.model.projects import qualified_name
+from consensus.model.names import RepositoryName
+from consensus.model.projects import PROJECT_KIND, qualified_name
 from consensus.model.spec import ResourceName
+from consensus.state.read.resources import get_resource
+from consensus.state.read.view import ReadTxn
 from consensus.system import clock
-from node.access import Action, Forbidden
+from node.access import Action, Caller, Forbidden
 from node.auth.credentials import Credential, new_key
 from node.auth.kinds import ROBOT, ActionName
 from node.auth.principal import Principal
@@ -191,6 +194,7 @@ async def create_personal_token(services: Services, request: PersonalTokenReques
     services.caller.require_recent_login()
     if reason := why_too_long(request.repositories):
         raise InvalidRequest(Problem(reason, "repositories"))
+    await services.read(partial(_refuse_prefixes, services.caller, request.repositories))
 
     count_own_write(services, AccountWriteType.NEW_TOKEN)
     expires_ms = clock.cluster_ms() + 1000 * request.ttl_seconds
@@ -203,6 +207,22 @@ async def create_personal_token(services: Services, request: PersonalTokenReques
     )
     await change_credentials(services, account, lambda old: _with_key(old, key))
     return await _new_key(services, Key(account, key), secret)
+
+
+def _refuse_prefixes(caller: Caller, limits: Collection[str], txn: ReadTxn) -> None:
+    """Refuse a name that is no repository, but a project or the start of other names. Hidden ones do not count."""
+    for name in limits:
+        if has_wildcard(name) or f"{name}/**" in limits:
+            continue
+        if caller.allows(Action.LIST, name) and txn.repository_id(RepositoryName(name)) is not None:
+            continue
+
+        below = [found for found in txn.repositories(f"{name}/", 1) if found.startswith(f"{name}/")]
+        if get_resource(txn, PROJECT_KIND, name):
+            below.append(f"{name}/**")
+        if any(caller.allows(Action.LIST, found) for found in below):
+            message = f"there is no repository named {name}; write {name}/** for the repositories below that name"
+            raise InvalidRequest(Problem(message, "repositories"))
 
 
 @operation("GET", "/tokens", Action.CONNECT, NotFound, Conflict)

@@ -201,7 +201,7 @@ def _create_services(
         read=read,
         proposer=inputs.proposer,
         keyring=keyring,
-        this_member=cluster.this_member,
+        config=config,
         cluster=cluster,
         impact=ImpactEstimator(IMPACT_CHECKS, cluster),
         approve=partial(keep_administrator, read),

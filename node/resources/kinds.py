@@ -26,7 +26,8 @@ if TYPE_CHECKING:
     from node.access import Caller
     from node.cluster.client import ClusterClient
     from node.cluster.this_member import ThisMember
-    from node.resources.plan import Key
+    from node.config.schema import Config
+    from node.resources.plan import Key, Wanted
     from node.schemas.resources import ResourceChange, StateSource
 
 SINGLETON_NAME = "default"
@@ -95,7 +96,8 @@ class Review:
     `before` and `after` hold all resources of the kind's `related` kinds that are cluster-wide or belong to a project
     that the change touches, under their qualified names and with their secret fields encrypted. The change is committed
     only if none of those resources has changed in the meantime. `is_delegated` is true if the caller lacks the
-    permission manage. Errors, warnings and notes must then describe nothing outside the caller's project.
+    permission manage. Errors, warnings and notes must then describe nothing outside the caller's project. `wanted` has
+    the documents of the request, whose secrets are in plain text.
     """
 
     before: ResourceRows
@@ -103,6 +105,8 @@ class Review:
     dry_run: bool
     this_member: ThisMember
     cluster: ClusterClient
+    config: Config
+    wanted: Mapping[Key, Wanted]
     warnings: list[str] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
     is_delegated: bool = False

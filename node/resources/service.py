@@ -21,7 +21,7 @@ from consensus.state.read.resources import Section
 from consensus.system import clock, entropy
 from node.access import ALL_REPOSITORIES, Action, Caller, Forbidden
 from node.cluster.client import ClusterClient
-from node.cluster.this_member import ThisMember
+from node.config.schema import Config
 from node.config.unit_fields import parse_spec
 from node.errors import Conflict, InvalidRequest, NotFound, Problem, SecretUnavailable, TooLarge
 from node.metadata.consistency import LinearizableReader
@@ -58,7 +58,7 @@ class ResourceService:
         read: LinearizableReader,
         proposer: Proposer,
         keyring: Keyring,
-        this_member: ThisMember,
+        config: Config,
         cluster: ClusterClient,
         impact: ImpactEstimator,
         approve: Callable[[Caller, Collection[ResourceWrite]], Awaitable[Approval]],
@@ -70,7 +70,7 @@ class ResourceService:
         self._read = read
         self._proposer = proposer
         self._keyring = keyring
-        self._this_member = this_member
+        self._config = config
         self._cluster = cluster
         self.approve = approve
 
@@ -489,7 +489,8 @@ class ResourceService:
         for function, related in related_by_function.items():
             before = plan.rows(related, changed=False)
             after = plan.rows(related, changed=True)
-            review = Review(before, after, dry_run, self._this_member, self._cluster, is_delegated=is_delegated)
+            cluster = self._cluster
+            review = Review(before, after, dry_run, cluster.this_member, cluster, self._config, wanted, is_delegated=is_delegated)
             try:
                 await function(review)
             except ValueError as error:

@@ -31,7 +31,7 @@ SPECS = {
     "RetentionPolicy": {"repositories": ["team/**"], "tags": ["ci-*"], "keep_last": 10},
     "Pin": {"repository": "team/app", "digest": f"sha256:{'0' * 64}", "expires": "2030-01-31T00:00:00Z"},
     "DrillSchedule": {"drill": "region-loss", "schedule": "0 3 29 2 *"},
-    "BackupSchedule": {"destination": "/mnt/backups", "keep": 3, "without_secrets": True},
+    "BackupSchedule": {"destination": "/dev/null/backups", "keep": 3, "without_secrets": True},
     "ExternalScanner": {"url": "http://127.0.0.1:9", "registry_url": "http://127.0.0.1:9", "repositories": ["hr/**"]},
     "VulnerabilityException": {
         "repositories": ["team/**"],
@@ -104,7 +104,8 @@ def test_export_applied_to_an_empty_node_exports_the_same(node: NodeProcess, tmp
     documents = [*yaml.safe_load_all(exported)]
     assert {each["kind"]: each["spec"] for each in documents if each["name"] == names[each["kind"]]} == SPECS
     assert {key for each in documents for key in each} == {"kind", "name", "spec", "owner"}
-    with running_node(tmp_path, gateways=1) as empty:
+    allowed = {"storage.backup_destinations": ["/dev/null/backups"]}  # Nothing can be written there.
+    with running_node(tmp_path, gateways=1, settings=allowed) as empty:
         assert apply(empty, exported).stdout.splitlines() == [f"{name} created" for name in stored(node)]
         assert succeeds(empty.directory, "export") == exported
         again = apply(empty, succeeds(node.directory, "export", "-o", "json"))

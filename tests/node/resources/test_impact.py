@@ -53,7 +53,7 @@ async def preview_deletion(api: ManagedNode, path: str) -> list[tuple[str, int]]
 
 @pytest.fixture
 async def repo(tmp_path: Path) -> AsyncIterator[Repo]:
-    async with managed_node(tmp_path) as api:
+    async with managed_node(tmp_path, storage={"backup_destinations": [str(tmp_path / "backups")]}) as api:
         repo = Repo(api)
         await repo.images("v1", "v2", "ci-1", "ci-2")
         await Repo(api, "other/app").images("v1")
@@ -66,7 +66,7 @@ def test_every_kind_has_a_check_or_cannot_affect_existing_images() -> None:
 
 
 @pytest.mark.e2e
-async def test_each_kind_reports_its_creation_and_deletion(repo: Repo) -> None:
+async def test_each_kind_reports_its_creation_and_deletion(repo: Repo, tmp_path: Path) -> None:
     upstream = {"url": URL, "prefix": "team", "overwrite_tags": True}
     cases = [
         (rule("AdmissionPolicy", expression="false"), [("block", 4)], [("admit", 4)]),
@@ -87,7 +87,7 @@ async def test_each_kind_reports_its_creation_and_deletion(repo: Repo) -> None:
         (document("Project", "team", {"public": True}), [("expose", 4)], [("block", 4)]),
         (document("Upstream", "hub", upstream), [("remove", 4)], [("block", 4), ("restrict", 4)]),
         (
-            document("BackupSchedule", "daily", {"destination": "/backups", "passphrase": "a"}),
+            document("BackupSchedule", "daily", {"destination": str(tmp_path / "backups"), "passphrase": "a"}),
             [("copy", 5)],
             [("restrict", 5)],
         ),

@@ -37,6 +37,7 @@ from node.features.operations.backup.streams import (
     Chunks,
     DamagedContent,
     UnsupportedBackup,
+    WrongPassphrase,
     regroup,
     stream_of,
     verified,
@@ -287,6 +288,22 @@ async def open_archive(location: str, passphrase: str, *, create: bool = False) 
         BackupError: the location holds no backups, or the passphrase does not match.
         OSError, StoreError: the destination failed.
     """
+    async with _connect(location) as destination:
+        if create and await _is_new(destination):
+            await _initialize(destination, passphrase)
+        cipher = await _unlock(destination, location, passphrase)
+        yield BackupArchive(destination, cipher)
+
+
+async def check_archive(location: str, passphrase: str) -> None:
+    """Raise the error that `open_archive` with `create` would raise, without writing anything."""
+    async with _connect(location) as destination:
+        if not await _is_new(destination):
+            await _unlock(destination, location, passphrase)
+
+
+@asynccontextmanager
+async def _connect(location: str) -> AsyncIterator[Destination]:
     async with AsyncExitStack() as stack:
         destination: Destination = DirectoryDestination(Path(location))
         if bucket_type(location):
@@ -301,11 +318,7 @@ async def open_archive(location: str, passphrase: str, *, create: bool = False) 
                 f"invalid destination {location}: expected a directory or s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or "
                 "az://CONTAINER/PREFIX?account=NAME"
             )
-
-        if create:
-            await _initialize(destination, passphrase)
-        cipher = await _unlock(destination, location, passphrase)
-        yield BackupArchive(destination, cipher)
+        yield destination
 
 
 def damage_marker(object_name: str) -> str:
@@ -313,17 +326,20 @@ def damage_marker(object_name: str) -> str:
     return DAMAGED + object_name.removeprefix(OBJECTS)
 
 
-async def _initialize(destination: Destination, passphrase: str) -> None:
-    """Write a header if the destination is new. Pruning must never find files there that belong to anything else."""
+async def _is_new(destination: Destination) -> bool:
+    """Return whether the destination is unused. Pruning must never find files there that belong to anything else."""
     with suppress(DamagedContent):
         await _read_small(destination.read(HEADER_FILE))
-        return
+        return False
 
     for prefix in (MANIFESTS, STATES, OBJECTS, DAMAGED, LOCKS):
         async for page in destination.pages(prefix):
             if page:
-                return
+                return False
+    return True
 
+
+async def _initialize(destination: Destination, passphrase: str) -> None:
     header = _Header(FORMAT)
     if passphrase:
         salt = entropy.token_bytes(SALT_BYTES)
@@ -345,9 +361,9 @@ async def _unlock(destination: Destination, location: str, passphrase: str) -> B
     if header.format > FORMAT:
         raise BackupError(f"{location} has format {header.format}, which this version cannot read: upgrade Meridian")
     if header.salt and not passphrase:
-        raise BackupError(f"{location} is encrypted: give its passphrase")
+        raise WrongPassphrase(f"{location} is encrypted: give its passphrase")
     if passphrase and not header.salt:
-        raise BackupError(f"{location} is not encrypted: use a new destination, or omit the passphrase")
+        raise WrongPassphrase(f"{location} is not encrypted: use a new destination, or omit the passphrase")
 
     if not passphrase:
         return None
@@ -355,7 +371,7 @@ async def _unlock(destination: Destination, location: str, passphrase: str) -> B
         cipher = await asyncio.to_thread(BackupCipher, spelling, header.salt)
         if cipher.derive("check") == header.check:
             return cipher
-    raise BackupError(f"the passphrase of {location} is wrong, or its {HEADER_FILE} is damaged")
+    raise WrongPassphrase(f"the passphrase of {location} is wrong, or its {HEADER_FILE} is damaged")
 
 
 async def _read_small(chunks: Chunks) -> bytes:

@@ -1,17 +1,19 @@
 """The declaration of the `backup` feature."""
 
+from dataclasses import replace
+
 from node.features.declaration import CliCommand, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
-    from node.features.operations.backup import impact, kinds, members, metrics, pages, schedule, verifications
+    from node.features.operations.backup import impact, kinds, members, metrics, pages, review, schedule, verifications
     from node.resources.kinds import InternalKind
 
     return ServerParts(
-        kinds=(kinds.BACKUP_SCHEDULE,),
+        kinds=(replace(kinds.BACKUP_SCHEDULE, review=review.review_schedules),),
         impact_checks=(impact.CHECK,),
         controllers=(schedule.CONTROLLER, schedule.REPORTER),
-        peer_calls=(members.backup_destination,),
+        peer_calls=(members.backup_destination, review.check_backup_archive),
         operations=(schedule.list_backup_schedules, verifications.record_backup_verifications),
         metrics=metrics.METRICS,
         pages=(pages.PAGES,),

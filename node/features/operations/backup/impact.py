@@ -14,6 +14,7 @@ from node.resources.comparison import Comparison, Effect, ImpactCheck
 
 _COPIED = Effect("copy", "backups would copy {}")
 _LEFT_OUT = Effect("restrict", "future backups would leave out {}")
+_DENIED = Effect("warn", "backups would fail, because residency rules keep {} out of them")
 _PRUNED = Effect("remove", "the next backup would delete up to {}")
 
 
@@ -34,7 +35,17 @@ def _compare(comparison: Comparison) -> None:
             if schedule.scope(txn, comparison.regions).is_copied(policy, repository)
         }
 
+    def failing(txn: ReadTxn, schedules: dict[str, BackupSchedule], repository: str) -> set[str]:
+        policy = txn.policy().policy
+        scopes = {name: schedule.scope(txn, comparison.regions) for name, schedule in schedules.items()}
+        included = {name: scope for name, scope in scopes.items() if scope.includes(repository)}
+        return {name for name, scope in included.items() if not scope.is_copied(policy, repository)}
+
     for repository in comparison.repositories():
+        denied = failing(comparison.after, after, repository.name) - failing(comparison.before, before, repository.name)
+        reasons = [f"BackupSchedule {name} needs an allowed region, or except_repositories" for name in sorted(denied)]
+        comparison.add_repository(_DENIED, repository, reasons)
+
         old_urls = destinations(comparison.before, before.values(), repository.name)
         new_urls = destinations(comparison.after, after.values(), repository.name)
         comparison.add_repository(_COPIED, repository, [f"copied to {url}" for url in sorted(new_urls - old_urls)])

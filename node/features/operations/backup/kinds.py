@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Annotated
 
-import msgspec
 from msgspec import Meta
 
 from consensus.model.globs import RepositoryGlob
@@ -16,7 +15,7 @@ from consensus.state.read.cluster import get_membership
 from consensus.state.read.view import ReadTxn
 from consensus.version import SAFE_DEFAULTS_VERSION
 from node.features.operations.backup.scope import BackupScope
-from node.resources.kinds import KindGroup, ResourceKind, Review, Secret
+from node.resources.kinds import KindGroup, ResourceKind, Secret
 from node.schemas.resources import StateSource
 
 
@@ -72,24 +71,12 @@ class BackupSchedule(ResourceSpec, frozen=True):
         return BackupScope(tuple(sorted(regions)), self.except_repositories, self.without_secrets)
 
 
-async def _require_passphrase(review: Review) -> None:
-    """Check the schedules that change. One that 1.0.0rc2 has stored may lack a passphrase, and keeps running."""
-    for kind, name, stored in sorted(set(review.after) - set(review.before)):
-        spec = msgspec.json.decode(stored)
-        if "passphrase" not in spec and not spec.get("without_secrets"):  # In a dry run, a new secret is empty.
-            raise ValueError(
-                f"{kind} {name} needs a passphrase to hold the secrets. For backups without passwords, access keys and "
-                "the secrets of resources, write `without_secrets: true`"
-            )
-
-
 BACKUP_SCHEDULE = ResourceKind(
     "BackupSchedule",
     BackupSchedule,
     group=KindGroup.CLUSTER,
     max_count=16,
     secret_scope=("destination",),
-    review=_require_passphrase,
     related=("BackupSchedule",),
     state=StateSource("backup-schedules", items_field="schedules"),
     main_fields=("destination", "interval", "keep", "passphrase"),

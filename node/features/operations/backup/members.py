@@ -78,7 +78,7 @@ def may_write(config: Config, destination: str) -> bool:
 async def is_chosen(context: ControllerContext, spec: BackupSchedule) -> bool:
     """Return whether this member runs a schedule now. If no member may write to its destination, one reports that."""
     own_name = context.config.node.name
-    members = await context.read_local(_full_members)
+    members = await context.read_local(full_members)
     if not context.config.cluster.members:
         return True
     if own_name not in members:
@@ -91,7 +91,7 @@ async def is_chosen(context: ControllerContext, spec: BackupSchedule) -> bool:
     writers[own_name] = may_write(context.config, spec.destination)
 
     regions = {member.region for member in members.values()}
-    denials = await context.read_local(lambda txn: _count_denials(txn, spec.scope(txn, regions), regions))
+    denials = await context.read_local(lambda txn: count_denials(txn, spec.scope(txn, regions), regions))
 
     def rank(name: str) -> tuple[bool, int, bool, bool, str]:
         member = members[name]
@@ -109,18 +109,19 @@ async def members_without_backup(context: ControllerContext, destination: str, b
 
 
 async def _ask_others(context: ControllerContext, request: DestinationRequest) -> list[DestinationReply]:
-    members = await context.read_local(_full_members)
+    members = await context.read_local(full_members)
     others = [name for name in context.cluster.others if name in members]
     replies = await asyncio.gather(*(context.cluster.call(name, backup_destination, request) for name in others))
     return [reply for reply in replies if isinstance(reply, DestinationReply)]
 
 
-def _full_members(txn: ReadTxn) -> dict[str, Member]:
+def full_members(txn: ReadTxn) -> dict[str, Member]:
+    """Return the members that can take a backup, by name. A standalone node has none."""
     membership = get_membership(txn)
     return {member.name: member for member in membership.members if member.is_full_region} if membership else {}
 
 
-def _count_denials(txn: ReadTxn, scope: BackupScope, regions: set[str]) -> Counter[str]:
+def count_denials(txn: ReadTxn, scope: BackupScope, regions: set[str]) -> Counter[str]:
     """Count for each region the repositories that may go to the destination, but not through that region."""
     policy = txn.policy().policy
     denials = Counter[str]()

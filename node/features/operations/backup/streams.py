@@ -33,6 +33,10 @@ class DamagedContent(BackupError):
     """A file or blob is missing, cannot be read, or does not have the expected content."""
 
 
+class WrongPassphrase(BackupError):
+    """A destination has another passphrase, or none."""
+
+
 class UnsupportedBackup(BackupError):
     """A backup has a cluster version that needs another release. It is not damaged, so it must be kept."""
 

@@ -43,16 +43,18 @@ async def doctor(api: ManagedNode) -> list[str]:
 
 
 async def test_schedule_needs_a_passphrase_unless_it_is_without_secrets(data_dir: Path) -> None:
-    def daily(**fields: object) -> dict[str, object]:
-        return document("BackupSchedule", "daily", {"destination": "/backups", **fields})
+    destination = str(data_dir / "backups")
 
-    async with managed_node(data_dir) as api:
+    def daily(**fields: object) -> dict[str, object]:
+        return document("BackupSchedule", "daily", {"destination": destination, **fields})
+
+    async with managed_node(data_dir, storage={"backup_destinations": [destination]}) as api:
         for fields in ({}, {"passphrase": ""}, {"without_secrets": False}):
             (message,) = problems(await api.try_apply(daily(**fields))).values()
             assert "write `without_secrets: true`" in message
         await api.apply(daily(passphrase="secret"), dry_run=True)
 
-        await store(api, "BackupSchedule", destination="/backups")
+        await store(api, "BackupSchedule", destination=destination)
         await api.apply(daily(), document("BackupSchedule", "other", {"destination": "/b", "passphrase": "secret"}))
         (finding,) = await doctor(api)
         assert finding.startswith("warning: BackupSchedule daily: it has no passphrase")

@@ -35,7 +35,7 @@ from node.features.operations.backup.archive import BackupManifest, open_archive
 from node.features.operations.backup.create import CreatedBackup, create_backup
 from node.features.operations.backup.prune import clean_destination
 from node.features.operations.backup.restore import RestoredBackup, choose_backup, restore_backup, restoring
-from node.features.operations.backup.schedule import list_backup_schedules
+from node.features.operations.backup.schedule import BackupRunRequest, list_backup_schedules, run_backup_schedule
 from node.features.operations.backup.scope import BackupScope
 from node.features.operations.backup.source import open_source
 from node.features.operations.backup.streams import BackupError, ShowProgress
@@ -224,6 +224,20 @@ def list_backups(client: ApiClient, destination: str | None, passphrase: str, as
             for fields in backups
         ]
         show_table(["id", "cluster", "schedule", "index", "blobs", "size", "complete"], rows)
+
+
+@backup.command("run")
+@click.argument("schedule")
+@pass_client
+def run_schedule(client: ApiClient, schedule: str) -> None:
+    """Start a run of a BackupSchedule now, without waiting for it.
+
+    \b
+    Example:
+      meridian backup run nightly
+    """
+    client.call(run_backup_schedule, BackupRunRequest(schedule))
+    click.echo(f"the backup {schedule} is starting; `meridian backup list` shows its result")
 
 
 @backup.command("verify")
@@ -430,7 +444,7 @@ def _show_schedules(client: ApiClient, as_json: bool) -> None:
 
     rows = [
         row_of(schedule)
-        | {"last success": format_age(schedule.last_success_ms), "next run": format_age(schedule.next_run_ms)}
+        | {"last success": format_age(schedule.last_success_ms), "next run": format_age(schedule.next_run_ms) or "now"}
         for schedule in result.schedules
     ]
     show_table(["name", "last success", "next run", "member", "backup", "denied images", "error"], rows)

@@ -14,12 +14,13 @@ from msgspec.structs import replace
 
 from consensus.errors import ConsensusError, LogFull, LogUnavailable
 from consensus.model.resource_index import StoredResource
+from consensus.model.spec import ResourceName
 from consensus.state.commands.resources import ResourceWrite, WriteResources
 from consensus.state.read.resources import get_resource, list_resources
 from consensus.state.read.view import ReadTxn
 from consensus.system import clock, sqlite, text
 from node.access import Action
-from node.errors import SecretUnavailable
+from node.errors import NotFound, SecretUnavailable
 from node.features.operations.backup.archive import BackupArchive, open_archive
 from node.features.operations.backup.create import CreatedBackup, create_backup
 from node.features.operations.backup.kinds import BACKUP_SCHEDULE, BackupSchedule
@@ -77,6 +78,7 @@ class ScheduleStatus(Schema, frozen=True):
         backup: The id of the backup, if one was finished.
         error: Why the run failed, or "" if it succeeded.
         denied_images: The number of images that residency rules kept out of the backup, which made it fail.
+        next_run_ms: The time of the next run, or 0 if a run is due or in progress.
         excluded_images: The number of images that `except_repositories` left out.
         without_secrets: Whether the backup was taken without secrets.
         warnings: The problems of the schedule that do not make it fail.
@@ -99,6 +101,12 @@ class ScheduleStatuses(Schema, frozen=True):
     """The status of every backup schedule."""
 
     schedules: tuple[ScheduleStatus, ...]
+
+
+class BackupRunRequest(ApiRequest, frozen=True):
+    """A request to run a backup schedule now."""
+
+    name: ResourceName
 
 
 class _Schedule(NamedTuple):
@@ -127,8 +135,27 @@ async def list_backup_schedules(services: Services, _: ApiRequest) -> ScheduleSt
     statuses = []
     for schedule in await services.read(_schedules):
         warnings = await _warnings_of(schedule, services.keyring)
-        statuses.append(replace(schedule.status, warnings=warnings))
+        next_run_ms = 0 if schedule.is_due(clock.cluster_ms()) else schedule.status.next_run_ms
+        statuses.append(replace(schedule.status, next_run_ms=next_run_ms, warnings=warnings))
     return ScheduleStatuses(schedules=tuple(statuses))
+
+
+@operation("POST", "/backup-schedules/{name}/runs", Action.MANAGE, NotFound)
+async def run_backup_schedule(services: Services, request: BackupRunRequest) -> ScheduleStatus:
+    """Make a backup schedule due, and return its last result. A run that is in progress counts as the requested one."""
+
+    def read(txn: ReadTxn) -> tuple[ScheduleStatus, StoredResource | None]:
+        schedule = get_resource(txn, BACKUP_SCHEDULE.name, request.name)
+        if schedule is None:
+            raise NotFound(f"BackupSchedule {request.name} not found")
+        return _status_of(txn, schedule), get_resource(txn, STATUS_KIND, request.name)
+
+    status, stored = await services.read(read)
+    due = replace(status, next_run_ms=0)
+    if stored:  # The write has a conflict if a run has just ended.
+        write = ResourceWrite(STATUS_KIND, request.name, msgspec.json.encode(due), stored.version)
+        await services.proposer.propose(WriteResources((write,)))
+    return due
 
 
 async def _warnings_of(schedule: _Schedule, keyring: Keyring) -> tuple[ScheduleWarning, ...]:

@@ -1,0 +1,41 @@
+"""The pages about backups, other registries and regions show the true state."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from unittest.mock import AsyncMock
+
+import httpx
+import pytest
+
+from node.features.operations.backup import schedule
+from node.features.operations.backup.streams import BackupError
+from tests.support.console.client import Browser, Document
+from tests.support.management import document, managed_node
+from tests.support.stepped_jobs import stepped_job
+
+BACKUPS = "/ui/operations/backups"
+
+
+def text_of(response: httpx.Response) -> str:
+    return " ".join(Document(response).text.split())
+
+
+async def test_a_backup_runs_on_request_and_an_overdue_one_is_due(
+    data_dir: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    attempt = AsyncMock(side_effect=BackupError("the disk is full"))
+    monkeypatch.setattr(schedule, "_open_destination", attempt)
+    async with managed_node(data_dir) as api:
+        await api.apply(document("BackupSchedule", "daily", {"destination": "/backups", "passphrase": "a"}))
+        browser = Browser(api, "http://localhost")
+        async with stepped_job(api, schedule.BackupJob, "backup", monkeypatch) as job:
+            await job.step_at(job.now_ms)
+            assert "in 15 minutes" in text_of(await browser.get(BACKUPS))
+            await browser.submit(BACKUPS, "Run now")
+            await job.step_at(job.now_ms)
+            assert attempt.call_count == 2
+
+            job.now_ms += 1000 * (schedule.RETRY_SECONDS + 480)
+            text = text_of(await browser.get(BACKUPS))
+            assert ("due or running" in text, " ago" in text) == (True, False)

@@ -8,6 +8,7 @@ from unittest.mock import AsyncMock
 import httpx
 import pytest
 
+from node.features.external.mirrors.status import MirrorStatus, write_report
 from node.features.operations.backup import schedule
 from node.features.operations.backup.streams import BackupError
 from tests.support.console.client import Browser, Document
@@ -39,3 +40,23 @@ async def test_a_backup_runs_on_request_and_an_overdue_one_is_due(
             job.now_ms += 1000 * (schedule.RETRY_SECONDS + 480)
             text = text_of(await browser.get(BACKUPS))
             assert ("due or running" in text, " ago" in text) == (True, False)
+
+
+async def test_a_mirror_that_residency_restricts_gives_warnings(data_dir: Path) -> None:
+    async with managed_node(data_dir) as api:
+        await api.node.push_image("team/app", "v1")
+        await api.apply(document("ResidencyRule", "team", {"repositories": ["team/**"], "denied_regions": ["us"]}))
+        spec = {"url": "https://other.example", "repositories": ["team/**"]}
+        for region, effect in (("eu", "expose"), ("", "warn")):
+            preview = await api.apply(document("Mirror", "spare", spec | {"region": region}), dry_run=True)
+            assert [(found["effect"], found["count"]) for found in preview["impact"]["consequences"]] == [(effect, 1)]
+
+        result = await api.apply(document("Mirror", "spare", spec))
+        (warning,) = result["warnings"]
+        assert warning.startswith("Mirror spare skips repositories that residency rules deny, such as team/app")
+
+        version = result["changes"][0]["after"]["version"]
+        status = MirrorStatus(name="spare", version=version, target="other.example", state="ok", skipped=1)
+        write_report(api.services.this_member, [status])
+        text = text_of(await Browser(api, "http://localhost").get("/ui/policies/registries"))
+        assert ("Skips images" in text, "OK" in text) == (True, False)

@@ -113,7 +113,7 @@ async def test_copies_and_residency_in_several_regions(repo: Repo, monkeypatch: 
     copies = rule("DurabilityRule", copies=3)
     assert await preview(repo.api, copies) == [("copy", 4)]
     together = (copies, rule("Mirror", url=URL), rule("ResidencyRule", denied_regions=["us"]))
-    assert await preview(repo.api, *together) == [("block", 4), ("remove", 4)]
+    assert await preview(repo.api, *together) == [("block", 4), ("remove", 4), ("warn", 4)]
 
 
 async def test_residency_warns_of_visible_shared_layers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

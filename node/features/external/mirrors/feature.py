@@ -1,5 +1,7 @@
 """The declaration of the `mirrors` feature."""
 
+from dataclasses import replace
+
 from node.features.declaration import Feature, ServerParts
 
 
@@ -10,7 +12,7 @@ def _server_parts() -> ServerParts:
     from node.features.external.mirrors.status import list_mirrors, mirror_report
 
     return ServerParts(
-        kinds=(MIRROR,),
+        kinds=(replace(MIRROR, find_problems=impact.residency_warnings),),
         impact_checks=(impact.CHECK,),
         controllers=(CONTROLLER,),
         operations=(list_mirrors,),

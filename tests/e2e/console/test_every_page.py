@@ -94,6 +94,7 @@ PATHS = {
     "quotas": "/policies/quotas",
     "webhooks": "/policies/webhooks",
     "registries": "/policies/registries",
+    "caches": "/policies/caches",
     "webhook": "/policies/webhooks/deploy",
     "vulnerabilities": "/security",
     "security-totals": "/security/totals",

@@ -8,6 +8,7 @@ from unittest.mock import AsyncMock
 import httpx
 import pytest
 
+from node.errors import UpstreamUnavailable
 from node.features.external.mirrors.status import MirrorStatus, write_report
 from node.features.operations.backup import schedule
 from node.features.operations.backup.streams import BackupError
@@ -60,3 +61,15 @@ async def test_a_mirror_that_residency_restricts_gives_warnings(data_dir: Path) 
         write_report(api.services.this_member, [status])
         text = text_of(await Browser(api, "http://localhost").get("/ui/policies/registries"))
         assert ("Skips images" in text, "OK" in text) == (True, False)
+
+
+async def test_other_registries_show_a_failing_cache(data_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with managed_node(data_dir) as api:
+        ping = AsyncMock(side_effect=["eu-1", UpstreamUnavailable("the login was refused")])
+        monkeypatch.setattr(type(api.services.registry.upstreams), "ping", ping)
+        await api.apply(document("Upstream", "hub", {"url": "https://other.example", "prefix": "hub"}))
+        browser = Browser(api, "http://localhost")
+        page = Document(await browser.get("/ui/policies/registries"))
+        (path,) = (attributes["data-url"] for _, attributes in page.elements if attributes.get("id") == "caches")
+        assert "hub/** OK" in text_of(await browser.get(path))
+        assert "hub/** Failingthe login was refused" in text_of(await browser.get(path))

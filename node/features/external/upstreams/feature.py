@@ -4,7 +4,7 @@ from node.features.declaration import Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
-    from node.features.external.upstreams import cache, impact
+    from node.features.external.upstreams import cache, impact, pages
     from node.features.external.upstreams.api import list_upstreams
     from node.features.external.upstreams.kinds import UPSTREAM
 
@@ -13,6 +13,7 @@ def _server_parts() -> ServerParts:
         impact_checks=(impact.CHECK,),
         operations=(list_upstreams,),
         peer_calls=(cache.upstream_job,),
+        pages=(pages.PAGES,),
         gateway_hooks=cache.gateway_hooks,
     )
 

@@ -40,6 +40,7 @@ _DESCRIPTIONS = {
 }
 _SIMULATED_DESCRIPTIONS = {"disk-full": "make {} treat its disk as full", "silence": "make {} stop responding"}
 _LIVE_DESCRIPTIONS = {"kill": "take {} offline", "restart": "drain {} and take it offline"}
+_LEADER_DRILLS = ("leader-loss", "distant-leader")  # The other drills suit any region.
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,7 +64,7 @@ class DrillPlan:
 
     def describe_steps(self) -> list[str]:
         """Return a phrase for each step, with its duration and the commands of a hook."""
-        leader_region = next((member.region for member in self.cluster.members if member.role == "leader"), "")
+        leader_region = _leader_region(self.cluster)
         phrases = []
         for step in self.steps:
             hook = f": `{step.fault.start}`, then `{step.fault.stop}`" if step.fault.start else ""
@@ -118,13 +119,29 @@ async def make_plan(drill: Drill, target: Target, repository: str, *, is_schedul
         groups = select_regions(fault.region, status, probed)
         steps += [Step(fault, group, _title(fault, group, target.kind)) for group in groups]
 
-    warnings = []
+    warnings = leader_warnings(drill, steps, status)
     for step in steps:
         warnings += check_step(step, status, blobs)
         if step.fault.is_partial_failure:
             await target.check_partial_failure(step.regions[0], step.fault)
     _require_probed(steps, probed)
     return DrillPlan(drill, tuple(steps), sites, status, tuple(dict.fromkeys(warnings)))
+
+
+def leader_warnings(drill: Drill, steps: Sequence[Step], status: ClusterStatus) -> list[str]:
+    """Return a warning if a drill is about the leader, but none of its faults goes to the leader's region."""
+    leader_region = _leader_region(status)
+    regions = [region for step in steps for region in step.regions]
+    if drill.name not in _LEADER_DRILLS or leader_region in regions:
+        return []
+    return [
+        f"the leader is in {leader_region} and not in {regions[0]}, so {drill.name} will not test a fault of the "
+        f"leader; choose {leader_region}, or no region"
+    ]
+
+
+def _leader_region(status: ClusterStatus) -> str:
+    return next((member.region for member in status.members if member.role == "leader"), "")
 
 
 def _require_applicable(drill: Drill, target: Target) -> None:

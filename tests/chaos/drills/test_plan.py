@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from chaos.drills.diagnosis import find_diagnosis, is_repaired
-from chaos.drills.plan import Step, check_step, make_plan, require_healthy, select_regions
+from chaos.drills.plan import Step, check_step, leader_warnings, make_plan, require_healthy, select_regions
 from chaos.drills.spec import Action, ClusterNotReady, Fault, InvalidDrill, find_drill, load_drill
 from node.features.operations.members.status import ClusterStatus, MemberRow
 from node.features.operations.regions.api import RegionList
@@ -58,6 +58,16 @@ def test_blobs_with_one_copy_prevent_a_wipe_and_cause_a_warning_for_a_kill() -> 
         check("wipe", "eu", status, 2)
     (warning,) = check("kill", "eu", status, 2)
     assert warning == "blobs that only eu can supply, and that cannot be pulled during the fault: 2"
+
+
+def test_drill_about_the_leader_warns_of_a_region_that_does_not_lead() -> None:
+    def warnings(name: str, region: str) -> list[str]:
+        drill = load_drill(find_drill(name))
+        return leader_warnings(drill, [Step(drill.faults[0], (region,), "")], cluster("us", "eu", "ap"))
+
+    (warning,) = warnings("leader-loss", "eu")
+    assert warning.startswith("the leader is in us and not in eu")
+    assert warnings("leader-loss", "us") == warnings("region-loss", "eu") == []
 
 
 def with_check(status: ClusterStatus, region: str, result: CheckResult) -> ClusterStatus:

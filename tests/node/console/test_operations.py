@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Any
 from unittest.mock import AsyncMock
 
 import httpx
@@ -12,6 +13,9 @@ from node.errors import UpstreamUnavailable
 from node.features.external.mirrors.status import MirrorStatus, write_report
 from node.features.operations.backup import schedule
 from node.features.operations.backup.streams import BackupError
+from node.features.operations.members.status import ClusterStatus, MemberRow, get_cluster_status
+from node.features.operations.regions.api import DrainStatus, RegionList, RegionMember, RegionStatus, get_drain, list_regions
+from node.console.client import ConsoleClient
 from tests.support.console.client import Browser, Document
 from tests.support.management import document, managed_node
 from tests.support.stepped_jobs import stepped_job
@@ -73,3 +77,26 @@ async def test_other_registries_show_a_failing_cache(data_dir: Path, monkeypatch
         (path,) = (attributes["data-url"] for _, attributes in page.elements if attributes.get("id") == "caches")
         assert "hub/** OK" in text_of(await browser.get(path))
         assert "hub/** Failingthe login was refused" in text_of(await browser.get(path))
+
+
+async def test_a_drained_region_stays_drained_when_it_is_stopped(
+    data_dir: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    rows = (MemberRow("eu-1", "eu", "leader", True, True), MemberRow("us-1", "us", "learner", False, False, failure="refused"))
+    own_region = RegionStatus("eu", False, (RegionMember("eu-1", "", healthy=True),))
+    replies = {
+        get_cluster_status.name: ClusterStatus("id", 6, "eu-1", True, 0, {"eu": False, "us": True}, rows, drained_regions=("us",)),
+        get_drain.name: DrainStatus("us", drained=True, safe_to_stop=False, waiting_for=("a response from us-1",)),
+        list_regions.name: RegionList((own_region, RegionStatus("us", True, (RegionMember("us-1", "", healthy=False),)))),
+    }
+    real_call = ConsoleClient.call
+
+    async def call(client: ConsoleClient, operation: Any, request: Any) -> Any:
+        return replies.get(operation.name) or await real_call(client, operation, request)
+
+    monkeypatch.setattr(ConsoleClient, "call", call)
+    async with managed_node(data_dir) as api:
+        browser = Browser(api, "http://localhost")
+        assert "us Drained Its members do not respond." in text_of(await browser.get("/ui/operations"))
+        overview = text_of(await browser.get("/ui/operations/overview"))
+        assert ("Drained" in overview, "no contact" in overview, "Unreachable" in overview) == (True, True, False)

@@ -42,6 +42,7 @@ class RegionFigures:
     members: tuple[str, ...]
     reasons: tuple[str, ...]
     is_leader: bool
+    is_reachable: bool
     reports: tuple[ReplicatorReport, ...]
     x: float
     y: float
@@ -138,10 +139,11 @@ def _figures(
 ) -> RegionFigures:
     names = tuple(status.member for status in region.members)
     healthy = sum(status.healthy for status in region.members)
-    if all(lease.state == "unreachable" for lease in leases if lease.member in names):
-        state = "Unreachable"
-    elif region.drained:
+    is_reachable = any(lease.state != "unreachable" for lease in leases if lease.member in names)
+    if region.drained:
         state = "Drained"
+    elif not is_reachable:
+        state = "Unreachable"
     elif healthy < len(names):
         state = "Degraded" if healthy else "Unhealthy"
     elif any(status.faults for status in region.members):
@@ -157,6 +159,7 @@ def _figures(
         members=names,
         reasons=tuple(_describe_problem(status) for status in region.members if status.reason or status.faults),
         is_leader=leader in names,
+        is_reachable=is_reachable,
         reports=tuple(status.replication for status in statuses if status.member in names and status.replication),
         x=x,
         y=y,
@@ -194,7 +197,7 @@ def _position(number: int, count: int, width: int) -> tuple[float, float]:
 def _link(first: RegionFigures, second: RegionFigures) -> RegionLink:
     source, target = (second, first) if first.fetches_from(second) else (first, second)
     seconds = min([*first.round_trips_to(second), *second.round_trips_to(first)], default=None)
-    is_down = "Unreachable" in (first.state, second.state)
+    is_down = not (first.is_reachable and second.is_reachable)
     if is_down:
         label = "no contact"
     elif seconds is None:

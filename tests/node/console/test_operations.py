@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 from typing import Any
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import httpx
 import pytest
@@ -16,6 +16,8 @@ from node.features.operations.backup.streams import BackupError
 from node.features.operations.members.status import ClusterStatus, MemberRow, get_cluster_status
 from node.features.operations.regions.api import DrainStatus, RegionList, RegionMember, RegionStatus, get_drain, list_regions
 from node.console.client import ConsoleClient
+from node.features.reports.pages.overview import missing_bytes
+from replication.reports import BacklogReport
 from tests.support.console.client import Browser, Document
 from tests.support.management import document, managed_node
 from tests.support.stepped_jobs import stepped_job
@@ -100,3 +102,10 @@ async def test_a_drained_region_stays_drained_when_it_is_stopped(
         assert "us Drained Its members do not respond." in text_of(await browser.get("/ui/operations"))
         overview = text_of(await browser.get("/ui/operations/overview"))
         assert ("Drained" in overview, "no contact" in overview, "Unreachable" in overview) == (True, True, False)
+
+
+def test_the_backlog_counts_a_second_copy_in_transit() -> None:
+    transfers = [Mock(size_bytes=1000, received_bytes=300)]
+    for required, expected in ((0, 700), (5000, 5000)):
+        backlog = BacklogReport(policy=1, blobs=1, size_bytes=required, complete=True)
+        assert missing_bytes(Mock(backlog=backlog, transfers=transfers)) == expected

@@ -55,9 +55,8 @@ class RegionFigures:
 
     @property
     def backlog_bytes(self) -> int:
-        """The bytes that the policy requires here and that are still missing."""
-        backlogs = [report.backlog for report in self.reports if report.backlog]
-        return sum(backlog.remaining_bytes or backlog.size_bytes for backlog in backlogs)
+        """The bytes that are still missing here."""
+        return sum(map(missing_bytes, self.reports))
 
     @property
     def transfer_count(self) -> int:
@@ -128,6 +127,16 @@ async def show_overview(view: View) -> Response:
 async def show_single_copies(view: View) -> Response:
     """Show the bytes that have only one copy. This scans all blobs, so the overview updates it less often."""
     return view.render("single_copies", safety=await view.api.call(get_blob_safety, ApiRequest()))
+
+
+def missing_bytes(report: ReplicatorReport) -> int:
+    """Return a lower bound of the bytes that a member lacks.
+
+    A second copy is among the transfers, but not in the backlog of the rules. A blob that a rule requires is in both.
+    """
+    required = (report.backlog.remaining_bytes or report.backlog.size_bytes) if report.backlog else 0
+    in_transit = sum(transfer.size_bytes - transfer.received_bytes for transfer in report.transfers)
+    return max(required, in_transit)
 
 
 def _figures(

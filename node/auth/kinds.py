@@ -194,7 +194,7 @@ async def review_bindings(review: Review) -> None:
             raise ValueError(f"{subject} needs the role {binding.role}, which would not exist (built in: {known})")
         if (kind, name, spec) not in before:
             review.warnings.extend(f"{subject} {warning}" for warning in _warnings(binding, roles[binding.role]))
-            review.warnings += await _project_name_warnings(review, subject, binding)
+            review.warnings.extend(await _project_name_warnings(review, subject, binding))
 
     if review.is_delegated:
         _keep_maintainers(review, roles)

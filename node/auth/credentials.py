@@ -146,8 +146,8 @@ async def update_resource(
     """Replace a stored spec with the result of `change`, atomically. None stands for a resource that does not exist.
 
     `change` is called again if the resource changes in the meantime. Its exceptions propagate. `merge` takes the
-    stored resource and the new spec, and describes how to make the write despite such a change. `approve` returns further
-    conditions of the write, or raises an error.
+    stored resource and the new spec, and describes how to make the write despite such a change. `approve` returns
+    further conditions of the write, or raises an error.
 
     Raises:
         Conflict: the resource keeps changing.

@@ -490,7 +490,9 @@ class ResourceService:
             before = plan.rows(related, changed=False)
             after = plan.rows(related, changed=True)
             cluster = self._cluster
-            review = Review(before, after, dry_run, cluster.this_member, cluster, self._config, wanted, is_delegated=is_delegated)
+            review = Review(
+                before, after, dry_run, cluster.this_member, cluster, self._config, wanted, is_delegated=is_delegated
+            )
             try:
                 await function(review)
             except ValueError as error:
@@ -519,7 +521,9 @@ class ResourceService:
         access_kinds = {kind.name for kind in self.kinds.values() if kind.group is KindGroup.ACCESS}
         changes_access = all(write.kind in access_kinds for write in writes)
         try:
-            command = WriteResources((*writes, *plan.approval.pinned), plan.preconditions(), plan.merges(), changes_access)
+            command = WriteResources(
+                (*writes, *plan.approval.pinned), plan.preconditions(), plan.merges(), changes_access
+            )
             return await self._proposer.propose(command)
         except InvalidCommand as error:
             raise TooLarge(

@@ -460,7 +460,11 @@ def check_fault_operations(call: ValidatingClient) -> None:
     call("GET /drill-runs", 200)
     call("GET /drill-schedules", 200)
     assert "reports/1.json" in call("GET /drill-evidence", 200)["files"]
-    call("POST /apply", 200, {"resources": [document("BackupSchedule", "daily", {"destination": "/b", "passphrase": "a"})]})
+    call(
+        "POST /apply",
+        200,
+        {"resources": [document("BackupSchedule", "daily", {"destination": "/b", "passphrase": "a"})]},
+    )
     call("POST /backup-schedules/{name}/runs", 200, {}, name="daily")
     call("DELETE /resources/{kind}/{name}", 200, kind="BackupSchedule", name="daily")
     assert call("POST /backup-verifications", 200, {"backups": [{"id": "1", "cluster_id": "other"}]})["recorded"] == []

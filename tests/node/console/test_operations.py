@@ -9,13 +9,20 @@ from unittest.mock import AsyncMock, Mock
 import httpx
 import pytest
 
+from node.console.client import ConsoleClient
 from node.errors import UpstreamUnavailable
 from node.features.external.mirrors.status import MirrorStatus, write_report
 from node.features.operations.backup import schedule
 from node.features.operations.backup.streams import BackupError
 from node.features.operations.members.status import ClusterStatus, MemberRow, get_cluster_status
-from node.features.operations.regions.api import DrainStatus, RegionList, RegionMember, RegionStatus, get_drain, list_regions
-from node.console.client import ConsoleClient
+from node.features.operations.regions.api import (
+    DrainStatus,
+    RegionList,
+    RegionMember,
+    RegionStatus,
+    get_drain,
+    list_regions,
+)
 from node.features.reports.pages.overview import missing_bytes
 from replication.reports import BacklogReport
 from tests.support.console.client import Browser, Document
@@ -84,12 +91,19 @@ async def test_other_registries_show_a_failing_cache(data_dir: Path, monkeypatch
 async def test_a_drained_region_stays_drained_when_it_is_stopped(
     data_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    rows = (MemberRow("eu-1", "eu", "leader", True, True), MemberRow("us-1", "us", "learner", False, False, failure="refused"))
+    rows = (
+        MemberRow("eu-1", "eu", "leader", True, True),
+        MemberRow("us-1", "us", "learner", False, False, failure="refused"),
+    )
     own_region = RegionStatus("eu", False, (RegionMember("eu-1", "", healthy=True),))
     replies = {
-        get_cluster_status.name: ClusterStatus("id", 6, "eu-1", True, 0, {"eu": False, "us": True}, rows, drained_regions=("us",)),
+        get_cluster_status.name: ClusterStatus(
+            "id", 6, "eu-1", True, 0, {"eu": False, "us": True}, rows, drained_regions=("us",)
+        ),
         get_drain.name: DrainStatus("us", drained=True, safe_to_stop=False, waiting_for=("a response from us-1",)),
-        list_regions.name: RegionList((own_region, RegionStatus("us", True, (RegionMember("us-1", "", healthy=False),)))),
+        list_regions.name: RegionList(
+            (own_region, RegionStatus("us", True, (RegionMember("us-1", "", healthy=False),)))
+        ),
     }
     real_call = ConsoleClient.call
 

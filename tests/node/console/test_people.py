@@ -64,13 +64,17 @@ async def test_a_new_password_is_asked_twice_and_a_new_user_has_no_access(secure
     assert secured.services.state.applied() == applied
 
     page = await admin.get(USERS)
-    (repositories,) = (attributes for _, attributes in Document(page).elements if attributes.get("name") == "repositories")
+    (repositories,) = (
+        attributes for _, attributes in Document(page).elements if attributes.get("name") == "repositories"
+    )
     assert "required" not in repositories
     assert (await admin.submit(page, "Create user", **fields)).status_code == 303
     assert (await secured.call(("lena", PASSWORD), "GET", "/auth/identity")).json()["actions"] == []
 
 
-async def test_the_member_anonymous_needs_a_confirmation_and_settings_agree(secured: SecuredNode, admin: Browser) -> None:
+async def test_the_member_anonymous_needs_a_confirmation_and_settings_agree(
+    secured: SecuredNode, admin: Browser
+) -> None:
     async def visibility() -> tuple[str, bool]:
         settings = Document(await admin.get("/ui/projects/payments/settings"))
         is_checked = any("public" in form.values for form in settings.forms)

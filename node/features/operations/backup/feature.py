@@ -14,7 +14,11 @@ def _server_parts() -> ServerParts:
         impact_checks=(impact.CHECK,),
         controllers=(schedule.CONTROLLER, schedule.REPORTER),
         peer_calls=(members.backup_destination, review.check_backup_archive),
-        operations=(schedule.list_backup_schedules, schedule.run_backup_schedule, verifications.record_backup_verifications),
+        operations=(
+            schedule.list_backup_schedules,
+            schedule.run_backup_schedule,
+            verifications.record_backup_verifications,
+        ),
         metrics=metrics.METRICS,
         pages=(pages.PAGES,),
         internal_kinds=(InternalKind(schedule.STATUS_KIND),),

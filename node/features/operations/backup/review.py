@@ -127,7 +127,9 @@ async def _find_writers(review: Review, entry: Wanted, destination: str) -> dict
     return {}
 
 
-async def _warn_of_denied_writers(review: Review, entry: Wanted, spec: BackupSchedule, regions: Collection[str]) -> None:
+async def _warn_of_denied_writers(
+    review: Review, entry: Wanted, spec: BackupSchedule, regions: Collection[str]
+) -> None:
     def least_denials(txn: ReadTxn) -> int:
         denials = count_denials(txn, spec.scope(txn, regions), set(regions))
         return min(denials[region] for region in regions)

@@ -60,7 +60,9 @@ def field_paths(spec: dict[str, Any]) -> set[str]:
     return paths
 
 
-async def test_every_kind_returns_the_fields_that_have_their_default(team: Team, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_every_kind_returns_the_fields_that_have_their_default(
+    team: Team, monkeypatch: pytest.MonkeyPatch
+) -> None:
     # The node does not allow the bucket of the example.
     monkeypatch.setattr("node.features.operations.backup.review._find_writers", AsyncMock(return_value={}))
     await team.node.services.proposer.propose(RaiseClusterVersion(MAX_CLUSTER_VERSION))

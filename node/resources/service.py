@@ -366,13 +366,13 @@ class ResourceService:
                 raise InvalidRequest(entry.problem(message, "kind"))
 
     def _check_case(self, plan: Plan, wanted: dict[Key, Wanted]) -> None:
-        """Refuse a new name that people would mistake for another. Pairs that are already stored can stay."""
+        """Refuse a new name that people would mistake for another. Stored and imported pairs can stay."""
         spellings: dict[Key, str] = {}
         for key in plan.specs_after():  # The stored resources come first.
             if not self.kinds[key.kind].has_caseless_names:
                 continue
             first = spellings.setdefault(Key(key.kind, key.name.lower()), key.name)
-            if first != key.name and key not in plan.current:
+            if first != key.name and key not in plan.current and not wanted[key].document.spec.get(ORIGIN_FIELD):
                 message = f"the name differs from that of {first} only in case; choose another name"
                 raise InvalidRequest(wanted[key].problem(message, "name"))
 

@@ -131,7 +131,9 @@ async def test_guesses_at_one_user_lock_out_nobody_else(secured: SecuredNode, mo
 async def test_new_addresses_share_one_allowance_for_all_spellings_of_a_name(
     secured: SecuredNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    alice, namesake = await secured.user("alice"), await secured.user("Alice")
+    alice = await secured.user("alice")
+    await secured.admin.apply({"kind": "User", "name": "Alice", "spec": {"origin": "harbor/1"}})
+    namesake = await secured.user("Alice")
     addresses = [f"203.0.113.{number}" for number in range(12)]
     assert await status(secured, alice) == 200
     assert await asyncio.gather(*(status(secured, namesake, address) for address in addresses)) == [200] * 12

@@ -49,7 +49,8 @@ async def test_the_first_admin_can_log_in_and_stays_deleted(data_dir: Path, tmp_
     async with secured_node(data_dir, auth=auth) as node, running(node, first_admin.CONTROLLER) as finished:
         await finished
         session, _ = await node.log_in(("admin", "a long password"))
-        (await node.call(session, "DELETE", "/resources/RoleBinding/user-admin")).raise_for_status()
+        assert (await node.call(session, "DELETE", "/resources/RoleBinding/user-admin")).status_code == 409
+        (await node.admin.client.delete("/resources/RoleBinding/user-admin")).raise_for_status()
         (await node.admin.client.delete("/resources/User/admin")).raise_for_status()
     async with secured_node(data_dir, auth=auth) as node, running(node, first_admin.CONTROLLER) as finished:
         await finished

@@ -33,7 +33,7 @@ STABLE_COMMANDS = {
     "webhook": "test history replay",
     "advisories": "setup status download import delete",
     "audit": "list checkpoint verify anomalies",
-    "backup": "list create verify restore",
+    "backup": "list create run verify restore",
     "cluster": "create token join upgrade recover rotate-ca",
     "node": "list update remove replace",
     "region": "drain undrain warm transfers dns",

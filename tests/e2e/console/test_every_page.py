@@ -203,6 +203,21 @@ def test_login_at_an_oidc_provider_returns_to_the_requested_page(page: Page, sit
         expect(page.get_by_role("banner")).to_contain_text("corp/alice")
 
 
+def test_long_labels_and_the_drill_form_fit_a_phone(page: Page, site: Site) -> None:
+    site.push("narrow/app", image("narrow"), "1")
+    site.open(page, "/images/narrow/app:1")
+    page.set_viewport_size({"width": NARROW, "height": 800})
+    overflow = """(label) => {
+        label.textContent = "Forbidden by a residency rule, but 100% is still stored";
+        return label.getBoundingClientRect().right - label.parentNode.getBoundingClientRect().right;
+    }"""
+    assert page.locator(".copy .status").first.evaluate(overflow) <= 0
+
+    page.goto(site.url("/operations/drills"))
+    for field in page.locator("form.filters .field").all():
+        assert field.evaluate("(field) => field.clientWidth === field.parentNode.clientWidth")
+
+
 def test_region_is_drained_and_undrained(page: Page, site: Site) -> None:
     site.open(page, "/operations")
     submit(page, "Drain ap")

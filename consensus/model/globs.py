@@ -13,10 +13,10 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from functools import lru_cache
 from string import ascii_lowercase, ascii_uppercase, digits
-from typing import Annotated
+from typing import Annotated, Generic, TypeVar
 
 from msgspec import Meta
 
@@ -60,10 +60,12 @@ TagGlob = Annotated[str, Meta(max_length=128, examples=["v*"]), _syntax(f"(?:[A-
 TextGlob = Annotated[str, _syntax(rf"(?:[^\[\x00-\x1f]|{TEXT_CLASS}|\[\[\])*")]
 """A glob for any text, such as a claim or a package. `[[]` matches a bracket. Each use must limit the length."""
 
-_PATTERNS_PER_AUTOMATON = 32  # The time to build an automaton is quadratic in the total length of its patterns.
+_CHARACTERS_PER_AUTOMATON = 8192  # The time to build an automaton is quadratic in the total length of its patterns.
 _CLASS = re.compile(r"\[(?:!?[A-Za-z0-9._-]+|\[)\]")
 _TOKEN = re.compile(rf"(?:/\*\*+)+/|\*+|{_CLASS.pattern}|.", re.DOTALL)
 ANY_SEGMENT = "*"  # The result of `first_segment` for a pattern that is not confined to one.
+
+T = TypeVar("T")
 
 
 def matches(patterns: tuple[str, ...], name: str) -> bool:
@@ -143,8 +145,7 @@ class GlobSet:
                 self._names.add(pattern)
 
         self._prefix_lengths = sorted(set(map(len, self._by_prefix)))
-        starts = range(0, len(costly), _PATTERNS_PER_AUTOMATON)
-        self._automata = [_Automaton(costly[start : start + _PATTERNS_PER_AUTOMATON]) for start in starts]
+        self._automata = list(map(_Automaton, _batches(costly)))
 
     def matching(self, name: str) -> list[str]:
         """Return the patterns that match the whole name."""
@@ -160,6 +161,39 @@ class GlobSet:
         return found
 
 
+class GlobIndex(Generic[T]):
+    """Values, such as rules, that each have some patterns. All patterns are matched together."""
+
+    def __init__(self, entries: Iterable[tuple[Iterable[str], T]]) -> None:
+        self._values: list[T] = []
+        self._positions = defaultdict[str, list[int]](list)
+        for position, (patterns, value) in enumerate(entries):
+            self._values.append(value)
+            for pattern in patterns:
+                self._positions[pattern].append(position)
+        self._globs = GlobSet(self._positions)
+
+    def matching(self, name: str) -> list[T]:
+        """Return the values that have a pattern which matches the whole name, in their original order."""
+        positions = {position for pattern in self._globs.matching(name) for position in self._positions[pattern]}
+        return [self._values[position] for position in sorted(positions)]
+
+
+def _batches(patterns: list[str]) -> Iterator[list[str]]:
+    """Divide patterns among as few automata as their lengths allow."""
+    batch: list[str] = []
+    characters = 0
+    for pattern in patterns:
+        if batch and characters + len(pattern) > _CHARACTERS_PER_AUTOMATON:
+            yield batch
+            batch = []
+            characters = 0
+        batch.append(pattern)
+        characters += len(pattern)
+    if batch:
+        yield batch
+
+
 class _Automaton:
     """A nondeterministic automaton whose set of states is the bits of one integer (the Shift-And algorithm).
 
@@ -167,7 +201,7 @@ class _Automaton:
     """
 
     def __init__(self, patterns: list[str]) -> None:
-        self._accepting: dict[str, int] = {}
+        self._accepted: dict[int, str] = {}  # Each pattern, by the bit length of its last state.
         self._entered_by: defaultdict[str, int] = defaultdict(int)
         self._excluded_by: defaultdict[str, int] = defaultdict(int)
         self._start = self._accept = self._loops = self._loops_on_slash = self._skips = 0
@@ -177,7 +211,7 @@ class _Automaton:
             for token in _TOKEN.findall(f"/{pattern}"):
                 state = self._add(token, state)
             self._accept |= state
-            self._accepting[pattern] = state
+            self._accepted[state.bit_length()] = pattern
             state <<= 1
 
     def matching(self, name: str) -> list[str]:
@@ -194,9 +228,14 @@ class _Automaton:
                 states = ((states << 1) & entered) | (states & self._loops)
             if not states:
                 break
-        if not states & self._accept:
-            return []
-        return [pattern for pattern, state in self._accepting.items() if states & state]
+
+        found = []
+        states &= self._accept
+        while states:
+            lowest = states & -states
+            found.append(self._accepted[lowest.bit_length()])
+            states ^= lowest
+        return found
 
     def _add(self, token: str, state: int) -> int:
         """Add a token after `state`, and return the state in which the token has been matched."""

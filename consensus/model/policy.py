@@ -7,17 +7,17 @@ The policy is the combination of the resources of five kinds, so that different 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass
 from functools import cached_property, lru_cache
 from itertools import chain
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Literal, TypeVar
 
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
 from consensus.errors import DECODE_ERRORS, InvalidPolicy
-from consensus.model.globs import END, Glob, RepositoryGlob
+from consensus.model.globs import END, Glob, GlobIndex, RepositoryGlob
 from consensus.model.platforms import parse_platform
 from consensus.model.projects import NO_PROJECT, project_of, split_name
 from consensus.model.residency import NONE_DENIED, DeniedRegions
@@ -27,6 +27,7 @@ from consensus.version import SCHEDULED_DRILLS_VERSION
 MAX_RULES = 256  # The cluster-wide rules of each kind.
 MAX_PATTERNS = 32
 _MAX_CACHED_SPEC_BYTES = 512  # Otherwise a project could fill the caches with the old versions of a large rule.
+_MAX_CACHED_REPOSITORIES = 32_768  # Reports evaluate the residency rules for every repository.
 MAX_REGIONS = 32
 ALL_REGIONS = "*"
 MAX_DEADLINE_SECONDS = 30 * 24 * 3600
@@ -283,6 +284,9 @@ POLICY_KINDS: dict[str, type[ResourceSpec]] = {
 }
 
 
+_Rule = TypeVar("_Rule", ReplicationRule, ResidencyRule, DurabilityRule)
+
+
 class ReplicationPolicy(ResourceSpec, frozen=True, kw_only=True, dict=True):
     """The cluster's replication policy. An empty policy requires nothing.
 
@@ -318,6 +322,26 @@ class ReplicationPolicy(ResourceSpec, frozen=True, kw_only=True, dict=True):
         for rule in self.project_durability:
             rules[project_of(rule.repositories[0])].append(rule)
         return dict(rules)
+
+    @cached_property
+    def cluster_rules(self) -> GlobIndex[ReplicationRule]:
+        """The cluster-wide replication rules, by their repositories."""
+        return _by_repository(tuple(self.rules_for(NO_PROJECT)))
+
+    @cached_property
+    def cluster_prefetch(self) -> GlobIndex[ReplicationRule]:
+        """The same for the prefetch rules."""
+        return _by_repository(tuple(self.prefetch_for(NO_PROJECT)))
+
+    @cached_property
+    def cluster_durability(self) -> GlobIndex[DurabilityRule]:
+        """The same for the durability rules."""
+        return _by_repository(self.durability)
+
+    @cached_property
+    def denied_to(self) -> Callable[[str], DeniedRegions]:
+        """The function that returns the regions which the residency rules deny to a repository."""
+        return _denials(self.residency)
 
     @cached_property
     def target_regions(self) -> frozenset[str]:
@@ -462,6 +486,24 @@ def _project_durability(encoded: bytes) -> DurabilityRule:
 @lru_cache(maxsize=16_384)
 def _decode_durability(encoded: bytes) -> DurabilityRule:
     return msgspec.json.decode(encoded, type=DurabilityRule)
+
+
+@lru_cache(maxsize=16)  # A change in a project leaves the cluster-wide rules as they are.
+def _by_repository(rules: tuple[_Rule, ...]) -> GlobIndex[_Rule]:
+    return GlobIndex((rule.repositories, rule) for rule in rules)
+
+
+@lru_cache(maxsize=4)
+def _denials(residency: tuple[ResidencyRule, ...]) -> Callable[[str], DeniedRegions]:
+    rules = _by_repository(residency)
+
+    def denied_to(repository: str) -> DeniedRegions:
+        denied = NONE_DENIED
+        for rule in rules.matching(repository):
+            denied = denied | rule.denied if denied else rule.denied
+        return denied
+
+    return lru_cache(maxsize=_MAX_CACHED_REPOSITORIES if residency else 0)(denied_to)
 
 
 def _with_regions(rules: Iterable[ReplicationRule], regions: tuple[str, ...]) -> tuple[ReplicationRule, ...]:

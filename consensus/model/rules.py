@@ -7,8 +7,7 @@ from __future__ import annotations
 
 import hashlib
 import re
-from collections import defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from datetime import UTC, datetime, timedelta
 from typing import Annotated, Literal, NamedTuple, TypeVar
 
@@ -242,7 +241,7 @@ class RuleIndex(ResourceIndex[S]):
         names = set[str]()
         for segment in (project_of(repository), globs.ANY_SEGMENT):
             if group := self.group(segment):
-                names.update(group.compiled(_Selector).select(repository))
+                names.update(group.compiled(_names_by_glob).matching(repository))
         return {name: self.all[name] for name in sorted(names)}
 
 
@@ -250,19 +249,8 @@ def _first_segments(spec: ScopedSpec) -> set[str]:
     return set(map(globs.first_segment, spec.repositories))
 
 
-class _Selector:
-    """The globs of some rules, which are matched together."""
-
-    def __init__(self, rules: Mapping[str, ScopedSpec]) -> None:
-        self._names_by_glob = defaultdict[str, list[str]](list)
-        for name, rule in rules.items():
-            for glob in rule.repositories:
-                self._names_by_glob[glob].append(name)
-        self._globs = globs.GlobSet(self._names_by_glob)
-
-    def select(self, repository: str) -> Iterator[str]:
-        for glob in self._globs.matching(repository):
-            yield from self._names_by_glob[glob]
+def _names_by_glob(rules: Mapping[str, ScopedSpec]) -> globs.GlobIndex[str]:
+    return globs.GlobIndex((rule.repositories, name) for name, rule in rules.items())
 
 
 class TagRules(RuleIndex[TagRule]):

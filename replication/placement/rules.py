@@ -13,15 +13,18 @@ import hashlib
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import chain
+from typing import TypeVar
 
 from msgspec.structs import replace
 
 from consensus.model.globs import matches
 from consensus.model.policy import DurabilityRule, ManifestSelectors, ReplicationPolicy, ReplicationRule
 from consensus.model.projects import project_of
-from consensus.model.residency import NONE_DENIED, DeniedRegions
+from consensus.model.residency import DeniedRegions
 
 Platforms = tuple[str, ...]  # The platforms of a rule. An empty tuple means all.
+
+R = TypeVar("R", ReplicationRule, DurabilityRule)
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,7 +80,7 @@ def split_by_platforms(
 ) -> dict[Platforms, RegionRequirement]:
     """Divide a requirement by the platforms of its rules, so that a priority or deadline applies only to those."""
     parts: dict[Platforms, RegionRequirement] = {}
-    for rule in policy.rules_for(project_of(repository)):
+    for rule in rules_of(policy, repository):
         if rule.name in requirement.rules:
             parts[rule.platforms] = _merge_requirement(parts.get(rule.platforms), rule)
     return parts
@@ -85,7 +88,14 @@ def split_by_platforms(
 
 def rules_of(policy: ReplicationPolicy, repository: str) -> list[ReplicationRule]:
     """Return the rules whose repository patterns match the repository."""
-    return [rule for rule in policy.rules_for(project_of(repository)) if matches(rule.repositories, repository)]
+    return policy.cluster_rules.matching(repository) + _project_rules(policy.rules_by_project, repository)
+
+
+def _project_rules(by_project: Mapping[str, list[R]], repository: str) -> list[R]:
+    """Return the matching rules of the repository's project. A project has too few to need an index."""
+    project = project_of(repository)
+    rules = by_project.get(project, []) if project else []
+    return [rule for rule in rules if matches(rule.repositories, repository)]
 
 
 def filters_by_manifest(rules: Sequence[ReplicationRule]) -> bool:
@@ -100,11 +110,7 @@ def combines_manifests(rule: ReplicationRule) -> bool:
 
 def denied_regions(policy: ReplicationPolicy, repository: str) -> DeniedRegions:
     """Return the regions that must neither store nor relay blobs on behalf of the repository."""
-    denied = NONE_DENIED
-    for rule in policy.residency:
-        if matches(rule.repositories, repository):
-            denied |= rule.denied
-    return denied
+    return policy.denied_to(repository)
 
 
 def copies_of(policy: ReplicationPolicy, repository: str, default_copies: int) -> int:
@@ -112,9 +118,8 @@ def copies_of(policy: ReplicationPolicy, repository: str, default_copies: int) -
 
     Cluster-wide rules replace the default. The rules of a project can only raise the result.
     """
-    own_rules = policy.durability_by_project.get(project_of(repository), ())
-    own = [rule.copies for rule in own_rules if matches(rule.repositories, repository)]
-    cluster_wide = [rule.copies for rule in policy.durability if matches(rule.repositories, repository)]
+    own = [rule.copies for rule in _project_rules(policy.durability_by_project, repository)]
+    cluster_wide = [rule.copies for rule in policy.cluster_durability.matching(repository)]
     return max(own + (cluster_wide or [default_copies]))
 
 
@@ -124,7 +129,7 @@ def durability_of(policy: ReplicationPolicy, repository: str) -> DurabilityRule 
     A project's rule can raise the number of copies of a cluster-wide rule, and cannot change its deadline.
     """
     cluster_wide = cluster_durability_of(policy, repository)
-    own = _strictest(policy.durability_by_project.get(project_of(repository), ()), repository)
+    own = _strictest(_project_rules(policy.durability_by_project, repository))
     if cluster_wide is None or own is None:
         return cluster_wide or own
     if own.copies <= cluster_wide.copies:
@@ -134,7 +139,7 @@ def durability_of(policy: ReplicationPolicy, repository: str) -> DurabilityRule 
 
 def waits_by_default(policy: ReplicationPolicy, repository: str, default_copies: int) -> bool:
     """Return whether pushes wait for a second copy if no rule requires one. Only a cluster-wide rule prevents it."""
-    rules = [rule for rule in policy.durability if matches(rule.repositories, repository)]
+    rules = policy.cluster_durability.matching(repository)
     if any(rule.wait_on_push is False for rule in rules):
         return False
     return max((rule.copies for rule in rules), default=default_copies) > 1
@@ -142,12 +147,12 @@ def waits_by_default(policy: ReplicationPolicy, repository: str, default_copies:
 
 def cluster_durability_of(policy: ReplicationPolicy, repository: str) -> DurabilityRule | None:
     """Return the strictest cluster-wide durability rule that pushes to the repository wait for, or None."""
-    return _strictest(policy.durability, repository)
+    return _strictest(policy.cluster_durability.matching(repository))
 
 
-def _strictest(rules: Sequence[DurabilityRule], repository: str) -> DurabilityRule | None:
-    matching = [rule for rule in rules if rule.wait_on_push and matches(rule.repositories, repository)]
-    return max(matching, key=lambda rule: (rule.copies, rule.deadline_seconds), default=None)
+def _strictest(rules: Sequence[DurabilityRule]) -> DurabilityRule | None:
+    waiting = [rule for rule in rules if rule.wait_on_push]
+    return max(waiting, key=lambda rule: (rule.copies, rule.deadline_seconds), default=None)
 
 
 def likely_regions(policy: ReplicationPolicy, repository: str) -> frozenset[str]:
@@ -180,8 +185,8 @@ def _chosen_regions(policy: ReplicationPolicy, repository: str, rules: Iterable[
 
 def prefetch_rule(policy: ReplicationPolicy, repository: str, region: str) -> ReplicationRule | None:
     """Return the first rule that enables the prefetching of the repository's images in the region, or None."""
-    rules = [rule for rule in policy.prefetch_for(project_of(repository)) if not rule.regions or region in rule.regions]
-    return next((rule for rule in rules if matches(rule.repositories, repository)), None)
+    rules = policy.cluster_prefetch.matching(repository) + _project_rules(policy.prefetch_by_project, repository)
+    return next((rule for rule in rules if not rule.regions or region in rule.regions), None)
 
 
 def allows_prefetch(policy: ReplicationPolicy, repository: str, region: str) -> bool:

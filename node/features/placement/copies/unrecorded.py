@@ -77,13 +77,17 @@ async def without_copied_blobs(
 def _denied_repositories(layout: Layout, txn: ReadTxn) -> dict[str, list[int]]:
     """Return the ids of the repositories whose blobs each store must give up. Without an allowed store, all stay."""
     in_use = {member.store for member in layout.members}
-    by_store = defaultdict(list)
+    by_denial = defaultdict(list)
     for repository_id, name in repository_names(txn).items():
-        denied = denied_regions(layout.policy, name)
-        allowed = {member.store for member in layout.members if member.region not in denied} if denied else in_use
+        if denied := denied_regions(layout.policy, name):
+            by_denial[denied].append(repository_id)
+
+    by_store = defaultdict[str, list[int]](list)
+    for denied, repository_ids in by_denial.items():
+        allowed = {member.store for member in layout.members if member.region not in denied}
         if allowed:
             for store in in_use - allowed:
-                by_store[store].append(repository_id)
+                by_store[store] += repository_ids
     return dict(by_store)
 
 

@@ -27,7 +27,8 @@ def _compare(comparison: Comparison) -> None:
             reason = "a DurabilityRule needs more regions than are eligible"
             comparison.add(_REFUSED, name, [reason], unit="repository")
 
-        has_new_rule = any(rule not in rules.rules_of(before, name) for rule in rules.rules_of(after, name))
+        old_rules = rules.rules_of(before, name)
+        has_new_rule = any(rule not in old_rules for rule in rules.rules_of(after, name))
         if has_new_rule or rules.denied_regions(before, name) != rules.denied_regions(after, name):
             _count_copies(comparison, repository, before, after)
 

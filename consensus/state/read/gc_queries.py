@@ -38,27 +38,6 @@ class MarkedBlob(NamedTuple):
     digest: Digest
 
 
-class LinkedBlob(NamedTuple):
-    """A blob that has been linked to a repository since entry `mod_index`.
-
-    `referenced` is true if a manifest in that repository references the blob, even a deleted one that can still be
-    restored. `marked_ms` is the Unix time of its mark, if it has one.
-    """
-
-    cursor: LinkCursor
-    repository: RepositoryName
-    digest: Digest
-    size_bytes: int
-    mod_index: int
-    referenced: bool
-    marked_ms: int | None
-
-    @property
-    def marked(self) -> bool:
-        """Whether the blob is marked for garbage collection."""
-        return self.marked_ms is not None
-
-
 class BlobCursor(NamedTuple):
     """A position in a node's state, from which a job follows the changes to blobs by their mod indexes."""
 
@@ -144,24 +123,6 @@ def orphaned_blobs(txn: ReadTxn, store: StoreId, after: int, limit: int) -> tupl
         return orphans, None
     last_id, _ = rows[-1]
     return orphans, last_id
-
-
-def linked_blobs(txn: ReadTxn, after: LinkCursor, limit: int) -> list[LinkedBlob]:
-    """Return up to `limit` links that follow the cursor `after`."""
-    return [
-        LinkedBlob(
-            cursor=(repository, blob),
-            repository=RepositoryName(name),
-            digest=Digest.from_bytes(packed),
-            size_bytes=size_bytes,
-            mod_index=mod_index,
-            referenced=bool(referenced),
-            marked_ms=marked_ms,
-        )
-        for repository, blob, name, packed, size_bytes, mod_index, referenced, marked_ms in txn.query(
-            queries.ALL_LINKS, *after, limit
-        )
-    ]
 
 
 def marked_blobs(txn: ReadTxn, before_ms: int, after: LinkCursor, limit: int) -> list[MarkedBlob]:

@@ -44,14 +44,6 @@ ORPHANS = (
     " (SELECT id FROM stores WHERE name = ?)) AND NOT EXISTS (SELECT 1 FROM links l WHERE l.blob = b.id)"
     " THEN digest END FROM blobs b WHERE id > ? ORDER BY id LIMIT ?"
 )
-ALL_LINKS = (
-    "SELECT l.repository, l.blob, r.name, b.digest, b.size_bytes, l.mod_index,"
-    " EXISTS (SELECT 1 FROM manifest_blobs n WHERE n.repository = l.repository AND n.blob = l.blob)"
-    " OR EXISTS (SELECT 1 FROM deleted_manifest_blobs d WHERE d.repository = l.repository AND d.blob = l.blob),"
-    " (SELECT c.time_ms FROM gc_marks c WHERE c.repository = l.repository AND c.blob = l.blob)"
-    " FROM links l CROSS JOIN repositories r ON r.id = l.repository CROSS JOIN blobs b ON b.id = l.blob"
-    " WHERE (l.repository, l.blob) > (?, ?) ORDER BY l.repository, l.blob LIMIT ?"
-)
 MARKED = (
     "SELECT c.repository, c.blob, r.name, b.digest FROM gc_marks c CROSS JOIN repositories r ON r.id = c.repository"
     " CROSS JOIN blobs b ON b.id = c.blob"

@@ -14,13 +14,14 @@ import pytest
 
 from consensus.state.commands.blobs import DeleteBlob
 from consensus.state.commands.resources import ResourceWrite, WriteResources
-from consensus.state.read.gc_queries import START, is_marked, linked_blobs
+from consensus.state.read.gc_queries import START, is_marked
 from consensus.system import clock
 from node.auth import signing_keys
 from node.config.schema import Config, NodeConfig
 from node.features.identity.access import signing
 from node.features.operations.backup import schedule
 from node.features.placement.gc.controller import _expire_manifests, _mark, _sweep_marked
+from node.features.placement.gc.queries import unreferenced_links
 from node.maintenance import clock_skew, upload_purge
 from node.management.member_health import read_activity
 from node.metadata import drains
@@ -145,7 +146,8 @@ async def test_mark_from_a_fast_clock_starts_its_grace_period_again(api: Managed
     for days, remaining in ((0, 1), (2, 0)):
         with wrong_clock(days):
             await _sweep_marked(context, DAY_SECONDS)
-        assert len(await context.read_local(lambda txn: linked_blobs(txn, START, 10))) == remaining
+        links, _ = await context.read_local(lambda txn: unreferenced_links(txn, START, 10))
+        assert len(links) == remaining
 
 
 async def test_jump_does_not_shorten_the_grace_periods(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -6,11 +6,12 @@ import asyncio
 from collections import Counter
 from functools import partial
 
-from consensus.state.read.gc_queries import START, LinkCursor, linked_blobs
+from consensus.state.read.gc_queries import START, LinkCursor
 from consensus.system import clock
 from node.access import Action
 from node.cluster.settings import current_settings
 from node.cluster.this_member import PLAN_SECONDS
+from node.features.placement.gc.queries import unreferenced_links
 from node.management.operation import operation
 from node.management.services import Services
 from node.schemas.api import ApiRequest
@@ -53,13 +54,12 @@ async def get_gc_status(services: Services, _: ApiRequest) -> GcStatus:
     deadline = clock.monotonic() + PLAN_SECONDS
     while after is not None and clock.monotonic() < deadline:
         started = clock.monotonic()
-        page = await services.this_member.read_local(partial(linked_blobs, after=after, limit=SCAN_BATCH_SIZE))
-        for blob in page:
-            if not blob.referenced:
-                blobs[str(blob.repository)] += 1
-                sizes[str(blob.repository)] += blob.size_bytes
-                marked += blob.marked
-        after = page[-1].cursor if len(page) == SCAN_BATCH_SIZE else None
+        read_page = partial(unreferenced_links, after=after, limit=SCAN_BATCH_SIZE)
+        links, after = await services.this_member.read_local(read_page)
+        for link in links:
+            blobs[str(link.repository)] += 1
+            sizes[str(link.repository)] += link.size_bytes
+            marked += link.marked_ms is not None
         await asyncio.sleep(clock.monotonic() - started)
 
     settings = await services.this_member.read_local(current_settings)

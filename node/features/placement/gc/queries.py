@@ -10,7 +10,7 @@ from consensus.state.read.view import ReadTxn
 
 _PAGE = "SELECT repository, blob, mod_index FROM links WHERE (repository, blob) > (?, ?) ORDER BY repository, blob"
 _UNREFERENCED = (
-    "SELECT r.name, b.digest, l.mod_index,"  # noqa: S608
+    "SELECT r.name, b.digest, b.size_bytes, l.mod_index,"  # noqa: S608
     " (SELECT c.time_ms FROM gc_marks c WHERE c.repository = l.repository AND c.blob = l.blob)"
     f" FROM ({_PAGE} LIMIT ?) l CROSS JOIN repositories r ON r.id = l.repository CROSS JOIN blobs b ON b.id = l.blob"
     " WHERE NOT EXISTS (SELECT 1 FROM manifest_blobs n WHERE n.repository = l.repository AND n.blob = l.blob)"
@@ -23,6 +23,7 @@ class UnreferencedLink(NamedTuple):
 
     repository: RepositoryName
     digest: Digest
+    size_bytes: int
     mod_index: int
     marked_ms: int | None
 
@@ -33,8 +34,8 @@ def unreferenced_links(txn: ReadTxn, after: LinkCursor, limit: int) -> tuple[lis
     Returns them and the next value of `after`, which is None at the end of the scan.
     """
     links = [
-        UnreferencedLink(RepositoryName(name), Digest.from_bytes(packed), mod_index, marked_ms)
-        for name, packed, mod_index, marked_ms in txn.query(_UNREFERENCED, *after, limit)
+        UnreferencedLink(RepositoryName(name), Digest.from_bytes(packed), size_bytes, mod_index, marked_ms)
+        for name, packed, size_bytes, mod_index, marked_ms in txn.query(_UNREFERENCED, *after, limit)
     ]
     last_rows = txn.query(f"{_PAGE} LIMIT 1 OFFSET ?", *after, limit - 1)
     if not last_rows:

@@ -132,11 +132,11 @@ class UnknownContentScan:
         """The number of unknown blobs and objects that remain, apart from those of pushes in progress."""
         return self.blobs - self.recent_blobs + self.objects - self.deleted
 
-    async def run(self, listing: StoreListing, *, with_objects: bool = True) -> None:
+    async def run(self, listing: StoreListing, *, with_objects: bool = True, is_urgent: bool = False) -> None:
         """Scan the whole store, and save the count. Raises LogError and StoreError."""
         protected_ms = await protected_before_ms(self._store, self._eraser.data_dir)
         batch: list[Digest] = []
-        for shard in await listing.shards(self._eraser.read_local):
+        for shard in await listing.shards(self._eraser.read_local, is_urgent=is_urgent):
             self.problem = self.problem or shard.problem
             batch.extend(shard.unknown)
             if protected_ms:
@@ -205,7 +205,9 @@ async def scan_store(services: Services, request: StoreScanRequest) -> UnknownCo
     try:
         async with asyncio.timeout(request.timeout_seconds):
             await member.store.renew_listing()  # An operator gets a new listing.
-            await scan.run(StoreListing(member.store))
+            # A count lists only the directories that have changed since the last one. A deletion lists all of them.
+            listing = StoreListing(member.store) if request.delete else member.listing
+            await scan.run(listing, is_urgent=True)
         problem = scan.problem
     except TimeoutError:
         problem = f"the scan did not finish within {request.timeout_seconds:g} s"

@@ -69,12 +69,12 @@ class FoundRepository(NamedTuple):
     name: str
 
 
-class TagCount(NamedTuple):
-    """A repository, and the number of its tags that match a search."""
+class FoundTag(NamedTuple):
+    """A tag whose name matches a search."""
 
-    id: int
+    repository_id: int
+    repository: str
     name: str
-    matching_tags: int
 
 
 class FoundManifest(NamedTuple):
@@ -174,14 +174,24 @@ def get_repository(txn: ReadTxn, repository: int) -> ListedRepository:
     return ListedRepository(*txn.query(_REPOSITORY, repository)[0])
 
 
-def count_matching_tags(txn: ReadTxn, repositories: list[int], text: str) -> list[TagCount]:
-    """Return the id, the name and the number of matching tags of some repositories. This scans all of their tags."""
+def repositories_from(txn: ReadTxn, first: str, limit: int) -> list[str]:
+    """Return the names of up to `limit` repositories that have manifests, sorted and starting at the name `first`."""
+    source = "repositories WHERE manifests > 0 AND name >= ? ORDER BY name LIMIT ?"
+    return [name for (name,) in _scan(txn, list[tuple[str]], "name", source, first, limit)]
+
+
+def tags_after(txn: ReadTxn, repositories: list[str], text: str, after: tuple[str, str], limit: int) -> list[FoundTag]:
+    """Return up to `limit` matching tags of some repositories, sorted. This stops reading at the last of them.
+
+    `after` is a repository that none of `repositories` precedes, and the last of its tags to leave out.
+    """
     query = (
-        "SELECT r.id, r.name, count(*) AS found FROM repositories r CROSS JOIN tags t ON t.repository = r.id"  # noqa: S608
-        f" WHERE r.id IN (SELECT value FROM json_each(?1)) AND {_TAG_MATCHES} GROUP BY r.name"
+        "SELECT r.id, r.name, t.name FROM repositories r CROSS JOIN tags t ON t.repository = r.id"  # noqa: S608
+        f" WHERE r.name IN (SELECT value FROM json_each(?1)) AND t.name > iif(r.name = ?3, ?4, '') AND {_TAG_MATCHES}"
+        " ORDER BY r.name, t.name LIMIT ?5"
     )
-    encoded_ids = msgspec.json.encode(repositories).decode()
-    return _scan(txn, list[TagCount], "id, name, found", f"({query}) ORDER BY name", encoded_ids, text)
+    encoded_names = msgspec.json.encode(repositories).decode()
+    return [FoundTag(*row) for row in txn.query(query, encoded_names, text, *after, limit)]
 
 
 def find_tags(txn: ReadTxn, repository: int, listing: Listing) -> list[ListedTag]:

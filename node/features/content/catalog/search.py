@@ -16,18 +16,35 @@ from node.features.content.catalog.api import RepositorySummary, TagSummary, rep
 from node.management.operation import operation
 from node.management.reads import read_in_background
 from node.management.services import Services
-from node.schemas.api import ApiRequest, NumberCursor, Page
+from node.schemas.api import ApiRequest, NumberCursor, Page, page_of
 from node.schemas.base import Schema
+
+REPOSITORIES_PER_READ = 200
 
 T = TypeVar("T")
 
+_Text = Annotated[str, Meta(max_length=400, description="The text to find. Case is ignored.")]
+_Limit = Annotated[int, Meta(ge=1, le=100, description="The maximum number of items in the page.")]
+
 
 class SearchQuery(ApiRequest, frozen=True):
-    """A request for a page of the items whose names contain a text."""
+    """A request for a page of the tags whose names contain a text."""
 
-    text: Annotated[str, Meta(max_length=400, description="The text to find. Case is ignored.")] = ""
+    text: _Text = ""
+    after: Annotated[
+        str, Meta(max_length=400, description="The `next` value of the previous page. Omit it for the first page.")
+    ] = ""
+    limit: _Limit = 25
+
+
+class SortedQuery(ApiRequest, frozen=True):
+    """A request for a page of the items whose names contain a text, in a chosen order."""
+
+    text: _Text = ""
     after: NumberCursor = ""
-    limit: Annotated[int, Meta(ge=1, le=100, description="The maximum number of items in the page.")] = 25
+    limit: _Limit = 25
+    sort: Literal["name", "updated", "size"] = "name"
+    descending: bool = False
 
     @property
     def offset(self) -> int:
@@ -38,13 +55,6 @@ class SearchQuery(ApiRequest, frozen=True):
         """Build the page from up to `limit` + 1 items."""
         has_more = len(items) > self.limit
         return Page(items=tuple(items[: self.limit]), next=str(self.offset + self.limit) if has_more else None)
-
-
-class SortedQuery(SearchQuery, frozen=True):
-    """A search whose results are sorted."""
-
-    sort: Literal["name", "updated", "size"] = "name"
-    descending: bool = False
 
 
 class RepositorySearch(SortedQuery, frozen=True):
@@ -78,7 +88,8 @@ async def search_tags(services: Services, query: SearchQuery) -> Page[TagMatch]:
 
     A text such as `web:1.2` finds the tags that contain `1.2` in the repositories whose names contain `web`.
     """
-    return query.page(await read_in_background(services, partial(_find_tags, services.caller, query)))
+    matches = await read_in_background(services, partial(_find_tags, services.caller, query))
+    return page_of(matches, query.limit, lambda match: f"{match.repository}:{match.tag.name}")
 
 
 def visible_repositories(
@@ -108,20 +119,21 @@ def matching_repositories(txn: ReadTxn, caller: Caller, query: RepositorySearch)
 
 
 def _find_tags(caller: Caller, query: SearchQuery, txn: ReadTxn) -> list[TagMatch]:
+    """Return the tags of a page, and one more if another page follows."""
     repository_text, _, tag_text = query.text.lower().rpartition(":")
+    last_repository, _, last_tag = query.after.partition(":")
+    may_pull = caller.repository_filter(Action.PULL)
 
-    matches: list[TagMatch] = []
-    to_skip = query.offset
-    visible = [repository.id for repository in visible_repositories(txn, caller, repository_text)]
-    for repository in queries.count_matching_tags(txn, visible, tag_text):
-        if to_skip >= repository.matching_tags:
-            to_skip -= repository.matching_tags
-            continue
+    found: list[queries.FoundTag] = []
+    first = last_repository
+    while len(found) <= query.limit and (names := queries.repositories_from(txn, first, REPOSITORIES_PER_READ)):
+        searched = [name for name in names if may_pull(name) and repository_text in name]
+        found += queries.tags_after(txn, searched, tag_text, (last_repository, last_tag), query.limit + 1 - len(found))
+        first = f"{names[-1]}!"  # This sorts before every longer name.
 
-        listing = queries.Listing(tag_text, offset=to_skip, limit=query.limit + 1 - len(matches))
-        tags = queries.find_tags(txn, repository.id, listing)
-        matches += [TagMatch(repository=repository.name, tag=tag_summary(tag)) for tag in tags]
-        to_skip = 0
-        if len(matches) > query.limit:
-            break
+    matches = []
+    for repository_id, repository, name in found:
+        tag = queries.get_tag(txn, repository_id, name)
+        assert tag
+        matches.append(TagMatch(repository=repository, tag=tag_summary(tag)))
     return matches

@@ -167,9 +167,9 @@ async def test_hidden_repositories_affect_neither_items_nor_pages(secured: Secur
     )
     for repository in ("a", "team/a", "team/b", "team/c", "z"):
         await secured.admin.node.push_image(repository, "v1")
-    for path, key in (("/search/repositories", "name"), ("/search/tags", "repository")):
-        pages = [(await secured.call(reader, "GET", path, limit=1, after=after)).json() for after in ("", "1")]
-        assert [(page["items"][0][key], page["next"]) for page in pages] == [("team/a", "1"), ("team/c", None)]
+    for path, key, cursor in (("/search/repositories", "name", "1"), ("/search/tags", "repository", "team/a:v1")):
+        pages = [(await secured.call(reader, "GET", path, limit=1, after=after)).json() for after in ("", cursor)]
+        assert [(page["items"][0][key], page["next"]) for page in pages] == [("team/a", cursor), ("team/c", None)]
     events = (await secured.call(reader, "GET", "/events/recent")).json()["items"]
     assert {each["repository"] for each in events} == {"team/a", "team/c"}
     assert (await secured.call(reader, "GET", "/auth/identity")).json()["actions"] == ["list", "pull"]

@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from functools import cache, partial
 from itertools import chain, islice
 from typing import Annotated, Literal, NamedTuple
+from weakref import WeakKeyDictionary
 
 import msgspec
 from msgspec import Meta
@@ -16,6 +17,7 @@ from msgspec.structs import replace
 from consensus.model.names import Digest, RepositoryName
 from consensus.state.read.view import ReadTxn
 from node.access import Action, Caller
+from node.cluster.this_member import ThisMember
 from node.errors import Conflict, InvalidRequest, Problem
 from node.features.content.catalog.search import visible_repositories
 from node.features.security.inspection.model import Severity
@@ -28,6 +30,7 @@ from node.features.security.scanning.search.coverage import ImageCounts, SearchC
 from node.features.security.scanning.search.ids import check_id
 from node.features.security.scanning.search.packages import PackageFilter
 from node.features.security.scanning.search.queries import ManifestPlace
+from node.features.security.scanning.search.scan_states import ScanStates
 from node.features.security.scanning.settings import ScanSettings
 from node.features.security.scanning.suppression.products import parse_package, source_package
 from node.management.operation import operation
@@ -40,6 +43,8 @@ from node.schemas.base import Schema
 MAX_LISTED = 10  # Tags or matches per image, and similar names.
 MAX_GLOB_CANDIDATES = 50_000  # Package versions whose URLs have the longest word of a glob.
 MAX_GLOB_MATCHES = 2000  # Package versions.
+
+_SCAN_STATES = WeakKeyDictionary[ThisMember, ScanStates]()  # Only the thread of `read_in_background` uses the values.
 
 
 class ContentQuery(ApiRequest, frozen=True):
@@ -115,7 +120,8 @@ async def search_contents(services: Services, query: ContentQuery) -> ContentRes
     if not (vulnerability or query.package.strip() or query.severity):
         raise InvalidRequest("vulnerability, package or severity is required")
 
-    results = await read_in_background(services, partial(_search, services.caller, query))
+    states = _SCAN_STATES.setdefault(services.this_member, ScanStates())
+    results = await read_in_background(services, partial(_search, services.caller, query, states))
     if vulnerability and not results.items and not query.after:
         parts = await services.read(lambda txn: feed_times(txn).parts)
         id_gaps = await check_id(services, vulnerability, parts)
@@ -123,7 +129,7 @@ async def search_contents(services: Services, query: ContentQuery) -> ContentRes
     return results
 
 
-def _search(caller: Caller, query: ContentQuery, txn: ReadTxn) -> ContentResults:
+def _search(caller: Caller, query: ContentQuery, states: ScanStates, txn: ReadTxn) -> ContentResults:
     searched = None  # A search of hidden images would reveal by its duration whether they match.
     if not caller.allows(Action.PULL):
         searched = [repository.id for repository in visible_repositories(txn, caller)]
@@ -145,7 +151,7 @@ def _search(caller: Caller, query: ContentQuery, txn: ReadTxn) -> ContentResults
 
     start = int(query.after or 0)
     end = start + query.limit
-    coverage = SearchCoverage(txn, searched, needs_findings=matcher.needs_finding)
+    coverage = SearchCoverage(txn, searched, states.read(txn, searched), needs_findings=matcher.needs_finding)
     return ContentResults(
         items=tuple(_matching_image(txn, place, by_image[place]) for place in sorted(by_image)[start:end]),
         next=str(end) if len(by_image) > end else None,

@@ -3,17 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from functools import cache
-from typing import Literal
 
-import msgspec
 from msgspec.structs import replace
 
-from consensus.errors import ManifestDamaged
-from consensus.model.names import Digest, RepositoryName
 from consensus.state.read.view import ReadTxn
 from node.features.security.inspection.advisories.lookup import ecosystem_of
-from node.features.security.inspection.model import NO_PACKAGES
 from node.features.security.scanning.coverage import (
     NOT_MATCHED,
     CoverageGap,
@@ -22,18 +16,12 @@ from node.features.security.scanning.coverage import (
     unlisted_packages_gap,
 )
 from node.features.security.scanning.report import decode_matches
-from node.features.security.scanning.results import ExternalReport, ScanResult
 from node.features.security.scanning.search import queries
-from node.features.security.scanning.settings import ScanSettings
-from node.registry.images.graph import ManifestReader
+from node.features.security.scanning.search.scan_states import RepositoryScans
 from node.schemas.base import Schema
 from node.units import format_count
 
-MAX_PARSED_MANIFESTS = 10_000  # Further manifests without a scan count as images.
 MAX_COUNTED_ROWS = 500_000  # Images with a package that is not covered.
-
-_State = Literal["scanned", "not_scanned", "failed"]
-_decode_scan = msgspec.msgpack.Decoder(ScanResult).decode
 
 
 class ImageCounts(Schema, frozen=True):
@@ -64,30 +52,24 @@ class ImageCounts(Schema, frozen=True):
 
 
 class SearchCoverage:
-    """The gaps of a search in the repositories with the given ids, or in all.
+    """The gaps of a search in the repositories with the given ids, or in all. `scans` has their images.
 
     Feeds matter only if the search `needs_findings`. The sets hold content ids.
     """
 
-    def __init__(self, txn: ReadTxn, repositories: list[int] | None, *, needs_findings: bool) -> None:
+    def __init__(
+        self, txn: ReadTxn, repositories: list[int] | None, scans: list[RepositoryScans], *, needs_findings: bool
+    ) -> None:
         self._txn = txn
         self._repositories = repositories
-        self._scanner_of = cache(ScanSettings(txn).scanner_of)
-
-        self._images: dict[_State, set[int]] = {"scanned": set(), "not_scanned": set(), "failed": set()}
-        self._not_covered: set[int] = set()
-        self._without_packages: set[int] = set()
-        self._parsed_manifests = 0
-        self._is_exact = True
+        self._scanned = set[int]().union(*(repository.scanned for repository in scans))
+        self._not_scanned = set[int]().union(*(repository.not_scanned for repository in scans))
+        self._failed = set[int]().union(*(repository.failed for repository in scans))
+        self._not_covered = set[int]().union(*(repository.not_covered for repository in scans))
+        self._without_packages = set[int]().union(*(repository.without_packages for repository in scans))
+        self._images = self._scanned | self._not_scanned | self._failed
+        self._is_exact = all(repository.is_exact for repository in scans)
         self._gaps: list[CoverageGap] = []
-
-        external = []
-        for manifest in queries.possible_images(txn, repositories):
-            scanner = self._scanner_of(manifest.repository)
-            if scanner is None:
-                self._check_built_in_scan(manifest)
-            elif self._may_be_image(manifest):
-                external.append((manifest.content, scanner.name))
 
         if self._without_packages:
             detail = f"no packages were found in {format_count(len(self._without_packages), 'image')}"
@@ -98,15 +80,16 @@ class SearchCoverage:
             self._gaps.append(CoverageGap("unknown_content", detail))
         if needs_findings:
             self._check_packages()
-        if external:
-            self._check_external_scans(external, needs_findings=needs_findings)
+        for repository in scans:
+            if repository.external_scanner:
+                self._check_external_scans(repository, needs_findings=needs_findings)
 
     def counts(self) -> ImageCounts:
         """Return the numbers of images."""
         return ImageCounts(
-            total=len(set().union(*self._images.values())),
-            not_scanned=len(self._images["not_scanned"] - self._images["failed"]),
-            failed=len(self._images["failed"]),
+            total=len(self._images),
+            not_scanned=len(self._not_scanned - self._failed),
+            failed=len(self._failed),
             not_covered=len(self._not_covered),
             is_exact=self._is_exact,
         )
@@ -114,7 +97,7 @@ class SearchCoverage:
     def gaps(self) -> Iterator[CoverageGap]:
         """Yield the gaps."""
         counts = self.counts()
-        if not self._images["scanned"]:
+        if not self._scanned:
             yield CoverageGap("not_scanned", "no image that you may pull has been scanned")
         elif counts.not_scanned:
             yield CoverageGap("not_scanned", f"there is no scan of {format_count(counts.not_scanned, 'image')} yet")
@@ -122,51 +105,13 @@ class SearchCoverage:
             yield CoverageGap("scan_failed", f"the scan of {format_count(counts.failed, 'image')} failed")
         yield from self._gaps
 
-    def _check_built_in_scan(self, manifest: queries.ScannedManifest) -> None:
-        scan = _decode_scan(manifest.result) if manifest.result else ScanResult()
-        if scan.engine and not scan.error:
-            self._images["scanned"].add(manifest.content)
-        elif self._may_be_image(manifest):
-            self._images["failed" if scan.error else "not_scanned"].add(manifest.content)
-        else:
-            return
-
-        if scan.rescan_error:
-            self._images["failed"].add(manifest.content)
-        if scan.not_covered:
-            self._not_covered.add(manifest.content)
-        if scan.not_covered == (NO_PACKAGES,):
-            self._without_packages.add(manifest.content)
-
-    def _may_be_image(self, manifest: queries.ScannedManifest) -> bool:
-        if self._parsed_manifests == MAX_PARSED_MANIFESTS:
-            self._is_exact = False
-            return True
-
-        self._parsed_manifests += 1
-        digest = Digest.from_bytes(queries.packed_digest(self._txn, manifest.content))
-        try:
-            parsed = ManifestReader(self._txn, RepositoryName(manifest.repository)).get(digest)
-        except ManifestDamaged:
-            return True
-        return parsed is not None and (parsed.kind == "image" or parsed.resembles_image)
-
-    def _check_external_scans(self, images: list[tuple[int, str]], *, needs_findings: bool) -> None:
-        """Record the state of each image, which is given by its content id and the name of its scanner."""
-        results = queries.external_failures(self._txn, self._repositories)
-        for content, scanner in images:
-            if (content, scanner) not in results:
-                self._images["not_scanned"].add(content)
-                continue
-
-            body = results[content, scanner]
-            report = msgspec.msgpack.decode(body, type=ExternalReport) if body else ExternalReport()
-            self._images["failed" if report.error else "scanned"].add(content)
-            if not needs_findings:
-                self._not_covered.add(content)
-                self._gaps.append(unlisted_packages_gap(scanner))
-            elif report.rescan_error:
-                self._gaps.append(CoverageGap("stale_feed", f"some findings of ExternalScanner {scanner} are old"))
+    def _check_external_scans(self, repository: RepositoryScans, *, needs_findings: bool) -> None:
+        scanner = repository.external_scanner
+        if needs_findings and repository.has_old_findings:
+            self._gaps.append(CoverageGap("stale_feed", f"some findings of ExternalScanner {scanner} are old"))
+        if not needs_findings and (repository.scanned or repository.failed):
+            self._not_covered.update(repository.scanned, repository.failed)
+            self._gaps.append(unlisted_packages_gap(scanner))
 
     def _check_packages(self) -> None:
         uncovered_ids: list[int] = []
@@ -182,8 +127,7 @@ class SearchCoverage:
 
         if uncovered_ids:
             found = queries.contents_with_any(self._txn, uncovered_ids, self._repositories, MAX_COUNTED_ROWS)
-            images = set().union(*self._images.values())
-            self._not_covered |= images.intersection(found)
+            self._not_covered |= self._images.intersection(found)
             self._is_exact &= len(found) < MAX_COUNTED_ROWS
 
 

@@ -20,9 +20,9 @@ _IMAGES_BY_PACKAGE = "set_packages CROSS JOIN image_package_sets USING (package_
 
 # This leaves out indexes, attachments whose content has been checked, and the SBOMs that scans attach.
 _POSSIBLE_IMAGES = """
-    SELECT m.content, r.name, scan.body FROM manifests m CROSS JOIN repositories r ON r.id = m.repository
+    SELECT m.content, scan.body FROM manifests m INDEXED BY manifests_by_repository
     LEFT JOIN job_results scan ON scan.content = m.content AND scan.kind = 'scan' AND scan.scanner = ''
-    WHERE m.media_type NOT IN (?, ?)
+    WHERE m.repository = ? AND m.media_type NOT IN (?, ?)
     AND (scan.body NOT NULL OR m.subject IS NULL OR m.artifact_type IS NOT 'application/vnd.cyclonedx+json')
     AND NOT EXISTS (SELECT 1 FROM job_results WHERE content = m.content AND kind = 'signature' AND scanner = '')"""
 
@@ -58,11 +58,19 @@ class ManifestPlace(NamedTuple):
 
 
 class ScannedManifest(NamedTuple):
-    """The content id of a manifest, one repository that has it, and its `ScanResult` in msgpack if there is one."""
+    """The content id of a manifest, and its `ScanResult` in msgpack if there is one."""
 
     content: int
-    repository: str
     result: bytes | None
+
+
+class RepositoryChange(NamedTuple):
+    """A repository, with two values of which one differs after every change to its manifests or their results."""
+
+    id: int
+    name: str
+    changed_index: int
+    manifests: int
 
 
 class PackageGroup(NamedTuple):
@@ -124,14 +132,19 @@ def first_tag(txn: ReadTxn, repository: RepositoryName, content: int) -> str:
     return rows[0][0] if rows else ""
 
 
-def possible_images(txn: ReadTxn, repositories: list[int] | None) -> list[ScannedManifest]:
-    """Return the manifests that may be images, without reading their bytes."""
-    query = _POSSIBLE_IMAGES
-    values = [OCI_INDEX, DOCKER_LIST]
-    if repositories is not None:
-        query += f" AND m.repository IN ({_VALUES})"
-        values.append(json.dumps(repositories))
-    return [ScannedManifest(*row) for row in txn.query(query, *values)]
+def repository_changes(txn: ReadTxn, repositories: list[int] | None) -> list[RepositoryChange]:
+    """Return the last change of each repository."""
+    query = "SELECT json_group_array(json_array(id, name, changed_index, manifests)) FROM repositories"
+    if repositories is None:
+        rows = txn.query(query)
+    else:
+        rows = txn.query(f"{query} WHERE id IN ({_VALUES})", json.dumps(repositories))
+    return msgspec.json.decode(rows[0][0], type=list[RepositoryChange])
+
+
+def possible_images(txn: ReadTxn, repository: int) -> list[ScannedManifest]:
+    """Return the manifests of one repository that may be images, without reading their bytes."""
+    return [ScannedManifest(*row) for row in txn.query(_POSSIBLE_IMAGES, repository, OCI_INDEX, DOCKER_LIST)]
 
 
 def packed_digest(txn: ReadTxn, content: int) -> bytes:
@@ -139,17 +152,14 @@ def packed_digest(txn: ReadTxn, content: int) -> bytes:
     return bytes(txn.query("SELECT digest FROM contents WHERE id = ?", content)[0][0])
 
 
-def external_failures(txn: ReadTxn, repositories: list[int] | None) -> dict[tuple[int, str], bytes | None]:
-    """Return each `ExternalReport` by content id and scanner: in msgpack if it may have an error, or else as None."""
+def external_failures(txn: ReadTxn, repository: int, scanner: str) -> dict[int, bytes | None]:
+    """Return each `ExternalReport` in one repository by content id: in msgpack if it may have an error, or as None."""
     query = (
-        "SELECT content, scanner, iif(instr(body, ?) OR instr(body, ?), body, NULL) FROM job_results"
-        " WHERE kind = 'external'"
+        "SELECT content, iif(instr(body, ?) OR instr(body, ?), body, NULL) FROM manifests m"
+        " CROSS JOIN job_results USING (content) WHERE m.repository = ? AND kind = 'external' AND scanner = ?"
     )
-    values: list[object] = [msgspec.msgpack.encode("error"), msgspec.msgpack.encode("rescan_error")]
-    if repositories is not None:
-        query += f" AND content IN ({_CONTENTS_OF})"
-        values.append(json.dumps(repositories))
-    return {(content, scanner): body for content, scanner, body in txn.query(query, *values)}
+    fields = map(msgspec.msgpack.encode, ("error", "rescan_error"))
+    return dict(txn.query(query, *fields, repository, scanner))
 
 
 def package_groups(txn: ReadTxn, repositories: list[int] | None) -> list[PackageGroup]:

@@ -13,7 +13,7 @@ from node.features.security.advisories import feeds, sources
 from node.features.security.advisories.api import AdvisoryStatus
 from node.features.security.advisories.metrics import STALE_ECOSYSTEMS
 from node.features.security.inspection.model import Evidence
-from node.features.security.scanning.search import api, coverage, ids
+from node.features.security.scanning.search import api, ids, scan_states
 from node.telemetry.logs import timestamp
 from tests.support.access import advance_wall_clock
 from tests.support.management import document
@@ -152,8 +152,9 @@ async def test_figures_count_only_images_that_the_caller_may_pull(
     results = (await terminal.node.call(reader, "GET", "/search/contents", package="djan")).json()
     assert results["similar_packages"] == ["django"]
 
-    monkeypatch.setattr(coverage, "MAX_PARSED_MANIFESTS", 0)
+    monkeypatch.setattr(scan_states, "MAX_PARSED_MANIFESTS", 0)
     monkeypatch.setattr(ids, "MAX_SECONDS", 0)
+    await node.push("prod/new", python_image(a="2"), "v2")
     results = await node.api.get("/search/contents", vulnerability="CVE-2024-1")
     assert (results["images"]["is_exact"], "could not check" in results["gaps"][0]["detail"]) == (False, True)
 

@@ -24,7 +24,7 @@ from consensus.model.names import Digest, RepositoryName
 from consensus.state.read.view import ReadTxn
 from node.errors import TooLarge
 from node.registry.images import queries
-from node.registry.images.manifests import ManifestInfo, inspect_manifest
+from node.registry.images.manifests import SBOM_WORDS, ManifestInfo, inspect_manifest
 
 MAX_RELATIVES = 2000  # The manifests that one decision may read.
 MAX_RELATIVES_BYTES = 32 * 1024 * 1024
@@ -53,7 +53,7 @@ class ManifestReader:
         self.with_referenced = cache(self._with_referenced)
         self.with_relatives = cache(self._with_relatives)
         self._children = cache(self._read_children)
-        self._attachments = cache(self._read_attachments)
+        self._attachments = cache(self._find_attachments)
 
     @cached_property
     def for_attachments(self) -> ManifestReader:
@@ -109,18 +109,23 @@ class ManifestReader:
             absent += [entry.digest for entry in part.entries if entry.digest not in present]
         return absent
 
-    def attachments(self, digest: Digest) -> Sequence[ManifestInfo]:
-        """Return the attachments that refer to a manifest by their subject or their tag."""
-        attachments = self._attachments(digest)
-        self._count_steps(len(attachments))
-        return attachments
+    def attachments(self, digest: Digest, words: tuple[bytes, ...] = (b"",)) -> Sequence[ManifestInfo]:
+        """Return the attachments that refer to a manifest by their subject or their tag, and contain any of `words`."""
+        digests = [Digest.from_bytes(found.packed_digest) for found in self.possible_attachments(digest, words)]
+        return [manifest for manifest in self._get_existing(digests) if manifest.kind == "attachment"]
+
+    def possible_attachments(self, digest: Digest, words: tuple[bytes, ...]) -> Sequence[queries.AttachedManifest]:
+        """Return the manifests among which `attachments` chooses, without parsing them."""
+        found = self._attachments(digest, words)
+        self._count_steps(len(found))
+        return found
 
     def attached_sboms(self, digest: Digest) -> list[ManifestInfo]:
         """Return the SBOMs that users have attached to a manifest or its indexes, or that BuildKit has added."""
         subject = str(digest)
         candidates: list[ManifestInfo] = []
         for holder in self._get_existing(self.with_ancestors(digest)):
-            candidates += self.attachments(holder.digest)
+            candidates += self.attachments(holder.digest, SBOM_WORDS)
 
             self._count_steps(len(holder.entries))
             attestations = [entry for entry in holder.entries if entry.annotation(_BUILDKIT_SUBJECT) == subject]
@@ -169,14 +174,11 @@ class ManifestReader:
             return []
         return queries.children(self.txn, self._id, digest)
 
-    def _read_attachments(self, digest: Digest) -> list[ManifestInfo]:
-        edges = queries.attachments(self.txn, self._id, digest, MAX_RELATIVES + 1)
-        self._count_steps(len(edges))
-
-        # A tag without a suffix is for a list of referrers. Promotions and mirrors do not copy a signature under it.
-        attached = [edge.digest for edge in edges if edge.tag is None or "." in edge.tag.value]
-        manifests = self._get_existing(dict.fromkeys(attached))
-        return [manifest for manifest in manifests if manifest.kind == "attachment"]
+    def _find_attachments(self, digest: Digest, words: tuple[bytes, ...]) -> list[queries.AttachedManifest]:
+        count, size_bytes = queries.attachment_totals(self.txn, self._id, digest, MAX_RELATIVES + 1)
+        self._check_limits(manifests=count)
+        self.count_read(size_bytes)
+        return queries.attachments_containing(self.txn, self._id, digest, words, count) if count else []
 
     def _walk(self, start: Iterable[Digest], neighbors_of: Callable[[Digest], list[Digest]]) -> list[Digest]:
         """Return `start` and everything that is reachable from it, breadth first."""

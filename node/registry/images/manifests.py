@@ -26,6 +26,9 @@ SIGNATURE_TYPE = re.compile(
     r"|vnd\.dev\.sigstore\.bundle(\.v0\.\d)?\+json)"
 )
 _SBOM_TYPE = re.compile(r"(application|text)/(vnd\.cyclonedx|spdx)\+json")
+# The text of a manifest with a signature, or with an SBOM, contains one of these words or has a JSON escape.
+SIGNATURE_WORDS = (b"sig", b"dsse", b"ose", b"\\u")
+SBOM_WORDS = (b"cyclonedx", b"spdx", b"\\u")
 _OTHER_ATTACHMENT_TYPE = re.compile(
     r"application/(vnd\.in-toto|vnd\.syft|(vnd\.)?openvex|sarif)\+json|application/vnd\.cyclonedx(\+xml)?|text/spdx"
 )

@@ -16,6 +16,12 @@ from consensus.state.read.rows import select_in
 from consensus.state.read.view import ReadTxn
 from consensus.system import sqlite
 
+# A tag without a suffix is for a list of referrers. Promotions and mirrors do not copy a signature under it.
+_ATTACHED = """(
+    SELECT content FROM tags WHERE repository = ?1 AND name > ?2 || '.' AND name < ?2 || '/'
+    UNION ALL SELECT content FROM referrers WHERE repository = ?1 AND subject = ?3 LIMIT ?4
+) CROSS JOIN contents ON id = content"""
+
 
 class ManifestRow(NamedTuple):
     """A manifest with its bytes. `content` is the id by which other tables refer to it."""
@@ -39,6 +45,13 @@ class AttachmentEdge(NamedTuple):
 
     tag: Tag | None
     digest: Digest
+
+
+class AttachedManifest(NamedTuple):
+    """The content id and the packed digest of a manifest that is attached to another."""
+
+    content: int
+    packed_digest: bytes
 
 
 def manifest(txn: ReadTxn, repository: int | None, digest: Digest) -> ManifestRow | None:
@@ -132,6 +145,23 @@ def attachments(txn: ReadTxn, repository: int | None, subject: Digest, limit: in
     """Return up to `limit` tags that are named after the subject, followed by up to `limit` referrers."""
     edges = txn.inspect(lambda connection: reachability.attachments(connection, repository, subject, limit))
     return [AttachmentEdge(*edge) for edge in edges]
+
+
+def attachment_totals(txn: ReadTxn, repository: int | None, subject: Digest, limit: int) -> tuple[int, int]:
+    """Return the number of manifests that are attached to a subject, up to `limit`, and their size in bytes."""
+    query = f"SELECT count(*), coalesce(sum(size_bytes), 0) FROM {_ATTACHED}"  # noqa: S608
+    ((count, size_bytes),) = txn.query(query, repository, f"sha256-{subject.hex}", subject.packed, limit)
+    return count, size_bytes
+
+
+def attachments_containing(
+    txn: ReadTxn, repository: int | None, subject: Digest, words: tuple[bytes, ...], limit: int
+) -> list[AttachedManifest]:
+    """Return those of the first `limit` manifests attached to a subject whose bytes contain any of the words."""
+    condition = " OR ".join("instr(bytes, ?)" for _ in words)
+    query = f"SELECT DISTINCT id, digest FROM {_ATTACHED} WHERE {condition}"  # noqa: S608
+    rows = txn.query(query, repository, f"sha256-{subject.hex}", subject.packed, limit, *words)
+    return [AttachedManifest(*row) for row in rows]
 
 
 def _digests(txn: ReadTxn, query: str, *values: object) -> list[Digest]:

@@ -146,8 +146,9 @@ async def get_admission(services: Services, query: ImageSelector) -> AdmissionSt
 
         trusted: list[Claim] = []
         rejected: list[str] = []
+        reader = ManifestReader(txn, repository)
         for trust in (settings.trust, settings.signers.of(project_of(repository.value))):
-            found = read_claims(ManifestReader(txn, repository), digest, trust, now_ms)
+            found = read_claims(reader, digest, trust, now_ms)
             trusted += [claim for claim in found.claims if trust.ids.intersection(claim.signers)]
             rejected += found.rejected
         verified = dict.fromkeys(msgspec.convert(claim, VerifiedClaim, from_attributes=True) for claim in trusted)

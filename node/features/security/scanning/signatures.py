@@ -23,16 +23,19 @@ from consensus.state.commands.scans import MAX_CLAIMS, Job, JobKind
 from consensus.state.read.view import ReadTxn
 from consensus.version import OUTSIDE_SERVICES_VERSION
 from node.errors import TooLarge
-from node.features.security.inspection.model import Claim, TrustedSigners
+from node.features.security.inspection.model import Claim, TrustedSigners, Verification
 from node.features.security.inspection.signatures.trust import check_public_key
 from node.features.security.scanning import queries
 from node.features.security.scanning.kinds import VEX_SOURCE, Signers
-from node.features.security.scanning.results import SignatureResult, stored_result, verification_job
+from node.features.security.scanning.results import SignatureResult, verification_job
 from node.registry.images.graph import ManifestReader
+from node.registry.images.manifests import SIGNATURE_WORDS
 from node.registry.overwrites import only_appends
 
 ADMISSION_KIND = "AdmissionPolicy"
 SIGNER_KINDS = (ADMISSION_KIND, VEX_SOURCE.name)
+
+_decode_result = msgspec.msgpack.Decoder(SignatureResult).decode
 
 
 class SignerSet(NamedTuple):
@@ -122,7 +125,7 @@ def read_claims(reader: ManifestReader, digest: Digest, trust: SignerSet, now_ms
 def _verified_claims(reader: ManifestReader, subject: Digest, trust: SignerSet) -> list[Claim]:
     claims = []
     for row in queries.signed_results(reader.txn, reader.repository, subject, trust.project):
-        result = msgspec.msgpack.decode(row.body, type=SignatureResult)
+        result = _decode_result(row.body)
         for claim in result.verification.claims:
             if str(subject) not in claim.subjects:
                 continue
@@ -148,21 +151,27 @@ def _add_other_attachments(
     found: ImageClaims, reader: ManifestReader, subject: Digest, trust: SignerSet, now_ms: int
 ) -> None:
     """Add the signatures that are attached to a manifest but await their verification or were rejected."""
-    for attachment in reader.attachments(subject):
-        if not attachment.has_signatures:
-            continue
+    signed_digest = str(subject)
+    for content, packed_digest in reader.possible_attachments(subject, SIGNATURE_WORDS):
+        row = queries.job_result(reader.txn, content, JobKind.SIGNATURE, trust.project)
+        reader.count_read(len(row.body) if row else 0)
+        result = _decode_result(row.body) if row else None
+        verification = result.verification if result else Verification()
 
-        stored = stored_result(reader, attachment, JobKind.SIGNATURE, SignatureResult, trust.project)
-        is_current = stored and stored.result.is_current(trust.fingerprint, now_ms)
-        if trust.fingerprint and not is_current:
+        is_pending = bool(trust.fingerprint) and not (result and result.is_current(trust.fingerprint, now_ms))
+        starts_later = verification.until_ms > now_ms
+        is_for_other_image = any(signed_digest not in claim.subjects for claim in verification.claims)
+        if not (is_pending or starts_later or is_for_other_image or verification.rejected):
+            continue  # This spares the parsing of each valid signature.
+
+        attachment = reader.get(Digest.from_bytes(packed_digest))
+        if attachment is None or not attachment.has_signatures:
+            continue
+        if is_pending:
             found.pending.append(verification_job(reader, attachment, trust.project))
-        if stored is None:
-            continue
-
-        verification = stored.result.verification
-        if verification.until_ms > now_ms:
+        if starts_later:
             found.starts_ms.append(verification.until_ms)
-        if any(str(subject) not in claim.subjects for claim in verification.claims):
+        if is_for_other_image:
             found.rejected.append("a signature was made for another image")
         found.rejected.extend(verification.rejected)
 

@@ -1,0 +1,86 @@
+"""Searches and verdicts do not parse the manifests that cannot change their results."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+
+from node.features.security.inspection.model import Evidence
+from node.features.security.scanning.search import queries
+from node.registry.images import graph
+from node.registry.images.manifests import SIGNATURE_TYPE, SIGNATURE_WORDS
+from tests.support.management import document, managed_node
+from tests.support.security.feeds import store_scan
+from tests.support.security.images import python_image, referrer
+from tests.support.security.node import ScanningNode, speed_up
+from tests.support.security.signing import SigningKey
+from tests.support.work.steps import record_calls
+
+IMAGE = python_image(flask="1.0")
+KEY = SigningKey()
+
+
+@pytest.fixture
+async def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[ScanningNode]:
+    speed_up(monkeypatch)
+    async with managed_node(tmp_path) as api:
+        yield ScanningNode(api)
+
+
+async def test_a_search_reads_only_the_changed_repositories(
+    node: ScanningNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    reads = record_calls(monkeypatch, queries, "possible_images")
+
+    async def search() -> tuple[int, int, int]:
+        reads.clear()
+        images = (await node.api.get("/search/contents", package="absent"))["images"]
+        return images["total"], images["not_scanned"], len(reads)
+
+    await node.push("team/a", IMAGE, "v1")
+    await node.push("team/b", IMAGE, "v1")
+    other = await node.push("team/c", python_image(flask="2.0"), "v1")
+    assert [await search(), await search()] == [(2, 2, 3), (2, 2, 0)]
+
+    await store_scan(node.api, "team/a", IMAGE.digest, "pkg:pypi/flask@1.0")
+    assert await search() == (2, 1, 2)
+    await node.pull("team/c", other, "DELETE")
+    assert await search() == (1, 0, 1)
+
+    scanner = {"repositories": ["team/b"], "url": "http://127.0.0.1:1", "registry_url": "http://127.0.0.1:1"}
+    await node.api.apply(document("ExternalScanner", "other", scanner))
+    assert await search() == (1, 1, 3)
+
+
+async def test_a_verdict_parses_no_report_and_no_valid_signature(
+    node: ScanningNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    policy = {"repositories": ["prod/**"], "require_signature": {"public_keys": [KEY.public_pem]}}
+    await node.api.apply(document("AdmissionPolicy", "signed", policy))
+    await node.push("prod/app", IMAGE, "v1")
+    async with node.controllers():
+        await node.push("prod/app", referrer(IMAGE, KEY.bundle_signature(IMAGE.digest)))
+        assert not await node.refusal("prod/app", "v1")
+    await node.push("prod/app", referrer(IMAGE, Evidence("application/sarif+json", {}, b"{}")))
+
+    parsed = record_calls(monkeypatch, graph, "inspect_manifest")
+    assert (await node.api.get("/admissions/prod/app", reference="v1"))["verified"]
+    await node.api.get("/scans/prod/app", reference="v1")
+    assert {str(digest) for digest, _ in parsed} == {IMAGE.digest}
+
+
+@pytest.mark.parametrize(
+    "media_type",
+    [
+        "application/vnd.dev.cosign.simplesigning.v1+json",
+        "application/vnd.dsse.envelope.v1+json",
+        "application/vnd.dev.sigstore.bundle+json",
+        "application/jose+json",
+        "application/cose",
+    ],
+)
+def test_every_type_of_signature_has_one_of_the_words(media_type: str) -> None:
+    assert SIGNATURE_TYPE.fullmatch(media_type)
+    assert any(word in media_type.encode() for word in SIGNATURE_WORDS)

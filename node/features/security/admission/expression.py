@@ -5,12 +5,11 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 from functools import lru_cache
-from typing import Any
 
+from node.features.security.admission.expression_process import VARIABLES, ExpressionProcess
 from node.features.security.scanning.report import ScanFinding
 from node.features.security.scanning.suppression.products import PackageName
 
-VARIABLES = ("image", "scan", "signatures")
 SIGNATURE_FIELDS = ("type", "format", "identity", "predicate_type", "source", "revision", "builder")
 
 _IMAGE_FIELDS = ("repository", "digest", "type", "media_type", "annotations")
@@ -19,23 +18,18 @@ _FIELDS = {*_IMAGE_FIELDS, *_SCAN_FIELDS, *SIGNATURE_FIELDS, *PackageName._field
 _STRING = re.compile(r""""(?:[^"\\]|\\.)*"|'(?:[^'\\]|\\.)*'""")
 _SELECTION = re.compile(r"(?<!annotations)\.([A-Za-z_]\w*)\b(?!\s*\()")
 
+_PROCESS = ExpressionProcess()
+
 
 class ExpressionFailed(Exception):
     """An expression has no Boolean value, for example because it uses a missing field."""
 
 
 @lru_cache(maxsize=512)
-def compile_expression(text: str) -> Any:
-    """Compile an expression, and raise ValueError if it is invalid or cannot be Boolean."""
-    from cel_expr_python import cel
-
-    try:
-        compiled = cel.NewEnv(variables=dict.fromkeys(VARIABLES, cel.Type.DYN)).compile(text)
-    except RuntimeError as error:
-        raise ValueError(f"expression is invalid: {_reason(error)}") from None
-    if compiled.return_type() not in (cel.Type.BOOL, cel.Type.DYN):
-        raise ValueError("expression must be true or false")
-    return compiled
+def compile_expression(text: str) -> None:
+    """Compile an expression, and raise ValueError if it is invalid, is too costly or cannot be Boolean."""
+    if problem := _PROCESS.run(text).problem:
+        raise ValueError(f"expression is invalid: {problem}")
 
 
 @lru_cache(maxsize=1024)
@@ -62,14 +56,10 @@ def unknown_fields(text: str) -> list[str]:
 
 def evaluate(text: str, variables: Mapping[str, object]) -> bool:
     """Return the value of an expression, or raise ExpressionFailed."""
-    try:
-        result = compile_expression(text).eval(data=_without_nul(variables))
-        value = result.value()  # The value of an error is its message.
-    except RuntimeError as error:
-        raise ExpressionFailed(_reason(error)) from None
-    if not isinstance(value, bool):
-        raise ExpressionFailed(_reason(value) if result.type().name() == "ERROR" else "its value is not true or false")
-    return value
+    outcome = _PROCESS.run(text, _without_nul(variables))
+    if outcome.problem:
+        raise ExpressionFailed(outcome.problem)
+    return outcome.value
 
 
 def _without_nul(value: object) -> object:
@@ -79,9 +69,3 @@ def _without_nul(value: object) -> object:
     if isinstance(value, list):
         return [_without_nul(nested) for nested in value]
     return value.replace("\0", "\N{REPLACEMENT CHARACTER}") if isinstance(value, str) else value
-
-
-def _reason(error: object) -> str:
-    first_line = str(error).partition("\n")[0]
-    _status, _, message = first_line.partition(": ")
-    return message.removeprefix("ERROR: <input>:")[:200]

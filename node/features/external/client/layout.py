@@ -18,7 +18,7 @@ from collections import Counter, defaultdict
 from collections.abc import AsyncGenerator, AsyncIterator, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import Annotated, BinaryIO
 
 import msgspec
 
@@ -34,9 +34,11 @@ from node.features.external.client.session import RemoteError
 from node.features.external.client.tag_times import RecordedTag, format_time
 from node.registry.headers import parse_time
 
-MAX_INDEX_BYTES = 256 * 1024 * 1024
+# A layout at all of these limits needs less than 1 GiB of memory.
+MAX_INDEX_BYTES = 80 * 1024 * 1024
+MAX_ENTRIES = 200_000
 CONTENTS_FILE = "meridian-contents.json"
-MAX_CONTENTS_BYTES = 4 * MAX_INDEX_BYTES
+MAX_CONTENTS_BYTES = 80 * 1024 * 1024
 CHUNK_BYTES = 1024 * 1024
 UNNAMED = RepositoryName("")  # The repository of the entries that name none.
 
@@ -45,23 +47,38 @@ _FULL_NAME = "io.containerd.image.name"
 _REPOSITORY = "io.meridian.repository"
 _TAG_TIME = "io.meridian.tag.time"
 _HOST = re.compile(r"^([^/.:]*[.:][^/]*|localhost)/")
+_SPLIT_ADVICE = "Export fewer repositories into each directory"
+
+# Nothing is decoded from a few bytes into a much larger object, so the size of a file bounds the memory for it.
+_DigestText = Annotated[str, msgspec.Meta(min_length=len("sha256:") + 64)]
 
 
-class _Entry(msgspec.Struct, rename="camel"):
-    digest: str
+class _Annotations(msgspec.Struct, gc=False):
+    name: str = msgspec.field(default="", name=_NAME)
+    full_name: str = msgspec.field(default="", name=_FULL_NAME)
+    repository: str = msgspec.field(default="", name=_REPOSITORY)
+    tag_time: str | None = msgspec.field(default=None, name=_TAG_TIME)
+
+
+class _Entry(msgspec.Struct, rename="camel", gc=False):
+    digest: _DigestText
     media_type: str
-    annotations: dict[str, str] | None = None
+    annotations: _Annotations | None = None
 
 
 class _Index(msgspec.Struct):
-    manifests: list[dict[str, Any]] | None
+    manifests: list[_Entry] | None
+
+
+class _RawIndex(msgspec.Struct):
+    manifests: list[msgspec.Raw] | None
 
 
 class _Contents(msgspec.Struct):
     """The digests that were exported from one repository. `manifests` maps them to their media types there."""
 
-    manifests: dict[str, str] = {}
-    blobs: set[str] = set()
+    manifests: dict[_DigestText, str] = {}
+    blobs: set[_DigestText] = set()
 
 
 class _Unrecorded(msgspec.Struct):
@@ -91,10 +108,9 @@ class LayoutReader:
         self._media_types: dict[Digest, str] = {}
         self._referrers = defaultdict[str, list[tuple[RepositoryName, Digest]]](list)  # By subject.
         self._dependents = defaultdict[RepositoryName, set[Digest]](set)  # The children and referrers of entries.
-        self._entries: dict[object, dict[str, Any]] = {}
+        self._entries: dict[object, msgspec.Raw] = {}  # As JSON, with the fields that only other tools know.
         try:
-            index = msgspec.json.decode(self._read_index(), type=_Index)
-            for entry in index.manifests or ():
+            for entry in _split_index(self._read_index()):
                 self._add(entry, replace=False)
         except (InvalidName, *DECODE_ERRORS) as error:
             raise RemoteError(f"has an invalid index.json: {error}"[:400]) from None
@@ -123,9 +139,9 @@ class LayoutReader:
         """Return the tags that were exported with their times."""
         recorded = []
         for reference, digest in self._references[repository].items():
-            annotations = self._entries[repository, reference].get("annotations") or {}
-            if isinstance(reference, Tag) and _TAG_TIME in annotations:
-                source_ms = parse_time(annotations[_TAG_TIME]) or UNDATED
+            annotations = _decode_entry(self._entries[repository, reference]).annotations or _Annotations()
+            if isinstance(reference, Tag) and annotations.tag_time is not None:
+                source_ms = parse_time(annotations.tag_time) or UNDATED
                 recorded.append(RecordedTag(TagAge(reference.value, digest.packed, 0, 0, source_ms)))
         return recorded
 
@@ -196,9 +212,12 @@ class LayoutReader:
     def _read_contents(self) -> dict[str, _Contents]:
         if not (self._directory / CONTENTS_FILE).exists():
             return {}
+
+        content = self._read_file(CONTENTS_FILE, MAX_CONTENTS_BYTES)
+        if content.count(b"{") > 2 * MAX_ENTRIES + 1:  # Each repository has two objects.
+            raise RemoteError(f"has more than {MAX_ENTRIES} repositories in {CONTENTS_FILE}. {_SPLIT_ADVICE}")
         try:
-            with self._open(CONTENTS_FILE) as file:
-                return msgspec.json.decode(file.read(MAX_CONTENTS_BYTES), type=dict[str, _Contents])
+            return msgspec.json.decode(content, type=dict[str, _Contents])
         except DECODE_ERRORS as error:
             raise RemoteError(f"has an invalid {CONTENTS_FILE}: {error}"[:400]) from None
 
@@ -257,13 +276,18 @@ class LayoutReader:
         return disputed
 
     def _read_index(self) -> bytes:
-        with self._open("index.json") as file:
-            return file.read(MAX_INDEX_BYTES)
+        return self._read_file("index.json", MAX_INDEX_BYTES)
 
-    def _add(self, fields: dict[str, Any], *, replace: bool = True) -> None:
-        entry = msgspec.convert(fields, _Entry)
+    def _read_file(self, name: str, max_bytes: int) -> bytes:
+        with self._open(name) as file:
+            size_bytes = os.fstat(file.fileno()).st_size
+            _check_size(name, size_bytes, max_bytes)
+            return file.read(size_bytes)
+
+    def _add(self, fields: msgspec.Raw, *, replace: bool = True) -> None:
+        entry = _decode_entry(fields)
         digest = Digest.parse(entry.digest)
-        repository, tag = _parse_name(entry.annotations or {})
+        repository, tag = _parse_name(entry.annotations or _Annotations())
         reference = tag or digest
         if not replace and self._references[repository].get(reference, digest) != digest:
             raise RemoteError(f"has two different images with the name {repository}:{tag} in index.json")
@@ -402,6 +426,12 @@ class LayoutWriter(LayoutReader):
         atomic_file.put(self._directory / CONTENTS_FILE, contents, mode=0o666)
         atomic_file.put(self._directory / "index.json", msgspec.json.encode(index), mode=0o666)
 
+    def check_saved(self) -> None:
+        """Raise RemoteError if the layout that `save` has written is too large for an import."""
+        _check_count(len(self._entries))
+        for name, max_bytes in (("index.json", MAX_INDEX_BYTES), (CONTENTS_FILE, MAX_CONTENTS_BYTES)):
+            _check_size(name, (self._directory / name).stat().st_size, max_bytes)
+
     def _read_index(self) -> bytes:
         return super()._read_index() if (self._directory / "index.json").exists() else b'{"manifests":[]}'
 
@@ -410,7 +440,8 @@ class LayoutWriter(LayoutReader):
 
     def _add_to_index(self, repository: RepositoryName, manifest: RemoteManifest, annotations: dict[str, str]) -> None:
         entry = {"mediaType": manifest.media_type, "digest": str(manifest.digest), "size": len(manifest.content)}
-        self._add(entry | {"annotations": {_REPOSITORY: str(repository), **annotations}})
+        fields = entry | {"annotations": {_REPOSITORY: str(repository), **annotations}}
+        self._add(msgspec.Raw(msgspec.json.encode(fields)))
 
 
 def check_export_directory(directory: Path) -> None:
@@ -443,11 +474,32 @@ def writing_layout(directory: Path) -> Iterator[LayoutWriter]:
             yield writer
         finally:
             writer.save()
+        writer.check_saved()
 
 
-def _parse_name(annotations: dict[str, str]) -> tuple[RepositoryName, Tag | None]:
+def _split_index(content: bytes) -> list[msgspec.Raw]:
+    """Return the entries of index.json. They are checked first, because an empty one would need 20 times its size."""
+    _check_count(len(msgspec.json.decode(content, type=_Index).manifests or ()))
+    return msgspec.json.decode(content, type=_RawIndex).manifests or []
+
+
+def _decode_entry(fields: msgspec.Raw) -> _Entry:
+    return msgspec.json.decode(fields, type=_Entry)
+
+
+def _check_count(entries: int) -> None:
+    if entries > MAX_ENTRIES:
+        raise RemoteError(f"has {entries} entries in index.json, and an import takes {MAX_ENTRIES}. {_SPLIT_ADVICE}")
+
+
+def _check_size(name: str, size_bytes: int, max_bytes: int) -> None:
+    if size_bytes > max_bytes:
+        raise RemoteError(f"has {size_bytes} bytes in {name}, and an import takes {max_bytes}. {_SPLIT_ADVICE}")
+
+
+def _parse_name(annotations: _Annotations) -> tuple[RepositoryName, Tag | None]:
     """Parse the name of an entry. Other tools write TAG, or [HOST/]REPOSITORY[:TAG][@DIGEST]."""
-    full_name = annotations.get(_FULL_NAME) or annotations.get(_NAME, "")
+    full_name = annotations.full_name or annotations.name
     name, _, _ = full_name.partition("@")
     if "/" in name or ":" in name:
         repository, _, tag = _HOST.sub("", name).partition(":")
@@ -455,7 +507,7 @@ def _parse_name(annotations: dict[str, str]) -> tuple[RepositoryName, Tag | None
         repository = ""
         tag = name
 
-    exported = annotations.get(_REPOSITORY)
+    exported = annotations.repository
     if exported and name in ("", f"{exported}:{tag}"):
         repository = exported  # Its first segment may look like a host. Tools that rename an image keep the annotation.
 

@@ -11,7 +11,7 @@ MAX_REWORDED_CHARACTERS = 8192  # A text can repeat a field of a form, and is re
 
 _CAMEL_CASE = re.compile(r"(?<![^ (])(?:[A-Z][a-z]+){2,}(?![\w/-])")
 _TIME = re.compile(r"(\d{4}-\d\d-\d\d)T(\d\d:\d\d:\d\d)(?:\.\d+)?Z")
-_FLAG_HINT = re.compile(r" \((?:add|use|see) --[^()]*\)")
+_FLAG_HINT = re.compile(r" \((?:(?:add|use|see) --[^()]*|`meridian [^`]*`)\)")
 _STARTS_WITH_WORD = re.compile(r"[a-z]+(?:'[a-z]+)?[,:;]?(?: |$)")
 _RESOURCE_PREFIX = re.compile(r"^[A-Z][A-Za-z]+ [^ ]+: ")
 _BOUND = re.compile(r"expected (array|object|str|int|float)(?: of length)? ([<>]=?) (-?[0-9]{1,20}(?:\.[0-9]+)?)")
@@ -44,7 +44,7 @@ def kind_title(titles: Mapping[str, str], kind: str) -> str:
 
 
 def plain(titles: Mapping[str, str], text: str) -> str:
-    """Replace the names of the kinds in `titles` and RFC 3339 times, and remove hints such as "(add --project)"."""
+    """Replace the names of the kinds in `titles` and RFC 3339 times, and remove flags and commands in parentheses."""
 
     def replace_kind(match: re.Match[str]) -> str:
         return uncapitalize(kind_title(titles, match[0])) if match[0] in titles else match[0]

@@ -14,6 +14,7 @@ from tests.support.access import SecuredNode, advance_wall_clock
 from tests.support.console.client import Browser, Document, invalid_inputs, values_of
 
 MANAGE = "/ui/images/team/app:v1?tab=manage"
+NEW_PASSWORD = dict.fromkeys(("password", "password_again"), " a long password ")
 ROOT_LOGIN = {"console:username": "root", "console:password": "the password of root"}
 
 
@@ -25,7 +26,7 @@ async def test_a_refused_form_returns_to_its_page_with_its_input(secured: Secure
     assert values_of(refused, "Block image")["reason"] == "", "another form has an input of the same name"
     assert (await admin.submit(refused, "Pin", days="3")).status_code == 303
 
-    refused = await admin.submit("/ui/access", "Change password", current="wrong", password="a new long password")
+    refused = await admin.submit("/ui/access", "Change password", current="wrong", **NEW_PASSWORD)
     assert (refused.status_code, "The current password is wrong." in refused.text) == (403, True)
     assert values_of(refused, "Change password")["password"] == ""
 
@@ -45,7 +46,7 @@ async def test_a_wrong_name_marks_its_input_and_states_the_rule(secured: Secured
         ("/ui/settings/Group/new", "Preview", "a/b", "has a slash"),
     ]
     for page, button, name, rule in cases:
-        refused = await admin.submit(page, button, name=name, password="a new long password", repositories="team/**")
+        refused = await admin.submit(page, button, name=name, role="reader", repositories="team/**", **NEW_PASSWORD)
         assert (invalid_inputs(refused), rule in Document(refused).text) == (["name"], True), Document(refused).text
         assert values_of(refused, button)["name"] == name
 
@@ -89,13 +90,13 @@ async def test_an_old_login_is_renewed_in_place(
     assert "Token laptop" in (await admin.submit(prompt, "Log in and continue", **ROOT_LOGIN)).text
 
     advance_wall_clock(monkeypatch, 400)
-    user = {"name": "lena", "password": " a long password ", "repositories": "team/**"}
+    user = {"name": "lena", **NEW_PASSWORD}
     prompt = await admin.submit("/ui/access/users", "Create user", **user)
     login = await admin.get("/ui/login?next=/ui/login/done")  # In another tab.
     done = await admin.submit(login, "Log in", username="root", password="the password of root")
     assert "You are logged in" in (await admin.get(done.headers["location"])).text
     assert (await admin.submit(prompt, "Continue")).status_code == 303
-    await secured.log_in(("lena", " a long password "))
+    await secured.log_in(("lena", NEW_PASSWORD["password"]))
 
 
 async def test_the_end_of_a_session_keeps_the_input(secured: SecuredNode, admin: Browser) -> None:
@@ -119,6 +120,7 @@ async def test_the_end_of_a_session_keeps_the_input(secured: SecuredNode, admin:
         ("user:bob has no role", "user:bob has no role."),
         ("eu-1 is down", "eu-1 is down."),
         ("team/app is full.", "team/app is full."),
+        ("remove its pins (`meridian image pin delete`)", "Remove its pins."),
         ("denied: run `a <b>`", "Denied: run <code>a &lt;b&gt;</code>."),
         ("unknown field; did you mean <i>?", "Unknown field; did you mean &lt;i&gt;?"),
     ],

@@ -16,7 +16,7 @@ async def test_full_quota_is_shown_to_those_who_may_see_it(secured: SecuredNode,
     member = await Browser(secured).log_in(await secured.user("bob", "writer", "pay/**"))
     outsider = await Browser(secured).log_in(await secured.user("eve", "writer", "shop/**"))
 
-    for path in ("/ui/start/projects", "/ui/projects/pay/usage"):
+    for path in ("/ui/start/projects", "/ui/projects/pay", "/ui/projects/pay/usage"):
         for browser in (admin, member):
             text = Document(await browser.get(path)).text
             assert (text.count("is full"), "The quota of pay is full (tags: 1 of 1)" in text) == (1, True)

@@ -63,8 +63,11 @@ async def test_console_finds_pasted_denied_and_deleted_images(tmp_path: Path) ->
 
         await api.post("/repository-renames/pay/app", target="pay/api")
         await api.post("/repository-deletions/pay/api")
+        digest = await api.node.push_image("pay/old", "v1")
+        await api.node.client.delete(f"/v2/pay/old/manifests/{digest}")
         (link,) = re.findall('href="([^"]*)">Find a deleted', (await browser.get("/ui/projects/pay")).text)
-        assert '"/ui/repositories/pay/api"' in (await browser.get(html.unescape(link))).text
+        listed = (await browser.get(html.unescape(link))).text
+        assert re.findall('"/ui/repositories/-/deleted/(.*?)"', listed) == ["pay/api", "pay/old"]
         assert "it was renamed to pay/api" in Document(await browser.get("/ui/repositories/pay/app")).text
 
 

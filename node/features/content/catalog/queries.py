@@ -160,11 +160,18 @@ class LastDeletion(NamedTuple):
 
 
 def deleted_repositories(txn: ReadTxn, after: str, limit: int, prefix: str) -> list[LastDeletion]:
-    """Return up to `limit` deleted repositories whose names extend `prefix` and follow `after`."""
+    """Return up to `limit` deleted repositories whose names extend `prefix` and follow `after`.
+
+    A repository also counts as deleted if its last image was deleted.
+    """
     query = (
         "SELECT r.name, d.time_ms, d.tags, d.manifests FROM repository_deletions d"
-        " CROSS JOIN repositories r ON r.id = d.repository WHERE r.name > ? AND r.name < ?"
-        " AND d.id = (SELECT max(id) FROM repository_deletions WHERE repository = r.id) ORDER BY r.name LIMIT ?"
+        " CROSS JOIN repositories r ON r.id = d.repository WHERE r.name > ?1 AND r.name < ?2"
+        " AND d.id = (SELECT max(id) FROM repository_deletions WHERE repository = r.id)"
+        " UNION ALL SELECT r.name, max(d.time_ms), (SELECT count(*) FROM removed_tags WHERE repository = r.id),"
+        " count(*) FROM repositories r CROSS JOIN deleted_manifests d ON d.repository = r.id"
+        " WHERE r.name > ?1 AND r.name < ?2 AND r.manifests = 0"
+        " AND r.id NOT IN (SELECT repository FROM repository_deletions) GROUP BY r.name ORDER BY 1 LIMIT ?3"
     )
     return [LastDeletion(*row) for row in txn.query(query, max(after, prefix), f"{prefix}~", limit)]
 

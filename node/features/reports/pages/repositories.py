@@ -16,6 +16,7 @@ from node.features.content.catalog.digests import DigestSearch, search_digests
 from node.features.content.history.renames import NewNameQuery, get_new_name
 from node.features.identity.projects.pages import find_project
 from node.features.lifecycle.repositories.pages import repository_heading
+from node.features.lifecycle.rules.pages import find_quota
 from node.features.placement.replication.api import locate_images
 from node.features.placement.replication.placement import completeness
 from node.features.placement.replication.schemas import ImageStatus, MemberImageStatus
@@ -119,7 +120,8 @@ async def show_project(view: View) -> Response:
     name = split_image(view, view["q"]).name
     query = search.RepositorySearch(name, view["after"], project=project.name, **order)
     found = await view.api.call(search.search_repositories, query) if view.can("pull") else None
-    return view.render("repositories", project=project, repositories=found, tags=None, order=order)
+    quota = await find_quota(view, project.name)
+    return view.render("repositories", project=project, quota=quota, repositories=found, tags=None, order=order)
 
 
 @PAGES.get("/repositories/{repository:path}")

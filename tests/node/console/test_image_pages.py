@@ -9,11 +9,14 @@ from pathlib import Path
 import httpx
 import pytest
 
+from chaos.harness.images import build_index
 from consensus.system import clock
 from node.features.reports.pulls import ManifestPulls
 from node.telemetry.logs import timestamp
 from tests.support.console.client import Browser, Document
 from tests.support.management import ManagedNode, document, managed_node
+from tests.support.security.images import INDEX, Pushable, image_of
+from tests.support.security.node import ScanningNode
 
 HISTORY = "/ui/images/team/app:v1?tab=history"
 MANAGE = "/ui/images/team/app:v1?tab=manage"
@@ -119,6 +122,18 @@ async def test_fields_take_an_image_as_the_console_displays_it(api: ManagedNode,
         assert response.status_code in (400, 404), fields
         assert fields.items() <= input_values(response).items()
         assert message in text_of(response).lower()
+
+
+async def test_a_comparison_labels_old_and_new_where_a_phone_hides_the_headers(
+    api: ManagedNode, browser: Browser
+) -> None:
+    for tag in ("v1", "v2"):
+        child = image_of(tag.encode())
+        index = build_index([child.descriptor | {"platform": {"os": "linux", "architecture": "amd64"}}])
+        await ScanningNode(api).push("team/app", Pushable(index, INDEX, children=(child,)), tag)
+    page = await browser.get("/ui/images/-/diff?image=team/app:v2&old=v1")
+    (platforms,) = re.findall('<section aria-label="Platforms">.*?</section>', page.text, re.DOTALL)
+    assert re.findall(r'data-label="(\w+)"', platforms) == ["old", "new"]
 
 
 async def test_a_denied_region_offers_no_pull_command(api: ManagedNode, browser: Browser) -> None:

@@ -238,6 +238,15 @@ def find_manifests(txn: ReadTxn, repository: int, listing: Listing, *, only_unta
     return [digest for (digest,) in txn.query(query, repository, listing.limit, listing.offset)]
 
 
+def count_hidden_tags(txn: ReadTxn, repository: int) -> int:
+    """Return the number of tags that `find_tags` lists only on request. This reads no other tags."""
+    query = (
+        "SELECT count(*) FROM tags t WHERE t.repository = ?1 AND t.name > 'sha256-' AND t.name < 'sha256.'"  # noqa: S608
+        f" AND NOT ({_TAG_MATCHES})"
+    )
+    return int(txn.query(query, repository, "")[0][0])
+
+
 def _attaches(txn: ReadTxn, repository: int, tag: str, target: bytes) -> bool:
     """Return whether a tag attaches its target to another manifest that the repository has."""
     subject = attachment_subject(tag)

@@ -7,6 +7,7 @@ from itertools import islice
 from typing import Annotated, Literal, TypeVar
 
 from msgspec import Meta
+from msgspec.structs import asdict
 
 from consensus.model.projects import OptionalProject, can_match_project
 from consensus.state.read.view import ReadTxn
@@ -63,6 +64,16 @@ class RepositorySearch(SortedQuery, frozen=True):
     project: Annotated[OptionalProject, Meta(description="Search only this project.")] = ""
 
 
+class RepositoryMatch(RepositorySummary, frozen=True):
+    """A repository that a search has found.
+
+    Attributes:
+        attachment_tags: The number of its `tags`, such as `sha256-<hex>.sig`, that the list of images leaves out.
+    """
+
+    attachment_tags: int = 0
+
+
 class TagMatch(Schema, frozen=True):
     """A tag that a search has found."""
 
@@ -71,13 +82,13 @@ class TagMatch(Schema, frozen=True):
 
 
 @operation("GET", "/search/repositories", Action.PULL, delegated=Action.PULL)
-async def search_repositories(services: Services, query: RepositorySearch) -> Page[RepositorySummary]:
+async def search_repositories(services: Services, query: RepositorySearch) -> Page[RepositoryMatch]:
     """Find the repositories that the caller may pull and whose names contain a text."""
 
-    def read(txn: ReadTxn) -> list[RepositorySummary]:
+    def read(txn: ReadTxn) -> list[RepositoryMatch]:
         visible = matching_repositories(txn, services.caller, query)
         page = islice(visible, query.offset, query.offset + query.limit + 1)
-        return [repository_summary(queries.get_repository(txn, repository.id)) for repository in page]
+        return [_repository_match(txn, repository.id) for repository in page]
 
     return query.page(await read_in_background(services, read))
 
@@ -90,6 +101,11 @@ async def search_tags(services: Services, query: SearchQuery) -> Page[TagMatch]:
     """
     matches = await read_in_background(services, partial(_find_tags, services.caller, query))
     return page_of(matches, query.limit, lambda match: f"{match.repository}:{match.tag.name}")
+
+
+def _repository_match(txn: ReadTxn, repository: int) -> RepositoryMatch:
+    summary = repository_summary(queries.get_repository(txn, repository))
+    return RepositoryMatch(**asdict(summary), attachment_tags=queries.count_hidden_tags(txn, repository))
 
 
 def visible_repositories(

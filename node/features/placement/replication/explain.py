@@ -20,12 +20,16 @@ from replication.reports import FailureReport
 
 @dataclass(frozen=True, slots=True)
 class BlobDetails:
-    """A blob as recorded in the log. `denied_regions` are the regions that residency rules keep it out of."""
+    """A blob as recorded in the log. `denied_regions` are the regions that residency rules keep it out of.
+
+    `is_attached` means that the image in question has it only through a referrer.
+    """
 
     digest: str
     size_bytes: int
     stores: tuple[str, ...]
     denied_regions: frozenset[str] = frozenset()
+    is_attached: bool = False
 
 
 def member_blob_status(reply: PresenceReply, blob: BlobDetails, replies: Sequence[PresenceReply]) -> MemberBlobStatus:
@@ -118,6 +122,7 @@ def member_image_status(
         required_platforms=part.platforms if part else (),
         recorded_bytes=sum(blob.size_bytes for blob in blobs if reply.store_id in blob.stores),
         edge=is_edge,
+        lacks_only_attachments=bool(missing_blobs) and all(blob.is_attached for blob in missing_blobs),
     )
     if presence is None:
         status = replace(status, state="unreachable", missing=(), reason=reply.reason)

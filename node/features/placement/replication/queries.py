@@ -10,6 +10,7 @@ from consensus.state.apply.replicated import region_mark
 from consensus.state.commands.images import TaggedImage
 from consensus.state.read.view import ReadTxn
 from consensus.system import clock
+from node.schemas.replication import MAX_IMAGE_BLOBS
 
 _TRACKED_SINCE = "SELECT tracked_since_ms FROM meta"
 _FIRST_STORE_INDEX = "SELECT mod_index FROM stores WHERE id = 1"
@@ -64,6 +65,17 @@ def blobs_to_pull(txn: ReadTxn, image: ImageId, limit: int) -> list[Digest] | No
     if len(rows) > limit:
         return None
     return list({Digest.from_bytes(packed) for (packed,) in rows if packed})
+
+
+def attached_blobs(txn: ReadTxn, repository: RepositoryName, digest: Digest, blobs: list[Digest]) -> set[Digest]:
+    """Return those of the `image_blobs` of a manifest that only its referrers have."""
+    if not blobs:  # The manifest may just have been erased.
+        return set()
+    ((content,),) = txn.unobserved_rows("SELECT id FROM contents WHERE digest = ?", digest.packed)
+    rows = txn.unobserved_rows(_BLOBS, txn.repository_id(repository), content, MAX_IMAGE_BLOBS)
+    if len(rows) == MAX_IMAGE_BLOBS:
+        return set()
+    return set(blobs) - {Digest.from_bytes(packed) for (packed,) in rows if packed}
 
 
 def _tracked_since(txn: ReadTxn) -> tuple[int, int]:

@@ -87,6 +87,7 @@ class MemberImageStatus(Schema, frozen=True):
         required_platforms: The platforms that the region's rules select, whether or not the repository has them.
         recorded_bytes: The size of the blobs for which the log lists the member as a location.
         edge: Whether the member is an edge, which needs only what is pulled there.
+        lacks_only_attachments: Whether all missing blobs belong to referrers, such as SBOMs, which no pull needs.
     """
 
     member: str
@@ -108,6 +109,7 @@ class MemberImageStatus(Schema, frozen=True):
     required_platforms: tuple[str, ...] = ()
     recorded_bytes: int = 0
     edge: bool = False
+    lacks_only_attachments: bool = False
 
 
 class ImageStatus(Schema, frozen=True):

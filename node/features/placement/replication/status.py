@@ -29,6 +29,7 @@ from node.features.placement.replication.explain import (
     member_image_status,
 )
 from node.features.placement.replication.placement import explain_placement, policy_warnings, warning_lines
+from node.features.placement.replication.queries import attached_blobs
 from node.features.placement.replication.schemas import (
     BlobStatus,
     FetchImageResponse,
@@ -70,6 +71,7 @@ class _Image(NamedTuple):
 
     blobs: list[Digest]
     uncached_platforms: tuple[str, ...]
+    attached: set[Digest]
 
 
 class ReplicationStatus:
@@ -142,7 +144,9 @@ class ReplicationStatus:
                 remaining -= len(blobs)
                 if is_truncated or remaining < 0:
                     break
-                found[digest] = _Image([blob for blob, _ in blobs], _uncached_platforms(platform_filter, digest))
+                listed = [blob for blob, _ in blobs]
+                attached = attached_blobs(txn, repository, digest, listed)
+                found[digest] = _Image(listed, _uncached_platforms(platform_filter, digest), attached)
                 if clock.monotonic() > deadline:
                     break
             return found
@@ -161,7 +165,11 @@ class ReplicationStatus:
 
         statuses = []
         for digest, image in images.items():
-            blobs = [_blob_details(blob, recorded[blob]) for blob in image.blobs if blob in recorded]
+            blobs = [
+                _blob_details(blob, recorded[blob], is_attached=blob in image.attached)
+                for blob in image.blobs
+                if blob in recorded
+            ]
             members = tuple(
                 member_image_status(
                     reply,
@@ -381,7 +389,9 @@ def _read_image(repository: RepositoryName, digest: Digest, txn: ReadTxn) -> _Im
     blobs, is_truncated = txn.image_blobs(repository, digest, MAX_IMAGE_BLOBS)
     if is_truncated:
         raise TooLarge(f"the image and its referrers have more than {MAX_IMAGE_BLOBS} blobs or manifests")
-    return _Image([blob for blob, _ in blobs], _uncached_platforms(PlatformFilter(txn, repository), digest))
+    listed = [blob for blob, _ in blobs]
+    attached = attached_blobs(txn, repository, digest, listed)
+    return _Image(listed, _uncached_platforms(PlatformFilter(txn, repository), digest), attached)
 
 
 def _uncached_platforms(platform_filter: PlatformFilter, digest: Digest) -> tuple[str, ...]:
@@ -395,8 +405,8 @@ def _needed_parts(repository: RepositoryName, digest: Digest, txn: ReadTxn) -> d
     return {region: part for region, part in parts.items() if part.pulled}
 
 
-def _blob_details(digest: Digest, recorded: BlobRecord) -> BlobDetails:
-    return BlobDetails(str(digest), recorded.facts.size_bytes, recorded.locations, recorded.denied_regions)
+def _blob_details(digest: Digest, recorded: BlobRecord, *, is_attached: bool = False) -> BlobDetails:
+    return BlobDetails(str(digest), recorded.facts.size_bytes, recorded.locations, recorded.denied_regions, is_attached)
 
 
 def _to_member_status(result: MemberStatus | UnreachableMember) -> MemberStatus:

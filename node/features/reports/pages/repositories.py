@@ -49,13 +49,15 @@ class RegionCopy(NamedTuple):
             return f"Stored for {' and '.join(self.member.platforms)}"
         if self.member.state != "incomplete":
             return "Stored" if self.member.state == "complete" else "Unreachable"
+        if self.lacks_only_attachments:
+            return "Stored, except for attachments"
         return f"{self.percent}% stored" if self.percent or self.member.in_flight_bytes else "Not stored"
 
     @property
     def tone(self) -> str:
         """The CSS class of the state."""
         tones = {"Stored": "good", "Unreachable": "bad", "Not stored": "absent"}
-        if self.lacks_other_platforms:
+        if self.lacks_other_platforms or self.lacks_only_attachments:
             return "good"
         return "absent forbidden" if self.member.denied else tones.get(self.label, "warn")
 
@@ -63,6 +65,12 @@ class RegionCopy(NamedTuple):
     def lacks_other_platforms(self) -> bool:
         """Whether the region has the platforms that its replication rules select, but not the whole image."""
         return self.member.state == "complete" and self.member.skipped_blobs > 0
+
+    @property
+    def lacks_only_attachments(self) -> bool:
+        """Whether the region has everything that a pull of the image needs, but not all of its SBOMs or signatures."""
+        is_whole = not (self.member.skipped_blobs or self.uncached_platforms)
+        return self.member.state == "incomplete" and self.member.lacks_only_attachments and is_whole
 
     @property
     def can_replicate(self) -> bool:

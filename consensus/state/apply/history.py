@@ -30,7 +30,7 @@ from consensus.state.read import reachability
 from consensus.state.read.events import EventType
 from consensus.state.read.rows import IN_CHUNK_SIZE, select_in
 from consensus.system import sqlite
-from consensus.version import SCHEDULED_DRILLS_VERSION
+from consensus.version import PULLS_AND_TRANSFERS_VERSION, SCHEDULED_DRILLS_VERSION
 
 EXPIRE_BATCH_SIZE = 100
 MAX_EXPIRED_ROWS = 50_000  # A batch ends once it has deleted this many rows.
@@ -48,6 +48,15 @@ _TAKE_REMOVED_TAG = "DELETE FROM removed_tags WHERE repository = ? AND name = ? 
 _RESTORE_TAG_ORDER = (
     "UPDATE tags SET set_index = r.set_index, source_ms = r.source_ms FROM removed_tags r"
     " WHERE r.repository = ?1 AND r.name = ?2 AND r.digest = ?3 AND tags.repository = ?1 AND tags.name = ?2"
+)
+# The last push of a deleted tag is among its newest events, unless it was trimmed or preceded a rename. The pusher of
+# the manifest is then the best guess. Each earlier restore has moved the tag's time back by a millisecond.
+_RESTORE_TAG_ACTOR = (
+    "UPDATE tags SET actor = coalesce((SELECT actor FROM (SELECT cursor, actor, type, time_ms FROM events"
+    " WHERE repository = ?3 AND tag = ?2 AND tag <> '' AND entry < ?4 ORDER BY cursor DESC LIMIT 10)"
+    " WHERE type = 'tag.set' AND time_ms BETWEEN ?5 AND ?5 + 5 ORDER BY cursor LIMIT 1),"
+    " (SELECT actor FROM manifests m WHERE m.content = tags.content AND m.repository = ?1))"
+    " WHERE repository = ?1 AND name = ?2"
 )
 _EXPIRED_TAGS = (
     "SELECT repository, name FROM removed_tags WHERE removed_ms <= ? ORDER BY removed_ms, repository, name LIMIT ?"
@@ -389,7 +398,7 @@ def _restore_tag(
     *,
     is_exempt: bool = False,
 ) -> None:
-    """Write a tag. If it was deleted, it gets its age and order back, or it would displace newer tags."""
+    """Write a tag. If it was deleted, it gets its pusher, age and order back, so it displaces no newer tag."""
     tags.write_tag(ctx, repository, tag, target, reason, is_exempt=is_exempt)
     if target and not tag.digest:
         ctx.write(_RESTORE_TAG_ORDER, repository.id, tag.name, target.packed)
@@ -397,6 +406,8 @@ def _restore_tag(
             # Among tags with the same time, the one that was written last would otherwise count as the newest.
             query = "UPDATE tags SET time_ms = max(? - 1, 0) WHERE repository = ? AND name = ?"
             ctx.write(query, time_ms, repository.id, tag.name)
+            if ctx.cluster_version >= PULLS_AND_TRANSFERS_VERSION:
+                ctx.write(_RESTORE_TAG_ACTOR, repository.id, tag.name, repository.name.value, ctx.index, time_ms)
 
 
 def _restore_manifests(

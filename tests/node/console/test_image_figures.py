@@ -33,3 +33,19 @@ async def test_an_image_is_stored_although_its_sbom_is_not(
         monkeypatch.setattr(cluster, "presence", lambda blobs, blob=blob: presence([*set(blobs) - {blob}]))
         for path in ("/ui/images/team/app:v1", "/ui/repositories/team/app"):
             assert label in (await admin.get(path)).text
+
+
+async def test_a_restored_tag_names_its_pusher(secured: SecuredNode) -> None:
+    api = secured.admin
+    await api.node.push_image("team/app", "v1")
+    promotion = [{"source": "team/app:v1", "target": "team/app:stable"}]
+    await secured.call(await secured.robot("ci", "writer"), "POST", "/promotions", images=promotion)
+    pushers = [tag["updated_by"] for tag in await api.items("/repositories/team/app/tags")]
+    assert pushers[0] == "robot:ci" != pushers[1]
+
+    restorer = await secured.robot("restorer", "maintainer")
+    selected = [{"repository": "team/app", "tag": tag} for tag in ("stable", "v1")]
+    for _ in range(2):
+        for path in ("/tag-deletions", "/tag-restores"):
+            (await secured.call(restorer, "POST", path, tags=selected)).raise_for_status()
+        assert [tag["updated_by"] for tag in await api.items("/repositories/team/app/tags")] == pushers

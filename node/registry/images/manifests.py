@@ -60,6 +60,7 @@ _CHART_AND_MODEL_CONFIGS = (
 _SOCI_CONFIGS = ("application/vnd.amazon.soci.index.v1+json", "application/vnd.amazon.soci.index.v2+json")
 _SOCI_LAYERS = ("application/octet-stream", "application/vnd.amazon.soci.prefetch.v1+json")
 _SOCI_ANNOTATION = "com.amazon.soci.index-digest"
+_NO_ANNOTATIONS = msgspec.Raw(b"null")
 
 
 class LayerDescriptor(msgspec.Struct, rename="camel", frozen=True):
@@ -90,7 +91,11 @@ class _Document(msgspec.Struct, rename="camel"):
     config: LayerDescriptor | None = None
     layers: list[LayerDescriptor] | None = None
     manifests: list[LayerDescriptor] | None = None
-    annotations: dict[str, str | None] | None = None
+    annotations: msgspec.Raw = _NO_ANNOTATIONS
+
+
+class _SociAnnotation(msgspec.Struct):
+    index_digest: str | None = msgspec.field(default=None, name=_SOCI_ANNOTATION)
 
 
 class ManifestInfo(NamedTuple):
@@ -108,13 +113,19 @@ class ManifestInfo(NamedTuple):
     subject: Digest | None
     pushed_ms: int
     layers: list[LayerDescriptor]
-    annotations: dict[str, str]
+    encoded_annotations: msgspec.Raw = _NO_ANNOTATIONS
     entries: Sequence[LayerDescriptor] = ()  # Those of an index.
     config: LayerDescriptor | None = None
     resembles_image: bool = False  # It is opaque, but a client that guesses its type could find an image in it.
     is_known_artifact: bool = False  # It is labeled as a chart, a model or a build cache, and has a `config` to check.
     is_soci_index: bool = False  # An artifact that lists the files in an image's layers, for lazy pulls.
     has_entries_from_elsewhere: bool = False  # A client may take an entry from the index itself, a URL or the blobs.
+
+    @property
+    def annotations(self) -> dict[str, str]:
+        """Its annotations, which the push has validated. Each use decodes them, and there can be 400,000."""
+        decoded = msgspec.json.decode(self.encoded_annotations, type=dict[str, str | None] | None)
+        return {name: value or "" for name, value in (decoded or {}).items()}
 
     @property
     def is_build_cache(self) -> bool:
@@ -142,12 +153,14 @@ class ManifestInfo(NamedTuple):
         if self.kind != "attachment" or self.is_own_sbom:
             return []
 
-        manifest_predicates = " ".join(self.annotations.get(name, "")[:200] for name in _PREDICATE_ANNOTATIONS)
+        annotations = self.annotations
+        manifest_predicates = " ".join(annotations.get(name, "")[:200] for name in _PREDICATE_ANNOTATIONS)
         return [layer for layer in self.layers if _is_sbom(layer, manifest_predicates)]
 
     def names_soci_index(self, digest: Digest) -> bool:
         """Return whether it is an image that selects this SOCI index (v2). The image's digest then fixes both."""
-        return self.kind == "image" and self.annotations.get(_SOCI_ANNOTATION) == str(digest)
+        annotation = msgspec.json.decode(self.encoded_annotations, type=_SociAnnotation | None)
+        return self.kind == "image" and annotation is not None and annotation.index_digest == str(digest)
 
 
 def inspect_manifest(digest: Digest, row: ManifestRow) -> ManifestInfo:
@@ -161,7 +174,6 @@ def inspect_manifest(digest: Digest, row: ManifestRow) -> ManifestInfo:
         subject=row.subject,
         pushed_ms=row.pushed_ms,
         layers=[],
-        annotations={},
     )
     if not is_opaque(row.media_type):
         with suppress(InvalidManifest, InvalidName):
@@ -185,8 +197,7 @@ def _decode(body: bytes) -> _Document:
 def _classify(manifest: ManifestInfo, body: bytes) -> ManifestInfo:
     document = _decode(body)
     layers = document.layers or []
-    annotations = {name: value or "" for name, value in (document.annotations or {}).items()}
-    manifest = manifest._replace(layers=layers, annotations=annotations, config=document.config)
+    manifest = manifest._replace(layers=layers, encoded_annotations=document.annotations, config=document.config)
     if document.manifests is not None:
         cache_config = _build_cache_config(document.manifests)
         if cache_config and not layers:

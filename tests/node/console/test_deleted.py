@@ -61,3 +61,14 @@ async def test_deleted_repositories_link_to_their_tab_deleted(secured: SecuredNo
     page = await admin.get("/ui/repositories/-/deleted?project=team")
     assert f'href="{DELETED}"' in page.text
     assert "other/app" not in page.text
+
+
+async def test_repository_whose_last_image_was_deleted_is_found(secured: SecuredNode, admin: Browser) -> None:
+    emptied, used = Repo(secured.admin), Repo(secured.admin, "team/used")
+    await delete_image(emptied, await emptied.image("v1"))
+    await delete_image(used, (await used.images("v1", "v2"))[0])
+
+    assert 'href="/ui/repositories/-/deleted">Find a deleted' in (await admin.get("/ui/repositories")).text
+    assert f'href="{DELETED}"' in (await admin.get("/ui/repositories/-/deleted")).text
+    listed = await secured.admin.items("/deleted-repositories")
+    assert [(row["name"], row["tags"], row["manifests"]) for row in listed] == [("team/app", 1, 1)]

@@ -14,6 +14,7 @@ function patch(node, wanted) {
     return;
   }
   if (node.dataset.url && node.dataset.url === wanted.dataset.url) return; // It is updated from its own URL.
+  if (node.checked) return; // A selection keeps the value that the user saw, such as the digest of a tag.
   for (const name of node.getAttributeNames()) {
     if (!wanted.hasAttribute(name) && !["open", "data-copied"].includes(name)) node.removeAttribute(name);
   }

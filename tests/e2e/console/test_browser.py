@@ -383,7 +383,7 @@ def test_describe_rename_delete_and_restore_a_repository(site: Site, page: Page)
         with page.expect_event("load"):
             page.get_by_role("link", name=name, exact=True).click()
 
-    pushed = site.push("jobs/app", image("jobs"), "v1", "v2", "v3")
+    pushed = site.push("jobs/app", image("jobs"), "v1", "v2", "v3", "moved")
     site.open(page, "/repositories/jobs/app")
     open_tab("Manage")
     page.locator("[name=description]").fill("The job runner")
@@ -398,9 +398,12 @@ def test_describe_rename_delete_and_restore_a_repository(site: Site, page: Page)
     submit(page, "Rename")
     expect(heading(page)).to_have_text("jobs/runner")
 
-    for tag in ("v1", "v2"):
+    for tag in ("v1", "v2", "moved"):
         page.get_by_label(f"Select {tag}").check()
+    newer = site.push("jobs/runner", image("newer jobs"), "moved")
+    expect(page.get_by_text(newer.digest[:19])).to_be_visible()
     submit(page, "Delete selected tags")
+    expect(page.get_by_text("The tag moved is not deleted")).to_be_visible()
     submit(page, "Delete")
     open_tab("Deleted")
     page.get_by_label("Select v1").check()

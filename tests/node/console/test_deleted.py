@@ -72,3 +72,10 @@ async def test_repository_whose_last_image_was_deleted_is_found(secured: Secured
     assert f'href="{DELETED}"' in (await admin.get("/ui/repositories/-/deleted")).text
     listed = await secured.admin.items("/deleted-repositories")
     assert [(row["name"], row["tags"], row["manifests"]) for row in listed] == [("team/app", 1, 1)]
+
+
+async def test_refusal_does_not_quote_the_command_of_a_button(secured: SecuredNode, admin: Browser) -> None:
+    repo = Repo(secured.admin)
+    await repo.pin(await repo.image("v1"))
+    refused = await admin.submit("/ui/repositories/-/settings/team/app", "Delete repository")
+    assert "Remove the repository's pins first." in Document(refused).text

@@ -256,4 +256,4 @@ def _describe_removal(txn: ReadTxn, caller: Caller, name: str) -> str:
         return f"it was renamed to {new_name}." if caller.allows(Action.PULL, new_name) else "it was renamed."
 
     cause = "deleted or renamed" if new_name is None else "deleted"
-    return f"it was {cause}. Within the rollback window, `meridian repo restore {name}` undoes a deletion."
+    return f"it was {cause}. A deletion can be undone within the rollback window (`meridian repo restore {name}`)."

@@ -251,8 +251,8 @@ async def delete_image(view: View) -> Response:
     request = deletion.ImageDeletion(repository, reference, view["digest"], dry_run=not view.form.get("confirmed"))
     result = await view.api.call(deletion.delete_image, request)
     question = view.confirm(f"Delete {subject}?", "Delete", image_path(repository, reference), result.consequences)
-    undo = "The tab Deleted can restore it." if result.tags else f"To undo this, run: {result.undo}"
-    return question or view.redirect(f"/repositories/{repository}", f"Deleted {subject}. {undo}")
+    message = f"Deleted {subject}. The tab Deleted can restore it."
+    return question or view.redirect(f"/repositories/{repository}", message)
 
 
 @PAGES.post("/roll-back")

@@ -20,7 +20,7 @@ from node.access import Action
 from node.auth.state import StateCache
 from node.features.lifecycle.retention import impact as retention
 from node.features.lifecycle.retention.kinds import retention_policies
-from node.features.security.admission.impact import _compare_images as compare_verdicts
+from node.features.security.admission.impact import compare_images
 from node.features.security.admission.kinds import admission_policies
 from node.features.security.admission.verdict import Criteria
 from node.features.security.scanning.settings import ScanSettings
@@ -72,7 +72,7 @@ def _compare_admission(comparison: Comparison, repository: ListedRepository, new
     after = _RenameCriteria(policies.of(new), settings, now_ms, target=new)
     if before.policies or after.policies:
         comparison.total_tags = repository.tags
-        compare_verdicts(comparison, repository, before, after)
+        compare_images(comparison, repository, before, after)
 
 
 def _compare_access(comparison: Comparison, repository: ListedRepository, new: str) -> None:

@@ -68,10 +68,10 @@ def _compare(comparison: Comparison) -> None:
 
     comparison.total_tags = sum(repository.tags for repository, _, _ in affected)
     for repository, old, new in affected:
-        _compare_images(comparison, repository, old, new)
+        compare_images(comparison, repository, old, new)
 
 
-def _compare_images(comparison: Comparison, repository: ListedRepository, old: Criteria, new: Criteria) -> None:
+def compare_images(comparison: Comparison, repository: ListedRepository, old: Criteria, new: Criteria) -> None:
     """Count the changed verdicts. An untagged manifest counts only if its index or subject does not show the change."""
     name = RepositoryName(repository.name)
     children = defaultdict[bytes, list[bytes]](list)

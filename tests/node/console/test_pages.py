@@ -29,7 +29,7 @@ LIST_PARAMETERS = {  # Each is sent alone, because a refused parameter would hid
 }
 FORM = {"name": "ci", "repository": "team/app", "reference": "v1", "region": "eu", "days": "1", "version": "1"}
 FORM |= {"role": "admin", "repositories": "**", "password": "a new long password", "digest": "", "member": ""}
-FORM |= {"run": "1", "id": "1"}
+FORM |= {"run": "1", "id": "1", "password_again": FORM["password"]}
 FORM |= {"target": "team/other", "change": "describe", "tag:v1": "sha256:" + "0" * 64}
 
 

@@ -73,7 +73,8 @@ async def test_project_lists_only_its_repositories_that_the_user_can_pull(secure
     for repository in ("pay/app", "pay/secret", "pay-b/app", "pay0/app", "repay/app"):
         await secured.admin.node.push_image(repository, "v1")
     browser = await Browser(secured).log_in(await secured.user("bob", "reader", "pay/app", "*/app"))
-    assert re.findall('href="/ui/repositories/(.*?)"', (await browser.get("/ui/projects/pay")).text) == ["pay/app"]
+    assert re.findall('href="/ui/repositories/(\\w.*?)"', (await browser.get("/ui/projects/pay")).text) == ["pay/app"]
+    assert not [record for record in secured.audited if record.type == "request.denied"]
 
 
 async def test_pickers_offer_a_maintainer_nothing_of_other_projects(secured: SecuredNode, admin: Browser) -> None:

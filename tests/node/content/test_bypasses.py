@@ -161,6 +161,7 @@ async def test_quota_denials_are_recorded_in_the_repositories_of_the_quota(site:
     large = image_of(bytes(2000))
     for repository in ("team-a/app", "team-b/app"):
         await site.push(repository, large)
+    await site.push("team-a/app", image_of(b"small"))  # Undoing a deletion would pass, so the tag moves instead.
     await site.send("DELETE", f"/v2/team-a/app/manifests/{large.digest}")
     await site.node.admin.apply(QUOTA)
 

@@ -57,14 +57,14 @@ async def test_console_finds_pasted_denied_and_deleted_images(tmp_path: Path) ->
             assert "enter pay/app:v1 instead" in response.text
             assert "/ui/images/other" not in response.text
 
+        digest = await api.node.push_image("pay/old", "v1")
+        await api.node.client.delete(f"/v2/pay/old/manifests/{digest}")
         await api.apply(document("ResidencyRule", "pay", {"repositories": ["pay/**"], "allowed_regions": ["mars"]}))
         live = await browser.get("/ui/images/pay/app:v1", headers={"meridian-live": "1"})
         assert "100% is still stored" in live.text
 
         await api.post("/repository-renames/pay/app", target="pay/api")
         await api.post("/repository-deletions/pay/api")
-        digest = await api.node.push_image("pay/old", "v1")
-        await api.node.client.delete(f"/v2/pay/old/manifests/{digest}")
         (link,) = re.findall('href="([^"]*)">Find a deleted', (await browser.get("/ui/projects/pay")).text)
         listed = (await browser.get(html.unescape(link))).text
         assert re.findall('"/ui/repositories/-/deleted/(.*?)"', listed) == ["pay/api", "pay/old"]

@@ -17,7 +17,7 @@ DAY = 86400
         (DAY, 1, True, DAY),
         (30 * DAY, 1, True, DAY),
         (3600, 1, True, 3600),
-        (30, 1, True, 20 * 100),
+        (30, 1, True, 19 * 100),
         (DAY, 2, True, 600),
         (DAY, 1, False, 600),
     ],

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from starlette.responses import Response
 
+from consensus.model.projects import repositories_of
 from consensus.model.rules import TAG_RULE_KIND
 from node.console.client import Refusal
 from node.console.navigation import Tab
@@ -11,6 +12,7 @@ from node.console.routing import PageGroup
 from node.console.view import View
 from node.features.content.resources.api import ResourcesQuery, list_resources
 from node.features.content.resources.pages import find_choices
+from node.features.identity.access.pages import has_permission
 from node.features.lifecycle.rules.api import QuotaQuery, QuotaStatus, list_quotas
 from node.schemas.api import MAX_PAGE_SIZE
 
@@ -41,6 +43,10 @@ async def show_quotas(view: View) -> Response:
 
 async def find_quota(view: View, project: str) -> QuotaStatus | None:
     """Return a project's limits and usage for the template `quota_parts`, or None if the user may not see them."""
+    may_see = view.can("inspect") or await has_permission(view, "pull", repositories_of(project))
+    if not may_see:  # A refusal would be in the audit trail.
+        return None
+
     try:
         return (await view.api.call(list_quotas, QuotaQuery(project=project))).items[0]
     except Refusal as refusal:

@@ -30,5 +30,6 @@ def test_second_demo_adds_nothing_and_refused_resources_are_a_warning(tmp_path: 
         assert machine.cli("tag", "list", "demo/shop/web", "--brief", "--json") == tags
         host = machine.cluster.regions[1].directory.url().removeprefix("http://")
         assert "in region us" in machine.cli("image", "check", f"{host}/demo/shop/web:2.0.0").splitlines()[0]
-        machine.cli("delete", "RoleBinding", "user-admin")
+        socket = f"--config={machine.cluster.regions[0].directory.config_file}"  # Only it can remove the last one.
+        machine.cli("delete", "RoleBinding", "user-admin", socket)
         assert "warning: the sample resources were not applied" in machine.cli("local", "demo")

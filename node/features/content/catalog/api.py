@@ -9,6 +9,7 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
+from consensus.model.globs import ANY_SEGMENT, first_segment
 from consensus.model.names import Digest, RepositoryName
 from consensus.model.projects import OptionalProject
 from consensus.model.tag_order import UNDATED
@@ -21,9 +22,11 @@ from node.features.content.catalog import queries
 from node.management.operation import operation
 from node.management.reads import read_in_background
 from node.management.services import Services
-from node.schemas.api import MAX_PAGE_SIZE, ApiRequest, Limit, NameCursor, NumberCursor, Page, Repository, Time, page_of
+from node.schemas.api import ApiRequest, Limit, NameCursor, NumberCursor, Page, Repository, Time, page_of
 from node.schemas.base import Schema
 from node.telemetry.logs import timestamp
+
+MIN_BATCH_SIZE = 200  # For the reads that follow a batch with hidden repositories.
 
 Row = TypeVar("Row", catalog.ListedRepository, queries.LastDeletion)
 
@@ -149,14 +152,27 @@ async def _listable(services: Services, query: RepositoryQuery, read_batch: Call
     after = query.after
     prefix = f"{query.project}/" if query.project else ""
     batch_size = query.limit + 1
-    while True:
-        batch = await services.read(partial(read_batch, after=after, limit=batch_size, prefix=prefix))
+    granted = {first_segment(glob) for glob in services.caller.granted_globs(Action.LIST)}
+    while (start := _next_granted(granted, after)) is not None:
+        batch = await services.read(partial(read_batch, after=start, limit=batch_size, prefix=prefix))
         rows += [row async for row in services.paced(batch) if services.caller.allows(Action.LIST, row.name)]
         if len(rows) > query.limit or len(batch) < batch_size:
-            return rows
+            break
         after = batch[-1].name
-        batch_size = MAX_PAGE_SIZE
+        batch_size = max(query.limit + 1, MIN_BATCH_SIZE)
         await asyncio.sleep(0)
+    return rows
+
+
+def _next_granted(segments: set[str], after: str) -> str | None:
+    """Skip the names that start with none of the segments. Return the new `after`, or None if no such name follows."""
+    if ANY_SEGMENT in segments:
+        return after
+    segment = min((segment for segment in segments if after < f"{segment}0"), default=None)  # "0" follows "/".
+    if segment is None:
+        return None
+    before_segment = f"{segment[:-1]}{chr(ord(segment[-1]) - 1)}~"
+    return max(after, before_segment)
 
 
 @operation("GET", "/repositories/{repository}/tags", Action.PULL, NotFound)

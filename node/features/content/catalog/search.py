@@ -139,11 +139,12 @@ def _find_tags(caller: Caller, query: SearchQuery, txn: ReadTxn) -> list[TagMatc
     repository_text, _, tag_text = query.text.lower().rpartition(":")
     last_repository, _, last_tag = query.after.partition(":")
     may_pull = caller.repository_filter(Action.PULL)
+    may_pull_all = caller.allows(Action.PULL)
 
     found: list[queries.FoundTag] = []
     first = last_repository
     while len(found) <= query.limit and (names := queries.repositories_from(txn, first, REPOSITORIES_PER_READ)):
-        searched = [name for name in names if may_pull(name) and repository_text in name]
+        searched = [name for name in names if (may_pull_all or may_pull(name)) and repository_text in name]
         found += queries.tags_after(txn, searched, tag_text, (last_repository, last_tag), query.limit + 1 - len(found))
         first = f"{names[-1]}!"  # This sorts before every longer name.
 

@@ -1,4 +1,4 @@
-"""A page of a search for tags reads only its own tags."""
+"""A page of tags or repositories does not read all the others."""
 
 from __future__ import annotations
 
@@ -9,8 +9,20 @@ import pytest
 
 from node.access import UNRESTRICTED
 from node.features.content.catalog import search
+from node.features.content.catalog.api import _next_granted
 from tests.support.management import managed_node
 from tests.support.work.steps import sql_steps
+
+
+@pytest.mark.parametrize(
+    ("after", "following"),
+    [("", "ci"), ("ci", "ci-x/a"), ("ci/a", "ci/b"), ("ci0", "team"), ("dev/a", "team"), ("team0/a", None)],
+)
+def test_a_list_skips_the_projects_without_a_grant(after: str, following: str | None) -> None:
+    names = ["a/b", "chz/a", "ci", "ci-x/a", "ci/a", "ci/b", "ci0", "dev/a", "dev/b", "team", "team/a", "team0/a", "z"]
+    start = _next_granted({"ci", "ci-x", "team"}, after)
+    assert (None if start is None else min(name for name in names if name > start)) == following
+    assert _next_granted({"*", "ci"}, after) == after
 
 
 async def test_a_page_of_tags_costs_the_same_wherever_it_is(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

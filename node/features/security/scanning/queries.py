@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
@@ -28,6 +29,7 @@ _SIGNED_RESULTS = """
       WHERE c.subject = ?3 AND c.scanner = ?2 GROUP BY c.claim, is_attached
     ) CROSS JOIN job_results USING (content) CROSS JOIN contents ON id = content
     WHERE kind = 'signature' AND scanner = ?2"""
+_VERIFICATIONS = "json_each(?1) LEFT JOIN job_results ON content = value AND kind = 'signature' AND scanner = ?2"
 
 
 class ResultRow(NamedTuple):
@@ -155,6 +157,18 @@ def job_result(txn: ReadTxn, content: int, kind: JobKind, scanner: str) -> Resul
     query = "SELECT body, time_ms FROM job_results WHERE content = ? AND kind = ? AND scanner = ?"
     rows = txn.query(query, content, kind.value, scanner)
     return ResultRow(*rows[0]) if rows else None
+
+
+def verification_bytes(txn: ReadTxn, contents: list[int], project: str) -> int:
+    """Return the total size of the results that `verifications` would compare."""
+    query = f"SELECT coalesce(sum(length(body)), 0) FROM {_VERIFICATIONS}"  # noqa: S608
+    return int(txn.query(query, json.dumps(contents), project)[0][0])
+
+
+def verifications(txn: ReadTxn, contents: list[int], project: str) -> dict[bytes | None, list[int]]:
+    """Group content ids by their `SignatureResult` in msgpack for a project's signers, or None if they have none."""
+    query = f"SELECT body, json_group_array(value) FROM {_VERIFICATIONS} GROUP BY body ORDER BY min(key)"  # noqa: S608
+    return {body: json.loads(ids) for body, ids in txn.query(query, json.dumps(contents), project)}
 
 
 def signed_subjects(txn: ReadTxn, digests: Iterable[Digest]) -> list[Digest]:

@@ -19,7 +19,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 from consensus.errors import InvalidName
 from consensus.model.names import Digest, Tag
 from consensus.model.resource_index import ResourceIndex, StoredResource
-from consensus.state.commands.scans import MAX_CLAIMS, Job, JobKind
+from consensus.state.commands.scans import MAX_CLAIMS, Job
 from consensus.state.read.view import ReadTxn
 from consensus.version import OUTSIDE_SERVICES_VERSION
 from node.errors import TooLarge
@@ -151,24 +151,27 @@ def _add_other_attachments(
     found: ImageClaims, reader: ManifestReader, subject: Digest, trust: SignerSet, now_ms: int
 ) -> None:
     """Add the signatures that are attached to a manifest but await their verification or were rejected."""
-    signed_digest = str(subject)
-    for content, packed_digest in reader.possible_attachments(subject, SIGNATURE_WORDS):
-        row = queries.job_result(reader.txn, content, JobKind.SIGNATURE, trust.project)
-        reader.count_read(len(row.body) if row else 0)
-        result = _decode_result(row.body) if row else None
+    digests = dict(reader.possible_attachments(subject, SIGNATURE_WORDS))
+    if not digests:
+        return
+
+    reader.count_read(queries.verification_bytes(reader.txn, list(digests), trust.project))
+    for body, contents in queries.verifications(reader.txn, list(digests), trust.project).items():
+        result = _decode_result(body) if body else None
         verification = result.verification if result else Verification()
 
         is_pending = bool(trust.fingerprint) and not (result and result.is_current(trust.fingerprint, now_ms))
         starts_later = verification.until_ms > now_ms
-        is_for_other_image = any(signed_digest not in claim.subjects for claim in verification.claims)
+        is_for_other_image = any(str(subject) not in claim.subjects for claim in verification.claims)
         if not (is_pending or starts_later or is_for_other_image or verification.rejected):
-            continue  # This spares the parsing of each valid signature.
+            continue  # This spares the parsing of valid signatures.
 
-        attachment = reader.get(Digest.from_bytes(packed_digest))
-        if attachment is None or not attachment.has_signatures:
+        attachments = [reader.get(Digest.from_bytes(digests[content])) for content in contents]
+        signatures = [attachment for attachment in attachments if attachment and attachment.has_signatures]
+        if not signatures:
             continue
         if is_pending:
-            found.pending.append(verification_job(reader, attachment, trust.project))
+            found.pending.extend(verification_job(reader, signature, trust.project) for signature in signatures)
         if starts_later:
             found.starts_ms.append(verification.until_ms)
         if is_for_other_image:

@@ -54,6 +54,10 @@ def _compare(comparison: Comparison) -> None:
     old_settings = ScanSettings(comparison.before)
     new_settings = ScanSettings(comparison.after)
     changes_feeds = bool(comparison.changed(SOURCE.name))  # Without its feed, an ecosystem is not covered.
+    if changes_feeds and not comparison.changed(SETTINGS_KIND, *SETTINGS_KINDS):
+        policies = admission_policies(comparison.after).all
+        if not _enforces_scans(Criteria(policies, new_settings, now_ms)):
+            return  # No verdict can change, so the repositories need not be read.
 
     affected = []
     for repository in comparison.repositories():

@@ -11,6 +11,7 @@ from node.features.security.inspection.model import Evidence
 from node.features.security.scanning.search import queries
 from node.registry.images import graph
 from node.registry.images.manifests import SIGNATURE_TYPE, SIGNATURE_WORDS
+from node.resources.comparison import Comparison
 from tests.support.management import document, managed_node
 from tests.support.security.feeds import store_scan
 from tests.support.security.images import python_image, referrer
@@ -84,3 +85,16 @@ async def test_a_verdict_parses_no_report_and_no_valid_signature(
 def test_every_type_of_signature_has_one_of_the_words(media_type: str) -> None:
     assert SIGNATURE_TYPE.fullmatch(media_type)
     assert any(word in media_type.encode() for word in SIGNATURE_WORDS)
+
+
+async def test_a_new_source_reads_no_repository_unless_scans_are_enforced(
+    node: ScanningNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await node.push("prod/app", IMAGE, "v1")
+    source = document("AdvisorySource", "pypi", {"url": "https://advisories.example.com/all.zip"})
+    listings = record_calls(monkeypatch, Comparison, "repositories")
+    await node.api.apply(source, dry_run=True)
+    assert not listings
+
+    await node.api.apply(document("AdmissionPolicy", "scans", {"repositories": ["prod/**"], "vulnerabilities": {}}))
+    assert "admission may block images" in str(await node.api.apply(source, dry_run=True))

@@ -1,0 +1,24 @@
+"""A repeated copy reads the target's list of referrers once, and not for each referrer."""
+
+from __future__ import annotations
+
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+
+from consensus.model.names import RepositoryName
+from node.features.external.client.push import RegistryWriter
+from tests.support.distribution.memory import MemorySource
+
+
+async def test_stored_referrers_share_one_list(monkeypatch: pytest.MonkeyPatch) -> None:
+    source = MemorySource()
+    image = source.image("team/app:v1", b"layer")
+    referrers = [source.referrer(image, b"%d" % number) for number in range(3)]
+
+    writer = RegistryWriter(Mock())
+    list_referrers = AsyncMock(return_value=[referrer.digest for referrer in referrers])
+    monkeypatch.setattr(writer, "referrers", list_referrers)
+    for referrer in referrers:
+        await writer.link_referrer(RepositoryName("team/app"), referrer)
+    assert list_referrers.await_count == 1

@@ -35,6 +35,7 @@ BENCHMARKS = {
     "events": Benchmark("standalone.events", "Listings with a million events"),
     "import": Benchmark("standalone.imports", "Imports compared with skopeo and crane"),
     "projects": Benchmark("standalone.projects", "Pulls and pushes with 1,000 projects and with none"),
+    "sweep": Benchmark("sweep.benchmark", "The CPU time of every operation at two sizes, beside its result"),
     "company": Benchmark("company.benchmark", "A large company's traffic during a join, a backup and a cleanup"),
     "idle": Benchmark("cluster.idle", "The CPU use of an idle cluster, empty and with many blobs"),
     "learners": Benchmark("cluster.learners", "Write latency with nine learners and with none"),

@@ -7,10 +7,20 @@ import re
 from collections.abc import Sequence
 from typing import Any
 
+import httpx
+
 from chaos.harness.access import call
 from chaos.harness.node import NodeProcess
 from node.features.loaded import CONSOLE
 from node.resources.kinds import KindGroup
+
+LIVE = {"meridian-live": "1"}  # A live update waits for all of the page's data.
+
+
+def log_in(client: httpx.Client, username: str, password: str) -> None:
+    """Give a client the cookies of a console session."""
+    client.get("/ui/login")
+    client.post("/ui/login", data={"username": username, "password": password, "csrf": client.cookies["meridian_csrf"]})
 
 
 def project_documents(project: str, regions: Sequence[str], *, has_webhook: bool = True) -> list[dict[str, Any]]:

@@ -22,7 +22,7 @@ import httpx
 import msgspec
 
 from bench.harness import load
-from bench.harness.console_pages import every_page, project_documents, record_drill
+from bench.harness.console_pages import LIVE, every_page, log_in, project_documents, record_drill
 from bench.harness.pages import table
 from bench.harness.run import BenchmarkRun
 from bench.harness.state import sha256
@@ -44,7 +44,6 @@ ROUNDS = 5
 ROUND_SECONDS = 5
 PAGES_PER_SECOND = 5  # Ten people who watch live pages cause about this many.
 
-LIVE = {"meridian-live": "1"}  # A live update waits for all of the page's data.
 GOAL_MS = 200
 PROJECTS_PER_REQUEST = 100
 
@@ -76,11 +75,6 @@ class CatalogWorkload(EventWorkload):
             yield self.time_ms(push), RecordBlobs(repository, store, (layer,))
             manifest = PutManifest(repository, sha256(content), len(content), content, facts, (Tag(f"v{push}"),))
             yield self.time_ms(push), manifest
-
-
-def _log_in(client: httpx.Client, username: str, password: str) -> None:
-    client.get("/ui/login")
-    client.post("/ui/login", data={"username": username, "password": password, "csrf": client.cookies["meridian_csrf"]})
 
 
 def _time_page(client: httpx.Client, path: str, repetitions: int, *, may_be_refused: bool = False) -> str:
@@ -140,9 +134,9 @@ def measure(directory: Path, repositories: int, repetitions: int, *, with_pulls:
         node.start_and_wait()
         paths = [*every_page(LARGE, ("v1", "v3"), record_drill(node)), *VARIANTS]
         with node.client() as admin, node.client() as maintainer, node.client() as reader:
-            _log_in(admin, *create_user(node, "admin", "admin"))
-            _log_in(maintainer, *create_user(node, "maintainer", "maintainer", ["ci/**"]))
-            _log_in(reader, *create_user(node, "reader", "reader", [LAST]))
+            log_in(admin, *create_user(node, "admin", "admin"))
+            log_in(maintainer, *create_user(node, "maintainer", "maintainer", ["ci/**"]))
+            log_in(reader, *create_user(node, "reader", "reader", [LAST]))
             pages = []
             for path in paths:
                 as_admin = _time_page(admin, path, repetitions)

@@ -73,11 +73,12 @@ def add_members(page: Page) -> None:
     assert page.locator("select[name=role] option").all_inner_texts() == ["reader", "writer", "maintainer"]
     add_member(page, "bob", "writer")
     add_member(page, "group:corp/payments", "reader")
-    add_member(page, "bobb", "reader")
-    expect(row(page, "user:bobb")).to_contain_text("There is no such user.")
+    page.get_by_label("User, group or robot").fill("bobb")
+    submit(page, "Add member")
+    expect(page.get_by_role("alert")).to_contain_text("user:bobb")
+    expect(page.get_by_label("User, group or robot")).to_have_value("bobb")
     check_page(page, "members")
 
-    remove_member(page, "user:bobb")
     submit(page, "Remove user:carol")
     expect(page.get_by_role("alert")).to_contain_text("last maintainer")
 

@@ -246,6 +246,8 @@ def check_repository_operations(call: ValidatingClient) -> None:
     call("POST /repository-deletions/{repository}", 200, {}, **APP)
     restorable = call("GET /repository-deletions/{repository}", 200, **APP)
     assert restorable["deletions"]
+    assert call("GET /deleted-repositories", 200)["items"]
+    assert call("GET /repository-renames/{repository}", 200, **APP) == {"renamed_to": None}
     digest = restorable["tags"]["items"][0]["digest"]
     call("POST /image-restores/{repository}", 200, {"digest": digest, "dry_run": True}, **APP)
     call("POST /repository-restores/{repository}", 200, {}, **APP)

@@ -21,7 +21,6 @@ if TYPE_CHECKING:
     import aiohttp
     from yarl import URL
 
-MAX_REMEMBERED_SUBJECTS = 32  # Otherwise a repeated copy would read a subject's whole list for each of its referrers.
 MAX_BUFFERED_BYTES = 1024 * 1024  # A larger blob is streamed.
 
 
@@ -56,7 +55,6 @@ class RegistryWriter(RegistryClient):
         self._single_post = single_post
         self._uses_patch = False
         self._locks = WeakValueDictionary[tuple[RepositoryName, Digest], asyncio.Lock]()
-        self._listed: dict[tuple[RepositoryName, Digest], set[Digest]] = {}
 
     async def put_blob(
         self,
@@ -201,14 +199,10 @@ class RegistryWriter(RegistryClient):
     async def link_referrer(self, repository: RepositoryName, manifest: RemoteManifest) -> None:
         """See `ImageTarget.link_referrer`, and "Pushing Manifests with Subject" in the specification."""
         subject = manifest.parsed.facts.subject
-        if subject is None or manifest.digest in self._listed.get((repository, subject), ()):
+        if subject is None:
             return
         with _ignoring_refusal():  # The tag is valid whether or not the registry has a working referrers API.
-            listed = set(await self.referrers(repository, subject) or ())
-            self._listed[repository, subject] = listed
-            if len(self._listed) > MAX_REMEMBERED_SUBJECTS:
-                del self._listed[next(iter(self._listed))]
-            if manifest.digest in listed:
+            if manifest.digest in (await self.referrers(repository, subject) or ()):
                 return
 
         async with self._locks.setdefault((repository, subject), asyncio.Lock()):

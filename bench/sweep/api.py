@@ -21,7 +21,8 @@ _SKIPPED = {
         start_drill stop_drill put_drill_progress start_check get_check""",
     "needs an outside service": "start_authorization start_device_login send_webhook_test",
     "ends the sweep's logins": "log_out rotate_signing_key",
-    "is measured through the CLI": "upload_feed_part publish_feeds remove_feed record_backup_verifications",
+    "is measured through the CLI": """
+        upload_feed_part publish_feeds remove_feed record_backup_verifications run_backup_schedule""",
 }
 DECLARED = [f"api {name}" for name in _OPERATIONS]
 SKIPPED = {f"api {name}": reason for reason, names in _SKIPPED.items() for name in names.split()}
@@ -146,6 +147,12 @@ def _image_writes(step: Callable[..., Step], site: Site) -> Iterator[Scenario]:
     tags = [{"repository": BUILDS, "tag": "build-1"}]
     yield [step("delete_tags", tags=tags), step("restore_tags", tags=tags)]
     yield [step("delete_image", **small), step("roll_back_tags", repositories=APP, tags="v0")]
+    by_digest = {"repository": APP, "digest": site.digest("v0")}
+    yield [
+        step("delete_image", "by digest", repository=APP, reference=by_digest["digest"]),
+        step("restore_image", **by_digest),
+        step("restore_tags", "of an image", tags=[{"repository": APP, "tag": "v0"}]),
+    ]
     yield [step("pin_images", images=[small]), step("remove_pin", name=lambda pins: pins["items"][0]["name"])]
     yield [step("block_image", **small, reason="a test"), step("unblock_image", **small)]
     yield [step("set_repository_description", description="changed")]

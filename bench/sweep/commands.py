@@ -20,7 +20,8 @@ _SKIPPED = {
         image pin, image promote, image purge, image replicate, project add-member, project create, project delete,
         project remove-member, project update, repo delete, repo rename, repo restore, repo update, retention history,
         retention undo, robot create, robot delete, robot revoke, robot rotate, robot show, tag delete, tag restore,
-        tag rollback, token, user create, user delete, user update, webhook history, webhook replay""",
+        tag rollback, token, image restore, backup run, user create, user delete, user update,
+        webhook history, webhook replay""",
     "reads no data of the registry": """
         version, completion, explain, config, login, logout, auth list, auth switch, drill list, drill show, serve,
         admin node-status, admin rotate-key, admin clean-backups""",

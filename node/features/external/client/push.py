@@ -49,12 +49,14 @@ class RegistryWriter(RegistryClient):
     """
 
     requires_tag_times = True  # Whether it is an error if the registry ignores the source time of a tag.
+    remembered_subjects = 32  # Otherwise a repeated copy would read a subject's whole list for each of its referrers.
 
     def __init__(self, session: RegistrySession, *, single_post: bool = False) -> None:
         super().__init__(session)
         self._single_post = single_post
         self._uses_patch = False
         self._locks = WeakValueDictionary[tuple[RepositoryName, Digest], asyncio.Lock]()
+        self._listed: dict[tuple[RepositoryName, Digest], set[Digest]] = {}
 
     async def put_blob(
         self,
@@ -199,10 +201,14 @@ class RegistryWriter(RegistryClient):
     async def link_referrer(self, repository: RepositoryName, manifest: RemoteManifest) -> None:
         """See `ImageTarget.link_referrer`, and "Pushing Manifests with Subject" in the specification."""
         subject = manifest.parsed.facts.subject
-        if subject is None:
+        if subject is None or manifest.digest in self._listed.get((repository, subject), ()):
             return
         with _ignoring_refusal():  # The tag is valid whether or not the registry has a working referrers API.
-            if manifest.digest in (await self.referrers(repository, subject) or ()):
+            listed = set(await self.referrers(repository, subject) or ())
+            self._listed[repository, subject] = listed
+            if len(self._listed) > self.remembered_subjects:
+                del self._listed[next(iter(self._listed))]
+            if manifest.digest in listed:
                 return
 
         async with self._locks.setdefault((repository, subject), asyncio.Lock()):

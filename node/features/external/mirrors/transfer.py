@@ -115,6 +115,7 @@ class MirrorTarget(RegistryWriter):
     """The target of one mirror. It changes a tag only to the value that the tag has here at that moment."""
 
     requires_tag_times = False
+    remembered_subjects = 0  # A mirror runs for weeks, in which the target can lose a referrer.
 
     def __init__(self, context: ControllerContext, spec: Mirror, session: RegistrySession) -> None:
         super().__init__(session)

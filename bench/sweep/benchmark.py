@@ -78,7 +78,7 @@ class Growth(NamedTuple):
 
     @property
     def summary_of(self) -> str:
-        """What the step does besides its response, or ""."""
+        """The work of the step besides its response, or ""."""
         return next((work for work, names in SUMMARIES.items() if re.fullmatch("|".join(names), self.name)), "")
 
     @property

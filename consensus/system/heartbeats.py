@@ -22,7 +22,7 @@ HEARTBEAT_BYTES = _SLOT.size * _SLOTS
 
 
 class Work(IntEnum):
-    """What a thread is doing, which sets the rate of progress that the supervisor may expect."""
+    """The kind of work of a thread, which sets the rate of progress that the supervisor may expect."""
 
     LOOP = 1  # An event loop, which beats about once per second.
     JOB = 2  # Work that normally ends within seconds.

@@ -109,6 +109,7 @@ PATHS = {
     "backups": "/operations/backups",
     "drills": "/operations/drills",
     "drill": "/operations/drills/{drill}",
+    "logged-in": "/login/done",
     "error": "/no-such-page",
 }
 

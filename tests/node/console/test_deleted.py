@@ -1,4 +1,4 @@
-"""What the console deletes is what the user saw, and it is listed under Deleted."""
+"""The console deletes only the images that the user saw, and lists them under Deleted."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the console does for every form: it returns after a mistake, runs once, and asks for a login in place."""
+"""Every form returns after a mistake, runs once, and asks for a login in place."""
 
 from __future__ import annotations
 

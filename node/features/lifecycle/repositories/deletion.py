@@ -125,7 +125,7 @@ class RestorableImage(Schema, frozen=True):
 
 
 class RestorableContent(Schema, frozen=True):
-    """What can be restored in a repository.
+    """The content that can be restored in a repository.
 
     Attributes:
         deletions: The 20 newest deletions of the whole repository.

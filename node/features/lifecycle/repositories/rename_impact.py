@@ -1,4 +1,4 @@
-"""What the rules and the role bindings of a repository's new name would do to its images.
+"""The effects on a repository's images of the rules and the role bindings of its new name.
 
 Each check makes the decision that enforces a rule twice: for the old name, and for the new one.
 """

@@ -9,7 +9,6 @@ from __future__ import annotations
 import atexit
 import json
 import os
-import resource
 import signal
 import subprocess
 import sys
@@ -86,6 +85,8 @@ def _start() -> subprocess.Popen[bytes]:
 
 
 def _serve(memory_bytes: int, cpu_seconds: float) -> None:
+    import resource  # The CLI imports this module on systems that lack it.
+
     inherited_bytes, _ = resource.getrlimit(resource.RLIMIT_DATA)
     if inherited_bytes == resource.RLIM_INFINITY or inherited_bytes > memory_bytes:
         resource.setrlimit(resource.RLIMIT_DATA, (memory_bytes, memory_bytes))

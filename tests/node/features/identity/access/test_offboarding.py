@@ -244,5 +244,5 @@ async def test_an_old_login_gets_advice_and_a_key_renews_itself(
     await team.terminal.run("robot create pay/b --server program")
     for path, button in (("/ui/projects/pay/robots", "Create robot"), ("/ui/access", "Create token")):
         refused = await browser.submit(path, button, name="c")
-        assert (refused.status_code, "last 5 minutes" in refused.text) == (403, True)
+        assert (refused.status_code, "needs a recent login" in refused.text) == (403, True)
     assert [robot["name"] for robot in await team.json("carol", "robot list")] == ["b", "gitops"]

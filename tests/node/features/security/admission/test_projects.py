@@ -161,7 +161,7 @@ async def test_maintainer_previews_only_the_project_and_has_no_expressions(tmp_p
             lead, "POST", "/apply", resources=[in_project("team", "AdmissionPolicy", expression="true")]
         )
         assert "cannot have an expression" in problems(draft)["spec"]
-        assert "cannot have an expression" in problems(applied)["resources[0].spec"]
+        assert "cannot have an expression" in problems(applied)["resources[0].spec.expression"]
 
         # The compiler's time and memory double with each further `map`, so only an administrator may reach it.
         costly: Json = {"expression": "[1]" + ".map(x, {x: x})" * 10 + " == 1", "repositories": ["team/**"]}

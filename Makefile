@@ -1,7 +1,11 @@
 # Every target installs what it needs into .venv, from lock files with hashes. Run `make help` for the list of targets.
-PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
+PYTHON_VERSION := $(file <.python-version)
+DOWNLOADS := $(VENV)/tools/python
+DOWNLOADED_PYTHON := $(DOWNLOADS)/bin/python$(PYTHON_VERSION)
+INSTALLED_PYTHON := $(shell python$(PYTHON_VERSION) -c 'import ensurepip, sys; print(sys.executable)' 2>/dev/null)
+PYTHON ?= $(or $(INSTALLED_PYTHON),$(DOWNLOADED_PYTHON))
 RUNTIME := $(VENV)/.runtime
 TEST := $(VENV)/.test
 DEV := $(VENV)/.dev
@@ -24,7 +28,6 @@ ROUNDS ?= 100
 SEEDS ?= 10000
 RUNS ?= 150
 ARCH ?= x86_64
-SERVER_PYTHON ?= 3.11
 RELEASE_DIR ?= dist/release
 
 # Without cached bytecode, every node that a test starts would compile all modules again.
@@ -37,16 +40,27 @@ help:
 	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 16
 	@echo "CONTRIBUTING.md has the other targets."
 
-# If PYTHON is given and the environment was made with another Python, it is made again. The installed tools are kept.
+# The environment is made again if it has another version of Python, or is not of the PYTHON that is given. The
+# installed tools are kept.
+version_of = $(shell $(1) -c 'import sys; print("%d.%d" % sys.version_info[:2])' 2>/dev/null)
 identify = $(shell $(1) -c 'import os, sys; print(os.path.realpath(sys.base_prefix), sys.version)' 2>/dev/null)
-ifneq ($(origin PYTHON),file)
+ifneq ($(call version_of,$(BIN)/python),$(PYTHON_VERSION))
+.PHONY: $(BIN)/python $(RUNTIME)
+else ifneq ($(origin PYTHON),file)
 ifneq ($(call identify,$(PYTHON)),$(call identify,$(BIN)/python))
 .PHONY: $(BIN)/python $(RUNTIME)
 endif
 endif
 
-$(BIN)/python:
-	@$(PYTHON) -c 'import sys, ensurepip; sys.version_info >= (3, 11) or sys.exit("Meridian needs Python 3.11 or later")'
+$(DOWNLOADED_PYTHON):
+	@echo "python$(PYTHON_VERSION) with its venv module is not on PATH, so uv downloads it. To use your own, set PYTHON."
+	python3 -m venv $(DOWNLOADS)/uv
+	$(DOWNLOADS)/uv/bin/pip install --quiet --disable-pip-version-check --require-hashes -r requirements-uv.lock
+	UV_PYTHON_INSTALL_DIR="$(abspath $(DOWNLOADS))/versions" UV_PYTHON_BIN_DIR="$(abspath $(@D))" UV_SYSTEM_CERTS=1 \
+		$(DOWNLOADS)/uv/bin/uv python install --quiet --no-config $(PYTHON_VERSION)
+
+$(BIN)/python: | $(filter $(DOWNLOADED_PYTHON),$(PYTHON))
+	@test "$(call version_of,$(PYTHON))" = $(PYTHON_VERSION) || { echo "$(PYTHON) is not Python $(PYTHON_VERSION)." >&2; exit 1; }
 	@if [ -e $@ ]; then echo "$(VENV) was made with another Python, so it is made again with $(PYTHON)."; fi
 	@if [ -e $(VENV)/pyvenv.cfg ]; then rm -rf $(VENV)/bin $(VENV)/lib $(RUNTIME) $(TEST) $(DEV) $(DOCS); fi
 	$(PYTHON) -m venv $(VENV)
@@ -82,23 +96,21 @@ down: $(RUNTIME) ## Stop the regions that `make up` started.
 demo: $(RUNTIME) ## Push and pull an image, and add sample content to `make up`.
 	@exec $(BIN)/meridian local demo
 
-# The bundle's packages must suit the servers, which have SERVER_PYTHON and at least glibc 2.34, and not this machine.
-dist: $(RUNTIME) ## Build the wheel and the server bundle (ARCH, SERVER_PYTHON).
+# The bundle's packages must suit the servers, which have at least glibc 2.34, and not this machine.
+dist: $(RUNTIME) ## Build the wheel and the server bundle (ARCH).
 	rm -rf dist build/bundle
 	mkdir -p build/bundle/meridian
 	cp deploy/systemd/* build/bundle/meridian
-	echo $(SERVER_PYTHON) >build/bundle/meridian/python-version
-	$(BIN)/python deploy/select_requirements.py requirements.lock $(SERVER_PYTHON) >build/bundle/requirements.txt
+	cp .python-version build/bundle/meridian/python-version
 	$(INSTALL_SYFT) --arch $(ARCH) build/bundle/meridian/syft
 	$(BIN)/hatchling build --target wheel
-	$(BIN)/pip download --quiet --disable-pip-version-check --no-deps --require-hashes -r build/bundle/requirements.txt \
-		--python-version $(SERVER_PYTHON) $(foreach tag,_2_34 _2_28 _2_26 _2_17 2014,--platform manylinux$(tag)_$(ARCH)) \
+	$(BIN)/pip download --quiet --disable-pip-version-check --no-deps --require-hashes -r requirements.lock \
+		$(foreach tag,_2_34 _2_28 _2_26 _2_17 2014,--platform manylinux$(tag)_$(ARCH)) \
 		--only-binary :all: --no-binary pysyncobj --dest build/bundle/meridian/wheels
 	$(BIN)/pip wheel --quiet --disable-pip-version-check --no-deps --use-pep517 --wheel-dir build/bundle/meridian/wheels \
 		dist/*.whl build/bundle/meridian/wheels/*.tar.gz
 	rm build/bundle/meridian/wheels/*.tar.gz
 	tar -C build/bundle --owner=0 --group=0 -czf dist/meridian-linux-$(ARCH).tar.gz meridian
-	@echo "The bundle is for servers with Python $(SERVER_PYTHON). Set SERVER_PYTHON to build it for another version."
 
 release: dist ## Build the wheel, bundle, image and chart, with checksums.
 	deploy/release.sh "$(RELEASE_DIR)" $(if $(BASE_IMAGE),--build-arg=BASE="$(BASE_IMAGE)") \
@@ -194,12 +206,12 @@ docs-serve: $(DOCS)
 
 # Generate the messages of etcd's API after a change to consensus/etcd/api.proto.
 etcd-stubs: | $(BIN)/python
-	$(PIP) --target build/protoc --upgrade grpcio-tools==1.86.0
+	$(PIP) --target build/protoc --upgrade grpcio-tools==1.86.1
 	PYTHONPATH=build/protoc $(BIN)/python -m grpc_tools.protoc -I. --python_out=. --pyi_out=. consensus/etcd/api.proto
 
 lock: | $(BIN)/python ## Update the lock files after a change to pyproject.toml.
 	$(INSTALL) requirements-uv.lock
-	echo uv | $(LOCK) --python-version 3.11 - -o requirements-uv.lock
+	echo uv | $(LOCK) --python-version $(PYTHON_VERSION) - -o requirements-uv.lock
 	$(LOCK) --extra server --group build pyproject.toml -o requirements.lock
 	$(LOCK) --group dev --constraint requirements.lock -o requirements-dev.lock
 	$(LOCK) --group test --constraint requirements.lock --constraint requirements-dev.lock -o requirements-test.lock

@@ -15,8 +15,6 @@ import zipfile
 from pathlib import Path
 from typing import NamedTuple
 
-import zstandard
-
 VERSION = "1.44.0"
 CHANNEL = "https://conda.anaconda.org/conda-forge"
 TIMEOUT_SECONDS = 60
@@ -67,7 +65,7 @@ def unpack(file: Path, prefix: Path) -> None:
         for name in package.namelist():
             if name.endswith(".tar.zst"):
                 compressed = io.BytesIO(package.read(name))
-                with zstandard.open(compressed) as stream, tarfile.open(fileobj=stream, mode="r|") as archive:
+                with tarfile.open(fileobj=compressed, mode="r|zst") as archive:
                     _copy_files(archive, prefix)
 
     downloaded = prefix / _DESTINATIONS["bin/syft"]

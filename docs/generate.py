@@ -157,7 +157,7 @@ def _reload_behaviour(restarts: frozenset[str]) -> str:
 
 
 def _paragraph(text: str, indent: str = "") -> str:
-    """Escape and wrap plain text. Its own whitespace is dropped, because only Python 3.13 and later dedent it."""
+    """Escape and wrap plain text."""
     line = _escape(" ".join(text.split()))
     return textwrap.fill(line, PAGE_COLUMNS, subsequent_indent=indent, break_long_words=False, break_on_hyphens=False)
 

@@ -28,7 +28,7 @@ jobs:
   run:
     runs-on: ubuntu-24.04
     container:
-      image: docker.io/library/golang:1.26-bookworm
+      image: docker.io/library/golang:1.27-bookworm
       # Tests mount file systems, and create namespaces and containers. Those cannot be stored on an overlay.
       options: --privileged --init --cgroupns=host --shm-size=8g --volume=/tmp --volume=/var/lib/containers
     steps:

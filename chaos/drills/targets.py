@@ -388,7 +388,7 @@ async def run_command(label: str, command: Sequence[str], env: Mapping[str, str]
             *command, stdin=subprocess.DEVNULL, stdout=output, stderr=output, env=env, start_new_session=True
         )
         try:
-            async with asyncio.timeout(COMMAND_SECONDS):  # In Python 3.11, wait_for can swallow a cancellation.
+            async with asyncio.timeout(COMMAND_SECONDS):
                 await process.wait()
         except TimeoutError:
             raise DrillAborted(f"`{label}` did not finish within {COMMAND_SECONDS:g} s") from None

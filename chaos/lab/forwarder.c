@@ -19,7 +19,6 @@
 #include <arpa/inet.h>
 #include <errno.h>
 #include <inttypes.h>
-#include <stdbool.h>
 #include <stdint.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -259,7 +258,7 @@ static void run(int control)
         if (next && next < now + MIN_TIMER_NS)
             next = now + MIN_TIMER_NS;
         struct itimerspec alarm = {.it_value = {(time_t)(next / SECOND_NS), (long)(next % SECOND_NS)}};
-        if (timerfd_settime(timer, TFD_TIMER_ABSTIME, &alarm, NULL)) /* This also clears a pending expiry. */
+        if (timerfd_settime(timer, TFD_TIMER_ABSTIME, &alarm, nullptr)) /* This also clears a pending expiry. */
             fail("cannot set the timer");
     }
 }
@@ -270,7 +269,7 @@ int main(int argc, char **argv)
         fprintf(stderr, "usage: forwarder CONTROL SEED PORT=ADDRESS... (at most %d ports)\n", MAX_PORTS);
         return 2;
     }
-    uint64_t seed = strtoull(argv[2], NULL, 10);
+    uint64_t seed = strtoull(argv[2], nullptr, 10);
     for (int i = 3; i < argc; i++) {
         struct port *port = &ports[port_count++];
         char *address = strchr(argv[i], '=');

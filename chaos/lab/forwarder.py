@@ -63,7 +63,7 @@ def compile_forwarder(directory: Path) -> Path:
     if not program.exists():
         directory.mkdir(parents=True, exist_ok=True)
         temporary = program.with_name(f"{program.name}.{os.getpid()}")
-        command = [compiler, "-O2", "-o", str(temporary), str(SOURCE)]
+        command = [compiler, "-std=gnu23", "-O2", "-o", str(temporary), str(SOURCE)]
         result = subprocess.run(command, check=False, capture_output=True, text=True, timeout=_COMPILE_TIMEOUT_SECONDS)
         if result.returncode != 0:
             raise ForwarderError(

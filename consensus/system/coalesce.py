@@ -16,7 +16,7 @@ _T = TypeVar("_T")
 async def result_of(task: asyncio.Future[_T]) -> _T:
     """Wait for a task that keeps running if the caller is cancelled. The task's owner must handle its exception.
 
-    Since Python 3.14, `asyncio.shield` logs an error if the task fails after a caller was cancelled.
+    `asyncio.shield` logs an error if the task fails after a caller was cancelled.
     """
     await asyncio.wait([task])
     return task.result()

@@ -27,42 +27,19 @@ def cancellation_requests() -> int:
     return task.cancelling() if task else 0
 
 
-class _JoinableGroup(asyncio.TaskGroup):
-    """A task group whose tasks can be awaited before its block ends."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self._unfinished: set[asyncio.Task[Any]] = set()
-
-    def create_task(self, coro: Any, **options: Any) -> asyncio.Task[Any]:
-        task = super().create_task(coro, **options)
-        self._unfinished.add(task)
-        task.add_done_callback(self._unfinished.discard)
-        return task
-
-    async def join(self) -> None:
-        while self._unfinished:
-            await asyncio.wait(self._unfinished)
-
-
 @asynccontextmanager
 async def task_group() -> AsyncIterator[asyncio.TaskGroup]:
     """Open an `asyncio.TaskGroup` that raises the first error itself, after all of its tasks have ended.
 
-    The caller may handle that error and continue. With a plain group, that is unsafe before Python 3.13:
-
-    - If a task fails after the block has ended, the group cancels the caller and never withdraws the request. On
-      Python 3.11.2, every later `asyncio.timeout` of the caller then raises CancelledError instead of TimeoutError.
-    - If the caller is cancelled while a task fails, the group raises only the error, and the cancellation is lost.
+    If the caller is cancelled while a task fails, the cancellation is raised instead of the error.
     """
     earlier_requests = cancellation_requests()
     try:
-        async with _JoinableGroup() as group:
+        async with asyncio.TaskGroup() as group:
             yield group
-            await group.join()
     except ExceptionGroup as errors:
         if cancellation_requests() > earlier_requests:
-            raise asyncio.CancelledError from errors
+            await asyncio.sleep(0)  # The group has requested the cancellation again, and this receives it.
         error = first_error(errors)
         raise error from error.__cause__
 

@@ -67,8 +67,8 @@ version_of() {
 	"$1" -c 'import ensurepip, sys; print("%d.%d" % sys.version_info[:2])' 2>/dev/null
 }
 [ "$(version_of "$python")" = "$version" ] ||
-	fail "this bundle needs Python $version with its venv module (Debian: python3-venv). Install it, set PYTHON to its \
-path, or build a bundle for this server's Python with 'make dist SERVER_PYTHON=3.N'"
+	fail "this bundle needs Python $version with its venv module (Debian: python3-venv). Install it, or set PYTHON to \
+its path"
 if [ -n "$certificate$key" ]; then
 	"$python" -I -c 'import ssl, sys; ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).load_cert_chain(*sys.argv[1:], "")' \
 		"$certificate" "$key" 2>/dev/null ||

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from packaging.requirements import Requirement
 import yaml
 from cyclonedx.schema import SchemaVersion
 from cyclonedx.validation.json import JsonStrictValidator
@@ -16,7 +17,6 @@ from packageurl import PackageURL
 
 from consensus.version import RELEASE, SEMANTIC_VERSION
 from deploy.install_syft import VERSION as SYFT_VERSION
-from deploy.select_requirements import select_requirements
 from tests.support.deploy.containers import BASE_IMAGE, Podman, private_podman
 from tests.support.deploy.image import admin_client, can_log_in, configure_node, offline_options
 from tests.support.deploy.tools import ROOT, run
@@ -77,8 +77,10 @@ def test_sbom_is_valid_and_lists_meridian_its_locked_packages_and_syft(release: 
     assert json.loads(text)["metadata"]["component"]["version"] == RELEASE
     assert str(release) not in text
 
-    requirements = select_requirements((ROOT / "requirements.lock").read_text(), "3.11")
-    locked = {requirement.split()[0] for requirement in requirements}
+    entries = (ROOT / "requirements.lock").read_text().splitlines()
+    requirements = [Requirement(entry.removesuffix("\\")) for entry in entries if not entry.startswith(" ")]
+    needed = [package for package in requirements if not package.marker or package.marker.evaluate()]
+    locked = {f"{package.name}{package.specifier}" for package in needed}
     assert packages_in(sbom, "pypi") >= {*locked, f"meridian-registry=={RELEASE}"}
     assert f"syft==v{SYFT_VERSION}" in packages_in(sbom, "golang")
     assert "pkg:golang/github.com/anchore/stereoscope@v" in text  # A dependency of syft.

@@ -57,7 +57,7 @@ class _VirtualTimeLoop(asyncio.SelectorEventLoop):
         return job
 
     async def shutdown_default_executor(self, *_: object) -> None:
-        """Ignore the timeout that Python 3.12 added, because it would expire at once on the virtual clock."""
+        """Ignore the timeout, because it would expire at once on the virtual clock."""
         await super().shutdown_default_executor()
 
     def _on_job_done(self, _: asyncio.Future[Any]) -> None:

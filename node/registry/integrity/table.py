@@ -57,7 +57,6 @@ class CopyTable:
     def get(self, key: bytes) -> CopyState:
         """Return the state of a copy, which is UNKNOWN once its entry has expired."""
         start = _set_offset(key)
-        # In Python 3.11.2, `mmap.find` reads one byte past its range, which crashes the process in the last set.
         slots = self._memory[start : start + _SET_BYTES]
         offset = slots.find(key)
         if offset < 0 or offset % _SLOT.size:

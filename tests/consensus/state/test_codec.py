@@ -339,8 +339,8 @@ def cost_of_rejection(payload: bytes) -> tuple[int, float]:
 @pytest.mark.parametrize("name", MALICIOUS)
 def test_malicious_msgpack_is_rejected_cheaply_in_any_position(name: str) -> None:
     max_bytes = 2 * MAX_BULK_COMMAND_BYTES
-    if name.startswith("deeply nested") and sys.version_info >= (3, 13):
-        # C code may recurse far deeper here, so a name field has the proportional cost that the next test describes.
+    if name.startswith("deeply nested"):
+        # C code may recurse deeply, so a name field has the proportional cost that the next test describes.
         max_bytes = 100 * len(MALICIOUS[name])
 
     for command in ("record_blobs", "put_manifest", "move_tags", "write_resources"):

@@ -6,10 +6,10 @@ import gzip
 import re
 import tarfile
 from collections.abc import Callable
+from compression import zstd
 from pathlib import Path
 
 import pytest
-import zstandard
 
 from chaos.harness import procfs
 from chaos.harness.node import NodeProcess
@@ -35,7 +35,7 @@ def unreadable_layers() -> dict[str, tuple[bytes, str]]:
     """Return each layer and the expected reason."""
     return {
         "gzip": (bomb(gzip.compress, "zeros"), "the unpacked image exceeds the limit"),
-        "zstd": (bomb(zstandard.compress, "zeros"), "the unpacked image exceeds the limit"),
+        "zstd": (bomb(zstd.compress, "zeros"), "the unpacked image exceeds the limit"),
         "truncated": (layer(python_package("flask", "1"))[:-30], "syft failed"),
     }
 

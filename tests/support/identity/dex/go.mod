@@ -1,6 +1,6 @@
 module meridian-test-dex
 
-go 1.26.8
+go 1.27
 
 require (
 	github.com/dexidp/dex v2.13.0+incompatible

@@ -11,6 +11,8 @@ import errno
 import os
 from functools import cache
 
+TCP_NOTSENT_LOWAT = 25  # The socket option, which `socket` lacks in those builds.
+
 _PIDFD_SEND_SIGNAL = 424  # These system call numbers are the same on every architecture.
 _PIDFD_OPEN = 434
 _MFD_CLOEXEC = 1

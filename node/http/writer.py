@@ -20,8 +20,9 @@ import math
 import os
 import struct
 from contextlib import suppress
-from socket import AF_UNIX, IPPROTO_TCP, MSG_MORE, SOL_SOCKET, TCP_INFO, TCP_NOTSENT_LOWAT, socket
+from socket import AF_UNIX, IPPROTO_TCP, MSG_MORE, SOL_SOCKET, TCP_INFO, socket
 
+from consensus.system import linux
 from node.http.batch import Batch
 
 # Smaller pieces cost more CPU time. Larger ones save none, and OpenSSL keeps their buffer until the connection closes.
@@ -229,7 +230,7 @@ class SocketWriter:
             return
         self._unsent_limit = size_bytes
         with suppress(OSError):  # It is a Unix socket, or has been closed.
-            self._socket.setsockopt(IPPROTO_TCP, TCP_NOTSENT_LOWAT, size_bytes)
+            self._socket.setsockopt(IPPROTO_TCP, linux.TCP_NOTSENT_LOWAT, size_bytes)
 
     def _window_bytes(self) -> int:
         """Return the client's receive window, or 0 if it is unknown."""

@@ -17,7 +17,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import closing, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import msgspec
 
@@ -48,7 +48,6 @@ _MAX_QUEUED_MESSAGES = 1024
 _ETCD_MESSAGES = frozenset({"use_etcd", "take_over"})
 _DISCOVERY_MESSAGES = frozenset({"hello", "join", "alive"})  # Both engines handle them.
 
-_T = TypeVar("_T")
 _logger = logging.getLogger(__name__)
 
 
@@ -283,7 +282,7 @@ class ClusterLog:
         membership = self._etcd_membership or self._committed
         return membership.etcd if membership and membership.uses_etcd else None
 
-    async def _call(self, call: Callable[[RaftLog | EtcdLog], Awaitable[_T]]) -> _T:
+    async def _call[T](self, call: Callable[[RaftLog | EtcdLog], Awaitable[T]]) -> T:
         """Call the engine. Repeat the call on etcd if the cut-over has interrupted it."""
         if isinstance(self._engine, RaftLog):
             try:
@@ -293,10 +292,10 @@ class ClusterLog:
                     raise
         return await call(await self._etcd())
 
-    async def _call_raft(self, call: Callable[[RaftLog], Awaitable[_T]]) -> _T | None:
+    async def _call_raft[T](self, call: Callable[[RaftLog], Awaitable[T]]) -> T | None:
         """Make a call that only Raft needs. Return None on etcd."""
 
-        async def call_if_raft(engine: RaftLog | EtcdLog) -> _T | None:
+        async def call_if_raft(engine: RaftLog | EtcdLog) -> T | None:
             return await call(engine) if isinstance(engine, RaftLog) else None
 
         return await self._call(call_if_raft)

@@ -211,7 +211,7 @@ class Proposer:
         while True:
             try:
                 result = await self._channel.propose(session.proposer, sequence, session.acknowledged, command, actor)
-            except (LogFull, LogBusy):
+            except LogFull, LogBusy:
                 # This attempt definitely failed, but an earlier attempt may still have been applied.
                 if not maybe_applied:
                     raise

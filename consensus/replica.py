@@ -16,7 +16,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from consensus.db.snapshot import VerifiedSnapshot
 from consensus.errors import InvalidCommand, LogCompacted, LogUnavailable, MemberHalted, StateRejected
@@ -40,7 +40,6 @@ DEFAULT_CHECKPOINT_SECONDS = 300.0
 _COMPACT_INTERVAL_SECONDS = 1.0
 _MAX_UNCLAIMED = 1024
 
-_T = TypeVar("_T")
 _logger = logging.getLogger(__name__)
 
 
@@ -398,11 +397,11 @@ class Replica:
                 if not await self._in_thread(partial(self._state.compact_tombstones, upto)):
                     done = upto
 
-    async def _in_thread(self, call: Callable[[], _T]) -> _T:
+    async def _in_thread[T](self, call: Callable[[], T]) -> T:
         watched_call = heartbeats.job("apply thread")(call)
         return await asyncio.get_running_loop().run_in_executor(self._executor, watched_call)
 
-    async def _long_job(self, activity: str, call: Callable[[], _T]) -> _T:
+    async def _long_job[T](self, activity: str, call: Callable[[], T]) -> T:
         return await self._in_thread(heartbeats.long_job(activity)(call))
 
     def _check_running(self) -> None:

@@ -544,7 +544,7 @@ def translated_errors() -> Iterator[None]:
     except aiohttp.ClientConnectorError as error:
         reason = error.os_error.strerror or type(error.os_error).__name__
         raise OutboundError(f"cannot connect to {error.host}:{error.port}: {reason}") from None
-    except (aiohttp.ClientPayloadError, aiohttp.ServerDisconnectedError):
+    except aiohttp.ClientPayloadError, aiohttp.ServerDisconnectedError:
         raise OutboundError("the connection was closed before the response was complete") from None
     except (aiohttp.ClientError, aiohttp.http.HttpProcessingError, ValueError) as error:
         raise OutboundError(f"the request failed with {type(error).__name__}") from None

@@ -1,4 +1,4 @@
-# The environment of all other workflows: Debian 12, as root, with Go and micromamba.
+# The environment of all other workflows: Debian 13, as root, with Go and micromamba.
 name: Job
 
 on:
@@ -28,7 +28,7 @@ jobs:
   run:
     runs-on: ubuntu-24.04
     container:
-      image: docker.io/library/golang:1.27-bookworm
+      image: docker.io/library/golang:1.27-trixie
       # Tests mount file systems, and create namespaces and containers. Those cannot be stored on an overlay.
       options: --privileged --init --cgroupns=host --shm-size=8g --volume=/tmp --volume=/var/lib/containers
     steps:

@@ -121,7 +121,7 @@ class MetadataWriter:
         while True:
             try:
                 await self.propose(RecordBlobs(RepositoryName("bench/wan"), UNKNOWN_STORE, blobs))
-            except (LogBusy, LogUnavailable):
+            except LogBusy, LogUnavailable:
                 if clock.monotonic() > started + RETRY_SECONDS:
                     raise
                 await asyncio.sleep(0.25)

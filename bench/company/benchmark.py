@@ -24,7 +24,6 @@ import os
 from collections.abc import Awaitable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TypeVar
 
 import aiohttp
 
@@ -54,8 +53,6 @@ SAMPLED_REMOVALS = 20
 SHOWN_PROBLEMS = 10  # Of each kind.
 PLOT_TITLE = "Latency in milliseconds: p50 (dark) and p99 (light). Shorter is better."
 
-T = TypeVar("T")
-
 
 @dataclass
 class Result:
@@ -70,7 +67,7 @@ class Result:
         self.figures[label] = f"{value:,.{decimals}f}"
         print(f"{label}: {self.figures[label]}", flush=True)
 
-    async def timed(self, label: str, work: Awaitable[T]) -> T:
+    async def timed[T](self, label: str, work: Awaitable[T]) -> T:
         """Await the work, and record its duration."""
         started = clock.monotonic()
         value = await work

@@ -13,7 +13,6 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from itertools import accumulate, pairwise
 from statistics import NormalDist
-from typing import TypeVar
 
 from bench.pulls.parameters import PARAMETERS, PullPattern, TraceParameters
 
@@ -22,8 +21,6 @@ DAY = 86_400.0
 HOUR = 3600.0
 MINUTE = 60.0
 _NORMAL = NormalDist()
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,14 +97,14 @@ class StableRandom:
         while rate_per_second > 0 and (at := at - math.log(1 - self._random()) / rate_per_second) < stop:
             yield at
 
-    def weighted_choice(self, items: Sequence[T], weights: Sequence[float]) -> T:
+    def weighted_choice[T](self, items: Sequence[T], weights: Sequence[float]) -> T:
         """Return one of the items, with a probability proportional to its weight."""
         drawn = self._random() * sum(weights)
         return next(
             (item for item, cumulative in zip(items, accumulate(weights), strict=True) if drawn < cumulative), items[-1]
         )
 
-    def shuffled(self, items: Sequence[T]) -> list[T]:
+    def shuffled[T](self, items: Sequence[T]) -> list[T]:
         """Return the items in random order."""
         return [item for _, item in sorted(((self._random(), item) for item in items), key=lambda pair: pair[0])]
 

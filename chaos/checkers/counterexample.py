@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
-from typing import Protocol, Self, TypeVar
+from typing import Protocol, Self
 
 from chaos.checkers.operations import Operation
 from chaos.checkers.search import ModelStep, Verdict
@@ -28,11 +28,10 @@ class Relaxable(ModelStep, Protocol):
         """Return the step as if it had received no response, or None if it then has no effect."""
 
 
-StepT = TypeVar("StepT", bound=Relaxable)
-CheckSteps = Callable[[Sequence[StepT]], Verdict]
+type CheckSteps[StepT: Relaxable] = Callable[[Sequence[StepT]], Verdict]
 
 
-def shrink_counterexample(
+def shrink_counterexample[StepT: Relaxable](
     steps: Sequence[StepT], check: CheckSteps[StepT], attempts: int = MAX_SHRINK_ATTEMPTS
 ) -> list[Operation]:
     """Return a small counterexample from `steps`, which must not be linearizable.
@@ -46,7 +45,7 @@ def shrink_counterexample(
     return [*completed, *_observed_by(completed, indeterminate)]
 
 
-def _shortest_failing_prefix(steps: Sequence[StepT], check: CheckSteps[StepT]) -> list[StepT]:
+def _shortest_failing_prefix[StepT: Relaxable](steps: Sequence[StepT], check: CheckSteps[StepT]) -> list[StepT]:
     """Return the shortest prefix that is not linearizable. Steps that are still running at its end are relaxed."""
     ends = sorted({step.until for step in steps if step.until < math.inf})
     low = 0
@@ -60,7 +59,7 @@ def _shortest_failing_prefix(steps: Sequence[StepT], check: CheckSteps[StepT]) -
     return _prefix_until(steps, ends[high])
 
 
-def _prefix_until(steps: Sequence[StepT], cutoff: float) -> list[StepT]:
+def _prefix_until[StepT: Relaxable](steps: Sequence[StepT], cutoff: float) -> list[StepT]:
     prefix = []
     for step in steps:
         if step.since <= cutoff:
@@ -70,7 +69,7 @@ def _prefix_until(steps: Sequence[StepT], cutoff: float) -> list[StepT]:
     return prefix
 
 
-def _relax_groups(steps: list[StepT], check: CheckSteps[StepT], attempts: int) -> list[StepT]:
+def _relax_groups[StepT: Relaxable](steps: list[StepT], check: CheckSteps[StepT], attempts: int) -> list[StepT]:
     """Relax ever smaller groups of completed steps, as long as the result is still not linearizable."""
     size = len(steps)
     while size >= 1 and attempts > 0:

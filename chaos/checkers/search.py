@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from enum import Enum
 from functools import cache, partial
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 MAX_CONFIGURATIONS = 300_000
 
@@ -51,31 +51,26 @@ class ModelStep(Protocol):
         """A hashable description of what the step does."""
 
 
-StateT = TypeVar("StateT")
-StepT = TypeVar("StepT", bound=ModelStep)
-StepT_contra = TypeVar("StepT_contra", bound=ModelStep, contravariant=True)
-
-
 @dataclass(frozen=True, slots=True)
-class Transition(Generic[StateT]):
+class Transition[StateT]:
     """The state after a step. `used` has the positions of the indeterminate steps linearized just before it."""
 
     state: StateT
     used: tuple[int, ...] = ()
 
 
-class Model(Protocol[StateT, StepT_contra]):
+class Model[StateT, StepT: ModelStep](Protocol):
     """The sequential specification of an object. Its states must be hashable."""
 
     @property
     def initial(self) -> StateT:
         """The state before the first operation."""
 
-    def is_valid_read(self, state: StateT, step: StepT_contra) -> bool:
+    def is_valid_read(self, state: StateT, step: StepT) -> bool:
         """Return whether the step is valid in `state` and changes no state in which it could still occur."""
 
     def transitions(
-        self, state: StateT, step: StepT_contra, indeterminate: Callable[[], Sequence[tuple[int, StepT_contra]]]
+        self, state: StateT, step: StepT, indeterminate: Callable[[], Sequence[tuple[int, StepT]]]
     ) -> Iterable[Transition[StateT]]:
         """Yield the possible states after the step, or nothing if its response is impossible.
 
@@ -87,14 +82,14 @@ class Model(Protocol[StateT, StepT_contra]):
         """Return whether leaving `state` strands an operation that observed it and starts after `horizon`."""
 
 
-def search(
+def search[StateT, StepT: ModelStep](
     model: Model[StateT, StepT], steps: Iterable[StepT], max_configurations: int = MAX_CONFIGURATIONS
 ) -> Verdict:
     """Return whether the steps are linearizable, or UNDECIDED after visiting `max_configurations`."""
     return _Search(model, list(steps)).run(max_configurations)
 
 
-class _Search(Generic[StateT, StepT]):
+class _Search[StateT, StepT: ModelStep]:
     """A depth-first search over configurations.
 
     A configuration is (low, taken, used, state). All completed steps before position `low` are linearized. `taken` is a

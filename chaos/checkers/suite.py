@@ -8,7 +8,6 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
-from typing import TypeVar
 
 from chaos.checkers import listings, registers
 from chaos.checkers.counterexample import Relaxable, shrink_counterexample
@@ -21,7 +20,6 @@ from chaos.checkers.visibility import check_visibility
 
 _SHRINK_CONFIGURATIONS = 20_000  # The search limit for each attempt to shrink a counterexample.
 
-StepT = TypeVar("StepT", bound=Relaxable)
 ObjectKey = tuple[str, str]  # (repository, tag or digest)
 
 
@@ -145,7 +143,7 @@ def _check_tag(tag: ObjectKey, operations: Sequence[Operation], max_configuratio
     return _check_linearizable(subject, registers.tag_steps(operations), _search_register, max_configurations)
 
 
-def _check_linearizable(
+def _check_linearizable[StepT: Relaxable](
     subject: str, steps: Sequence[StepT], decide: Callable[[int, Sequence[StepT]], Verdict], max_configurations: int
 ) -> list[Finding]:
     verdict = decide(max_configurations, steps)

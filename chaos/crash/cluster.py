@@ -314,7 +314,7 @@ class _OutageTest:
         async with self._client(name) as client:
             try:
                 return await observe(client, keys, send_head=False, remote_blobs=remote_blobs)
-            except* (RequestIndeterminate, RequestRejected, UnexpectedResponse):
+            except* RequestIndeterminate, RequestRejected, UnexpectedResponse:
                 pass  # The error is already recorded in the history's unexpected responses.
         return Observations()
 

@@ -92,7 +92,7 @@ async def _finish_uploads(client: RecordingClient, observations: Observations) -
             await _resume(client, upload, offset)
             client.history.acknowledge(write, monotonic())
             observations.uploads.append((upload, "resumed"))
-        except (RequestIndeterminate, RequestRejected, UnexpectedResponse):
+        except RequestIndeterminate, RequestRejected, UnexpectedResponse:
             observations.uploads.append((upload, client.history.unexpected_responses.pop()))
 
 

@@ -177,7 +177,7 @@ class _CrashTest:
         async with self._client() as client:
             try:
                 observations = await observe(client, keys)
-            except* (RequestIndeterminate, RequestRejected, UnexpectedResponse):
+            except* RequestIndeterminate, RequestRejected, UnexpectedResponse:
                 observations = Observations()  # The error is already recorded in the history's unexpected responses.
         if violations := find_violations(self._history, observations):
             raise _ViolationsFound(tuple(violations))

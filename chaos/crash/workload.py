@@ -75,7 +75,7 @@ class WorkloadClient:
             except RequestIndeterminate:
                 # If the node was killed on purpose, `stopped` is already set. Otherwise the error has been recorded.
                 await asyncio.sleep(0.01)
-            except (RequestRejected, UnexpectedResponse):
+            except RequestRejected, UnexpectedResponse:
                 continue
 
     # Blobs

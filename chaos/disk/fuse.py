@@ -27,7 +27,7 @@ from collections.abc import Callable
 from itertools import count
 from pathlib import PurePosixPath
 from random import Random
-from typing import Any, TypeVar
+from typing import Any
 
 import mfusepy
 
@@ -38,7 +38,6 @@ from consensus.system.clock import wall_ms
 _BLOCK_BYTES = 4096
 _CAPACITY_BYTES = 1 << 40
 _UNMOUNT_ATTEMPTS = 50
-N = TypeVar("N", bound=Inode)
 # libfuse renames an open file to a name with this prefix when its last link is removed.
 _HIDDEN_PREFIX = ".fuse_hidden"
 
@@ -279,7 +278,7 @@ def _now() -> int:
     return wall_ms() * 1_000_000
 
 
-def _touch(node: N) -> N:
+def _touch[N: Inode](node: N) -> N:
     node.modified = _now()
     return node
 

@@ -109,7 +109,7 @@ class HostileProject:
         while not self._stop.is_set():
             try:
                 status = flood.send(next(self._numbers))
-            except (OSError, HTTPException):
+            except OSError, HTTPException:
                 status = NO_RESPONSE
             with self._lock:
                 self.statuses[flood.name][status] += 1

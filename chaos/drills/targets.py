@@ -32,8 +32,10 @@ from node.config.loader import load
 from node.features.operations.faults.api import FaultRegion, FaultRequest, FaultType, clear_fault, inject_fault
 from node.features.operations.regions.api import RegionList
 from node.local.cluster import LocalCluster, stop
-from node.management.operation import Operation, Q, R
+from node.management.operation import Operation
 from node.runtime.launch import API_SOCKET
+from node.schemas.api import ApiRequest
+from node.schemas.base import Schema
 from node.supervisor.handles import runtime_directory
 
 Outage = Literal["kill", "stop", "wipe"]
@@ -81,7 +83,7 @@ class Target:
         for client in self._all_clients():
             client.close()
 
-    async def call(self, operation: Operation[Q, R], request: Q) -> R:
+    async def call[Q: ApiRequest, R: Schema](self, operation: Operation[Q, R], request: Q) -> R:
         """Send an idempotent management request, trying one region after another while they are unavailable."""
         regional = [client for region, client in self._regional if region not in self.avoid]
         # The address of a live cluster may lead to a region that has a fault, and that takes seconds to refuse.
@@ -92,7 +94,7 @@ class Target:
                 return await asyncio.to_thread(client.call, operation, request)
         return await asyncio.to_thread(clients[-1].call, operation, request)
 
-    async def call_within(self, seconds: float, operation: Operation[Q, R], request: Q) -> R:
+    async def call_within[Q: ApiRequest, R: Schema](self, seconds: float, operation: Operation[Q, R], request: Q) -> R:
         """Like `call`, but raise TimeoutError after `seconds`. All later requests also get a short timeout."""
         for client in self._all_clients():
             client.timeout = seconds / 2  # A request's thread cannot be cancelled, and the process waits for it.

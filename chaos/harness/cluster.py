@@ -242,7 +242,7 @@ class ProcessCluster:
         try:
             response = await self._client.get(f"http://{self.nodes[name].admin_address}/status")
             body = response.raise_for_status().json()
-        except (httpx.HTTPError, ValueError):
+        except httpx.HTTPError, ValueError:
             return None
         if body.get("term") is None or body.get("applied") is None:
             return None
@@ -253,7 +253,7 @@ class ProcessCluster:
         try:
             response = await self._client.get(f"http://{self.nodes[name].admin_address}/status")
             return int(response.raise_for_status().json().get("metadata_pid") or 0)
-        except (httpx.HTTPError, ValueError):
+        except httpx.HTTPError, ValueError:
             return 0
 
     async def leader(self, seconds: float = READY_TIMEOUT_SECONDS) -> str:

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from http.client import HTTPConnection, HTTPException, HTTPResponse
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 from urllib.parse import urlencode, urlsplit
 
 from chaos.harness.images import ANY_MANIFEST, IMAGE_MANIFEST, digest_of
@@ -20,7 +20,6 @@ Body = bytes | Iterable[bytes | memoryview] | AsyncIterable[bytes]
 
 _BLOB_HEADERS = {"content-type": "application/octet-stream"}
 _READ_BYTES = 1 << 20
-_Response_co = TypeVar("_Response_co", covariant=True)
 
 
 class UnexpectedStatus(HTTPException):
@@ -161,11 +160,11 @@ def cancel_upload(location: str) -> Request:
     return Request("DELETE", target_of(location), 204)
 
 
-class _HttpxClient(Protocol[_Response_co]):
-    def request(self, method: str, url: str, *, headers: Mapping[str, str], content: Any) -> _Response_co: ...
+class _HttpxClient[R](Protocol):
+    def request(self, method: str, url: str, *, headers: Mapping[str, str], content: Any) -> R: ...
 
 
-def send(client: _HttpxClient[_Response_co], request: Request, origin: str = "") -> _Response_co:
+def send[R](client: _HttpxClient[R], request: Request, origin: str = "") -> R:
     """Send a request with httpx, to `origin` or the client's base URL. Await the result of an `AsyncClient`."""
     return client.request(request.method, origin + request.target, headers=request.headers, content=request.body)
 

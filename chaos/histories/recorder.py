@@ -112,7 +112,7 @@ class HistoryClient:
         except (httpx.ConnectError, httpx.ConnectTimeout) as error:
             self._recorder.refused_connections += 1
             raise RequestNotSent from error
-        except (httpx.TransportError, httpx.StreamError):
+        except httpx.TransportError, httpx.StreamError:
             pass  # The operation is indeterminate.
         else:
             response_fields = {"end": self._recorder.now} | _response_fields(request_fields, response)

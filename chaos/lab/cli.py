@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 import click
 
@@ -26,7 +26,6 @@ from node.client.output import show_json, show_table
 _SOURCE_ROOT = Path(__file__).resolve().parent.parent.parent
 _DETACH_TIMEOUT_SECONDS = 120.0
 _POLL_SECONDS = 0.05
-Command = TypeVar("Command", bound=Callable[..., Any])
 
 
 @contextmanager
@@ -37,7 +36,7 @@ def _as_click_errors() -> Iterator[None]:
         raise click.ClickException(str(error)) from error
 
 
-def _work_option(command: Command) -> Command:
+def _work_option[Command: Callable[..., Any]](command: Command) -> Command:
     option = click.option(
         "--work",
         type=click.Path(path_type=Path, file_okay=False),

@@ -205,6 +205,6 @@ def _start_ticks(pid: int) -> int:
     """Return a process's start time in clock ticks since boot, or 0 if it does not exist or is a zombie."""
     try:
         state, *fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return 0
     return 0 if state == "Z" else int(fields[_START_TIME_FIELD - 1])

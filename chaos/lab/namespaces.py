@@ -26,7 +26,7 @@ from functools import partial
 from pathlib import Path
 from random import SystemRandom
 from types import TracebackType
-from typing import Self, TypeVar
+from typing import Self
 
 from chaos.harness.ports import lock_name
 from chaos.lab.errors import NamespacesUnavailable
@@ -47,7 +47,6 @@ SYSCTLS = {  # Keep buffer sizes and cached TCP metrics from determining a conne
     "tcp_no_metrics_save": "1",
 }
 _libc = ctypes.CDLL(None, use_errno=True)
-Result = TypeVar("Result")
 
 
 @dataclass(frozen=True, slots=True)
@@ -198,7 +197,7 @@ def _setns(descriptor: int) -> None:
         raise OSError(ctypes.get_errno(), f"cannot enter a network namespace: {os.strerror(ctypes.get_errno())}")
 
 
-def _run_in_new_thread(function: Callable[[], Result]) -> Result:
+def _run_in_new_thread[Result](function: Callable[[], Result]) -> Result:
     with ThreadPoolExecutor(1) as pool:
         return pool.submit(function).result()
 

@@ -272,7 +272,7 @@ def send_command(directory: LabDirectory, command: dict[str, Any]) -> dict[str, 
         raise LabStateError(f"the lab is not responding at {_relative_path(directory.socket)}: {error}") from error
     if error_text := response.get("error"):
         raise LabStateError(str(error_text))
-    return response
+    return dict(response)
 
 
 def _relative_path(path: Path) -> str:

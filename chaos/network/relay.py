@@ -220,7 +220,7 @@ class _AcceptedEndpoint(_Endpoint):
             async with asyncio.timeout(CONNECT_TIMEOUT_SECONDS):
                 server_end: _Endpoint
                 server, server_end = await asyncio.get_running_loop().create_connection(_Endpoint, host, int(port))
-        except (OSError, TimeoutError):
+        except OSError, TimeoutError:
             client.abort()
             return
 

@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from random import Random
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from chaos.simulation.machine import Machine, MachineWorld, RequestCallback
 from chaos.simulation.network import SimulatedNetwork
@@ -33,8 +33,6 @@ _REQUEST_TIMEOUT_SECONDS = 3.0
 _RETRY_SECONDS = 0.1  # The interval at which a blocked message tries again.
 _CAMPAIGN_INTERVAL_SECONDS = 0.5
 _MAX_SWITCH_SECONDS = 4.0  # In a migration, the longest time until a node connects to etcd.
-
-T = TypeVar("T")
 
 
 class EtcdWorld(MachineWorld, Protocol):
@@ -341,7 +339,7 @@ class EtcdMachine(Machine):
             self._world.schedule(_REQUEST_TIMEOUT_SECONDS, self.name, lambda: done(timeout))
         return done
 
-    def _request(self, operation: Callable[[], T], on_reply: Callable[[T], None]) -> None:
+    def _request[T](self, operation: Callable[[], T], on_reply: Callable[[T], None]) -> None:
         """Run `operation` in etcd, and pass its result to `on_reply` in a later step of this process."""
         session = self._session
 

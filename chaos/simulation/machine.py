@@ -502,7 +502,7 @@ class Machine:
                 if self._world.plan.adapts_timing:
                     member.core.adapt_timing(self.round_trip_seconds)
                 member.step()
-            except (InvariantViolation, LogUnavailable):
+            except InvariantViolation, LogUnavailable:
                 raise
             except MemberHalted as error:
                 raise InvariantViolation("members halt only after a rollback", f"{self.name}: {error}") from error

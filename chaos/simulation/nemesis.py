@@ -73,7 +73,7 @@ class Nemesis:
         assert self._world.lease_world is not None
         self._later(self._rng.uniform(0.5, 8.0), fault(self._world.lease_world, victim, self._rng))
 
-    def _repeat(self, scenario: Scenario) -> Generator[float, None, None]:
+    def _repeat(self, scenario: Scenario) -> Generator[float]:
         while True:
             yield self._rng.random() * self._plan.timing.election_max
             self._world.trace.add(self._world.now, "scenario", self._plan.lease_scenario or self._plan.scenario)
@@ -83,7 +83,7 @@ class Nemesis:
             if self._world.lease_world:
                 self._world.lease_world.clear_faults()
 
-    def _advance(self, steps: Generator[float, None, None]) -> None:
+    def _advance(self, steps: Generator[float]) -> None:
         if not self._stopped:
             self._world.schedule(next(steps), "nemesis", lambda: self._advance(steps))
 

@@ -12,10 +12,10 @@ from chaos.simulation.machine import CrashTrigger, Machine
 from chaos.simulation.scenario_steps import ScenarioDriver, current_leader, last_index, request_read_index, term
 from consensus.transport.port import Message
 
-Scenario = Callable[[ScenarioDriver], Generator[float, None, None]]
+Scenario = Callable[[ScenarioDriver], Generator[float]]
 
 
-def figure_eight(driver: ScenarioDriver) -> Generator[float, None, None]:
+def figure_eight(driver: ScenarioDriver) -> Generator[float]:
     """Reproduce Figure 8 of the Raft paper.
 
     An entry from an old term is stored on a majority, but the next leader may still lack it.
@@ -58,7 +58,7 @@ def figure_eight(driver: ScenarioDriver) -> Generator[float, None, None]:
     yield timing.election_max * driver.rng.random()
 
 
-def two_leaders(driver: ScenarioDriver) -> Generator[float, None, None]:
+def two_leaders(driver: ScenarioDriver) -> Generator[float]:
     """Make a member receive messages from two leaders in the same step."""
     timing = driver.timing
     first = yield from driver.wait_for_leader()
@@ -84,7 +84,7 @@ def two_leaders(driver: ScenarioDriver) -> Generator[float, None, None]:
     yield timing.election_min * driver.rng.random()
 
 
-def stale_round(driver: ScenarioDriver) -> Generator[float, None, None]:
+def stale_round(driver: ScenarioDriver) -> Generator[float]:
     """Pause a leader until it is replaced, then resume it with old replies and new reads waiting.
 
     The replies belong to the last round that it started before the pause.
@@ -115,7 +115,7 @@ def stale_round(driver: ScenarioDriver) -> Generator[float, None, None]:
     yield timing.election_min * driver.rng.random()
 
 
-def elections(driver: ScenarioDriver) -> Generator[float, None, None]:
+def elections(driver: ScenarioDriver) -> Generator[float]:
     """Force one election after another while the network drops, duplicates and delays votes."""
     yield from driver.wait_until(lambda: current_leader(driver.world) is not None, 2 * driver.timing.election_max)
     leader = current_leader(driver.world)
@@ -126,7 +126,7 @@ def elections(driver: ScenarioDriver) -> Generator[float, None, None]:
     yield driver.timing.election_min * driver.rng.random()
 
 
-def crash_loop(driver: ScenarioDriver) -> Generator[float, None, None]:
+def crash_loop(driver: ScenarioDriver) -> Generator[float]:
     """Crash one member repeatedly, each time soon after it starts, while the others keep running."""
     victim, *_ = driver.others()
     victim.volume.max_sync_seconds = driver.rng.choice((0.0, 0.0, driver.timing.election_min / 4))
@@ -135,7 +135,7 @@ def crash_loop(driver: ScenarioDriver) -> Generator[float, None, None]:
     victim.volume.max_sync_seconds = 0.0
 
 
-def double_torn_write(driver: ScenarioDriver) -> Generator[float, None, None]:
+def double_torn_write(driver: ScenarioDriver) -> Generator[float]:
     """Cut the power during a write of several entries, and again when the next process overwrites the torn tail."""
     victim = yield from _pause_follower(driver)
     if victim is None:
@@ -148,7 +148,7 @@ def double_torn_write(driver: ScenarioDriver) -> Generator[float, None, None]:
     yield driver.timing.election_max * driver.rng.random()
 
 
-def interrupted_truncation(driver: ScenarioDriver) -> Generator[float, None, None]:
+def interrupted_truncation(driver: ScenarioDriver) -> Generator[float]:
     """Cut the power while a member truncates unreplicated entries, and possibly again when it resumes that."""
     timing = driver.timing
     old = yield from driver.wait_for_leader()
@@ -177,7 +177,7 @@ def interrupted_truncation(driver: ScenarioDriver) -> Generator[float, None, Non
     yield timing.election_max * driver.rng.random()
 
 
-def full_disk(driver: ScenarioDriver) -> Generator[float, None, None]:
+def full_disk(driver: ScenarioDriver) -> Generator[float]:
     """Fill a disk so that it rejects entries, possibly after accepting earlier ones, and then cut the power."""
     victim = yield from _pause_follower(driver)
     if victim is None:

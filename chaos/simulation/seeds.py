@@ -6,17 +6,13 @@ from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ProcessPoolExecutor
 from itertools import islice
 from multiprocessing import get_context
-from typing import TypeVar
 
 # Seeds submitted per process at a time. A small batch means that violations are reported early.
 _SEEDS_PER_PROCESS = 16
 _CHUNK_SIZE = 4
 
-T = TypeVar("T")
-Name = TypeVar("Name")
 
-
-def map_seeds(run: Callable[[int], T], first_seed: int, count: int, jobs: int) -> Iterator[T]:
+def map_seeds[T](run: Callable[[int], T], first_seed: int, count: int, jobs: int) -> Iterator[T]:
     """Call `run` for `count` seeds starting at `first_seed`, and yield the results in seed order."""
     if jobs == 1:
         yield from map(run, range(first_seed, first_seed + count))
@@ -27,7 +23,9 @@ def map_seeds(run: Callable[[int], T], first_seed: int, count: int, jobs: int) -
             yield from pool.map(run, batch, chunksize=_CHUNK_SIZE)
 
 
-def map_and_report(run: Callable[[Name], T], names: Iterable[Name], report: Callable[[T], None], jobs: int) -> list[T]:
+def map_and_report[Name, T](
+    run: Callable[[Name], T], names: Iterable[Name], report: Callable[[T], None], jobs: int
+) -> list[T]:
     """Call `run` for each name, and return the results in order.
 
     Each result is passed to `report` as soon as it and all earlier results are available.

@@ -7,15 +7,12 @@ import time
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from datetime import UTC, datetime
-from typing import TypeVar
 
 from chaos.checkers.finding import Finding
 from chaos.system.history import SystemHistory
 
 PATIENCE_SECONDS = 240.0  # The longest wait for something that must happen. A busy machine must not exceed it.
 POLL_SECONDS = 0.5
-
-T = TypeVar("T")
 
 
 class Stalled(Exception):
@@ -56,7 +53,9 @@ class Recorder:
                 self.note(f"FINDING {finding}")
 
 
-async def eventually(subject: str, attempt: Callable[[], Awaitable[T | None]], seconds: float = PATIENCE_SECONDS) -> T:
+async def eventually[T](
+    subject: str, attempt: Callable[[], Awaitable[T | None]], seconds: float = PATIENCE_SECONDS
+) -> T:
     """Repeat an attempt until its result is true, and return that result. Raises Stalled after `seconds`."""
     deadline = time.monotonic() + seconds
     while time.monotonic() < deadline:

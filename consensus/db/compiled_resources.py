@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Hashable
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from consensus.model.resource_index import ResourceIndex, StoredResource
 from consensus.system import sqlite
@@ -21,9 +21,6 @@ _PROJECTS_WITH_DELETIONS = (
     " WHERE kind = ? AND deleted_index > ?"
 )
 _MISSING = "SELECT value FROM json_each(?2) WHERE NOT EXISTS (SELECT 1 FROM resources WHERE kind = ?1 AND name = value)"
-
-T = TypeVar("T")
-Index = TypeVar("Index", bound=ResourceIndex[Any])
 
 
 class _Cached(NamedTuple):
@@ -44,7 +41,7 @@ class CompiledCache:
         self.open_index: int | None = None
         self._cached: dict[Hashable, _Cached] = {}
 
-    def result(self, key: Hashable, mod_index: int, build: Callable[[], T]) -> T:
+    def result[T](self, key: Hashable, mod_index: int, build: Callable[[], T]) -> T:
         """Return the result of `build`, which is called again only if the mod index has changed."""
         cached = self._cached.get(key)
         if cached is None or cached.mod_index != mod_index:
@@ -52,7 +49,7 @@ class CompiledCache:
         result: T = cached.value
         return result
 
-    def index(self, connection: sqlite.Connection, empty: Index, mod_index: int) -> Index:
+    def index[Index: ResourceIndex[Any]](self, connection: sqlite.Connection, empty: Index, mod_index: int) -> Index:
         """Return an index filled with the resources that the connection sees."""
         cached = self._cached.get(empty)
         index: Index = cached.value if cached else empty
@@ -73,7 +70,7 @@ class CompiledCache:
         return cached
 
 
-def _follow(connection: sqlite.Connection, index: Index, after: int) -> Index:
+def _follow[Index: ResourceIndex[Any]](connection: sqlite.Connection, index: Index, after: int) -> Index:
     """Return an index with the changes that were made after a log index."""
     written = [StoredResource(*row) for row in connection.execute(_WRITTEN, (index.kind, after))]
     deleted: list[str] = []

@@ -10,7 +10,6 @@ import asyncio
 import base64
 import math
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 import msgspec
 
@@ -19,8 +18,6 @@ from consensus.system import clock
 
 MAX_LOGINS = 5  # For one request. An administrator may make several changes in a row.
 MIN_RENEWAL_SECONDS = 1.0  # Each login costs etcd a password hash and a log entry.
-
-T = TypeVar("T")
 
 
 class TokenRefused(LogUnavailable):
@@ -48,7 +45,7 @@ class Login:
         self.token = token
         self._renew_at = clock.monotonic() + max(_seconds_left(token) / 2, MIN_RENEWAL_SECONDS)
 
-    async def send(self, request: Callable[[str], Awaitable[T]]) -> T:
+    async def send[T](self, request: Callable[[str], Awaitable[T]]) -> T:
         """Call `request` with the token, and again with a new token if it raises TokenRefused.
 
         Raises:
@@ -98,7 +95,7 @@ def _seconds_left(token: str) -> float:
     try:
         _, payload, _ = token.split(".")
         claims = msgspec.json.decode(base64.urlsafe_b64decode(payload + "=="), type=_Claims)
-    except (ValueError, msgspec.DecodeError):
+    except ValueError, msgspec.DecodeError:
         return math.inf
     seconds = claims.exp - clock.wall_ms() / 1000
     return seconds if seconds > 0 else math.inf

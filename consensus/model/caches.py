@@ -4,13 +4,9 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Hashable
-from typing import TypeVar
-
-K = TypeVar("K")
-V = TypeVar("V")
 
 
-def make_room(entries: dict[K, V], capacity: int, owner_of: Callable[[K, V], Hashable]) -> None:
+def make_room[K, V](entries: dict[K, V], capacity: int, owner_of: Callable[[K, V], Hashable]) -> None:
     """Evict a quarter of a cache if it is full: the oldest entries of the owners that have the most.
 
     An owner that fills the cache thus evicts only its own entries, until it has no more of them than the others.

@@ -14,7 +14,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
 from itertools import zip_longest
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -71,8 +71,6 @@ _URL = re.compile(r"(?P<scheme>\w+://)(?:[^/?#]*@)?(?P<location>[^?#]*)(?P<query
 
 # Unlike that of msgspec, this format of numbers does not depend on the version of a library.
 _encode = json.JSONEncoder(sort_keys=True, separators=(",", ":"), default=msgspec.to_builtins).encode
-
-T = TypeVar("T")
 
 
 class FieldChange(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
@@ -205,7 +203,7 @@ def _bounded(value: Any) -> Any:
     return f"({len(encoded)} bytes, sha256:{hashlib.sha256(encoded).hexdigest()})"
 
 
-def _batches(items: Iterable[T], max_bytes: int) -> Iterator[list[T]]:
+def _batches[T](items: Iterable[T], max_bytes: int) -> Iterator[list[T]]:
     """Yield lists whose JSON has at most `max_bytes`, unless a single item is larger."""
     batch: list[T] = []
     size_bytes = 1

@@ -16,7 +16,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from functools import lru_cache
 from string import ascii_lowercase, ascii_uppercase, digits
-from typing import Annotated, Generic, TypeVar
+from typing import Annotated
 
 from msgspec import Meta
 
@@ -64,8 +64,6 @@ _CHARACTERS_PER_AUTOMATON = 8192  # The time to build an automaton is quadratic 
 _CLASS = re.compile(r"\[(?:!?[A-Za-z0-9._-]+|\[)\]")
 _TOKEN = re.compile(rf"(?:/\*\*+)+/|\*+|{_CLASS.pattern}|.", re.DOTALL)
 ANY_SEGMENT = "*"  # The result of `first_segment` for a pattern that is not confined to one.
-
-T = TypeVar("T")
 
 
 def matches(patterns: tuple[str, ...], name: str) -> bool:
@@ -161,7 +159,7 @@ class GlobSet:
         return found
 
 
-class GlobIndex(Generic[T]):
+class GlobIndex[T]:
     """Values, such as rules, that each have some patterns. All patterns are matched together."""
 
     def __init__(self, entries: Iterable[tuple[Iterable[str], T]]) -> None:

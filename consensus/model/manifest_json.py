@@ -9,13 +9,10 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Mapping
-from typing import TypeVar
 
 import msgspec
 
 from consensus.errors import InvalidManifest
-
-T = TypeVar("T")
 
 _DEPTH_STEP = 100  # The number of levels that are validated at a time. This is far below Python's recursion limit.
 _TOKEN = re.compile(rb'"[^"]*"?|[\[\]{}]')
@@ -33,7 +30,7 @@ _Fields = dict[_Key, msgspec.Raw]
 _UNKNOWN_KEY = _Key()
 
 
-def decode_document(content: bytes, decode: Callable[[bytes], T]) -> T:
+def decode_document[T](content: bytes, decode: Callable[[bytes], T]) -> T:
     """Return the result of `decode`, a function that decodes the first few levels of a JSON document with msgspec.
 
     Raises:

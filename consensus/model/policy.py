@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass
 from functools import cached_property, lru_cache
 from itertools import chain
-from typing import Annotated, Any, Literal, TypeVar
+from typing import Annotated, Any, Literal
 
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
@@ -284,9 +284,6 @@ POLICY_KINDS: dict[str, type[ResourceSpec]] = {
 }
 
 
-_Rule = TypeVar("_Rule", ReplicationRule, ResidencyRule, DurabilityRule)
-
-
 class ReplicationPolicy(ResourceSpec, frozen=True, kw_only=True, dict=True):
     """The cluster's replication policy. An empty policy requires nothing.
 
@@ -489,7 +486,7 @@ def _decode_durability(encoded: bytes) -> DurabilityRule:
 
 
 @lru_cache(maxsize=16)  # A change in a project leaves the cluster-wide rules as they are.
-def _by_repository(rules: tuple[_Rule, ...]) -> GlobIndex[_Rule]:
+def _by_repository[Rule: (ReplicationRule, ResidencyRule, DurabilityRule)](rules: tuple[Rule, ...]) -> GlobIndex[Rule]:
     return GlobIndex((rule.repositories, rule) for rule in rules)
 
 

@@ -10,12 +10,9 @@ from __future__ import annotations
 import copy
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
-from typing import Any, Generic, NamedTuple, Self, TypeVar
+from typing import Any, NamedTuple, Self
 
 from consensus.model.projects import project_of_resource
-
-T = TypeVar("T")
-R = TypeVar("R")
 
 
 class StoredResource(NamedTuple):
@@ -30,7 +27,7 @@ class StoredResource(NamedTuple):
     actor: str
 
 
-class ResourceGroup(Mapping[str, T]):
+class ResourceGroup[T](Mapping[str, T]):
     """Some decoded resources by name, in ASCII order. It stays the same object until one of them changes."""
 
     __slots__ = ("_compiled", "_members", "_names")
@@ -51,7 +48,7 @@ class ResourceGroup(Mapping[str, T]):
     def __len__(self) -> int:
         return len(self._members)
 
-    def compiled(self, build: Callable[[ResourceGroup[T]], R]) -> R:
+    def compiled[R](self, build: Callable[[ResourceGroup[T]], R]) -> R:
         """Return `build` applied to this group. It is cached, so `build` must be pure and always the same object."""
         if build not in self._compiled:
             self._compiled[build] = build(self)
@@ -76,7 +73,7 @@ class _ProjectKey(NamedTuple):
     project: str
 
 
-class ResourceIndex(Generic[T]):
+class ResourceIndex[T]:
     """The resources of one kind. Declare an empty index as a constant, and fill it with `ReadTxn.indexed`.
 
     `decode` returns the value of a resource, and `keys` returns the keys of the groups that contain a value. Both must

@@ -9,7 +9,7 @@ import hashlib
 import re
 from collections.abc import Mapping
 from datetime import UTC, datetime, timedelta
-from typing import Annotated, Literal, NamedTuple, TypeVar
+from typing import Annotated, Literal, NamedTuple
 
 import msgspec
 from msgspec import Meta
@@ -227,10 +227,7 @@ def attachment_subject(tag: str) -> Digest | None:
     return Digest("sha256", match[1]) if match else None
 
 
-S = TypeVar("S", bound=ScopedSpec)
-
-
-class RuleIndex(ResourceIndex[S]):
+class RuleIndex[S: ScopedSpec](ResourceIndex[S]):
     """The resources of one kind that applies to some repositories, grouped by the first segments of their globs."""
 
     def __init__(self, kind: str, spec_type: type[S]) -> None:

@@ -143,7 +143,7 @@ def _split_chunks(reader: SnapshotReader, start: int) -> Iterator[bytes]:
             for position in range(0, len(chunk), CHUNK_BYTES):
                 yield chunk[position : position + CHUNK_BYTES]
             offset += len(chunk)
-    except (SnapshotDamaged, OSError):
+    except SnapshotDamaged, OSError:
         # The receiver detects that the stream ended early.
         _logger.exception("snapshot_unreadable", extra={"snapshot": reader.metadata.name})
 
@@ -306,7 +306,7 @@ def _header(status: StreamStatus, *values: object) -> bytes:
 def _unpack(data: bytes) -> Any:
     try:
         return msgpack.unpackb(data)
-    except (ValueError, msgpack.UnpackException):
+    except ValueError, msgpack.UnpackException:
         return None
 
 

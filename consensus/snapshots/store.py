@@ -267,7 +267,7 @@ def _read_metadata(path: Path) -> SnapshotMeta | None:
     try:
         metadata = SnapshotMeta.decode(path.read_bytes(), path.stem) if is_name(path.stem) else None
         size_bytes = path.with_suffix(DATABASE_SUFFIX).stat().st_size
-    except (SnapshotDamaged, FileNotFoundError):
+    except SnapshotDamaged, FileNotFoundError:
         return None
     return metadata if metadata is not None and size_bytes == metadata.size_bytes else None
 

@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import closing
 from functools import partial
 from pathlib import Path
-from typing import Self, TypeVar, cast
+from typing import Self, cast
 
 import grpc
 
@@ -33,10 +33,9 @@ STALL_SECONDS = 30.0  # After this time without progress, the log is asked again
 
 _RETRY_SECONDS = 1.0
 
-_T = TypeVar("_T")
 _logger = logging.getLogger(__name__)
 
-InThread = Callable[[Callable[[], _T]], Awaitable[_T]]
+type InThread[T] = Callable[[Callable[[], T]], Awaitable[T]]
 
 
 async def download(fetcher: SnapshotFetcher, incoming: PartialSnapshot, sender: grpc.Channel) -> None:

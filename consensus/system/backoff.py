@@ -56,7 +56,7 @@ def _unix_seconds(http_date: str) -> float | None:
     try:
         time = parsedate_to_datetime(http_date)
         return time.replace(tzinfo=time.tzinfo or UTC).timestamp()  # The obsolete format of asctime has no zone.
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return None
 
 

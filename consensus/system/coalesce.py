@@ -8,12 +8,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import Generic, TypeVar
-
-_T = TypeVar("_T")
 
 
-async def result_of(task: asyncio.Future[_T]) -> _T:
+async def result_of[T](task: asyncio.Future[T]) -> T:
     """Wait for a task that keeps running if the caller is cancelled. The task's owner must handle its exception.
 
     `asyncio.shield` logs an error if the task fails after a caller was cancelled.
@@ -22,20 +19,20 @@ async def result_of(task: asyncio.Future[_T]) -> _T:
     return task.result()
 
 
-class Coalescer(Generic[_T]):
+class Coalescer[T]:
     """A wrapper that lets concurrent callers share calls to `run`.
 
     At most `max_concurrent` calls run at a time and at most one more is queued, however many callers there are. An
     instance belongs to one event loop.
     """
 
-    def __init__(self, run: Callable[[], Awaitable[_T]], *, max_concurrent: int = 1) -> None:
+    def __init__(self, run: Callable[[], Awaitable[T]], *, max_concurrent: int = 1) -> None:
         self._run = run
         self._semaphore = asyncio.Semaphore(max_concurrent)
-        self._next_call: asyncio.Task[_T] | None = None
-        self._tasks: set[asyncio.Task[_T]] = set()
+        self._next_call: asyncio.Task[T] | None = None
+        self._tasks: set[asyncio.Task[T]] = set()
 
-    async def join(self) -> _T:
+    async def join(self) -> T:
         """Wait for the next call to `run` and return its result.
 
         Any exception from `run` propagates. Cancelling one caller does not affect the others.
@@ -53,12 +50,12 @@ class Coalescer(Generic[_T]):
         if self._tasks:
             await asyncio.wait(self._tasks)
 
-    async def _run_next_call(self) -> _T:
+    async def _run_next_call(self) -> T:
         async with self._semaphore:
             self._next_call = None  # Callers that join from now on need the next call.
             return await self._run()
 
-    def _on_call_done(self, task: asyncio.Task[_T]) -> None:
+    def _on_call_done(self, task: asyncio.Task[T]) -> None:
         self._tasks.discard(task)
         if self._next_call is task:  # The task was cancelled before its call started.
             self._next_call = None

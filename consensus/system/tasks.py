@@ -5,9 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Coroutine, Iterable
 from contextlib import asynccontextmanager
-from typing import Any, TypeVar, overload
-
-T = TypeVar("T")
+from typing import Any, overload
 
 
 @overload
@@ -55,14 +53,14 @@ async def in_background(work: Coroutine[Any, Any, object]) -> AsyncIterator[None
         await asyncio.wait([task])
 
 
-async def run_all(coroutines: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
+async def run_all[T](coroutines: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
     """Run coroutines concurrently, and return their results in order. The first error cancels the others."""
     async with task_group() as group:
         tasks = [group.create_task(coroutine) for coroutine in coroutines]
     return [task.result() for task in tasks]
 
 
-async def first_result(*coroutines: Coroutine[Any, Any, T]) -> T:
+async def first_result[T](*coroutines: Coroutine[Any, Any, T]) -> T:
     """Run coroutines concurrently, and return the result or raise the error of the first to end. Cancel the others."""
     tasks = [asyncio.create_task(coroutine) for coroutine in coroutines]
     try:

@@ -4,16 +4,13 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterable
-from typing import TypeVar
 
 from consensus.system.fair_queue import BORROWING_FACTOR
 
 MAX_REMEMBERED_SHARES = 10_000
 
-T = TypeVar("T")
 
-
-def in_turns(items: Iterable[T], share_of: Callable[[T], str]) -> list[T]:
+def in_turns[T](items: Iterable[T], share_of: Callable[[T], str]) -> list[T]:
     """Return the first item of each share, then the second item of each, and so on. Each round keeps the given order.
 
     Cutting the result to a length therefore drops only items of the shares that have the most.

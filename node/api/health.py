@@ -74,7 +74,7 @@ class HealthProbe:
                     or self._state.read_blocking(self._check_maintenance)
                     or self._withdrawal()
                 )
-            except (StateRejected, sqlite.Error, OSError):
+            except StateRejected, sqlite.Error, OSError:
                 return _UNREADABLE
 
         # A read can wait for seconds during an election, as pulls do. The last result or the quorum decides meanwhile.
@@ -107,7 +107,7 @@ class HealthProbe:
         read_options.set(options)
         try:
             await self._consistency.read(self._check_maintenance)
-        except (StateUnconfirmed, StateRejected, sqlite.Error, OSError):
+        except StateUnconfirmed, StateRejected, sqlite.Error, OSError:
             self._has_read_failed = True
         else:
             self._has_read_failed = False

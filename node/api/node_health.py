@@ -202,7 +202,7 @@ class Health:
         """Return the highest log index that is visible to reads, or None if the state cannot be read."""
         try:
             return self.storage.reader.applied() if self.storage else None
-        except (sqlite.Error, StateRejected, OSError):
+        except sqlite.Error, StateRejected, OSError:
             return None
 
     def _free_bytes(self) -> int | None:
@@ -215,7 +215,7 @@ class Health:
         try:
             async with asyncio.timeout(COUNT_TIMEOUT_SECONDS):
                 return (await self.storage.uploads.count()).total() if self.storage else None
-        except (StoreError, TimeoutError):
+        except StoreError, TimeoutError:
             return None
 
 

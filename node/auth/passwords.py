@@ -111,7 +111,7 @@ class PasswordThrottle:
 
         try:
             return await verify()
-        except (InvalidCredentials, asyncio.CancelledError):  # A directory also counts a guess whose client has left.
+        except InvalidCredentials, asyncio.CancelledError:  # A directory also counts a guess whose client has left.
             failures = 1
             raise
         finally:

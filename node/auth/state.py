@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import chain
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -79,8 +79,6 @@ _GRANT_KINDS = (PROJECT.name, GROUP.name, ROLE.name, ROLE_BINDING.name, RATE_LIM
 _LOGIN_KINDS = tuple(
     kind for kind in KINDS if kind not in (*_ACCOUNT_KINDS, WORKLOAD_IDENTITY.name, JOB_ACCOUNT, *_GRANT_KINDS)
 )
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -392,7 +390,7 @@ class StateCache:
             settings=current_settings(txn).access,
         )
 
-    def _cached(self, txn: ReadTxn, kinds: tuple[str, ...], build: Callable[[], T]) -> T:
+    def _cached[T](self, txn: ReadTxn, kinds: tuple[str, ...], build: Callable[[], T]) -> T:
         version = (txn.generation, txn.kind_mod_index(*kinds))
         cached = self._parts.get(kinds)
         if cached is None or cached[0] != version:
@@ -415,7 +413,7 @@ def state_after(txn: ReadTxn, state: AccessState, writes: Collection[ResourceWri
     def rows(kind: str) -> ResourceRows:
         return [(kind, stored.name, stored.spec) for stored in resources(kind)]
 
-    def indexed(empty: ResourceIndex[T]) -> ResourceIndex[T]:
+    def indexed[T](empty: ResourceIndex[T]) -> ResourceIndex[T]:
         index = txn.indexed(empty)
         deleted = [write.name for write in writes if write.kind == empty.kind and write.spec is None]
         return index.updated(written(empty.kind), [name for name in deleted if name in index.all])

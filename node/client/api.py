@@ -8,7 +8,7 @@ import functools
 import os
 import ssl
 from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple
 from urllib.parse import quote
 
 import click
@@ -30,14 +30,14 @@ from node.schemas.revocations import UNCONFIRMED_HEADER
 if TYPE_CHECKING:
     import httpx
 
-    from node.management.operation import Operation, Q, R
+    from node.management.operation import Operation
+    from node.schemas.api import ApiRequest
+    from node.schemas.base import Schema
 
 NOT_READY = 3
 REQUEST_TIMEOUT_SECONDS = 10.0
 SLOW_TIMEOUT_SECONDS = 60.0  # For operations that scan the state, or wait until a change is in effect everywhere.
 _LINEARIZABLE = {"meridian-consistency": "linearizable"}
-
-T = TypeVar("T")
 
 
 class RequestFailed(click.ClickException):
@@ -217,12 +217,12 @@ class ApiClient:
             if saved:
                 logins.logins[logins.logins.index(saved)] = login
 
-    def call(self, operation: Operation[Q, R], request: Q) -> R:
+    def call[Q: ApiRequest, R: Schema](self, operation: Operation[Q, R], request: Q) -> R:
         """Send a request and return the decoded response."""
         with self._send(operation, request, "application/json") as response:
             return self.decode(response.read(), operation.response_type)
 
-    def pages(self, operation: Operation[Q, R], request: Q) -> Iterator[R]:
+    def pages[Q: ApiRequest, R: Schema](self, operation: Operation[Q, R], request: Q) -> Iterator[R]:
         """Yield every page of a list. The request must have `after` and `limit`, and the response must have `next`."""
         request = msgspec.structs.replace(request, limit=_max_page_size(operation.request_type))
         while True:
@@ -232,12 +232,12 @@ class ApiClient:
                 return
             request = msgspec.structs.replace(request, after=page.next)
 
-    def items(self, operation: Operation[Q, Page[T]], request: Q) -> Iterator[T]:
+    def items[Q: ApiRequest, T](self, operation: Operation[Q, Page[T]], request: Q) -> Iterator[T]:
         """Yield the items of every page of a list."""
         for page in self.pages(operation, request):
             yield from page.items
 
-    def stream(self, operation: Operation[Q, Any], request: Q) -> Iterator[dict[bytes, bytes]]:
+    def stream[Q: ApiRequest](self, operation: Operation[Q, Any], request: Q) -> Iterator[dict[bytes, bytes]]:
         """Yield the fields of each complete server-sent event, until the server ends the stream."""
         with self._send(operation, request, "text/event-stream") as response:
             pending = b""
@@ -267,7 +267,7 @@ class ApiClient:
         name = str(page.items[0].get("name")) if page.items else ""
         return name if name.startswith(prefix) else ""
 
-    def decode(self, content: bytes, response_type: type[T]) -> T:
+    def decode[T](self, content: bytes, response_type: type[T]) -> T:
         """Decode JSON that the server sent. Raises ClickException if it does not have the expected type."""
         try:
             return msgspec.json.decode(content, type=response_type)
@@ -283,7 +283,7 @@ class ApiClient:
             return response.read()
 
     @contextlib.contextmanager
-    def _send(self, operation: Operation[Q, Any], request: Q, accept: str) -> Iterator[httpx.Response]:
+    def _send[Q: ApiRequest](self, operation: Operation[Q, Any], request: Q, accept: str) -> Iterator[httpx.Response]:
         fields = msgspec.to_builtins(request)
         with self._translate_errors(operation.method):
             path_values = {name: quote(fields.pop(name), "/:") for name in operation.path_parameters}
@@ -328,7 +328,7 @@ class ApiClient:
                     yield response
                     return
 
-    def _sender_of(self, operation: Operation[Q, Any]) -> ApiClient:
+    def _sender_of[Q: ApiRequest](self, operation: Operation[Q, Any]) -> ApiClient:
         """Return the local cluster's socket, unless the request should be made as `admin` and that is possible."""
         if self.socket is None:
             return self

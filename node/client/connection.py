@@ -7,7 +7,7 @@ import functools
 import os
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, Concatenate, NamedTuple, ParamSpec
+from typing import Any, Concatenate, NamedTuple
 
 import click
 import msgspec
@@ -23,8 +23,6 @@ from node.config.addresses import split_address
 from node.config.loader import ConfigError, environment, load, load_with_origins
 from node.config.schema import Config
 from node.runtime.alarm import read_alarm
-
-P = ParamSpec("P")
 
 
 class _LocalAdmin(NamedTuple):
@@ -46,7 +44,7 @@ ca_option = functools.partial(
 )
 
 
-def pass_client(command: Callable[Concatenate[ApiClient, P], None]) -> Callable[P, None]:
+def pass_client[**P](command: Callable[Concatenate[ApiClient, P], None]) -> Callable[P, None]:
     """Add `--server`, `--ca` and `--config` to a command, which receives an ApiClient as its first argument."""
 
     @connection_options
@@ -58,7 +56,7 @@ def pass_client(command: Callable[Concatenate[ApiClient, P], None]) -> Callable[
     return run
 
 
-def connection_options(command: Callable[P, None]) -> Callable[P, None]:
+def connection_options[**P](command: Callable[P, None]) -> Callable[P, None]:
     """Add `--server`, `--ca` and `--config` to a command that calls `connect` only if it needs a cluster."""
     command = ca_option(**_REMEMBERED)(command)
     command = click.option("--server", hidden=True, **_REMEMBERED)(command)

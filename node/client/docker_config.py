@@ -74,7 +74,7 @@ def _sources() -> Iterator[tuple[str, Path | None]]:
 def _read(path: Path) -> str:
     try:
         return read(path)
-    except (FileNotFoundError, NotADirectoryError, PermissionError):  # A service account may have no usable home.
+    except FileNotFoundError, NotADirectoryError, PermissionError:  # A service account may have no usable home.
         return ""
     except OSError as error:
         raise _Unusable(error.strerror) from None
@@ -84,7 +84,7 @@ def _parse(text: str) -> dict[str, Any]:
     """Return the first JSON object in a text. Like Docker, this accepts an empty text and ignores what follows."""
     try:
         value, _ = json.JSONDecoder().raw_decode(text.strip() or "{}")
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise _Unusable("invalid JSON") from None
     return _fields(value)
 
@@ -160,7 +160,7 @@ def _ask_helper(helper: str, server: str) -> tuple[str, str] | None:
         )
     except subprocess.TimeoutExpired:
         raise _Unusable(f"{program} did not respond within {HELPER_TIMEOUT_SECONDS} s") from None
-    except (OSError, ValueError):
+    except OSError, ValueError:
         raise _Unusable(f"cannot run {program}; check that it is in $PATH") from None
 
     output = result.stdout.decode(errors="replace")

@@ -54,7 +54,7 @@ class RegionDirectory:
         try:
             text = self.pid_file.read_text("ascii").strip()
             arguments = Path("/proc", str(int(text)), "cmdline").read_bytes().split(b"\0")
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return None
         return int(text) if {b"serve", os.fsencode(self.config_file)} <= set(arguments) else None
 

@@ -104,7 +104,7 @@ def read_logins() -> SavedLogins:
     """Read the file. Raises ClickException if it is corrupt."""
     try:
         return msgspec.json.decode(logins_file().read_bytes(), type=SavedLogins)
-    except (FileNotFoundError, NotADirectoryError, PermissionError):  # A service account may have no usable home.
+    except FileNotFoundError, NotADirectoryError, PermissionError:  # A service account may have no usable home.
         return SavedLogins()
     except DECODE_ERRORS as error:
         raise click.ClickException(f"{logins_file()} is corrupt ({error}); delete it and log in again") from error

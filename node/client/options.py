@@ -7,7 +7,7 @@ import sys
 from collections.abc import Callable
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -19,7 +19,6 @@ from node.units import parse_duration, parse_size
 if TYPE_CHECKING:
     from node.resources.kinds import KindCatalog
 
-Command = TypeVar("Command", bound=Callable[..., Any])
 
 yes_option = click.option("--yes", "-y", is_flag=True, help="Do not ask for confirmation.")
 
@@ -86,7 +85,7 @@ def resource_kinds() -> KindCatalog:
     return load_kinds()
 
 
-def config_option(command: Command, **attributes: Any) -> Command:
+def config_option[Command: Callable[..., Any]](command: Command, **attributes: Any) -> Command:
     """Add the `--config FILE` option to a command, which receives it as `path` and passes it to `find_config`."""
     option = click.option(
         "--config",

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import sys
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 import msgspec
@@ -16,8 +16,6 @@ from node.management.operation import Operation
 from node.schemas.api import ApiRequest
 from node.schemas.impact import Impact
 from node.units import format_count
-
-Q = TypeVar("Q", bound=ApiRequest)
 
 dry_run_option = click.option("--dry-run", is_flag=True, help="Show the consequences, and change nothing.")
 
@@ -47,7 +45,7 @@ def show_impact(impact: Impact | None) -> None:
         click.echo("no existing image would be blocked, removed or exposed")
 
 
-def confirm_impact(
+def confirm_impact[Q: ApiRequest](
     client: ApiClient, operation: Operation[Q, Any], request: Q, *, skip: bool, always_show: bool = False
 ) -> None:
     """On a terminal, preview a request and ask if it may block or remove images, unless `skip` is set.

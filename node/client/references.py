@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 from urllib.parse import urlsplit
 
 import click
@@ -32,8 +32,6 @@ _SCHEME = re.compile(r"(?:docker|oci|https?)://")
 _HOST = re.compile(r"(?P<name>[A-Za-z0-9._-]+|\[[0-9A-Fa-f:.]+\])(?::(?P<port>[0-9]{1,5}))?")
 _DEFAULT_PORTS = {"http": 80, "https": 443}
 _SYNTAX = "expected REPOSITORY:TAG or REPOSITORY@DIGEST, with or without the registry's host"
-
-T = TypeVar("T")
 
 
 class ReferenceParts(NamedTuple):
@@ -230,7 +228,7 @@ def _is_repository(client: ApiClient, text: str) -> bool:
     return client.first_repository(repository.value) == repository.value
 
 
-def _validated(parse: Callable[[str], T], text: str) -> T:
+def _validated[T](parse: Callable[[str], T], text: str) -> T:
     try:
         return parse(text)
     except InvalidName as error:

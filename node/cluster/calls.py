@@ -12,7 +12,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from typing import Any, Generic, Protocol, TypeVar, get_type_hints
+from typing import Any, Protocol, get_type_hints
 
 from consensus.model.names import Digest
 from node.cluster.this_member import PLAN_SECONDS, ThisMember
@@ -50,13 +50,8 @@ class MemberContext(Protocol):
         """The member that handles the call."""
 
 
-S = TypeVar("S", contravariant=True)  # noqa: PLC0105
-Q = TypeVar("Q", bound=Schema)
-R = TypeVar("R", bound=MemberReply, covariant=True)  # noqa: PLC0105
-
-
 @dataclass(frozen=True, slots=True)
-class PeerCall(Generic[S, Q, R]):
+class PeerCall[S, Q: Schema, R: MemberReply]:
     """A call that sends a request `Q` to a member and returns a reply `R`. Its handler needs the context `S`.
 
     `processing_seconds` returns the longest time that the member may spend on a request. The caller adds that time to
@@ -71,7 +66,7 @@ class PeerCall(Generic[S, Q, R]):
     needs_store: bool = True
 
 
-def peer_call(
+def peer_call[S, Q: Schema, R: MemberReply](
     path: str, *, processing_seconds: Callable[[Any], float] = lambda _: 0.0, needs_store: bool = True
 ) -> Callable[[Callable[[S, Q], Awaitable[R]]], PeerCall[S, Q, R]]:
     """Declare a handler as the call at `/meridian/peer/v1/<path>`, with the types in its annotations.

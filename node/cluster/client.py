@@ -15,10 +15,11 @@ from consensus.errors import DECODE_ERRORS, StateRejected
 from consensus.model.names import Digest
 from consensus.system import sqlite
 from node.cluster import calls
-from node.cluster.calls import MemberContext, PeerCall, Q, R
+from node.cluster.calls import MemberContext, MemberReply, PeerCall
 from node.cluster.members import Probes, members, read_layout
 from node.cluster.this_member import ThisMember
 from node.metadata.background_reads import LocalReader
+from node.schemas.base import Schema
 from node.schemas.replication import MAX_DIGESTS, BlobPresence, DigestsRequest, FetchBlobsResponse
 from replication.peers.directory import PeerError, PeerProtocolError, PeerUnreachable
 from replication.peers.messages import PeerRequest, PeerRequester, PeerResponse
@@ -68,7 +69,9 @@ class ClusterClient:
         """This member."""
         return self._this_member
 
-    async def call(self, member: str, call: PeerCall[Any, Q, R], request: Q) -> R | UnreachableMember:
+    async def call[Q: Schema, R: MemberReply](
+        self, member: str, call: PeerCall[Any, Q, R], request: Q
+    ) -> R | UnreachableMember:
         """Send a request to another member and return its reply, or the reason why there is none."""
         seconds = REQUEST_TIMEOUT_SECONDS + call.processing_seconds(request)
         assert self._peers
@@ -86,11 +89,13 @@ class ClusterClient:
 
         return reply
 
-    async def call_others(self, call: PeerCall[Any, Q, R], request: Q) -> list[R | UnreachableMember]:
+    async def call_others[Q: Schema, R: MemberReply](
+        self, call: PeerCall[Any, Q, R], request: Q
+    ) -> list[R | UnreachableMember]:
         """Send a request to all other members concurrently, and return the results in the order of their names."""
         return await asyncio.gather(*(self.call(member, call, request) for member in self.others))
 
-    async def call_each(
+    async def call_each[Q: Schema, R: MemberReply](
         self, members: Sequence[str], call: PeerCall[MemberContext, Q, R], request: Q
     ) -> list[R | UnreachableMember]:
         """Send a request to the given members concurrently. An error from this member's own handler is raised."""
@@ -101,7 +106,9 @@ class ClusterClient:
             )
         )
 
-    async def call_all(self, call: PeerCall[MemberContext, Q, R], request: Q) -> list[R | UnreachableMember]:
+    async def call_all[Q: Schema, R: MemberReply](
+        self, call: PeerCall[MemberContext, Q, R], request: Q
+    ) -> list[R | UnreachableMember]:
         """Send a request to all members concurrently, and return this member's reply first.
 
         An error from this member's own handler is raised.
@@ -221,7 +228,7 @@ def _digests_request(digests: Sequence[Digest], *, include_report: bool = False)
     return DigestsRequest(digests=tuple(map(str, digests)), include_report=include_report)
 
 
-def build_request(call: PeerCall[Any, Q, Any], request: Q, timeout_seconds: float) -> PeerRequest:
+def build_request[Q: Schema](call: PeerCall[Any, Q, Any], request: Q, timeout_seconds: float) -> PeerRequest:
     """Build the HTTP request for a call. It can be sent only once."""
     body = msgspec.json.encode(request)
 
@@ -232,7 +239,7 @@ def build_request(call: PeerCall[Any, Q, Any], request: Q, timeout_seconds: floa
     return PeerRequest("POST", call.path, headers, chunks(), expect_continue=False, timeout_seconds=timeout_seconds)
 
 
-def _decode_response(member: str, response: PeerResponse, response_type: type[R]) -> R:
+def _decode_response[R: MemberReply](member: str, response: PeerResponse, response_type: type[R]) -> R:
     if response.status != 200:
         raise PeerProtocolError(f"{member} responded with HTTP status {response.status}")
     try:

@@ -16,7 +16,7 @@ from contextvars import copy_context
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 import msgspec
 
@@ -77,8 +77,6 @@ FETCH_POLL_SECONDS = 0.2
 FETCH_STALL_SECONDS = 10.0
 STANDALONE_REASON = "this node is not a member of a cluster"
 UNRESPONSIVE_REASON = "the member's replicator is not responding"
-
-T = TypeVar("T")
 
 
 class ReplicatorApi(Protocol):
@@ -492,11 +490,11 @@ class ThisMember:
             self._cluster_version = self.read_blocking(lambda txn: txn.cluster_version)
         return self._cluster_version >= version
 
-    def read_blocking(self, query: Callable[[ReadTxn], T]) -> T:
+    def read_blocking[T](self, query: Callable[[ReadTxn], T]) -> T:
         """Run a query that takes only microseconds on the event loop. It has the errors of `read_local`."""
         return self._readers.read_blocking(query)
 
-    async def read_local(
+    async def read_local[T](
         self, query: Callable[[ReadTxn], T], executor: Executor | None = None, *, take_turns: bool = True
     ) -> T:
         """Run a query against the local state. It may be slow, so it runs on `executor` or in a default thread.

@@ -16,15 +16,13 @@ import re
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import cache
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import msgspec
 from msgspec import inspect
 
 from consensus.system.text import BYTE_ORDER_MARK
 from node.units import DURATION_PATTERN, SIZE_PATTERN, exact_duration, exact_size, parse_duration, parse_size
-
-T = TypeVar("T")
 
 _MAX_SHOWN_CHARACTERS = 50
 _DATE = re.compile("[0-9]{4}-[0-9]{2}-[0-9]{2}")
@@ -99,7 +97,7 @@ def unit_of(field_name: str) -> Unit | None:
     return None
 
 
-def convert_with_units(document: object, struct_type: type[T], *, strict: bool = True) -> T:
+def convert_with_units[T](document: object, struct_type: type[T], *, strict: bool = True) -> T:
     """Convert a decoded document as `msgspec.convert` does, and accept units in its durations and sizes.
 
     Raises:

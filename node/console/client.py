@@ -12,8 +12,9 @@ from starlette.types import ASGIApp, Message, Scope
 
 from consensus.model.names import RepositoryName
 from node.access import LoginTooOld
-from node.management.operation import PREFIX, Operation, Q, R
-from node.schemas.api import ErrorDetail, ErrorResponse
+from node.management.operation import PREFIX, Operation
+from node.schemas.api import ApiRequest, ErrorDetail, ErrorResponse
+from node.schemas.base import Schema
 from node.schemas.revocations import UNCONFIRMED_HEADER, parse_unconfirmed
 
 # The browser's headers that identify the client. With them, the API treats the request as if the browser had sent it.
@@ -64,7 +65,7 @@ class ConsoleClient:
         self._headers = [(name, value) for name, value in scope["headers"] if name.startswith(_PASSED_HEADERS)]
         self._headers.append((b"x-request-id", request_id.encode()))
 
-    async def call(self, operation: Operation[Q, R], request: Q) -> R:
+    async def call[Q: ApiRequest, R: Schema](self, operation: Operation[Q, R], request: Q) -> R:
         """Run an operation.
 
         Raises:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Literal, TypeVar
+from typing import Literal
 
 from starlette.responses import Response
 
@@ -14,7 +14,6 @@ from node.console.view import View
 
 Method = Literal["GET", "POST"]
 Handler = Callable[[View], Awaitable[Response]]
-H = TypeVar("H", bound=Handler)
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,15 +37,15 @@ class PageGroup:
         self.tabs = tabs
         self.pages: list[ConsolePage] = []
 
-    def get(self, path: str, *, is_public: bool = False) -> Callable[[H], H]:
+    def get[H: Handler](self, path: str, *, is_public: bool = False) -> Callable[[H], H]:
         """Declare a handler as the page at a path below /ui, which can have parameters as in Starlette."""
         return self._declare("GET", path, is_public=is_public)
 
-    def post(self, path: str, *, is_public: bool = False) -> Callable[[H], H]:
+    def post[H: Handler](self, path: str, *, is_public: bool = False) -> Callable[[H], H]:
         """Declare the handler of a form. It runs after the CSRF check."""
         return self._declare("POST", path, is_public=is_public)
 
-    def _declare(self, method: Method, path: str, *, is_public: bool) -> Callable[[H], H]:
+    def _declare[H: Handler](self, method: Method, path: str, *, is_public: bool) -> Callable[[H], H]:
         def add(handler: H) -> H:
             self.pages.append(ConsolePage(method, path, handler, is_public))
             return handler

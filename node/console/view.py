@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Awaitable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
+from typing import Any
 from urllib.parse import quote, urlencode
 
 import jinja2
@@ -31,8 +31,6 @@ from node.schemas.revocations import describe_unconfirmed, parse_unconfirmed
 PREFIX = "/ui"
 FIRST_RENDER_SECONDS = 0.1
 MAX_REPEATED_URL_CHARACTERS = 1000  # Each form of a page has its URL.
-
-T = TypeVar("T")
 
 
 @dataclass
@@ -162,7 +160,7 @@ class View:
         parameters = {**self.request.query_params, "after": "", **changes}
         return "?" + urlencode({name: value for name, value in parameters.items() if value})
 
-    async def soon(self, call: Awaitable[T]) -> T | None:
+    async def soon[T](self, call: Awaitable[T]) -> T | None:
         """Await a call that involves other regions. If it delays the first render, a live update gets it instead."""
         with suppress(TimeoutError):
             async with asyncio.timeout(None if self.is_live else FIRST_RENDER_SECONDS):

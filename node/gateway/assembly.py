@@ -8,7 +8,7 @@ from contextlib import AsyncExitStack
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from consensus.model.drills import is_for_drills
 from consensus.proposer import Proposer
@@ -47,8 +47,6 @@ from replication.stores import UploadStore
 
 if TYPE_CHECKING:
     from node.gateway.cluster_wiring import ClusterServices
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -143,7 +141,7 @@ async def assemble_gateway(inputs: GatewayInputs, stack: AsyncExitStack) -> Gate
     return Gateway(inputs, services, access_control, probe, hooks)
 
 
-def only_hook(candidates: Iterable[T | None]) -> T | None:
+def only_hook[T](candidates: Iterable[T | None]) -> T | None:
     """Return the one candidate that is not None, or None. Raises ValueError if there are several."""
     provided = [hook for hook in candidates if hook is not None]
     if len(provided) > 1:

@@ -206,7 +206,7 @@ class HttpServer:
     def _accept(self, listener: socket) -> None:
         try:
             accepted, peer = listener.accept()
-        except (BlockingIOError, InterruptedError, ConnectionAbortedError):
+        except BlockingIOError, InterruptedError, ConnectionAbortedError:
             return
         except OSError as error:
             log.warning("accept_failed", extra={"reason": str(error)})

@@ -24,7 +24,6 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 
@@ -57,8 +56,6 @@ PROBE_SECONDS = 2.0
 QUORUM_WAIT_SECONDS = 10.0  # Long enough to reach a quorum if one is available, even on a busy machine.
 
 _RESERVED_VARIABLES = re.compile(r"MERIDIAN_(NODE|LISTEN|CLUSTER)_.*")
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,12 +106,12 @@ class LocalRegion:
         """The node's data directory."""
         return self.directory.path / "data"
 
-    def read_state(self, query: Callable[[ReadTxn], T]) -> T | None:
+    def read_state[T](self, query: Callable[[ReadTxn], T]) -> T | None:
         """Run a query on the region's state, or return None if that is missing or unreadable."""
         try:
             with contextlib.closing(StateReader(self.data / "state")) as reader:
                 return reader.read_blocking(query)
-        except (ConsensusError, sqlite.Error, OSError):
+        except ConsensusError, sqlite.Error, OSError:
             return None
 
     def configure(self, membership: str) -> None:
@@ -177,7 +174,7 @@ class LocalRegion:
             connection.request("GET", "/readyz")
             response = connection.getresponse()
             return response.status, dict(json.loads(response.read()))
-        except (OSError, http.client.HTTPException, ValueError, TypeError):
+        except OSError, http.client.HTTPException, ValueError, TypeError:
             return 0, {}
         finally:
             connection.close()

@@ -99,6 +99,6 @@ class ClockSkewCheck:
             async with asyncio.timeout(RESPONSE_TIMEOUT_SECONDS):
                 response = await self._peers.request(member, request)
             peer_time = parsedate_to_datetime(dict(response.headers).get("date", "")).timestamp()
-        except (PeerError, TimeoutError, ValueError):
+        except PeerError, TimeoutError, ValueError:
             return None
         return int(1000 * (peer_time - clock.boottime()))

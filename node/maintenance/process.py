@@ -115,7 +115,7 @@ def _read_log_time_ms(member: ThisMember) -> int:
     """Return the time of the log, which a wrong clock advances only slowly, or 0 if the state cannot be read."""
     try:
         return member.read_blocking(lambda txn: txn.log_time_ms)
-    except (StateRejected, sqlite.Error, OSError):
+    except StateRejected, sqlite.Error, OSError:
         return 0
 
 

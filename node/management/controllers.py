@@ -13,7 +13,7 @@ import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, Literal, TypeVar
+from typing import TYPE_CHECKING, Any, Literal
 
 from consensus.model.names import Digest, RepositoryName
 from consensus.model.resource_index import StoredResource
@@ -56,8 +56,6 @@ if TYPE_CHECKING:
 EVENT_BATCH_SIZE = 100
 IDLE_SAVE_SECONDS = 5.0  # The shortest interval between saves of a cursor that has only passed other events.
 
-T = TypeVar("T")
-S = TypeVar("S", bound=ResourceSpec)
 
 log = logging.getLogger(__name__)
 
@@ -158,7 +156,7 @@ class ControllerContext:
         """
         return await propose_or_raise(self.proposer, command)
 
-    async def resources(self, kind: ResourceKind[S]) -> dict[str, S]:
+    async def resources[S: ResourceSpec](self, kind: ResourceKind[S]) -> dict[str, S]:
         """Return the specs of all resources of a kind, keyed by name, with their secrets decrypted.
 
         Raises:
@@ -175,7 +173,7 @@ class ControllerContext:
         """
         return self.state_watch.subscribe(*topics)
 
-    async def until(self, query: Callable[[ReadTxn], T | None], *topics: Topic) -> T:
+    async def until[T](self, query: Callable[[ReadTxn], T | None], *topics: Topic) -> T:
         """Return the first result of `query` that is true. It is repeated after changes to `topics`, or any write."""
         return await self.state_watch.until(self.read_local, query, *topics)
 

@@ -6,7 +6,7 @@ import inspect
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass
-from typing import Any, Generic, Literal, TypeVar, get_type_hints
+from typing import Any, Literal, get_type_hints
 
 from node.access import Action
 from node.errors import ManagementError
@@ -16,14 +16,12 @@ from node.schemas.base import Schema
 
 PREFIX = "/api/v1"
 
-Q = TypeVar("Q", bound=ApiRequest)
-R = TypeVar("R", bound=Schema)
 Method = Literal["GET", "POST", "PUT", "DELETE"]
 EventStream = Callable[[Services, Any], Awaitable[AsyncIterator[bytes]]]
 
 
 @dataclass(frozen=True, slots=True)
-class Operation(Generic[Q, R]):
+class Operation[Q: ApiRequest, R: Schema]:
     """An HTTP method on a path, which takes a request `Q` and returns a response `R` as JSON.
 
     The fields of `Q` that `path` names are path parameters. The others form the JSON body of a POST or PUT, and the
@@ -70,7 +68,7 @@ class Operation(Generic[Q, R]):
         return self.method in ("POST", "PUT")
 
 
-def operation(  # noqa: PLR0913
+def operation[Q: ApiRequest, R: Schema](  # noqa: PLR0913
     method: Method,
     path: str,
     permission: Action,

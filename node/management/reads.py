@@ -5,17 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import cache
-from typing import TypeVar
 
 from consensus.state.read.view import ReadTxn
 from node.errors import RegistryError, StateUnconfirmed
 from node.management.services import Services
 from node.metadata.lease_reads import is_stale_request
 
-T = TypeVar("T")
 
-
-async def read_in_background(services: Services, query: Callable[[ReadTxn], T]) -> T:
+async def read_in_background[T](services: Services, query: Callable[[ReadTxn], T]) -> T:
     """Run a slow query as a linearizable read. A gateway runs one at a time, so that they cannot crowd out pulls.
 
     As in `Services.read`, a region without a quorum may return a stale result, but not None or a RegistryError.

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from node.access import UNAUTHENTICATED, Authenticator, Caller
 from node.auth.state import StateCache
@@ -30,8 +30,6 @@ if TYPE_CHECKING:
     from node.resources.keys import Keyring
     from node.resources.service import ResourceService
     from node.schemas.status import CheckResult, NodeStatus
-
-T = TypeVar("T")
 
 
 async def _unauthenticated() -> Caller:
@@ -99,7 +97,7 @@ class Services:
         self.stopping.set()
         self.watch.wake_all()
 
-    def paced(self, items: Iterable[T]) -> AsyncIterator[T]:
+    def paced[T](self, items: Iterable[T]) -> AsyncIterator[T]:
         """Iterate in the caller's share of the event loop. Use it for access checks or globs on many names."""
         return paced(items, self.caller.share(self.address))
 

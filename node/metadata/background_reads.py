@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from consensus.state.read.view import ReadTxn, StateReader
 from consensus.system import clock
@@ -19,8 +19,6 @@ from node.runtime import threads
 
 MAX_IDLE_READERS = 2
 
-T = TypeVar("T")
-
 
 class LocalReader(Protocol):
     """A callable that runs a query on this member's state, which may lack acknowledged writes.
@@ -28,7 +26,7 @@ class LocalReader(Protocol):
     A `LinearizableReader` can be passed in its place, but not the other way round.
     """
 
-    def __call__(self, function: Callable[[ReadTxn], T], /) -> Awaitable[T]:
+    def __call__[T](self, function: Callable[[ReadTxn], T], /) -> Awaitable[T]:
         """Run `function` in one read transaction and return its result. Its exceptions propagate."""
 
 
@@ -40,7 +38,7 @@ class ReaderPool:
         self._idle: deque[StateReader] = deque()
         weakref.finalize(self, _close_all, self._idle)
 
-    def read_blocking(self, query: Callable[[ReadTxn], T]) -> T:
+    def read_blocking[T](self, query: Callable[[ReadTxn], T]) -> T:
         """Run `query` in one read transaction. This blocks, and the query's exceptions propagate.
 
         Raises:

@@ -12,7 +12,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from consensus.state.read.lookup_cache import CachedLookup
 from consensus.state.read.view import ReadTxn, StateReader
@@ -26,7 +26,6 @@ CATCH_UP_TIMEOUT_SECONDS = 15.0
 
 _NOT_REPLAYED = "this node has not replayed its log yet"
 
-T = TypeVar("T")
 
 log = logging.getLogger(__name__)
 
@@ -34,7 +33,7 @@ log = logging.getLogger(__name__)
 class Consistency(Protocol):
     """Linearizable reads of the node's state."""
 
-    async def read(self, query: Callable[[ReadTxn], T]) -> T:
+    async def read[T](self, query: Callable[[ReadTxn], T]) -> T:
         """Run `query` in a read transaction that includes every write acknowledged before this call.
 
         The guarantee covers writes acknowledged by any node. `query` must not await. It is called once, unless the
@@ -45,7 +44,7 @@ class Consistency(Protocol):
             sqlite.Error, StateRejected: the state could not be read from this node's disk.
         """
 
-    def try_fast_read(self, lookup: Callable[[], CachedLookup[T]]) -> T | None:
+    def try_fast_read[T](self, lookup: Callable[[], CachedLookup[T]]) -> T | None:
         """Return the result of `lookup` if it is as consistent as `read` and needs no waiting, else None.
 
         Exceptions from `lookup` propagate.
@@ -64,7 +63,7 @@ class LinearizableReader:
     def __init__(self, consistency: Consistency) -> None:
         self._consistency = consistency
 
-    def __call__(self, query: Callable[[ReadTxn], T], /) -> Awaitable[T]:
+    def __call__[T](self, query: Callable[[ReadTxn], T], /) -> Awaitable[T]:
         """Run `query` on the event loop, on a state that has every write that was acknowledged before this call."""
         return self._consistency.read(query)
 
@@ -91,7 +90,7 @@ class StandaloneConsistency:
         await watch.until_caught_up()
         self._log_dir = None
 
-    async def read(self, query: Callable[[ReadTxn], T]) -> T:
+    async def read[T](self, query: Callable[[ReadTxn], T]) -> T:
         """Run `query` on the local state. Raises StateUnconfirmed if that is too stale for the request."""
         options = read_options.get()
         if self._log_dir is not None and options is not None:
@@ -121,7 +120,7 @@ class StandaloneConsistency:
             raise StateUnconfirmed(f"{_NOT_REPLAYED}, and its data is older than registry.max_staleness_seconds")
         return age_seconds
 
-    def try_fast_read(self, lookup: Callable[[], CachedLookup[T]]) -> T | None:
+    def try_fast_read[T](self, lookup: Callable[[], CachedLookup[T]]) -> T | None:
         """Return the result of `lookup`, unless it would have to be marked as stale."""
         return lookup().value if self._log_dir is None else None
 

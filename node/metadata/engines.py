@@ -273,7 +273,7 @@ def next_incarnation(path: Path) -> int:
     """
     try:
         last = int(path.read_text("ascii"))
-    except (FileNotFoundError, ValueError):
+    except FileNotFoundError, ValueError:
         last = 0
     incarnation = max(last + 1, clock.wall_ms())
     atomic_file.put(path, f"{incarnation}\n".encode("ascii"))

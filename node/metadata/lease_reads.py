@@ -23,7 +23,7 @@ from contextlib import AbstractContextManager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from enum import StrEnum
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 from consensus.errors import LogPartitioned, LogUnavailable
 from consensus.leases import NEVER, read_rules
@@ -48,10 +48,6 @@ _MAX_BACKOFF_SECONDS = 0.25
 
 _NO_LEADER_MESSAGE = "this region has no quorum: no leader has been reachable recently"
 _UNCONFIRMED_MESSAGE = "the metadata server of this member is down, or cannot keep up with the log"
-
-T = TypeVar("T")
-S = TypeVar("S", bound=read_rules.ReadTxnView)
-S_co = TypeVar("S_co", bound=read_rules.ReadTxnView, covariant=True)
 
 
 class ReadMode(StrEnum):
@@ -136,15 +132,15 @@ class _WaitLimit:
         return now >= self.deadline or no_leader_seconds >= self.max_no_leader_seconds
 
 
-class ReadTxnSource(Protocol[S_co]):
+class ReadTxnSource[S: read_rules.ReadTxnView](Protocol):
     """A source of read transactions."""
 
-    def snapshot(self) -> AbstractContextManager[S_co]:
+    def snapshot(self) -> AbstractContextManager[S]:
         """Open one read transaction on the current state."""
 
 
 @dataclass(frozen=True, slots=True)
-class _QueryResult(Generic[T]):
+class _QueryResult[T]:
     """The result or error of a query, with the version of the state that it read."""
 
     applied: int
@@ -172,7 +168,7 @@ class _LeaderReachable(Exception):
     """A leader has become reachable again."""
 
 
-class LeaseReader(Generic[S]):
+class LeaseReader[S: read_rules.ReadTxnView]:
     """The `node.metadata.consistency.Consistency` implementation for a cluster member.
 
     `lease_status` returns the status that the metadata server has written to shared memory. `sync` requests from the
@@ -206,7 +202,7 @@ class LeaseReader(Generic[S]):
         self._observe = observe
         self._stable_watcher = _StableIndexWatcher(lease_status)
 
-    async def read(self, query: Callable[[S], T]) -> T:
+    async def read[T](self, query: Callable[[S], T]) -> T:
         """Run `query` under the lease if there is one, otherwise with a read index or as a stale read.
 
         Raises:
@@ -226,7 +222,7 @@ class LeaseReader(Generic[S]):
                     return await self._read_without_lease(query, try_read_index=False)
         return await self._read_without_lease(query)
 
-    def try_fast_read(self, lookup: Callable[[], CachedLookup[T]]) -> T | None:
+    def try_fast_read[T](self, lookup: Callable[[], CachedLookup[T]]) -> T | None:
         """Return the result of `lookup` if the node holds a lease and the data is stable, else None."""
         before = self._lease_status()
         result = lookup()
@@ -247,7 +243,7 @@ class LeaseReader(Generic[S]):
         """Cancel all reads that are waiting for a read index."""
         await self._coalescer.close()
 
-    async def _read_without_lease(self, query: Callable[[S], T], *, try_read_index: bool = True) -> T:
+    async def _read_without_lease[T](self, query: Callable[[S], T], *, try_read_index: bool = True) -> T:
         """Read with a read index, falling back to a stale read while the node is partitioned.
 
         Leader contact can come and go during the wait, so the two modes alternate until the deadline. A caller that has
@@ -267,7 +263,7 @@ class LeaseReader(Generic[S]):
             try_read_index = True
         raise self._reject("the connection to the leader was lost repeatedly during the read")
 
-    async def _read_with_read_index(self, query: Callable[[S], T]) -> T:
+    async def _read_with_read_index[T](self, query: Callable[[S], T]) -> T:
         started_at = clock.boottime()
         limit = _new_wait_limit()
         index = await self._wait_for_read_index(limit)
@@ -278,7 +274,7 @@ class LeaseReader(Generic[S]):
             raise self._reject("the local state has not reached the confirmed read index yet")
         return await self._return_once_stable(result, ReadMode.READ_INDEX, limit, read_index_seconds)
 
-    def _run_query(self, query: Callable[[S], T]) -> _QueryResult[T]:
+    def _run_query[T](self, query: Callable[[S], T]) -> _QueryResult[T]:
         """Run `query` in one transaction. A "not found" error is captured and treated like any other result."""
         value = None
         query_error = None
@@ -333,7 +329,7 @@ class LeaseReader(Generic[S]):
         finally:
             self._no_quorum = ""
 
-    async def _return_once_stable(
+    async def _return_once_stable[T](
         self, result: _QueryResult[T], mode: ReadMode, limit: _WaitLimit, read_index_seconds: float = 0.0
     ) -> T:
         started_at = clock.boottime()
@@ -347,7 +343,7 @@ class LeaseReader(Generic[S]):
         self._record(ReadTrace(mode, read_index_seconds, clock.boottime() - started_at))
         return result.unwrap()
 
-    async def _read_stale(self, query: Callable[[S], T]) -> T:
+    async def _read_stale[T](self, query: Callable[[S], T]) -> T:
         """Serve a stale read, if the request allows it and the age of the data is known.
 
         The query runs again here, because a result from before a wait may be older than the last confirmed local state.
@@ -389,11 +385,11 @@ class LeaseReader(Generic[S]):
         options = read_options.get()
         return bool(self._stale_seconds) and options is not None and not options.never_stale
 
-    def _age(self, result: _QueryResult[T]) -> float | None:
+    def _age[T](self, result: _QueryResult[T]) -> float | None:
         status = self._lease_status()
         return read_rules.staleness_seconds(status, clock.boottime(), result) if status else None
 
-    async def _age_after_sync(self, result: _QueryResult[T]) -> float | None:
+    async def _age_after_sync[T](self, result: _QueryResult[T]) -> float | None:
         """Make the result durable in place of the metadata server, and return its age, or None if that fails."""
         last_confirmed = self._last_confirmed()
         if self._stored_state is None or not await self._stored_state.make_durable(result.applied):

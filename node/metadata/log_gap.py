@@ -23,7 +23,7 @@ def first_unapplied_ms(log_dir: Path, applied: int) -> int | None:
         if not earlier:
             return UNKNOWN_TIME_MS
         time_ms = _search_segment(earlier[-1], applied)
-    except (OSError, LogCorrupt, InvalidCommand):
+    except OSError, LogCorrupt, InvalidCommand:
         return UNKNOWN_TIME_MS
 
     has_later_segment = len(earlier) < len(paths)

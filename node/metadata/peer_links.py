@@ -99,7 +99,7 @@ async def _responds_as_this_member(config: Config, address: str) -> bool:
         tls.set_alpn_protocols(["h2"])
         async with asyncio.timeout(PROBE_SECONDS):
             _, writer = await asyncio.open_connection(*split_address(address), ssl=tls, server_hostname=server_name)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
     writer.transport.abort()
     return True

@@ -11,7 +11,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from consensus.errors import (
     HistoryFull,
@@ -37,7 +37,6 @@ CALL_TIMEOUT_SECONDS = 5.0
 STATUS_TIMEOUT_SECONDS = 1.0
 STOP_SECONDS = 3.0
 
-R = TypeVar("R")
 TransferLeadership = Callable[[str], Awaitable[None]]
 ChangeMembership = Callable[[Membership], Awaitable[int]]
 RedirectLink = Callable[[str, str], None]
@@ -306,7 +305,9 @@ class MetadataClient:
         """Close the connection. Calls that are in flight fail with LogUnavailable."""
         await self._ipc.close()
 
-    async def _send(self, request: CallRequest[R], *, seconds: float | None = None, wait_for_server: bool = True) -> R:
+    async def _send[R](
+        self, request: CallRequest[R], *, seconds: float | None = None, wait_for_server: bool = True
+    ) -> R:
         timeout = seconds or self._call_seconds
         try:
             return await request.send(self._ipc, timeout, wait_for_server=wait_for_server)

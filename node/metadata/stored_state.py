@@ -51,7 +51,7 @@ class DataDirectoryState:
         try:
             async with asyncio.timeout(SYNC_TIMEOUT_SECONDS):
                 await self._coalescer.join()
-        except (OSError, StateRejected):  # TimeoutError is an OSError.
+        except OSError, StateRejected:  # TimeoutError is an OSError.
             return False
         self._durable = max(self._durable, index)
         return True

@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator, Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
 from enum import Enum
 from pathlib import Path
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from consensus.db import files
 from consensus.errors import ConsensusError
@@ -27,8 +27,6 @@ from node.metadata.progress import LeaderStatus, Progress, ProgressSource
 FALLBACK_SECONDS = 30.0  # No wait is longer. This limits the effect of a missing topic or a jump of the clock.
 BACKGROUND_INTERVAL_SECONDS = 0.2
 REQUEST_INTERVAL_SECONDS = 0.05  # For a process in which clients wait.
-
-T = TypeVar("T")
 
 
 class _Kind(Protocol):
@@ -86,7 +84,7 @@ class StateWatch:
         """
         return Subscription(self, topics)
 
-    async def until(self, read_local: LocalReader, query: Callable[[ReadTxn], T | None], *topics: Topic) -> T:
+    async def until[T](self, read_local: LocalReader, query: Callable[[ReadTxn], T | None], *topics: Topic) -> T:
         """Return the first result of `read(query)` that is true. Limit the wait with `asyncio.timeout`.
 
         The query runs again after each change to `topics`, or after any write if there are none. Its errors propagate.

@@ -5,13 +5,11 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterable
 from pathlib import Path
-from typing import Generic, TypeVar
 
 from consensus.system import clock
 
 RETRY_SECONDS = 5.0  # A certificate that was not valid yet becomes usable without any change to its file.
 
-T = TypeVar("T")
 
 log = logging.getLogger(__name__)
 
@@ -20,7 +18,7 @@ class TlsConfigError(Exception):
     """The certificate or its key is unusable. The message names the files and the problem."""
 
 
-class Reloading(Generic[T]):
+class Reloading[T]:
     """A callable that returns the result of `load` for the current contents of the files in `paths()`.
 
     Each call costs one `stat` per file. If `check` or `load` rejects changed files, for example because only one of a

@@ -196,7 +196,7 @@ class BlobAccess:
                 await self._blobs.stat(digest)
         except BlobNotFound:
             return True
-        except (StoreFailed, TimeoutError):
+        except StoreFailed, TimeoutError:
             pass
         return False
 
@@ -320,7 +320,7 @@ class BlobAccess:
             return await self._blobs.stat(digest) == size_bytes
         except StoreUnavailable:
             raise
-        except (BlobNotFound, StoreFailed):  # A file that cannot be examined counts as missing.
+        except BlobNotFound, StoreFailed:  # A file that cannot be examined counts as missing.
             return False
 
     def _is_stored_elsewhere(self, digest: Digest) -> bool:

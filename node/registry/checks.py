@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Callable, Collection, Iterator, Seque
 from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass, field
 from functools import partial
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import msgspec
 
@@ -41,8 +41,6 @@ REFUSALS = (AccessDenied, ImageRefused, RegionDenied, TargetLessRestricted, Rule
 ROLLBACK_ACTIONS = (Action.PULL, Action.PUSH, Action.DELETE)
 
 _RECORDED_NOTE = "The audit files have a record of this denial."
-
-T = TypeVar("T")
 
 
 class ContentDestination(NamedTuple):
@@ -251,7 +249,7 @@ class ContentChecks:
         assert self.admission, "this purpose needs a source of verdicts"
         return self.admission
 
-    async def _decide(self, check: Callable[[ReadTxn], T], *, linearizable: bool = False) -> T:
+    async def _decide[T](self, check: Callable[[ReadTxn], T], *, linearizable: bool = False) -> T:
         """Run a check on the local state, and confirm a refusal, whose rule may just have been removed."""
         if self.confirm is None:
             return await self.read_local(check)
@@ -259,7 +257,7 @@ class ContentChecks:
             return await self.confirm(check)
         try:
             return await self.read_local(check)
-        except (RuleViolated, TargetLessRestricted):
+        except RuleViolated, TargetLessRestricted:
             return await self.confirm(check)
         except RegionDenied as refusal:
             try:
@@ -307,7 +305,7 @@ def _check_project(txn: ReadTxn, requester: Requester, repository: RepositoryNam
 def reader_of(state: StateReader) -> LocalReader:
     """Return a value for `ContentChecks.read_local` that reads on the event loop."""
 
-    async def read_local(query: Callable[[ReadTxn], T]) -> T:
+    async def read_local[T](query: Callable[[ReadTxn], T]) -> T:
         return state.read_blocking(query)
 
     return read_local

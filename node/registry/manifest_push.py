@@ -19,7 +19,7 @@ from contextlib import asynccontextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
 from itertools import chain
-from typing import Any, NamedTuple, NoReturn, Protocol, TypeVar
+from typing import Any, NamedTuple, NoReturn, Protocol
 
 from msgspec.structs import replace
 
@@ -58,8 +58,6 @@ from node.registry.overwrites import changes_media_type, drops_signatures, is_si
 from node.registry.policy import PushWait, push_wait
 from node.registry.purposes import CONTINUATION, Exemption
 from node.registry.rules import Addition
-
-T = TypeVar("T")
 
 _INLINE_BYTES = 64 * 1024  # Up to this size, parsing on the event loop is faster than handing off to a thread.
 _MAX_ATTEMPTS = 5  # For a tag that other clients keep moving, and for staged parts that other pushes evict.
@@ -517,7 +515,7 @@ def _batches(parsed: ParsedManifest) -> Iterator[ParsedManifest]:
         yield ParsedManifest(batch, parsed.sizes, parsed.ambiguous, parsed.optional[part])
 
 
-async def _cancel_on_disconnect(push: ManifestPush, operation: Coroutine[Any, Any, T]) -> T:
+async def _cancel_on_disconnect[T](push: ManifestPush, operation: Coroutine[Any, Any, T]) -> T:
     """Return the result of `operation`. If the client disconnects first, cancel it and raise the disconnect error."""
     if push.raise_on_disconnect is None:
         return await operation

@@ -12,7 +12,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import asynccontextmanager, closing, suppress
 from functools import partial
 from pathlib import Path
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from consensus.errors import StateRejected
 from consensus.model.names import Digest, StoreId
@@ -44,7 +44,6 @@ RESPONSE_TIMEOUT_SECONDS = LONG_POLL_SECONDS + 3.0
 SCAN_INTERVAL_SECONDS = 30.0  # The minimum time between two scans of the store.
 SHARDS_PER_STEP = 8
 
-T = TypeVar("T")
 log = logging.getLogger(__name__)
 
 
@@ -328,7 +327,7 @@ class InventoryIndex:
         self._changed.set()
         self._changed = asyncio.Event()
 
-    async def _run(self, job: Callable[[], T]) -> T:
+    async def _run[T](self, job: Callable[[], T]) -> T:
         return await threads.run(self._worker, job)
 
     def _write(self, job: Callable[[], None]) -> None:

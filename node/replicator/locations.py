@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import TypeVar
 
 from consensus.errors import ConsensusError
 from consensus.model.names import Digest, StoreId
@@ -17,8 +16,6 @@ from replication.peers.inventory import CacheIndex
 from replication.placement.scan import is_denied
 from replication.stores import BlobDenied, StoreFailed
 
-T = TypeVar("T")
-
 
 class BlobLocations:
     """Runs short queries on the metadata in a directory. It must be used from a single event loop."""
@@ -27,7 +24,7 @@ class BlobLocations:
         self._directory = directory
         self._reader: StateReader | None = None
 
-    def read_blocking(self, function: Callable[[ReadTxn], T]) -> T:
+    def read_blocking[T](self, function: Callable[[ReadTxn], T]) -> T:
         """Run `function` in one read transaction and return its result.
 
         Raises:

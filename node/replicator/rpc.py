@@ -15,7 +15,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, 
 from contextlib import aclosing, asynccontextmanager, suppress
 from dataclasses import astuple, dataclass
 from pathlib import Path
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 import msgspec
 
@@ -49,7 +49,6 @@ MAX_PREFETCH_PARTS_BYTES = 256 * 1024  # Bytes of part digests per message.
 ExtendReport = Callable[[ReplicatorReport], ReplicatorReport]
 UntilChanged = Callable[[int], Awaitable[None]]  # Waits for a change to the inventory after a sequence number.
 BlobRead = tuple[str, Digest]  # A repository and a blob that was read from it.
-T = TypeVar("T")
 
 _FETCH_ERRORS = (
     sources.TransferError,
@@ -134,9 +133,7 @@ class _Service:
         self._read_tracker = read_tracker
 
     @ipc_stream(raises=_FETCH_ERRORS)
-    async def subscribe(
-        self, request: BlobRequest, start: int, stop: int
-    ) -> AsyncGenerator[RangeProgress | None, None]:
+    async def subscribe(self, request: BlobRequest, start: int, stop: int) -> AsyncGenerator[RangeProgress | None]:
         _check_parts(request)
         yield None  # The request has been accepted.
 
@@ -155,11 +152,11 @@ class _Service:
             subscription.unsubscribe()
 
     @ipc_stream()
-    async def acquire_bandwidth(self, store: StoreId, count: int) -> AsyncGenerator[bool, None]:
+    async def acquire_bandwidth(self, store: StoreId, count: int) -> AsyncGenerator[bool]:
         yield await self._fetcher.acquire_bandwidth(store, count)
 
     @ipc_stream()
-    async def until_inventory_changed(self, sequence: int) -> AsyncGenerator[bool, None]:
+    async def until_inventory_changed(self, sequence: int) -> AsyncGenerator[bool]:
         if self._until_changed:
             await self._until_changed(sequence)
         yield True
@@ -250,7 +247,7 @@ class ReplicatorClient:
         self._ipc = IpcClient(socket)
         self._unlimited_until: dict[StoreId, float] = {}
 
-    async def subscribe(self, request: BlobRequest, start: int, stop: int) -> AsyncGenerator[RangeProgress, None]:
+    async def subscribe(self, request: BlobRequest, start: int, stop: int) -> AsyncGenerator[RangeProgress]:
         """Request a range of a blob, and yield its progress. The caller must stop at RangeComplete.
 
         Raises:
@@ -370,11 +367,11 @@ class ReplicatorClient:
         """Close the connection, which fails the calls in progress."""
         await self._ipc.close()
 
-    async def _try_send(self, request: CallRequest[T], *, wait_for_server: bool = False) -> T | None:
+    async def _try_send[T](self, request: CallRequest[T], *, wait_for_server: bool = False) -> T | None:
         """Return the result of a call, or None if it fails or takes longer than STATUS_TIMEOUT_SECONDS."""
         try:
             result = await request.send(self._ipc, STATUS_TIMEOUT_SECONDS, wait_for_server=wait_for_server)
-        except (OSError, InvalidCommand):
+        except OSError, InvalidCommand:
             return None
         self.is_unresponsive = False
         self._responded_at = clock.monotonic()

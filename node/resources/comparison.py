@@ -10,7 +10,7 @@ import asyncio
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Coroutine, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from consensus.model.names import RepositoryName
 from consensus.state.commands.resources import ResourceWrite
@@ -30,8 +30,6 @@ MAX_REASONS = 10
 PAGE_SIZE = 200
 TAG = "tag"
 UNTAGGED = "untagged manifest"
-
-T = TypeVar("T")
 
 
 class Effect(NamedTuple):
@@ -100,14 +98,14 @@ class Comparison:
         """Return whether the deadline has passed."""
         return clock.monotonic() >= self.deadline
 
-    def until_deadline(self, items: Iterable[T]) -> Iterator[T]:
+    def until_deadline[T](self, items: Iterable[T]) -> Iterator[T]:
         """Yield the items, and raise TimeoutError at the deadline."""
         for item in items:
             if self.is_overdue():
                 raise TimeoutError
             yield item
 
-    def ask_members(self, call: Callable[[ClusterClient], Coroutine[Any, Any, T]]) -> T | None:
+    def ask_members[T](self, call: Callable[[ClusterClient], Coroutine[Any, Any, T]]) -> T | None:
         """Return the result of a call to the members, or None if it takes more than half of the remaining time."""
         future = asyncio.run_coroutine_threadsafe(call(self.cluster), self.loop)
         try:

@@ -22,6 +22,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from msgspec import Meta
 
 from consensus.model.members import Membership
+from consensus.model.spec import ResourceSpec
 from consensus.proposer import Proposer
 from consensus.state.commands.resources import ResourceWrite, WriteResources
 from consensus.state.read.resources import list_resources
@@ -34,7 +35,7 @@ from node.config.schema import Config
 from node.errors import SecretUnavailable
 from node.metadata.background_reads import LocalReader
 from node.metadata.outcomes import propose_or_raise
-from node.resources.kinds import ResourceKind, S
+from node.resources.kinds import ResourceKind
 from node.schemas.base import Schema
 
 KEY_KIND = "SecretKey"  # An internal kind, which the API does not expose. The name of a resource is a key id.
@@ -169,7 +170,7 @@ class Keyring:
         """
         return decrypt_with(await self._find(value.partition(":")[0]), value, purpose)
 
-    async def decrypt_spec(self, kind: ResourceKind[S], name: str, stored: bytes) -> S:
+    async def decrypt_spec[S: ResourceSpec](self, kind: ResourceKind[S], name: str, stored: bytes) -> S:
         """Decode the stored spec of a resource together with its secrets. Raises SecretUnavailable like `decrypt`."""
         spec = msgspec.json.decode(stored)
         for field in spec.keys() & kind.secret_fields:

@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
 from functools import cached_property
-from typing import TYPE_CHECKING, Annotated, Any, Generic, Protocol, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any, Protocol
 
 import msgspec
 from msgspec import Meta
@@ -38,8 +38,6 @@ MAX_SECRET_CHARACTERS = 16_384
 
 Secret = Annotated[str, Meta(max_length=MAX_SECRET_CHARACTERS, extra_json_schema={"writeOnly": True})]
 """The type of a spec field that is encrypted in the log and never returned. It must be top-level and default to ""."""
-
-S = TypeVar("S", bound=ResourceSpec)
 
 
 class KindGroup(StrEnum):
@@ -160,7 +158,7 @@ class DeletionEffects(Protocol):
 
 
 @dataclass(frozen=True)
-class ResourceKind(Generic[S]):
+class ResourceKind[S: ResourceSpec]:
     """A kind of resource.
 
     Attributes:

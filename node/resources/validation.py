@@ -5,7 +5,7 @@ from __future__ import annotations
 import difflib
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from msgspec import inspect
@@ -25,7 +25,6 @@ from node.schemas.resources import ResourceDocument
 MAX_SPEC_BYTES = 64 * 1024
 MAX_WRONG_FIELDS = 5
 
-K = TypeVar("K")
 
 _LOCATION = re.compile(r"(.*?)(?: - at `(?:key` in `)?\$\.?(.*)`)?", re.DOTALL)
 _FIELD_ERROR = re.compile(r"Object (contains unknown|missing required) field `(.*)`", re.DOTALL)
@@ -171,7 +170,7 @@ def _written_fields(value: object, written: Any) -> Any:
         fields = zip(value.__struct_encode_fields__, msgspec.structs.astuple(value), strict=True)
         return {name: _written_fields(field, written[name]) for name, field in fields if name in written}
     if isinstance(value, tuple | list):
-        return list(map(_written_fields, value, written))
+        return list(map(_written_fields, value, written, strict=True))
     return msgspec.to_builtins(value, order="deterministic")
 
 
@@ -235,7 +234,7 @@ def similar_name(name: str, known: Iterable[str]) -> str | None:
     return similar[0] if similar else None
 
 
-def find_kind(text: str, kinds: Mapping[str, K]) -> K:
+def find_kind[K](text: str, kinds: Mapping[str, K]) -> K:
     """Return the kind that a user has named, in any case, in the plural, or with hyphens or underscores.
 
     Raises:

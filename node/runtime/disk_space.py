@@ -11,7 +11,6 @@ import errno
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from enum import Enum
-from typing import TypeVar
 
 import msgspec
 
@@ -21,8 +20,6 @@ from node.config.schema import Config
 FULL_SIZE_VOLUME_BYTES = 8 * 1024**3  # The defaults are meant for a volume of at least this size.
 MIN_SCALE = 1 / 1024  # This keeps each scaled default within the range that its key allows.
 WATCH_SECONDS = 0.1
-
-S = TypeVar("S", bound=msgspec.Struct)
 
 
 class SpaceLimit(Enum):
@@ -67,7 +64,7 @@ def fit_to_volume(config: Config) -> Config:
     )
 
 
-def _scale_defaults(section: S, scale: float, *keys: str) -> S:
+def _scale_defaults[S: msgspec.Struct](section: S, scale: float, *keys: str) -> S:
     defaults = type(section)()
     unchanged = [key for key in keys if getattr(section, key) == getattr(defaults, key)]
     return msgspec.structs.replace(section, **{key: int(scale * getattr(section, key)) for key in unchanged})

@@ -167,7 +167,7 @@ def check_data_format(data_dir: Path) -> None:
 def _check_format(data_dir: Path, identity_file: bytes) -> None:
     try:
         data_format = msgspec.json.decode(identity_file, type=_Header).format
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except msgspec.DecodeError, UnicodeDecodeError:
         return  # `NodeIdentity.load` reports the damage.
 
     if data_format < OLDEST_DATA_FORMAT:

@@ -33,7 +33,7 @@ STREAM_WINDOW = 16  # The maximum number of unread responses in one stream.
 _HEADER = struct.Struct("<IBQd")
 
 IpcHandler = Callable[[bytes], Awaitable[bytes]]
-IpcStreamHandler = Callable[[bytes], AsyncGenerator[bytes, None]]
+IpcStreamHandler = Callable[[bytes], AsyncGenerator[bytes]]
 
 log = logging.getLogger(__name__)
 
@@ -77,7 +77,7 @@ class IpcClient:
             connection = await (self._wait_for_connection() if wait_for_server else self._get_connection())
             return await connection.call(next(self._call_ids), deadline, request)
 
-    async def stream(self, request: bytes, *, wait_for_server: bool = True) -> AsyncGenerator[bytes, None]:
+    async def stream(self, request: bytes, *, wait_for_server: bool = True) -> AsyncGenerator[bytes]:
         """Send `request` and yield the responses. Closing the generator cancels the server's handler.
 
         The caller must limit the time that it waits for each response.
@@ -148,7 +148,7 @@ class _ClientConnection:
         finally:
             del self._pending[call_id]
 
-    async def stream(self, call_id: int, request: bytes) -> AsyncGenerator[bytes, None]:
+    async def stream(self, call_id: int, request: bytes) -> AsyncGenerator[bytes]:
         await self._start(_Kind.STREAM, call_id, request)
         try:
             while True:

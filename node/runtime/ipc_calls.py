@@ -18,16 +18,13 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
 from contextlib import AbstractAsyncContextManager, aclosing
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Concatenate, Generic, ParamSpec, TypeVar, get_args, get_type_hints
+from typing import Any, Concatenate, get_args, get_type_hints
 
 import msgspec
 
 from consensus.errors import DECODE_ERRORS, InvalidCommand
 from consensus.model.names import Digest
 from node.runtime.ipc import IpcClient, serve_ipc
-
-P = ParamSpec("P")
-R = TypeVar("R")
 
 # The statuses of a response, apart from the class names of the errors that its call declares.
 _OK = "ok"
@@ -53,7 +50,7 @@ _encode = msgspec.msgpack.Encoder(enc_hook=_encode_digest).encode
 _decode_response = msgspec.msgpack.Decoder(tuple[str, msgspec.Raw]).decode
 
 
-class _Method(Generic[R]):
+class _Method[R]:
     """A method of a service, and the codec of its messages."""
 
     def __init__(self, handler: Callable[..., Any], raises: Iterable[type[Exception]], *, is_stream: bool) -> None:
@@ -92,7 +89,7 @@ class _Method(Generic[R]):
 
 
 @dataclass(slots=True)
-class CallRequest(Generic[R]):
+class CallRequest[R]:
     """An encoded request for one result."""
 
     method: _Method[R]
@@ -111,13 +108,13 @@ class CallRequest(Generic[R]):
 
 
 @dataclass(slots=True)
-class StreamRequest(Generic[R]):
+class StreamRequest[R]:
     """An encoded request for a stream of results."""
 
     method: _Method[R]
     message: bytes
 
-    async def send(self, client: IpcClient, *, wait_for_server: bool = True) -> AsyncGenerator[R, None]:
+    async def send(self, client: IpcClient, *, wait_for_server: bool = True) -> AsyncGenerator[R]:
         """Send the request and yield its results, with the errors of `CallRequest.send` but without a timeout.
 
         Closing the generator cancels the handler.
@@ -127,7 +124,7 @@ class StreamRequest(Generic[R]):
                 yield self.method.decode_response(response)
 
 
-class IpcCall(_Method[R], Generic[P, R]):
+class IpcCall[**P, R](_Method[R]):
     """A call with the parameters `P` that returns `R`."""
 
     def request(self, *args: P.args, **kwargs: P.kwargs) -> CallRequest[R]:
@@ -135,7 +132,7 @@ class IpcCall(_Method[R], Generic[P, R]):
         return CallRequest(self, _encode(self.request_type(*args, **kwargs)))
 
 
-class IpcStream(_Method[R], Generic[P, R]):
+class IpcStream[**P, R](_Method[R]):
     """A call with the parameters `P` that yields values of `R`."""
 
     def request(self, *args: P.args, **kwargs: P.kwargs) -> StreamRequest[R]:
@@ -143,7 +140,7 @@ class IpcStream(_Method[R], Generic[P, R]):
         return StreamRequest(self, _encode(self.request_type(*args, **kwargs)))
 
 
-def ipc_call(
+def ipc_call[**P, R](
     *, raises: Iterable[type[Exception]] = ()
 ) -> Callable[[Callable[Concatenate[Any, P], Awaitable[R]]], IpcCall[P, R]]:
     """Declare a method as a call. Its parameters must be positional, and have no defaults.
@@ -153,9 +150,9 @@ def ipc_call(
     return lambda handler: IpcCall(handler, raises, is_stream=False)
 
 
-def ipc_stream(
+def ipc_stream[**P, R](
     *, raises: Iterable[type[Exception]] = ()
-) -> Callable[[Callable[Concatenate[Any, P], AsyncGenerator[R, None]]], IpcStream[P, R]]:
+) -> Callable[[Callable[Concatenate[Any, P], AsyncGenerator[R]]], IpcStream[P, R]]:
     """Declare a generator method as a stream, with the same rules as `ipc_call`."""
     return lambda handler: IpcStream(handler, raises, is_stream=True)
 
@@ -188,7 +185,7 @@ class _Dispatcher:
         finally:
             self._in_flight -= 1
 
-    async def stream(self, message: bytes) -> AsyncGenerator[bytes, None]:
+    async def stream(self, message: bytes) -> AsyncGenerator[bytes]:
         try:
             method, arguments = self._decode(message)
         except DECODE_ERRORS as error:

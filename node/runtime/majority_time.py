@@ -44,5 +44,5 @@ class MajorityTimeFile:
         try:
             written_in, booted_ms = self._path.read_text("ascii").split()
             return int(booted_ms) if written_in == self._boot_id else None
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return self._booted_ms

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Iterable
-from typing import TypeVar
 from weakref import WeakKeyDictionary
 
 from consensus.system import clock
@@ -12,12 +11,11 @@ from consensus.system.fair_queue import FairQueue
 
 SLICE_SECONDS = 0.002
 
-T = TypeVar("T")
 
 _turns = WeakKeyDictionary[asyncio.AbstractEventLoop, FairQueue]()
 
 
-async def paced(items: Iterable[T], share: str) -> AsyncIterator[T]:
+async def paced[T](items: Iterable[T], share: str) -> AsyncIterator[T]:
     """Yield the items, and let other tasks run whenever the loop over them has taken SLICE_SECONDS.
 
     Only one paused loop continues in each round of the event loop, and the shares take turns. Other requests therefore

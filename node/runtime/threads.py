@@ -6,12 +6,9 @@ import asyncio
 from collections.abc import Callable
 from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from contextlib import suppress
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
-async def wait_for_result(future: Future[T]) -> T:
+async def wait_for_result[T](future: Future[T]) -> T:
     """Wait for `future` and return its result. If the caller is cancelled, the job still runs to completion."""
     loop = asyncio.get_running_loop()
     done = loop.create_future()
@@ -31,12 +28,12 @@ async def wait_for_result(future: Future[T]) -> T:
     return future.result()
 
 
-async def run(executor: Executor, job: Callable[[], T]) -> T:
+async def run[T](executor: Executor, job: Callable[[], T]) -> T:
     """Run `job` on `executor` and return its result. Its exceptions propagate."""
     return await wait_for_result(executor.submit(job))
 
 
-async def acquire(executor: Executor, job: Callable[[], T], release: Callable[[T], None]) -> T:
+async def acquire[T](executor: Executor, job: Callable[[], T], release: Callable[[T], None]) -> T:
     """Run a job that acquires a resource, and call `release` on the result if the caller was cancelled."""
     future = executor.submit(job)
     try:
@@ -46,7 +43,7 @@ async def acquire(executor: Executor, job: Callable[[], T], release: Callable[[T
         raise
 
 
-async def acquire_in_new_thread(job: Callable[[], T], release: Callable[[T], None]) -> T:
+async def acquire_in_new_thread[T](job: Callable[[], T], release: Callable[[T], None]) -> T:
     """Like `acquire`, for a caller that has no executor. `asyncio.to_thread` would leak the resource if cancelled."""
     executor = ThreadPoolExecutor(1, thread_name_prefix="acquire")
     try:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Annotated, Generic, TypeVar
+from typing import Annotated
 
 from msgspec import Meta
 
@@ -13,7 +13,6 @@ from node.schemas.base import Schema
 
 MAX_PAGE_SIZE = 1000
 
-T = TypeVar("T")
 
 Limit = Annotated[int, Meta(ge=1, le=MAX_PAGE_SIZE, description="The maximum number of items in the page.")]
 _AFTER = Meta(description="The `next` value of the previous page. Omit it for the first page.")
@@ -41,14 +40,14 @@ class DigestsQuery(ApiRequest, frozen=True):
         return RepositoryName.parse(self.repository), digests
 
 
-class Page(Schema, Generic[T], frozen=True):
+class Page[T](Schema, frozen=True):
     """One page of a list. Pass `next` as the parameter `after` to get the next page. It is null on the last page."""
 
     items: tuple[T, ...]
     next: str | None
 
 
-def page_of(items: Sequence[T], limit: int, cursor_of: Callable[[T], str]) -> Page[T]:
+def page_of[T](items: Sequence[T], limit: int, cursor_of: Callable[[T], str]) -> Page[T]:
     """Build a page from the result of a query for `limit` + 1 items."""
     return Page(items=tuple(items[:limit]), next=cursor_of(items[limit - 1]) if len(items) > limit else None)
 

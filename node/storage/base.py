@@ -349,7 +349,7 @@ class NodeStore(ABC):
             self.size_of(digest)
         except StoreUnavailable:
             raise
-        except (BlobNotFound, StoreFailed):
+        except BlobNotFound, StoreFailed:
             return False
         return True
 

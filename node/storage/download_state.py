@@ -59,7 +59,7 @@ class DownloadStateHeader:
         try:
             version, name, *fields = msgpack.unpackb(body, use_list=False)
             return cls(Digest.parse(name), *fields) if version == _FORMAT else None
-        except (ValueError, TypeError, InvalidName, msgpack.UnpackException):
+        except ValueError, TypeError, InvalidName, msgpack.UnpackException:
             return None
 
 

@@ -16,7 +16,7 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from itertools import groupby
 from pathlib import Path
-from typing import Self, TypeVar
+from typing import Self
 
 from consensus.errors import InvalidName
 from consensus.model.names import Digest, StoreId
@@ -50,7 +50,6 @@ _MAX_UNREADABLE_SHARDS = 8  # If more directories than this cannot be listed, th
 _GC_CHECKPOINT_FILE = "gc-checkpoint"
 _BLOB_OPEN_FLAGS = os.O_RDONLY | SAFE_OPEN_FLAGS
 
-T = TypeVar("T")
 
 log = logging.getLogger(__name__)
 
@@ -436,7 +435,7 @@ class FilesystemStore(NodeStore):
         finally:
             os.close(descriptor)
 
-    def _with_directory(self, directory: str, action: Callable[[str], T]) -> T:
+    def _with_directory[T](self, directory: str, action: Callable[[str], T]) -> T:
         """Call `action` on the store directory, a shard directory or the marker file, recreating it if it is missing.
 
         Nothing is recreated if the disk may have disappeared, because the store must not look empty in that case.

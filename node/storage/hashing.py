@@ -169,7 +169,7 @@ class PlainHash:
 def _functions(algorithm: str) -> _Functions | None:
     try:
         functions = _bind(_libcrypto(), algorithm)
-    except (OSError, AttributeError):
+    except OSError, AttributeError:
         return None
     return functions if _passes_self_test(functions) else None
 

@@ -67,7 +67,7 @@ def lock_directory(directory: Path | str) -> int:
     with disk_errors("locking an upload"):
         try:
             lock = os.open(directory, _LOCK_OPEN_FLAGS)
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             raise UploadNotFound(os.path.basename(directory)) from None
         try:
             flock(lock, wait=False)

@@ -84,7 +84,7 @@ class UploadState:
             valid_parts = parts if parts_summary == (len(parts), _checksum(parts)) else None
             bodies = () if valid_parts is None else _decode_bodies(trailer[len(parts) :])
             return cls(incarnation, algorithm, offset, hexdigest, state, digest, valid_parts, bodies)
-        except (ValueError, TypeError, InvalidName, msgpack.UnpackException):
+        except ValueError, TypeError, InvalidName, msgpack.UnpackException:
             return None
 
     def write(self, path: Path | str) -> None:

@@ -16,7 +16,7 @@ from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
 from threading import Lock
-from typing import Any, TypeVar
+from typing import Any
 
 from consensus.model.names import Digest
 from consensus.state.commands.blobs import BlobDescriptor
@@ -35,8 +35,6 @@ MAX_QUEUED_BYTES = 32 * 1024 * 1024  # Total per process of the bytes waiting fo
 MAX_UNBATCHED_WRITES = 16  # Limits concurrent unbatched writes, and so the number of jobs that other work waits behind.
 _COUNT_CACHE_SECONDS = 1.0
 _UPLOAD_ID = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}")
-
-T = TypeVar("T")
 
 
 class FilesystemUpload:
@@ -190,7 +188,7 @@ class FilesystemUpload:
         """Whether the upload is only an entry in the table, so that releasing it needs no thread."""
         return not (self._buffer or self._last_job or self._locked.has_files)
 
-    async def _after_writing(self, function: Callable[[], T]) -> T:
+    async def _after_writing[T](self, function: Callable[[], T]) -> T:
         """Write the buffered chunks, and then call `function` in the same thread."""
 
         def job(chunks: list[bytes]) -> T:
@@ -205,7 +203,7 @@ class FilesystemUpload:
         if not self._has_lock:
             raise RuntimeError("this upload has already been suspended, committed or aborted")
 
-    def _submit(self, job: Callable[[list[bytes]], T], executor: Executor | None = None) -> Future[T]:
+    def _submit[T](self, job: Callable[[list[bytes]], T], executor: Executor | None = None) -> Future[T]:
         """Submit `job` with the buffered chunks, to run after the previous job.
 
         The previous job may still be running if its caller was cancelled. The default executor is the store's writer

@@ -160,7 +160,7 @@ def _state_has_data(directory: Path) -> bool:
                 return files.read_meta(connection).applied > 0
     except VersionUnsupported:
         raise
-    except (StateRejected, sqlite.Error, OSError):
+    except StateRejected, sqlite.Error, OSError:
         pass
     return False
 

@@ -12,7 +12,7 @@ import threading
 from collections.abc import Mapping, Sequence
 from importlib import import_module
 from itertools import product
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from node.telemetry import metric_files
 
@@ -20,12 +20,11 @@ if TYPE_CHECKING:
     import prometheus_client  # noqa: F401 (the base classes below name it in strings)
     from prometheus_client.metrics import MetricWrapperBase
 
-C = TypeVar("C", bound="MetricWrapperBase")
 
 _CREATION = threading.Lock()
 
 
-class Metric(Generic[C]):
+class Metric[C: "MetricWrapperBase"]:
     """A declaration. `labels` maps each label to the values whose series start at zero.
 
     Such series let `increase()` see their first event. The values are `()` if only the run time knows them, as with the

@@ -197,6 +197,6 @@ class BatchFetcher:
                         digest = next(digests)
                         if content is not None:
                             contents[digest] = content
-            except (PeerError, TimeoutError):
+            except PeerError, TimeoutError:
                 self._paused_until[batch.store] = clock.monotonic() + PAUSE_SECONDS
         return contents

@@ -18,7 +18,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, 
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, aclosing, asynccontextmanager, closing, suppress
 from dataclasses import dataclass, field
 from itertools import takewhile
-from typing import NamedTuple, Protocol, TypeVar
+from typing import NamedTuple, Protocol
 
 from consensus.model.names import Digest, StoreId
 from consensus.system import clock
@@ -46,7 +46,6 @@ _GZIP_MAGIC = b"\x1f\x8b"
 _ESTARGZ_MAGIC = b"STARGZ"
 _ESTARGZ_FOOTER_BYTES = 51
 
-T = TypeVar("T")
 
 log = logging.getLogger(__name__)
 
@@ -264,7 +263,7 @@ class _BaseReader:
             raise StoreFailed("the base has become shorter")
 
 
-async def _in_time(reading: Awaitable[T]) -> T:
+async def _in_time[T](reading: Awaitable[T]) -> T:
     try:
         async with asyncio.timeout(BASE_READ_SECONDS):
             return await reading

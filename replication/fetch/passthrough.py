@@ -11,7 +11,6 @@ from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import AsyncExitStack, aclosing
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TypeVar
 
 from consensus.model.names import StoreId
 from consensus.model.parts import MIN_MULTIPART_BYTES
@@ -40,7 +39,6 @@ MAX_SMALL_PASSTHROUGHS = 64  # In addition, for blobs that are too small to have
 QUEUE_SECONDS = 60.0  # How long a further pull waits for one of those streams to end.
 MAX_ROUNDS = 4  # The maximum number of passes over the sources. A pass without progress is the last.
 
-T = TypeVar("T")
 log = logging.getLogger(__name__)
 
 
@@ -58,7 +56,7 @@ class _StallBudget:
     def __init__(self) -> None:
         self._seconds = STALL_SECONDS
 
-    async def wait(self, awaitable: Awaitable[T]) -> T:
+    async def wait[T](self, awaitable: Awaitable[T]) -> T:
         """Await `awaitable` within the remaining budget, and return its result.
 
         Raises:
@@ -97,7 +95,7 @@ class PartStream:
     _not_found: set[StoreId] = field(default_factory=set)
     _last_error: str = "no other store is known to have the blob"
 
-    async def parts(self) -> AsyncGenerator[bytes, None]:
+    async def parts(self) -> AsyncGenerator[bytes]:
         """Yield the verified parts in order. Iterate over the generator once, and then close it.
 
         Raises:
@@ -123,7 +121,7 @@ class PartStream:
             raise BlobLost("the blob is missing from every store that should have it", digest)
         raise SourcesUnreachable(self._last_error, digest)
 
-    async def _parts_from(self, store: StoreId) -> AsyncGenerator[bytes, None]:
+    async def _parts_from(self, store: StoreId) -> AsyncGenerator[bytes]:
         if store in self._not_found | self.bad_sources or self.offset == self.stop:
             return
 

@@ -229,7 +229,7 @@ class Transfer(TransferProgress):
             raise TransferCorrupt(
                 f"the fetched content has digest {error.actual}, expected {error.expected}", blob_request.digest
             ) from error
-        except (TransferError, StoreUnavailable, asyncio.CancelledError):
+        except TransferError, StoreUnavailable, asyncio.CancelledError:
             resumable = download.pieces.received_bytes > 0
             raise
         finally:

@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import msgspec
 
@@ -36,8 +36,6 @@ BYTES_PER_STEP = 256  # Parsing this much of an index counts as one step.
 
 _INDEX_TYPES = (OCI_INDEX, DOCKER_LIST)
 _ATTESTED_IMAGE = "vnd.docker.reference.digest"  # BuildKit's annotation on the entry of an attestation.
-
-T = TypeVar("T")
 
 
 class _EntryPlatform(msgspec.Struct, gc=False):
@@ -170,7 +168,7 @@ class PlatformFilter:
         """
         try:
             return self._related_manifests(digest, platforms)
-        except (_LimitReached, ManifestDamaged):
+        except _LimitReached, ManifestDamaged:
             return self.all_related_manifests(digest, limit)
 
     def selected_blobs(self, digest: Digest, platforms: Sequence[str]) -> SelectedBlobs | None:
@@ -267,7 +265,7 @@ class PlatformFilter:
         _, content = found
         return parse_entries(content)
 
-    def _read(self, query: Callable[[ReadTxn, LinkedManifest, int], list[T]], manifest: LinkedManifest) -> list[T]:
+    def _read[T](self, query: Callable[[ReadTxn, LinkedManifest, int], list[T]], manifest: LinkedManifest) -> list[T]:
         self._count_steps(1)
         rows = query(self._txn, manifest, MAX_STEPS - self._steps + 1)
         self._count_steps(len(rows))

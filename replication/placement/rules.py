@@ -13,7 +13,6 @@ import hashlib
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import chain
-from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -23,8 +22,6 @@ from consensus.model.projects import project_of
 from consensus.model.residency import DeniedRegions
 
 Platforms = tuple[str, ...]  # The platforms of a rule. An empty tuple means all.
-
-R = TypeVar("R", ReplicationRule, DurabilityRule)
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,7 +88,7 @@ def rules_of(policy: ReplicationPolicy, repository: str) -> list[ReplicationRule
     return policy.cluster_rules.matching(repository) + _project_rules(policy.rules_by_project, repository)
 
 
-def _project_rules(by_project: Mapping[str, list[R]], repository: str) -> list[R]:
+def _project_rules[R: (ReplicationRule, DurabilityRule)](by_project: Mapping[str, list[R]], repository: str) -> list[R]:
     """Return the matching rules of the repository's project. A project has too few to need an index."""
     project = project_of(repository)
     rules = by_project.get(project, []) if project else []

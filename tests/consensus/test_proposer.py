@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable
 from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 from hypothesis import given, settings
@@ -32,7 +32,6 @@ from tests.support.consensus.commands import REPOSITORY, mount, record
 from tests.support.content import numbered_digest
 from tests.support.seeds import examples
 
-T = TypeVar("T")
 DEADLINE_SECONDS = 100.0
 OK, REQUEST_LOST, RESPONSE_LOST, FULL, HANG, PARTITIONED = (
     "ok",
@@ -76,7 +75,7 @@ class FaultyChannel:
         finally:
             del self.in_flight[proposer, sequence]
 
-    async def _call_with_fault(self, call: Callable[[], Coroutine[Any, Any, T]]) -> T:
+    async def _call_with_fault[T](self, call: Callable[[], Coroutine[Any, Any, T]]) -> T:
         fault = next(self.faults, OK)
         if fault != OK:
             self.fault_injected.set()

@@ -50,7 +50,7 @@ class TestLeadership(LeadershipSuite):
 async def test_all_members_append_and_read_the_same_entries_at_the_same_indexes(members: EtcdMembers) -> None:
     payloads = [f"{name} {number}".encode() for number in range(200) for name in "abc"] + [b"b" * 2 * MIB]
     indexes = await asyncio.gather(*(members[payload[:1].decode()].append(payload) for payload in payloads))
-    expected = sorted(map(Entry, indexes, payloads), key=lambda entry: entry.index)
+    expected = sorted(map(Entry, indexes, payloads, strict=True), key=lambda entry: entry.index)
     await members.open("c")  # It now reads from etcd, and not from its cache.
     assert [await read(log, 0, len(payloads)) == expected for log in members.logs.values()] == [True] * 3
 

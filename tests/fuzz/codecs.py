@@ -87,7 +87,7 @@ def fuzz_manifest(data: bytes) -> None:
     selector, content = data[:1], data[1:]
     try:
         facts = parse_manifest(content, MEDIA_TYPES[sum(selector) % len(MEDIA_TYPES)]).facts
-    except (InvalidManifest, InvalidName):
+    except InvalidManifest, InvalidName:
         return
     assert facts.media_type.isprintable()  # The fast path copies it into a response header.
     put = PutManifest(APP, numbered_digest(0), len(content), None, facts, (Tag("v1"),), None, sparse=False)

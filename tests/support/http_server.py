@@ -11,7 +11,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from functools import wraps
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 import uvloop
@@ -22,8 +22,6 @@ from node.http.request import SEND_FILE, Receive, Request, Scope, Send
 from node.http.response import json_response, send_response
 from node.http.server import HttpServer
 from node.runtime import event_loop
-
-T = TypeVar("T")
 
 GET = b"GET /a/b?c=d HTTP/1.1\r\nHost: here\r\n\r\n"
 # How long to wait for the server to close a connection. With a longer wait, its default timeouts would close it anyway.
@@ -306,7 +304,7 @@ class ServerUnderTest:
             assert loop.time() < deadline, f"the condition was not met within {CLOSE_SECONDS:g} s on the manual clock"
             await self.advance_clock(0.05)
 
-    async def run_clock_during(self, coroutine: Coroutine[Any, Any, T]) -> T:
+    async def run_clock_during[T](self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Advance the manual clock until `coroutine` finishes, and return its result."""
         task = asyncio.create_task(coroutine)
         await self.run_clock_until(task.done)

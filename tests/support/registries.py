@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Callable, Collection
 from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import TypeVar, cast
+from typing import cast
 
 from consensus.log.standalone import StandaloneLog
 from consensus.model.names import RepositoryName, StoreId, Tag
@@ -35,8 +35,6 @@ V1 = Tag("v1")
 STORE_ID = StoreId("a" * 32)
 PLAIN_MEDIA_TYPE = "application/vnd.example.plain"
 
-T = TypeVar("T")
-
 
 @asynccontextmanager
 async def standalone_replica(directory: Path) -> AsyncIterator[tuple[Replica, StateReader]]:
@@ -64,7 +62,7 @@ class NoFastReads:
 class Unconfirmed(NoFastReads):
     """The `Consistency` of a member that has no leader, so that every read fails."""
 
-    async def read(self, query: Callable[[ReadTxn], T]) -> T:
+    async def read[T](self, query: Callable[[ReadTxn], T]) -> T:
         raise StateUnconfirmed("no leader")
 
 

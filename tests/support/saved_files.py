@@ -4,14 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar
-
-T = TypeVar("T")
 
 COVERED_INPUTS: set[str] = set()
 
 
-def covers(*inputs: str) -> Callable[[T], T]:
+def covers[T](*inputs: str) -> Callable[[T], T]:
     """Declare the options, keys and fields that a test tries. `tests/node/test_user_text.py` requires all of them."""
     COVERED_INPUTS.update(inputs)
     return lambda test: test

@@ -45,6 +45,6 @@ async def until(condition: Callable[[], object], seconds: float = TIMEOUT_SECOND
 def _not_met(condition: Callable[[], object], seconds: float) -> AssertionError:
     try:
         source = inspect.getsource(condition).strip()
-    except (OSError, TypeError):  # A partial or a built-in function has no source.
+    except OSError, TypeError:  # A partial or a built-in function has no source.
         source = repr(condition)
     return AssertionError(f"this condition was not met within {seconds:g} s: {source}")

@@ -10,7 +10,7 @@ from contextlib import suppress
 from contextvars import Context
 from functools import partial
 from pathlib import Path
-from typing import Any, Protocol, TypeVar, cast
+from typing import Any, Protocol, cast
 
 import msgspec
 
@@ -48,8 +48,6 @@ _ROUND_SECONDS = 0.5
 _TIMEOUT_SECONDS = 0.99 * lookup.OPTIONAL_SECONDS
 _UNUSED: Any = None  # For the parts of a registry that only pulls of manifests and copies between regions use.
 
-T = TypeVar("T")
-
 
 class MemberWorld(Protocol):
     """The parts of the simulated world that members, clients and faults use. `counts` has its statistics."""
@@ -80,7 +78,7 @@ class Process:
         this_member = ThisMember(member.name, member.name, state=member.replica.directory, blobs=store, replicator=None)
         self._cluster = ClusterClient(this_member, [name for name in NAMES if name != member.name], self)
 
-    async def run(self, work: Callable[[], Awaitable[T]]) -> T:
+    async def run[T](self, work: Callable[[], Awaitable[T]]) -> T:
         """Run `work` in this process, for a caller in another one. Raises PeerUnreachable if the process ends."""
         if self.loop.is_killed:
             raise PeerUnreachable("connection refused")

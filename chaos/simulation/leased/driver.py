@@ -14,7 +14,7 @@ from consensus.leases import LEASE_SECONDS
 NEW_GRANTOR_WAIT_SECONDS = 1.3 * LEASE_SECONDS  # A new grantor publishes a stable index within this time.
 _READ_INTERVAL_SECONDS = 0.08
 
-ScenarioSteps = Generator[float, None, None]
+ScenarioSteps = Generator[float]
 
 
 class LeaseScenarioDriver:

@@ -157,7 +157,7 @@ class SimulatedGateway:
             is_fast = self._rng.random() < _FAST_READ_PROBABILITY
             reply = self._lease_reader.try_fast_read(lambda: self._lookup(key)) if is_fast else None
             reply = reply or await self._lease_reader.read(query)
-        except (StateUnconfirmed, StateRejected):
+        except StateUnconfirmed, StateRejected:
             self._close_open_txn()
             return None
 

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
-from consensus.db.compiled_resources import CompiledCache, Index
+from consensus.db.compiled_resources import CompiledCache
 from consensus.db.files import StateMeta
 from consensus.db.metadata_prices import REPOSITORY_BYTES
 from consensus.model.names import Digest, RepositoryName
 from consensus.model.project_limits import ProjectLimits, project_settings
 from consensus.model.projects import project_of
+from consensus.model.resource_index import ResourceIndex
 from consensus.model.rules import QUOTAS, SETTINGS_KIND, TAG_RULES, TagRules
 from consensus.state.commands.base import SYSTEM, CommandResult, ResultReason, ResultStatus
 from consensus.state.read.rows import ResourceRows, in_chunks, repository_id_of, select_in
@@ -18,8 +19,6 @@ from consensus.state.read.rules.limits import creator_of_new_project
 from consensus.system import sqlite
 
 MAX_RESULT_DIGESTS = 100
-
-T = TypeVar("T")
 
 
 class LastEvent(NamedTuple):
@@ -71,12 +70,12 @@ class ApplyContext:
         self.changes_bytes = 0  # The size of the old and new values in the events of the current command.
         self.enforces_tag_rules = False  # Whether `tags.write_tag` enforces the rules for the current command.
 
-    def compiled(self, kinds: tuple[str, ...], build: Callable[[ResourceRows], T]) -> T:
+    def compiled[T](self, kinds: tuple[str, ...], build: Callable[[ResourceRows], T]) -> T:
         """Return `build` applied to all resources of the given kinds. It is cached until one of them changes."""
         rows = select_in(self.connection, "SELECT kind, name, spec FROM resources WHERE kind IN", (), kinds)
         return self._cache.result((kinds, build), self._mod_index(kinds), lambda: build(list(rows)))
 
-    def indexed(self, empty: Index) -> Index:
+    def indexed[Index: ResourceIndex[Any]](self, empty: Index) -> Index:
         """Return an index filled with the resources of its kind (see `ReadTxn.indexed`)."""
         return self._cache.index(self.connection, empty, self._mod_index((empty.kind,)))
 
@@ -106,24 +105,24 @@ class ApplyContext:
         settings = self.compiled((SETTINGS_KIND,), project_settings)
         return ProjectLimits(settings, self.indexed(QUOTAS).all)
 
-    def row(self, query: str, *values: object) -> Any:
+    def row(self, query: str, *values: Any) -> Any:
         """Run a query and return its only row, or None."""
         return self.connection.execute(query, values).fetchone()
 
-    def rows(self, query: str, *values: object) -> list[Any]:
+    def rows(self, query: str, *values: Any) -> list[Any]:
         """Run a query and return all rows."""
         return self.connection.execute(query, values).fetchall()
 
-    def write(self, query: str, *values: object) -> int:
+    def write(self, query: str, *values: Any) -> int:
         """Run a statement and return the number of rows that it changed."""
         return sqlite.write(self.connection, query, values)
 
-    def insert(self, query: str, *values: object) -> int:
+    def insert(self, query: str, *values: Any) -> int:
         """Insert one row and return its id."""
         self.connection.execute(query, values)
         return self.connection.last_insert_rowid()
 
-    def write_many(self, query: str, rows: Sequence[tuple[object, ...]]) -> None:
+    def write_many(self, query: str, rows: Sequence[tuple[Any, ...]]) -> None:
         """Run a statement once for each row of parameters."""
         self.connection.executemany(query, rows)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from enum import Flag, StrEnum, auto
-from typing import Annotated, ClassVar, Generic, Literal, NamedTuple, TypeVar
+from typing import Annotated, ClassVar, Literal, NamedTuple
 
 import msgspec
 from msgspec import Meta
@@ -128,10 +128,8 @@ class Actor(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaul
 
 SYSTEM = Actor("system")
 
-C_co = TypeVar("C_co", bound=Command, covariant=True)
 
-
-class Envelope(msgspec.Struct, Generic[C_co], frozen=True, forbid_unknown_fields=True, omit_defaults=True):
+class Envelope[C: Command](msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """A command together with its origin and the session fields that make it apply exactly once.
 
     `proposer` is the session id; it is 0 only for `RegisterProposer`. `sequence` numbers the command within the
@@ -143,7 +141,7 @@ class Envelope(msgspec.Struct, Generic[C_co], frozen=True, forbid_unknown_fields
     sequence: Index
     acknowledged: Index
     time_ms: TimeMs
-    command: C_co
+    command: C
     actor: Actor = SYSTEM
     region: OptionalLabel = ""
 

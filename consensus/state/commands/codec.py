@@ -11,7 +11,7 @@ import hashlib
 import operator
 from functools import reduce
 from types import ModuleType
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from msgspec.structs import replace
@@ -39,8 +39,6 @@ from consensus.state.commands.manifests import (
     PutStagedManifest,
     StageContent,
 )
-
-T = TypeVar("T")
 
 _ENVELOPE_BYTES = 2048  # More than the other fields of an envelope can take.
 _MAX_ENTRY_BYTES = MAX_BULK_COMMAND_BYTES + _ENVELOPE_BYTES
@@ -182,7 +180,7 @@ def _encode(value: object, max_bytes: int) -> bytes:
     return payload
 
 
-def _decode(decoder: msgspec.msgpack.Decoder[T], payload: bytes, max_bytes: int = _MAX_ENTRY_BYTES) -> T:
+def _decode[T](decoder: msgspec.msgpack.Decoder[T], payload: bytes, max_bytes: int = _MAX_ENTRY_BYTES) -> T:
     _check_size(payload, max_bytes)
     try:
         return decoder.decode(payload)

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Generic, TypeVar
 
 from consensus.model.caches import make_room
 from consensus.model.names import Digest, Reference, RepositoryName
@@ -21,14 +20,12 @@ from consensus.state.read.view import ReadTxn, StateReader
 MAX_ENTRIES = 4096
 MAX_INVALIDATIONS = 256  # If this many names changed between two lookups, the whole cache is cleared.
 
-T = TypeVar("T")
-R = TypeVar("R", bound=Reference)
 
 _Key = tuple[str, str]  # A repository, and a tag or digest in it.
 
 
 @dataclass(slots=True)
-class CachedLookup(Generic[T]):
+class CachedLookup[T]:
     """A lookup result, with the indexes of a read transaction that would return it.
 
     `value` is None if nothing was found. `consensus.state.read.view` explains the indexes.
@@ -40,7 +37,7 @@ class CachedLookup(Generic[T]):
     mod_index: int
 
 
-class LookupCache(Generic[R, T]):
+class LookupCache[R: Reference, T]:
     """A cache of lookups in one `StateReader`. Use it only from that reader's thread.
 
     The `lookup` function must return a small value that depends only on resources and on what `ReadTxn.resolve` or

@@ -30,12 +30,12 @@ from collections.abc import Callable, Sequence
 from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import msgpack
 
 from consensus.db import files
-from consensus.db.compiled_resources import CompiledCache, Index
+from consensus.db.compiled_resources import CompiledCache
 from consensus.db.damage import verified_manifest
 from consensus.db.hash import state_hash
 from consensus.db.reader import DatabaseReader, open_reader
@@ -50,6 +50,7 @@ from consensus.model.policy import (
     build_policy,
 )
 from consensus.model.project_limits import ProjectLimits, project_settings
+from consensus.model.resource_index import ResourceIndex
 from consensus.model.rules import QUOTAS, SETTINGS_KIND, TAG_RULES, TagChange, TagRules, Violation, attachment_subject
 from consensus.state.read import queries, tombstones
 from consensus.state.read.rows import ResourceRows, select_in
@@ -59,7 +60,6 @@ from consensus.system import sqlite
 MAX_REFERENCING_MANIFESTS = 4
 MAX_REFERRERS_BYTES = 1024 * 1024
 
-T = TypeVar("T")
 
 _POLICY_KINDS = tuple(POLICY_KINDS)
 
@@ -281,12 +281,12 @@ class ReadTxn:
         self.observe(*mod_index_by_digest.values())
         return set(map(Digest.from_bytes, mod_index_by_digest))
 
-    def query(self, query: str, *values: object) -> list[Any]:
+    def query(self, query: str, *values: Any) -> list[Any]:
         """Run a query supplied by the caller and return its rows."""
         self.observe(self.applied)
         return self.unobserved_rows(query, *values)
 
-    def inspect(self, function: Callable[[sqlite.Connection], T]) -> T:
+    def inspect[T](self, function: Callable[[sqlite.Connection], T]) -> T:
         """Call a function that only reads from the connection, such as the check that a command handler makes."""
         self.observe(self.applied)
         return function(self._connection)
@@ -416,7 +416,7 @@ class ReadTxn:
 
         The list is empty while the subject is deleted. Its referrers expire with it.
         """
-        values = [repository.value, subject.packed, after.packed if after else b"", limit]
+        values: list[Any] = [repository.value, subject.packed, after.packed if after else b"", limit]
         query = queries.ALL_REFERRERS
         if artifact_type is not None:
             query = queries.REFERRERS_OF_TYPE
@@ -507,7 +507,7 @@ class ReadTxn:
         self.observe(mod_index)
         return mod_index
 
-    def compiled(self, kinds: tuple[str, ...], build: Callable[[ResourceRows], T]) -> T:
+    def compiled[T](self, kinds: tuple[str, ...], build: Callable[[ResourceRows], T]) -> T:
         """Return `build` applied to all resources of the given kinds, in any order.
 
         The result is cached until one of those resources changes, so `build` must be pure, and must be the same object
@@ -518,7 +518,7 @@ class ReadTxn:
             (kinds, build), mod_index, lambda: build(self.unobserved_rows_in(queries.RESOURCE_SPECS, kinds))
         )
 
-    def indexed(self, empty: Index) -> Index:
+    def indexed[Index: ResourceIndex[Any]](self, empty: Index) -> Index:
         """Return an index filled with the resources of its kind. `empty` must be the same object in every call.
 
         The result stays the same object until the kind changes. Only the changed resources are then decoded.
@@ -526,7 +526,7 @@ class ReadTxn:
         mod_index = self.kind_mod_index(empty.kind)
         return self._compiled.index(self._connection, empty, mod_index)
 
-    def unobserved_rows(self, query: str, *values: object) -> list[Any]:
+    def unobserved_rows(self, query: str, *values: Any) -> list[Any]:
         """Run a query and return its rows. Unlike with `query`, the caller must `observe` their mod index."""
         return self._connection.execute(query, values).fetchall()
 
@@ -567,10 +567,10 @@ class ReadTxn:
             self.observe(self._read_meta().compacted_index, *(mod_index for (mod_index,) in tombstone_rows))
         return sizes
 
-    def _row(self, query: str, *values: object) -> Any:
+    def _row(self, query: str, *values: Any) -> Any:
         return self._connection.execute(query, values).fetchone()
 
-    def _names(self, query: str, *values: object) -> list[str]:
+    def _names(self, query: str, *values: Any) -> list[str]:
         return [name for (name,) in self.unobserved_rows(query, *values)]
 
 
@@ -608,7 +608,7 @@ class StateReader:
             self._compiled_from = connection
         return ReadTxn(connection, self._reader.generation, self._compiled, self._reader.report_if_damaged)
 
-    def read_blocking(self, function: Callable[[ReadTxn], T]) -> T:
+    def read_blocking[T](self, function: Callable[[ReadTxn], T]) -> T:
         """Call a function in one read transaction and return its result. Its exceptions propagate."""
         with self.snapshot() as txn:
             return function(txn)
@@ -623,7 +623,7 @@ class StateReader:
             self._position_version = version
         return self._position
 
-    def read_resources(self, function: Callable[[ReadTxn], T]) -> T:
+    def read_resources[T](self, function: Callable[[ReadTxn], T]) -> T:
         """Return the result of `read_blocking` for a function that depends only on resources, usually without a query.
 
         The result is kept until a resource changes, so `function` must be the same object in every call.

@@ -205,7 +205,7 @@ def _redirect_to_canonical_path(match: Matcher, request: Request) -> Response | 
     try:
         path = routes.canonical_path(request.path)
         match(path)
-    except (RouteUnknown, InvalidName):
+    except RouteUnknown, InvalidName:
         return None
     location = path + b"?" + request.query if request.query else path
     return Response(307, ((b"location", location),))

@@ -137,7 +137,7 @@ class PullFastPath:
                 self._token(exchange)
             else:
                 self._authorize_and_serve(exchange)
-        except (ConsensusError, StoreError, RangeUnsatisfiable, sqlite.Error, OSError):
+        except ConsensusError, StoreError, RangeUnsatisfiable, sqlite.Error, OSError:
             return False  # Nothing has been sent. The application hits the same error and reports it.
         if not record.status:
             return False
@@ -332,7 +332,7 @@ def _parse_target(method: bytes, url: bytes) -> _Target | None:
             return _Target("GET", route, match.repository, Digest.parse(match.arguments[1]), host=host)
         if route is routes.TAGS and method == b"GET":
             return _Target("GET", route, match.repository, page=parse_page(query), host=host)
-    except (RouteUnknown, MalformedRequest, TooManyParameters, ConsensusError):
+    except RouteUnknown, MalformedRequest, TooManyParameters, ConsensusError:
         pass
     return None
 

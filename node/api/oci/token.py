@@ -110,7 +110,7 @@ class TokenIssuer:
             form = _parse_form(encoded_form)
             scopes = tokens.parse_scopes(form.get("scope", ()))
             grant_type, fields = _grant(method, header, form)
-        except (MalformedRequest, InvalidCredentials):
+        except MalformedRequest, InvalidCredentials:
             return None
         state = auth.try_state()
         if state is None or len(scopes) > MAX_FAST_SCOPES or self._needs_default_upstream(scopes):

@@ -3,29 +3,28 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
 from consensus.errors import DECODE_ERRORS
 from node.api.oci.context import Context
 from node.api.oci.routes import Endpoint, Route
-from node.cluster.calls import PeerCall, Q, R, S
+from node.cluster.calls import MemberReply, PeerCall
 from node.errors import ContentTooLarge
 from node.http.errors import MalformedRequest
 from node.http.request import Request
 from node.http.response import Response, json_response
+from node.schemas.base import Schema
 from node.schemas.replication import MAX_BODY_BYTES
 
-B = TypeVar("B", bound=msgspec.Struct)
 
-
-def peer_routes(calls: Iterable[PeerCall[S, Any, Any]], service: S) -> dict[bytes, Route]:
+def peer_routes[S](calls: Iterable[PeerCall[S, Any, Any]], service: S) -> dict[bytes, Route]:
     """Return a route for each call, keyed by path. Each handler gets `service` as its first argument."""
     return {call.path.encode(): _route(call, service) for call in calls}
 
 
-def _route(call: PeerCall[S, Q, R], service: S) -> Route:
+def _route[S, Q: Schema, R: MemberReply](call: PeerCall[S, Q, R], service: S) -> Route:
     async def post(context: Context, request: Request) -> Response:
         body = await read_body(request, call.request_type)
         return json_response(await call.handler(service, body))
@@ -33,7 +32,7 @@ def _route(call: PeerCall[S, Q, R], service: S) -> Route:
     return Route(call.handler.__name__, {"POST": Endpoint(None, post)})
 
 
-async def read_body(request: Request, body_type: type[B]) -> B:
+async def read_body[B: msgspec.Struct](request: Request, body_type: type[B]) -> B:
     """Read the JSON request body and decode it as the given type.
 
     Raises:

@@ -81,7 +81,7 @@ class ForeignToken:
         try:
             claims = msgspec.json.decode(self._signed.payload, type=Claims)
             registered = msgspec.convert(claims, _RegisteredClaims)
-        except (msgspec.DecodeError, ValueError, RecursionError):
+        except msgspec.DecodeError, ValueError, RecursionError:
             raise InvalidCredentials("the token lacks a valid iss, sub, aud or exp claim") from None
 
         if registered.iss != issuer:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable
-from typing import Generic, TypeVar
 
 import msgspec
 
@@ -23,7 +22,6 @@ OVERLAP_SECONDS = 60.0  # How long after a fetch became due other callers use th
 _GOOGLE_SCOPES = frozenset({"openid", "email", "profile"})
 _DEX_SCOPES = _GOOGLE_SCOPES | {"groups", OFFLINE_SCOPE}
 
-T = TypeVar("T")
 
 log = logging.getLogger(__name__)
 
@@ -52,7 +50,7 @@ class IssuerMetadata(msgspec.Struct, frozen=True):
         return self.scopes_supported == _DEX_SCOPES
 
 
-class _Cached(Generic[T]):
+class _Cached[T]:
     """A value that one caller at a time fetches, at most once in `RETRY_SECONDS`. It outlasts failed fetches."""
 
     def __init__(self, fetch: Callable[[], Awaitable[T]]) -> None:
@@ -159,7 +157,7 @@ class Issuer:
             raise unavailable(self.url, str(error)) from None
         return response.status, _json_object(response.body)
 
-    def parse(self, name: str, document: Claims, schema: type[T]) -> T:
+    def parse[T](self, name: str, document: Claims, schema: type[T]) -> T:
         """Convert a response of the endpoint `name`."""
         try:
             return msgspec.convert(document, schema)
@@ -189,5 +187,5 @@ class Issuer:
 def _json_object(data: bytes) -> Claims:
     try:
         return msgspec.json.decode(data, type=Claims)
-    except (msgspec.DecodeError, ValueError, RecursionError):
+    except msgspec.DecodeError, ValueError, RecursionError:
         return {}

@@ -293,7 +293,7 @@ def _check_certificates(pem: str) -> None:
     try:
         if pem:
             ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=pem)
-    except (ssl.SSLError, TypeError, ValueError):
+    except ssl.SSLError, TypeError, ValueError:
         raise ValueError("ca_certificate must contain certificates in PEM format") from None
 
 
@@ -304,7 +304,7 @@ class _KeySet(msgspec.Struct):
 def _check_public_keys(jwks: str) -> None:
     try:
         keys = msgspec.json.decode(jwks, type=_KeySet).keys
-    except (msgspec.DecodeError, RecursionError):
+    except msgspec.DecodeError, RecursionError:
         raise ValueError('jwks must be a JSON Web Key Set: {"keys": [...]}') from None
     if any("d" in key or "k" in key for key in keys):
         raise ValueError("jwks must contain only public keys")

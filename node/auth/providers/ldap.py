@@ -91,7 +91,7 @@ class LdapClient:
             with closing(_Directory(provider, self._outbound)) as directory:
                 directory.secure()
                 return directory.identify(username, password)
-        except (InvalidCredentials, ProviderUnavailable, TimeoutError):
+        except InvalidCredentials, ProviderUnavailable, TimeoutError:
             raise
         except Exception as error:  # The decoder of ldap3 raises arbitrary exceptions for malformed responses.
             reason = error.strerror if isinstance(error, OSError) else None

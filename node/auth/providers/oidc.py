@@ -7,7 +7,7 @@ import hashlib
 import logging
 from contextlib import suppress
 from functools import lru_cache, partial
-from typing import Annotated, TypeVar
+from typing import Annotated, Any
 from urllib.parse import quote_plus, urlencode
 
 import msgspec
@@ -46,7 +46,6 @@ _GOOGLE_SCOPE_PREFIX = "https://www.googleapis.com/auth/userinfo."  # Google rep
 # Google rejects the scope offline_access. It issues a refresh token only when the user consents to offline access.
 _GOOGLE_OFFLINE_PARAMETERS = {"access_type": "offline", "prompt": "consent"}
 
-T = TypeVar("T")
 _Code = Annotated[str, Meta(pattern=r"^[ -~]{1,4096}\Z")]
 
 log = logging.getLogger(__name__)
@@ -198,7 +197,7 @@ class OidcClient:
     def _issuer(self, provider: OidcProvider) -> Issuer:
         return self._issuers(provider.issuer, provider.ca_certificate)
 
-    async def _post(
+    async def _post[T](
         self,
         provider: OidcProvider,
         endpoint: str,
@@ -384,7 +383,7 @@ def _groups(provider: OidcProvider, claims: Claims) -> tuple[str, ...]:
     if groups is None:
         return ()
 
-    names = groups if isinstance(groups, list) else [groups]
+    names: list[Any] = groups if isinstance(groups, list) else [groups]
     if not all(isinstance(name, str) for name in names):
         raise InvalidCredentials(f"the identity provider's claim {provider.groups_claim} is not a list of names")
     return tuple(names)

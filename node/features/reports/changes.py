@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Generic, Literal, NamedTuple, TypeVar
+from typing import Literal, NamedTuple
 
 import msgspec
 
@@ -20,7 +20,6 @@ from node.units import format_count
 
 MAX_CHANGES = 2000  # In each part of a comparison.
 
-T = TypeVar("T")
 Change = Literal["added", "removed", "changed"]
 FindingOutcome = Literal["added", "fixed", "suppressed", "unconfirmed"]
 
@@ -30,7 +29,7 @@ _LAYER_FIELDS = ("rootfs", "history")
 _decode_object = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 
-class Differences(Schema, Generic[T], frozen=True):
+class Differences[T](Schema, frozen=True):
     """One part of a comparison.
 
     Attributes:
@@ -95,7 +94,7 @@ class ImageScan(NamedTuple):
     packages: set[str]
 
 
-def differences(changes: Sequence[T], unchanged: int, notes: Sequence[str] = ()) -> Differences[T]:
+def differences[T](changes: Sequence[T], unchanged: int, notes: Sequence[str] = ()) -> Differences[T]:
     """Return a part of a comparison, which is incomplete if it has notes or too many changes."""
     if len(changes) > MAX_CHANGES:
         notes = [*notes, f"only {MAX_CHANGES} of {len(changes)} differences are listed"]

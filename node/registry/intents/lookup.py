@@ -7,7 +7,7 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from consensus.model.names import Digest, RepositoryName
 from consensus.model.rules import Violation
@@ -24,8 +24,6 @@ from replication.stores import StoreError
 
 OPTIONAL_SECONDS = 4.0  # How long an optional lookup waits for a holder.
 PROBE_SECONDS = 1.0  # The pause between attempts to reach a holder that did not answer in that time.
-
-T = TypeVar("T")
 
 
 class AskedMember(NamedTuple):
@@ -61,7 +59,7 @@ class IntentLookup:
         self._confirm = confirm
         self._probes: dict[str, asyncio.Task[None]] = {}  # Of the members that optional lookups do not wait for.
 
-    async def read(
+    async def read[T](
         self,
         query: Callable[[ReadTxn], T | None],
         repositories: Collection[RepositoryName | None],

@@ -9,7 +9,7 @@ from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from contextvars import Context
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from consensus.errors import LogError, LogUnavailable
 from consensus.model.names import Digest, RepositoryName
@@ -41,7 +41,6 @@ CLOSE_SECONDS = 3.0  # The time that a stopping gateway spends on its records an
 _MIN_RETRY_SECONDS = 0.1
 _MAX_RETRY_SECONDS = 2.0
 
-T = TypeVar("T")
 
 log = logging.getLogger(__name__)
 
@@ -216,7 +215,7 @@ class IntentWriter:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
-    def _start(self, work: Coroutine[Any, Any, T], context: Context | None = None) -> asyncio.Task[T]:
+    def _start[T](self, work: Coroutine[Any, Any, T], context: Context | None = None) -> asyncio.Task[T]:
         task = asyncio.create_task(work, name="write intent", context=context)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)

@@ -120,7 +120,7 @@ class RemoteBlobs:
         while True:
             try:
                 return await open_range(request, start, stop)
-            except (SourcesUnreachable, BlobLost, TransferCorrupt):
+            except SourcesUnreachable, BlobLost, TransferCorrupt:
                 tried.update(request.sources)
                 store = await self._find_source(tried, request.digest, request.size_bytes)
                 if store is None:

@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from node.storage.reader import FileReader
 from replication.fetch.passthrough import Passthrough
@@ -25,8 +25,7 @@ LAST_RESORT_SECONDS = 5.0  # How long it waits for a store that has failed its c
 LOCAL_FAILURES = (StoreFailed, StoreFull, ReplicatorUnavailable, TransferAborted)
 _PEER_FAILURES = (TransferError, StoreFull, StoreUnavailable)
 
-T = TypeVar("T")
-Attempt = Callable[[], Coroutine[Any, Any, T]]
+type Attempt[T] = Callable[[], Coroutine[Any, Any, T]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,7 +40,7 @@ class LocalSource:
     has_failed: Callable[[], bool]
     until_stalled: Callable[[], Coroutine[Any, Any, None]]
 
-    async def run(self, local: Attempt[T], remote: Attempt[T], discard: Callable[[T], None] = lambda _: None) -> T:
+    async def run[T](self, local: Attempt[T], remote: Attempt[T], discard: Callable[[T], None] = lambda _: None) -> T:
         """Return the result of `local`, or that of `remote` if `local` fails or stalls.
 
         If the source is known to have failed, `remote` goes first. If both attempts succeed, `discard` gets the unused
@@ -58,7 +57,7 @@ class LocalSource:
                     task.cancel()
                     task.add_done_callback(partial(_discard_result, discard))
 
-    async def _race(self, local: Attempt[T], remote: Attempt[T], tasks: list[asyncio.Task[T]]) -> asyncio.Task[T]:
+    async def _race[T](self, local: Attempt[T], remote: Attempt[T], tasks: list[asyncio.Task[T]]) -> asyncio.Task[T]:
         """Return the finished attempt that decides the outcome. Every attempt that is started is added to `tasks`."""
 
         def start(attempt: Attempt[T]) -> asyncio.Task[T]:
@@ -87,7 +86,7 @@ class LocalSource:
                 raise StoreUnavailable(f"this node does not deliver the blob: {remote_task.exception()}")
         return local_task
 
-    async def _until_done_or_stalled(self, task: asyncio.Task[T]) -> None:
+    async def _until_done_or_stalled[T](self, task: asyncio.Task[T]) -> None:
         await asyncio.sleep(0)  # A result that comes from a cache needs no timer.
         if task.done():
             return
@@ -103,7 +102,7 @@ def _is_decisive(task: asyncio.Task[Any], failures: tuple[type[Exception], ...])
     return task.done() and not isinstance(task.exception(), failures)
 
 
-def _discard_result(discard: Callable[[T], None], task: asyncio.Task[T]) -> None:
+def _discard_result[T](discard: Callable[[T], None], task: asyncio.Task[T]) -> None:
     if not task.cancelled() and task.exception() is None:
         discard(task.result())
 

@@ -9,13 +9,13 @@ from contextlib import aclosing
 from node.replicator.rpc import DownloadStarted, RangeComplete, RangeProgress, RangeReadable
 from replication.fetch.sources import BlobRequest
 
-Subscribe = Callable[[BlobRequest, int, int], AsyncGenerator[RangeProgress, None]]
+Subscribe = Callable[[BlobRequest, int, int], AsyncGenerator[RangeProgress]]
 
 
 class _SharedCall:
     """One streaming call to the replicator, and its latest state. `on_done` is called when the call ends."""
 
-    def __init__(self, messages: AsyncGenerator[RangeProgress, None], on_done: Callable[[], None]) -> None:
+    def __init__(self, messages: AsyncGenerator[RangeProgress], on_done: Callable[[], None]) -> None:
         self.subscribers = 0
         self._download: DownloadStarted | None = None  # The current download, updated with its latest readable limit.
         self._last: RangeProgress | None = None
@@ -27,7 +27,7 @@ class _SharedCall:
         """Cancel the call, because it has no subscribers left."""
         self._task.cancel()
 
-    async def messages(self) -> AsyncGenerator[RangeProgress, None]:
+    async def messages(self) -> AsyncGenerator[RangeProgress]:
         """Yield the current state and then each update. If the call fails, raise its error."""
         last_sent: DownloadStarted | None = None
         while True:
@@ -49,7 +49,7 @@ class _SharedCall:
             if changed is self._changed:
                 await changed.wait()
 
-    async def _listen(self, messages: AsyncGenerator[RangeProgress, None], on_done: Callable[[], None]) -> None:
+    async def _listen(self, messages: AsyncGenerator[RangeProgress], on_done: Callable[[], None]) -> None:
         try:
             async with aclosing(messages):
                 async for message in messages:
@@ -84,7 +84,7 @@ class ProgressFanout:
         self._subscribe = subscribe
         self._calls: dict[tuple[BlobRequest, int, int], _SharedCall] = {}
 
-    async def subscribe(self, request: BlobRequest, start: int, stop: int) -> AsyncGenerator[RangeProgress, None]:
+    async def subscribe(self, request: BlobRequest, start: int, stop: int) -> AsyncGenerator[RangeProgress]:
         """Yield progress messages and raise errors as a direct call would. Updates in quick succession are merged."""
         key = request, start, stop
         call = self._calls.get(key)

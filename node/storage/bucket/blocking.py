@@ -7,7 +7,7 @@ import threading
 from abc import abstractmethod
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, TypeVar
+from typing import Any
 
 import requests
 from requests.adapters import HTTPAdapter
@@ -32,8 +32,6 @@ MAX_CONCURRENT_DELETIONS = 16
 MIN_BYTES_PER_SECOND = 256 * 1024  # A slower download fails.
 TRANSIENT_STATUSES = {408, 429, 500, 502, 503, 504}
 
-T = TypeVar("T")
-
 
 class OutboundAdapter(HTTPAdapter):
     """Sends requests with the proxy and the CAs of `[outbound]`, and remembers the Date of each thread's response."""
@@ -43,7 +41,7 @@ class OutboundAdapter(HTTPAdapter):
         self._thread_state = threading.local()
         super().__init__(pool_maxsize=MAX_CONNECTIONS)
 
-    def run(self, attempt: Callable[[], T], abandoned: threading.Event) -> T:
+    def run[T](self, attempt: Callable[[], T], abandoned: threading.Event) -> T:
         """Run `attempt` in this thread, and refuse its requests once `abandoned` is set."""
         self._thread_state.abandoned = abandoned
         return attempt()
@@ -112,7 +110,7 @@ class BlockingClient(BucketClient):
             session.mount(scheme, self._adapter)
         return session
 
-    async def _call(self, operation: str, attempt: Callable[[], T], seconds: float = CALL_SECONDS) -> T:
+    async def _call[T](self, operation: str, attempt: Callable[[], T], seconds: float = CALL_SECONDS) -> T:
         """Run `attempt` in a thread, and repeat it with increasing backoff while it fails transiently."""
         async with self._request(operation, seconds):
             for failures in range(1, ATTEMPTS):
@@ -129,7 +127,7 @@ class BlockingClient(BucketClient):
         seconds = min(TRANSFER_SECONDS, CALL_SECONDS + size_bytes // MIN_BYTES_PER_SECOND)
         return await self._call("get_object", attempt, seconds)
 
-    async def _attempt(self, operation: str, attempt: Callable[[], T]) -> T:
+    async def _attempt[T](self, operation: str, attempt: Callable[[], T]) -> T:
         abandoned = threading.Event()
         try:
             return await self._loop.run_in_executor(self._threads, self._adapter.run, attempt, abandoned)

@@ -26,7 +26,7 @@ from contextvars import ContextVar
 from datetime import datetime
 from email.utils import parsedate_to_datetime
 from threading import Lock, Thread
-from typing import Any, ClassVar, NamedTuple, Self, TypeVar
+from typing import Any, ClassVar, NamedTuple, Self
 
 from node.config.buckets import BucketConfig
 from node.telemetry import metrics
@@ -42,7 +42,6 @@ PAGE_SIZE = 1000  # The most objects that are listed or deleted in one request.
 CONTENT_TYPE = "application/octet-stream"
 NO_CONDITIONAL_WRITES = "the service does not support conditional writes (If-None-Match): use one that does"
 
-T = TypeVar("T")
 PartTag = dict[str, str]  # Identifies one stored part. Any process can complete the upload with the tags of its parts.
 
 last_attempt = ContextVar("last_attempt", default="")  # Why the latest attempt of this task's call has failed.
@@ -137,7 +136,7 @@ class BucketClient(ABC):
             self._thread.join()
             self._loop.close()
 
-    def submit(self, work: Coroutine[Any, Any, T]) -> Future[T]:
+    def submit[T](self, work: Coroutine[Any, Any, T]) -> Future[T]:
         """Schedule a coroutine in the client's thread. Call this from any other thread.
 
         Once the connection is closing, the returned future fails with StoreUnavailable.
@@ -150,7 +149,7 @@ class BucketClient(ABC):
         failed.set_exception(StoreUnavailable("the connection to the bucket has been closed"))
         return failed
 
-    def wait(self, work: Coroutine[Any, Any, T]) -> T:
+    def wait[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine in the client's thread and block for its result. Call from another thread."""
         return self.submit(work).result()
 

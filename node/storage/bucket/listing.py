@@ -116,7 +116,7 @@ class BucketListing:
         rows = self._rows(f"SELECT {column} FROM start")  # noqa: S608
         return float(rows[0][0]) if rows else 0.0
 
-    def _rows(self, query: str, *values: object) -> list[Any]:
+    def _rows(self, query: str, *values: Any) -> list[Any]:
         with self._opened() as connection:
             return connection.execute(query, values).fetchall() if connection else []
 

@@ -85,7 +85,7 @@ class Redirects:
         try:
             async with asyncio.timeout(STEP_SECONDS):
                 sample = await threads.wait_for_result(self._client.submit(self._find_sample()))
-        except (StoreError, TimeoutError):  # The check `store` reports that.
+        except StoreError, TimeoutError:  # The check `store` reports that.
             return self._outcome
 
         outcome = await self._follow_redirect(sample)

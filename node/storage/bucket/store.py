@@ -20,7 +20,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from cachetools import TTLCache
 
@@ -61,8 +61,6 @@ PROBE_REPLACE_SECONDS = 900.0
 PROBE_OBJECTS = 31
 GC_CHECKPOINT_BYTES = 64  # Checkpoints are padded to this length, because a read needs the exact range.
 THREADS = 40  # More than for a disk, because some threads wait for the service.
-
-T = TypeVar("T")
 
 
 @dataclass(slots=True)
@@ -377,7 +375,7 @@ class BucketStore(NodeStore):
         """Return a new multipart upload for the file `data` in `directory`, with nothing sent yet."""
         return MultipartUpload(self.client, directory, self._part_budget)
 
-    async def _run(self, work: Coroutine[Any, Any, T]) -> T:
+    async def _run[T](self, work: Coroutine[Any, Any, T]) -> T:
         return await threads.wait_for_result(self.client.submit(work))
 
     async def _check_marker(self) -> None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 from consensus.model.names import Digest
 from consensus.state.commands.blobs import BlobDescriptor
@@ -25,8 +25,6 @@ MAX_LAG_BYTES = 64 * 1024 * 1024
 LAG_WAIT_SECONDS = 10.0  # How long `write` waits, once per stall. A temporary outage is no reason to reject bytes.
 DRAIN_SECONDS = 5.0  # How long `suspend` waits for parts in flight. Unfinished parts are sent again later.
 COMMIT_SECONDS = 120.0
-
-T = TypeVar("T")
 
 
 class BucketUpload:
@@ -137,7 +135,7 @@ class BucketUpload:
         if self._store.multipart_uploads.get(self._staged.directory) is self._multipart:
             del self._store.multipart_uploads[self._staged.directory]
 
-    async def _run(self, work: Coroutine[Any, Any, T]) -> T:
+    async def _run[T](self, work: Coroutine[Any, Any, T]) -> T:
         return await threads.wait_for_result(self._store.client.submit(work))
 
 
@@ -166,7 +164,7 @@ class BucketUploads:
         return await self._staged.count()
 
 
-async def _shielded(work: Coroutine[Any, Any, T]) -> T:
+async def _shielded[T](work: Coroutine[Any, Any, T]) -> T:
     task = asyncio.get_running_loop().create_task(work)
     task.add_done_callback(_retrieve_exception)
     return await result_of(task)

@@ -1,6 +1,5 @@
 """Tests that commands and results round-trip through the codec, and that it rejects all other input."""
 
-import sys
 import time
 import tracemalloc
 from collections.abc import Callable, Iterator

@@ -98,7 +98,7 @@ def test_connection_without_a_trusted_certificate_is_closed(certificate: str, cl
     credentials = credentials_of("c", FOREIGN) if certificate == "foreign" else None
     try:
         connection = connect_tls(target_address(cluster), credentials, ca=MEMBER.ca)
-    except (ConnectionError, ssl.SSLError):
+    except ConnectionError, ssl.SSLError:
         return
     with connection:  # In TLS 1.3, the client sees the rejection only on its first read.
         assert is_closed(connection)

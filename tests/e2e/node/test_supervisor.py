@@ -196,7 +196,7 @@ class Load:
         self._stop = threading.Event()
         self._threads = [threading.Thread(target=work) for work in (self._pull, self._pull, self._push, self._connect)]
 
-    def __enter__(self) -> "Load":
+    def __enter__(self) -> Load:
         for thread in self._threads:
             thread.start()
         return self

@@ -122,7 +122,7 @@ async def traced_read(
     token = read_options.set(request)
     try:
         await reader.read(query)
-    except (BlobUnknown, StateUnconfirmed):
+    except BlobUnknown, StateUnconfirmed:
         pass
     finally:
         read_options.reset(token)

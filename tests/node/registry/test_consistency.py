@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from pathlib import Path
-from typing import TypeVar
 
 import pytest
 
@@ -22,8 +21,6 @@ from node.registry.service import Registry
 from tests.support.content import typed_digest
 from tests.support.registries import APP, V1, NoFastReads, Unconfirmed, make_registry, manifest_push, standalone_replica
 
-T = TypeVar("T")
-
 
 class LaggingConsistency(NoFastReads):
     """The `Consistency` of a lagging member. The first read applies a write that was acknowledged elsewhere."""
@@ -33,7 +30,7 @@ class LaggingConsistency(NoFastReads):
         self._remote_write = remote_write
         self.reads = 0
 
-    async def read(self, query: Callable[[ReadTxn], T]) -> T:
+    async def read[T](self, query: Callable[[ReadTxn], T]) -> T:
         self.reads += 1
         if self.reads == 1:
             await self._remote_write()
@@ -152,7 +149,7 @@ class ModIndexRecorder(NoFastReads):
         self._views = views
         self.max_mod_index = 0
 
-    async def read(self, query: Callable[[ReadTxn], T]) -> T:
+    async def read[T](self, query: Callable[[ReadTxn], T]) -> T:
         with self._views.snapshot() as txn:
             result = query(txn)
         self.max_mod_index = max(self.max_mod_index, txn.mod_index)

@@ -6,7 +6,6 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import TypeVar
 
 import pytest
 
@@ -22,8 +21,6 @@ from node.registry.purposes import CONTINUATION
 from node.registry.service import Registry
 from tests.support.content import typed_digest
 from tests.support.registries import APP, V1, NoFastReads, make_registry, manifest_push, standalone_replica
-
-T = TypeVar("T")
 
 OTHER = RepositoryName("other")
 LAYER = b"layer"
@@ -41,7 +38,7 @@ class CountingConsistency(NoFastReads):
         self._views = views
         self.reads = 0
 
-    async def read(self, query: Callable[[ReadTxn], T]) -> T:
+    async def read[T](self, query: Callable[[ReadTxn], T]) -> T:
         self.reads += 1
         return self._views.read_blocking(query)
 

@@ -8,7 +8,6 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TypeVar
 from unittest.mock import AsyncMock
 
 import apsw
@@ -44,7 +43,6 @@ from tests.support.waiting import until
 
 pytestmark = pytest.mark.e2e
 
-T = TypeVar("T")
 OLD = ReplicationRule(name="old", repositories=("**",), tags=("old*",), regions=("us",))
 URGENT = ReplicationRule(name="urgent", repositories=("**",), tags=("v*",), regions=("us",), priority=100)
 POLICY = ReplicationPolicy(rules=(OLD, URGENT), prefetch=prefetch_rules("**"))
@@ -80,7 +78,7 @@ class RegionNode:
     async def get_status(self) -> RegionNode:
         return self
 
-    def read(self, function: Callable[[ReadTxn], T]) -> Awaitable[T]:
+    def read[T](self, function: Callable[[ReadTxn], T]) -> Awaitable[T]:
         async def run() -> T:
             fails, self.failing_reads = 0 in self.failing_reads, {number - 1 for number in self.failing_reads}
             if fails:
@@ -259,7 +257,7 @@ async def test_planning_is_throttled_when_every_fetch_is_skipped(us: RegionNode)
             us.controller.on_finished(request.digest, stored=False, tried=False)
         apply_image(us.node, b"%d" % plans, f"v{plans}")
 
-    def read_slowly(function: Callable[[ReadTxn], T]) -> Awaitable[T]:
+    def read_slowly[T](function: Callable[[ReadTxn], T]) -> Awaitable[T]:
         async def run() -> T:
             await asyncio.sleep(0.02)
             return await us.read(function)

@@ -7,7 +7,6 @@ import logging
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import closing
 from pathlib import Path
-from typing import TypeVar
 
 import pytest
 
@@ -26,7 +25,6 @@ from tests.support.content import typed_digest
 from tests.support.gateway.policy import replace_policy
 from tests.support.storage.file_stores import add_blob
 
-T = TypeVar("T")
 PREFETCH_POLICY = ReplicationPolicy(prefetch=prefetch_rules("team/*"))
 NO_PREFETCH = ReplicationPolicy()
 
@@ -58,7 +56,7 @@ async def planned_digests(
     if active.policy != (since or policy):
         node.apply(replace_policy(node.views, since or policy))
 
-    def read(function: Callable[[ReadTxn], T]) -> Awaitable[T]:
+    def read[T](function: Callable[[ReadTxn], T]) -> Awaitable[T]:
         async def run() -> T:
             return node.views.read_blocking(function)
 

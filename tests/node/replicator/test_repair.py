@@ -7,7 +7,6 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
 from unittest.mock import Mock
 
 import pytest
@@ -27,7 +26,6 @@ from tests.support.consensus.strategies import BLOBS
 from tests.support.virtual_time import on_virtual_time_with_threads
 from tests.support.waiting import until
 
-T = TypeVar("T")
 LOCAL = StoreId("c" * 32)
 LOST = sorted(blob.digest for blob in BLOBS[:4])
 
@@ -41,7 +39,7 @@ class RegionNode:
         self.repairer = Repairer("us", store, StoreListing(store), EmptyCacheIndex())
         self.attempted: list[Digest] = []
 
-    def read(self, function: Callable[[ReadTxn], T]) -> Awaitable[T]:
+    def read[T](self, function: Callable[[ReadTxn], T]) -> Awaitable[T]:
         async def run() -> T:
             return self.node.views.read_blocking(function)
 

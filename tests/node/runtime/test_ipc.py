@@ -158,7 +158,7 @@ class CountingServer:
             raise ValueError(request)
         return bytes(MAX_MESSAGE_BYTES + 1) if request == b"oversize" else request
 
-    async def stream(self, request: bytes) -> AsyncGenerator[bytes, None]:
+    async def stream(self, request: bytes) -> AsyncGenerator[bytes]:
         self.open_streams += 1
         try:
             for number in range(int(request) if request.isdigit() else 1):

@@ -25,7 +25,7 @@ class Service:
         return digests[position]
 
     @ipc_stream()
-    async def invert(self, numbers: list[int]) -> AsyncGenerator[float, None]:
+    async def invert(self, numbers: list[int]) -> AsyncGenerator[float]:
         for number in numbers:
             yield 1 / number
 

@@ -74,7 +74,7 @@ async def attempt(stores: Stores, upload_id: str) -> str:
         upload = await stores.other_uploads.resume(upload.upload_id)
         await upload.write(CONTENT[upload.offset :])
         assert (await upload.commit(DIGEST)).size_bytes == len(CONTENT)
-    except (StoreFailed, StoreFull):
+    except StoreFailed, StoreFull:
         await upload.suspend()
         return upload.upload_id
     await upload.abort()
@@ -87,7 +87,7 @@ async def push_with_retries(stores: Stores) -> int:
     for number in range(MAX_ATTEMPTS):
         try:
             upload_id = await attempt(stores, upload_id)
-        except (StoreFailed, StoreFull):
+        except StoreFailed, StoreFull:
             continue
         await verified_digests(stores.blobs)
         if not upload_id:

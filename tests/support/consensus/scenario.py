@@ -187,7 +187,7 @@ class Scenario:
     def _digests(self, text: str) -> tuple[Digest, ...]:
         return tuple(self._digest(word) for word in text.split(",") if word)
 
-    def _read(self) -> "_Reader":
+    def _read(self) -> _Reader:
         path = files.current(self._directory)
         assert path is not None
         return _Reader(path)

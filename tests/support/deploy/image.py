@@ -58,7 +58,7 @@ class _AdminLogin(httpx.Auth):
         self._password = password
         self._token = "none"
 
-    def auth_flow(self, request: httpx.Request) -> Generator[httpx.Request, httpx.Response, None]:
+    def auth_flow(self, request: httpx.Request) -> Generator[httpx.Request, httpx.Response]:
         request.headers["authorization"] = f"Bearer {self._token}"
         if (yield request).status_code == 401:
             form = {"grant_type": "password", "username": "admin", "password": self._password}

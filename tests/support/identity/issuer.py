@@ -9,15 +9,13 @@ import time
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 from urllib.parse import parse_qsl, urlsplit
 
 from joserfc import jwk, jws
 
 CLIENT_ID = "meridian"
 DISCOVERY = "/.well-known/openid-configuration"
-
-IssuerT = TypeVar("IssuerT", bound="FakeIssuer")
 
 
 class Received(NamedTuple):
@@ -120,7 +118,7 @@ def running_issuer() -> AbstractContextManager[FakeIssuer]:
 
 
 @contextmanager
-def serving(issuer: IssuerT) -> Iterator[IssuerT]:
+def serving[IssuerT: "FakeIssuer"](issuer: IssuerT) -> Iterator[IssuerT]:
     with issuer:
         threading.Thread(target=issuer.serve_forever, args=(0.005,), daemon=True).start()
         try:

@@ -11,7 +11,6 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from socketserver import StreamRequestHandler, TCPServer, ThreadingTCPServer
-from typing import TypeVar
 from urllib.parse import urlsplit
 
 import pytest
@@ -22,7 +21,6 @@ from tests.support.certificates import make_certificate
 
 PASSWORD = "hunter2"
 AUTHORIZATION = "Basic " + base64.b64encode(f"me:{PASSWORD}".encode()).decode()
-Server = TypeVar("Server", bound=TCPServer)
 
 
 class ForwardProxy(ThreadingTCPServer):
@@ -78,7 +76,7 @@ def _relay(client: socket.socket, origin: socket.socket) -> None:
 
 
 @contextmanager
-def serving(server: Server) -> Iterator[Server]:
+def serving[Server: TCPServer](server: Server) -> Iterator[Server]:
     """Run a server in a thread for the duration of the block."""
     with server:
         threading.Thread(target=server.serve_forever, args=(0.005,), daemon=True).start()

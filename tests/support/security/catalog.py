@@ -101,7 +101,7 @@ def _uncompressed(layer: bytes) -> bytes:
     """The output of gzip differs between versions of zlib."""
     try:
         return gzip.decompress(layer)
-    except (gzip.BadGzipFile, EOFError):
+    except gzip.BadGzipFile, EOFError:
         return layer
 
 

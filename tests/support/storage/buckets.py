@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
-from typing import Literal, Self, TypeVar
+from typing import Literal, Self
 
 import msgspec
 
@@ -28,8 +28,6 @@ PART_BYTES = 5 * 1024 * 1024  # The smallest part size that S3 accepts.
 # SeaweedFS 4.18 locks a key during a write. The losers of a race sleep and then race again, after 2, 4.5, 8 and 12 s.
 # With more writers, the last one can take longer than a node waits for a response.
 RACING_WRITERS = 3
-
-AnyConfig = TypeVar("AnyConfig", bound=BucketConfig)
 
 
 def settings(server: SeaweedServer, prefix: str = "", endpoint: str = "") -> S3Config:
@@ -74,7 +72,7 @@ def connected(config: S3Config) -> Iterator[S3Client]:
         s3.close()
 
 
-def with_new_prefix(config: AnyConfig) -> AnyConfig:
+def with_new_prefix[AnyConfig: BucketConfig](config: AnyConfig) -> AnyConfig:
     return msgspec.structs.replace(config, prefix=f"{entropy.token_bytes(8).hex()}/")
 
 

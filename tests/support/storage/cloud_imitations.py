@@ -16,7 +16,7 @@ from contextlib import contextmanager
 from datetime import UTC, datetime
 from email.utils import formatdate
 from threading import Event, Thread
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 from xml.sax.saxutils import escape
 
 import google_crc32c
@@ -275,11 +275,10 @@ def _xml(text: str, status: int = 200) -> web.Response:
     return web.Response(status=status, text=text, content_type="application/xml")
 
 
-AnyImitation = TypeVar("AnyImitation", bound=Imitation)
-
-
 @contextmanager
-def serving(imitation: AnyImitation, tls: ssl.SSLContext | None = None) -> Iterator[AnyImitation]:
+def serving[AnyImitation: Imitation](
+    imitation: AnyImitation, tls: ssl.SSLContext | None = None
+) -> Iterator[AnyImitation]:
     """Run an imitation in its own thread."""
     loop = asyncio.new_event_loop()
     thread = Thread(target=loop.run_forever, daemon=True)

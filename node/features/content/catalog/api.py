@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from functools import partial
-from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -27,8 +26,6 @@ from node.schemas.base import Schema
 from node.telemetry.logs import timestamp
 
 MIN_BATCH_SIZE = 200  # For the reads that follow a batch with hidden repositories.
-
-Row = TypeVar("Row", catalog.ListedRepository, queries.LastDeletion)
 
 
 class RepositoryQuery(ApiRequest, frozen=True):
@@ -146,7 +143,9 @@ async def list_deleted_repositories(services: Services, query: RepositoryQuery) 
     return page_of(deleted, query.limit, lambda repository: repository.name)
 
 
-async def _listable(services: Services, query: RepositoryQuery, read_batch: Callable[..., list[Row]]) -> list[Row]:
+async def _listable[Row: (catalog.ListedRepository, queries.LastDeletion)](
+    services: Services, query: RepositoryQuery, read_batch: Callable[..., list[Row]]
+) -> list[Row]:
     """Return the rows of a page that the caller may list, and at least one more if another page follows."""
     rows: list[Row] = []
     after = query.after

@@ -70,7 +70,7 @@ async def get_image_documents(services: Services, query: ImageQuery) -> ImageDoc
                 documents = await _read_layer(services, RepositoryName(query.repository), layer) | documents
     except errors.RegionDenied:
         documents["note"] = "The documents are not shown, because a residency rule keeps them out of this region."
-    except (TimeoutError, StoreError, errors.BlobUnknown, InvalidName):
+    except TimeoutError, StoreError, errors.BlobUnknown, InvalidName:
         documents["note"] = "The README and the other documents are not in this region yet. Try again in a moment."
     return ImageDocuments(**documents)
 

@@ -6,7 +6,7 @@ Those that scan a table are too slow for an event loop, so they are not in `cons
 from __future__ import annotations
 
 from functools import partial
-from typing import Literal, NamedTuple, TypeVar
+from typing import Literal, NamedTuple
 
 import msgspec
 
@@ -49,7 +49,6 @@ _IS_UNTAGGED = (
 )
 
 SortKey = Literal["name", "updated", "size"]
-Row = TypeVar("Row")
 
 
 class Listing(NamedTuple):
@@ -265,7 +264,7 @@ def _order(column: str | None, unique_column: str, descending: bool) -> str:
     return f"ORDER BY {column} {direction}, {unique_column}" if column else f"ORDER BY {unique_column} {direction}"
 
 
-def _scan(txn: ReadTxn, rows_type: type[list[Row]], columns: str, source: str, *values: object) -> list[Row]:
+def _scan[Row](txn: ReadTxn, rows_type: type[list[Row]], columns: str, source: str, *values: object) -> list[Row]:
     """Return the rows of `SELECT columns FROM source`, where the columns are plain names of text or numbers.
 
     SQLite returns them as one JSON value, because every row that a thread fetches takes the global interpreter lock

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 from itertools import islice
-from typing import Annotated, Literal, TypeVar
+from typing import Annotated, Literal
 
 from msgspec import Meta
 from msgspec.structs import asdict
@@ -22,7 +22,6 @@ from node.schemas.base import Schema
 
 REPOSITORIES_PER_READ = 200
 
-T = TypeVar("T")
 
 _Text = Annotated[str, Meta(max_length=400, description="The text to find. Case is ignored.")]
 _Limit = Annotated[int, Meta(ge=1, le=100, description="The maximum number of items in the page.")]
@@ -52,7 +51,7 @@ class SortedQuery(ApiRequest, frozen=True):
         """The number of items on the earlier pages."""
         return int(self.after or 0)
 
-    def page(self, items: list[T]) -> Page[T]:
+    def page[T](self, items: list[T]) -> Page[T]:
         """Build the page from up to `limit` + 1 items."""
         has_more = len(items) > self.limit
         return Page(items=tuple(items[: self.limit]), next=str(self.offset + self.limit) if has_more else None)

@@ -9,7 +9,7 @@ import hashlib
 from collections.abc import AsyncGenerator, Callable, Mapping
 from contextlib import suppress
 from functools import partial
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from consensus.errors import InvalidManifest, InvalidName
 from consensus.model import manifest as manifests
@@ -29,8 +29,6 @@ _ACCEPT = {
         (manifests.OCI_INDEX, manifests.OCI_MANIFEST, manifests.DOCKER_LIST, manifests.DOCKER_MANIFEST, "*/*")
     )
 }
-
-Name = TypeVar("Name", Tag, RepositoryName)
 
 
 class RemoteManifest(NamedTuple):
@@ -277,7 +275,9 @@ class RegistryClient:
                 if not remaining or (offset == start and not is_broken):
                     raise
 
-    def _valid_names(self, kind: type[Name], texts: list[str], prefix: str = "") -> list[Name]:
+    def _valid_names[Name: (Tag, RepositoryName)](
+        self, kind: type[Name], texts: list[str], prefix: str = ""
+    ) -> list[Name]:
         names = []
         for text in texts:
             try:

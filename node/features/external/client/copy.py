@@ -12,7 +12,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, 
 from contextlib import aclosing
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Literal, NamedTuple, Protocol, TypeVar
+from typing import Literal, NamedTuple, Protocol
 from weakref import WeakValueDictionary
 
 from consensus.model.manifest import is_opaque
@@ -32,7 +32,6 @@ BACKOFF_SECONDS = 0.5
 MAX_BACKOFF_SECONDS = 120.0
 
 Side = Literal["source", "target"]
-T = TypeVar("T")
 
 
 class ImageSource(Protocol):
@@ -229,7 +228,7 @@ class ImageCopier:
         self._unlisted.add(repository)
         return [tag for tag in tags if await self.call("source", partial(self.source.resolve, repository, tag))]
 
-    async def ask_target(self, question: Callable[[], Awaitable[T]]) -> T | None:
+    async def ask_target[T](self, question: Callable[[], Awaitable[T]]) -> T | None:
         """Return the result of a read that could save a write, or None if the target refuses it. Raises CopyError.
 
         A policy can block reads, and some registries refuse them for missing content. If the login lacks access, the
@@ -242,7 +241,7 @@ class ImageCopier:
                 raise
             return None
 
-    async def call(self, side: Side, operation: Callable[[], Awaitable[T]], *, ignore: int = -1) -> T | None:
+    async def call[T](self, side: Side, operation: Callable[[], Awaitable[T]], *, ignore: int = -1) -> T | None:
         """Run an operation within the concurrency limit, and retry transient errors with exponential backoff.
 
         Return None if it fails with the status `ignore`, and raise CopyError for any other failure.

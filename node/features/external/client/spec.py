@@ -81,7 +81,7 @@ class RemoteRegistry(ResourceSpec, frozen=True, kw_only=True):
         if self.ca_certificate:
             try:
                 verifying_context(cadata=self.ca_certificate)
-            except (ssl.SSLError, TypeError, ValueError):
+            except ssl.SSLError, TypeError, ValueError:
                 raise ValueError("ca_certificate must contain certificates in PEM format") from None
 
     def new_values(self) -> dict[str, int]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -14,7 +14,7 @@ from consensus.model.globs import Glob, RepositoryGlob
 from consensus.model.projects import PROJECT_PATTERN
 from node.client.api import ApiClient
 from node.client.connection import pass_client
-from node.client.options import Command, yes_option
+from node.client.options import yes_option
 from node.client.output import json_option
 from node.client.references import parse_repositories
 
@@ -45,7 +45,7 @@ def glob_option(kind: object) -> Any:
     return {"metavar": "GLOB", "multiple": True, "callback": check}
 
 
-def _copy_options(command: Command) -> Command:
+def _copy_options[Command: Callable[..., Any]](command: Command) -> Command:
     """Add the options that are fields of `CopyOptions` and that both commands have."""
     options = (
         click.option(
@@ -76,7 +76,7 @@ def _project_names(_: click.Context, __: click.Parameter, pairs: tuple[str, ...]
     return names
 
 
-def _harbor_options(command: Command) -> Command:
+def _harbor_options[Command: Callable[..., Any]](command: Command) -> Command:
     """Add --from, and the options that need it."""
     options = (
         click.option(

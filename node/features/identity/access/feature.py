@@ -10,7 +10,7 @@ if TYPE_CHECKING:
     from node.resources.kinds import ResourceKind
 
 
-def _kinds() -> tuple["ResourceKind[Any]", ...]:
+def _kinds() -> tuple[ResourceKind[Any], ...]:
     from node.auth import kinds
     from node.auth.providers.kinds import LDAP_PROVIDER, OIDC_PROVIDER, WORKLOAD_IDENTITY
     from node.features.identity.access import accounts, delegation, descendants, grants, key_status, offboarding

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from contextlib import closing
 from functools import partial
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
@@ -121,7 +121,7 @@ def _with_keys(txn: ReadTxn, found: FoundChanges) -> FoundChanges:
     return FoundChanges(records, found.is_full)
 
 
-def _read_page(query: str, values: tuple[object, ...], limit: int, connection: sqlite.Connection) -> FoundChanges:
+def _read_page(query: str, values: tuple[Any, ...], limit: int, connection: sqlite.Connection) -> FoundChanges:
     records = []
     size_bytes = 0
     with closing(connection.execute(query, values)) as rows:

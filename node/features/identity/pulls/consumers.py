@@ -168,7 +168,7 @@ async def member_consumers(context: MemberContext, query: ConsumersQuery) -> Mem
     await wait_for_gateways()
     try:
         return await with_file(member.state_dir.parent, read)
-    except (sqlite.Error, OSError):
+    except sqlite.Error, OSError:
         return MemberConsumers(member.member, member.region, None)
 
 

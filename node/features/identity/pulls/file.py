@@ -10,7 +10,6 @@ import asyncio
 from collections.abc import Callable
 from contextlib import closing, suppress
 from pathlib import Path
-from typing import TypeVar
 
 from consensus.system import clock, sqlite
 from node.replicator.incoming import USAGE_FILE
@@ -55,8 +54,6 @@ _MERGE_PULL = (
     " SET time_ms = max(time_ms, excluded.time_ms), first_ms = min(first_ms, excluded.first_ms)"
 )
 
-T = TypeVar("T")
-
 
 def prepare_file(connection: sqlite.Connection) -> None:
     """Create the tables of pulls in a member's file if they are missing. Raises sqlite.Error."""
@@ -95,7 +92,7 @@ def _read_rc2_file(path: Path) -> list[tuple[str, str, int, int]]:
         return connection.execute(query).fetchall() if has_table else []
 
 
-async def with_file(data_dir: Path, function: Callable[[sqlite.Connection], T]) -> T:
+async def with_file[T](data_dir: Path, function: Callable[[sqlite.Connection], T]) -> T:
     """Run a function in a thread, on a member's file. Raises sqlite.Error or OSError."""
 
     def run() -> T:

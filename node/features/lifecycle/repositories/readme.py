@@ -45,7 +45,7 @@ def render_readme(source: str) -> str:
     try:
         blocks = parser.parse(source)
         _sanitize([token for block in blocks for token in (block, *(block.children or ()))])
-    except (_TooComplex, RecursionError):
+    except _TooComplex, RecursionError:
         return f"<pre>{html.escape(source)}</pre>"
     return str(parser.renderer.render(blocks, parser.options, {}))
 

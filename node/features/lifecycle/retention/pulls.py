@@ -70,7 +70,7 @@ async def pending_pulls(context: MemberContext, query: PullQuery) -> PendingPull
     read_page = partial(queries.read_pulls, after=query.after, limit=PAGE_SIZE)
     try:
         pulls = await with_file(context.this_member.state_dir.parent, read_page)
-    except (sqlite.Error, OSError):
+    except sqlite.Error, OSError:
         pulls = None
     return PendingPulls(context.this_member.member, context.this_member.region, now_ms, pulls)
 

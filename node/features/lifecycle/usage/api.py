@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from datetime import date
-from typing import Annotated, Literal, TypeVar
+from typing import Annotated, Literal
 
 from msgspec import Meta
 from msgspec.structs import replace
@@ -32,7 +32,6 @@ from node.schemas.base import Schema
 DEFAULT_DAYS = 30
 MOST_PULLED = 10
 
-T = TypeVar("T")
 
 # The first segment of a repository's name can be longer than the name of a `Project` resource.
 AccountedProject = Annotated[str, Meta(max_length=255, pattern=f"^{PROJECT_PATTERN}{END}"), PROJECT_RULE]
@@ -309,7 +308,7 @@ class _Report:
     days: Days
     members: frozenset[str]
 
-    async def read(self, compute: Callable[[UsageReader], T]) -> T:
+    async def read[T](self, compute: Callable[[UsageReader], T]) -> T:
         return await self.services.this_member.read_local(
             lambda txn: compute(UsageReader(txn, self.days, self.members))
         )

@@ -102,7 +102,7 @@ class Webhook(ResourceSpec, frozen=True):
         if self.ca_certificate:
             try:
                 verifying_context(cadata=self.ca_certificate)
-            except (ssl.SSLError, TypeError, ValueError):
+            except ssl.SSLError, TypeError, ValueError:
                 raise ValueError("ca_certificate must contain certificates in PEM format") from None
 
         if FORMATS[self.format].has_secret_url:

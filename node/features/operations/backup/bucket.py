@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Coroutine, Iterable
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 from urllib.parse import parse_qsl, urlsplit
 
 import msgspec
@@ -17,8 +17,6 @@ from node.runtime import threads
 from node.storage.bucket import MAX_OBJECT_PARTS
 from node.storage.bucket.client import BucketClient, BucketErrorResponse, ListingPage, PartTag
 from replication.stores import StoreError
-
-T = TypeVar("T")
 
 
 def bucket_settings(location: str) -> BucketConfig:
@@ -109,5 +107,5 @@ class BucketDestination(Destination):
         """See `Destination.delete`."""
         await self._run(self._client.delete(list(names)))
 
-    async def _run(self, work: Coroutine[Any, Any, T]) -> T:
+    async def _run[T](self, work: Coroutine[Any, Any, T]) -> T:
         return await threads.wait_for_result(self._client.submit(work))

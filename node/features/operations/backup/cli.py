@@ -7,7 +7,7 @@ import sys
 from collections.abc import Coroutine, Iterator, Sequence
 from contextlib import closing, contextmanager
 from pathlib import Path
-from typing import Any, BinaryIO, TypeVar
+from typing import Any, BinaryIO
 
 import click
 import msgspec
@@ -55,8 +55,6 @@ from node.features.operations.backup.verify import (
 from node.schemas.api import ApiRequest
 from node.units import format_size
 from replication.stores import StoreError
-
-T = TypeVar("T")
 
 
 def _read_passphrase(_: click.Context, __: click.Parameter, file: BinaryIO | None) -> str:
@@ -405,7 +403,7 @@ def _restore_repositories(  # noqa: PLR0913
         run_state_import(client, open_images(destination, passphrase, backup_id), options)
 
 
-def _run(work: Coroutine[Any, Any, T]) -> T:
+def _run[T](work: Coroutine[Any, Any, T]) -> T:
     with _reported_errors():
         return asyncio.run(work)
 

@@ -71,7 +71,7 @@ def _is_old(path: Path) -> bool:
             if cluster_version >= INITIAL_CLUSTER_VERSION or not queries.is_intact(connection):
                 return False
         require_convertible(cluster_version)
-    except (sqlite.Error, TypeError):
+    except sqlite.Error, TypeError:
         return False
     except ConversionRefused as error:
         raise VersionUnsupported(str(error)) from error

@@ -126,7 +126,7 @@ class FileTable:
             after = names[-1]
             yield names
 
-    def _execute(self, statement: str, *values: object) -> list[Any]:
+    def _execute(self, statement: str, *values: Any) -> list[Any]:
         # Each call has its own connection, so that a cancelled caller never closes one that a thread still uses.
         with closing(sqlite.connect(self._path)) as connection:
             connection.execute("PRAGMA journal_mode = OFF")

@@ -10,7 +10,6 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -35,8 +34,6 @@ from node.features.operations.backup.streams import BackupError, DamagedContent
 from node.registry.checks import ContentChecks
 from node.resources.keys import KEY_KIND
 from node.resources.kinds import HIDDEN_FIELD, KindCatalog
-
-T = TypeVar("T")
 
 
 def copy_state(directory: Path, path: Path) -> tuple[str, int]:
@@ -180,7 +177,7 @@ def open_checks(path: Path, region: str) -> Iterator[ContentChecks]:
     """Yield the checks that a node in `region` would make with this state."""
     with open_transaction(path) as txn:
 
-        async def read(query: Callable[[ReadTxn], T]) -> T:
+        async def read[T](query: Callable[[ReadTxn], T]) -> T:
             return query(txn)
 
         yield ContentChecks(region, read)

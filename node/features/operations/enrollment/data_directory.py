@@ -47,7 +47,7 @@ def converted_index(config: Config) -> int | None:
     """Return the log index of a member that has been converted and is in no cluster yet, or else None."""
     try:
         return int((config.data / CONVERTED_FILE).read_bytes())
-    except (FileNotFoundError, ValueError):
+    except FileNotFoundError, ValueError:
         return None
 
 

@@ -12,7 +12,7 @@ import hmac
 import logging
 from contextlib import suppress
 from datetime import UTC, datetime
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import msgspec
 from cryptography import x509
@@ -74,7 +74,6 @@ SILENCE_SECONDS = 4.0  # The time between the two checks that a member does not 
 _ATTEMPTS = 8
 _UNKNOWN_TOKEN = "the token is unknown, revoked or expired: create another with `meridian cluster token create`"  # noqa: S105
 
-T = TypeVar("T")
 
 log = logging.getLogger(__name__)
 
@@ -140,7 +139,7 @@ async def _respond(services: Services, request: Request) -> Response:
     return json_response(Proven(token.id, reply, token.server_proof(certificate, proven.content, reply)))
 
 
-def _decode(content: bytes, expected: type[T]) -> T:
+def _decode[T](content: bytes, expected: type[T]) -> T:
     try:
         return msgspec.json.decode(content, type=expected)
     except DECODE_ERRORS as error:
@@ -320,7 +319,7 @@ def _public_key(csr: bytes) -> ec.EllipticCurvePublicKey:
         key = request.public_key()
         if isinstance(key, ec.EllipticCurvePublicKey) and key.curve.name == "secp256r1" and request.is_signature_valid:
             return key
-    except (ValueError, UnsupportedAlgorithm, x509.InvalidVersion):
+    except ValueError, UnsupportedAlgorithm, x509.InvalidVersion:
         pass
     raise InvalidRequest("expected a certificate signing request for a P-256 key")
 

@@ -9,7 +9,7 @@ from typing import Annotated, get_args
 from msgspec import Meta
 
 from node.access import Action
-from node.cluster.calls import PeerCall, Q
+from node.cluster.calls import PeerCall
 from node.cluster.client import UnreachableMember
 from node.errors import Conflict, InvalidRequest, MemberUnreachable, NotFound, Problem
 from node.features.operations.faults.member import FaultChange, MemberFault, change_fault, describe, fault_state
@@ -191,7 +191,7 @@ def _members_of(region: str, regions: dict[str, str]) -> tuple[str, ...]:
     raise NotFound(f"the cluster has no region {region}")
 
 
-async def _call(
+async def _call[Q: Schema](
     services: Services, members: Iterable[str], call: PeerCall[Services, Q, MemberFault], request: Q
 ) -> dict[str, MemberFault]:
     """Call members concurrently, and return the replies of those that responded."""

@@ -21,15 +21,16 @@ from node.features.placement.gc.unknown import UnknownCountQuery, get_unknown_bl
 from node.features.placement.settings.api import get_cluster_settings
 from node.features.security.advisories.api import get_advisory_status
 from node.features.security.scanning.members import get_scanners
-from node.management.operation import Operation, Q, R
+from node.management.operation import Operation
 from node.schemas.api import ApiRequest
+from node.schemas.base import Schema
 from node.schemas.resources import ProjectRequest, StateSource
 
 
 class Api(Protocol):
     """A client of the management API."""
 
-    async def call(self, operation: Operation[Q, R], request: Q) -> R:
+    async def call[Q: ApiRequest, R: Schema](self, operation: Operation[Q, R], request: Q) -> R:
         """Run an operation."""
 
     async def get(self, path: str, query: Mapping[str, str]) -> dict[str, Any]:
@@ -55,7 +56,7 @@ async def check_through_api(api: Api, status: ClusterStatus, errors: tuple[type[
             problem = f"the {subject} were not checked completely ({error})"
             return [Finding("warning", subject, problem, "Check again in a minute.")]
 
-    async def check(
+    async def check[Q: ApiRequest, R: Schema](
         operation: Operation[Q, R], request: Q, diagnose: Callable[[R], Iterable[Finding]]
     ) -> list[Finding]:
         return list(diagnose(await api.call(operation, request)))

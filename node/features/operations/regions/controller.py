@@ -60,7 +60,7 @@ async def hand_over(
     return None
 
 
-async def member_reports(cluster: ClusterClient, names: Sequence[str]) -> AsyncGenerator[MemberHealth, None]:
+async def member_reports(cluster: ClusterClient, names: Sequence[str]) -> AsyncGenerator[MemberHealth]:
     """Request the health of these members, and yield the reports as they arrive. Unreachable members are left out."""
     tasks = [asyncio.create_task(cluster.call(name, member_health, HealthRequest())) for name in names]
     try:

@@ -15,7 +15,7 @@ from consensus.state.commands.blobs import DropBlobLocations
 from consensus.state.read.gc_queries import recorded_sizes, unlinked_and_unknown_blobs
 from consensus.state.read.view import ReadTxn
 from node.cluster import calls
-from node.cluster.calls import PeerCall, Q, R, peer_call
+from node.cluster.calls import MemberReply, PeerCall, peer_call
 from node.cluster.client import UnreachableMember
 from node.errors import IntentHolderUnreachable, StateUnconfirmed
 from node.features.placement.gc.controller import DIGESTS_PER_COMMAND
@@ -128,7 +128,7 @@ async def purge_blobs(services: Services, request: DigestsRequest) -> MemberPurg
         return MemberPurge(this_member.member, this_member.region, problem=str(error))
 
 
-async def call_member(
+async def call_member[Q: Schema, R: MemberReply](
     services: Services, member: str, call: PeerCall[Services, Q, R], request: Q
 ) -> R | UnreachableMember:
     """Make a slow call on any member. A quick call comes first, so that a frozen member fails within seconds."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TypeVar
 
 import click
 
@@ -14,8 +13,6 @@ from node.client.references import parse_image
 from node.features.reports.changes import Differences, FindingChange, LayerChange, ValueChange
 from node.features.reports.diff import ComparisonQuery, ImageComparison, compare_images
 from node.units import format_size
-
-T = TypeVar("T", LayerChange, ValueChange, FindingChange)
 
 
 @click.command("diff")
@@ -69,7 +66,9 @@ def _show_images(result: ImageComparison) -> None:
         click.echo(f"Size: {_format_sizes(old.platform_size_bytes, new.platform_size_bytes)}")
 
 
-def _show_part(title: str, part: Differences[T], describe: Callable[[T], str]) -> None:
+def _show_part[T: (LayerChange, ValueChange, FindingChange)](
+    title: str, part: Differences[T], describe: Callable[[T], str]
+) -> None:
     click.echo(f"\n{title}: {part.summary}")
     for change in part.changes or ():
         click.echo(printable(f"  {change.change:<12}{describe(change)}").rstrip())

@@ -121,7 +121,7 @@ def _read_status(client: ApiClient, deadline: float) -> api.AdvisoryStatus:
     while True:
         try:
             return client.call(api.get_advisory_status, ApiRequest())
-        except (ApiUnavailable, RequestFailed):
+        except ApiUnavailable, RequestFailed:
             if clock.monotonic() >= deadline:
                 raise
         time.sleep(POLL_SECONDS)

@@ -91,7 +91,7 @@ async def download_community(download: Download, url: str, releases: list[str], 
 def _as_line(file: Path, date: str) -> bytes:
     try:
         fields = msgspec.json.decode(file.read_bytes(), type=dict[str, msgspec.Raw])
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise InspectionFailed(f"the community.json of Alpine {file.stem} is not a JSON object") from None
     document = msgspec.json.encode({**fields, "modified": date} if date else fields)
     return msgspec.json.format(document, indent=-1) + b"\n"

@@ -17,7 +17,6 @@ from collections.abc import AsyncIterable
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Generic, TypeVar
 
 import msgspec
 
@@ -25,8 +24,6 @@ POLL_SECONDS = 0.02
 MAX_RESULT_BYTES = 256 * 1024**2
 MAX_REASON_CHARACTERS = 400
 
-Q = TypeVar("Q")
-R = TypeVar("R")
 
 _MAIN = "from node.features.security.inspection.child import main; main()"
 
@@ -45,7 +42,7 @@ class ProcessLimits:
 
 
 @dataclass(frozen=True, slots=True)
-class IsolatedCall(Generic[Q, R]):
+class IsolatedCall[Q, R]:
     """The function `module:name` in this package, which takes a request `Q` and a binary stream and returns `R`.
 
     The function may raise InspectionFailed. Its working directory is empty, and is deleted afterwards. Unless
@@ -134,7 +131,7 @@ async def _run_process(target: str, directory: Path, limits: ProcessLimits, stre
     return process.returncode
 
 
-def _read_result(directory: Path, status: int, result_type: type[R]) -> R:
+def _read_result[R](directory: Path, status: int, result_type: type[R]) -> R:
     crash_signals = (signal.SIGABRT, signal.SIGBUS, signal.SIGSEGV, signal.SIGXFSZ)
     if -status in crash_signals:
         raise InspectionFailed(f"the inspecting process crashed with status {status}, possibly for lack of memory")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import base64
 from contextlib import suppress
-from typing import Annotated, TypeVar
+from typing import Annotated
 from urllib.parse import quote
 
 import msgspec
@@ -33,7 +33,6 @@ MIN_POLL_SECONDS = 1.0
 MAX_POLL_SECONDS = 30.0
 MAX_TEXT_CHARACTERS = 200
 
-T = TypeVar("T")
 _SEVERITIES: dict[str, Severity] = {"negligible": "low", **{severity: severity for severity in SEVERITIES}}
 
 
@@ -172,7 +171,7 @@ class _AdapterClient:
             max_bytes=MAX_REPORT_BYTES if accept in REPORT_TYPES else MAX_RESPONSE_BYTES,
         )
 
-    def _decode(self, response: OutboundResponse, status: int, kind: type[T], request: str) -> T:
+    def _decode[T](self, response: OutboundResponse, status: int, kind: type[T], request: str) -> T:
         if response.status != status:
             reason = f"the scanner returned status {response.status} for the {request} request"
             with suppress(*DECODE_ERRORS, KeyError):

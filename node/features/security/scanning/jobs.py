@@ -8,7 +8,7 @@ from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from functools import partial
 from itertools import accumulate
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -74,9 +74,6 @@ MAX_SIGNATURES_BYTES = 32 * 1024 * 1024  # In one attachment.
 MAX_DOCUMENTS_BYTES = 128 * 1024 * 1024  # In one attachment.
 MAX_CONFIG_BYTES = 4 * 1024 * 1024  # Of a chart, a model or a build cache.
 VERIFY_LIMITS = ProcessLimits(seconds=60, memory_bytes=1024**3)
-
-
-R = TypeVar("R")
 
 
 class _SyftMissing(Exception):
@@ -176,7 +173,7 @@ class JobRun:
         successor = choose_member(txn, self._job) if manifest and is_denied else None
         return _Inputs(manifest, ScanSettings(txn), successor)
 
-    def _earlier_result(self, txn: ReadTxn, result_type: type[R]) -> R | None:
+    def _earlier_result[R](self, txn: ReadTxn, result_type: type[R]) -> R | None:
         """Return the stored result of this job, or None if there is none. Raises _ManifestDeleted."""
         reader = ManifestReader(txn, self._job.repository)
         manifest = reader.get(self._job.digest)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
-from typing import Literal, NamedTuple, TypeVar
+from typing import Literal, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -54,7 +54,6 @@ MAX_NAMED_ADVISORIES = 3  # In one event.
 MAX_NAMED_PACKAGES = 3  # In one sentence of `not_covered`.
 
 
-R = TypeVar("R")
 ScanStatus = Literal["completed", "pending", "failed", "not_applicable"]
 
 decode_matches = msgspec.msgpack.Decoder(PackageMatches).decode
@@ -469,7 +468,7 @@ class ReportBuilder:
             earlier_ratings=tuple(ratings),
         )
 
-    def _result(
+    def _result[R](
         self, manifest: ManifestInfo, kind: JobKind, result_type: type[R], scanner: str = ""
     ) -> StoredResult[R] | None:
         """Return the result of a job, and record that the report depends on it."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from enum import StrEnum, auto
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 import msgspec
 
@@ -17,8 +17,6 @@ from node.registry.images.manifests import ManifestInfo
 
 ALWAYS_RETRY = -1  # The scan settings never have this version.
 NO_SYFT = "syft is not installed on a member that may read this repository. An administrator can run `meridian doctor`"
-
-T = TypeVar("T")
 
 
 class _Stored(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -105,14 +103,14 @@ class SignatureResult(_Stored, frozen=True):
         return self.signers == fingerprint and self.verification.applies_at(now_ms)
 
 
-class StoredResult(NamedTuple, Generic[T]):
+class StoredResult[T](NamedTuple):
     """The result of a job, and the Unix time at which it was stored."""
 
     result: T
     time_ms: int
 
 
-def stored_result(
+def stored_result[T](
     reader: ManifestReader, manifest: ManifestInfo, kind: JobKind, result_type: type[T], scanner: str = ""
 ) -> StoredResult[T] | None:
     """Return the result of a job, or None if there is none. Raise TooLarge beyond the reader's limits."""

@@ -66,7 +66,7 @@ def test_repository_name_of_maximum_length_is_accepted() -> None:
 def test_any_path_segments_match_route_or_are_rejected(segments: list[str]) -> None:
     try:
         match = routes.match("/".join(["", "v2", *segments]).encode())
-    except (InvalidName, RouteUnknown):
+    except InvalidName, RouteUnknown:
         return
     assert match.route.name
 
@@ -76,6 +76,6 @@ def test_any_path_segments_match_route_or_are_rejected(segments: list[str]) -> N
 def test_any_path_bytes_match_route_or_are_rejected(path: bytes) -> None:
     try:
         match = routes.match(b"/v2/" + path)
-    except (InvalidName, RouteUnknown):
+    except InvalidName, RouteUnknown:
         return
     assert match.route.name

@@ -11,7 +11,7 @@ from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import httpx
 import pytest
@@ -30,7 +30,6 @@ from tests.support.management import document
 
 pytestmark = pytest.mark.e2e
 
-VendorT = TypeVar("VendorT", bound=Vendor)
 GUIDE = Path(__file__).parents[4] / "docs/how-to/set-up-single-sign-on.md"
 REDIRECT_URI = cli_redirect_uri(CLI_PORT)  # Nothing connects to it.
 VERIFIER = "v" * 43
@@ -52,7 +51,7 @@ class Site:
     stack: ExitStack
     vendor: Vendor | None = None
 
-    async def connect(self, vendor: VendorT, **changes: object) -> VendorT:
+    async def connect[VendorT: Vendor](self, vendor: VendorT, **changes: object) -> VendorT:
         self.vendor = self.stack.enter_context(serving(vendor))
         vendor.redirect_uris = [REDIRECT_URI]
         await self.configure(**changes)

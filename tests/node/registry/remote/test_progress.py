@@ -24,7 +24,7 @@ class FakeSubscriptions:
         self.queues: list[asyncio.Queue[RangeProgress | Exception]] = []
         self.closed = 0
 
-    async def subscribe(self, request: BlobRequest, start: int, stop: int) -> AsyncGenerator[RangeProgress, None]:
+    async def subscribe(self, request: BlobRequest, start: int, stop: int) -> AsyncGenerator[RangeProgress]:
         queue = asyncio.Queue[RangeProgress | Exception]()
         self.queues.append(queue)
         try:

@@ -69,9 +69,7 @@ class ScriptedReplicator:
             self.messages.put_nowait(message)
 
     @ipc_stream()
-    async def subscribe(
-        self, request: BlobRequest, start: int, stop: int
-    ) -> AsyncGenerator[RangeProgress | None, None]:
+    async def subscribe(self, request: BlobRequest, start: int, stop: int) -> AsyncGenerator[RangeProgress | None]:
         self.subscribed.set()
         yield None
         while message := await self.messages.get():

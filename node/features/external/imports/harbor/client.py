@@ -5,7 +5,7 @@ from __future__ import annotations
 import base64
 from collections.abc import Mapping, Sequence
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 from urllib.parse import quote, urlencode
 
 import msgspec
@@ -30,8 +30,6 @@ RATE_LIMIT_SECONDS = 120.0  # How long one request waits for a rate limit to end
 MAX_RESPONSE_BYTES = 32 * 1024 * 1024
 MAX_LIST_BYTES = 1024 * 1024 * 1024
 
-T = TypeVar("T", bound=HarborObject)
-
 
 class _Response(NamedTuple):
     """A decoded body, its size, and the header X-Total-Count."""
@@ -44,13 +42,13 @@ class _Response(NamedTuple):
 class HarborApi(RegistrySession):
     """Requests to Harbor's API. All methods raise RemoteError."""
 
-    async def get(self, path: str, kind: type[T]) -> T:
+    async def get[T: HarborObject](self, path: str, kind: type[T]) -> T:
         """Return one object."""
         response = await self._fetch(path, {}, kind)
         found: T = response.body
         return found
 
-    async def get_all(self, path: str, kind: type[T], **query: object) -> list[T]:
+    async def get_all[T: HarborObject](self, path: str, kind: type[T], **query: object) -> list[T]:
         """Return all pages of a list. A list that is incomplete, or that changed between two pages, is an error."""
         items: dict[object, T] = {}
         total = None

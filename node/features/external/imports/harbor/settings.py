@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TypeVar
 from urllib.parse import quote
 
 from consensus.system.tasks import run_all
@@ -14,9 +13,6 @@ from node.features.external.client.copy import CopyError, ImageCopier
 from node.features.external.imports.harbor import model
 from node.features.external.imports.harbor.client import HarborApi
 from node.features.external.imports.harbor.draft import Remark
-
-T = TypeVar("T", bound=model.HarborObject)
-R = TypeVar("R")
 
 _REPOSITORIES = "repositories"
 
@@ -172,13 +168,15 @@ class SettingsReader:
             endpoint = await self._get(export.name, "registry endpoint and its login", path, model.HarborEndpoint)
             export.endpoint = endpoint or (summary.registry if summary else None)
 
-    async def _get(self, project: str, subject: str, path: str, kind: type[T]) -> T | None:
+    async def _get[T: model.HarborObject](self, project: str, subject: str, path: str, kind: type[T]) -> T | None:
         return await self._attempt(project, subject, partial(self._api.get, path, kind))
 
-    async def _list(self, project: str, subject: str, path: str, kind: type[T], **query: object) -> list[T] | None:
+    async def _list[T: model.HarborObject](
+        self, project: str, subject: str, path: str, kind: type[T], **query: object
+    ) -> list[T] | None:
         return await self._attempt(project, subject, partial(self._api.get_all, path, kind, **query))
 
-    async def _attempt(self, project: str, subject: str, request: Callable[[], Awaitable[R]]) -> R | None:
+    async def _attempt[R](self, project: str, subject: str, request: Callable[[], Awaitable[R]]) -> R | None:
         """Return the result of a request, or record its failure."""
         try:
             return await self._copier.call("source", request)

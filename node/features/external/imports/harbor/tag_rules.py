@@ -205,7 +205,7 @@ class TagRuleConverter:
             try:
                 tags = _tag_fields(rule.tag_selectors)
                 amount = _amount(rule)
-            except (Unconvertible, InexactPattern):
+            except Unconvertible, InexactPattern:
                 return None
 
             if not _selects_untagged(rule.tag_selectors[0]):

@@ -34,7 +34,7 @@ def _ask(prompt: str, advice: str, **options: Any) -> str:
         with warnings.catch_warnings():
             warnings.simplefilter("error", GetPassWarning)
             return str(click.prompt(prompt, err=True, **options))
-    except (GetPassWarning, click.Abort):
+    except GetPassWarning, click.Abort:
         if sys.stdin.isatty():
             raise
         raise click.UsageError(f"cannot ask for the {prompt.lower()} without a terminal; use {advice}") from None

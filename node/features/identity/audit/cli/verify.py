@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterable, Iterator, Sequence
-from typing import BinaryIO, TypeVar
+from typing import BinaryIO
 
 import click
 import msgspec
@@ -30,8 +30,6 @@ from node.schemas.api import ApiRequest
 from node.telemetry.audit import AuditRecord, AuditType
 
 ATTEMPTS = 5
-
-T = TypeVar("T")
 
 
 class ExportHeader(AuditCheckpoints, frozen=True):
@@ -219,7 +217,7 @@ def _exported_chain(lines: Iterable[bytes]) -> Iterator[AuditRecord]:
             yield record
 
 
-def _decode(line: bytes, line_type: type[T], location: str) -> T:
+def _decode[T](line: bytes, line_type: type[T], location: str) -> T:
     try:
         return msgspec.json.decode(decode(line, location), type=line_type)
     except DECODE_ERRORS as error:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import base64
 import hashlib
 from collections.abc import Collection, Mapping
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import msgspec
 from cryptography.exceptions import InvalidSignature
@@ -33,8 +33,6 @@ SUMS_FILE = "SHA256SUMS"
 SIGNATURE_FILE = "SHA256SUMS.sig"
 REPORTS_DIRECTORY = "reports"
 _SIGNED_PREFIX = b"meridian-drill-evidence\n"
-
-T = TypeVar("T")
 
 
 class ChainedEvent(Schema, frozen=True):
@@ -140,7 +138,7 @@ def _content(files: Mapping[str, bytes], name: str) -> bytes:
     return files[name]
 
 
-def _decode(files: Mapping[str, bytes], name: str, content_type: type[T]) -> T:
+def _decode[T](files: Mapping[str, bytes], name: str, content_type: type[T]) -> T:
     try:
         return msgspec.json.decode(_content(files, name), type=content_type)
     except DECODE_ERRORS as error:

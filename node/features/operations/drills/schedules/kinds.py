@@ -59,7 +59,7 @@ class DrillSchedule(ResourceSpec, frozen=True):
             raise ValueError("regions must not name a region twice")
         try:
             ZoneInfo(self.time_zone)
-        except (ZoneInfoNotFoundError, ValueError, OSError):
+        except ZoneInfoNotFoundError, ValueError, OSError:
             raise ValueError("time_zone must be an IANA time zone, such as Europe/Berlin") from None
         if self.time_zone == "localtime":
             raise ValueError("time_zone must be the same on all members, so it cannot be localtime")

@@ -29,13 +29,14 @@ from node.features.operations.members.link_diagnosis import round_trips_ms
 from node.features.operations.members.links import PortProbe, probe_members
 from node.features.operations.members.proxy_check import check_outbound, find_problems
 from node.features.operations.members.status import get_cluster_status
-from node.management.operation import Operation, Q, R
+from node.management.operation import Operation
 from node.pki import credentials
 from node.pki.tls import TlsConfigError, load_tls_context
 from node.runtime.alarm import read_alarm
 from node.runtime.disk_space import fit_to_volume
 from node.runtime.identity import STORE_REFUSAL_FILE, IdentityError, check_data_format
 from node.schemas.api import ApiRequest
+from node.schemas.base import Schema
 
 SYNC_SAMPLES = 5
 _PROXY_FIX = "Check the proxy, [outbound], HTTP_PROXY and HTTPS_PROXY. Reload the node, or restart it for a variable."
@@ -54,7 +55,7 @@ class _BlockingApi:
     def __init__(self, client: ApiClient) -> None:
         self._client = client
 
-    async def call(self, operation: Operation[Q, R], request: Q) -> R:
+    async def call[Q: ApiRequest, R: Schema](self, operation: Operation[Q, R], request: Q) -> R:
         return self._client.call(operation, request)
 
     async def get(self, path: str, query: Mapping[str, str]) -> dict[str, Any]:
@@ -150,7 +151,7 @@ def _check_unresponsive_node(config: Config, reason: str) -> Iterator[Finding]:
     """Get the health checks from the admin address, which also responds while the gateways cannot serve the API."""
     try:
         report = get_status_from_admin_address(config)
-    except (RequestFailed, ApiError):
+    except RequestFailed, ApiError:
         problem = f"the node does not respond, so connections to it were not checked ({reason})"
         fix = "Start it with `meridian serve`. If that fails, read its log."
         if config.cluster.address and not config.cluster.members:

@@ -100,7 +100,7 @@ def update_feed(request: UpdateRequest, stream: object = None) -> FeedSummary:
                 counts.add(record)
                 yield parts.encode_line(record)
 
-    texts = map(_read_record, request.changes.changed, request.records)
+    texts = map(_read_record, request.changes.changed, request.records, strict=True)
     parts.write_parts(chain(unchanged_lines(), _convert(texts, counts)), Path(request.directory))
     return counts.summary()
 
@@ -140,7 +140,7 @@ def _split_text(file: Any) -> Iterator[bytes]:
 
     try:
         fields = msgspec.json.decode(head, type=dict[str, msgspec.Raw])
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return _split_lines(file)
 
     if kev_entries := fields.get("vulnerabilities"):

@@ -42,7 +42,7 @@ class _Coverage:
         modified_year = round(1970 + record.modified / _YEAR_SECONDS)
         self.newest_year = max([self.newest_year, *(year for year in years if year <= modified_year)])
 
-    def has_ended_before(self, later: "_Coverage") -> bool:
+    def has_ended_before(self, later: _Coverage) -> bool:
         """At the end of a release's life, Debian and Ubuntu remove it from their CVE records. Others add no more."""
         if self.records < MIN_RECORDS_FOR_TREND:
             return False

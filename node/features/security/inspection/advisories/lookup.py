@@ -145,7 +145,7 @@ def ecosystem_of(purl: str) -> str:
 def _ecosystem_of(scheme_and_type: str, qualifier: str) -> str:
     try:
         return identify(PackageURL.from_string(f"{scheme_and_type}/any/any@1?{qualifier}")).label
-    except (LookupError, ValueError):
+    except LookupError, ValueError:
         return ""
 
 

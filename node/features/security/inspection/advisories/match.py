@@ -58,7 +58,7 @@ def _match_url(db: sqlite.Connection, purl: str) -> PackageMatches:
         return _fit(_match(db, identify(parsed), owner))
     except LookupError as error:
         return PackageMatches(not_covered=str(error)[:200])
-    except (AttributeError, TypeError, ValueError, RecursionError):
+    except AttributeError, TypeError, ValueError, RecursionError:
         return PackageMatches(not_covered="the package URL is malformed")
 
 

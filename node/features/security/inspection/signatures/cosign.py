@@ -80,7 +80,7 @@ def _is_valid(signed: _Signed, encoded_signature: str, key: SignerKey, hash_algo
             _verify_ed25519(key, signature, signed.message)
         else:
             return False  # Ed25519 cannot verify a signature from the digest of a message.
-    except (exceptions.InvalidSignature, BadSignatureError, ValueError):
+    except exceptions.InvalidSignature, BadSignatureError, ValueError:
         return False
     return True
 

@@ -131,7 +131,7 @@ def _is_placeholder_config(content: bytes, layer_digests: tuple[str, ...]) -> bo
         _only_fields(fields.get("config", b"{}"), ())
         rootfs = _only_fields(fields.get("rootfs", b"{}"), ("type", "diff_ids"))
         diff_ids = msgspec.json.decode(rootfs.get("diff_ids", b"null"), type=list[str] | None)
-    except (InvalidManifest, msgspec.DecodeError, ValueError, RecursionError):
+    except InvalidManifest, msgspec.DecodeError, ValueError, RecursionError:
         return False
     return set(diff_ids or ()).issubset(layer_digests)
 

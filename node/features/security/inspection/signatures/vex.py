@@ -22,7 +22,7 @@ class _Vulnerability(Struct):
 class _Component(Struct, rename={"id": "@id"}):
     id: Identifier = ""
     identifiers: dict[str, Identifier] = {}
-    subcomponents: "tuple[_Component | Identifier, ...]" = ()
+    subcomponents: tuple[_Component | Identifier, ...] = ()
 
 
 class _Statement(Struct):

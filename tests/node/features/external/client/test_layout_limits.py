@@ -17,7 +17,7 @@ from node.features.external.client.session import RemoteError
 from tests.support.distribution.memory import MemorySource
 
 APP = RepositoryName("team/app")
-COUNT = 20_000
+COUNT = 100_000  # Each file must be well above the 128 KiB that Python buffers.
 EMPTY = ",".join(["{}"] * COUNT)
 KEYS = [f'"{number}"' for number in range(COUNT)]
 ENTRY = f'"mediaType":"a/b","digest":"sha256:{"0" * 64}"'

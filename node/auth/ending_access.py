@@ -45,7 +45,7 @@ def ends_access(kind: str, old: Spec | None, new: Spec | None) -> bool:
         return False
     if new is None:
         return True
-    return kind != signing_keys.KIND and (_narrows(old, new) or _ends_credential(old, new))
+    return kind != signing_keys.SIGNING_KEYS.name and (_narrows(old, new) or _ends_credential(old, new))
 
 
 def _narrows(old: Spec, new: Spec) -> bool:

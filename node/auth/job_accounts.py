@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import msgspec
 
+from consensus.state.read.internal_kinds import InternalKind
 from node.access import Action
 from node.auth.rules import Decision, Permissions, Policy, Rule
 
@@ -31,6 +32,9 @@ class JobAccount(msgspec.Struct, frozen=True, kw_only=True):
     expires_ms: int
     actions: dict[str, frozenset[Action]]
     paths: tuple[str, ...] = ()
+
+
+JOB_ACCOUNTS = InternalKind(JOB_ACCOUNT, JobAccount)
 
 
 class JobPermissions(Permissions):

@@ -6,11 +6,11 @@ import msgspec
 from msgspec.structs import replace
 
 from consensus.model.members import JoinRole
+from consensus.state.read.internal_kinds import InternalKind
 from consensus.state.read.resources import list_resources
 from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 
-TOKEN_KIND = "JoinToken"  # noqa: S105  # An internal kind, which the API does not expose. A resource's name is an id.
 ID_CHARACTERS = 12  # The part of an id that people see.
 
 
@@ -49,6 +49,9 @@ class StoredToken(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True)
         return self.expires_ms is not None and self.expires_ms <= clock.cluster_ms()
 
 
+JOIN_TOKENS = InternalKind("JoinToken", StoredToken)  # By the id of the token.
+
+
 def short_id(token_id: str) -> str:
     """Return the id by which lists and messages name a token."""
     return token_id[:ID_CHARACTERS]
@@ -57,8 +60,8 @@ def short_id(token_id: str) -> str:
 def stored_tokens(txn: ReadTxn) -> dict[str, StoredToken]:
     """Return all tokens by id. A token that a fast clock has extended counts as expired."""
     tokens = {}
-    for stored in list_resources(txn, TOKEN_KIND):
-        token = msgspec.json.decode(stored.spec, type=StoredToken)
+    for stored in list_resources(txn, JOIN_TOKENS.name):
+        token = JOIN_TOKENS.decode(stored.spec)
         if token.expires_ms is not None and clock.is_future(stored.time_ms, clock.cluster_ms()):
             token = replace(token, expires_ms=0)
         tokens[stored.name] = token

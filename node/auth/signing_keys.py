@@ -24,8 +24,8 @@ from msgspec.structs import replace
 
 from consensus.proposer import Proposer
 from consensus.state.commands.base import ResultStatus
-from consensus.state.commands.resources import ResourceWrite, WriteResources
-from consensus.state.read.resources import list_resources
+from consensus.state.commands.resources import WriteResources
+from consensus.state.read.internal_kinds import InternalKind
 from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.auth.credentials import WRITE_ATTEMPTS, new_id
@@ -36,7 +36,6 @@ from node.metadata.background_reads import LocalReader
 if TYPE_CHECKING:  # The CLI imports this module, and would start more slowly.
     from node.resources.keys import Keyring
 
-KIND = "SigningKey"  # An internal kind, which the API does not expose. The name of a resource is the key id.
 PURPOSE = "the token signing key"
 MAX_KEYS_PER_MEMBER = 32  # Each start of a node adds one. Beyond this number, the tokens of the oldest become invalid.
 
@@ -57,6 +56,9 @@ class SigningKey(msgspec.Struct, frozen=True, omit_defaults=True):
     member: str = ""
 
 
+SIGNING_KEYS = InternalKind("SigningKey", SigningKey)  # By the id of the key.
+
+
 class Revoke(Enum):
     """The earlier keys that a rotation deletes, which invalidates their tokens."""
 
@@ -67,7 +69,7 @@ class Revoke(Enum):
 
 def read_keys(txn: ReadTxn) -> dict[str, SigningKey]:
     """Return all signing keys by their ids."""
-    return {stored.name: msgspec.json.decode(stored.spec, type=SigningKey) for stored in list_resources(txn, KIND)}
+    return SIGNING_KEYS.list(txn)
 
 
 def shared_key_id(keys: Mapping[str, SigningKey]) -> str | None:
@@ -93,8 +95,8 @@ def publication(keys: Mapping[str, SigningKey], member: str, seed: bytes) -> Wri
     key_id = new_id()
     created = SigningKey(_public_pem(_derive(seed, key_id)), clock.cluster_ms(), member=member)
     surplus = _newest_first(keys, member)[MAX_KEYS_PER_MEMBER - 1 :]
-    deletions = [ResourceWrite(KIND, old_id, None) for old_id in surplus]
-    return WriteResources((ResourceWrite(KIND, key_id, msgspec.json.encode(created)), *deletions))
+    deletions = [SIGNING_KEYS.write(old_id, None) for old_id in surplus]
+    return WriteResources((SIGNING_KEYS.write(key_id, created), *deletions))
 
 
 async def rotate(
@@ -118,21 +120,21 @@ async def rotate(
     created = SigningKey(_public_pem(key), now_ms, await keyring.encrypt(_private_pem(key), PURPOSE))
 
     for _ in range(WRITE_ATTEMPTS):
-        keys, mod_index = await read_local(lambda txn: (read_keys(txn), txn.kind_mod_index(KIND)))
+        keys, mod_index = await read_local(lambda txn: (read_keys(txn), txn.kind_mod_index(SIGNING_KEYS.name)))
         if only_first and shared_key_id(keys):
             return ""
 
-        writes = [ResourceWrite(KIND, key_id, msgspec.json.encode(created))]
+        writes = [SIGNING_KEYS.write(key_id, created)]
         for name, old in keys.items():
             is_revoked = revoke is Revoke.ALL or (revoke is Revoke.SHARED and not old.member)
             has_expired = 0 < old.retired_ms <= now_ms - 1000 * MAX_SESSION_SECONDS
             if is_revoked or has_expired:
-                writes.append(ResourceWrite(KIND, name, None))
+                writes.append(SIGNING_KEYS.write(name, None))
             elif not old.retired_ms:
                 retired = replace(old, private="", retired_ms=now_ms)
-                writes.append(ResourceWrite(KIND, name, msgspec.json.encode(retired)))
+                writes.append(SIGNING_KEYS.write(name, retired))
 
-        result = await proposer.propose(WriteResources(tuple(writes), {KIND: mod_index}))
+        result = await proposer.propose(WriteResources(tuple(writes), {SIGNING_KEYS.name: mod_index}))
         if result.status is ResultStatus.DONE:
             return key_id
     raise SecretUnavailable("other clients keep replacing the signing key; retry later")

@@ -23,7 +23,7 @@ from consensus.system import clock
 from node.access import ALL_REPOSITORIES, ANONYMOUS, Action
 from node.auth import signing_keys
 from node.auth.credentials import Credential, credentials_of
-from node.auth.job_accounts import JOB_ACCOUNT, SCHEDULE_PREFIX, JobAccount, JobPermissions
+from node.auth.job_accounts import JOB_ACCOUNT, JOB_ACCOUNTS, SCHEDULE_PREFIX, JobAccount, JobPermissions
 from node.auth.kinds import (
     AUTHENTICATED,
     GROUP,
@@ -73,7 +73,7 @@ _DOCUMENTS = (
     LDAP_PROVIDER,
     WORKLOAD_IDENTITY,
 )
-KINDS = (*(kind.name for kind in _DOCUMENTS), EXTERNAL_USER, JOB_ACCOUNT, signing_keys.KIND, SETTINGS_KIND)
+KINDS = (*(kind.name for kind in _DOCUMENTS), EXTERNAL_USER, JOB_ACCOUNT, signing_keys.SIGNING_KEYS.name, SETTINGS_KIND)
 _ACCOUNT_KINDS = (USER.name, ROBOT.name, EXTERNAL_USER)
 _GRANT_KINDS = (PROJECT.name, GROUP.name, ROLE.name, ROLE_BINDING.name, RATE_LIMIT.name)
 _LOGIN_KINDS = tuple(
@@ -384,7 +384,7 @@ class StateCache:
             limits=limits,
             providers=providers,
             workloads=workloads,
-            keys=self._cached(txn, (signing_keys.KIND,), partial(signing_keys.read_keys, txn)),
+            keys=self._cached(txn, (signing_keys.SIGNING_KEYS.name,), partial(signing_keys.read_keys, txn)),
             login_version=(txn.generation, txn.kind_mod_index(*_LOGIN_KINDS)),
             listed_spellings=self._cached(txn, (GROUP.name, RATE_LIMIT.name), partial(group_spellings, listed)),
             settings=current_settings(txn).access,
@@ -534,7 +534,7 @@ def _account(stored: StoredResource) -> Account:
 
 
 def _job_account(stored: StoredResource) -> Account:
-    job = msgspec.json.decode(stored.spec, type=JobAccount)
+    job = JOB_ACCOUNTS.decode(stored.spec)
     credentials = {job.credential: Credential(id=job.credential, type="external")}
     return Account(stored.name, stored.kind, msgspec.json.decode(stored.spec), credentials, job.expires_ms)
 

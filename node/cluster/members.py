@@ -11,16 +11,14 @@ from collections.abc import Mapping
 import msgspec
 
 from consensus.model.members import Membership
-from consensus.state.commands.resources import ResourceWrite, WriteResources
+from consensus.state.commands.resources import WriteResources
 from consensus.state.read.cluster import MEMBERSHIP_KIND, get_membership
+from consensus.state.read.internal_kinds import InternalKind
 from consensus.state.read.rows import ResourceRows
 from consensus.state.read.view import ReadTxn
 from node.cluster.settings import current_settings
 from node.metadata.drains import active_drains
 from replication.placement.planner import ClusterMember, Layout, RoundTrips
-
-STORES_KIND = "MemberStores"
-OUTAGE_KIND = "StoreOutage"  # Its name is the id of a store that no member could reach for a while.
 
 # The round trips that each reachable member has measured, by its name. A member that is missing did not respond.
 Probes = Mapping[str, RoundTrips]
@@ -32,6 +30,9 @@ class PublishedStore(msgspec.Struct, frozen=True):
     member_id: str
     member: str
     store: str
+
+
+MEMBER_STORES = InternalKind("MemberStores", tuple[PublishedStore, ...])
 
 
 class StoreOutage(msgspec.Struct, frozen=True):
@@ -47,9 +48,12 @@ class StoreOutage(msgspec.Struct, frozen=True):
     has_ended: bool = False
 
 
+STORE_OUTAGES = InternalKind("StoreOutage", StoreOutage)  # By the id of the store.
+
+
 def members(txn: ReadTxn) -> tuple[ClusterMember, ...]:
     """Return the members. The list is empty on a standalone node."""
-    return txn.compiled((MEMBERSHIP_KIND, STORES_KIND), _decode_members)
+    return txn.compiled((MEMBERSHIP_KIND, MEMBER_STORES.name), _decode_members)
 
 
 def read_layout(probes: Probes, txn: ReadTxn) -> Layout:
@@ -70,12 +74,12 @@ def read_layout(probes: Probes, txn: ReadTxn) -> Layout:
 
 def published_stores(txn: ReadTxn) -> tuple[PublishedStore, ...]:
     """Return the stores of current and former members, oldest first. A member's last one is its current store."""
-    return txn.compiled((STORES_KIND,), _decode_stores)
+    return txn.compiled((MEMBER_STORES.name,), _decode_stores)
 
 
 def store_outages(txn: ReadTxn) -> Mapping[str, StoreOutage]:
     """Return the recorded outages by store."""
-    return txn.compiled((OUTAGE_KIND,), _decode_outages)
+    return txn.compiled((STORE_OUTAGES.name,), _decode_outages)
 
 
 def publish_store(name: str, store: str, txn: ReadTxn) -> WriteResources | None:
@@ -90,8 +94,8 @@ def publish_store(name: str, store: str, txn: ReadTxn) -> WriteResources | None:
     added = PublishedStore(member.id, name, store)
     known_ids = {other.id for other in membership.members} | {removal.member.id for removal in membership.removed}
     kept = [record for record in records if record.member_id in known_ids and record != added]
-    write = ResourceWrite(STORES_KIND, "cluster", msgspec.json.encode([*kept, added]))
-    return WriteResources((write,), unchanged={STORES_KIND: txn.kind_mod_index(STORES_KIND)})
+    write = MEMBER_STORES.write("cluster", (*kept, added))
+    return WriteResources((write,), unchanged={MEMBER_STORES.name: txn.kind_mod_index(MEMBER_STORES.name)})
 
 
 def count_stores(txn: ReadTxn) -> int:
@@ -122,9 +126,9 @@ def _decode_members(rows: ResourceRows) -> tuple[ClusterMember, ...]:
 
 
 def _decode_stores(rows: ResourceRows) -> tuple[PublishedStore, ...]:
-    specs = [spec for kind, _, spec in rows if kind == STORES_KIND]
-    return msgspec.json.decode(specs[0], type=tuple[PublishedStore, ...]) if specs else ()
+    specs = [spec for kind, _, spec in rows if kind == MEMBER_STORES.name]
+    return MEMBER_STORES.decode(specs[0]) if specs else ()
 
 
 def _decode_outages(rows: ResourceRows) -> Mapping[str, StoreOutage]:
-    return {store: msgspec.json.decode(spec, type=StoreOutage) for _, store, spec in rows}
+    return {store: STORE_OUTAGES.decode(spec) for _, store, spec in rows}

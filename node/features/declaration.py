@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
+    from consensus.state.read.internal_kinds import InternalKind
     from node.cluster.calls import PeerCall
     from node.console.routing import PageGroup
     from node.management.controllers import Controller
@@ -17,7 +18,7 @@ if TYPE_CHECKING:
     from node.management.operation import Operation
     from node.management.services import Services
     from node.resources.comparison import ImpactCheck
-    from node.resources.kinds import InternalKind, ResourceKind
+    from node.resources.kinds import ResourceKind
     from node.telemetry.metric_types import Counter, Gauge
 
 
@@ -36,7 +37,7 @@ class ServerParts:
     """
 
     kinds: tuple[ResourceKind[Any], ...] = ()
-    internal_kinds: tuple[InternalKind, ...] = ()
+    internal_kinds: tuple[InternalKind[Any], ...] = ()
     impact_checks: tuple[ImpactCheck, ...] = ()
     controllers: tuple[Controller, ...] = ()
     operations: tuple[Operation[Any, Any], ...] = ()

@@ -5,11 +5,10 @@ from __future__ import annotations
 import msgspec
 
 from consensus.state.read.cluster import get_membership
+from consensus.state.read.internal_kinds import InternalKind
 from consensus.state.read.rows import ResourceRows
 from consensus.state.read.view import ReadTxn
 from consensus.system import clock
-
-DRAIN_KIND = "RegionDrain"
 
 
 class Drain(msgspec.Struct, frozen=True):
@@ -28,9 +27,12 @@ class Drain(msgspec.Struct, frozen=True):
         return self.until_ms is not None and clock.age_ms(self.since_ms) >= self.until_ms - self.since_ms
 
 
+DRAINS = InternalKind("RegionDrain", Drain)  # By region.
+
+
 def stored_drains(txn: ReadTxn) -> dict[str, Drain]:
     """Return the recorded drains by region, including those that have ended. Do not modify the result."""
-    return txn.compiled((DRAIN_KIND,), _decode)
+    return txn.compiled((DRAINS.name,), _decode)
 
 
 def active_drains(txn: ReadTxn) -> dict[str, Drain]:
@@ -47,4 +49,4 @@ def active_drains(txn: ReadTxn) -> dict[str, Drain]:
 
 
 def _decode(rows: ResourceRows) -> dict[str, Drain]:
-    return {name: msgspec.json.decode(spec, type=Drain) for _, name, spec in rows}
+    return {name: DRAINS.decode(spec) for _, name, spec in rows}

@@ -24,7 +24,8 @@ from msgspec import Meta
 from consensus.model.members import Membership
 from consensus.model.spec import ResourceSpec
 from consensus.proposer import Proposer
-from consensus.state.commands.resources import ResourceWrite, WriteResources
+from consensus.state.commands.resources import WriteResources
+from consensus.state.read.internal_kinds import InternalKind
 from consensus.state.read.resources import list_resources
 from consensus.system import atomic_file, entropy
 from consensus.system.directories import make_directory
@@ -38,10 +39,10 @@ from node.metadata.outcomes import propose_or_raise
 from node.resources.kinds import ResourceKind
 from node.schemas.base import Schema
 
-KEY_KIND = "SecretKey"  # An internal kind, which the API does not expose. The name of a resource is a key id.
-KEYLESS_KIND = "KeylessNode"  # Also internal. Only earlier releases write and read it.
 KEY_BYTES = 32
 NONCE_BYTES = 12
+
+SECRET_KEYS = InternalKind("SecretKey", dict[str, str], is_restored=True)  # An empty spec for the id of each key.
 
 
 class KeyRequest(Schema, frozen=True):
@@ -155,7 +156,7 @@ class Keyring:
         Raises:
             SecretUnavailable: a new key is needed, and a member is unreachable.
         """
-        recorded = await self._read_local(lambda txn: list_resources(txn, KEY_KIND))
+        recorded = await self._read_local(lambda txn: list_resources(txn, SECRET_KEYS.name))
         active = max(recorded, key=lambda record: record.version, default=None)
         key = await self._find(active.name) if active else None
         if key is None:
@@ -217,11 +218,11 @@ class Keyring:
 
     async def _activate(self, key: bytes) -> None:
         await asyncio.to_thread(self._files.store, key)
-        await propose_or_raise(self._proposer, WriteResources((ResourceWrite(KEY_KIND, id_of(key), b"{}"),)))
+        await propose_or_raise(self._proposer, WriteResources((SECRET_KEYS.write(id_of(key), {}),)))
 
     async def fetch_missing(self) -> bool:
         """Fetch the recorded keys that this member lacks, and return whether it now has all of them."""
-        recorded = await self._read_local(lambda txn: list_resources(txn, KEY_KIND))
+        recorded = await self._read_local(lambda txn: list_resources(txn, SECRET_KEYS.name))
         for record in recorded:
             await self._find(record.name)
         return all(self._files.load(record.name) for record in recorded)

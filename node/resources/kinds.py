@@ -15,6 +15,7 @@ from consensus.model.merges import CREDENTIALS_FIELD
 from consensus.model.resource_index import StoredResource
 from consensus.model.spec import ResourceSpec
 from consensus.state.commands.resources import ResourceWrite
+from consensus.state.read.internal_kinds import InternalKind
 from consensus.state.read.resources import get_resource
 from consensus.state.read.rows import ResourceRows
 from consensus.state.read.view import ReadTxn
@@ -308,22 +309,11 @@ def _with_defaults(value: object) -> Any:
 
 
 @dataclass(frozen=True, slots=True)
-class InternalKind:
-    """A kind of resource that only the cluster writes, and that the API does not expose.
-
-    Such resources usually describe the cluster that wrote them, so a restore drops them unless `is_restored` is set.
-    """
-
-    name: str
-    is_restored: bool = False
-
-
-@dataclass(frozen=True, slots=True)
 class KindCatalog:
     """The kinds of all features. Raises ValueError if two have the same name, because they share one table."""
 
     public: tuple[ResourceKind[Any], ...]
-    internal: tuple[InternalKind, ...]
+    internal: tuple[InternalKind[Any], ...]
 
     def __post_init__(self) -> None:
         names = [kind.name for kind in self.public] + [kind.name for kind in self.internal]

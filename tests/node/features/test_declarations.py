@@ -7,11 +7,12 @@ from pathlib import Path
 import pytest
 
 from consensus.model.changes import AUDITED_KINDS
+from consensus.state.read.internal_kinds import InternalKind
 from node.console.navigation import Navigation, NavigationLink, Tab
 from node.console.rendering import load_templates
 from node.features.loaded import KIND_CATALOG, KINDS, PEER_CALLS
 from node.gateway.assembly import only_hook
-from node.resources.kinds import InternalKind, KindCatalog
+from node.resources.kinds import KindCatalog
 
 FEATURES_DIRECTORY = Path(__file__).parents[3] / "node/features"
 
@@ -51,7 +52,7 @@ def test_restore_keeps_only_the_internal_kinds_that_outlive_a_cluster() -> None:
 
 def test_conflicting_declarations_are_refused(tmp_path: Path) -> None:
     with pytest.raises(ValueError, match="User is declared more than once"):
-        KindCatalog(KINDS, (InternalKind("User"),))
+        KindCatalog(KINDS, (InternalKind("User", dict),))
     with pytest.raises(ValueError, match="only one feature"):
         only_hook([object(), None, object()])
     with pytest.raises(ValueError, match="in no section"):

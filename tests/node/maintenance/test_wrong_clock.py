@@ -67,7 +67,7 @@ async def test_backup_is_due_and_overdue_after_a_run_under_a_fast_clock(api: Man
         ran_ms = clock.wall_ms()
         status = {"name": "daily", "backup": "id", "last_success_ms": ran_ms, "next_run_ms": ran_ms + 86_400_000}
         status["version"] = version
-        write = ResourceWrite(schedule.STATUS_KIND, "daily", msgspec.json.encode(status))
+        write = ResourceWrite(schedule.BACKUP_STATUSES.name, "daily", msgspec.json.encode(status))
         await api.services.proposer.propose(WriteResources((write,)))
         assert status.items() <= (await api.get("/backup-schedules"))["schedules"][0].items()
     (corrected,) = (await api.get("/backup-schedules"))["schedules"]

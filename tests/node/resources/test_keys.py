@@ -15,7 +15,7 @@ from node.cluster.client import ClusterClient
 from node.config.schema import Config, NodeConfig
 from node.errors import SecretUnavailable
 from node.management.services import Services
-from node.resources.keys import KEY_CALLS, KEY_KIND, KeyFiles, Keyring, id_of
+from node.resources.keys import KEY_CALLS, SECRET_KEYS, KeyFiles, Keyring, id_of
 from replication.peers.directory import PeerError
 from replication.peers.messages import PeerRequest, PeerResponse
 from tests.support.management import managed_node
@@ -47,7 +47,9 @@ class Members:
 
     def recorded(self) -> list[str]:
         """Return the ids of the keys that are recorded in the log."""
-        return [each.name for each in self._services.state.read_blocking(lambda txn: list_resources(txn, KEY_KIND))]
+        return [
+            each.name for each in self._services.state.read_blocking(lambda txn: list_resources(txn, SECRET_KEYS.name))
+        ]
 
     def key_file(self, name: str, key_id: str) -> Path:
         return self._directory / name / "keys" / key_id

@@ -5,8 +5,7 @@ from node.features.declaration import CliCommand, Feature, ServerParts
 
 def _server_parts() -> ServerParts:
     from node.features.content.resources import api, choices, pages
-    from node.resources.keys import KEY_KIND, KEYLESS_KIND
-    from node.resources.kinds import InternalKind
+    from node.resources.keys import SECRET_KEYS
 
     return ServerParts(
         operations=(
@@ -20,7 +19,7 @@ def _server_parts() -> ServerParts:
             api.apply_resources,
         ),
         pages=(pages.PAGES,),
-        internal_kinds=(InternalKind(KEY_KIND, is_restored=True), InternalKind(KEYLESS_KIND)),
+        internal_kinds=(SECRET_KEYS,),
     )
 
 

@@ -17,7 +17,7 @@ from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.access import Action, Caller
 from node.auth.credentials import Credential, credentials_of, with_credentials
-from node.auth.join_tokens import TOKEN_KIND, reusable_tokens, short_id
+from node.auth.join_tokens import JOIN_TOKENS, reusable_tokens, short_id
 from node.auth.kinds import ROBOT, USER
 from node.auth.principal import Principal
 from node.auth.providers.kinds import LDAP_PROVIDER, OIDC_PROVIDER
@@ -99,7 +99,7 @@ def end_access(txn: ReadTxn, deleted: list[plan.Key]) -> list[ResourceWrite]:
     """Return the writes that revoke what deleted accounts have made, and that remove their grants."""
     descendants = descendants_of(txn, deleted)
     writes = _without_keys(txn, descendants.keys)
-    writes += [ResourceWrite(TOKEN_KIND, token_id, None) for token_id in descendants.join_tokens]
+    writes += [JOIN_TOKENS.write(token_id, None) for token_id in descendants.join_tokens]
 
     grantees = [key for key in deleted if key.kind not in _PROVIDER_KINDS]
     return writes + remove_grants(txn, grantees) if grantees else writes

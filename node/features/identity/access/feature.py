@@ -45,8 +45,9 @@ def _kinds() -> tuple[ResourceKind[Any], ...]:
 
 
 def _server_parts() -> ServerParts:
+    from consensus.state.read.internal_kinds import InternalKind
     from node.auth import signing_keys
-    from node.auth.job_accounts import JOB_ACCOUNT
+    from node.auth.job_accounts import JOB_ACCOUNTS
     from node.auth.state import EXTERNAL_USER
     from node.features.identity.access import (
         accounts,
@@ -61,7 +62,6 @@ def _server_parts() -> ServerParts:
         sessions,
         signing,
     )
-    from node.resources.kinds import InternalKind
 
     return ServerParts(
         kinds=_kinds(),
@@ -97,11 +97,11 @@ def _server_parts() -> ServerParts:
         peer_calls=(last_use.key_uses,),
         pages=(login_pages.PAGES, pages.PAGES),
         internal_kinds=(
-            InternalKind(EXTERNAL_USER, is_restored=True),
-            InternalKind(JOB_ACCOUNT),
-            InternalKind(last_use.KEY_USE, is_restored=True),
-            InternalKind(key_status.EXPIRY_WARNING),
-            InternalKind(signing_keys.KIND),
+            InternalKind(EXTERNAL_USER, dict, is_restored=True),
+            JOB_ACCOUNTS,
+            last_use.KEY_USES,
+            key_status.EXPIRY_WARNINGS,
+            signing_keys.SIGNING_KEYS,
         ),
     )
 

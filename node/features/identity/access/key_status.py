@@ -9,13 +9,12 @@ from collections.abc import Iterable, Sequence
 from functools import partial
 from typing import Literal, NamedTuple
 
-import msgspec
-
 from consensus.model.history import DAY_SECONDS
 from consensus.model.projects import repositories_of
 from consensus.state.commands.base import MAX_TIME_MS
-from consensus.state.commands.resources import ResourceWrite, WriteResources
+from consensus.state.commands.resources import WriteResources
 from consensus.state.commands.scans import Notice, RecordNotices
+from consensus.state.read.internal_kinds import InternalKind
 from consensus.state.read.resources import list_resources
 from consensus.state.read.view import ReadTxn
 from consensus.system import clock
@@ -32,15 +31,15 @@ from node.schemas.base import Schema
 from node.schemas.resources import ProjectRequest
 from node.telemetry.logs import timestamp
 
-EXPIRY_WARNING = (
-    "KeyExpiryWarning"  # An internal kind. The name of a resource is the id of a key that has had an event.
-)
 WARNING_MS = 14 * DAY_SECONDS * 1000  # How long before its expiry a key is reported.
 IN_USE_MS = 35 * DAY_SECONDS * 1000  # A key that a monthly job uses is in use.
 CHECK_SECONDS = 60.0
 MAX_EVENTS = 100  # For each check.
 
 KeyState = Literal["valid", "expiring", "limited", "revoked"]
+
+# An empty spec for the id of each key that has had an event.
+EXPIRY_WARNINGS = InternalKind("KeyExpiryWarning", dict[str, str])
 
 
 class Key(NamedTuple):
@@ -179,8 +178,8 @@ async def report_expiring_keys(context: ControllerContext) -> None:
             await context.propose_or_raise(RecordNotices(tuple(_notice(state, key) for key in due)))
 
         outdated_ids = sorted(reported_ids.difference(_ids(expiring)))[:MAX_EVENTS]
-        writes = [ResourceWrite(EXPIRY_WARNING, key_id, msgspec.json.encode({})) for key_id in _ids(due)]
-        writes += [ResourceWrite(EXPIRY_WARNING, key_id, None) for key_id in outdated_ids]
+        writes = [EXPIRY_WARNINGS.write(key_id, {}) for key_id in _ids(due)]
+        writes += [EXPIRY_WARNINGS.write(key_id, None) for key_id in outdated_ids]
         if writes:
             await context.propose_or_raise(WriteResources(tuple(writes)))
 
@@ -189,7 +188,7 @@ def _read_expiring_keys(cache: StateCache, txn: ReadTxn) -> tuple[AccessState, l
     """Return the state, the keys that expire soon, and the ids of the keys that have had an event."""
     state = cache.load(txn)
     expiring = [key for key in keys_of(state.accounts.values()) if _expires_soon(state, key)]
-    return state, expiring, {stored.name for stored in list_resources(txn, EXPIRY_WARNING)}
+    return state, expiring, {stored.name for stored in list_resources(txn, EXPIRY_WARNINGS.name)}
 
 
 def _ids(keys: Sequence[Key]) -> tuple[str, ...]:

@@ -8,7 +8,6 @@ the account would make every gateway compile its access state again.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
 from typing import Annotated, NamedTuple
 
 import msgspec
@@ -16,9 +15,9 @@ from msgspec import Meta
 
 from consensus.model.globs import END
 from consensus.model.history import DAY_SECONDS
-from consensus.model.resource_index import StoredResource
 from consensus.state.commands.resources import ResourceWrite, WriteResources
-from consensus.state.read.resources import get_resource, list_resources
+from consensus.state.read.internal_kinds import InternalKind
+from consensus.state.read.resources import list_resources
 from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.auth.credentials import credentials_of
@@ -31,7 +30,6 @@ from node.management.controllers import Controller, ControllerContext
 from node.metadata.background_reads import LocalReader
 from node.schemas.base import Schema
 
-KEY_USE = "KeyUse"  # An internal kind. The name of a resource is the id of a key.
 CHECK_SECONDS = 600.0
 LOG_INTERVAL_MS = 1000 * DAY_SECONDS
 MAX_WRITES = 200  # For each member and check.
@@ -39,6 +37,9 @@ MAX_WRITES = 200  # For each member and check.
 
 class _LoggedUse(msgspec.Struct):
     time_ms: int
+
+
+KEY_USES = InternalKind("KeyUse", _LoggedUse, is_restored=True)  # By the id of the key.
 
 
 class KeyUseQuery(Schema, frozen=True):
@@ -75,8 +76,8 @@ async def find_last_uses(read: LocalReader, cluster: ClusterClient, key_ids: tup
     if not key_ids:
         return LastUses({}, ())
 
-    logged = await read(lambda txn: [get_resource(txn, KEY_USE, key_id) for key_id in key_ids])
-    times_ms = _logged_times(filter(None, logged))
+    logged = await read(lambda txn: {key_id: KEY_USES.get(txn, key_id) for key_id in key_ids})
+    times_ms = {key_id: use.time_ms for key_id, use in logged.items() if use}
     unknown_regions = set()
     for reply in await cluster.call_all(key_uses, KeyUseQuery(key_ids)):
         if isinstance(reply, UnreachableMember):
@@ -107,11 +108,7 @@ def _read_keys(txn: ReadTxn) -> tuple[set[str], dict[str, int]]:
     for kind in (ROBOT.name, USER.name, EXTERNAL_USER):
         for stored in list_resources(txn, kind):
             key_ids.update(credential.id for credential in credentials_of(msgspec.json.decode(stored.spec)))
-    return key_ids, _logged_times(list_resources(txn, KEY_USE))
-
-
-def _logged_times(resources: Iterable[StoredResource]) -> dict[str, int]:
-    return {stored.name: msgspec.json.decode(stored.spec, type=_LoggedUse).time_ms for stored in resources}
+    return key_ids, {key_id: use.time_ms for key_id, use in KEY_USES.list(txn).items()}
 
 
 def _due_writes(
@@ -127,8 +124,8 @@ def _due_writes(
     ]
     due.sort(key=lambda key_id: (plausible_ms.get(key_id, 0), used_ms[key_id]))
 
-    writes = [ResourceWrite(KEY_USE, key_id, msgspec.json.encode(_LoggedUse(used_ms[key_id]))) for key_id in due]
-    writes += [ResourceWrite(KEY_USE, key_id, None) for key_id in sorted(logged_ms.keys() - key_ids)]
+    writes = [KEY_USES.write(key_id, _LoggedUse(used_ms[key_id])) for key_id in due]
+    writes += [KEY_USES.write(key_id, None) for key_id in sorted(logged_ms.keys() - key_ids)]
     return tuple(writes[:MAX_WRITES])
 
 

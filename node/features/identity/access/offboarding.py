@@ -37,7 +37,7 @@ from node.auth.credentials import (
     update_resource,
     with_credentials,
 )
-from node.auth.join_tokens import TOKEN_KIND, reusable_tokens, short_id
+from node.auth.join_tokens import JOIN_TOKENS, reusable_tokens, short_id
 from node.auth.kinds import USER
 from node.auth.principal import Principal
 from node.auth.providers.kinds import WORKLOAD_IDENTITY
@@ -357,7 +357,7 @@ async def _created_join_tokens(services: Services, principal: str, *, revoke: bo
     tokens = await services.read(reusable_tokens)
     ids = [token_id for token_id, token in tokens.items() if principal in token.creators]
     if ids and revoke:
-        deletions = tuple(ResourceWrite(TOKEN_KIND, token_id, None) for token_id in ids)
+        deletions = tuple(JOIN_TOKENS.write(token_id, None) for token_id in ids)
         await services.proposer.propose(WriteResources(deletions))
     return tuple(map(short_id, ids))
 

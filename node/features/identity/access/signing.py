@@ -69,7 +69,7 @@ async def publish_member_key(context: ControllerContext) -> None:
     if config.auth.mode == "none" or not (config.cluster.members and context.signing_seed):
         return
 
-    changes = context.watch(signing_keys.KIND, LEADERSHIP)
+    changes = context.watch(signing_keys.SIGNING_KEYS.name, LEADERSHIP)
     backoff = Backoff(MIN_RETRY_SECONDS, MAX_RETRY_SECONDS)
     while True:
         if await _has_member_key(context):

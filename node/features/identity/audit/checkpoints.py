@@ -20,9 +20,10 @@ from consensus.db.files import read_meta
 from consensus.errors import DECODE_ERRORS
 from consensus.model.resource_index import StoredResource
 from consensus.proposer import Proposer
-from consensus.state.commands.resources import ResourceWrite, WriteResources
+from consensus.state.commands.resources import WriteResources
 from consensus.state.read.cluster import stored_membership
 from consensus.state.read.events import event_times
+from consensus.state.read.internal_kinds import InternalKind
 from consensus.state.read.resources import list_resources
 from consensus.state.read.view import ReadTxn
 from consensus.system import clock, entropy
@@ -36,14 +37,12 @@ from node.management.operation import operation
 from node.management.services import Services
 from node.metadata.background_reads import LocalReader
 from node.metadata.outcomes import propose_or_raise
-from node.resources.keys import KEY_KIND, Keyring
+from node.resources.keys import SECRET_KEYS, Keyring
 from node.schemas.api import ApiRequest, Time
 from node.schemas.base import Schema
 from node.telemetry.audit import AuditRecord
 from node.telemetry.logs import timestamp
 
-CHECKPOINT_KIND = "AuditCheckpoint"  # The names are numbers. A new checkpoint replaces the oldest once all are in use.
-SIGNER_KIND = "AuditKey"  # The name is the public key, and the spec is the encrypted private key. None is ever deleted.
 MAX_CHECKPOINTS = 256
 INTERVAL_SECONDS = 60.0
 BATCH_SIZE = 10_000
@@ -78,6 +77,18 @@ class AuditCheckpoint(Schema, frozen=True):
         *signed_fields, _key, _signature = msgspec.structs.astuple(self)
         lines = ["meridian-audit-checkpoint", *map(str, signed_fields)]
         return "\n".join(lines).encode()
+
+
+# The names are numbers. A new checkpoint replaces the oldest once all are in use.
+CHECKPOINTS = InternalKind("AuditCheckpoint", AuditCheckpoint, is_restored=True)
+
+
+class _AuditKey(msgspec.Struct, frozen=True):
+    private: str  # It is encrypted.
+
+
+# The name is the public key. No key is ever deleted.
+AUDIT_KEYS = InternalKind("AuditKey", _AuditKey, is_restored=True)
 
 
 class AuditCheckpoints(Schema, frozen=True):
@@ -136,7 +147,7 @@ async def sign_checkpoint(read_local: LocalReader, proposer: Proposer, keyring: 
 
     checkpoint = await sign_head(read_local, await signing_key(read_local, proposer, keyring))
     name = str(len(stored)) if len(stored) < MAX_CHECKPOINTS else next(iter(stored))
-    write = ResourceWrite(CHECKPOINT_KIND, name, msgspec.json.encode(checkpoint))
+    write = CHECKPOINTS.write(name, checkpoint)
     await propose_or_raise(proposer, WriteResources((write,)))
     return checkpoint
 
@@ -212,7 +223,7 @@ def _earliest_anchor_ms(checkpoints: Sequence[AuditCheckpoint], anchor: int) -> 
 def stored_checkpoints(txn: ReadTxn) -> dict[str, AuditCheckpoint]:
     """Return the checkpoints, oldest first, keyed by resource name. Raises ChainBroken if one is malformed."""
     try:
-        return {row.name: msgspec.json.decode(row.spec, type=AuditCheckpoint) for row in _by_age(txn, CHECKPOINT_KIND)}
+        return {row.name: CHECKPOINTS.decode(row.spec) for row in _by_age(txn, CHECKPOINTS.name)}
     except DECODE_ERRORS as error:
         raise ChainBroken(f"a checkpoint was altered: {error}") from error
 
@@ -260,17 +271,17 @@ def _verify_batch(cursor: int, signed: dict[int, str], txn: ReadTxn) -> AuditRec
 
 async def signing_key(read_local: LocalReader, proposer: Proposer, keyring: Keyring) -> Ed25519PrivateKey:
     """Return the newest key, or a new one if the secret key has changed, as it does when a member is removed."""
-    signers, secret_keys = await read_local(lambda txn: (_by_age(txn, SIGNER_KIND), _by_age(txn, KEY_KIND)))
-    sealed = msgspec.json.decode(signers[-1].spec)["private"] if signers else ""
+    signers, secret_keys = await read_local(lambda txn: (_by_age(txn, AUDIT_KEYS.name), _by_age(txn, SECRET_KEYS.name)))
+    sealed = AUDIT_KEYS.decode(signers[-1].spec).private if signers else ""
     if secret_keys and sealed.startswith(f"{secret_keys[-1].name}:"):
         with suppress(SecretUnavailable):  # If the secret key has been lost, so has this key.
-            seed = await keyring.decrypt(sealed, f"{SIGNER_KIND}/{signers[-1].name}")
+            seed = await keyring.decrypt(sealed, f"{AUDIT_KEYS.name}/{signers[-1].name}")
             return Ed25519PrivateKey.from_private_bytes(bytes.fromhex(seed))
 
     private = Ed25519PrivateKey.from_private_bytes(entropy.token_bytes(32))
-    sealed = await keyring.encrypt(private.private_bytes_raw().hex(), f"{SIGNER_KIND}/{_public(private)}")
-    spec = msgspec.json.encode({"private": sealed})
-    await propose_or_raise(proposer, WriteResources((ResourceWrite(SIGNER_KIND, _public(private), spec),)))
+    sealed = await keyring.encrypt(private.private_bytes_raw().hex(), f"{AUDIT_KEYS.name}/{_public(private)}")
+    write = AUDIT_KEYS.write(_public(private), _AuditKey(sealed))
+    await propose_or_raise(proposer, WriteResources((write,)))
     return private
 
 
@@ -279,7 +290,7 @@ def _public(private: Ed25519PrivateKey) -> str:
 
 
 def _public_keys(txn: ReadTxn) -> tuple[str, ...]:
-    return tuple(signer.name for signer in _by_age(txn, SIGNER_KIND))
+    return tuple(signer.name for signer in _by_age(txn, AUDIT_KEYS.name))
 
 
 def _by_age(txn: ReadTxn, kind: str) -> list[StoredResource]:

@@ -22,7 +22,7 @@ from consensus.system import atomic_file
 from consensus.system.backoff import retry_after_seconds
 from node.config.schema import Config
 from node.features.identity.audit.chain import to_milliseconds
-from node.features.identity.audit.checkpoints import CHECKPOINT_KIND, AuditCheckpoint, stored_checkpoints
+from node.features.identity.audit.checkpoints import CHECKPOINTS, AuditCheckpoint, stored_checkpoints
 from node.features.identity.audit.files import START, Position, scan_files
 from node.features.identity.audit.queries import cursor_range, read_changes
 from node.management.controllers import Controller, ControllerContext
@@ -95,10 +95,10 @@ def _next_events(controller: str, txn: ReadTxn) -> tuple[_Logs, int, bool]:
         return {}, 0, False
 
     logs: dict[str, AuditRecord | AuditCheckpoint] = {f"event/{event.hash}": event for event in events}
-    new_checkpoints = {event.resource for event in events if event.resource.startswith(f"{CHECKPOINT_KIND}/")}
+    new_checkpoints = {event.resource for event in events if event.resource.startswith(f"{CHECKPOINTS.name}/")}
     if new_checkpoints:
         for name, checkpoint in stored_checkpoints(txn).items():
-            if f"{CHECKPOINT_KIND}/{name}" in new_checkpoints:
+            if f"{CHECKPOINTS.name}/{name}" in new_checkpoints:
                 logs[f"checkpoint/{checkpoint.hash}"] = checkpoint
     return logs, events[-1].cursor, is_full
 

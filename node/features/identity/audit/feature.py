@@ -5,7 +5,6 @@ from node.features.declaration import CliCommand, Feature, ServerParts
 
 def _server_parts() -> ServerParts:
     from node.features.identity.audit import chain, checkpoints, export, files, pages, query
-    from node.resources.kinds import InternalKind
 
     return ServerParts(
         controllers=(checkpoints.CONTROLLER, export.EVENT_CONTROLLER, export.FILE_CONTROLLER, files.CONTROLLER),
@@ -18,8 +17,8 @@ def _server_parts() -> ServerParts:
         peer_calls=(query.audit_requests, chain.audit_chain),
         pages=(pages.PAGES,),
         internal_kinds=(
-            InternalKind(checkpoints.CHECKPOINT_KIND, is_restored=True),
-            InternalKind(checkpoints.SIGNER_KIND, is_restored=True),
+            checkpoints.CHECKPOINTS,
+            checkpoints.AUDIT_KEYS,
         ),
     )
 

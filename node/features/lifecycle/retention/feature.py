@@ -5,7 +5,6 @@ from node.features.declaration import CliCommand, Feature, ServerParts
 
 def _server_parts() -> ServerParts:
     from node.features.lifecycle.retention import api, impact, kinds, metrics, pages, pins, pulls, purge, runs, schedule
-    from node.resources.kinds import InternalKind
 
     return ServerParts(
         kinds=(kinds.RETENTION_POLICY, kinds.PIN),
@@ -25,7 +24,7 @@ def _server_parts() -> ServerParts:
         peer_calls=(pulls.pending_pulls,),
         metrics=metrics.METRICS,
         pages=(pages.PAGES,),
-        internal_kinds=(InternalKind(runs.RUN_KIND),),
+        internal_kinds=(runs.RETENTION_RUNS,),
     )
 
 

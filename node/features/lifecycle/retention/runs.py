@@ -21,9 +21,10 @@ from consensus.model.projects import NO_PROJECT, project_of
 from consensus.proposer import Proposer, current_actor
 from consensus.state.commands.base import ResultStatus
 from consensus.state.commands.images import RemovalStep, RemoveImages
-from consensus.state.commands.resources import ResourceWrite, WriteResources
+from consensus.state.commands.resources import WriteResources
 from consensus.state.read import events
-from consensus.state.read.resources import get_resource, list_resources
+from consensus.state.read.internal_kinds import InternalKind
+from consensus.state.read.resources import get_resource
 from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.features.lifecycle.retention import queries
@@ -36,7 +37,6 @@ from node.schemas.base import Schema
 from node.telemetry.logs import timestamp
 
 RUN_REASON = "retention run"  # The start of the detail of a run's events.
-RUN_KIND = "RetentionRun"  # An internal kind. The name of a resource is the run's id, padded with zeros.
 # The owner of a record is the project against whose limit it counts.
 MAX_RUNS = 100
 MAX_RUNS_PER_PROJECT = 20
@@ -126,6 +126,9 @@ class RunRecord(RetentionRun, frozen=True):
             held_policies=tuple(name for name in self.held_policies if name in held_policies),
             undone=self.undone or _are_undone(shares),
         )
+
+
+RETENTION_RUNS = InternalKind("RetentionRun", RunRecord)  # By the id of the run, padded with zeros.
 
 
 def _are_undone(shares: Collection[ProjectShare]) -> bool:
@@ -304,12 +307,12 @@ def reason_of(run_id: int) -> str:
 
 def recorded_runs(txn: ReadTxn) -> list[RetentionRun]:
     """Return the records of the last runs, newest first."""
-    return [msgspec.json.decode(stored.spec, type=RetentionRun) for stored in reversed(list_resources(txn, RUN_KIND))]
+    return [record.whole() for record in reversed(RETENTION_RUNS.list(txn).values())]
 
 
 def runs_within(is_wanted: Callable[[str], bool], txn: ReadTxn) -> list[RetentionRun]:
     """Return the parts of the last runs that concern some projects, newest first."""
-    records = (msgspec.json.decode(stored.spec, type=RunRecord) for stored in reversed(list_resources(txn, RUN_KIND)))
+    records = reversed(RETENTION_RUNS.list(txn).values())
     parts = (record.within(is_wanted) for record in records)
     return [part for part in parts if part]
 
@@ -319,11 +322,11 @@ async def mark_undone(
 ) -> None:
     """Record that a run has been undone in some projects, or as a whole, if its record is still kept."""
     for _ in range(MAX_ATTEMPTS):  # The maintainers of other projects may be undoing their parts.
-        stored = await read_local(lambda txn: get_resource(txn, RUN_KIND, _record_name(run_id)))
+        stored = await read_local(lambda txn: get_resource(txn, RETENTION_RUNS.name, _record_name(run_id)))
         if stored is None:
             return
 
-        run = msgspec.json.decode(stored.spec, type=RunRecord)
+        run = RETENTION_RUNS.decode(stored.spec)
         shares = {name: replace(share, undone=share.undone or name in projects) for name, share in run.shares.items()}
         in_shares = sum(share.tags + share.manifests for share in shares.values())
         has_all_shares = run.finished and in_shares == run.tags + run.manifests
@@ -342,12 +345,12 @@ async def _record(
 ) -> bool:
     """Store a run's record if it has the expected version, and delete its owner's oldest. Return whether it had."""
     name = _record_name(run.id)
-    records = await read_local(lambda txn: queries.owned_specs(txn, RUN_KIND, owner))
+    records = await read_local(lambda txn: queries.owned_specs(txn, RETENTION_RUNS.name, owner))
     others = [record for record in records if record != name]
     kept_others = (MAX_RUNS_PER_PROJECT if owner else MAX_RUNS) - 1
-    deletions = [ResourceWrite(RUN_KIND, oldest, spec=None) for oldest in others[:-kept_others]]
+    deletions = [RETENTION_RUNS.write(oldest, None) for oldest in others[:-kept_others]]
 
-    write = ResourceWrite(RUN_KIND, name, msgspec.json.encode(run), expected, owner)
+    write = RETENTION_RUNS.write(name, run, expected, owner)
     result = await proposer.propose(WriteResources((write, *deletions)))
     return result.status is ResultStatus.DONE
 

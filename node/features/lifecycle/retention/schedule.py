@@ -83,7 +83,7 @@ class RetentionJob(ScheduledJob):
     The project of the cluster-wide policies is NO_PROJECT.
     """
 
-    topics = (RETENTION_KIND, runs.RUN_KIND)
+    topics = (RETENTION_KIND, runs.RETENTION_RUNS.name)
 
     def __init__(self, context: ControllerContext, group: asyncio.TaskGroup) -> None:
         super().__init__(context, group)

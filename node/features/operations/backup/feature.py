@@ -7,7 +7,6 @@ from node.features.declaration import CliCommand, Feature, ServerParts
 
 def _server_parts() -> ServerParts:
     from node.features.operations.backup import impact, kinds, members, metrics, pages, review, schedule, verifications
-    from node.resources.kinds import InternalKind
 
     return ServerParts(
         kinds=(replace(kinds.BACKUP_SCHEDULE, review=review.review_schedules),),
@@ -21,7 +20,7 @@ def _server_parts() -> ServerParts:
         ),
         metrics=metrics.METRICS,
         pages=(pages.PAGES,),
-        internal_kinds=(InternalKind(schedule.STATUS_KIND),),
+        internal_kinds=(schedule.BACKUP_STATUSES,),
     )
 
 

@@ -15,7 +15,8 @@ from msgspec.structs import replace
 from consensus.errors import ConsensusError, LogFull, LogUnavailable
 from consensus.model.resource_index import StoredResource
 from consensus.model.spec import ResourceName
-from consensus.state.commands.resources import ResourceWrite, WriteResources
+from consensus.state.commands.resources import WriteResources
+from consensus.state.read.internal_kinds import InternalKind
 from consensus.state.read.resources import get_resource, list_resources
 from consensus.state.read.view import ReadTxn
 from consensus.system import clock, sqlite, text
@@ -41,7 +42,6 @@ from node.schemas.base import Schema
 from replication.stores import StoreError
 
 RETRY_SECONDS = 900
-STATUS_KIND = "BackupStatus"  # An internal kind, with one resource for each schedule that has run.
 
 _DENIAL_REMEDY = (
     "set `region` to that of a destination in an allowed region, which a running member of an allowed region lists in "
@@ -97,6 +97,9 @@ class ScheduleStatus(Schema, frozen=True):
     warnings: tuple[ScheduleWarning, ...] = ()
 
 
+BACKUP_STATUSES = InternalKind("BackupStatus", ScheduleStatus)  # One for each schedule that has run.
+
+
 class ScheduleStatuses(Schema, frozen=True):
     """The status of every backup schedule."""
 
@@ -148,12 +151,12 @@ async def run_backup_schedule(services: Services, request: BackupRunRequest) -> 
         schedule = get_resource(txn, BACKUP_SCHEDULE.name, request.name)
         if schedule is None:
             raise NotFound(f"BackupSchedule {request.name} not found")
-        return _status_of(txn, schedule), get_resource(txn, STATUS_KIND, request.name)
+        return _status_of(txn, schedule), get_resource(txn, BACKUP_STATUSES.name, request.name)
 
     status, stored = await services.read(read)
     due = replace(status, next_run_ms=0)
     if stored:  # The write has a conflict if a run has just ended.
-        write = ResourceWrite(STATUS_KIND, request.name, msgspec.json.encode(due), stored.version)
+        write = BACKUP_STATUSES.write(request.name, due, stored.version)
         await services.proposer.propose(WriteResources((write,)))
     return due
 
@@ -172,7 +175,7 @@ async def _warnings_of(schedule: _Schedule, keyring: Keyring) -> tuple[ScheduleW
 class BackupJob(ScheduledJob):
     """Runs the schedules for which this member is chosen, one in each step."""
 
-    topics = (BACKUP_SCHEDULE, STATUS_KIND, LEADERSHIP)
+    topics = (BACKUP_SCHEDULE, BACKUP_STATUSES.name, LEADERSHIP)
 
     def __init__(self, context: ControllerContext, group: asyncio.TaskGroup) -> None:
         super().__init__(context, group)
@@ -206,10 +209,10 @@ class BackupJob(ScheduledJob):
 async def report_schedules(context: ControllerContext) -> None:
     """Keep the metrics up to date, and remove the statuses of deleted schedules."""
     try:
-        async for _ in context.watch(BACKUP_SCHEDULE, STATUS_KIND):
+        async for _ in context.watch(BACKUP_SCHEDULE, BACKUP_STATUSES.name):
             _report(await context.read_local(_schedules))
             for name in await context.read_local(_obsolete_statuses):
-                await context.propose_or_raise(WriteResources((ResourceWrite(STATUS_KIND, name, None),)))
+                await context.propose_or_raise(WriteResources((BACKUP_STATUSES.write(name, None),)))
     finally:
         _report(())  # The next leader reports the schedules.
 
@@ -225,7 +228,7 @@ def _report(schedules: Sequence[_Schedule]) -> None:
 async def _save_statuses(context: ControllerContext, unsaved: dict[str, ScheduleStatus]) -> None:
     for name, status in list(unsaved.items()):
         with suppress(LogFull, LogUnavailable):
-            write = ResourceWrite(STATUS_KIND, name, msgspec.json.encode(status))
+            write = BACKUP_STATUSES.write(name, status)
             await context.propose_or_raise(WriteResources((write,)))
             await context.metadata.sync()
             del unsaved[name]
@@ -323,10 +326,10 @@ def _schedules(txn: ReadTxn) -> list[_Schedule]:
 
 def _status_of(txn: ReadTxn, schedule: StoredResource) -> ScheduleStatus:
     """Return a schedule's status without the times that a fast clock has left, which makes the schedule due."""
-    stored = get_resource(txn, STATUS_KIND, schedule.name)
+    stored = get_resource(txn, BACKUP_STATUSES.name, schedule.name)
     if stored is None:
         return ScheduleStatus(name=schedule.name)
-    status = msgspec.json.decode(stored.spec, type=ScheduleStatus)
+    status = BACKUP_STATUSES.decode(stored.spec)
     if status.denied_images and not status.error:  # 1.0.0rc2 recorded such a run as a success.
         error = f"the backup lacks {status.denied_images} images that a residency rule denies: {_DENIAL_REMEDY}"
         status = replace(status, error=error)
@@ -342,7 +345,7 @@ def _status_of(txn: ReadTxn, schedule: StoredResource) -> ScheduleStatus:
 
 
 def _obsolete_statuses(txn: ReadTxn) -> list[str]:
-    names = (status.name for status in list_resources(txn, STATUS_KIND))
+    names = (status.name for status in list_resources(txn, BACKUP_STATUSES.name))
     return [name for name in names if get_resource(txn, BACKUP_SCHEDULE.name, name) is None]
 
 

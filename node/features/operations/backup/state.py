@@ -32,7 +32,7 @@ from node.features.operations.backup import queries, streams
 from node.features.operations.backup.queries import Blobs
 from node.features.operations.backup.streams import BackupError, DamagedContent
 from node.registry.checks import ContentChecks
-from node.resources.keys import KEY_KIND
+from node.resources.keys import SECRET_KEYS
 from node.resources.kinds import HIDDEN_FIELD, KindCatalog
 
 
@@ -216,7 +216,7 @@ def secret_key_ids(path: Path, kinds: KindCatalog) -> dict[str, str]:
 def recorded_key_ids(path: Path) -> set[str]:
     """Return the ids of the cluster's secret keys, which also encrypt parts of internal resources."""
     with open_transaction(path) as txn:
-        return {stored.name for stored in list_resources(txn, KEY_KIND)}
+        return {stored.name for stored in list_resources(txn, SECRET_KEYS.name)}
 
 
 def remove_credentials(path: Path, kinds: KindCatalog) -> int:

@@ -4,11 +4,9 @@ from node.features.declaration import Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
-    from consensus.model.drills import RUN_KIND, SKIP_KIND
-    from node.features.operations.drills import api, forwarding, interruption, metrics, pages, start
+    from node.features.operations.drills import api, forwarding, interruption, metrics, pages, runs, start
     from node.features.operations.drills.evidence.api import get_drill_evidence
     from node.features.operations.drills.schedules import job, kinds, launch, records, status
-    from node.resources.kinds import InternalKind
 
     return ServerParts(
         kinds=(kinds.DRILL_SCHEDULE,),
@@ -28,9 +26,9 @@ def _server_parts() -> ServerParts:
         pages=(pages.PAGES,),
         metrics=metrics.METRICS,
         internal_kinds=(
-            InternalKind(RUN_KIND, is_restored=True),
-            InternalKind(SKIP_KIND, is_restored=True),
-            InternalKind(records.RECORD_KIND),
+            runs.DRILL_RUNS,
+            runs.SKIPPED_RUNS,
+            records.SCHEDULE_RECORDS,
         ),
     )
 

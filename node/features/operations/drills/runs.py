@@ -20,21 +20,25 @@ from consensus.state.commands.base import ResultStatus
 from consensus.state.commands.drills import RecordDrill
 from consensus.state.commands.resources import ResourceWrite, WriteResources
 from consensus.state.read.drills import newest_runs, newest_runs_of_schedule
+from consensus.state.read.internal_kinds import InternalKind
 from consensus.state.read.resources import get_resource, list_resources
 from consensus.state.read.view import ReadTxn
 from consensus.system import clock, entropy
 from consensus.version import SCHEDULED_DRILLS_VERSION
 from node.access import ANONYMOUS
-from node.auth.job_accounts import JOB_ACCOUNT, SCHEDULE_PREFIX, JobAccount
+from node.auth.job_accounts import JOB_ACCOUNTS, SCHEDULE_PREFIX
 from node.errors import Conflict, NotFound
 from node.features.operations.drills.figures import with_nulls, without_nulls
 from node.features.operations.drills.run_events import events_of_change
 from node.features.operations.drills.schemas import MAX_ERROR_LENGTH, DrillProgress, DrillRun, DrillState
 from node.metadata.background_reads import LocalReader
-from node.metadata.drains import DRAIN_KIND, Drain
+from node.metadata.drains import DRAINS
 from node.telemetry.logs import timestamp
 
 MAX_ATTEMPTS = 5
+
+DRILL_RUNS = InternalKind(RUN_KIND, DrillRun, is_restored=True)
+SKIPPED_RUNS = InternalKind(SKIP_KIND, DrillRun, is_restored=True)
 
 
 class DrillChange(NamedTuple):
@@ -56,7 +60,7 @@ def started_by_schedule(schedule: str) -> str:
 
 def decode_run(stored: StoredResource) -> DrillRun:
     """Return a stored run of any release."""
-    run = msgspec.json.decode(stored.spec, type=DrillRun)
+    run = DRILL_RUNS.decode(stored.spec)
     return replace(run, progress=with_nulls(run.progress))
 
 
@@ -159,10 +163,10 @@ def interruption_change(run_id: str, reason: str, txn: ReadTxn) -> DrillChange:
         return DrillChange(run)
 
     undrains = []
-    for stored in list_resources(txn, DRAIN_KIND):
-        ends_by_itself = msgspec.json.decode(stored.spec, type=Drain).until_ms is not None
+    for stored in list_resources(txn, DRAINS.name):
+        ends_by_itself = DRAINS.decode(stored.spec).until_ms is not None
         if ends_by_itself and stored.actor == run.runner and stored.name in run.progress.regions:
-            undrains.append(ResourceWrite(DRAIN_KIND, stored.name, None, stored.version))
+            undrains.append(DRAINS.write(stored.name, None, stored.version))
 
     progress = replace(run.progress, error=reason[:MAX_ERROR_LENGTH], interrupted=True)
     return _store(replace(run, state="interrupted", progress=progress), txn, undrains)
@@ -182,9 +186,9 @@ async def commit(read_local: LocalReader, proposer: Proposer, prepare: Callable[
 
 def _starter_of(run_id: str, principal: str, txn: ReadTxn) -> str:
     """Return the schedule that has claimed a run, or else the principal. Without logins, every runner is anonymous."""
-    for stored in list_resources(txn, JOB_ACCOUNT):
-        if principal == ANONYMOUS and msgspec.json.decode(stored.spec, type=JobAccount).run == run_id:
-            return stored.name
+    for name, account in JOB_ACCOUNTS.list(txn).items():
+        if principal == ANONYMOUS and account.run == run_id:
+            return name
     return principal
 
 
@@ -193,8 +197,8 @@ def _store(
 ) -> DrillChange:
     unchanged = {kind: txn.kind_mod_index(kind) for kind in (RUN_KIND, SKIP_KIND)}
     if txn.cluster_version < SCHEDULED_DRILLS_VERSION:
-        spec = msgspec.json.encode(replace(run, progress=without_nulls(run.progress)))
-        return DrillChange(run, WriteResources((ResourceWrite(RUN_KIND, run.id, spec), *other_writes), unchanged))
+        write = DRILL_RUNS.write(run.id, replace(run, progress=without_nulls(run.progress)))
+        return DrillChange(run, WriteResources((write, *other_writes), unchanged))
 
     spec = msgspec.json.encode(run)
     kind = SKIP_KIND if run.state == "skipped" else RUN_KIND

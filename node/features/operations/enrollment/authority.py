@@ -26,8 +26,9 @@ from msgspec.structs import replace
 from consensus.model.members import Membership
 from consensus.proposer import Proposer
 from consensus.state.commands.base import ResultStatus
-from consensus.state.commands.resources import ResourceWrite, WriteResources
+from consensus.state.commands.resources import WriteResources
 from consensus.state.read.cluster import get_membership
+from consensus.state.read.internal_kinds import InternalKind
 from consensus.state.read.resources import get_resource
 from consensus.state.read.view import ReadTxn
 from consensus.system import clock
@@ -38,7 +39,7 @@ from node.cluster.client import ClusterClient, UnreachableMember
 from node.cluster.roles import edge_names
 from node.config.schema import Config
 from node.errors import Conflict, SecretUnavailable
-from node.features.operations.enrollment.reservations import RESERVATION_KIND, joining_names
+from node.features.operations.enrollment.reservations import RESERVATIONS, joining_names
 from node.management.controllers import Controller, ControllerContext
 from node.management.operation import operation
 from node.management.services import Services
@@ -51,7 +52,6 @@ from node.resources.keys import Keyring
 from node.schemas.api import ApiRequest
 from node.schemas.base import NoArguments, Schema
 
-KIND = "ClusterAuthority"  # An internal kind, which the API does not expose.
 NAME = "default"
 STEP_SECONDS = 0.5  # The pause in each step of a rotation. Longer than the metadata server needs to load new files.
 NEW_CA_SECONDS = 20.0  # How long a request waits for a new cluster to store its CA.
@@ -156,12 +156,15 @@ class Authority(msgspec.Struct, frozen=True, omit_defaults=True):
         return replace(self, previous=None)
 
 
+AUTHORITIES = InternalKind("ClusterAuthority", Authority)
+
+
 def get_authority(txn: ReadTxn, cluster_id: str) -> Authority | None:
     """Return the CA, or None if the cluster keeps none. A restored state may have that of another cluster."""
-    stored = get_resource(txn, KIND, NAME)
+    stored = get_resource(txn, AUTHORITIES.name, NAME)
     if stored is None:
         return None
-    authority = replace(msgspec.json.decode(stored.spec, type=Authority), version=stored.version)
+    authority = replace(AUTHORITIES.decode(stored.spec), version=stored.version)
     return authority if cluster_id_of(authority.signer.certificate) == cluster_id else None
 
 
@@ -170,8 +173,7 @@ async def store_authority(proposer: Proposer, authority: Authority, unchanged: d
 
     `unchanged` is that of `WriteResources`.
     """
-    spec = msgspec.json.encode(replace(authority, version=0))
-    write = ResourceWrite(KIND, NAME, spec, authority.version or None)
+    write = AUTHORITIES.write(NAME, replace(authority, version=0), authority.version or None)
     result = await proposer.propose(WriteResources((write,), unchanged or {}))
     if result.status is not ResultStatus.DONE:
         raise Conflict("the cluster's CA was changed by another request; try again")
@@ -307,11 +309,11 @@ async def advance_rotation(context: ControllerContext) -> None:
         authority = get_authority(txn, config.cluster.id)
         return authority if authority and authority.is_rotating else None
 
-    changes = context.watch(KIND, MEMBERSHIP)
+    changes = context.watch(AUTHORITIES.name, MEMBERSHIP)
     backoff = Backoff(STEP_SECONDS, MAX_CHECK_SECONDS)
     while config.cluster.members:
-        authority = await context.until(rotating_authority, KIND)
-        reservations = await context.read_local(lambda txn: txn.kind_mod_index(RESERVATION_KIND))
+        authority = await context.until(rotating_authority, AUTHORITIES.name)
+        reservations = await context.read_local(lambda txn: txn.kind_mod_index(RESERVATIONS.name))
         waiting = await waiting_for(authority, config, context.cluster)
         if NOT_RESPONDING in waiting.values():  # An edge may be switched off for months.
             await changes.wait(backoff.next_delay())
@@ -324,7 +326,7 @@ async def advance_rotation(context: ControllerContext) -> None:
             proofs = await removal_proofs(authority, membership, context.keyring)
             advanced = replace(authority.advanced(), removal_proofs=proofs)
             with suppress(Conflict):  # A node has received a certificate, or an operator has changed the rotation.
-                await store_authority(context.proposer, advanced, {RESERVATION_KIND: reservations})
+                await store_authority(context.proposer, advanced, {RESERVATIONS.name: reservations})
                 log.info("ca_rotation_advanced", extra={"finished": not advanced.is_rotating})
 
 

@@ -4,7 +4,7 @@ from node.features.declaration import CliCommand, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
-    from node.auth.join_tokens import TOKEN_KIND
+    from node.auth.join_tokens import JOIN_TOKENS
     from node.features.operations.enrollment import (
         authority,
         join,
@@ -16,7 +16,6 @@ def _server_parts() -> ServerParts:
         tokens,
     )
     from node.features.operations.members import exposed_keys
-    from node.resources.kinds import InternalKind
 
     return ServerParts(
         controllers=(authority.CONTROLLER, key_replacement.CONTROLLER, removal_proof.CONTROLLER, renewal.CONTROLLER),
@@ -33,9 +32,10 @@ def _server_parts() -> ServerParts:
         peer_calls=(authority.member_trust,),
         gateway_hooks=join.gateway_hooks,
         internal_kinds=(
-            InternalKind(TOKEN_KIND),
-            InternalKind(reservations.RESERVATION_KIND),
-            InternalKind(exposed_keys.KIND),
+            JOIN_TOKENS,
+            reservations.RESERVATIONS,
+            exposed_keys.KEY_REPLACEMENTS,
+            authority.AUTHORITIES,
         ),
     )
 

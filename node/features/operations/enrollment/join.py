@@ -28,11 +28,10 @@ from consensus.state.commands.base import ResultStatus
 from consensus.state.commands.resources import ResourceWrite, WriteResources
 from consensus.state.read.view import ReadTxn
 from consensus.system import clock
-from node.auth.join_tokens import TOKEN_KIND, StoredToken
+from node.auth.join_tokens import JOIN_TOKENS, StoredToken
 from node.config.addresses import member_addresses
 from node.errors import Conflict, InvalidRequest, ManagementError, NotFound, RegistryError, TooLarge
-from node.features.operations.enrollment.authority import KIND as AUTHORITY_KIND
-from node.features.operations.enrollment.authority import Authority, require_authority
+from node.features.operations.enrollment.authority import AUTHORITIES, Authority, require_authority
 from node.features.operations.enrollment.protocol import (
     JOIN_PATH,
     REMOVAL_PATH,
@@ -45,8 +44,8 @@ from node.features.operations.enrollment.protocol import (
 )
 from node.features.operations.enrollment.removal_proof import removal_proof
 from node.features.operations.enrollment.reservations import (
-    RESERVATION_KIND,
     RESERVATION_MS,
+    RESERVATIONS,
     Reservation,
     read_reservations,
 )
@@ -63,7 +62,7 @@ from node.http.request import Receive, Request, Scope, Send
 from node.http.response import Response, json_response, send_response
 from node.management.hooks import GatewayHooks, HookContext
 from node.management.services import Services
-from node.metadata.drains import DRAIN_KIND, Drain, active_drains
+from node.metadata.drains import DRAINS, Drain, active_drains
 from node.pki.ca import RENEWED_VALIDITY_DAYS, CertificateAuthorityError, check_member_name, valid_from
 from node.pki.credentials import read_certificate
 from node.schemas.api import ApiRequest
@@ -89,7 +88,7 @@ class JoinState(NamedTuple):
 
 
 def _read_join_state(txn: ReadTxn) -> JoinState:
-    kinds = (TOKEN_KIND, RESERVATION_KIND, AUTHORITY_KIND, DRAIN_KIND)
+    kinds = (JOIN_TOKENS.name, RESERVATIONS.name, AUTHORITIES.name, DRAINS.name)
     mod_indexes = {kind: txn.kind_mod_index(kind) for kind in kinds}
     return JoinState(read_tokens(txn), read_reservations(txn), mod_indexes, require_membership(txn), active_drains(txn))
 
@@ -242,17 +241,17 @@ def _join_writes(
 ) -> tuple[ResourceWrite, ...]:
     """Return the writes that reserve the name, and spend a single-use token."""
     name = request.name
-    writes = [ResourceWrite(RESERVATION_KIND, name, msgspec.json.encode(reservation))]
+    writes = [RESERVATIONS.write(name, reservation)]
     for other, earlier in state.reservations.items():
         if other != name and earlier.until_ms < clock.cluster_ms():
-            writes.append(ResourceWrite(RESERVATION_KIND, other, None))
+            writes.append(RESERVATIONS.write(other, None))
 
     token = state.tokens[token_id]
     if not token.reusable and not token.key:
         expires_ms = max(token.expires_ms or 0, reservation.until_ms)  # The node may have to repeat its request.
         spent = replace(token, name=name, region=request.region, expires_ms=expires_ms)
         spent = replace(spent, key=reservation.key, not_before=reservation.not_before)
-        writes.append(ResourceWrite(TOKEN_KIND, token_id, msgspec.json.encode(spent)))
+        writes.append(JOIN_TOKENS.write(token_id, spent))
     return tuple(writes)
 
 
@@ -271,7 +270,7 @@ def _drain_writes(state: JoinState, request: JoinRequest) -> tuple[ResourceWrite
             f"DNS. Join without --drained, or first run `meridian region drain {region}`"
         )
     drain = Drain(state.membership.cluster_id, clock.cluster_ms())
-    return (ResourceWrite(DRAIN_KIND, region, msgspec.json.encode(drain)),)
+    return (DRAINS.write(region, drain),)
 
 
 async def _dial_back(request: JoinRequest, public_key: ec.EllipticCurvePublicKey) -> None:

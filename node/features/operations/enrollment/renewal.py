@@ -21,7 +21,7 @@ from consensus.system.directories import remove_file
 from node.config.schema import Config
 from node.errors import RegistryError
 from node.features.operations.enrollment.authority import (
-    KIND,
+    AUTHORITIES,
     Authority,
     StoredCa,
     get_authority,
@@ -46,7 +46,7 @@ from node.pki.ca import (
 )
 from node.pki.certificates import MemberCertificate, utc_now
 from node.pki.reloading import TlsConfigError
-from node.resources.keys import KEY_KIND, Keyring
+from node.resources.keys import SECRET_KEYS, Keyring
 
 MIN_RETRY_SECONDS = 0.5
 CHECK_SECONDS = 30.0  # The interval between checks while nothing changes, and the longest retry delay.
@@ -143,7 +143,7 @@ def _trust_differs(own: MemberCertificate, authority: Authority) -> bool:
 async def renew_certificate(context: ControllerContext) -> None:
     """Check the files after each change to the CA or the keys, and retry failures. A standalone node has no files."""
     renewal = Renewal(context.config, context.read_local, context.metadata, context.proposer, context.keyring)
-    changes = context.watch(KIND, KEY_KIND, LEADERSHIP)
+    changes = context.watch(AUTHORITIES.name, SECRET_KEYS.name, LEADERSHIP)
     backoff = Backoff(MIN_RETRY_SECONDS, CHECK_SECONDS)
     last_reason = ""
     while context.config.cluster.members:

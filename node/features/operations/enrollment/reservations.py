@@ -7,11 +7,11 @@ from msgspec.structs import replace
 
 from consensus.model.members import Membership
 from consensus.state.read.cluster import get_membership
+from consensus.state.read.internal_kinds import InternalKind
 from consensus.state.read.resources import list_resources
 from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 
-RESERVATION_KIND = "JoinReservation"  # An internal kind. The name of a resource is the member name that it reserves.
 RESERVATION_MS = 10 * 60 * 1000
 
 
@@ -27,11 +27,14 @@ class Reservation(msgspec.Struct, frozen=True):
         return self.until_ms > clock.cluster_ms() and not membership.is_revoked(name, self.not_before)
 
 
+RESERVATIONS = InternalKind("JoinReservation", Reservation)  # By the reserved name of the member.
+
+
 def read_reservations(txn: ReadTxn) -> dict[str, Reservation]:
     """Return all reservations by name. One that a fast clock has written counts as expired."""
     reservations = {}
-    for stored in list_resources(txn, RESERVATION_KIND):
-        reservation = msgspec.json.decode(stored.spec, type=Reservation)
+    for stored in list_resources(txn, RESERVATIONS.name):
+        reservation = RESERVATIONS.decode(stored.spec)
         is_extended = clock.is_future(stored.time_ms, clock.cluster_ms())
         reservations[stored.name] = replace(reservation, until_ms=0) if is_extended else reservation
     return reservations

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import Annotated
 
-import msgspec
 from msgspec import Meta
 from msgspec.structs import replace
 
@@ -16,7 +15,7 @@ from consensus.state.read.cluster import get_membership
 from consensus.state.read.view import ReadTxn
 from consensus.system import clock, entropy
 from node.access import Action, InvalidCredentials
-from node.auth.join_tokens import TOKEN_KIND, StoredToken, short_id, stored_tokens
+from node.auth.join_tokens import JOIN_TOKENS, StoredToken, short_id, stored_tokens
 from node.auth.principal import Login, Principal
 from node.auth.state import AccessState, StateCache
 from node.errors import Conflict, InvalidRequest, NotFound, SecretUnavailable
@@ -74,7 +73,7 @@ async def decrypt_token(stored: StoredToken, keyring: Keyring) -> Token:
 
 async def _token_write(token: Token, stored: StoredToken, keyring: Keyring) -> ResourceWrite:
     secret = await keyring.encrypt(token.secret.hex(), _PURPOSE)
-    return ResourceWrite(TOKEN_KIND, token.id, msgspec.json.encode(replace(stored, secret=secret)))
+    return JOIN_TOKENS.write(token.id, replace(stored, secret=secret))
 
 
 async def register_first_token(token: Token, revocation_mark: int, proposer: Proposer, keyring: Keyring) -> None:
@@ -162,7 +161,7 @@ async def delete_join_token(services: Services, deletion: TokenDeletion) -> Toke
     for token_id, token in tokens.items():
         summary = _summary(token_id, token)
         if summary.id == deletion.id:
-            await services.proposer.propose(WriteResources((ResourceWrite(TOKEN_KIND, token_id, None),)))
+            await services.proposer.propose(WriteResources((JOIN_TOKENS.write(token_id, None),)))
             return summary
     raise NotFound(f"there is no join token with the id {deletion.id}; see `meridian cluster token list`")
 
@@ -252,7 +251,7 @@ async def _create(services: Services, authority: Authority, stored: StoredToken,
     contacts = _contacts(membership, services.config.node.name)
     new = [Token(entropy.token_bytes(SECRET_BYTES), contacts) for _ in range(count)]
     writes = [await _token_write(token, stored, services.keyring) for token in new]
-    deletions = [ResourceWrite(TOKEN_KIND, token_id, None) for token_id in expired]
+    deletions = [JOIN_TOKENS.write(token_id, None) for token_id in expired]
     result = await services.proposer.propose(WriteResources((*writes, *deletions)))
     if result.status is not ResultStatus.DONE:
         raise Conflict("the tokens were not stored; try again")

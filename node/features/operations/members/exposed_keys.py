@@ -11,17 +11,17 @@ import msgspec
 
 from consensus.model.members import Membership
 from consensus.proposer import Proposer
-from consensus.state.commands.resources import ResourceWrite, WriteResources
+from consensus.state.commands.resources import WriteResources
 from consensus.state.read.cluster import get_membership
+from consensus.state.read.internal_kinds import InternalKind
 from consensus.state.read.resources import get_resource, list_resources
 from consensus.state.read.view import ReadTxn
 from node.auth import signing_keys
 from node.metadata.background_reads import LocalReader
 from node.metadata.outcomes import propose_or_raise
-from node.resources.keys import KEY_KIND, Keyring, id_of
+from node.resources.keys import SECRET_KEYS, Keyring, id_of
 from node.schemas.base import Schema
 
-KIND = "KeyReplacement"  # An internal kind, which the API does not expose.
 NAME = "default"
 PATH = "cluster/exposed-keys"  # That of the operation which returns `ExposedKeys`.
 
@@ -36,6 +36,9 @@ class KeyReplacement(msgspec.Struct, frozen=True):
 
     revocation_mark: int = 0
     key_id: str = ""
+
+
+KEY_REPLACEMENTS = InternalKind("KeyReplacement", KeyReplacement)
 
 
 class ExposedKeys(Schema, frozen=True):
@@ -69,8 +72,8 @@ def is_exposed(txn: ReadTxn, encrypted: str) -> bool:
     """Return whether a removed member can decrypt a result of `Keyring.encrypt`."""
     if membership_to_cover(txn):
         return True
-    first_safe = get_resource(txn, KEY_KIND, _last_replacement(txn).key_id)
-    used = get_resource(txn, KEY_KIND, encrypted.partition(":")[0])
+    first_safe = get_resource(txn, SECRET_KEYS.name, _last_replacement(txn).key_id)
+    used = get_resource(txn, SECRET_KEYS.name, encrypted.partition(":")[0])
     return bool(first_safe and used and used.version < first_safe.version)
 
 
@@ -85,7 +88,7 @@ async def replace_keys(
         SecretUnavailable: too few voters are reachable.
     """
     key_id = ""
-    if await read_local(lambda txn: list_resources(txn, KEY_KIND, limit=1)):
+    if await read_local(lambda txn: list_resources(txn, SECRET_KEYS.name, limit=1)):
         key_id = id_of(await keyring.rotate_with_quorum(membership))
     if signing_keys.shared_key_id(await read_local(signing_keys.read_keys)):
         await signing_keys.rotate(read_local, proposer, keyring, revoke=signing_keys.Revoke.SHARED)
@@ -94,10 +97,9 @@ async def replace_keys(
 
 async def store_replacement(proposer: Proposer, replacement: KeyReplacement) -> None:
     """Record a completed replacement."""
-    write = ResourceWrite(KIND, NAME, msgspec.json.encode(replacement))
+    write = KEY_REPLACEMENTS.write(NAME, replacement)
     await propose_or_raise(proposer, WriteResources((write,)))
 
 
 def _last_replacement(txn: ReadTxn) -> KeyReplacement:
-    stored = get_resource(txn, KIND, NAME)
-    return msgspec.json.decode(stored.spec, type=KeyReplacement) if stored else KeyReplacement()
+    return KEY_REPLACEMENTS.get(txn, NAME) or KeyReplacement()

@@ -4,7 +4,8 @@ from node.features.declaration import CliCommand, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
-    from consensus.state.read.cluster import MEMBERSHIP_KIND
+    from consensus.model.members import MEMBERSHIP_KIND, Membership
+    from consensus.state.read.internal_kinds import InternalKind
     from node.features.operations.members import (
         api,
         contacts,
@@ -18,7 +19,6 @@ def _server_parts() -> ServerParts:
         status,
         upgrade,
     )
-    from node.resources.kinds import InternalKind
 
     return ServerParts(
         controllers=(contacts.CONTROLLER, moves.CONTROLLER, rejoin.CONTROLLER, removal.CONTROLLER, upgrade.CONTROLLER),
@@ -37,7 +37,7 @@ def _server_parts() -> ServerParts:
         ),
         peer_calls=(moves.locate, upgrade.version, status.inspect, status.relay_inspection),
         gateway_hooks=hooks.gateway_hooks,
-        internal_kinds=(InternalKind(MEMBERSHIP_KIND), InternalKind(removal_checks.VERIFICATION_KIND)),
+        internal_kinds=(InternalKind(MEMBERSHIP_KIND, Membership), removal_checks.VERIFICATIONS),
     )
 
 

@@ -12,8 +12,9 @@ import msgspec
 from msgspec.structs import replace
 
 from consensus.model.members import Membership
-from consensus.state.commands.resources import ResourceWrite, WriteResources
-from consensus.state.read.resources import get_resource, list_resources
+from consensus.state.commands.resources import WriteResources
+from consensus.state.read.internal_kinds import InternalKind
+from consensus.state.read.resources import list_resources
 from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from consensus.version import SECOND_COPY_VERSION
@@ -25,7 +26,6 @@ from node.management.controllers import ControllerContext
 from node.schemas.replication import BlobPresence, DigestsRequest
 from replication.placement.planner import Blob, Layout, plan_copies
 
-VERIFICATION_KIND = "RemovalVerification"  # Its name is that of a leaving member.
 SAVE_SECONDS = 2.0
 TURN_SECONDS = 30.0  # The verification then pauses, so that the members are probed again.
 
@@ -42,6 +42,9 @@ class Verification(msgspec.Struct, frozen=True):
     stores: frozenset[str]
     last_id: int = 0
     problem: str = ""
+
+
+VERIFICATIONS = InternalKind("RemovalVerification", Verification)  # By the name of the leaving member.
 
 
 def removal_refusal(layout: Layout, name: str, membership: Membership, blobs: Iterable[Blob]) -> str:
@@ -79,8 +82,7 @@ def store_given_up(layout: Layout, name: str) -> str:
 def current_verification(layout: Layout, name: str, txn: ReadTxn) -> Verification:
     """Return the progress of a member's removal."""
     stores = _remaining_stores(layout, name)
-    stored = get_resource(txn, VERIFICATION_KIND, name)
-    saved = msgspec.json.decode(stored.spec, type=Verification) if stored else None
+    saved = VERIFICATIONS.get(txn, name)
     return replace(saved, stores=stores) if saved and saved.stores <= stores else Verification(stores)
 
 
@@ -126,7 +128,7 @@ async def forget_verifications(context: ControllerContext) -> None:
     """Delete the progress of the removals that are complete or cancelled."""
 
     def ended(txn: ReadTxn) -> list[str]:
-        return [stored.name for stored in list_resources(txn, VERIFICATION_KIND) if not is_leaving(txn, stored.name)]
+        return [stored.name for stored in list_resources(txn, VERIFICATIONS.name) if not is_leaving(txn, stored.name)]
 
     for name in await context.read_local(ended):
         await _save(context, name, None)
@@ -166,5 +168,4 @@ async def _problem(context: ControllerContext, layout: Layout, name: str, blob: 
 
 
 async def _save(context: ControllerContext, name: str, progress: Verification | None) -> None:
-    spec = msgspec.json.encode(progress) if progress else None
-    await context.propose_or_raise(WriteResources((ResourceWrite(VERIFICATION_KIND, name, spec),)))
+    await context.propose_or_raise(WriteResources((VERIFICATIONS.write(name, progress),)))

@@ -14,7 +14,7 @@ from msgspec import Meta
 
 from consensus.errors import LogUnavailable
 from consensus.state.commands.base import ResultStatus
-from consensus.state.commands.resources import ResourceWrite, WriteResources
+from consensus.state.commands.resources import WriteResources
 from consensus.state.read.cluster import get_membership
 from consensus.state.read.intents import intents_on
 from consensus.state.read.view import ReadTxn
@@ -33,7 +33,7 @@ from node.management.member_health import HealthRequest, MemberHealth, member_he
 from node.management.operation import operation
 from node.management.services import Services
 from node.metadata.background_reads import LocalReader
-from node.metadata.drains import DRAIN_KIND, Drain, active_drains, stored_drains
+from node.metadata.drains import DRAINS, Drain, active_drains, stored_drains
 from node.schemas.api import ApiRequest
 from node.schemas.base import Schema
 from node.schemas.replication import MAX_DIGESTS
@@ -220,7 +220,7 @@ async def undrain_region(services: Services, request: RegionRequest) -> DrainSta
 async def _end_drain(services: Services, region: str) -> DrainStatus:
     membership = services.members.membership
     if region in await services.read(stored_drains):
-        await services.proposer.propose(WriteResources((ResourceWrite(DRAIN_KIND, region, None),), {}))
+        await services.proposer.propose(WriteResources((DRAINS.write(region, None),), {}))
         return _not_drained(region, [region])
     members = membership.members if membership else ()
     return _not_drained(region, {*services.cluster.regions, *(member.region for member in members)})
@@ -252,8 +252,8 @@ def _drain_command(request: DrainRequest, reports: list[MemberHealth], txn: Read
     until_ms = now_ms + int(request.seconds * 1000) if request.seconds else None
     wanted = Drain(membership.cluster_id, now_ms, until_ms)
     drain = next_drain(request.region, wanted, active_drains(txn), reports)
-    write = ResourceWrite(DRAIN_KIND, request.region, msgspec.json.encode(drain))
-    return WriteResources((write,), {DRAIN_KIND: txn.kind_mod_index(DRAIN_KIND)})
+    write = DRAINS.write(request.region, drain)
+    return WriteResources((write,), {DRAINS.name: txn.kind_mod_index(DRAINS.name)})
 
 
 async def _query_members(services: Services, drained_region: str = "") -> list[MemberHealth]:

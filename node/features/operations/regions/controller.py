@@ -8,14 +8,14 @@ from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import aclosing, suppress
 
 from consensus.errors import LogUnavailable
-from consensus.state.commands.resources import ResourceWrite, WriteResources
+from consensus.state.commands.resources import WriteResources
 from consensus.state.read.cluster import get_membership
 from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.cluster.client import ClusterClient
 from node.management.controllers import Controller, ControllerContext
 from node.management.member_health import HealthRequest, MemberHealth, member_health
-from node.metadata.drains import DRAIN_KIND, Drain, active_drains, stored_drains
+from node.metadata.drains import DRAINS, Drain, active_drains, stored_drains
 from node.metadata.rpc import MetadataClient
 from node.metadata.watch import MEMBERSHIP
 
@@ -24,7 +24,7 @@ HAND_OVER_SECONDS = 0.5  # The pause between attempts to move the leadership.
 
 async def maintain_drains(context: ControllerContext) -> None:
     """Run until cancelled. A standalone node has nothing to do."""
-    changes = context.watch(DRAIN_KIND, MEMBERSHIP)
+    changes = context.watch(DRAINS.name, MEMBERSHIP)
     while context.config.cluster.members:
         drains = await context.read_local(active_drains)
         if command := await context.read_local(_delete_ended):
@@ -83,8 +83,8 @@ def _successors(txn: ReadTxn) -> list[str]:
 
 def _delete_ended(txn: ReadTxn) -> WriteResources | None:
     ended = sorted(stored_drains(txn).keys() - active_drains(txn).keys())
-    writes = tuple(ResourceWrite(DRAIN_KIND, region, None) for region in ended)
-    return WriteResources(writes, {DRAIN_KIND: txn.kind_mod_index(DRAIN_KIND)}) if writes else None
+    writes = tuple(DRAINS.write(region, None) for region in ended)
+    return WriteResources(writes, {DRAINS.name: txn.kind_mod_index(DRAINS.name)}) if writes else None
 
 
 CONTROLLER = Controller("drain", maintain_drains)

@@ -22,10 +22,9 @@ from node.cluster.roles import full_regions
 from node.errors import Conflict, NotFound
 from node.features.operations.regions.api import RegionRequest
 from node.features.operations.warming.jobs import (
-    WARMING_KIND,
+    WARMINGS,
     ProgressQuery,
     ProgressReply,
-    decode_job,
     warming_progress,
     write_job,
 )
@@ -33,7 +32,7 @@ from node.features.operations.warming.schemas import Warming, WarmingList, Warmi
 from node.features.operations.warming.survey import Survey, summarize
 from node.management.operation import operation
 from node.management.services import Services
-from node.metadata.drains import DRAIN_KIND
+from node.metadata.drains import DRAINS
 from node.schemas.api import ApiRequest
 
 _PATH = "/regions/{region}/warming"
@@ -42,7 +41,7 @@ _PATH = "/regions/{region}/warming"
 @operation("GET", "/warmings", Action.INSPECT)
 async def list_warmings(services: Services, _: ApiRequest) -> WarmingList:
     """List the last warming job of each region."""
-    stored, regions = await services.read(lambda txn: (list_resources(txn, WARMING_KIND), full_regions(txn)))
+    stored, regions = await services.read(lambda txn: (list_resources(txn, WARMINGS.name), full_regions(txn)))
     jobs = await asyncio.gather(*(_with_progress(services, resource) for resource in stored))
     return WarmingList(tuple(jobs), tuple(sorted(regions)))
 
@@ -112,13 +111,13 @@ def _check_request(request: WarmingRequest, txn: ReadTxn) -> None:
 
 def _start_command(request: WarmingRequest, principal: str, txn: ReadTxn) -> tuple[Warming, WriteResources | None]:
     _check_request(request, txn)
-    drain = get_resource(txn, DRAIN_KIND, request.region) if request.undrain else None
+    drain = get_resource(txn, DRAINS.name, request.region) if request.undrain else None
     now_ms = clock.cluster_ms()
     since_ms = _since_ms(request, now_ms)
     job = Warming(request.region, request.like, since_ms, now_ms, principal, drain.version if drain else None)
 
-    stored = get_resource(txn, WARMING_KIND, request.region)
-    last = decode_job(stored.spec) if stored else None
+    stored = get_resource(txn, WARMINGS.name, request.region)
+    last = WARMINGS.decode(stored.spec) if stored else None
     if last is None or last.state != "running":
         return job, WriteResources((write_job(job, stored.version if stored else 0),))
     if _options(last) != _options(job):
@@ -134,7 +133,7 @@ def _options(job: Warming) -> tuple[str | None, int, int | None]:
 
 
 def _find_job(region: str, txn: ReadTxn) -> StoredResource:
-    stored = get_resource(txn, WARMING_KIND, region)
+    stored = get_resource(txn, WARMINGS.name, region)
     if stored is None:
         raise NotFound(f"region {region} has no warming job")
     return stored
@@ -148,7 +147,7 @@ async def _commit(services: Services, command: WriteResources) -> None:
 
 async def _with_progress(services: Services, stored: StoredResource) -> Warming:
     """Return a job, with the progress from the leader if it is running."""
-    job = decode_job(stored.spec)
+    job = WARMINGS.decode(stored.spec)
     leader = None
     if job.state == "running":
         with suppress(LogUnavailable):

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from consensus.model.resource_index import StoredResource
 from consensus.state.commands.base import ResultStatus
-from consensus.state.commands.resources import ResourceWrite, WriteResources
+from consensus.state.commands.resources import WriteResources
 from consensus.state.read.resources import get_resource
 from consensus.state.read.view import ReadTxn
 from consensus.system import atomic_file, clock
@@ -30,8 +30,7 @@ from node.cluster.members import read_layout
 from node.cluster.roles import full_regions
 from node.features.operations.regions.backlog import rule_backlog
 from node.features.operations.warming.jobs import (
-    WARMING_KIND,
-    decode_job,
+    WARMINGS,
     progress_file,
     remove_progress_files,
     write_job,
@@ -41,7 +40,7 @@ from node.features.operations.warming.pulls import PullStatistics
 from node.features.operations.warming.schemas import Warming, WarmingProgress
 from node.features.operations.warming.survey import RegionUnreachable, Survey, summarize
 from node.management.controllers import Controller, ControllerContext
-from node.metadata.drains import DRAIN_KIND
+from node.metadata.drains import DRAINS
 from node.schemas.replication import MAX_DIGESTS, CopyPriority, DigestsRequest, KeepRequest, KeepResponse
 from node.units import format_count
 from replication.peers.messages import TransferCause
@@ -69,7 +68,7 @@ class WarmingRun:
     def __init__(self, context: ControllerContext, stored: StoredResource) -> None:
         self._context = context
         self._version = stored.version
-        self._job = decode_job(stored.spec)
+        self._job = WARMINGS.decode(stored.spec)
         self._survey = Survey(context.config, context.cluster, self._job.region, self._job.like, self._job.since_ms)
         self._file = progress_file(context.config.data, stored.version)
         self._progress = WarmingProgress(images=0, size_bytes=0, missing_bytes=0)
@@ -277,24 +276,24 @@ def _has_denied(copies: Sequence[Copy], txn: ReadTxn) -> bool:
 
 def _finish_command(job: Warming, version: int, txn: ReadTxn) -> WriteResources | None:
     """Return the command that ends a job, or None if it has been cancelled or replaced."""
-    stored = get_resource(txn, WARMING_KIND, job.region)
+    stored = get_resource(txn, WARMINGS.name, job.region)
     if stored is None or stored.version != version:
         return None
 
-    drain = get_resource(txn, DRAIN_KIND, job.region)
+    drain = get_resource(txn, DRAINS.name, job.region)
     if drain is None or job.drain_version is None or job.state != "succeeded":
         return WriteResources((write_job(job, version),))
     if drain.version != job.drain_version:
         warning = f"region {job.region} stays drained, because it was drained again after the job began"
         return WriteResources((write_job(replace(job, warnings=(*job.warnings, warning)), version),))
-    undrain = ResourceWrite(DRAIN_KIND, job.region, None, drain.version)
+    undrain = DRAINS.write(job.region, None, drain.version)
     return WriteResources((write_job(replace(job, undrained=True), version), undrain))
 
 
 async def run_jobs(context: ControllerContext) -> None:
     """Run each region's job until cancelled."""
     await asyncio.to_thread(remove_progress_files, context.config.data)
-    await context.for_each(WARMING_KIND, lambda stored: WarmingRun(context, stored).run())
+    await context.for_each(WARMINGS.name, lambda stored: WarmingRun(context, stored).run())
 
 
 CONTROLLER = Controller("warming", run_jobs, since=SCHEDULED_DRILLS_VERSION)

@@ -5,14 +5,13 @@ from node.features.declaration import CliCommand, Feature, ServerParts
 
 def _server_parts() -> ServerParts:
     from node.features.operations.warming import api, controller, jobs, pages, pulls, survey
-    from node.resources.kinds import InternalKind
 
     return ServerParts(
         controllers=(controller.CONTROLLER,),
         operations=(api.list_warmings, api.preview_warming, api.start_warming, api.get_warming, api.cancel_warming),
         pages=(pages.PAGES,),
         peer_calls=(pulls.pulled_images, survey.store_room, jobs.warming_progress),
-        internal_kinds=(InternalKind(jobs.WARMING_KIND),),
+        internal_kinds=(jobs.WARMINGS,),
     )
 
 

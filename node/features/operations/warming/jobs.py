@@ -13,11 +13,12 @@ import msgspec
 
 from consensus.errors import DECODE_ERRORS
 from consensus.state.commands.resources import ResourceWrite
+from consensus.state.read.internal_kinds import InternalKind
 from node.cluster.calls import MemberContext, peer_call
 from node.features.operations.warming.schemas import Warming, WarmingProgress
 from node.schemas.base import Schema
 
-WARMING_KIND = "RegionWarming"  # An internal kind. The name of a resource is its region.
+WARMINGS = InternalKind("RegionWarming", Warming)  # By region.
 
 
 class ProgressQuery(Schema, frozen=True):
@@ -34,14 +35,9 @@ class ProgressReply(Schema, frozen=True):
     progress: WarmingProgress | None
 
 
-def decode_job(spec: bytes) -> Warming:
-    """Decode the spec of a stored job."""
-    return msgspec.json.decode(spec, type=Warming)
-
-
 def write_job(job: Warming, expected_version: int) -> ResourceWrite:
     """Return the write that stores a job, unless its region's resource has another version."""
-    return ResourceWrite(WARMING_KIND, job.region, msgspec.json.encode(job), expected_version)
+    return WARMINGS.write(job.region, job, expected_version)
 
 
 def progress_file(data_dir: Path, version: int) -> Path:

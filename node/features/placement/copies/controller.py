@@ -19,7 +19,7 @@ from consensus.system import clock
 from consensus.system.tasks import run_all
 from node import pace
 from node.cluster.copy_records import CopyRecorder
-from node.cluster.members import OUTAGE_KIND, STORES_KIND, Probes, read_layout
+from node.cluster.members import MEMBER_STORES, STORE_OUTAGES, Probes, read_layout
 from node.cluster.roles import edge_names
 from node.cluster.settings import SETTINGS_KIND
 from node.features.placement.copies.api import assess
@@ -29,7 +29,7 @@ from node.features.placement.copies.metrics import SINGLE_COPY_AGE_SECONDS, SING
 from node.features.placement.copies.queries import BlobGroup, blob_ids_in_projects, changed_blobs, last_blob_change
 from node.features.placement.copies.unrecorded import without_copied_blobs
 from node.management.controllers import Controller, ControllerContext
-from node.metadata.drains import DRAIN_KIND
+from node.metadata.drains import DRAINS
 from node.metadata.watch import MEMBERSHIP
 from node.telemetry import metrics
 from replication.placement.planner import Layout
@@ -139,7 +139,13 @@ class _CopyController:
         self._layout = layout
         self._copier = copier
         self._copy_needed = context.watch(
-            last_blob_change, MEMBERSHIP, STORES_KIND, OUTAGE_KIND, DRAIN_KIND, *POLICY_KINDS, SETTINGS_KIND
+            last_blob_change,
+            MEMBERSHIP,
+            MEMBER_STORES.name,
+            STORE_OUTAGES.name,
+            DRAINS.name,
+            *POLICY_KINDS,
+            SETTINGS_KIND,
         )
         self._stepped = asyncio.Event()  # Set after each step of the copier, of which each survey causes one.
 
@@ -155,7 +161,7 @@ class _CopyController:
                 self._copier.has_skipped = True
 
     async def _survey(self) -> None:
-        changes = self._context.watch(MEMBERSHIP, STORES_KIND)
+        changes = self._context.watch(MEMBERSHIP, MEMBER_STORES.name)
         while True:
             await changes.wait(SURVEY_SECONDS)
             self._probes = await self._context.cluster.probe()

@@ -11,16 +11,15 @@ import logging
 from collections import defaultdict
 from functools import partial
 
-import msgspec
 from msgspec.structs import replace
 
 from consensus.model.names import Digest, StoreId
 from consensus.state.commands.blobs import DropBlobLocations
-from consensus.state.commands.resources import ResourceWrite, WriteResources
+from consensus.state.commands.resources import WriteResources
 from consensus.system import clock
 from consensus.version import SECOND_COPY_VERSION
 from node.cluster.keeping import BATCH_SIZE, verify_copies
-from node.cluster.members import OUTAGE_KIND, StoreOutage, store_outages
+from node.cluster.members import STORE_OUTAGES, StoreOutage, store_outages
 from node.features.placement.copies.queries import blobs_in_store, load_blobs
 from node.health.checks import Check
 from node.health.effects import failures
@@ -111,8 +110,7 @@ class OutageTracker:
             await self._context.propose_or_raise(DropBlobLocations(StoreId(store), tuple(digests), denied=True))
 
     async def _write(self, store: str, outage: StoreOutage | None) -> None:
-        spec = msgspec.json.encode(outage) if outage else None
-        await self._context.propose_or_raise(WriteResources((ResourceWrite(OUTAGE_KIND, store, spec),)))
+        await self._context.propose_or_raise(WriteResources((STORE_OUTAGES.write(store, outage),)))
 
 
 CONTROLLER = Controller("store-outages", follow_outages, since=SECOND_COPY_VERSION)

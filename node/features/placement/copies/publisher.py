@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 
-from node.cluster.members import STORES_KIND, publish_store
+from node.cluster.members import MEMBER_STORES, publish_store
 from node.management.controllers import Controller, ControllerContext
 from node.metadata.watch import MEMBERSHIP
 
@@ -15,7 +15,7 @@ async def keep_store_published(context: ControllerContext) -> None:
         return
     query = partial(publish_store, context.config.node.name, context.blobs.store_id)
     while True:
-        command = await context.until(query, MEMBERSHIP, STORES_KIND)
+        command = await context.until(query, MEMBERSHIP, MEMBER_STORES.name)
         await context.proposer.propose(command)  # If another member was faster, this is refused and repeated.
 
 

@@ -4,9 +4,7 @@ from node.features.declaration import CliCommand, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
-    from consensus.state.commands.scans import FEED_KIND
     from node.features.security.advisories import api, feeds, matching, metrics, notices, pages, sources
-    from node.resources.kinds import InternalKind
 
     return ServerParts(
         kinds=(sources.SOURCE,),
@@ -20,7 +18,7 @@ def _server_parts() -> ServerParts:
         ),
         metrics=metrics.METRICS,
         pages=(pages.PAGES,),
-        internal_kinds=(InternalKind(FEED_KIND, is_restored=True), InternalKind(feeds.TASK_KIND, is_restored=True)),
+        internal_kinds=(feeds.FEEDS, feeds.TASKS),
     )
 
 

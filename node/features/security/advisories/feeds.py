@@ -6,7 +6,6 @@ from pathlib import Path, PurePosixPath
 from typing import Annotated
 from urllib.parse import unquote
 
-import msgspec
 from msgspec import Meta
 
 from consensus.model.globs import END
@@ -14,9 +13,10 @@ from consensus.model.names import Digest, RepositoryName, Tag
 from consensus.model.project_limits import ADVISORY_REPOSITORY
 from consensus.proposer import Proposer
 from consensus.state.commands.manifests import DeleteManifest
-from consensus.state.commands.resources import ResourceWrite, WriteResources
+from consensus.state.commands.resources import WriteResources
 from consensus.state.commands.scans import FEED_KIND
-from consensus.state.read.resources import get_resource, list_resources
+from consensus.state.read.internal_kinds import InternalKind
+from consensus.state.read.resources import list_resources
 from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.errors import BlobUnknown, InvalidRequest, RegionDenied
@@ -35,7 +35,7 @@ from replication.stores import StoreError
 
 REPOSITORY = RepositoryName(ADVISORY_REPOSITORY)
 MEDIA_TYPE = "application/vnd.meridian.advisories.v1"
-TASK_KIND = coverage.TASK_KIND  # An internal kind. Each source has a resource, and matching has these two:
+# Each source has a task, and matching has these two.
 MATCHING = "_matching"
 ANNOUNCED = "_announced"
 
@@ -73,6 +73,9 @@ class Feed(Schema, frozen=True):
         return self.revision < FEED_REVISION and bool(ecosystems)
 
 
+FEEDS = InternalKind(FEED_KIND, Feed, is_restored=True)
+
+
 class AdvisoryTask(Schema, frozen=True):
     """The last attempt to sync one `version` of a source or to match one of the feeds, with the failures in a row."""
 
@@ -84,10 +87,13 @@ class AdvisoryTask(Schema, frozen=True):
     synced_ms: int = 0  # The time of the last successful sync.
 
 
+TASKS = InternalKind(coverage.TASK_KIND, AdvisoryTask, is_restored=True)
+
+
 def read_feeds(txn: ReadTxn) -> dict[str, Feed]:
     """Return the feeds by name, oldest first."""
     resources = sorted(list_resources(txn, FEED_KIND), key=lambda resource: resource.version)
-    return {resource.name: msgspec.json.decode(resource.spec, type=Feed) for resource in resources}
+    return {resource.name: FEEDS.decode(resource.spec) for resource in resources}
 
 
 def digest_of(stored: Mapping[str, Feed], cluster_version: int) -> str:
@@ -130,14 +136,12 @@ def is_intact(name: str, feed: Feed, txn: ReadTxn) -> bool:
 
 def read_task(name: str, txn: ReadTxn) -> AdvisoryTask:
     """Return the state of a task."""
-    stored = get_resource(txn, TASK_KIND, name)
-    return msgspec.json.decode(stored.spec, type=AdvisoryTask) if stored else AdvisoryTask()
+    return TASKS.get(txn, name) or AdvisoryTask()
 
 
 def write_task(name: str, task: AdvisoryTask | None) -> WriteResources:
     """Return the command that stores or deletes the state of a task."""
-    spec = msgspec.json.encode(task) if task else None
-    return WriteResources((ResourceWrite(TASK_KIND, name, spec),))
+    return WriteResources((TASKS.write(name, task),))
 
 
 def part_files(directory: str) -> list[Path]:
@@ -183,7 +187,7 @@ async def change_feeds(read_local: LocalReader, proposer: Proposer, changes: Map
         has_same_parts = old and new and old.manifest == new.manifest
         if old and new and has_same_parts and not old.is_outdated and old.content.newest_ms == new.content.newest_ms:
             continue
-        writes.append(ResourceWrite(FEED_KIND, name, msgspec.json.encode(new) if new else None))
+        writes.append(FEEDS.write(name, new))
         if old and not has_same_parts:
             old_manifests.append(old.manifest)
 

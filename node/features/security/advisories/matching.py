@@ -64,7 +64,7 @@ class _Matcher:
     async def run(self) -> None:
         """Match packages until the feeds change, which raises _FeedsChanged."""
         changes = self._context.watch(
-            FEED_KIND, feeds.TASK_KIND, _cluster_version, writes_while(has_unmatched_packages)
+            FEED_KIND, feeds.TASKS.name, _cluster_version, writes_while(has_unmatched_packages)
         )
         failures = 0
         while True:

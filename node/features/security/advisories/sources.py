@@ -69,7 +69,7 @@ def _feed_tags_version(txn: ReadTxn) -> int:
 class SourcesJob(ScheduledJob):
     """Syncs the sources that are due, one at a time, removes what deleted sources leave, and reports the metrics."""
 
-    topics = (SOURCE.name, feeds.TASK_KIND, FEED_KIND, SCAN_SETTINGS, _feed_tags_version)
+    topics = (SOURCE.name, feeds.TASKS.name, FEED_KIND, SCAN_SETTINGS, _feed_tags_version)
 
     async def step(self) -> float:
         """See `ScheduledJob.step`."""
@@ -94,7 +94,7 @@ class SourcesJob(ScheduledJob):
 def _read_state(txn: ReadTxn) -> _State:
     return _State(
         source_versions={source.name: source.version for source in list_resources(txn, SOURCE.name)},
-        task_names={task.name for task in list_resources(txn, feeds.TASK_KIND)},
+        task_names={task.name for task in list_resources(txn, feeds.TASKS.name)},
         stored_feeds=feeds.read_feeds(txn),
     )
 

@@ -18,7 +18,7 @@ from node.client.output import warn
 from node.errors import ChainBroken, Gone
 from node.features.identity.audit.chain import as_anchor, verify_chain
 from node.features.identity.audit.checkpoints import (
-    CHECKPOINT_KIND,
+    CHECKPOINTS,
     AuditCheckpoint,
     AuditCheckpoints,
     list_checkpoints,
@@ -200,7 +200,7 @@ def _read_anchor(header: ExportHeader, records: Iterator[AuditRecord]) -> AuditR
 
 
 def _stores_checkpoint(record: AuditRecord) -> bool:
-    return record.resource.startswith(f"{CHECKPOINT_KIND}/")
+    return record.resource.startswith(f"{CHECKPOINTS.name}/")
 
 
 def _exported_chain(lines: Iterable[bytes]) -> Iterator[AuditRecord]:

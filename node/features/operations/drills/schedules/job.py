@@ -8,7 +8,6 @@ from __future__ import annotations
 import math
 from itertools import islice, takewhile
 
-import msgspec
 from msgspec.structs import replace
 
 from consensus.model.drills import CANARY_REPOSITORY, RUN_KIND
@@ -22,13 +21,13 @@ from consensus.state.read.view import ReadTxn
 from consensus.system import clock, entropy
 from consensus.version import SCHEDULED_DRILLS_VERSION
 from node.access import ALL_REPOSITORIES, Action
-from node.auth.job_accounts import JOB_ACCOUNT, JobAccount
+from node.auth.job_accounts import JOB_ACCOUNT, JOB_ACCOUNTS, JobAccount
 from node.features.operations.drills.process import MAX_RUN_SECONDS
 from node.features.operations.drills.runs import get_run, new_run_id, running_run, skip_change
 from node.features.operations.drills.schedules.kinds import DRILL_SCHEDULE, drillable_regions, region_problem
 from node.features.operations.drills.schedules.launch import START_SECONDS, StartScheduledDrill, start_scheduled_drill
 from node.features.operations.drills.schedules.records import (
-    RECORD_KIND,
+    SCHEDULE_RECORDS,
     Claim,
     Outcome,
     Schedule,
@@ -50,7 +49,7 @@ MAX_COUNTED_RUNS = 1000
 class DrillScheduleJob(ScheduledJob):
     """Makes at most one change in each step. Each change is conditional on the record from which it was derived."""
 
-    topics = (DRILL_SCHEDULE, RECORD_KIND, RUN_KIND)
+    topics = (DRILL_SCHEDULE, SCHEDULE_RECORDS.name, RUN_KIND)
 
     async def step(self) -> float:
         """See `ScheduledJob.step`."""
@@ -146,7 +145,7 @@ def _claiming(schedule: Schedule, claim: Claim) -> Command:
         paths=(f"{PREFIX}/regions/{claim.region}/drain",) if needs_drain else (),
     )
     record = replace(schedule.record, claim=claim, attempt_ms=now_ms)
-    account_write = ResourceWrite(JOB_ACCOUNT, schedule.principal, msgspec.json.encode(account))
+    account_write = JOB_ACCOUNTS.write(schedule.principal, account)
     return WriteResources((schedule.write(record), account_write))
 
 
@@ -171,12 +170,12 @@ def _obsolete_resources(txn: ReadTxn, schedules: list[Schedule]) -> list[Resourc
     running = running_run(txn)
     obsolete = []
     for stored in list_resources(txn, JOB_ACCOUNT):
-        account = msgspec.json.decode(stored.spec, type=JobAccount)
+        account = JOB_ACCOUNTS.decode(stored.spec)
         if account.credential not in claims and not (running and running.id == account.run):
             obsolete.append(stored)
 
     names = {schedule.name for schedule in schedules}
-    obsolete += [stored for stored in list_resources(txn, RECORD_KIND) if stored.name not in names]
+    obsolete += [stored for stored in list_resources(txn, SCHEDULE_RECORDS.name) if stored.name not in names]
     return [ResourceWrite(stored.kind, stored.name, None, stored.version) for stored in obsolete]
 
 

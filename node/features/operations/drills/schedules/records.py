@@ -10,6 +10,7 @@ import msgspec
 from msgspec.structs import replace
 
 from consensus.state.commands.resources import ResourceWrite
+from consensus.state.read.internal_kinds import InternalKind
 from consensus.state.read.resources import get_resource, list_resources
 from consensus.state.read.view import ReadTxn
 from consensus.system import clock
@@ -18,7 +19,6 @@ from node.features.operations.drills.runs import get_run, started_by_schedule
 from node.features.operations.drills.schedules.kinds import DRILL_SCHEDULE, DrillSchedule
 from node.features.operations.drills.schemas import MAX_ERROR_LENGTH, DrillRun
 
-RECORD_KIND = "DrillScheduleStatus"  # An internal kind, with one resource for each schedule.
 OVERDUE_SKIPS = 2
 MAX_CLOCK_STEP_MS = 86_400_000  # A clock that is set back by up to this much repeats no run.
 
@@ -92,6 +92,9 @@ class ScheduleRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
         return record
 
 
+SCHEDULE_RECORDS = InternalKind("DrillScheduleStatus", ScheduleRecord)  # One for each schedule.
+
+
 class Schedule(NamedTuple):
     """A schedule with its record.
 
@@ -141,7 +144,7 @@ class Schedule(NamedTuple):
 
     def write(self, record: ScheduleRecord) -> ResourceWrite:
         """Return the write that replaces the record, unless it has changed in the meantime."""
-        return ResourceWrite(RECORD_KIND, self.name, msgspec.json.encode(record), self.version)
+        return SCHEDULE_RECORDS.write(self.name, record, self.version)
 
 
 def all_schedules(txn: ReadTxn) -> list[Schedule]:
@@ -149,8 +152,8 @@ def all_schedules(txn: ReadTxn) -> list[Schedule]:
     schedules = []
     for resource in list_resources(txn, DRILL_SCHEDULE.name):
         spec = msgspec.json.decode(resource.spec, type=DrillSchedule)
-        stored = get_resource(txn, RECORD_KIND, resource.name)
-        record = msgspec.json.decode(stored.spec, type=ScheduleRecord) if stored else ScheduleRecord()
+        stored = get_resource(txn, SCHEDULE_RECORDS.name, resource.name)
+        record = SCHEDULE_RECORDS.decode(stored.spec) if stored else ScheduleRecord()
         version = stored.version if stored else 0
         schedules.append(Schedule(resource.name, spec, record, version, get_run(record.run_id, txn)))
     return schedules

@@ -12,7 +12,7 @@ from node.features.operations.drills.metrics import DRILL_FAILED, DRILL_LAST_SUC
 from node.features.operations.drills.runs import runs_of_schedule
 from node.features.operations.drills.schedules.kinds import DRILL_SCHEDULE, drillable_regions, region_problem
 from node.features.operations.drills.schedules.records import (
-    RECORD_KIND,
+    SCHEDULE_RECORDS,
     Outcome,
     Schedule,
     all_schedules,
@@ -89,7 +89,7 @@ async def list_drill_schedules(services: Services, _: ApiRequest) -> DrillStates
 async def report_drills(context: ControllerContext) -> None:
     """Keep the metrics up to date."""
     try:
-        async for _ in context.watch(DRILL_SCHEDULE, RECORD_KIND, RUN_KIND):
+        async for _ in context.watch(DRILL_SCHEDULE, SCHEDULE_RECORDS.name, RUN_KIND):
             _report(await context.read_local(_read_states))
     finally:
         _report(DrillStates((), None))  # The next leader reports them.

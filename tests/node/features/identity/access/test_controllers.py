@@ -132,7 +132,7 @@ async def test_the_last_use_of_a_key_outlasts_the_member_that_saw_it(
         return key["last_used"]
 
     async def logged_keys() -> list[StoredResource]:
-        return await rbac.services.read(lambda txn: list_resources(txn, last_use.KEY_USE))
+        return await rbac.services.read(lambda txn: list_resources(txn, last_use.KEY_USES.name))
 
     events = await rbac.admin.items("/events")
     assert await rbac.pull("app", (robot[0], f"{robot[1][:-64]}{'0' * 64}")) == 401

@@ -341,7 +341,7 @@ async def test_new_secret_key_leads_to_a_new_signing_key(api: ManagedNode, lost:
     second = await api.post("/audit/checkpoints")
     assert (await api.get("/audit/checkpoints"))["keys"] == [first["key"], second["key"]]
     await success(api, "verify")
-    stored = api.services.state.read_blocking(lambda txn: list_resources(txn, checkpoints.SIGNER_KIND))
+    stored = api.services.state.read_blocking(lambda txn: list_resources(txn, checkpoints.AUDIT_KEYS.name))
     assert all(":" in json.loads(each.spec)["private"] for each in stored)
 
 

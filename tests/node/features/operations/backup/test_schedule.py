@@ -68,7 +68,7 @@ async def test_doctor_reports_a_stored_placeholder_and_a_success_that_lacked_ima
     async with managed_node(data_dir) as api:
         passphrase = await api.keyring.encrypt("${BACKUP_PASSPHRASE}", "BackupSchedule/daily/passphrase")
         await store(api, "BackupSchedule", destination="/backups", passphrase=passphrase)
-        await store(api, schedule.STATUS_KIND, name="daily", backup="id", denied_images=2)
+        await store(api, schedule.BACKUP_STATUSES.name, name="daily", backup="id", denied_images=2)
         warning, error = await doctor(api)
         assert warning.startswith("warning: BackupSchedule daily: its passphrase is only a placeholder")
         assert error.startswith("error: BackupSchedule daily does not work: the backup lacks 2 images")
@@ -85,7 +85,7 @@ async def test_schedule_is_not_repeated_while_the_log_is_too_full_for_its_status
         await store(api, "BackupSchedule", destination="/backups")
         async with in_background(schedule.BackupJob.run(controller_context(api, "backup"))):
             await until(lambda: propose.await_count)
-            await store(api, schedule.STATUS_KIND, name="daily")  # This starts another round.
+            await store(api, schedule.BACKUP_STATUSES.name, name="daily")  # This starts another round.
             await until(lambda: propose.await_count > 1)
     assert open_destination.await_count == 1
 

@@ -20,7 +20,7 @@ from node.auth.credentials import Credential, credentials_of, verify_password, w
 from node.config.schema import StorageConfig
 from node.features.operations.backup import cli, scratch
 from node.features.operations.backup.streams import BackupError
-from node.resources.keys import KEY_KIND, KeyFiles, id_of
+from node.resources.keys import SECRET_KEYS, KeyFiles, id_of
 from tests.support.backups import KEY, Registry, node_config
 
 encrypted = pytest.mark.parametrize("registry", ["passphrase"], indirect=True)
@@ -74,7 +74,7 @@ async def test_secret_whose_key_no_member_has_fails_the_backup(registry: Registr
 @encrypted
 async def test_backup_has_the_keys_that_only_internal_resources_need(registry: Registry) -> None:
     KeyFiles(node_config(registry.root)).store(KEY)
-    registry.node.apply(WriteResources((ResourceWrite(KEY_KIND, id_of(KEY), b"{}"),)))
+    registry.node.apply(WriteResources((ResourceWrite(SECRET_KEYS.name, id_of(KEY), b"{}"),)))
     assert (await registry.create()).manifest.keys == (KEY,)
     assert (await registry.create(without_secrets=True)).manifest.keys == ()
 

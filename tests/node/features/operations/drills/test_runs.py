@@ -26,7 +26,7 @@ from node.features.operations.drills.forwarding import ForwardedDrillRequest, fo
 from node.features.operations.drills.interruption import CONTROLLER
 from node.features.operations.drills.schemas import DrillProgress
 from node.features.operations.drills.start import why_unusable
-from node.metadata.drains import DRAIN_KIND, Drain, stored_drains
+from node.metadata.drains import DRAINS, Drain, stored_drains
 from node.runtime.faults import Fault, FaultFile
 from node.supervisor.handles import runtime_directory
 from tests.support.access import SecuredNode, headers_of
@@ -113,7 +113,7 @@ async def test_silent_run_is_interrupted_and_only_its_faults_and_drains_end(api:
     faults.write(Fault(faults=("delay",), seconds=600, delay_ms=1, actor=fault_owner, members=(), deadline=deadline))
     for region, owner, until_ms in (("eu", "anonymous", 1), ("us", "anonymous", None), ("ap", "user:other", 1)):
         current_actor.set(Actor(owner))
-        write = ResourceWrite(DRAIN_KIND, region, msgspec.json.encode(Drain("", 0, until_ms)))
+        write = ResourceWrite(DRAINS.name, region, msgspec.json.encode(Drain("", 0, until_ms)))
         await services.proposer.propose(WriteResources((write,)))
     await put(api, "a", regions=["ap", "eu", "us"], timeout_seconds=0.1)
 

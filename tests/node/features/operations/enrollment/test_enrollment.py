@@ -25,7 +25,7 @@ from consensus.model.members import Member, Membership
 from consensus.state.read.resources import list_resources
 from consensus.system import clock
 from node.access import SystemCaller
-from node.auth.join_tokens import TOKEN_KIND
+from node.auth.join_tokens import JOIN_TOKENS
 from node.config.addresses import split_address
 from node.config.contacts import with_contacts
 from node.config.schema import (
@@ -260,7 +260,7 @@ async def test_removed_member_gets_a_proof_from_the_ca_that_it_trusts(cluster: C
 async def test_state_has_neither_the_secret_nor_the_ca_key(cluster: Cluster) -> None:
     secret = (await cluster.token()).secret
     stored = await cluster.services.read(
-        lambda txn: [list_resources(txn, each) for each in (TOKEN_KIND, "ClusterAuthority")]
+        lambda txn: [list_resources(txn, each) for each in (JOIN_TOKENS.name, "ClusterAuthority")]
     )
     assert all(stored)
     for forbidden in (secret.hex(), msgspec.json.encode(secret).decode().strip('"'), "PRIVATE KEY"):
@@ -305,7 +305,7 @@ async def test_expired_token_is_refused_and_then_deleted(cluster: Cluster, monke
     with pytest.raises(InvalidRequest, match="or expired"):
         await cluster.redeem(token)
     await cluster.token()
-    assert len(await cluster.services.read(lambda txn: list_resources(txn, TOKEN_KIND))) == 1
+    assert len(await cluster.services.read(lambda txn: list_resources(txn, JOIN_TOKENS.name))) == 1
 
 
 async def test_only_a_reusable_token_outlives_the_ca(cluster: Cluster) -> None:

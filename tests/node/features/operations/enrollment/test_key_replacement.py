@@ -32,7 +32,7 @@ from node.management.controllers import ControllerContext
 from node.management.services import Services
 from node.pki import ca
 from node.pki.credentials import SUPPLIED_CA_FILE, create_credentials, store_file
-from node.resources.keys import KEY_KIND, KeyFiles, Keyring
+from node.resources.keys import SECRET_KEYS, KeyFiles, Keyring
 from node.schemas.api import ApiRequest
 from replication.peers.directory import PeerError
 from replication.peers.messages import PeerRequest, PeerResponse
@@ -96,7 +96,7 @@ class Cluster:
         return await authority.get_ca.handler(self.services, ApiRequest())
 
     async def secret_keys(self) -> int:
-        return len(await self.services.read(lambda txn: list_resources(txn, KEY_KIND)))
+        return len(await self.services.read(lambda txn: list_resources(txn, SECRET_KEYS.name)))
 
     async def token(self, *, reusable: bool = False) -> Token:
         created = await tokens.create_tokens.handler(self.services, tokens.TokenRequest(reusable=reusable))

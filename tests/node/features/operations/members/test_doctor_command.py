@@ -10,7 +10,7 @@ from consensus.state.commands.resources import ResourceWrite, WriteResources
 from node import network
 from node.client.api import ApiClient, RequestFailed
 from node.config.outbound import OutboundConfig
-from node.features.operations.backup.schedule import STATUS_KIND
+from node.features.operations.backup.schedule import BACKUP_STATUSES
 from node.features.operations.members import diagnosis, status
 from node.features.operations.members.cli.doctor import doctor
 from node.features.operations.members.status import ClusterStatus, MemberRow, get_cluster_status
@@ -65,7 +65,7 @@ async def test_resources_that_do_not_work_are_errors(terminal: Terminal, monkeyp
         {"kind": "Webhook", "name": "chat", "spec": {"url": closed}},
         {"kind": "Webhook", "name": "untested", "spec": {"url": closed}},
     )
-    failed_backup = ResourceWrite(STATUS_KIND, "daily", b'{"name": "daily", "error": "the disk is full"}')
+    failed_backup = ResourceWrite(BACKUP_STATUSES.name, "daily", b'{"name": "daily", "error": "the disk is full"}')
     await terminal.node.services.proposer.propose(WriteResources((failed_backup,)))
     await terminal.run("webhook test chat", code=1)
 

@@ -21,9 +21,9 @@ from node.errors import Conflict, NotFound
 from node.features.identity.pulls import file as pulls_file
 from node.features.operations.regions.api import RegionRequest
 from node.features.operations.warming import api, controller, pulls
-from node.features.operations.warming.jobs import WARMING_KIND
+from node.features.operations.warming.jobs import WARMINGS
 from node.features.operations.warming.schemas import Warming, WarmingRequest
-from node.metadata.drains import DRAIN_KIND, Drain, active_drains
+from node.metadata.drains import DRAINS, Drain, active_drains
 from tests.support.consensus.images import resource
 from tests.support.gateway.cluster import ClusterNode, InProcessCluster, set_roles, two_regions
 from tests.support.gateway.node import index
@@ -55,7 +55,7 @@ class Regions:
 
     async def drain(self, since_ms: int = 1) -> None:
         spec = msgspec.json.encode(Drain(CLUSTER_ID, since_ms))
-        await self.eu.proposer.propose(WriteResources((ResourceWrite(DRAIN_KIND, "us", spec),)))
+        await self.eu.proposer.propose(WriteResources((ResourceWrite(DRAINS.name, "us", spec),)))
 
     @property
     def is_drained(self) -> bool:
@@ -65,7 +65,7 @@ class Regions:
         """Start a job or find the running one, and return what a new leader would run."""
         services = self.eu.management
         await api.start_warming.handler(services, request)
-        stored = await services.read(lambda txn: get_resource(txn, WARMING_KIND, "us"))
+        stored = await services.read(lambda txn: get_resource(txn, WARMINGS.name, "us"))
         context = Mock(
             config=services.config, cluster=services.cluster, read_local=services.read, proposer=services.proposer
         )

@@ -10,7 +10,7 @@ import pytest
 from consensus.model.policy import ReplicationPolicy, ResidencyRule
 from consensus.state.commands.resources import ResourceWrite, WriteResources
 from consensus.state.read.view import ReadTxn
-from node.auth.join_tokens import TOKEN_KIND, StoredToken
+from node.auth.join_tokens import JOIN_TOKENS, StoredToken
 from tests.support.consensus.images import resource
 from tests.support.gateway.cluster import ClusterNode, InProcessCluster, first_region, set_roles
 from tests.support.gateway.replication import management_client
@@ -61,7 +61,7 @@ async def test_stored_denial_of_an_unknown_region_stays_valid(cluster: InProcess
 @on_uvloop
 async def test_tokens_backups_and_scanners_make_a_region_known(cluster: InProcessCluster) -> None:
     tokens = StoredToken(region="joining"), StoredToken(region="expired", expires_ms=1)
-    writes = tuple(ResourceWrite(TOKEN_KIND, token.region, msgspec.json.encode(token)) for token in tokens)
+    writes = tuple(ResourceWrite(JOIN_TOKENS.name, token.region, msgspec.json.encode(token)) for token in tokens)
     url = "https://127.0.0.1:1"
     spec = {"repositories": ["**"], "url": url, "registry_url": url, "region": "lab"}
     scanner = {"kind": "ExternalScanner", "name": "lab", "spec": spec}

@@ -89,7 +89,7 @@ async def test_a_source_is_synced_replaced_repaired_and_removed(node: ManagedNod
     assert "Delete AdvisorySource/osv" in problems(await node.client.delete("/advisories/feeds/osv"), 409)[""]
     assert (await node.client.delete("/resources/AdvisorySource/osv")).is_success
     async with running_controller(node, sources.CONTROLLER):
-        await until(lambda: node.services.read(lambda txn: not list_resources(txn, feeds.TASK_KIND)))
+        await until(lambda: node.services.read(lambda txn: not list_resources(txn, feeds.TASKS.name)))
     assert not (await node.get("/advisories"))["feeds"]
     assert not await node.items("/repositories/meridian/advisories/manifests")
 

@@ -164,7 +164,7 @@ class Health:
         _add(results, Check.REGISTRY, PASSED if self.registry == OK else Outcome("failed", self.registry))
         _add(results, Check.STATE, self._check_state())
         _add(results, Check.METADATA, self._check_metadata(metadata))
-        if config.cluster.members and metadata:
+        if config.is_member and metadata:
             _add(results, Check.CLUSTER, _check_cluster(metadata))
         if self.replicator:
             outcome = PASSED if replicator else Outcome("warning", NOT_RESPONDING)
@@ -191,7 +191,7 @@ class Health:
     def _check_metadata(self, status: MetadataStatus | None) -> Outcome:
         if status is None:
             return Outcome("failed", NOT_RESPONDING)
-        if not self.launch.config.cluster.members and not status.caught_up:
+        if not self.launch.config.is_member and not status.caught_up:
             return Outcome("failed", f"replaying the log: applied {status.applied} of {status.commit} entries")
         return PASSED
 

@@ -33,7 +33,7 @@ def serve(path: Path | None) -> None:
     """
     path = find_config(path)
     config = load(path, environment())
-    if config.cluster.address and not config.cluster.members:
+    if config.cluster.address and not config.is_member:
         from node.features.operations.enrollment.waiting import wait_for_cluster
 
         exit_status = wait_for_cluster(config)

@@ -71,7 +71,7 @@ class StoreGuard:
     def __init__(self, config: Config, blobs: NodeStore) -> None:
         self._config = config
         self._blobs = blobs
-        self._is_accepted = not config.cluster.members
+        self._is_accepted = not config.is_member
         self._owner: StoreOwner | None = None
         self._is_inspected = False
         self._inspect_at = float("-inf")
@@ -106,7 +106,7 @@ class StoreGuard:
 
     async def inspect(self) -> None:
         """Read the owner of a store that this node has not accepted, and accept the store if it has never been used."""
-        if not self._config.cluster.members or clock.monotonic() < self._inspect_at:
+        if not self._config.is_member or clock.monotonic() < self._inspect_at:
             return
         if not self.refusal() and not (self._config.data / STORE_REFUSAL_FILE).exists():
             return
@@ -131,7 +131,9 @@ class StoreGuard:
 
     async def watch(self) -> None:
         """Keep `refusal` up to date until cancelled. This includes a refusal that another process reports."""
-        while self._config.cluster.members:
+        if not self._config.is_member:
+            return
+        while True:
             await self.inspect()
             await asyncio.sleep(POLL_SECONDS if self.refusal() else INSPECT_SECONDS)
 
@@ -150,7 +152,7 @@ class StoreGuard:
 
     async def hold(self, watch: StateWatch) -> None:
         """Keep this cluster recorded as the owner of the accepted store, and return if another cluster owns it."""
-        if not self._config.cluster.members:
+        if not self._config.is_member:
             self.is_bound.set()
             await asyncio.Future()
 

@@ -502,6 +502,11 @@ class Config(ConfigSection, frozen=True):
     telemetry: TelemetryConfig = TelemetryConfig()
 
     @property
+    def is_member(self) -> bool:
+        """Whether the node knows the members of its cluster. It is false for a standalone node, and before a join."""
+        return bool(self.cluster.members)
+
+    @property
     def bucket(self) -> BucketConfig | None:
         """The settings of the bucket that stores the blobs, or None if they are stored on disk."""
         if self.azure.container:

@@ -19,6 +19,7 @@ from node.api.node_health import Health
 from node.api.oci.context import AccessControl
 from node.auth.administrators import keep_administrator
 from node.cluster.client import ClusterClient
+from node.cluster.inventory_db import inventory_file
 from node.cluster.membership import MemberView
 from node.cluster.this_member import ThisMember
 from node.config.schema import Config
@@ -90,7 +91,7 @@ async def assemble_gateway(inputs: GatewayInputs, stack: AsyncExitStack) -> Gate
     context = HookContext(
         launch=launch,
         state=inputs.state,
-        watch=inputs.watch,
+        state_watch=inputs.watch,
         read=LinearizableReader(inputs.consistency),
         proposer=inputs.proposer,
         health=inputs.health.table,
@@ -209,7 +210,8 @@ def _create_services(
         config=config,
         read=read,
         state=inputs.state,
-        watch=inputs.watch,
+        state_watch=inputs.watch,
+        inventory=inventory_file(config, inputs.launch.incarnation) if config.is_member else None,
         proposer=inputs.proposer,
         registry=registry,
         resources=resources,

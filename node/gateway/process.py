@@ -113,10 +113,10 @@ async def serve(launch: ProcessSpec) -> None:
         if inputs is None:
             return
         gateway = await assemble_gateway(inputs, stack)
-        if config.cluster.members:  # Otherwise the first push would wait for the other regions once more.
+        if config.is_member:  # Otherwise the first push would wait for the other regions once more.
             await stack.enter_async_context(in_background(inputs.proposer.open_session()))
         can_replay_log = disk.has_room(config.data, files.INDEX_ROOM_BYTES)
-        if not config.cluster.members and can_replay_log:
+        if not config.is_member and can_replay_log:
             await unless_stopped(wait_until_caught_up(inputs.watch), stopping)
         servers = await _start_servers(gateway, observer, tls, stack)
 
@@ -207,7 +207,7 @@ async def _open_inputs(
 
     cluster = None
     consistency: Consistency
-    if config.cluster.members:
+    if config.is_member:
         from node.gateway.cluster_wiring import connect  # Only cluster members load the peer client.
 
         cluster = await connect(launch, identity, blobs, stack, metadata=health.metadata)
@@ -275,7 +275,7 @@ async def _open_guarded_store(health: Health, identity: NodeIdentity, stack: Asy
 async def _open_state(launch: ProcessSpec, watch: StateWatch, stopping: asyncio.Event) -> StateReader | None:
     """Wait for the state database and open it. The metadata server creates it when it first starts."""
     directory = launch.config.data / "state"
-    if launch.config.cluster.members and not await unless_stopped(_until_not_damaged(directory), stopping):
+    if launch.config.is_member and not await unless_stopped(_until_not_damaged(directory), stopping):
         return None
     if files.current(directory) is None:
         log.info("gateway_waiting", extra={"reason": f"no state database in {directory} yet"})

@@ -120,7 +120,7 @@ def _read_log_time_ms(member: ThisMember) -> int:
 
 
 def _open_peer_client(config: Config, others: MemberView, stack: AsyncExitStack) -> PeerClient | None:
-    if not config.cluster.members:
+    if not config.is_member:
         return None
     from node.cluster.peer_client import create_peer_client  # Only cluster members load the peer client.
 
@@ -132,7 +132,7 @@ def _open_peer_client(config: Config, others: MemberView, stack: AsyncExitStack)
 def _open_this_member(launch: ProcessSpec, blobs: NodeStore, stack: AsyncExitStack) -> ThisMember:
     config = launch.config
     replicator = None
-    if config.cluster.members:
+    if config.is_member:
         replicator = ReplicatorClient(launch.replicator_socket)
         stack.push_async_callback(replicator.close)
 
@@ -166,7 +166,7 @@ async def _open_context(
         is_clock_in_sync=clocks.is_in_sync,
         started_ms=launch.started_ms,
         signing_seed=launch.signing_seed,
-        inventory=inventory_file(config, launch.incarnation) if config.cluster.members else None,
+        inventory=inventory_file(config, launch.incarnation) if config.is_member else None,
         kinds=KIND_CATALOG,
         audit=stack.enter_context(open_auditor(config, launch.name)),
     )
@@ -175,7 +175,7 @@ async def _open_context(
 def _node_controllers(launch: ProcessSpec, clocks: ClockSkewCheck, gaps: TimeGapCheck) -> list[Controller]:
     """Return the controllers that belong to no feature."""
     config = launch.config
-    is_member = bool(config.cluster.members)
+    is_member = config.is_member
     always = partial(Controller, on_every_member=True, needs_store=False)
     controllers = [
         always("upload-purge", lambda context: run_upload_purge(context.uploads, config)),

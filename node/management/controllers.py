@@ -46,6 +46,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from node.cluster.client import ClusterClient
+    from node.cluster.this_member import ThisMember
     from node.config.schema import Config
     from node.metadata.background_reads import LocalReader
     from node.metadata.rpc import MetadataClient
@@ -70,6 +71,7 @@ class Controller:
 
     A job about its own member may set `on_every_member`. It then runs on all members, with or without a quorum.
     Controllers stop while the blob store belongs to another cluster, except for those that clear `needs_store`.
+    A controller that sets `members_only` does not run on a standalone node.
 
     A controller that stores event cursors itself returns them from `own_cursors`, so that trimming waits for them.
     """
@@ -79,6 +81,7 @@ class Controller:
     since: int = INITIAL_CLUSTER_VERSION
     on_every_member: bool = False
     needs_store: bool = True
+    members_only: bool = False
     own_cursors: Callable[[ReadTxn], Sequence[int]] | None = None
 
 
@@ -113,10 +116,15 @@ class ControllerContext:
     name: str = ""
 
     @property
+    def this_member(self) -> ThisMember:
+        """This member's own state, store and replicator."""
+        return self.cluster.this_member
+
+    @property
     def leading_term(self) -> int | None:
         """The current term if this node is its leader and has caught up, otherwise None. Its topic is LEADERSHIP."""
         leadership = self.state_watch.leadership
-        is_leader = leadership.leader == self.config.node.name or not self.config.cluster.members
+        is_leader = leadership.leader == self.config.node.name or not self.config.is_member
         return leadership.term if is_leader and leadership.caught_up else None
 
     @property
@@ -136,7 +144,7 @@ class ControllerContext:
     async def fetch_blobs(
         self, purpose: Purpose, repository: RepositoryName, digests: Sequence[Digest]
     ) -> list[ReadGrant]:
-        """Authorize reading blobs, and fetch them to this member. Open them with `cluster.this_member.stream_blob`.
+        """Authorize reading blobs, and fetch them to this member. Open them with `this_member.stream_blob`.
 
         Raises:
             BlobUnknown, RegionDenied: the repository lacks a blob, or is denied in this region.
@@ -144,7 +152,7 @@ class ControllerContext:
         """
         requester = self.requester(purpose)
         grants = [await self.checks.authorize_read(requester, repository, blob=digest) for digest in digests]
-        await self.cluster.this_member.fetch(digests, repository.value)
+        await self.this_member.fetch(digests, repository.value)
         return grants
 
     async def propose_or_raise(self, command: Command) -> CommandResult:
@@ -277,9 +285,10 @@ def create_context(  # noqa: PLR0913
 async def run_controllers(controllers: Sequence[Controller], context: ControllerContext) -> None:
     """Run the controllers until cancelled."""
     context = replace(context, controllers=tuple(controllers))
-    on_leader = [controller for controller in controllers if not controller.on_every_member]
+    active = [controller for controller in controllers if context.config.is_member or not controller.members_only]
+    on_leader = [controller for controller in active if not controller.on_every_member]
     async with task_group() as group:
-        for controller in controllers:
+        for controller in active:
             if controller.on_every_member:
                 group.create_task(_supervise(controller, context))
         if on_leader:

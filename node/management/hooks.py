@@ -13,8 +13,10 @@ if TYPE_CHECKING:
     from consensus.proposer import Proposer
     from consensus.state.read.view import StateReader
     from node.cluster.this_member import ThisMember
+    from node.config.schema import Config
     from node.health.table import HealthTable
     from node.management.services import Services
+    from node.metadata.background_reads import LocalReader
     from node.metadata.consistency import LinearizableReader
     from node.metadata.watch import StateWatch
     from node.registry.admission import AdmissionCheck
@@ -38,7 +40,7 @@ class HookContext:
 
     launch: ProcessSpec
     state: StateReader
-    watch: StateWatch
+    state_watch: StateWatch
     read: LinearizableReader
     proposer: Proposer
     health: HealthTable
@@ -47,6 +49,16 @@ class HookContext:
     replicator: ReplicatorClient | None
     stack: AsyncExitStack
     services: Callable[[], Services]
+
+    @property
+    def config(self) -> Config:
+        """The node's configuration."""
+        return self.launch.config
+
+    @property
+    def read_local(self) -> LocalReader:
+        """Runs a query on this node's state, in a thread."""
+        return self.this_member.read_local
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

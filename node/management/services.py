@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from node.cluster.membership import MemberView
     from node.cluster.this_member import ThisMember
     from node.config.schema import Config
+    from node.metadata.background_reads import LocalReader
     from node.metadata.consistency import LinearizableReader
     from node.metadata.rpc import MetadataClient
     from node.metadata.watch import StateWatch
@@ -44,7 +45,7 @@ class Services:
         read: Runs a query as a linearizable read (see `node.metadata.consistency`). The query runs on the event loop,
             so it must take no more than a few milliseconds. Use `read_in_background` for slower ones.
         state: This node's state, for checks that need not be linearizable.
-        watch: Waits for changes to that state.
+        state_watch: Waits for changes to that state.
         this_member: This member's own state, store and replicator.
         cluster: The client for all members.
         members: The members as of this node's state.
@@ -54,6 +55,7 @@ class Services:
         reported_checks: Returns those results that are known without calling another process.
         store_refusal: Returns the reason why this node may not use its blob store, or "".
         client_refusal: Returns the reason why this node refuses all registry clients, or "".
+        inventory: The file of `node.cluster.inventory_db`, which a standalone node does not have.
         activity_file: The file that the gateways touch while they serve registry clients.
         started_ms: The Unix time at which the node's supervisor started.
         access: The compiled state of access control. Get it with `read(access.load)`.
@@ -66,7 +68,7 @@ class Services:
     config: Config
     read: LinearizableReader
     state: StateReader
-    watch: StateWatch
+    state_watch: StateWatch
     proposer: Proposer
     registry: Registry
     resources: ResourceService
@@ -82,6 +84,7 @@ class Services:
     reported_checks: Callable[[], list[CheckResult]]
     store_refusal: Callable[[], str]
     client_refusal: Callable[[], str]
+    inventory: Path | None = None
     activity_file: Path | None = None
     started_ms: int | None = None
     access: StateCache = field(default_factory=StateCache)
@@ -92,10 +95,15 @@ class Services:
     address: str = ""
     reauthenticate: Callable[[], Awaitable[Caller]] = _unauthenticated
 
+    @property
+    def read_local(self) -> LocalReader:
+        """Runs a query on this node's state, in a thread."""
+        return self.this_member.read_local
+
     def stop_streams(self) -> None:
         """Set `stopping`, and wake the handlers that are waiting, so that they notice it."""
         self.stopping.set()
-        self.watch.wake_all()
+        self.state_watch.wake_all()
 
     def paced[T](self, items: Iterable[T]) -> AsyncIterator[T]:
         """Iterate in the caller's share of the event loop. Use it for access checks or globs on many names."""

@@ -140,7 +140,7 @@ async def open_replica(spec: ProcessSpec) -> AsyncIterator[tuple[Replica, engine
 def _check_log_not_lost(config: Config) -> None:
     """Refuse to replace a standalone node's log with an empty one. A member gets its log back from the others."""
     marker = config.data / LOG_CREATED_FILE
-    if config.cluster.members or not marker.exists():
+    if config.is_member or not marker.exists():
         return
     if any(config.data.glob("wal/*.log")) or files.current(config.data / "state"):
         return

@@ -51,7 +51,7 @@ class StateRepair:
     def __init__(self, spec: ProcessSpec) -> None:
         self._config = spec.config
         self._replacement: StateReplacement | None = None
-        if spec.config.cluster.members:
+        if spec.config.is_member:
             from node.metadata import state_replacement  # Standalone nodes do not load gRPC.
 
             self._replacement = state_replacement.StateReplacement(spec)

@@ -22,10 +22,10 @@ def describe_damage(config: Config, damage: Damage) -> Outcome:
     """Return the cause and the cure of damage to a node's database."""
     cause = f"the state database is damaged: {damage.reason}"
     if damage.is_contained:
-        if config.cluster.members:
+        if config.is_member:
             return Outcome("degraded", cause, f"{_MEMBER_CURE} If the repair is delayed: {_PUSH_AGAIN}")
         return Outcome("degraded", cause, f"{_PUSH_AGAIN} Check the disk and the memory.")
-    if config.cluster.members:
+    if config.is_member:
         return Outcome("failed", cause, _MEMBER_CURE)
 
     if (config.data / "wal" / segment_name(1)).exists():

@@ -86,7 +86,7 @@ def require_valid(config: Config, contents: Sequence[bytes] = ()) -> None:
 def check_credentials(config: Config) -> list[str]:
     """Return the problems with this member's certificate, each with its remedy. A standalone node has none."""
     try:
-        if config.cluster.members:
+        if config.is_member:
             require_valid(config)
     except TlsConfigError as error:
         return [str(error)]

@@ -69,7 +69,7 @@ class NodeIdentity(msgspec.Struct, frozen=True, kw_only=True):
     @classmethod
     def from_config(cls, config: Config) -> Self:
         """Load or create the identity of the configured node. Raises the same errors as `load_or_create`."""
-        if not config.cluster.members:
+        if not config.is_member:
             return cls.load_or_create(config.data)
         return cls.load_or_create(config.data, cluster_id=config.cluster.id, member=config.node.name)
 

@@ -100,7 +100,7 @@ class ProcessSpec(msgspec.Struct, frozen=True, kw_only=True):
 
     def open_fault_file(self) -> FaultFile | None:
         """Return the file with the fault of a drill, or None on a standalone node, which cannot have one."""
-        return FaultFile(Path(self.runtime)) if self.config.cluster.members else None
+        return FaultFile(Path(self.runtime)) if self.config.is_member else None
 
     def report_started(self) -> None:
         """Notify the supervisor that this process responds to status requests, although it may not be ready."""

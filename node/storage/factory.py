@@ -70,10 +70,10 @@ async def open_store(
         config.data / "blobs",
         identity.store_id,
         config.storage.min_free_bytes,
-        recreate_if_deleted=bool(config.cluster.members),
+        recreate_if_deleted=config.is_member,
     )
     stack.callback(blobs.close)
-    if for_gateway and config.cluster.members and _has_served_before(config):
+    if for_gateway and config.is_member and _has_served_before(config):
         await _prepare_unless_down(config, blobs)
     else:
         await asyncio.to_thread(_check_blobs_not_missing, config, blobs.directory, blobs.store_id)
@@ -234,7 +234,7 @@ def _check_blobs_not_missing(config: Config, directory: Path, store_id: StoreId)
         if state_reader.read_blocking(lambda txn: txn.has_store(store_id)) and not FilesystemStore.is_initialized(
             directory
         ):
-            if bool(config.cluster.members) and FilesystemStore.was_deleted(directory):
+            if config.is_member and FilesystemStore.was_deleted(directory):
                 log.warning("blobs_removed", extra={"directory": str(directory)})
                 return
             raise InvalidStore(

@@ -289,7 +289,7 @@ def _run_program(program: Program) -> None:
             divert_native_output(spec.native_output_descriptor)
         if spec.heartbeat_descriptor >= 0:
             heartbeats.attach(spec.heartbeat_descriptor)
-        if spec.config.cluster.members:
+        if spec.config.is_member:
             clock.follow_majority(MajorityTimeFile(Path(spec.runtime)).now_ms)
         importlib.import_module(program.module).main(spec)
     except BaseException as error:

@@ -100,7 +100,7 @@ def acquire_handles(config: Config) -> Iterator[NodeHandles]:
 
     with contextlib.ExitStack() as stack:
         stack.enter_context(lock_data_directory(config.data))
-        if config.cluster.address and not config.cluster.members:
+        if config.cluster.address and not config.is_member:
             raise ConfigError(f"{config.data} has changed while the node was starting: start it again")
         identity = NodeIdentity.from_config(config)
         has_data = _state_has_data(config.data / "state")
@@ -110,7 +110,7 @@ def acquire_handles(config: Config) -> Iterator[NodeHandles]:
         registry = stack.enter_context(listening(config.listen.address))
         admin = stack.enter_context(listening(config.listen.admin))
         api = stack.enter_context(_listening_on_path(runtime / API_SOCKET))
-        standalone = not config.cluster.members
+        standalone = not config.is_member
         peer_api = None if standalone else stack.enter_context(listening(config.listen.peer_api))
         if peer_api and config.cluster.congestion_control:
             _set_congestion_control(peer_api, config.cluster.congestion_control)

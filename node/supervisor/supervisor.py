@@ -112,7 +112,7 @@ def run(config: Config, config_path: Path | None) -> int:
         load_tls_context(config.listen)
         check_ca_file(config.outbound)
         with acquire_handles(config) as handles:
-            if config.cluster.members:
+            if config.is_member:
                 credentials.read_files(config)
             elif not handles.has_data:
                 loader.read_initial_password(config)
@@ -134,7 +134,7 @@ def modules_to_preload(config: Config) -> tuple[str, ...]:
     They must include everything that a process imports lazily, and may depend only on keys that a reload cannot change.
     """
     modules = list[str](MODULES)
-    if config.cluster.members:
+    if config.is_member:
         modules += MEMBER_MODULES
     buckets = (config.bucket, *map(bucket_type, config.storage.backup_destinations))
     if services := {bucket.section for bucket in buckets if bucket}:
@@ -187,7 +187,7 @@ class NodeSupervisor:
         async with self._tasks:
             self._metadata = self._start_metadata(self._config)
             self._gateways = self._start_gateways(self._config)
-            names = ("maintenance", "replicator") if self._config.cluster.members else ("maintenance",)
+            names = ("maintenance", "replicator") if self._config.is_member else ("maintenance",)
             self._auxiliary = {name: self._start_auxiliary(self._config, name) for name in names}
 
             self._report_health()  # No child has been forked yet.
@@ -249,7 +249,7 @@ class NodeSupervisor:
             if can_serve(metadata, gateways, has_data=has_data):
                 systemd.notify("READY=1", "STATUS=Serving")
                 return
-            if self._config.cluster.members and read_damage(self._config.data / "state"):
+            if self._config.is_member and read_damage(self._config.data / "state"):
                 # The start begins again after the repair, which the node must not interrupt.
                 started_at = clock.monotonic()
                 for gateway in gateways:

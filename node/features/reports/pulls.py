@@ -122,7 +122,7 @@ async def collect_pull_counts(services: Services, repository: RepositoryName, di
                 replies.append(reply)
 
     await asyncio.gather(*map(ask, members))
-    images = await services.this_member.read_local(partial(_add_logged_pulls, repository, digests, replies))
+    images = await services.read_local(partial(_add_logged_pulls, repository, digests, replies))
     return PullCounts(images, tuple(sorted(members - {reply.member for reply in replies})))
 
 

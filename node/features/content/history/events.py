@@ -277,7 +277,7 @@ def _is_visible(caller: Caller, repository: str) -> bool:
 
 
 async def _follow(services: Services, query: EventQuery, page: EventPage) -> AsyncIterator[bytes]:
-    changes = services.watch.subscribe(EVENTS)
+    changes = services.state_watch.subscribe(EVENTS)
     changes.wake()  # The first page was read before the subscription began.
     with suppress(RegistryError, AccessDenied, RateLimited):  # The client gets the reason when it reconnects.
         while not services.stopping.is_set():
@@ -341,7 +341,7 @@ async def _to_records(services: Services, found: list[events.Event]) -> list[Eve
 async def _keys_of(services: Services, found: Sequence[events.Event]) -> dict[int, str]:
     """Read the keys of events that have been read already, which needs no quorum."""
     cursors = [event.cursor for event in found]
-    return await services.this_member.read_local(partial(events.keys_of, cursors=cursors)) if cursors else {}
+    return await services.read_local(partial(events.keys_of, cursors=cursors)) if cursors else {}
 
 
 def _to_record(

@@ -78,7 +78,7 @@ async def run_mirrors(context: ControllerContext) -> None:
                 statuses = [running.sender.status() for running in senders.values()]
                 _publish_metrics(statuses)
                 with suppress(OSError):  # A full disk must not stop the mirrors.
-                    await asyncio.to_thread(write_report, context.cluster.this_member, statuses)
+                    await asyncio.to_thread(write_report, context.this_member, statuses)
                 await changes.wait(REPORT_SECONDS if mirrors else math.inf)
     finally:
         _publish_metrics([])

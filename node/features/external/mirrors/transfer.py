@@ -103,8 +103,8 @@ class PlannedSource:
 
     async def _chunks(self, grant: ReadGrant) -> AsyncGenerator[bytes]:
         try:
-            await self.context.cluster.this_member.fetch([grant.digest], grant.repository.value)
-            async with aclosing(self.context.cluster.this_member.stream_blob(grant)) as chunks:
+            await self.context.this_member.fetch([grant.digest], grant.repository.value)
+            async with aclosing(self.context.this_member.stream_blob(grant)) as chunks:
                 async for chunk in chunks:
                     yield chunk
         except StoreError as error:

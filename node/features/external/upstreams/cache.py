@@ -101,8 +101,8 @@ class UpstreamCache(UpstreamAccess):
         self._get_services = context.services
         self._state = context.state
         self._replicator = context.replicator
-        self._uploads = UploadTails(context.launch.config.data / "uploads", context.blobs)
-        self._prefetches = UploadTails(context.launch.config.data / "upload-mirrors", context.blobs)
+        self._uploads = UploadTails(context.config.data / "uploads", context.blobs)
+        self._prefetches = UploadTails(context.config.data / "upload-mirrors", context.blobs)
         self._fresh_until = FIFOCache[_Key, float](MAX_FRESH)
         self._calls: dict[_Key, asyncio.Task[JobReply]] = {}
         self._unreachable_until: dict[str, float] = {}
@@ -225,7 +225,7 @@ class UpstreamCache(UpstreamAccess):
         await store(reference)
         requested = set[str]()
         while len(requested) < MAX_COPIED_ENTRIES:
-            absent = set(await self._services.this_member.read_local(find_absent)) - requested
+            absent = set(await self._services.read_local(find_absent)) - requested
             if not absent:
                 return
             entries = sorted(absent)[:MAX_COPIED_ENTRIES]

@@ -169,10 +169,10 @@ class ImageFetch:
             reader = ManifestReader(txn, self._repository)
             return any(part.kind != "index" for child in children for part in reader.with_descendants(child))
 
-        return not await self._transfers.services.this_member.read_local(has_platform)
+        return not await self._transfers.services.read_local(has_platform)
 
     async def _missing(self, blobs: Sequence[Digest] = (), manifests: Sequence[Digest] = ()) -> list[Digest]:
-        read_local = self._transfers.services.this_member.read_local
+        read_local = self._transfers.services.read_local
         return await read_local(lambda txn: txn.missing(self._repository, blobs, manifests))
 
     async def _authorize(self, manifest: RemoteManifest, tag: Tag | None) -> None:

@@ -140,7 +140,7 @@ class UpstreamTransfers:
             return []
 
         layers = list({digest for image in images for digest in layers_of(image.manifest)})
-        missing = set(await self.services.this_member.read_local(lambda txn: txn.missing(repository, layers, ())))
+        missing = set(await self.services.read_local(lambda txn: txn.missing(repository, layers, ())))
         return [image.manifest.digest for image in images if image.is_pulled(missing)]
 
     def requester(self, purpose: Purpose) -> Requester:

@@ -94,7 +94,7 @@ async def log_key_uses(context: ControllerContext) -> None:
     while context.config.auth.mode != "none":
         await asyncio.sleep(CHECK_SECONDS)
         used_ms = await asyncio.to_thread(files.read)  # Read these first, so that the state has all of their keys.
-        key_ids, logged_ms = await context.cluster.this_member.read_local(_read_keys)
+        key_ids, logged_ms = await context.this_member.read_local(_read_keys)
 
         await asyncio.to_thread(files.forget, used_ms.keys() - key_ids)
         writes = _due_writes(used_ms, logged_ms, key_ids, clock.cluster_ms())

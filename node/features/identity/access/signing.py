@@ -66,7 +66,7 @@ async def _is_usable(context: ControllerContext, key: signing_keys.SigningKey) -
 async def publish_member_key(context: ControllerContext) -> None:
     """Publish a key for this member after its start, and after each rotation. Without a quorum, keep trying."""
     config = context.config
-    if config.auth.mode == "none" or not (config.cluster.members and context.signing_seed):
+    if config.auth.mode == "none" or not (config.is_member and context.signing_seed):
         return
 
     changes = context.watch(signing_keys.SIGNING_KEYS.name, LEADERSHIP)

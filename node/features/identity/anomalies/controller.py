@@ -94,7 +94,7 @@ async def detect(context: ControllerContext) -> None:
         changes = await context.read_local(partial(_read_changes, event_cursor))
         event_cursor = changes.cursor
 
-        members = [context.cluster.this_member.member, *context.cluster.others] if policy.enabled else []
+        members = [context.this_member.member, *context.cluster.others] if policy.enabled else []
         member_cursors = {member: member_cursors.get(member, ActivityCursor()) for member in members}
         replies = await _fetch_activity(context.cluster, member_cursors)
         if replies:

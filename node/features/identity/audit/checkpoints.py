@@ -130,7 +130,7 @@ async def list_checkpoints(services: Services, _: ApiRequest) -> AuditCheckpoint
 @operation("POST", "/audit/checkpoints", Action.MANAGE, Conflict)
 async def create_checkpoint(services: Services, _: ApiRequest) -> AuditCheckpoint:
     """Sign a checkpoint of the events, or return the newest one if nothing has changed since."""
-    return await sign_checkpoint(services.this_member.read_local, services.proposer, services.keyring)
+    return await sign_checkpoint(services.read_local, services.proposer, services.keyring)
 
 
 async def sign_checkpoint(read_local: LocalReader, proposer: Proposer, keyring: Keyring) -> AuditCheckpoint:

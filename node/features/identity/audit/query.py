@@ -238,7 +238,7 @@ async def _scan_sources(
 ) -> tuple[dict[_Source, AuditScan], dict[str, str]]:
     """Return a scan of each source, and the reason for each member that is unreachable. None skips the files."""
     await services.read(cursor_range)  # From now on, the local state has every acknowledged change.
-    scans = {_LOG: await services.this_member.read_local(partial(_scan_events, search))}
+    scans = {_LOG: await services.read_local(partial(_scan_events, search))}
     if files_until_ms is None:
         return scans, {}
 

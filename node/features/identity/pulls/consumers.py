@@ -116,7 +116,7 @@ async def collect_consumers(services: Services, repositories: Sequence[str], dig
         return ImageConsumers(None, hidden, (), is_truncated=False)
 
     describe = partial(_pulled_images, services.caller, audited[:MAX_REPOSITORIES], digest)
-    query = ConsumersQuery(await services.this_member.read_local(describe))
+    query = ConsumersQuery(await services.read_local(describe))
     consumers = []
     missing = []
     is_truncated = len(audited) > MAX_REPOSITORIES

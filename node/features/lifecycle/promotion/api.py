@@ -104,10 +104,10 @@ async def promote_images(services: Services, request: PromotionRequest) -> Promo
                 require_access(requester, image.target.value, Action.DELETE)
 
         make_preview = partial(preview_promotion, images, sparse=services.config.registry.sparse_indexes)
-        preview = await services.this_member.read_local(make_preview)
+        preview = await services.read_local(make_preview)
         withheld = await _blocked_attachments(services, preview)
         if withheld:
-            preview = await services.this_member.read_local(partial(make_preview, withheld=withheld))
+            preview = await services.read_local(partial(make_preview, withheld=withheld))
             if await _blocked_attachments(services, preview):  # One was attached after the first preview.
                 continue
         promoted = await _authorize(services, preview)
@@ -149,7 +149,7 @@ async def _blocked_attachments(services: Services, preview: PromotionPreview) ->
         await services.read(lambda txn: txn.observe(txn.applied))  # The local state must have the latest verdicts.
     for start in range(0, len(preview.attachments), CONCURRENT_VERDICTS):
         batch = preview.attachments[start : start + CONCURRENT_VERDICTS]
-        refused = await services.this_member.read_local(partial(refused_attachments, preview.command.images, batch))
+        refused = await services.read_local(partial(refused_attachments, preview.command.images, batch))
         await asyncio.gather(*(check(position, attachment) for position, attachment in refused))
     return blocked
 
@@ -171,7 +171,7 @@ async def _authorize(services: Services, preview: PromotionPreview) -> tuple[Pro
     await asyncio.gather(*map(authorize_source, preview.command.images))
 
     # The targets are checked in a thread, because there can be thousands of layers.
-    in_thread = dataclasses.replace(checks, read_local=services.this_member.read_local, confirm=None)
+    in_thread = dataclasses.replace(checks, read_local=services.read_local, confirm=None)
     grant = await in_thread.authorize_add(requester, *preview.additions)
 
     promoted = []

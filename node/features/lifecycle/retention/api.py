@@ -178,7 +178,7 @@ async def run_retention(services: Services, request: RetentionRequest) -> runs.R
             raise Conflict(f"in {removals.repository}, {removals.unusual}. Nothing was removed. {_CONFIRM}")
 
     is_delegated = "/" in globs.literal_prefix(request.repositories) or not services.caller.allows(Action.MANAGE)
-    read_local = services.this_member.read_local
+    read_local = services.read_local
     return await runs.execute(services.proposer, read_local, inputs, plan, is_confirmed=True, is_delegated=is_delegated)
 
 
@@ -232,7 +232,7 @@ async def undo_retention_run(services: Services, request: UndoRequest) -> UndoRe
     if not attempted:
         raise NotFound(f"retention run {request.run} not found, or it removed nothing that you may restore")
 
-    read_local = services.this_member.read_local
+    read_local = services.read_local
     complete = {project for project in attempted if attempted[project] == found[project]}
     await runs.mark_undone(services.proposer, read_local, request.run, complete, is_whole=attempted == found)
 

@@ -155,7 +155,7 @@ async def list_usage(services: Services, query: UsageQuery) -> UsagePage:
     project is public is not enough.
     """
     report = await _prepare(services, query, is_first_page=not query.after)
-    names = await services.this_member.read_local(lambda txn: queries.projects_with_usage(txn, report.days))
+    names = await services.read_local(lambda txn: queries.projects_with_usage(txn, report.days))
 
     visible: list[str] = []
     for name in names:
@@ -180,9 +180,7 @@ async def get_project_usage(services: Services, query: ProjectUsageQuery) -> Pro
     await _require_project(services, report.days, project)
 
     async def most_pulled(kind: UsageKind) -> tuple[PullCount, ...]:
-        rows = await services.this_member.read_local(
-            lambda txn: queries.most_pulled(txn, report.days, kind, project, MOST_PULLED)
-        )
+        rows = await services.read_local(lambda txn: queries.most_pulled(txn, report.days, kind, project, MOST_PULLED))
         return _visible_pulls(services.caller, project, rows)
 
     total, days = await report.read(lambda reader: (reader.project(project), reader.daily(project)))
@@ -207,7 +205,7 @@ async def list_project_pulls(services: Services, query: ProjectPullsQuery) -> Pu
     kind = UsageKind.IMAGE_PULLS if query.by == "image" else UsageKind.REPOSITORY_PULLS
     after_repository, _, after_digest = query.after.partition("@")
     after = (after_repository, after_digest) if query.after else None
-    rows = await services.this_member.read_local(
+    rows = await services.read_local(
         lambda txn: queries.pulls_after(
             txn, report.days, kind, query.project, repository=query.repository, after=after, limit=query.limit + 1
         )
@@ -227,9 +225,7 @@ async def get_project_transfers(services: Services, query: ProjectTransfersQuery
     maintainer of the project.
     """
     report = await _prepare_for_repository(services, query)
-    rows = await services.this_member.read_local(
-        lambda txn: read_transfers(txn, report.days, query.project, query.repository)
-    )
+    rows = await services.read_local(lambda txn: read_transfers(txn, report.days, query.project, query.repository))
     rows = add_up(_visible_transfers(services.caller, query.project, rows))
     named = [row for row in rows if row.repository][: query.limit]
     others = by_cause(set(rows).difference(named))
@@ -309,9 +305,7 @@ class _Report:
     members: frozenset[str]
 
     async def read[T](self, compute: Callable[[UsageReader], T]) -> T:
-        return await self.services.this_member.read_local(
-            lambda txn: compute(UsageReader(txn, self.days, self.members))
-        )
+        return await self.services.read_local(lambda txn: compute(UsageReader(txn, self.days, self.members)))
 
 
 async def _prepare(services: Services, query: UsageQuery | ProjectUsageQuery, *, is_first_page: bool = True) -> _Report:
@@ -339,9 +333,7 @@ async def _prepare(services: Services, query: UsageQuery | ProjectUsageQuery, *,
         current_members = await flush_all(services) if query.flush else set()
 
     await services.read(queries.usage_sources)  # Afterwards, this member's state has the batches of the others.
-    gaps = await services.this_member.read_local(
-        lambda txn: UsageReader(txn, days, members).gaps(current_members, today)
-    )
+    gaps = await services.read_local(lambda txn: UsageReader(txn, days, members).gaps(current_members, today))
     if first < oldest:
         gaps = (UsageGap(date_of(first), date_of(oldest - 1), "", f"usage is kept for {HISTORY_DAYS} days"), *gaps)
     return _Report(services, UsagePeriod(date_of(first), date_of(last), gaps), days, members)

@@ -29,7 +29,7 @@ async def trim_once(context: ControllerContext) -> None:
     """Delete the counts that are too old, and mark the sources of removed members and replaced disks as ended."""
     first_day = first_kept_day(clock.cluster_ms() // DAY_MS)
     sources = await context.read_local(queries.usage_sources)
-    current = current_sources(sources, {context.cluster.this_member.member, *context.cluster.others})
+    current = current_sources(sources, {context.this_member.member, *context.cluster.others})
     ended = tuple(source.id for source in sources if source.ended_ms is None and source not in current.values())
 
     while True:

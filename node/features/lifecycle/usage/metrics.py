@@ -55,7 +55,7 @@ async def report_usage(context: ControllerContext) -> None:
     reported = None
     try:
         async for _ in context.watch(queries.last_batch_index, MEMBERSHIP):
-            members = {context.cluster.this_member.member, *context.cluster.others}
+            members = {context.this_member.member, *context.cluster.others}
             today = clock.cluster_ms() // DAY_MS
             inputs = (today, members, await context.read_local(queries.usage_sources))
             if inputs != reported:

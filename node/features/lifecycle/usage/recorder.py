@@ -142,7 +142,7 @@ def _today() -> int:
 
 def gateway_hooks(context: HookContext) -> GatewayHooks:
     """Record the pulls and the transfers that a gateway serves."""
-    config = context.launch.config
+    config = context.config
     recorder = Recorder(config.data)
     context.stack.callback(recorder.close)
     return GatewayHooks(

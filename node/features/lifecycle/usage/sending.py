@@ -20,7 +20,6 @@ from consensus.system.tasks import run_all
 from consensus.version import PULLS_AND_TRANSFERS_VERSION
 from node.cluster.calls import peer_call
 from node.cluster.client import ClusterClient, UnreachableMember
-from node.cluster.inventory_db import inventory_file
 from node.cluster.members import members
 from node.cluster.this_member import ThisMember
 from node.errors import RegistryError
@@ -164,7 +163,7 @@ async def flush_usage(services: Services, request: NoArguments) -> UsageFlush:
     is_current = False
     try:
         async with asyncio.timeout(FLUSH_TIMEOUT_SECONDS), open_sender(member, services.proposer) as sender:
-            await sender.send_for_report(_find_inventory(services), services.cluster)
+            await sender.send_for_report(services.inventory, services.cluster)
             is_current = True
     except (TimeoutError, sqlite.Error, ConsensusError, RegistryError) as error:
         log.info("usage_not_sent", extra={"reason": str(error) or "timeout"})
@@ -180,14 +179,6 @@ async def flush_all(services: Services) -> set[str]:
     return {reply.member for reply in (own, *others) if not isinstance(reply, UnreachableMember) and reply.is_current}
 
 
-def _find_inventory(services: Services) -> Path | None:
-    """Return the path of a member's inventory, which may not exist yet. The replicator keeps only the current one."""
-    if not services.config.cluster.members:
-        return None
-    pattern = inventory_file(services.config, "*")
-    return next(pattern.parent.glob(pattern.name), pattern)
-
-
 async def send_usage(context: ControllerContext) -> None:
     """Send this member's counts every SEND_INTERVAL_SECONDS, and sometimes measure its store, until cancelled."""
     pause_seconds = FIRST_SEND_SECONDS
@@ -196,7 +187,7 @@ async def send_usage(context: ControllerContext) -> None:
         await asyncio.sleep(pause_seconds)
         pause_seconds = SEND_INTERVAL_SECONDS
 
-        async with open_sender(context.cluster.this_member, context.proposer) as sender:
+        async with open_sender(context.this_member, context.proposer) as sender:
             is_due = clock.monotonic() >= measured_at + MEASURE_INTERVAL_SECONDS
             if is_due and await sender.add_stored_bytes(context.inventory):
                 measured_at = clock.monotonic()

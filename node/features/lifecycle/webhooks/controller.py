@@ -220,7 +220,7 @@ class _Sender:
             await self._has_saved.wait()
 
         requester = self._context.requester(Purpose.WEBHOOK)
-        this_member = self._context.cluster.this_member
+        this_member = self._context.this_member
         notification = await build_notification(
             self._context.read_local, this_member, requester, event, endpoint.registry, is_brief=is_brief
         )

@@ -79,7 +79,7 @@ async def is_chosen(context: ControllerContext, spec: BackupSchedule) -> bool:
     """Return whether this member runs a schedule now. If no member may write to its destination, one reports that."""
     own_name = context.config.node.name
     members = await context.read_local(full_members)
-    if not context.config.cluster.members:
+    if not context.config.is_member:
         return True
     if own_name not in members:
         return False

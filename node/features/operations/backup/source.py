@@ -139,13 +139,13 @@ async def open_source(config: Config) -> AsyncIterator[BackupSource]:
         try:
             await metadata.sync()
         except LogUnavailable:
-            if config.cluster.members or not await _gateway_confirms_state(config):
+            if config.is_member or not await _gateway_confirms_state(config):
                 raise
 
         store = await open_store(config, identity, stack)
         others = open_member_view(config, stack)
         peers = None
-        if config.cluster.members:
+        if config.is_member:
             from node.cluster.peer_client import create_peer_client  # Only cluster members load the peer client.
 
             peers = create_peer_client(config, others)

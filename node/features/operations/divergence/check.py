@@ -75,7 +75,7 @@ async def start_check(services: Services, _: ApiRequest) -> CheckReport:
 
     A member whose hash differs from that of a majority of the voters halts.
     """
-    if not services.config.cluster.members:
+    if not services.config.is_member:
         raise Conflict(f"there is nothing to compare: {STANDALONE_REASON}")
     result = await propose_or_raise(services.proposer, CheckState())
     return await get_check.handler(services, CheckIndex(index=result.index))
@@ -126,7 +126,7 @@ def _member_check(reply: MemberHashes | UnreachableMember, index: int, majority:
 
 async def check_periodically(context: ControllerContext) -> None:
     """Start a check whenever this member has not taken part in one for INTERVAL_SECONDS."""
-    if context.config.cluster.members:
+    if context.config.is_member:
         async for _ in context.every(DUE_CHECK_SECONDS):
             latest = await asyncio.to_thread(read_check, context.config.data / "state")
             if abs(clock.cluster_ms() - latest.time_ms) > 1000 * INTERVAL_SECONDS:

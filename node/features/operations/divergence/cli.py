@@ -119,7 +119,7 @@ def salvage(*, path: Path | None, source: Path | None, server: str | None, layou
 
     config = load(find_config(path), environment())
     use_outbound_settings(config)
-    if not config.cluster.members:
+    if not config.is_member:
         raise click.ClickException("this node is not configured as a cluster member: give its file with --config")
     if not ((source or config.data) / "state").is_dir():
         raise click.ClickException(f"{source or config.data} has no state: give --from-dir a directory in previous/")

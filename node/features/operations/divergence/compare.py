@@ -162,9 +162,9 @@ async def compare_once(this_member: ThisMember, cluster: ClusterClient) -> Misma
 
 async def compare_periodically(context: ControllerContext) -> None:
     """Compare hashes until cancelled, and raise the alarm if this member is outside the majority."""
-    this_member = context.cluster.this_member
+    this_member = context.this_member
     previous = None
-    while context.config.cluster.members:
+    while True:
         await asyncio.sleep(INTERVAL_SECONDS)
         mismatch = await compare_once(this_member, context.cluster)
         HASHES_DISAGREE.set(mismatch is not None and not mismatch.is_decided)
@@ -175,4 +175,6 @@ async def compare_periodically(context: ControllerContext) -> None:
         previous = mismatch
 
 
-CONTROLLER = Controller("hash-comparison", compare_periodically, on_every_member=True, needs_store=False)
+CONTROLLER = Controller(
+    "hash-comparison", compare_periodically, on_every_member=True, needs_store=False, members_only=True
+)

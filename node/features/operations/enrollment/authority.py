@@ -187,15 +187,13 @@ def new_ca_file(config: Config) -> Path:
 async def require_authority(services: Services) -> Authority:
     """Return the CA, or raise Conflict on a standalone node."""
     config = services.config
-    if not config.cluster.members:
+    if not config.is_member:
         raise Conflict("this node is standalone: see `meridian cluster create`")
 
     try:
         async with asyncio.timeout(NEW_CA_SECONDS):
             if new_ca_file(config).exists():
-                await services.watch.until(
-                    services.this_member.read_local, lambda txn: get_authority(txn, config.cluster.id)
-                )
+                await services.state_watch.until(services.read_local, lambda txn: get_authority(txn, config.cluster.id))
     except TimeoutError as error:
         raise SecretUnavailable("the new cluster has not stored its CA yet; try again") from error
 
@@ -311,7 +309,7 @@ async def advance_rotation(context: ControllerContext) -> None:
 
     changes = context.watch(AUTHORITIES.name, MEMBERSHIP)
     backoff = Backoff(STEP_SECONDS, MAX_CHECK_SECONDS)
-    while config.cluster.members:
+    while True:
         authority = await context.until(rotating_authority, AUTHORITIES.name)
         reservations = await context.read_local(lambda txn: txn.kind_mod_index(RESERVATIONS.name))
         waiting = await waiting_for(authority, config, context.cluster)
@@ -352,4 +350,4 @@ def is_replacing_a_member(membership: Membership | None, now_ms: int) -> bool:
     return False
 
 
-CONTROLLER = Controller("ca-rotation", advance_rotation)
+CONTROLLER = Controller("ca-rotation", advance_rotation, members_only=True)

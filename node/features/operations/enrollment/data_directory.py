@@ -54,12 +54,12 @@ def converted_index(config: Config) -> int | None:
 def has_joined_with(config: Config, token: Token) -> bool:
     """Return whether the node is a member that got its certificate for this token."""
     marker = config.data / TLS_DIRECTORY / JOINED_FILE
-    return bool(config.cluster.members) and marker.exists() and marker.read_text() == token.id
+    return config.is_member and marker.exists() and marker.read_text() == token.id
 
 
 def has_created_with(config: Config, ca_pem: bytes) -> bool:
     """Return whether the node has created its cluster, and trusts the CA in `ca_pem` if there is one."""
-    if not config.cluster.members or (config.data / TLS_DIRECTORY / JOINED_FILE).exists():
+    if not config.is_member or (config.data / TLS_DIRECTORY / JOINED_FILE).exists():
         return False
     return not ca_pem or x509.load_pem_x509_certificate(ca_pem) in read_certificate(config).trusted
 

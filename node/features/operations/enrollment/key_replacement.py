@@ -39,7 +39,7 @@ log = logging.getLogger(__name__)
 
 async def replace_after_removals(context: ControllerContext) -> None:
     """Replace the exposed keys after each removal, until cancelled."""
-    if context.config.cluster.members:
+    if context.config.is_member:
         async for _ in context.watch(MEMBERSHIP, authority.AUTHORITIES.name):
             await replace_exposed_keys(context)
 

@@ -36,7 +36,7 @@ LEADERLESS_CHECK_SECONDS = 2.0
 
 async def removal_proof(services: Services, member_id: str) -> bytes:
     """Return the proof that the member with this id has been removed, or raise NotFound."""
-    authority = await services.this_member.read_local(lambda txn: get_authority(txn, services.config.cluster.id))
+    authority = await services.read_local(lambda txn: get_authority(txn, services.config.cluster.id))
     if authority is None or member_id not in authority.removal_proofs:
         raise NotFound("no removal of this member is known")
     return authority.removal_proofs[member_id]
@@ -62,7 +62,7 @@ async def halt_if_removed(context: ControllerContext) -> None:
     """Ask the members that this one cannot call whether it has been removed, and raise the alarm if it has."""
     config = context.config
     changes = context.watch(LEADERSHIP)
-    while config.cluster.members:
+    while True:
         with suppress(ConsensusError, TlsConfigError, OSError):  # The health checks report a failing disk.
             is_running = (config.data / "wal" / MEMBER_FILE).exists() and read_alarm(config.data) is None
             if is_running and await _is_removed(context):
@@ -83,4 +83,4 @@ async def _is_removed(context: ControllerContext) -> bool:
     return await is_removal_proven(config, load_identity(config.data / "wal").id, addresses)
 
 
-CONTROLLER = Controller("removal-proof", halt_if_removed, on_every_member=True, needs_store=False)
+CONTROLLER = Controller("removal-proof", halt_if_removed, on_every_member=True, needs_store=False, members_only=True)

@@ -146,7 +146,7 @@ async def renew_certificate(context: ControllerContext) -> None:
     changes = context.watch(AUTHORITIES.name, SECRET_KEYS.name, LEADERSHIP)
     backoff = Backoff(MIN_RETRY_SECONDS, CHECK_SECONDS)
     last_reason = ""
-    while context.config.cluster.members:
+    while True:
         try:
             is_complete = await renewal.check()
             last_reason = ""
@@ -162,4 +162,6 @@ async def renew_certificate(context: ControllerContext) -> None:
             backoff.reset()
 
 
-CONTROLLER = Controller("certificate-renewal", renew_certificate, on_every_member=True, needs_store=False)
+CONTROLLER = Controller(
+    "certificate-renewal", renew_certificate, on_every_member=True, needs_store=False, members_only=True
+)

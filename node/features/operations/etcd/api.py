@@ -92,7 +92,7 @@ async def readiness(context: MemberContext, request: NoArguments) -> MemberReadi
 @operation("GET", _PATH, Action.INSPECT)
 async def get_migration(services: Services, _: ApiRequest) -> MigrationStatus:
     """Get the progress of the migration to etcd, and query every member. This works without a quorum."""
-    membership = await services.this_member.read_local(get_membership)
+    membership = await services.read_local(get_membership)
     return await _status(services, membership)
 
 

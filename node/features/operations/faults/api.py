@@ -90,7 +90,7 @@ async def inject_fault(services: Services, request: FaultRequest) -> FaultList:
         raise InvalidRequest(Problem(f"the fault delay needs a value from 1 to {MAX_DELAY_MS}", "delay_ms"))
     if ("hang" in request.faults) != (request.process is not None):
         raise InvalidRequest(Problem("the fault hang needs a process, and no other fault takes one", "process"))
-    if not services.config.cluster.members:
+    if not services.config.is_member:
         raise Conflict("cannot inject a fault into a standalone node, because no other region can take over")
 
     before = await _call(services, regions, fault_state, NoArguments())

@@ -159,10 +159,10 @@ def _record_expiry(config: Config) -> None:
 async def watch_fault(context: ControllerContext) -> None:
     """Record the expiry of each fault."""
     file = FaultFile(runtime_directory(context.config))
-    while context.config.cluster.members:
+    while True:
         if file.read():
             _record_expiry(context.config)
         await asyncio.sleep(WATCH_SECONDS)
 
 
-CONTROLLER = Controller("fault-expiry", watch_fault, on_every_member=True)
+CONTROLLER = Controller("fault-expiry", watch_fault, on_every_member=True, members_only=True)

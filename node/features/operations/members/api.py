@@ -61,7 +61,7 @@ async def move_leader(services: Services, request: LeaderName) -> LeaderName:
     """Transfer leadership to the given member. The response is sent once the transfer is complete."""
     if unknown := services.cluster.unknown([request.member]):
         raise MemberUnknown(unknown)
-    if not services.config.cluster.members:
+    if not services.config.is_member:
         raise Conflict(f"cannot transfer leadership: {STANDALONE_REASON}")
     membership = services.members.membership
     member = membership.get(request.member) if membership else None

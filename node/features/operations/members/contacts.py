@@ -11,10 +11,10 @@ from node.metadata.watch import MEMBERSHIP
 
 
 async def update_contacts(context: ControllerContext) -> None:
-    """Store the contacts after each change of the membership that affects them. A standalone node has none."""
+    """Store the contacts after each change of the membership that affects them."""
     data_dir = context.config.data
     changes = context.watch(MEMBERSHIP)
-    while context.config.cluster.members:
+    while True:
         membership = await context.read_local(get_membership)
         stored = await asyncio.to_thread(load_contacts, data_dir)
         if membership and stored and stored.following(membership) != stored:
@@ -22,4 +22,4 @@ async def update_contacts(context: ControllerContext) -> None:
         await changes.wait()
 
 
-CONTROLLER = Controller("contacts", update_contacts, on_every_member=True, needs_store=False)
+CONTROLLER = Controller("contacts", update_contacts, on_every_member=True, needs_store=False, members_only=True)

@@ -25,8 +25,8 @@ class _WitnessRefusal:
         await self._context.stack.enter_async_context(in_background(run_with_restarts("role", self._follow)))
 
     async def _follow(self) -> None:
-        await self._context.watch.until_state_exists()
-        async for _ in self._context.watch.subscribe(MEMBERSHIP):
+        await self._context.state_watch.until_state_exists()
+        async for _ in self._context.state_watch.subscribe(MEMBERSHIP):
             self._update()
 
     def _update(self) -> None:

@@ -86,7 +86,7 @@ async def _require_no_blobs(services: Services, name: str) -> None:
     if any(member.store == store and member.name != name for member in layout.staying):
         return
 
-    counts = await current_counts(services.config, services.this_member.read_local)
+    counts = await current_counts(services.config, services.read_local)
     blobs = sum(group.blobs for group in counts.groups() if store in group.stores)
     if blobs:
         raise Conflict(

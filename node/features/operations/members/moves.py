@@ -109,7 +109,7 @@ async def ask_for_location(cluster: ClusterClient, request: LocateRequest) -> li
 
 async def record_new_address(context: ControllerContext) -> None:
     """Record this member's address whenever it has changed."""
-    if not context.config.cluster.members:
+    if not context.config.is_member:
         return
 
     changes = context.watch(MEMBERSHIP)

@@ -45,7 +45,7 @@ def has_rejoined_recently(data_dir: Path) -> bool:
 async def rejoin_after_rollback(context: ControllerContext) -> None:
     """Wait for an alarm. If a rejoin cures it, have the supervisor rejoin as soon as that is safe."""
     config = context.config
-    if not config.cluster.members:
+    if not config.is_member:
         return
 
     alarm = None

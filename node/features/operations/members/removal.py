@@ -127,7 +127,7 @@ async def get_removal(services: Services, request: MemberRequest) -> Removal:
     is_this_member = name == services.config.node.name
     alarm = read_alarm(services.config.data)
     # A removed member can no longer confirm its reads, and may never apply its removal.
-    read = services.this_member.read_local if is_this_member else services.read
+    read = services.read_local if is_this_member else services.read
     membership = await read(get_membership)
     if membership is None:
         raise Conflict("this node is standalone, or has not joined its cluster yet")
@@ -143,10 +143,10 @@ async def get_removal(services: Services, request: MemberRequest) -> Removal:
         return Removal(name, removed=True, warnings=tuple(warnings))
 
     require_member(membership, name)
-    layout = await services.cluster.probe_layout(services.this_member.read_local)
+    layout = await services.cluster.probe_layout(services.read_local)
     if all(member.name != name for member in layout.members):  # It was removed during the survey.
         return await get_removal.handler(services, request)
-    removal = await _progress(services.this_member.read_local, membership, layout, name)
+    removal = await _progress(services.read_local, membership, layout, name)
     verification = await read(partial(current_verification, layout, name))
     return replace(removal, blocked=removal.blocked or verification.problem)
 
@@ -167,8 +167,8 @@ async def _remove_by_force(services: Services, request: RemovalRequest) -> Remov
     warnings += await revoke_access(services, name)
 
     layout = await services.cluster.probe_layout(services.read)
-    counts = await BlobCounts().updated(services.this_member.read_local)
-    safety = await assess(services.this_member.read_local, services.cluster, layout, counts)
+    counts = await BlobCounts().updated(services.read_local)
+    safety = await assess(services.read_local, services.cluster, layout, counts)
     return Removal(name, removed=True, warnings=tuple(warnings), images=safety.images, truncated=safety.truncated)
 
 
@@ -182,7 +182,7 @@ async def declare_lost(services: Services, observed: Membership, name: str, *, r
         Conflict: it is this member, another node has taken its name, or the cluster would lose its quorum.
         MemberUnknown: the cluster has never had such a member.
     """
-    if name == services.config.node.name and services.config.cluster.members:
+    if name == services.config.node.name and services.config.is_member:
         raise Conflict(f"{name} cannot declare itself lost: send the request to another member")
 
     change = partial(_without_lost_member, observed, name, replaced=replaced)

@@ -232,9 +232,9 @@ async def inspect(services: Services, request: NoArguments) -> MemberInspection:
     applied = None
     expires_ms = None
     with suppress(StateRejected, sqlite.Error, OSError):
-        applied = await services.this_member.read_local(lambda txn: txn.applied)
+        applied = await services.read_local(lambda txn: txn.applied)
     with suppress(TlsConfigError):
-        expires_ms = int(certificate_expiry(config).timestamp() * 1000) if config.cluster.members else None
+        expires_ms = int(certificate_expiry(config).timestamp() * 1000) if config.is_member else None
     alarm = read_alarm(config.data)
 
     link_delay = FaultFile(runtime_directory(config)).link_delay
@@ -298,7 +298,7 @@ async def get_cluster_status(services: Services, _: ApiRequest) -> ClusterStatus
     own_name = config.node.name
     members = {member.name: member for member in known_members(config, membership)}
     rows = [member_row(members.get(name), replies[name], replies.values(), links) for name in sorted(replies)]
-    if not config.cluster.members:
+    if not config.is_member:
         rows = [_standalone_row(rows[0], quorum)]
     elif quorum.joining and membership is None:  # The contacts say nothing about the roles.
         rows = [replace(row, role="leader" if row.role == "leader" else "unknown") for row in rows]
@@ -419,7 +419,7 @@ async def _has_administrator(services: Services) -> bool:
         )
         return any(state.decide(account, Action.MANAGE, ALL_REPOSITORIES).allowed for account in usable)
 
-    return await services.this_member.read_local(check)
+    return await services.read_local(check)
 
 
 class QuorumCheck(NamedTuple):

@@ -141,7 +141,7 @@ async def drain_region(services: Services, request: DrainRequest) -> DrainStatus
 
     The request is refused if no other region is healthy. It never shortens a drain that is in effect.
     """
-    if not services.config.cluster.members:
+    if not services.config.is_member:
         raise Conflict(f"cannot drain {request.region}: this node is standalone, so there is no other region")
 
     is_new = request.region not in await services.read(active_drains)
@@ -177,9 +177,9 @@ async def get_drain(services: Services, request: RegionRequest) -> DrainStatus:
         return _not_drained(region, {report.region for report in reports})
 
     # The intents are read first, so that the blobs of one that ends meanwhile are counted.
-    intents = await services.this_member.read_local(partial(intents_on, repository=None))
-    layout = await services.this_member.read_local(partial(read_layout, probes))
-    dependent = await _dependent_blobs(services.this_member.read_local, layout, region)
+    intents = await services.read_local(partial(intents_on, repository=None))
+    layout = await services.read_local(partial(read_layout, probes))
+    dependent = await _dependent_blobs(services.read_local, layout, region)
     progress = DrainProgress(
         region=region,
         drained=drains,

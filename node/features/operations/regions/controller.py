@@ -23,9 +23,9 @@ HAND_OVER_SECONDS = 0.5  # The pause between attempts to move the leadership.
 
 
 async def maintain_drains(context: ControllerContext) -> None:
-    """Run until cancelled. A standalone node has nothing to do."""
+    """Run until cancelled."""
     changes = context.watch(DRAINS.name, MEMBERSHIP)
-    while context.config.cluster.members:
+    while True:
         drains = await context.read_local(active_drains)
         if command := await context.read_local(_delete_ended):
             await context.proposer.propose(command)
@@ -87,4 +87,4 @@ def _delete_ended(txn: ReadTxn) -> WriteResources | None:
     return WriteResources(writes, {DRAINS.name: txn.kind_mod_index(DRAINS.name)}) if writes else None
 
 
-CONTROLLER = Controller("drain", maintain_drains)
+CONTROLLER = Controller("drain", maintain_drains, members_only=True)

@@ -120,7 +120,7 @@ def gateway_hooks(context: HookContext) -> GatewayHooks:
 
     async def start() -> None:
         nonlocal withdrawal, peer_api_check
-        if not context.launch.config.cluster.members:
+        if not context.config.is_member:
             return
 
         withdrawal = Withdrawal(context.services())

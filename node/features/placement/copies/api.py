@@ -100,9 +100,9 @@ async def get_blob_safety(services: Services, _: ApiRequest) -> BlobSafety:
     )
     usable = {member: round_trips for member, round_trips in probes.items() if member not in failing}
     layout = await services.cluster.layout(services.read, usable)
-    counts = await current_counts(services.config, services.this_member.read_local)
-    counts = await without_copied_blobs(services.config, services.this_member.read_local, layout, counts)
-    return await assess(services.this_member.read_local, services.cluster, layout, counts, repairs)
+    counts = await current_counts(services.config, services.read_local)
+    counts = await without_copied_blobs(services.config, services.read_local, layout, counts)
+    return await assess(services.read_local, services.cluster, layout, counts, repairs)
 
 
 async def assess(

@@ -51,7 +51,7 @@ log = logging.getLogger(__name__)
 
 async def keep_blobs_safe(context: ControllerContext) -> None:
     """Run until cancelled. A standalone node has nothing to do."""
-    if not context.config.cluster.members:
+    if not context.config.is_member:
         return
     await context.until(get_membership, MEMBERSHIP)
     probes = await context.cluster.probe()
@@ -88,7 +88,7 @@ class _Reporter:
         self.peers = 0
 
     async def report(self) -> None:
-        layout = await self._survey() if self._context.config.cluster.members else None
+        layout = await self._survey() if self._context.config.is_member else None
         started_at = clock.monotonic()
         report_pace = pace.COPIES_REPORT if layout == self._layout else pace.COPIES_REPORT_AFTER_CHANGE
         pause_seconds = min(report_pace.pause_after(self._last_seconds), MAX_PAUSE_SECONDS)

@@ -35,9 +35,9 @@ log = logging.getLogger(__name__)
 
 
 async def follow_outages(context: ControllerContext) -> None:
-    """Run until cancelled. A standalone node has nothing to do."""
+    """Run until cancelled."""
     tracker = OutageTracker(context)
-    while context.config.cluster.members:
+    while True:
         await asyncio.sleep(ROUND_SECONDS)
         await tracker.run_round()
 
@@ -113,4 +113,4 @@ class OutageTracker:
         await self._context.propose_or_raise(WriteResources((STORE_OUTAGES.write(store, outage),)))
 
 
-CONTROLLER = Controller("store-outages", follow_outages, since=SECOND_COPY_VERSION)
+CONTROLLER = Controller("store-outages", follow_outages, since=SECOND_COPY_VERSION, members_only=True)

@@ -11,7 +11,7 @@ from node.metadata.watch import MEMBERSHIP
 
 async def keep_store_published(context: ControllerContext) -> None:
     """Run until cancelled. A standalone node has nothing to do."""
-    if not context.config.cluster.members:
+    if not context.config.is_member:
         return
     query = partial(publish_store, context.config.node.name, context.blobs.store_id)
     while True:

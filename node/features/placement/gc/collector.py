@@ -61,7 +61,7 @@ class GarbageCollector:
         self._context = context
         self._blobs = context.blobs
         self._read_local = context.read_local
-        self._listing = context.cluster.this_member.listing
+        self._listing = context.this_member.listing
         self._eraser = BlobEraser(
             context.config.data, context.blobs, context.proposer, context.read_local, context.intents.lookup
         )

@@ -50,7 +50,7 @@ class BlobEraser:
             services.this_member.state_dir.parent,
             services.this_member.store,
             services.proposer,
-            services.this_member.read_local,
+            services.read_local,
             services.registry.intents.lookup,
         )
 

@@ -55,14 +55,14 @@ async def get_gc_status(services: Services, _: ApiRequest) -> GcStatus:
     while after is not None and clock.monotonic() < deadline:
         started = clock.monotonic()
         read_page = partial(unreferenced_links, after=after, limit=SCAN_BATCH_SIZE)
-        links, after = await services.this_member.read_local(read_page)
+        links, after = await services.read_local(read_page)
         for link in links:
             blobs[str(link.repository)] += 1
             sizes[str(link.repository)] += link.size_bytes
             marked += link.marked_ms is not None
         await asyncio.sleep(clock.monotonic() - started)
 
-    settings = await services.this_member.read_local(current_settings)
+    settings = await services.read_local(current_settings)
     largest_first = sorted(sizes, key=lambda name: (-sizes[name], name))
     return GcStatus(
         grace_seconds=settings.gc_grace_seconds,

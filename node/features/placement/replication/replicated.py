@@ -60,7 +60,7 @@ class ReplicatedImageTracker:
 
     def __init__(self, context: ControllerContext, inventory: Path) -> None:
         self._context = context
-        self._this_member = context.cluster.this_member
+        self._this_member = context.this_member
         self._inventory = inventory
         self._region = context.config.node.region
         self._scanned = 0  # The log index up to which tags have been seen.

@@ -65,7 +65,7 @@ class _Plans(NamedTuple):
 
 async def enforce_residency(context: ControllerContext) -> None:
     """Run enforcement rounds until cancelled. A standalone node has nowhere to move blobs."""
-    if context.config.cluster.members:
+    if context.config.is_member:
         await ResidencyEnforcer(context).run()
 
 
@@ -77,7 +77,7 @@ class ResidencyEnforcer:
         self._read_local = context.read_local
         self._blobs = context.blobs
         self._cluster = context.cluster
-        self._this_member = context.cluster.this_member
+        self._this_member = context.this_member
         self._jumps = clock.ClockJumps()
         self._rounds = 0
         self._probes: Probes = {}

@@ -252,4 +252,6 @@ def _executor() -> ThreadPoolExecutor:
 
 def gateway_hooks(context: HookContext) -> GatewayHooks:
     """Check pulls and promotions against the admission policies."""
-    return GatewayHooks(admission=AdmissionGate(context.read, context.this_member, context.proposer, context.watch))
+    return GatewayHooks(
+        admission=AdmissionGate(context.read, context.this_member, context.proposer, context.state_watch)
+    )

@@ -154,7 +154,7 @@ async def copy_parts(context: ControllerContext, name: str, feed: Feed, director
     digests = [Digest.parse(part) for part in feed.content.parts]
     try:
         for grant in await context.fetch_blobs(Purpose.SCAN, REPOSITORY, digests):
-            chunks = [chunk async for chunk in context.cluster.this_member.stream_blob(grant)]
+            chunks = [chunk async for chunk in context.this_member.stream_blob(grant)]
             await asyncio.to_thread(Path(directory, str(grant.digest)).write_bytes, b"".join(chunks))
     except (StoreError, BlobUnknown, RegionDenied) as error:
         raise InspectionFailed(f"cannot read the feed {name}: {error}") from error

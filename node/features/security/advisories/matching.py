@@ -171,7 +171,7 @@ class _Matcher:
 
     async def _announce(self, added: dict[str, list[Advisory]], newest_ms: int) -> None:
         """Record the events of an update, and then the time up to which findings have been announced."""
-        found = await self._context.cluster.this_member.read_local(partial(notices.found_notices, added))
+        found = await self._context.this_member.read_local(partial(notices.found_notices, added))
         records = sum(sum(feed.content.records.values()) for feed in self._feeds.values())
         detail = f"{len(self._feeds)} feeds with {records} records; {len(found)} images have new findings"
 

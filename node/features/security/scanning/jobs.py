@@ -104,7 +104,7 @@ class JobRun:
     def __init__(self, context: ControllerContext, job: Job) -> None:
         self._context = context
         self._job = job
-        self._this_member = context.cluster.this_member
+        self._this_member = context.this_member
         self._scratch = context.config.data / SCRATCH_DIRECTORY
         self._fetch = partial(context.fetch_blobs, Purpose.SCAN, job.repository)
 

@@ -81,7 +81,7 @@ async def get_drill_evidence(services: Services, query: EvidenceQuery) -> Eviden
     services.caller.authorize(Action.INSPECT)
     read_options.set(None)  # A stale state could lack runs, and reads without options never return one.
     since_ms = parse_time(query.since, "since", clock.cluster_ms() - DEFAULT_PERIOD_MS)
-    read_local = services.this_member.read_local
+    read_local = services.read_local
     key = await signing_key(read_local, services.proposer, services.keyring)
     scheduled_backups = await _scheduled_backups(services)
     replication = await _replication_objectives(services)

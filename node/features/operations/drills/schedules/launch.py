@@ -128,7 +128,7 @@ def describe_upgrade(version: ClusterVersion) -> str:
 
 async def _find_blob_at_risk(services: Services, region: str) -> Blob | None:
     """Return a blob that should have two copies, and whose only copy the region would take out of service."""
-    read_local = services.this_member.read_local
+    read_local = services.read_local
     layout = await services.cluster.probe_layout(services.read)
     other_stores = {member.store for member in layout.staying if member.region != region}
     own_stores = {member.store for member in layout.members if member.region == region} - other_stores

@@ -63,7 +63,7 @@ def create(path: Path | None, ca_dir: Path | None, no_start: bool) -> None:
     is_running = _send_to_running_node(config, command, partial(has_created_with, ca_pem=command.ca))
     if not is_running:
         with stopped_node(config):
-            if not with_contacts(config).cluster.members:
+            if not with_contacts(config).is_member:
                 _run_on_stopped_node(config, command)
 
     click.echo(f"{config.node.name} is a member of cluster {with_contacts(config).cluster.id}")
@@ -230,7 +230,7 @@ def join(text: str | None, path: Path | None, no_start: bool, drained: bool) -> 
         raise click.UsageError(str(error)) from error
 
     command = Command(token=parsed.encode(), drained=drained)
-    was_member = bool(with_contacts(config).cluster.members)
+    was_member = with_contacts(config).is_member
     is_running = _send_to_running_node(config, command, partial(has_joined_with, token=parsed))
     if not is_running:
         with stopped_node(config):
@@ -257,7 +257,7 @@ def _must_join(config: Config, token: Token) -> bool:
     from node.runtime.alarm import read_alarm
 
     alarm = read_alarm(config.data)
-    if not config.cluster.members or (alarm and alarm.kind == "removed"):
+    if not config.is_member or (alarm and alarm.kind == "removed"):
         return True
     if check_credentials(config):  # A member renews an expired certificate when it starts.
         return not has_joined_with(config, token)

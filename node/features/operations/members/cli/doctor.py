@@ -154,7 +154,7 @@ def _check_unresponsive_node(config: Config, reason: str) -> Iterator[Finding]:
     except RequestFailed, ApiError:
         problem = f"the node does not respond, so connections to it were not checked ({reason})"
         fix = "Start it with `meridian serve`. If that fails, read its log."
-        if config.cluster.address and not config.cluster.members:
+        if config.cluster.address and not config.is_member:
             fix = "It is not a member yet: run `meridian cluster join`, or `meridian cluster create` on the first node."
         yield Finding("warning", "node", problem, fix)
         with suppress(OSError):
@@ -176,7 +176,7 @@ def _check_data_format(config: Config) -> Iterator[Finding]:
 
 def _examine_stopped_member(config: Config) -> Examination:
     has_certificate = credentials.credential_paths(config).certificate.exists()
-    if not config.cluster.members or not has_certificate or credentials.check_credentials(config):
+    if not config.is_member or not has_certificate or credentials.check_credentials(config):
         return Examination([], ())
 
     remaining_ms = credentials.certificate_expiry(config).timestamp() * 1000 - clock.wall_ms()

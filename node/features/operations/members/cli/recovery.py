@@ -29,7 +29,7 @@ PROBE_SECONDS = 3.0
 def _stopped_member(path: Path | None) -> Iterator[tuple[Config, NodeIdentity]]:
 
     config = load(find_config(path), environment())
-    if not config.cluster.members:
+    if not config.is_member:
         raise click.ClickException("this node is not a cluster member: give its file with --config")
     if not config.data.is_dir():
         raise click.ClickException(f"the data directory {config.data} does not exist")

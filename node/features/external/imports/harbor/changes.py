@@ -27,7 +27,6 @@ from node.features.content.history.events import EventQuery, list_events
 from node.features.content.resources import api
 from node.features.content.resources.documents import describe_values, to_mapping
 from node.features.external.imports.harbor.draft import MEMBERS_FIELD, DeletedResource, Draft, Remark
-from node.features.external.imports.harbor.schemas import KINDS
 from node.features.lifecycle.retention.kinds import RetentionPolicy
 from node.resources.kinds import ORIGIN_FIELD
 from node.schemas.resources import ApplyRequest, ResourceDocument
@@ -76,7 +75,7 @@ def plan_changes(draft: Draft, kinds: Collection[str], projects: Collection[str]
     changes = []
     for document in draft.documents:
         stored = draft.stored(document.kind, document.name, document.project)
-        if stored and _visible_fields(stored) == _visible_fields(document):
+        if stored and _visible_fields(draft, stored) == _visible_fields(draft, document):
             continue
 
         if stored and document.kind in _FOLLOWING_KINDS:
@@ -85,7 +84,7 @@ def plan_changes(draft: Draft, kinds: Collection[str], projects: Collection[str]
         elif stored or (document.kind == RETENTION_KIND and document.project in with_retention):
             _note_difference(draft, document)
         else:
-            changes.append(Change("create", msgspec.structs.replace(document, version=0), _describe(document)))
+            changes.append(Change("create", msgspec.structs.replace(document, version=0), _describe(draft, document)))
 
     for document in draft.left_over():
         if document.kind not in kinds or _project_of(document) not in projects:
@@ -197,16 +196,16 @@ def _reference(document: ResourceDocument) -> str:
     return f"{document.kind}/{document.qualified_name}"
 
 
-def _visible_fields(document: ResourceDocument) -> dict[str, Any]:
+def _visible_fields(draft: Draft, document: ResourceDocument) -> dict[str, Any]:
     """Return a spec without its secrets, and without the switches and texts that a form has stored as empty."""
-    secret_fields = KINDS[document.kind].secret_fields
+    secret_fields = draft.kinds[document.kind].secret_fields
     return {
         name: value for name, value in document.spec.items() if name not in secret_fields and value not in (False, "")
     }
 
 
-def _describe(document: ResourceDocument) -> str:
-    fields = {name: value for name, value in _visible_fields(document).items() if name not in _UNLISTED_FIELDS}
+def _describe(draft: Draft, document: ResourceDocument) -> str:
+    fields = {name: value for name, value in _visible_fields(draft, document).items() if name not in _UNLISTED_FIELDS}
     if fields.get("repositories") == [f"{document.project}/**"]:
         del fields["repositories"]
     return "; ".join(describe_values(fields))

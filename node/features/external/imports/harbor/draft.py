@@ -19,8 +19,7 @@ from node.auth.kinds import PROJECT, ROBOT, ROLE_BINDING, USER
 from node.client.output import printable
 from node.config.unit_fields import format_spec
 from node.errors import InvalidRequest
-from node.features.external.imports.harbor.schemas import KINDS
-from node.resources.kinds import ORIGIN_FIELD
+from node.resources.kinds import ORIGIN_FIELD, KindCatalog
 from node.resources.validation import MAX_SPEC_BYTES, validate
 from node.schemas.resources import ResourceDocument
 
@@ -90,6 +89,7 @@ class Draft:
     With `overwrite`, Harbor's members replace the changes that were made to them in Meridian.
 
     Attributes:
+        kinds: The kinds against which each resource is validated, so that one bad setting does not spoil a project.
         imported, foreign: The existing resources that have the owner, and the others.
         decisions: The remarks on which the administrator has to act.
         notes: The other remarks.
@@ -97,6 +97,7 @@ class Draft:
 
     def __init__(
         self,
+        catalog: KindCatalog,
         existing: Sequence[ResourceDocument],
         owner: str,
         deleted: Collection[DeletedResource] = (),
@@ -104,6 +105,7 @@ class Draft:
         overwrite: bool = False,
         cluster_version: int = MAX_CLUSTER_VERSION,
     ) -> None:
+        self.kinds = {kind.name: kind for kind in catalog.public}
         self.owner = owner
         self.overwrite = overwrite
         self._deleted = deleted
@@ -188,9 +190,12 @@ class Draft:
         self, kind: str, name: str, spec: dict[str, Any], project: str = "", *, harbor_id: int | None = None
     ) -> str:
         """Add a resource under a free name, and return that. Raises Unconvertible if Meridian would refuse it."""
+        if kind not in self.kinds:
+            raise Unconvertible(f"this build of Meridian does not have the kind {kind}")
+
         is_identity = kind in (PROJECT.name, USER.name)  # Another name would mean something else.
         name = name if is_identity else self.free_name(kind, name, project, harbor_id)
-        limit = KINDS[kind].max_per_project if project else KINDS[kind].max_count
+        limit = self.kinds[kind].max_per_project if project else self.kinds[kind].max_count
         if self._counts[kind, project] >= limit:
             raise Unconvertible(f"this would exceed the limit of {limit} resources of the kind {kind}")
 
@@ -206,16 +211,16 @@ class Draft:
         fields = {"kind": kind, "name": name, "project": project, "owner": self.owner}
         try:
             document = msgspec.convert(fields | {"spec": msgspec.to_builtins(spec)}, ResourceDocument)
-            stored_spec = validate(document, KINDS, MAX_CLUSTER_VERSION)
+            stored_spec = validate(document, self.kinds, MAX_CLUSTER_VERSION)
         except msgspec.ValidationError:
             raise Unconvertible(f"the name is not valid for a {kind} in Meridian") from None
         except InvalidRequest as error:
             problem = error.problems[0]
             raise Unconvertible(f"the {kind} would be invalid: {problem.field}: {problem.message}") from None
 
-        typed_spec = msgspec.convert(stored_spec, KINDS[kind].spec_type)
+        typed_spec = msgspec.convert(stored_spec, self.kinds[kind].spec_type)
         without_defaults = msgspec.json.decode(msgspec.json.encode(typed_spec))
-        valid_spec = format_spec(without_defaults, KINDS[kind].spec_type)
+        valid_spec = format_spec(without_defaults, self.kinds[kind].spec_type)
         self.documents.append(msgspec.structs.replace(document, spec=valid_spec))
         self._taken.add(_key_of(document))
         self._counts[kind, project] += 1

@@ -17,6 +17,7 @@ from consensus.model.names import Reference, RepositoryName, Tag
 from consensus.model.projects import can_match_project, project_of
 from consensus.model.rules import RETENTION_KIND
 from node.client.api import SLOW_TIMEOUT_SECONDS, ApiClient
+from node.client.options import resource_kinds
 from node.client.output import show_json, spinner
 from node.client.previews import is_interactive
 from node.features.content.catalog import api as catalog
@@ -41,6 +42,7 @@ from node.features.external.imports.harbor.settings import HarborExport, Setting
 from node.features.external.imports.history import MeridianHistory
 from node.features.identity.access.sessions import PermissionQuery, check_permission
 from node.outbound import client_context, unguarded_client
+from node.resources.kinds import KindCatalog
 from node.units import format_count
 
 STEPS = ("projects", "images", "rules")
@@ -67,7 +69,7 @@ class _ClusterVersion(msgspec.Struct):
     cluster_version: int
 
 
-def new_draft(client: ApiClient, owner: str, *, overwrite: bool) -> Draft:
+def new_draft(client: ApiClient, catalog: KindCatalog, owner: str, *, overwrite: bool) -> Draft:
     """Return an empty draft with Meridian's resources. Raises ClickException if the user is no administrator."""
     client.linearizable = True  # A stale list could lack the binding that makes a project public.
     if not client.call(check_permission, PermissionQuery(action="manage")).allowed:
@@ -76,7 +78,7 @@ def new_draft(client: ApiClient, owner: str, *, overwrite: bool) -> Draft:
     existing = list(client.items(list_all_resources, AllResourcesQuery()))
     deleted = set() if overwrite else changes.deleted_resources(client, owner)
     version = client.decode(client.request("GET", "cluster/version", (), None), _ClusterVersion)
-    return Draft(existing, owner, deleted, overwrite=overwrite, cluster_version=version.cluster_version)
+    return Draft(catalog, existing, owner, deleted, overwrite=overwrite, cluster_version=version.cluster_version)
 
 
 class Migration:
@@ -90,7 +92,7 @@ class Migration:
         self._copy = copy
         self._options = options
         self._steps = [options.step] if options.step else list(STEPS)
-        self._draft = new_draft(client, owner_for(source.url), overwrite=copy.overwrite)
+        self._draft = new_draft(client, resource_kinds(), owner_for(source.url), overwrite=copy.overwrite)
         self._report = report.HarborReport(steps=self._steps, dry_run=copy.dry_run)
         self._statuses: list[int] = []  # Of the failures. They decide the exit code.
 

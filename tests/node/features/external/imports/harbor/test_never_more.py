@@ -26,6 +26,7 @@ from node.features.external.imports.harbor.draft import Draft, owner_for, valid_
 from node.features.external.imports.harbor.patterns import InexactPattern, repository_globs, tag_globs
 from node.features.external.imports.harbor.settings import HarborExport, ProjectExport
 from node.features.lifecycle.retention.planner import PlanInputs, make_plan
+from node.features.loaded import KIND_CATALOG
 from node.management.services import Services
 from node.schemas.resources import ResourceDocument
 from tests.support.access import secured_node
@@ -66,7 +67,7 @@ def export_of(project: FakeProject) -> ProjectExport:
 
 async def convert_and_apply(node: ManagedNode, projects: list[FakeProject], owner: str = OWNER, **fields: Any) -> Draft:
     existing = msgspec.convert(await node.items("/resources"), list[ResourceDocument])
-    draft = Draft([document for document in existing if document.kind != "RetentionPolicy"], owner)
+    draft = Draft(KIND_CATALOG, [document for document in existing if document.kind != "RetentionPolicy"], owner)
     export = HarborExport([export_of(project) for project in projects], auth_mode="db_auth", **fields)
     export.project_ids = {project.name: project.id for project in projects}
     targets = {project.name: project.name for project in projects}

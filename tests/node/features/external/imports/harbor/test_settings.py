@@ -13,6 +13,7 @@ import pytest
 from node.client.api import ApiClient
 from node.features.external.imports.harbor import client, migration
 from node.features.external.imports.harbor.draft import owner_for
+from node.features.loaded import KIND_CATALOG
 from tests.support.distribution import servers
 from tests.support.distribution.imitation import imitation
 from tests.support.distribution.profiles import Profile
@@ -345,7 +346,7 @@ def test_existing_access_is_read_linearizably(server: ScriptedServer) -> None:
     server.add({"items": [], "next": None, "cursor": "0"})
     server.add({"cluster_version": 17})
     with closing(ApiClient(f"http://{server.address}")) as api:
-        assert migration.new_draft(api, "harbor", overwrite=False).foreign == []
+        assert migration.new_draft(api, KIND_CATALOG, "harbor", overwrite=False).foreign == []
     assert [request.headers["meridian-consistency"] for request in server.requests] == ["linearizable"] * 4
 
 

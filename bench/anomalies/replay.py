@@ -10,9 +10,9 @@ from datetime import datetime
 from itertools import groupby
 
 from bench.anomalies.trace import START_MS, Attack, Trace
+from consensus.state.commands.usage import DAY_MS
 from consensus.state.read.events import Event
 from node.features.identity.anomalies.detector import (
-    DAY_MS,
     RELEASE_TAG,
     SIGNALS,
     TAG_EVENTS,

@@ -13,6 +13,7 @@ import math
 import time
 from collections.abc import Callable
 
+NEVER_MS = 1 << 62  # A Unix time that is never reached.
 MAX_CLOCK_SKEW_MS = 60_000  # Two members' values of `cluster_ms` are assumed to differ by at most this.
 TOLERANCE_MS = 20_000  # A clock that is further than this from the majority's time is wrong.
 JUMP_SECONDS = 300.0  # A larger change of the clock makes the ages of files unreliable.

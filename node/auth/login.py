@@ -27,14 +27,13 @@ from node.auth.state import AccessState, StateCache
 from node.auth.throttle import Rate, Throttle
 from node.auth.write_limits import AccountWriteType, count_write
 from node.config.addresses import client_key
-from node.config.schema import Config
+from node.config.schema import MAX_PASSWORD_CHARACTERS, Config
 from node.metadata.consistency import LinearizableReader
 from node.resources.keys import Keyring
 from node.runtime.pacing import paced
 from node.telemetry import metrics
 from node.telemetry.audit import Auditor, AuditType
 
-MAX_PASSWORD_CHARACTERS = 1024
 PROVIDER_REQUESTS = Rate(seconds=0.2, burst=50)  # The OIDC requests that one address can cause without a login.
 
 _WORKLOAD_PREFIX = "workload+"

@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 from consensus.model.projects import is_within, project_of, project_of_resource, repositories_of
 from consensus.model.shares import ADMINISTRATORS_SHARE, address_share, project_share
 from consensus.system import clock
+from consensus.system.clock import NEVER_MS
 from node.access import (
     ALL_REPOSITORIES,
     ANONYMOUS,
@@ -29,7 +30,6 @@ from node.auth.rules import Decision, Rule
 from node.auth.state import AccessState, Account
 from node.config.addresses import parse_ip
 
-NEVER_MS = 1 << 62
 RECENT_LOGIN_MINUTES = 5
 LOGIN_TOO_OLD = (
     f"this request creates a way to log in, so it needs a login in the last {RECENT_LOGIN_MINUTES} minutes. "

@@ -22,7 +22,6 @@ from replication.reports import FailureReport, PullStatsReport, ReplicatorReport
 MAX_DIGESTS = 1000  # The maximum number of digests in one request.
 MAX_LISTED = 20  # The maximum number of repositories, manifests or missing blobs listed in one response.
 MAX_IMAGE_BLOBS = 100_000  # Including the blobs of child manifests. One manifest has up to about 58,000.
-MAX_MEMBERS = 64
 MAX_WAIT_SECONDS = 5.0  # The longest time for which one member may make another wait before it responds.
 MAX_BODY_BYTES = 1024 * 1024  # For requests between members. The largest replication policy must fit.
 

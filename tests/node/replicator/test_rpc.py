@@ -11,6 +11,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from consensus.model.members import MAX_MEMBERS
 from consensus.model.names import Digest, RepositoryName, StoreId
 from consensus.model.parts import MAX_PARTS, PART_DIGEST_BYTES
 from consensus.model.policy import MAX_RULES, MIN_BYTES_PER_SECOND, BandwidthLimit
@@ -19,7 +20,6 @@ from node.registry.remote.blobs import MAX_READS, PullReporter, RemoteBlobs
 from node.replicator import rpc
 from node.replicator.rpc import BlobRead, ReplicatorClient, serve_replicator
 from node.runtime.ipc import MAX_MESSAGE_BYTES
-from node.schemas.replication import MAX_MEMBERS
 from node.storage.downloads import FilesystemDownloads
 from node.storage.filesystem import FilesystemStore
 from replication import reports

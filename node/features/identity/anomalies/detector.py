@@ -8,13 +8,13 @@ from typing import NamedTuple
 import msgspec
 
 from consensus.model.shares import account_group
+from consensus.state.commands.usage import DAY_MS
 from consensus.state.read.events import Event
 from consensus.system.turns import in_turns, may_take_more
 from node.features.identity.anomalies.summary import ActivitySummary
 
 SIGNALS = ("mass-pull", "mass-delete", "denials", "new-network", "new-region", "release-moved")
 HOUR_MS = 3_600_000
-DAY_MS = 86_400_000
 WEEK_MS = 604_800_000
 MAX_PRINCIPALS = 5000
 MAX_NETWORKS = 32

@@ -20,7 +20,7 @@ from node.runtime.faults import FaultFile
 from node.schemas.base import Schema
 from node.supervisor.handles import runtime_directory
 
-MAX_MEMBERS = 2  # The number of members that are tried.
+MAX_TRIED_MEMBERS = 2
 STOP_SECONDS = 6.0  # A write may have to wait for an election.
 
 
@@ -61,7 +61,7 @@ async def forward(services: Services, run_id: str, *, stop: bool) -> DrillRun | 
     membership = services.members.membership
     members = membership.members if membership else ()
     others = [member.name for member in members if member.region != services.config.node.region]
-    for name in others[:MAX_MEMBERS]:
+    for name in others[:MAX_TRIED_MEMBERS]:
         reply = await services.cluster.call(name, forwarded_drill_request, request)
         if isinstance(reply, ForwardedDrillReply) and reply.run:
             return reply.run

@@ -6,6 +6,7 @@ from typing import Annotated
 
 from msgspec import Meta
 
+from consensus.model.members import MAX_MEMBERS
 from consensus.model.names import Digest
 from consensus.model.policy import ReplicationPolicy
 from node.access import Action
@@ -24,7 +25,7 @@ from node.management.operation import operation
 from node.management.services import Services
 from node.schemas.api import ApiRequest, DigestsQuery, Page
 from node.schemas.images import ImageQuery
-from node.schemas.replication import MAX_MEMBERS, DigestText, MemberStatus
+from node.schemas.replication import DigestText, MemberStatus
 
 _IMAGE = "images/{repository}/manifests/{reference}"
 

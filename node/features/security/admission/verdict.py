@@ -16,6 +16,7 @@ from consensus.model.projects import NO_PROJECT, split_name
 from consensus.state.commands.scans import Job
 from consensus.state.read.view import ReadTxn
 from consensus.system import clock
+from consensus.system.clock import NEVER_MS
 from node.errors import TooLarge
 from node.features.security.admission.cached_indexes import is_cached_index, is_older_than_policy, was_pulled
 from node.features.security.admission.expression import SIGNATURE_FIELDS, ExpressionFailed, evaluate, uses_variable
@@ -32,7 +33,6 @@ from node.registry.images.manifests import ManifestInfo
 from node.schemas.base import Schema
 from node.telemetry.logs import timestamp
 
-NEVER_MS = 1 << 62
 PULL_TIMES_MS = 600_000  # The lifetime of a verdict that depends on pull times, which do not outdate it.
 MAX_NAMED = 3  # Findings in one reason.
 UNCHECKED_ATTACHMENT = "its layers are still being checked"

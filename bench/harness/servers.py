@@ -342,9 +342,10 @@ def _wait_until_ready(process: subprocess.Popen[bytes], directory: Path, ready_u
             with opener.open(ready_url, timeout=1):
                 return
         except OSError as error:
-            if isinstance(error, urllib.error.HTTPError) and error.code == 401:
+            if isinstance(error, urllib.error.HTTPError):
                 error.close()
-                return
+                if error.code == 401:
+                    return
             if process.poll() is not None or clock.monotonic() > deadline:
                 raise ServerFailed(_log_tail(directory)) from None
             time.sleep(0.05)

@@ -24,8 +24,8 @@ def fuse_unavailable_reason() -> str:
     """Return the reason why FUSE cannot be used on this machine, or "" if it can."""
     if not os.access("/dev/fuse", os.R_OK | os.W_OK):
         return "no access to /dev/fuse"
-    if not (find_library("fuse") or find_library("fuse3")):
-        return "libfuse is not installed"
+    if not find_library("fuse3"):
+        return "libfuse3 is not installed"
     return "" if shutil.which("fusermount") else "fusermount is not installed"
 
 

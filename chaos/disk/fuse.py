@@ -46,7 +46,6 @@ _MOUNT_OPTIONS: dict[str, Any] = {
     "attr_timeout": 86400,
     "entry_timeout": 86400,
     "use_ino": True,
-    "big_writes": True,
     "default_permissions": True,
     "fsname": "lossyfs",
 }

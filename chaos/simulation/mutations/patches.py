@@ -28,7 +28,8 @@ def edited(target: type | ModuleType, name: str, edits: Sequence[tuple[str, str]
 
     # The function is compiled in a class, and keeps its original closure, so that `super()` works.
     code = compile("class Edited:\n" + textwrap.indent(source, "    "), f"<edited {name}>", "exec")
-    for inner_name in ("Edited", name):
+    scopes = ("Edited", f"<generic parameters of {name}>", name) if function.__type_params__ else ("Edited", name)
+    for inner_name in scopes:
         nested = (constant for constant in code.co_consts if isinstance(constant, CodeType))
         code = next(inner for inner in nested if inner.co_name == inner_name)
     replacement = FunctionType(code, function.__globals__, name, function.__defaults__, function.__closure__)

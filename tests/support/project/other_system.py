@@ -74,6 +74,7 @@ def remove_linux() -> None:
         for name in filter(re.compile(pattern).fullmatch, dir(module)):
             delattr(module, name)
 
+    os.process_cpu_count = os.cpu_count  # It is defined like this on systems without sched_getaffinity.
     del asyncio.SelectorEventLoop.add_signal_handler
     sys.platform = "other"  # With a real name, libraries would load that system's own modules.
     sys.addaudithook(refuse_linux_calls)

@@ -10,9 +10,8 @@ from collections.abc import Iterable, Mapping
 from datetime import datetime
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-import jinja2
 from markupsafe import Markup
 
 from consensus.system import clock
@@ -22,6 +21,9 @@ from node.console import forms, wording
 from node.console.fields import fields_of
 from node.telemetry.logs import timestamp
 from node.units import format_count, format_size
+
+if TYPE_CHECKING:
+    import jinja2
 
 STATIC_FILES = {file.name: file.read_bytes() for file in sorted(Path(__file__).with_name("static").iterdir())}
 STATIC_VERSION = hashlib.sha256(b"".join(STATIC_FILES.values())).hexdigest()[:12]
@@ -88,6 +90,8 @@ def load_templates(directories: Iterable[Path], kind_titles: Mapping[str, str]) 
     Raises:
         ValueError: two templates have the same name.
     """
+    import jinja2  # The client imports this module, but does not have that package.
+
     sources: dict[str, str] = {}
     for directory in directories:
         for file in directory.glob("*.html"):

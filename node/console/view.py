@@ -8,10 +8,9 @@ from collections import Counter
 from collections.abc import Awaitable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from urllib.parse import quote, urlencode
 
-import jinja2
 from msgspec.structs import replace
 from starlette.requests import Request
 from starlette.responses import HTMLResponse, RedirectResponse, Response
@@ -27,6 +26,9 @@ from node.schemas.api import ErrorDetail
 from node.schemas.identity import CallerIdentity
 from node.schemas.impact import Impact
 from node.schemas.revocations import describe_unconfirmed, parse_unconfirmed
+
+if TYPE_CHECKING:
+    import jinja2
 
 PREFIX = "/ui"
 FIRST_RENDER_SECONDS = 0.1

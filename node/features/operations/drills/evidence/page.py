@@ -10,12 +10,12 @@ from node.features.operations.drills.evidence.files import REPORTS_DIRECTORY, Ev
 from node.features.operations.drills.history import recovery_charts
 
 _DIRECTORY = Path(__file__).parent
-_TEMPLATES = load_templates([_DIRECTORY, _DIRECTORY.with_name("templates")], {})
 
 
 def render_page(evidence: Evidence, checkpoint: AuditCheckpoint) -> bytes:
     """Return the content of `index.html`."""
-    page = _TEMPLATES.get_template("page").render(
+    templates = load_templates([_DIRECTORY, _DIRECTORY.with_name("templates")], {})
+    page = templates.get_template("page").render(
         evidence=evidence,
         checkpoint=checkpoint,
         charts=recovery_charts(evidence.runs),

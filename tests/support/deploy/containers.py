@@ -13,7 +13,7 @@ import pytest
 
 from tests.support.deploy.tools import DEPLOY_TOOLS, require_root, run, run_unchecked
 
-BASE_IMAGE = "localhost/base:forky"
+BASE_IMAGE = "localhost/base:bookworm"
 DOWNLOADS = DEPLOY_TOOLS / "downloads"  # The packages of requirements.lock, for `pip --no-index --find-links`.
 # Podman's default limits can be above those that this process is allowed to set.
 _CONTAINERS_CONF = """

@@ -1,8 +1,9 @@
 """The pull times and the usage counts in the files of 1.0.0rc2 are kept."""
 
 import asyncio
-import shutil
+import tarfile
 from contextlib import closing
+from pathlib import Path
 
 from consensus.system import sqlite
 from node.features.identity.pulls.file import with_file
@@ -13,9 +14,10 @@ def rows(path, table):
         return connection.execute(f"SELECT * FROM {table}").fetchall()
 
 
-def test_one_file_has_the_rows_of_both_and_both_names(frozen, tmp_path):
-    for name in ("pulls.sqlite", "usage.sqlite"):
-        shutil.copy(frozen / "eu" / name, tmp_path)
+def test_one_file_has_the_rows_of_both_and_both_names(tmp_path):
+    with tarfile.open(Path(__file__).with_name("data.tar.xz")) as archive:
+        for name in ("pulls.sqlite", "usage.sqlite"):
+            (tmp_path / name).write_bytes(archive.extractfile(f"./eu/{name}").read())
     tables = {"pulls": "pulls.sqlite", "usage_counts": "usage.sqlite", "source": "usage.sqlite"}
     before = {table: rows(tmp_path / name, table) for table, name in tables.items()}
     assert before["pulls"]

@@ -1,7 +1,7 @@
-"""Writes `data.tar.xz` with Meridian 1.0.0rc2. The archive is a record of that release, so do not write it again.
+"""Writes the archive of this release: `generate.py tests/frozen/RELEASE/data.tar.xz`. Never write one again.
 
-Run this file in a scratch copy of commit fb063ef9, with that directory as PYTHONPATH and with syft and slapd.
-It changes four constants there, so that no certificate expires and two rare jobs run at once. The archive has:
+Run this file in a scratch copy of the release, with that directory as PYTHONPATH and with syft and slapd. It changes
+some constants there, so that no certificate expires and rare jobs run at once. The archive has:
 
 - `eu`, `us` and `ap`: the data directories of a stopped cluster. `eu` has a snapshot, and the state of `us` lacks the
   end of its log.
@@ -14,6 +14,7 @@ import json
 import os
 import shutil
 import subprocess
+import sys
 import tarfile
 import tempfile
 from contextlib import ExitStack, closing
@@ -44,8 +45,11 @@ CONSTANTS = (
     ("node/pki/ca.py", "RENEWED_VALIDITY_DAYS = 90 ", "RENEWED_VALIDITY_DAYS = 36000 "),
     ("node/features/identity/access/last_use.py", "CHECK_SECONDS = 600.0", "CHECK_SECONDS = 2.0"),
     ("node/features/identity/access/key_status.py", "CHECK_SECONDS = 60.0", "CHECK_SECONDS = 2.0"),
+    ("node/features/placement/copies/outages.py", "ROUND_SECONDS = 30.0", "ROUND_SECONDS = 1.0"),
+    ("node/features/placement/copies/outages.py", "RECORD_SECONDS = 60.0", "RECORD_SECONDS = 2.0"),
+    ("node/features/operations/members/removal_checks.py", "SAVE_SECONDS = 2.0", "SAVE_SECONDS = 0.0"),
 )
-ADDRESSES = {"eu": "127.15.0.1", "us": "127.15.0.2", "ap": "127.15.0.3"}
+ADDRESSES = {"eu": "127.15.0.1", "us": "127.15.0.2", "ap": "127.15.0.3", "sa": "127.15.0.4"}  # sa is removed.
 PASSPHRASE = "the passphrase of the backup"
 NEVER = "2100-01-01T00:00:00Z"
 URL = "https://127.0.0.1:9"  # Nothing listens here.
@@ -78,6 +82,7 @@ def resources(key, pinned):
         ("AdmissionPolicy", "safe", {"repositories": ["safe/**"], "vulnerabilities": {"deny_severity": "high"}}),
         ("AdvisorySource", "internal", {"url": f"{URL}/all.zip"}),
         ("BackupSchedule", "nightly", {"destination": "/mnt/backups", "interval": "1d", "passphrase": PASSPHRASE}),
+        ("DrillSchedule", "monthly", {"drill": "region-loss", "schedule": "0 3 1 * *", "window": "5s"}),
         ("Mirror", "cloud", {**login, "repositories": UNUSED, "paused": True}),
         ("ReplicationRule", "prod", {"repositories": ["prod/**"], "regions": ["eu", "us", "ap"]}),
         ("ResidencyRule", "hr", {"repositories": ["hr/**"], "denied_regions": ["ap"]}),
@@ -134,6 +139,7 @@ def push_images(nodes, admin, key):
     push("us", "team/app", index_of(new_image("amd64"), new_image("arm64")), "multi")
     push("ap", "team/app", new_image("untagged"))
     push("ap", "team/large", image_of(layer({"file": bytes(1024**2)}, compression="none")), "v1")
+    push("sa", "team/app", new_image("of a former member"), "sa")
     push("us", "prod/app", new_image("release"), "v1")
     push("eu", "hr/app", new_image("resident"), "v1")
     push("eu", "small/app", new_image("small"), "v1")
@@ -158,8 +164,23 @@ def has_kind(node, kind):
     return read_state(node, lambda reader: reader.read_blocking(lambda txn: txn.query(query, kind)))
 
 
+def lose_and_remove(eu, member):
+    """Let a member fail, so that a scheduled drill is skipped. Then start it again, and remove it."""
+    member.kill()
+    remote.apply_resource(eu, "DrillSchedule", "monthly", drill="region-loss", schedule="* * * * *", window="10s")
+    for kind in ("StoreOutage", "JobAccount", "DrillSkip"):
+        eventually(partial(has_kind, eu, kind), 120)
+    call(eu, "DELETE", "/resources/DrillSchedule/monthly")
+
+    member.start()
+    wait_until_ready(member)
+    run(eu, "node", "remove", "sa")
+    eventually(partial(has_kind, eu, "KeyReplacement"), 120)
+    member.kill()
+
+
 def fill_cluster(nodes, output):
-    eu, us, _ = nodes.values()
+    eu, us, *_ = nodes.values()
     logins = {"admin": create_user(eu, "alice", "admin"), "robot": create_robot(eu, "ci", "writer", ["team/**"])}
     logins["user"] = create_user(eu, "bob", "reader", ["prod/**"])
     eu.change_settings(history={"max_events": 500_000}, scan={"repositories": ["safe/**"]})
@@ -176,6 +197,7 @@ def fill_cluster(nodes, output):
 
     key = SigningKey()
     images = push_images(nodes, logins["admin"], key)
+    lose_and_remove(eu, nodes.pop("sa"))
     eu.apply(*resources(key, images["team/app:v1"]))
     call(eu, "POST", "/retention/runs", repositories="builds/**", confirm=True)
     for name, lifetime in (("token", {}), ("expiring", {"ttl_seconds": 86_400})):
@@ -190,7 +212,7 @@ def fill_cluster(nodes, output):
         assert not remote.final_refusal(client, "signed/app", "signed")
 
     call(eu, "POST", "/regions/ap/drain")
-    call(eu, "DELETE", "/regions/ap/drain")
+    run(eu, "region", "warm", "ap", "--undrain")
     call(eu, "PUT", "/drill-runs/1", progress={"drill": "region-loss"})  # A real drill would push 100 MB.
     call(eu, "PUT", "/drill-runs/1", progress={"drill": "region-loss", "error": "the runner was stopped"})
     for kind in ("KeyUse", "KeyExpiryWarning", "BackupStatus"):
@@ -213,9 +235,9 @@ def write_cluster(work, output):
             nodes[name] = NodeProcess(work / name, {**settings, "cluster.address": f"{host}:9200/9300"})
             stack.callback(nodes[name].kill)
 
-        eu, us, ap = nodes.values()
+        eu, us, *_ = nodes.values()
         enroll(eu, "create")
-        for node in (us, ap):
+        for node in list(nodes.values())[1:]:
             enroll(node, "join", run(eu, "cluster", "token", "create").split()[0])
         expected = fill_cluster(nodes, output)
         for node in nodes.values():
@@ -255,7 +277,7 @@ def main():
         expected = write_cluster(work, output)
         expected |= {"passphrase": PASSPHRASE, "commands_hash": write_command_log(work, output)}
         (output / "expected.json").write_text(json.dumps(expected, indent=1))
-        with tarfile.open(Path(__file__).with_name("data.tar.xz"), "w:xz") as archive:
+        with tarfile.open(sys.argv[1], "w:xz") as archive:
             archive.add(output, ".", filter=without_owner)
 
 

@@ -1,4 +1,4 @@
-"""Real nodes of this build start from the data directories and the backup of 1.0.0rc2."""
+"""Real nodes of this build start from the data directories and the backup of each release."""
 
 import json
 import shutil
@@ -26,7 +26,7 @@ REFUSALS = {"safe/app:vulnerable": "TEST-1", "signed/app:unsigned": "it is not s
 
 def lock_addresses():
     with suppress(OSError):
-        return lock_name("frozen-rc2")
+        return lock_name("frozen-cluster")
 
 
 def run(node, *arguments):

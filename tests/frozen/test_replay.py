@@ -1,4 +1,4 @@
-"""This build computes the same states from the logs of 1.0.0rc2 as that release did."""
+"""This build computes the same states from the logs of each release as that release did."""
 
 import hashlib
 import shutil
@@ -15,20 +15,38 @@ from consensus.raft.storage import to_entry
 from consensus.state.commands.base import Envelope
 from consensus.state.commands.cluster import RaiseClusterVersion, RegisterProposer
 from consensus.state.commands.codec import COMMAND_TYPES, decode, decode_result, encode
+from consensus.state.commands.resources import WriteResources
 from consensus.state.machine import StateMachine
 from consensus.state.read.resources import get_resource
 from consensus.state.read.view import StateReader
 from consensus.system import sqlite
 from consensus.transport.handshake import Handshake
-from consensus.version import MAX_CLUSTER_VERSION
+from consensus.version import INITIAL_CLUSTER_VERSION, MAX_CLUSTER_VERSION
 from node.features.loaded import INTERNAL_KINDS, KINDS
 from node.runtime.identity import NodeIdentity
 
-VERSION = 15
 # The SHA-256 of each released schema. Add a cluster version instead of changing one.
-RELEASED_SCHEMAS = {15: "329cc90e91777de620a53ce5126095daa00a0b2a5e3727a5da2657a43808958f"}
+RELEASED_SCHEMAS = {
+    15: "329cc90e91777de620a53ce5126095daa00a0b2a5e3727a5da2657a43808958f",
+    **dict.fromkeys((16, 17, 18), hashlib.sha256().hexdigest()),  # These versions left the schema as it was.
+    19: "662ca4b5297f947846726b225ca9fac7a64bb2e70a164b1d42b6b7edc86a8139",
+    20: "b7999ec648edd409d0f13d5a6f82568f8de362c26ba0a0b7d1fe4ad107112408",
+}
 # Triggers of schema.sql insert into these tables without naming columns, so an upgrade has to replace those triggers.
 TABLES_OF_TRIGGERS = ("pending_links", "quota_items")
+# The internal kinds that a release did not have.
+NEWER_KINDS = {
+    "rc2": {
+        "DrillScheduleStatus",
+        "JobAccount",
+        "DrillSkip",
+        "KeyReplacement",
+        "RegionWarming",
+        "RemovalVerification",
+        "StoreOutage",
+    },
+    "rc3": set(),
+}
 
 
 @pytest.fixture(scope="module")
@@ -52,12 +70,13 @@ def raise_version(state):
 
 
 def test_released_schemas_are_unchanged():
-    schemas = {VERSION: files.SCHEMA} | {version: ";".join(statements) for version, statements in UPGRADES.items()}
+    schemas = {version: ";".join(statements) for version, statements in UPGRADES.items()}
+    schemas[INITIAL_CLUSTER_VERSION] = files.SCHEMA
     hashes = {version: hashlib.sha256(schemas[version].encode()).hexdigest() for version in RELEASED_SCHEMAS}
     assert hashes == RELEASED_SCHEMAS
 
 
-def test_every_command_has_its_released_effect(commands, expected, tmp_path):
+def test_every_command_has_its_released_effect(release, commands, expected, tmp_path):
     entries, results = commands
     with closing(StateMachine.open(tmp_path, "cluster")) as state:
         assert state.apply(entries) == results
@@ -66,7 +85,7 @@ def test_every_command_has_its_released_effect(commands, expected, tmp_path):
 
     payloads = [entry.payload for entry in entries if not (entry.is_noop or entry.is_membership)]
     replayed = {type(decode(payload).command) for payload in payloads}
-    assert replayed == {command for command in COMMAND_TYPES if command.since == VERSION}
+    assert replayed == {command for command in COMMAND_TYPES if command.since <= release.cluster_version}
 
 
 def test_commands_work_after_an_upgrade_has_added_a_column_to_each_table(commands, tmp_path):
@@ -93,7 +112,7 @@ def test_snapshot_and_log_give_the_released_state(frozen, expected, tmp_path):
         assert (state.applied, state.hash()) == (index, state_hash)
 
 
-def test_unapplied_entries_give_the_released_state_with_every_kind(frozen, expected, tmp_path):
+def test_unapplied_entries_give_the_released_state_with_every_kind(release, frozen, expected, tmp_path):
     data_dir = shutil.copytree(frozen / "us", tmp_path / "us")
     index, state_hash = expected["states"]["us"]
     with closing(StateMachine.open(data_dir / "state", NodeIdentity.load(data_dir).cluster_id)) as state:
@@ -102,7 +121,7 @@ def test_unapplied_entries_give_the_released_state_with_every_kind(frozen, expec
         assert (state.applied, state.hash()) == (index, state_hash)
         raise_version(state)
 
-    kinds = {kind.name: kind for kind in KINDS if kind.since == VERSION}
+    kinds = {kind.name: kind for kind in KINDS if kind.since <= release.cluster_version}
     assert {resource["kind"] for resource in expected["resources"]} == kinds.keys()
     with closing(StateReader(data_dir / "state")) as reader, reader.snapshot() as txn:
         for resource in expected["resources"]:
@@ -110,15 +129,24 @@ def test_unapplied_entries_give_the_released_state_with_every_kind(frozen, expec
             assert kind.get(txn, resource["name"]) is not None
             assert kind.document_spec(get_resource(txn, kind.name, resource["name"]).spec) == resource["spec"]
         written = {kind for (kind,) in txn.query("SELECT kind FROM resource_kinds")}
-    assert {kind.name for kind in INTERNAL_KINDS} - written == {
-        "DrillScheduleStatus",
-        "JobAccount",
-        "DrillSkip",
-        "KeyReplacement",
-        "RegionWarming",
-        "RemovalVerification",
-        "StoreOutage",
-    }  # These are newer.
+    assert {kind.name for kind in INTERNAL_KINDS} - written == NEWER_KINDS[release.directory]
+
+
+def test_internal_resources_in_the_log_have_their_types(frozen, tmp_path):
+    """The log also has the resources that existed only for a while, such as the account of a scheduled drill."""
+    kinds = {kind.name: kind for kind in INTERNAL_KINDS}
+    entries = []
+    with closing(Wal.open(shutil.copytree(frozen / "us/wal", tmp_path / "wal"))) as wal:
+        while batch := wal.read(entries[-1].index if entries else wal.first_index - 1):
+            entries += map(to_entry, batch)
+
+    commands = [decode(entry.payload).command for entry in entries if not (entry.is_noop or entry.is_membership)]
+    writes = [write for command in commands if isinstance(command, WriteResources) for write in command.writes]
+    specs = [(kinds[write.kind], write.spec) for write in writes if write.kind in kinds and write.spec]
+    assert len({kind for kind, _ in specs}) >= 10
+    for kind, spec in specs:
+        decoded = kind.decode(spec)
+        assert kind.decode(kind.write("name", decoded).spec) == decoded
 
 
 def test_members_of_the_release_can_read_handshakes_and_snapshots(tmp_path):

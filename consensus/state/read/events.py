@@ -8,12 +8,12 @@ last event that was trimmed, or a row of zeros.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from enum import StrEnum
 from functools import cache, lru_cache
 from itertools import islice
 from os.path import commonprefix
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -45,15 +45,20 @@ EVENT_PROJECT = (
 )
 _SELECT = f"SELECT {_COLUMNS} FROM events"  # noqa: S608
 _CANDIDATES = (
-    "SELECT cursor, repository, type, resource FROM events WHERE cursor > ? AND cursor <= ?"
-    " AND instr(repository, ?) = 1 AND instr(type, ?) = 1"
+    "SELECT cursor, repository, type, resource FROM {rows} AND instr(repository, ?4) = 1 AND instr(type, ?5) = 1"
+    " ORDER BY cursor"
 )
 # One JSON value is faster than many rows in a thread, where each row takes the global interpreter lock.
 # The last value of a row is whether it has the wanted tag and digest. A packed digest starts with its algorithm.
 _CANDIDATES_AS_JSON = (
-    "SELECT json_group_array(json_array(cursor, repository, type, actor, resource, ?6 IN ('', tag) AND (?7 = ''"
-    " OR ?7 IN (substr(hex(digest), 3, length(?7)), substr(hex(previous), 3, length(?7)))))) FROM events"
-    " WHERE cursor > ?1 AND cursor <= ?2 AND instr(repository, ?3) = 1 AND instr(type, ?4) = 1 AND ?5 IN ('', actor)"
+    "SELECT json_group_array(json_array(cursor, repository, type, actor, resource, ?7 IN ('', tag) AND (?8 = ''"
+    " OR ?8 IN (substr(hex(digest), 3, length(?8)), substr(hex(previous), 3, length(?8)))))) FROM {rows}"
+    " AND instr(repository, ?4) = 1 AND instr(type, ?5) = 1 AND ?6 IN ('', actor)"
+)
+_ALL_ROWS = "events WHERE cursor > ?1 AND cursor <= ?2 AND ?3 IS NULL"
+_ROWS_OF_PROJECTS = (
+    "events INDEXED BY events_by_project WHERE cursor > ?1 AND cursor <= ?2"  # noqa: S608
+    f" AND {EVENT_PROJECT} IN (SELECT value FROM json_each(?3))"
 )
 
 
@@ -153,7 +158,7 @@ def latest_cursor(txn: ReadTxn) -> int:
     return int(cursor)
 
 
-def read_events(
+def read_events(  # noqa: PLR0913
     txn: ReadTxn,
     after: int | None,
     limit: int,
@@ -163,13 +168,14 @@ def read_events(
     is_visible: Callable[[str], bool] | None = None,
     is_own_resource: Callable[[str], bool] = lambda _: False,
     until: int | None = None,
+    projects: Collection[str] | None = None,
 ) -> EventBatch:
     """Return up to `limit` events that follow the cursor `after`, or the oldest ones if it is None.
 
     `repositories` and `types` are optional globs, and `is_visible` is an optional test of an event's repository, or
     of a glob. At most MAX_SCANNED rows are examined, so a filtered batch can be empty although `more` is true.
     Events beyond the cursor `until` are left for the next batch. The changes to a resource are also visible if its
-    `KIND/NAME` passes `is_own_resource`.
+    `KIND/NAME` passes `is_own_resource`. If all visible events are in some `projects`, no others are read.
 
     Raises:
         CursorExpired: some of the events that follow `after` have been trimmed.
@@ -189,7 +195,7 @@ def read_events(
         upto = min(upto, max(after, until))
     if is_filtered:
         prefixes = (globs.literal_prefix(repositories), globs.literal_prefix(types))
-        rows = txn.unobserved_rows(_CANDIDATES, after, upto, *_query_filters(prefixes, is_visible))
+        rows = _select_between(txn, _CANDIDATES, after, upto, projects, *_query_filters(prefixes, is_visible))
         if is_visible:
             rows = [
                 (cursor, name, type_, resource)
@@ -229,17 +235,15 @@ def keys_of(txn: ReadTxn, cursors: Sequence[int]) -> dict[int, str]:
     return {cursor: key.decode(errors="replace") for cursor, key in rows}
 
 
-def upcoming_repositories(txn: ReadTxn, after: int | None) -> tuple[list[str], int]:
+def upcoming_repositories(txn: ReadTxn, after: int | None, projects: Collection[str] | None) -> tuple[list[str], int]:
     """Return the repositories of the events that a filtered `read_events` examines, and the last of their cursors.
 
     A caller can decide which of them it wants outside the transaction. The name of an event without one is "".
     """
     start = anchor(txn).cursor if after is None else after
     until = min(latest_cursor(txn), start + MAX_SCANNED)
-    rows = txn.unobserved_rows(
-        "SELECT repository FROM events WHERE cursor > ? AND cursor <= ?", min(start, until), until
-    )
-    return list(dict.fromkeys(name for (name,) in rows)), until
+    rows = _select_between(txn, "SELECT DISTINCT repository FROM {rows}", min(start, until), until, projects)
+    return [name for (name,) in rows], until
 
 
 def is_routine(event_type: str, actor: str) -> bool:
@@ -264,6 +268,7 @@ def recent_events(  # noqa: PLR0913
     hide_routine: bool = False,
     tag: str = "",
     digest: str = "",
+    projects: Collection[str] | None = None,
 ) -> tuple[list[Event], int | None]:
     """Return up to `limit` events that precede the cursor `before`, newest first, and the next value of `before`.
 
@@ -282,9 +287,8 @@ def recent_events(  # noqa: PLR0913
     image = (tag, digest.rpartition(":")[2].upper())
     is_wanted = cache(lambda name: is_visible(name) and _matches(repositories, name))
     is_wanted_resource = cache(lambda resource: not repositories and is_own_resource(resource))
-    for _ in range(10):
-        start = max(oldest, upto - MAX_SCANNED)
-        ((encoded,),) = txn.unobserved_rows(_CANDIDATES_AS_JSON, start, upto, *filters, *image)
+    for start in _window_starts(upto, max(oldest, upto - 10 * MAX_SCANNED), first_size=2 * limit):
+        ((encoded,),) = _select_between(txn, _CANDIDATES_AS_JSON, start, upto, projects, *filters, *image)
         rows = sorted(msgspec.json.decode(encoded), reverse=True)
         matches = (
             cursor
@@ -298,7 +302,7 @@ def recent_events(  # noqa: PLR0913
         )
         selected += islice(matches, limit + 1)
         upto = start
-        if len(selected) > limit or upto == oldest:
+        if len(selected) > limit:
             break
 
     found = sorted(map(_event, txn.unobserved_rows_in(f"{_SELECT} WHERE cursor IN", selected[:limit])), reverse=True)
@@ -306,6 +310,26 @@ def recent_events(  # noqa: PLR0913
         return found, selected[limit - 1]
     next_before = upto + 1 if upto > oldest else None
     return found, next_before
+
+
+def _window_starts(upto: int, lowest: int, first_size: int) -> Iterator[int]:
+    """Split the cursors from `upto` down to `lowest` into windows, whose size doubles until it is MAX_SCANNED."""
+    size = first_size
+    while upto > lowest:
+        size = min(size, MAX_SCANNED)
+        upto = max(lowest, upto - size)
+        yield upto
+        size *= 2
+
+
+def _select_between(
+    txn: ReadTxn, query: str, after: int, upto: int, projects: Collection[str] | None, *values: object
+) -> list[Any]:
+    """Run a query whose `{rows}` are the events after one cursor and up to another. Its own values start at `?4`."""
+    if projects is None:
+        return txn.unobserved_rows(query.format(rows=_ALL_ROWS), after, upto, None, *values)
+    encoded = msgspec.json.encode(list(projects)).decode()
+    return txn.unobserved_rows(query.format(rows=_ROWS_OF_PROJECTS), after, upto, encoded, *values)
 
 
 def _former_names(txn: ReadTxn, repositories: str, is_visible: Callable[[str], bool]) -> dict[str, list[range]]:

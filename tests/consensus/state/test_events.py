@@ -19,9 +19,11 @@ from consensus.state.commands.manifests import ABSENT, DeleteManifest, DeleteTag
 from consensus.state.commands.resources import ResourceWrite, WriteResources
 from consensus.state.read import catalog, events, resources
 from consensus.state.read.events import EventBatch
+from consensus.state.read.view import ReadTxn
 from consensus.version import INITIAL_CLUSTER_VERSION
 from tests.support.consensus.state_node import StateNode
 from tests.support.consensus.timeline import APP, DAY_MS, OTHER, START_MS, Timeline, image
+from tests.support.work.steps import sql_steps
 
 OLD, NEW = image("old", "v1"), image("new", "v1")
 V1 = Tag("v1")
@@ -197,6 +199,36 @@ def test_filters_select_by_repository_and_type(state: Timeline, monkeypatch: pyt
     monkeypatch.setattr(events, "MAX_SCANNED", 4)
     assert cursors(read(state, 0, types="resource.*")) == ([], 4, True)
     assert cursors(read(state, 4, types="resource.*")) == ([7], 7, False)
+
+
+def recent(txn: ReadTxn, limit: int, projects: list[str] | None) -> list[int]:
+    found, _ = events.recent_events(
+        txn, None, limit, repositories="", types="", actor="", is_visible=lambda _: True, projects=projects
+    )
+    return [event.cursor for event in found]
+
+
+def test_the_events_of_some_projects_cost_the_same_however_many_others_exist(state: Timeline) -> None:
+    def read_all(txn: ReadTxn) -> None:
+        projects = ["a", "b"]
+        names, _ = events.upcoming_repositories(txn, None, projects)
+        assert sorted(names) == ["a/app", "b/app"]
+        assert cursors(events.read_events(txn, None, 3, is_visible=bool, projects=projects))[:2] == ([1, 2, 3], 3)
+        assert recent(txn, 1000, projects) == [4, 3, 2, 1]
+
+    for name in ("b/app", "a/app", "other/app"):
+        state.push(image("old", "v1", repository=RepositoryName(name)))
+    before = state.read(partial(sql_steps, read_all))
+    state.push(image("old", *(f"t{number}" for number in range(100)), repository=RepositoryName("other/app")))
+    assert state.read(partial(sql_steps, read_all)) < 1.1 * before
+
+
+def test_a_full_page_of_recent_events_reads_few_older_ones(state: Timeline) -> None:
+    steps = []
+    for count in (10, 100):
+        state.push(image("old", *(f"t{number}" for number in range(count))))
+        steps.append(state.read(partial(sql_steps, partial(recent, limit=3, projects=None))))
+    assert steps[1] < 1.1 * steps[0]
 
 
 def test_tag_history_is_newest_first_and_omits_trimmed_events(state: Timeline) -> None:

@@ -187,6 +187,7 @@ async def list_recent_events(services: Services, query: RecentEventQuery) -> Pag
         digest=query.digest,
         is_visible=lambda name: may_see(name) if name else services.caller.allows(Action.INSPECT),
         is_own_resource=partial(maintains_resource, services.resources, services.caller),
+        projects=_visible_projects(services.caller),
     )
     found, cursor = await read_in_background(services, read)
     items = await _to_records(services, found)
@@ -238,9 +239,10 @@ async def _read_page(services: Services, query: EventQuery) -> EventPage:
     if sees_all and not globs.is_costly(query.repositories):
         read = partial(read, repositories=query.repositories)
     else:
-        names, until = await services.read(partial(events.upcoming_repositories, after=after))
+        projects = _visible_projects(services.caller)
+        names, until = await services.read(partial(events.upcoming_repositories, after=after, projects=projects))
         wanted = {name async for name in services.paced(names) if _is_wanted(services.caller, query, name)}
-        read = partial(read, is_visible=wanted.__contains__, until=until)
+        read = partial(read, is_visible=wanted.__contains__, until=until, projects=projects)
         if not query.repositories:
             read = partial(read, is_own_resource=partial(maintains_resource, services.resources, services.caller))
 
@@ -268,6 +270,17 @@ def _is_wanted(caller: Caller, query: EventQuery, repository: str) -> bool:
     if not _is_visible(caller, repository):
         return False
     return not query.repositories or (bool(repository) and globs.matches((query.repositories,), repository))
+
+
+def _visible_projects(caller: Caller) -> set[str] | None:
+    """Return the projects outside which the caller sees no event, or None if its grants are not confined to some."""
+    if caller.allows(Action.INSPECT):
+        return None
+
+    granted = {glob for action in (Action.PULL, Action.AUDIT, Action.GRANT) for glob in caller.granted_globs(action)}
+    projects = set(map(globs.first_segment, granted))
+    is_confined = globs.ANY_SEGMENT not in projects and all("/" in glob for glob in granted)
+    return projects if is_confined else None
 
 
 def _is_visible(caller: Caller, repository: str) -> bool:

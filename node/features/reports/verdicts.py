@@ -24,12 +24,13 @@ from node.features.security.admission.verdict import Criteria, Verdict, decide
 from node.features.security.inspection.model import Severity
 from node.features.security.scanning.report import ReportBuilder, ScanReport
 from node.features.security.scanning.settings import SETTINGS_KINDS, ScanSettings
-from node.features.security.scanning.signatures import read_claims
+from node.features.security.scanning.signatures import ClaimCache
 from node.management.operation import operation
 from node.management.reads import read_in_background
 from node.management.services import Services
 from node.registry.checks import denying_rules
 from node.registry.images.graph import ManifestReader
+from node.registry.images.manifests import SIGNATURE_WORDS
 from node.schemas.api import DigestsQuery, Time
 from node.schemas.base import Schema
 
@@ -134,9 +135,10 @@ def read_verdicts(
     for digest in existing:
         cached = cache.get((repository, digest))
         if cached is None or cached.version != version or criteria.now_ms not in cached.valid_ms:
-            verdict = decide(criteria, repository, digest, txn)
+            claims = ClaimCache()
+            verdict = decide(criteria, repository, digest, txn, claims)
             expires_ms = min(verdict.expires_ms, criteria.now_ms + CACHE_MS)
-            summary = _summarize(ManifestReader(txn, repository), digest, criteria, verdict)
+            summary = _summarize(ManifestReader(txn, repository), digest, criteria, verdict, claims)
             cached = _Cached(version, range(criteria.now_ms, expires_ms), summary)
             make_room(cache, MAX_CACHED, lambda key, _: project_of(key[0].value))
             cache[repository, digest] = cached
@@ -159,14 +161,16 @@ def scan_state(report: ScanReport) -> ScanState:
     return "complete" if is_complete else "incomplete"
 
 
-def _summarize(reader: ManifestReader, digest: Digest, criteria: Criteria, verdict: Verdict) -> ImageVerdict:
+def _summarize(
+    reader: ManifestReader, digest: Digest, criteria: Criteria, verdict: Verdict, claims: ClaimCache
+) -> ImageVerdict:
     signature: SignatureState = "unknown"
     scan: ScanState = "failed"
     findings = {}
     suppressed = 0
     stale_advisories: tuple[str, ...] = ()
     with suppress(TooLarge):
-        signature = _signature_state(reader, digest, criteria)
+        signature = _signature_state(reader, digest, criteria, claims)
     with suppress(TooLarge):
         report = ReportBuilder(reader, digest, criteria.settings, criteria.now_ms).build()
         scan = scan_state(report)
@@ -194,12 +198,11 @@ def _verdict_state(verdict: Verdict) -> VerdictState:
     return "warned" if verdict.violations else "admitted"
 
 
-def _signature_state(reader: ManifestReader, digest: Digest, criteria: Criteria) -> SignatureState:
-    settings = criteria.settings
+def _signature_state(reader: ManifestReader, digest: Digest, criteria: Criteria, claims: ClaimCache) -> SignatureState:
     trusted_types = set[str]()
     is_pending = False
-    for trust in (settings.trust, settings.signers.of(project_of(reader.repository.value))):
-        found = read_claims(reader, digest, trust, criteria.now_ms)
+    for trust in criteria.settings.signers_of(reader.repository.value):
+        found = claims.read(reader, digest, trust, criteria.now_ms)
         trusted_types.update(claim.type for claim in found.claims if trust.ids.intersection(claim.signers))
         is_pending = is_pending or bool(found.pending)
 
@@ -210,6 +213,7 @@ def _signature_state(reader: ManifestReader, digest: Digest, criteria: Criteria)
     if trusted_types:
         return "attested"
     for subject in reader.with_ancestors(digest):
-        if any(attachment.has_signatures for attachment in reader.for_attachments.attachments(subject)):
+        attachments = reader.for_attachments.attachments(subject, SIGNATURE_WORDS)
+        if any(attachment.has_signatures for attachment in attachments):
             return "unverified"
     return "none"

@@ -32,7 +32,7 @@ from node.features.security.scanning.api import ImageSelector
 from node.features.security.scanning.coverage import CoverageGap
 from node.features.security.scanning.report import ReportBuilder
 from node.features.security.scanning.settings import ScanSettings
-from node.features.security.scanning.signatures import SignerSet, read_claims, signer_ids
+from node.features.security.scanning.signatures import ClaimCache, SignerSet, signer_ids
 from node.management.operation import operation
 from node.management.projects import allows_in_project, authorize_in_project
 from node.management.reads import read_in_background
@@ -134,7 +134,8 @@ async def get_admission(services: Services, query: ImageSelector) -> AdmissionSt
         settings = ScanSettings(txn)
         now_ms = clock.cluster_ms()
         policies = admission_policies(txn).of(repository.value)
-        verdict = decide(Criteria(policies, settings, now_ms), repository, digest, txn)
+        claims = ClaimCache()
+        verdict = decide(Criteria(policies, settings, now_ms), repository, digest, txn, claims)
 
         gaps: tuple[CoverageGap, ...] = ()
         awaits_scan = False
@@ -147,8 +148,8 @@ async def get_admission(services: Services, query: ImageSelector) -> AdmissionSt
         trusted: list[Claim] = []
         rejected: list[str] = []
         reader = ManifestReader(txn, repository)
-        for trust in (settings.trust, settings.signers.of(project_of(repository.value))):
-            found = read_claims(reader, digest, trust, now_ms)
+        for trust in settings.signers_of(repository.value):
+            found = claims.read(reader, digest, trust, now_ms)
             trusted += [claim for claim in found.claims if trust.ids.intersection(claim.signers)]
             rejected += found.rejected
         verified = dict.fromkeys(msgspec.convert(claim, VerifiedClaim, from_attributes=True) for claim in trusted)

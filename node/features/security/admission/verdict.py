@@ -26,7 +26,7 @@ from node.features.security.scanning.kinds import Signers
 from node.features.security.scanning.report import ReportBuilder, ScanFinding, ScanReport
 from node.features.security.scanning.results import ContentStatus, check_content, checked_blobs, verification_job
 from node.features.security.scanning.settings import ScanSettings
-from node.features.security.scanning.signatures import ImageClaims, SignerSet, read_claims
+from node.features.security.scanning.signatures import ClaimCache, ImageClaims
 from node.features.security.scanning.suppression.products import parse_package
 from node.registry.images.graph import ManifestReader
 from node.registry.images.manifests import ManifestInfo
@@ -114,9 +114,14 @@ class Criteria(NamedTuple):
         return self.target not in ("", repository.value)
 
 
-def decide(criteria: Criteria, repository: RepositoryName, digest: Digest, txn: ReadTxn) -> Verdict:
-    """Check a manifest of a repository against the policies, whether or not they select that repository."""
-    decision = _Decision(ManifestReader(txn, repository), digest, criteria)
+def decide(
+    criteria: Criteria, repository: RepositoryName, digest: Digest, txn: ReadTxn, claims: ClaimCache | None = None
+) -> Verdict:
+    """Check a manifest of a repository against the policies, whether or not they select that repository.
+
+    A caller that also shows the manifest's signatures passes `claims`, so that they are read only once.
+    """
+    decision = _Decision(ManifestReader(txn, repository), digest, criteria, claims or ClaimCache())
     violations = []
     enforced_block = None
     for name, policy in criteria.policies.items():
@@ -173,10 +178,11 @@ class _Scope(NamedTuple):
 class _Decision:
     """The decision on a manifest, which includes that on each manifest that a copy of it would take along."""
 
-    def __init__(self, reader: ManifestReader, digest: Digest, criteria: Criteria) -> None:
+    def __init__(self, reader: ManifestReader, digest: Digest, criteria: Criteria, claims: ClaimCache) -> None:
         self._reader = reader
         self._digest = digest
         self._criteria = criteria
+        self._claims = claims
         self.dependencies = _Dependencies()
         self.build_cache: ContentStatus | None = None
         self._cached_facts = cache(self._new_facts)
@@ -330,7 +336,10 @@ class _Decision:
     def _new_facts(self, digest: Digest, scope: _Scope) -> _Facts:
         trust = self._criteria.settings.signers.of(scope.project)
         get_builder = partial(self._builder_of, digest, scope.has_project_exceptions)
-        return _Facts(self._reader, digest, self._criteria, self.dependencies, trust=trust, get_builder=get_builder)
+        get_claims = partial(self._claims.read, self._reader, trust=trust, now_ms=self._criteria.now_ms)
+        return _Facts(
+            self._reader, digest, self._criteria, self.dependencies, get_claims=get_claims, get_builder=get_builder
+        )
 
     def _new_builder(self, digest: Digest, has_project_exceptions: bool) -> ReportBuilder:
         criteria = self._criteria
@@ -348,14 +357,14 @@ class _Facts:
         criteria: Criteria,
         dependencies: _Dependencies,
         *,
-        trust: SignerSet,
+        get_claims: Callable[[Digest], ImageClaims],
         get_builder: Callable[[], ReportBuilder],
     ) -> None:
         self._reader = reader
         self._digest = digest
         self._criteria = criteria
         self._dependencies = dependencies
-        self._trust = trust
+        self._get_claims = get_claims
         self._get_builder = get_builder
         self._claims_of = cache(self._read_claims)
 
@@ -417,7 +426,7 @@ class _Facts:
         return self._report.status == "pending" or self._builder.awaits_statements
 
     def _read_claims(self, digest: Digest) -> ImageClaims:
-        found = read_claims(self._reader, digest, self._trust, self._criteria.now_ms)
+        found = self._get_claims(digest)
         self._dependencies.missing |= dict.fromkeys(found.pending)
         for claim in found.claims:
             self._dependencies.expire_at(claim.expires_ms)

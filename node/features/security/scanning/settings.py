@@ -20,7 +20,7 @@ from node.cluster.settings import current_settings
 from node.features.security.inspection.model import VexStatement
 from node.features.security.scanning import kinds, queries
 from node.features.security.scanning.kinds import ExternalScanner, VexSource, VulnerabilityException
-from node.features.security.scanning.signatures import ADMISSION_KIND, SIGNER_KINDS, SignersByProject
+from node.features.security.scanning.signatures import ADMISSION_KIND, SIGNER_KINDS, SignersByProject, SignerSet
 from node.registry.checks import is_region_allowed
 
 _OWN_KINDS = (SCAN_SETTINGS, kinds.EXTERNAL_SCANNER.name, kinds.EXCEPTION.name, kinds.VEX_SOURCE.name)
@@ -80,6 +80,11 @@ class ScanSettings:
         if has_cluster_policy or self.signers.has_resources(project_of(repository)):
             return True
         return not is_own_sbom and (self._has_scans or bool(self.trust.fingerprint))
+
+    def signers_of(self, repository: str) -> list[SignerSet]:
+        """Return the cluster-wide signers, followed by those of the repository's project if it has any."""
+        own = self.signers.of(project_of(repository))
+        return [self.trust, own] if own.ids else [self.trust]
 
     def exceptions_of(self, repository: str) -> Mapping[str, VulnerabilityException]:
         """Return the vulnerability exceptions that count in a repository, by qualified name."""

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from node.features.security.inspection.model import Evidence
+from node.features.security.scanning import signatures
 from node.features.security.scanning.search import queries
 from node.registry.images import graph
 from node.registry.images.manifests import SIGNATURE_TYPE, SIGNATURE_WORDS
@@ -69,6 +70,22 @@ async def test_a_verdict_parses_no_report_and_no_valid_signature(
     parsed = record_calls(monkeypatch, graph, "inspect_manifest")
     assert (await node.api.get("/admissions/prod/app", reference="v1"))["verified"]
     await node.api.get("/scans/prod/app", reference="v1")
+    assert {str(digest) for digest, _ in parsed} == {IMAGE.digest}
+
+
+@pytest.mark.parametrize("path", ["/verdicts/prod/app", "/admissions/prod/app"])
+async def test_the_signatures_of_an_image_are_read_once_and_no_report_is_parsed(
+    node: ScanningNode, monkeypatch: pytest.MonkeyPatch, path: str
+) -> None:
+    policy = {"repositories": ["prod/**"], "require_signature": {"public_keys": [KEY.public_pem]}}
+    await node.api.apply(document("AdmissionPolicy", "signed", policy))
+    await node.push("prod/app", IMAGE, "v1")
+    await node.push("prod/app", referrer(IMAGE, Evidence("application/sarif+json", {}, b"{}")))
+
+    reads = record_calls(monkeypatch, signatures, "_add_other_attachments")
+    parsed = record_calls(monkeypatch, graph, "inspect_manifest")
+    await node.api.get(path, **{"digests" if "verdicts" in path else "reference": IMAGE.digest})
+    assert len(reads) == 1
     assert {str(digest) for digest, _ in parsed} == {IMAGE.digest}
 
 

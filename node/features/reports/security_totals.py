@@ -14,7 +14,7 @@ from node.access import Action
 from node.features.content.catalog.queries import FoundRepository
 from node.features.content.catalog.search import visible_repositories
 from node.features.reports import queries
-from node.features.reports.verdicts import ImageVerdict, read_verdicts
+from node.features.reports.verdicts import ImageVerdict, summarize_images
 from node.features.security.admission.kinds import admission_policies
 from node.features.security.inspection.model import SEVERITIES, Severity
 from node.management.operation import operation
@@ -97,6 +97,7 @@ def image_verdicts(
     for repository in repositories:
         if repository.name == ADVISORY_REPOSITORY:
             continue
-        for tag, digest in queries.top_level_images(txn, repository.id, MAX_IMAGES + 1):
-            verdicts = read_verdicts(txn, services, RepositoryName(repository.name), [digest])
-            yield repository.name, tag, verdicts[digest]
+        images = queries.top_level_images(txn, repository.id, MAX_IMAGES + 1)
+        verdicts = summarize_images(txn, services, RepositoryName(repository.name), (digest for _, digest in images))
+        for (tag, _), verdict in zip(images, verdicts, strict=True):
+            yield repository.name, tag, verdict

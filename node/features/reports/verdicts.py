@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from typing import Literal, NamedTuple
 from weakref import WeakKeyDictionary
@@ -36,7 +36,7 @@ from node.schemas.base import Schema
 
 MAX_IMAGES = 100
 PAGE_SECONDS = 0.5  # After this long, a request starts on no further image.
-MAX_CACHED = 5000
+MAX_CACHED = 20_000  # An eviction must leave room for all images that the security totals check.
 CACHE_MS = 30_000  # Advisories become stale, and signatures expire, without any change to the state.
 
 VerdictState = Literal["no_policy", "admitted", "warned", "pending", "blocked"]
@@ -121,32 +121,39 @@ def read_verdicts(
     txn: ReadTxn, services: Services, repository: RepositoryName, digests: Iterable[Digest]
 ) -> dict[Digest, ImageVerdict]:
     """Summarize existing images in order: at least one, and more for PAGE_SECONDS. Call it in `read_in_background`."""
-    cache = _CACHES.setdefault(services.this_member, {})
     existing = [digest for digest in dict.fromkeys(digests) if txn.resolve(repository, digest)]
-    if not existing:
-        return {}
-
-    settings_index = mod_index_for(txn, SETTINGS_KINDS, project_of(repository.value))
-    version = (txn.generation, last_changes(txn, repository), settings_index, txn.kind_mod_index(FEED_KIND))
-    criteria = Criteria(admission_policies(txn).of(repository.value), ScanSettings(txn), clock.cluster_ms())
     deadline = clock.monotonic() + PAGE_SECONDS
 
     found = {}
-    for digest in existing:
-        cached = cache.get((repository, digest))
-        if cached is None or cached.version != version or criteria.now_ms not in cached.valid_ms:
-            claims = ClaimCache()
-            verdict = decide(criteria, repository, digest, txn, claims)
-            expires_ms = min(verdict.expires_ms, criteria.now_ms + CACHE_MS)
-            summary = _summarize(ManifestReader(txn, repository), digest, criteria, verdict, claims)
-            cached = _Cached(version, range(criteria.now_ms, expires_ms), summary)
-            make_room(cache, MAX_CACHED, lambda key, _: project_of(key[0].value))
-            cache[repository, digest] = cached
-
-        found[digest] = cached.summary
+    for digest, verdict in zip(existing, summarize_images(txn, services, repository, existing), strict=True):
+        found[digest] = verdict
         if clock.monotonic() > deadline:
             break
     return found
+
+
+def summarize_images(
+    txn: ReadTxn, services: Services, repository: RepositoryName, existing: Iterable[Digest]
+) -> Iterator[ImageVerdict]:
+    """Yield the verdict on each of some existing images. Call it in `read_in_background`."""
+    cache = _CACHES.setdefault(services.this_member, {})
+    settings_index = mod_index_for(txn, SETTINGS_KINDS, project_of(repository.value))
+    version = (txn.generation, last_changes(txn, repository), settings_index, txn.kind_mod_index(FEED_KIND))
+    now_ms = clock.cluster_ms()
+    criteria = None
+
+    for digest in existing:
+        cached = cache.get((repository, digest))
+        if cached is None or cached.version != version or now_ms not in cached.valid_ms:
+            criteria = criteria or Criteria(admission_policies(txn).of(repository.value), ScanSettings(txn), now_ms)
+            claims = ClaimCache()
+            verdict = decide(criteria, repository, digest, txn, claims)
+            expires_ms = min(verdict.expires_ms, now_ms + CACHE_MS)
+            summary = _summarize(ManifestReader(txn, repository), digest, criteria, verdict, claims)
+            cached = _Cached(version, range(now_ms, expires_ms), summary)
+            make_room(cache, MAX_CACHED, lambda key, _: project_of(key[0].value))
+            cache[repository, digest] = cached
+        yield cached.summary
 
 
 def scan_state(report: ScanReport) -> ScanState:

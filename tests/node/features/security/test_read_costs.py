@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from node.features.reports import security_totals, verdicts
 from node.features.security.inspection.model import Evidence
 from node.features.security.scanning import signatures
 from node.features.security.scanning.search import queries
@@ -87,6 +88,22 @@ async def test_the_signatures_of_an_image_are_read_once_and_no_report_is_parsed(
     await node.api.get(path, **{"digests" if "verdicts" in path else "reference": IMAGE.digest})
     assert len(reads) == 1
     assert {str(digest) for digest, _ in parsed} == {IMAGE.digest}
+
+
+async def test_the_cache_has_room_for_all_verdicts_of_the_security_totals(
+    node: ScanningNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(security_totals, "MAX_IMAGES", security_totals.MAX_IMAGES // 1000)
+    monkeypatch.setattr(verdicts, "MAX_CACHED", verdicts.MAX_CACHED // 1000)
+    for number in range(security_totals.MAX_IMAGES + 2):
+        await node.push("team/app", python_image(flask=f"{number}.0"), f"v{number}")
+
+    settings = record_calls(monkeypatch, verdicts, "ScanSettings")
+    decisions = record_calls(monkeypatch, verdicts, "decide")
+    first = await node.api.get("/security-totals")
+    assert not first["is_complete"]
+    assert await node.api.get("/security-totals") == first
+    assert (len(settings), len(decisions)) == (1, security_totals.MAX_IMAGES + 1)
 
 
 @pytest.mark.parametrize(

@@ -17,6 +17,7 @@ from consensus.system.tasks import task_group
 from node.runtime import threads
 
 CHUNK_BYTES = 1024 * 1024
+SMALL_BYTES = 64 * 1024  # Hashing this much takes less time than handing it to a thread.
 CONCURRENCY = 6
 BATCH_SIZE = 2000  # The blobs or file names that are in memory at a time.
 MAX_NAMES = 10  # In one message.
@@ -60,6 +61,8 @@ async def read_file(path: Path) -> Chunks:
                 raise DamagedContent("not a regular file")
             while chunk := await asyncio.to_thread(file.read, CHUNK_BYTES):
                 yield chunk
+                if len(chunk) < CHUNK_BYTES:  # A buffered read is short only at the end of the file.
+                    break
     except FileNotFoundError as error:
         raise DamagedContent("missing") from error
     except OSError as error:
@@ -104,7 +107,10 @@ async def verified(chunks: Chunks, digest: Digest, size_bytes: int) -> Chunks:
         received += len(chunk)
         if received > size_bytes:
             break
-        await asyncio.to_thread(hasher.update, chunk)
+        if len(chunk) <= SMALL_BYTES:
+            hasher.update(chunk)
+        else:
+            await asyncio.to_thread(hasher.update, chunk)
         yield chunk
     if received != size_bytes or hasher.hexdigest() != digest.hex:
         raise DamagedContent("the content does not match its digest")

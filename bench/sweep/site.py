@@ -131,5 +131,8 @@ def filled_site(directory: Path, size: dataset.Size) -> Iterator[Site]:
             time.sleep(0.2)
         if matching != "done":
             raise LoadFailed(f"the advisories were not matched: {node.log_tail()}")
+
+        # A node does this every minute. Until then, each signature of the events verifies all those of the fill.
+        access.call(node, "POST", "/audit/checkpoints")
         site.settle(0.5, max_seconds=30)
         yield site

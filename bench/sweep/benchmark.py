@@ -2,8 +2,9 @@
 
 The operations are those that the product declares for the management API, the registry, the console and the CLI. The
 run fails if one is neither measured nor skipped with a reason, or if its CPU time grows more than twice as fast as its
-result. A figure is the lowest of up to three calls, in all processes of a standalone node and in the CLI. A tag of the
-repository with the referrers changes before each call, so that no cached verdict hides the work on that image.
+result. A figure is the lowest of up to three calls, in all processes of a standalone node and in the CLI. Both sizes
+get the same number of calls, so that a call with empty caches is not compared with a later one. A tag of the repository
+with the referrers changes before each call, so that no cached verdict hides the work on that image.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ FACTOR = 10
 MAX_EXCESS = 2.0  # The growth of the CPU time, divided by that of the result.
 NOISE_SECONDS = 0.005  # A smaller increase is never reported.
 ROUNDS = 3
-REPEAT_SECONDS = 0.7  # A scenario is not repeated once it has taken this long.
+REPEAT_SECONDS = 0.7  # A scenario is not repeated once it has taken this long at the usual size.
 SETTLE_SECONDS = 0.005
 MAX_SETTLE_SECONDS = 0.5
 SLOWEST = 10
@@ -63,10 +64,11 @@ SUMMARIES = {
 
 
 class Sample(NamedTuple):
-    """The CPU time of a step, and the size of its result."""
+    """The CPU time of a step, and the size of its result. The time is the lowest of `calls`."""
 
     cpu_seconds: float
     result_bytes: int
+    calls: int = 1
 
 
 class Growth(NamedTuple):
@@ -104,8 +106,13 @@ def scenarios(site: Site) -> Iterator[Scenario]:
     return chain.from_iterable(group(site) for group in groups)
 
 
-def measure(directory: Path, size: Size, only: str, failures: list[str]) -> dict[str, Sample]:
-    """Fill a node, and measure the scenarios that have a step whose name matches the regular expression `only`."""
+def measure(
+    directory: Path, size: Size, only: str, failures: list[str], usual: Mapping[str, Sample]
+) -> dict[str, Sample]:
+    """Fill a node, and measure the scenarios that have a step whose name matches the regular expression `only`.
+
+    A scenario that has samples in `usual` runs as often as it did for those.
+    """
     samples: dict[str, Sample] = {}
     with filled_site(directory, size) as site:
         known = list(scenarios(site))
@@ -116,22 +123,24 @@ def measure(directory: Path, size: Size, only: str, failures: list[str]) -> dict
         for scenario in known:
             if any(re.search(only, step.name) for step in scenario):
                 try:
-                    samples |= _lowest_samples(site, scenario, retags)
+                    samples |= _lowest_samples(site, scenario, retags, usual.get(scenario[-1].name))
                 except LoadFailed as error:
                     failures.append(str(error))
     return samples
 
 
-def _lowest_samples(site: Site, scenario: Scenario, retags: Iterator[oci.Request]) -> dict[str, Sample]:
+def _lowest_samples(
+    site: Site, scenario: Scenario, retags: Iterator[oci.Request], usual: Sample | None
+) -> dict[str, Sample]:
     samples = defaultdict[str, list[Sample]](list)
     deadline = clock.monotonic() + REPEAT_SECONDS
-    for _ in range(ROUNDS):
+    for _ in range(usual.calls if usual else ROUNDS):
         checked(oci.send(site.admin, next(retags)))
         for step in scenario:
             samples[step.name].append(_sample(site, step))
-        if clock.monotonic() > deadline:
+        if usual is None and clock.monotonic() > deadline:
             break
-    return {name: min(found) for name, found in samples.items()}
+    return {name: min(found)._replace(calls=len(found)) for name, found in samples.items()}
 
 
 def _sample(site: Site, step: Step) -> Sample:
@@ -211,10 +220,10 @@ def main(run: BenchmarkRun) -> None:
 
     size = Size().scaled(options.scale)
     failures: list[str] = []
-    usual = measure(run.directory / "usual", size, options.only, failures)
+    usual = measure(run.directory / "usual", size, options.only, failures, usual={})
     if not usual and not failures:
         raise InvalidOption(f"--only {options.only} matches no step")
-    large = measure(run.directory / "large", size.scaled(FACTOR), options.only, failures)
+    large = measure(run.directory / "large", size.scaled(FACTOR), options.only, failures, usual)
 
     rows = [Growth(name, usual[name], large[name]) for name in usual if name in large]
     run.report("Growth of CPU time", format_results(size, rows))

@@ -13,11 +13,14 @@ def test_every_operation_succeeds_or_is_skipped(tmp_path: Path, monkeypatch: pyt
     monkeypatch.setattr(benchmark, "ROUNDS", 1)
     monkeypatch.setattr(benchmark, "DECLARED", (*benchmark.DECLARED, "api new"))
     failures: list[str] = []
-    samples = benchmark.measure(tmp_path, Size().scaled(0.02), "", failures)
+    samples = benchmark.measure(
+        tmp_path, Size().scaled(0.02), "", failures, usual={"api list_tags": Sample(0.01, 100, calls=2)}
+    )
 
     assert failures == ["api new is neither measured nor skipped"]
     assert {name.partition(" ")[0] for name in samples} == {"api", "oci", "page", "cli"}
     assert all(sample.cpu_seconds > 0 for sample in samples.values())
+    assert {name for name, sample in samples.items() if sample.calls != 1} == {"api list_tags"}
     assert not benchmark.SKIPPED.keys() & samples.keys()
     assert {name for name in benchmark.SKIPPED if not name.startswith("page ")} <= set(benchmark.DECLARED)
 

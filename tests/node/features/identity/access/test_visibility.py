@@ -60,6 +60,20 @@ async def test_events_of_hidden_repositories_are_left_out(secured: SecuredNode) 
         assert page == {"items": [], "next": None, "cursor": everything[-1]["cursor"]}, probe
 
 
+@pytest.mark.parametrize("path", ["/events", "/events/recent"])
+@pytest.mark.parametrize(
+    ("glob", "expected"), [("team/**", {"team/app"}), ("team", {"team"}), ("*/app", {"team/app", "other/app"})]
+)
+async def test_events_follow_grants_within_and_beyond_a_project(
+    secured: SecuredNode, path: str, glob: str, expected: set[str]
+) -> None:
+    reader = await secured.robot("reader", "reader", glob)
+    for name in ("team", "team/app", "other/app"):
+        await secured.admin.node.push_image(name, "v1")
+    events = (await secured.call(reader, "GET", path)).json()["items"]
+    assert {event["repository"] for event in events} == expected
+
+
 async def test_a_stream_follows_changes_of_permissions(secured: SecuredNode) -> None:
     robot, node = await secured.robot("ci", "reader", "a", "b"), secured.admin.node
     headers = {**await secured.bearer(robot, "registry:api:*"), "accept": "text/event-stream"}

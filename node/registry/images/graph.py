@@ -120,6 +120,13 @@ class ManifestReader:
         self._count_steps(len(found))
         return found
 
+    def attached_contents(self, digest: Digest) -> list[int]:
+        """Return the content ids of all manifests that are attached to a manifest, without reading them."""
+        contents = queries.attached_contents(self.txn, self._id, digest, MAX_RELATIVES + 1)
+        self._check_limits(manifests=len(contents))
+        self._count_steps(len(contents))
+        return list(dict.fromkeys(contents))
+
     def attached_sboms(self, digest: Digest) -> list[ManifestInfo]:
         """Return the SBOMs that users have attached to a manifest or its indexes, or that BuildKit has added."""
         subject = str(digest)

@@ -6,6 +6,7 @@ entry of an index, or any digest in the text of an opaque manifest. Only entries
 
 from __future__ import annotations
 
+import json
 from typing import NamedTuple
 
 from consensus.db.damage import verified_manifest
@@ -17,10 +18,11 @@ from consensus.state.read.view import ReadTxn
 from consensus.system import sqlite
 
 # A tag without a suffix is for a list of referrers. Promotions and mirrors do not copy a signature under it.
-_ATTACHED = """(
+_ATTACHED_IDS = """(
     SELECT content FROM tags WHERE repository = ?1 AND name > ?2 || '.' AND name < ?2 || '/'
     UNION ALL SELECT content FROM referrers WHERE repository = ?1 AND subject = ?3 LIMIT ?4
-) CROSS JOIN contents ON id = content"""
+)"""
+_ATTACHED = f"{_ATTACHED_IDS} CROSS JOIN contents ON id = content"
 
 
 class ManifestRow(NamedTuple):
@@ -147,6 +149,14 @@ def attachments(txn: ReadTxn, repository: int | None, subject: Digest, limit: in
     return [AttachmentEdge(*edge) for edge in edges]
 
 
+def attached_contents(txn: ReadTxn, repository: int | None, subject: Digest, limit: int) -> list[int]:
+    """Return the content ids of up to `limit` manifests that are attached to a subject. Some can appear twice."""
+    query = f"SELECT json_group_array(content) FROM {_ATTACHED_IDS}"  # noqa: S608
+    ((encoded,),) = txn.query(query, repository, f"sha256-{subject.hex}", subject.packed, limit)
+    contents: list[int] = json.loads(encoded)
+    return contents
+
+
 def attachment_totals(txn: ReadTxn, repository: int | None, subject: Digest, limit: int) -> tuple[int, int]:
     """Return the number of manifests that are attached to a subject, up to `limit`, and their size in bytes."""
     query = f"SELECT count(*), coalesce(sum(size_bytes), 0) FROM {_ATTACHED}"  # noqa: S608
@@ -157,10 +167,14 @@ def attachment_totals(txn: ReadTxn, repository: int | None, subject: Digest, lim
 def attachments_containing(
     txn: ReadTxn, repository: int | None, subject: Digest, words: tuple[bytes, ...], limit: int
 ) -> list[AttachedManifest]:
-    """Return those of the first `limit` manifests attached to a subject whose bytes contain any of the words."""
-    condition = " OR ".join("instr(bytes, ?)" for _ in words)
+    """Return those of the first `limit` manifests attached to a subject whose JSON contains any of the words.
+
+    The words must not have the wildcards of GLOB, which is several times faster than `instr`.
+    """
+    condition = " OR ".join("CAST(bytes AS TEXT) GLOB ?" for _ in words)
+    patterns = [f"*{word.decode()}*" for word in words]
     query = f"SELECT DISTINCT id, digest FROM {_ATTACHED} WHERE {condition}"  # noqa: S608
-    rows = txn.query(query, repository, f"sha256-{subject.hex}", subject.packed, limit, *words)
+    rows = txn.query(query, repository, f"sha256-{subject.hex}", subject.packed, limit, *patterns)
     return [AttachedManifest(*row) for row in rows]
 
 

@@ -8,7 +8,7 @@ promoted. The signers of a project have a job and a result of their own, which o
 from __future__ import annotations
 
 from contextlib import suppress
-from functools import lru_cache
+from functools import cache, lru_cache
 from hashlib import sha256
 from itertools import chain
 from typing import NamedTuple
@@ -165,12 +165,13 @@ def _add_other_attachments(
     found: ImageClaims, reader: ManifestReader, subject: Digest, trust: SignerSet, now_ms: int
 ) -> None:
     """Add the signatures that are attached to a manifest but await their verification or were rejected."""
-    digests = dict(reader.possible_attachments(subject, SIGNATURE_WORDS))
-    if not digests:
+    attached = reader.attached_contents(subject)
+    if not attached:
         return
 
-    reader.count_read(queries.verification_bytes(reader.txn, list(digests), trust.project))
-    for body, contents in queries.verifications(reader.txn, list(digests), trust.project).items():
+    possible_signatures = cache(lambda: dict(reader.possible_attachments(subject, SIGNATURE_WORDS)))
+    reader.count_read(queries.verification_bytes(reader.txn, attached, trust.project))
+    for body, contents in queries.verifications(reader.txn, attached, trust.project).items():
         result = _decode_result(body) if body else None
         verification = result.verification if result else Verification()
 
@@ -178,9 +179,10 @@ def _add_other_attachments(
         starts_later = verification.until_ms > now_ms
         is_for_other_image = any(str(subject) not in claim.subjects for claim in verification.claims)
         if not (is_pending or starts_later or is_for_other_image or verification.rejected):
-            continue  # This spares the parsing of valid signatures.
+            continue  # This spares the reading of valid signatures and of checked documents.
 
-        attachments = [reader.get(Digest.from_bytes(digests[content])) for content in contents]
+        digests = possible_signatures()
+        attachments = [reader.get(Digest.from_bytes(digests[content])) for content in contents if content in digests]
         signatures = [attachment for attachment in attachments if attachment and attachment.has_signatures]
         if not signatures:
             continue

@@ -90,6 +90,21 @@ async def test_the_signatures_of_an_image_are_read_once_and_no_report_is_parsed(
     assert {str(digest) for digest, _ in parsed} == {IMAGE.digest}
 
 
+async def test_a_verdict_does_not_search_the_text_of_checked_attachments(
+    node: ScanningNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    policy = {"repositories": ["prod/**"], "require_signature": {"public_keys": [KEY.public_pem]}}
+    await node.api.apply(document("AdmissionPolicy", "signed", policy))
+    await node.push("prod/app", IMAGE, "v1")
+    async with node.controllers():
+        await node.push("prod/app", referrer(IMAGE, KEY.bundle_signature(IMAGE.digest)))
+        assert not await node.refusal("prod/app", "v1")
+
+    searches = record_calls(monkeypatch, graph.ManifestReader, "possible_attachments")
+    assert (await node.api.get("/admissions/prod/app", reference="v1"))["verified"]
+    assert not searches
+
+
 async def test_the_cache_has_room_for_all_verdicts_of_the_security_totals(
     node: ScanningNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:

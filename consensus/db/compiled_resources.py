@@ -28,6 +28,7 @@ class _Cached(NamedTuple):
 
     value: Any
     mod_index: int
+    rows: object = None  # The resources from which `from_rows` has built it.
 
 
 class CompiledCache:
@@ -46,6 +47,18 @@ class CompiledCache:
         cached = self._cached.get(key)
         if cached is None or cached.mod_index != mod_index:
             cached = self._keep(key, _Cached(build(), mod_index))
+        result: T = cached.value
+        return result
+
+    def from_rows[Rows, T](
+        self, key: Hashable, mod_index: int, read: Callable[[], Rows], build: Callable[[Rows], T]
+    ) -> T:
+        """Like `result`, but the value also stays if `read` returns the same rows, as it does after a rename."""
+        cached = self._cached.get(key)
+        if cached is None or cached.mod_index != mod_index:
+            rows = read()
+            value = cached.value if cached and cached.rows == rows else build(rows)
+            cached = self._keep(key, _Cached(value, mod_index, rows))
         result: T = cached.value
         return result
 

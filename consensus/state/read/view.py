@@ -514,8 +514,8 @@ class ReadTxn:
         in every call. Use `indexed` for a kind that projects can have.
         """
         mod_index = self.kind_mod_index(*kinds)
-        return self._compiled.result(
-            (kinds, build), mod_index, lambda: build(self.unobserved_rows_in(queries.RESOURCE_SPECS, kinds))
+        return self._compiled.from_rows(
+            (kinds, build), mod_index, lambda: self.unobserved_rows_in(queries.RESOURCE_SPECS, kinds), build
         )
 
     def indexed[Index: ResourceIndex[Any]](self, empty: Index) -> Index:

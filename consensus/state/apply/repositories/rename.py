@@ -11,8 +11,9 @@ from collections.abc import Iterable
 import msgspec
 from msgspec.structs import replace
 
+from consensus.model import globs
 from consensus.model.projects import project_of
-from consensus.model.rules import PIN_KIND, PINS_BY_REPOSITORY, TagRules, Violation, automatic_pin_name
+from consensus.model.rules import PIN_KIND, PINS_BY_REPOSITORY, TagRule, TagRules, Violation, automatic_pin_name
 from consensus.state.apply import events, quotas, resources, tombstones
 from consensus.state.apply.context import ApplyContext, get_or_create_repository
 from consensus.state.apply.tags import TagRuleBroken
@@ -61,9 +62,8 @@ def tag_violation(
     """
     old = command.repository.value
     new = command.target.value
-    protecting = {name: rule for name, rule in rules.protecting(old).items() if not rule.allow_delete}
-    old_naming = rules.of(old)
-    new_naming = {name: rule for name, rule in rules.of(new).items() if name not in old_naming}
+    protecting = _protecting_rules(rules, command)
+    new_naming = _new_rules(rules, command)
     if not protecting and not new_naming:
         return None
 
@@ -77,6 +77,28 @@ def tag_violation(
             if not is_accepted:
                 return Violation("name", name, new, tag)
     return None
+
+
+def checked_tag_prefixes(rules: TagRules, command: RenameRepository) -> list[str]:
+    """Return sorted prefixes, none of which starts with another. A tag without one of them has no `tag_violation`."""
+    if any(rule.allow or rule.allow_versions or rule.deny for rule in _new_rules(rules, command).values()):
+        return [""]
+
+    immutable = [glob for rule in _protecting_rules(rules, command).values() for glob in rule.immutable]
+    prefixes: list[str] = []
+    for prefix in sorted(map(globs.literal_prefix, immutable)):
+        if not prefixes or not prefix.startswith(prefixes[-1]):
+            prefixes.append(prefix)
+    return prefixes
+
+
+def _protecting_rules(rules: TagRules, command: RenameRepository) -> dict[str, TagRule]:
+    return {name: rule for name, rule in rules.protecting(command.repository.value).items() if not rule.allow_delete}
+
+
+def _new_rules(rules: TagRules, command: RenameRepository) -> dict[str, TagRule]:
+    old_rules = rules.of(command.repository.value)
+    return {name: rule for name, rule in rules.of(command.target.value).items() if name not in old_rules}
 
 
 def is_too_large(connection: sqlite.Connection, command: RenameRepository) -> bool:

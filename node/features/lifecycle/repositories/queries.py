@@ -38,16 +38,17 @@ def counts(txn: ReadTxn, name: str) -> RepositoryCounts:
     return RepositoryCounts(*rows[0]) if rows else RepositoryCounts()
 
 
-def all_tags(txn: ReadTxn, repository: int) -> Iterator[tuple[str, bytes]]:
-    """Yield the name and the digest of each tag, sorted by name."""
+def all_tags(txn: ReadTxn, repository: int, prefix: str = "") -> Iterator[tuple[str, bytes]]:
+    """Yield the name and the digest of each tag that starts with a prefix, sorted by name."""
     query = (
-        "SELECT name, digest FROM tags CROSS JOIN contents ON id = content WHERE repository = ? AND name > ?"
-        " ORDER BY name LIMIT ?"
+        "SELECT name, digest FROM tags CROSS JOIN contents ON id = content WHERE repository = ? AND name >= ?"
+        " AND name < ? || '~' ORDER BY name LIMIT ?"
     )
-    after = ""
-    while page := txn.query(query, repository, after, _PAGE_SIZE):
+    first = prefix
+    while page := txn.query(query, repository, first, prefix, _PAGE_SIZE):
         yield from page
-        after, _ = page[-1]
+        last, _ = page[-1]
+        first = f"{last}!"  # Every character of a tag sorts between "!" and "~".
 
 
 def uncounted_bytes(txn: ReadTxn, repository: int, quota: str) -> int:

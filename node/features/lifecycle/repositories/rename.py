@@ -13,7 +13,13 @@ from consensus.model.names import Digest, RepositoryName
 from consensus.model.policy import REPLICATION_KIND, RESIDENCY_KIND
 from consensus.model.projects import project_of
 from consensus.model.rules import TAG_RULE_KIND
-from consensus.state.apply.repositories.rename import MAX_MOVED_ROWS, has_content, is_too_large, tag_violation
+from consensus.state.apply.repositories.rename import (
+    MAX_MOVED_ROWS,
+    checked_tag_prefixes,
+    has_content,
+    is_too_large,
+    tag_violation,
+)
 from consensus.state.commands.base import ResultStatus
 from consensus.state.commands.repositories import RenameRepository
 from consensus.state.read.repository_names import MAX_RENAMES, name_periods
@@ -189,7 +195,8 @@ def _check_size(txn: ReadTxn, command: RenameRepository) -> None:
 
 def _check_tags(txn: ReadTxn, command: RenameRepository) -> None:
     rules = txn.rules()
-    tags = queries.all_tags(txn, command.repository_id)
+    prefixes = checked_tag_prefixes(rules, command)
+    tags = (tag for prefix in prefixes for tag in queries.all_tags(txn, command.repository_id, prefix))
     if violation := txn.inspect(lambda connection: tag_violation(connection, rules, command, tags)):
         cause = RuleViolated(violation, rules)
         raise Conflict(

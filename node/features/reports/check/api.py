@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from functools import partial
 from typing import Annotated, Literal
 
@@ -14,14 +13,12 @@ from node.access import Action, Caller
 from node.auth.kinds import Subject
 from node.auth.principal import Principal
 from node.config.addresses import parse_ip
-from node.errors import Conflict, InvalidRequest, NotFound, Problem, StateUnconfirmed, TooLarge
+from node.errors import Conflict, InvalidRequest, NotFound, Problem, StateUnconfirmed
 from node.features.reports.check.account import check_subject
 from node.features.reports.check.content import PulledContent, check_admission, check_residency, find_content
 from node.features.reports.check.region import MemberCheckRequest, check_region, members_in, regions_by_member
 from node.features.reports.check.results import PullCheck, PullStep
 from node.features.reports.platforms import PlatformName
-from node.features.security.admission.api import AdmissionStatus, get_admission
-from node.features.security.scanning.api import ImageSelector
 from node.management.operation import operation
 from node.management.reads import read_in_background
 from node.management.services import Services
@@ -72,8 +69,10 @@ async def check_pull(services: Services, query: PullCheckQuery) -> PullCheck:
 
     residency = await check_residency(services, repository, region)
     steps = [*subject.steps, content.step, residency]
+    admission = None
     if content.manifests:
-        steps.append(await check_admission(services, subject.caller, repository, content.manifests))
+        step, admission = await check_admission(services, subject.caller, repository, content.manifests)
+        steps.append(step)
     if residency.result == "refused":
         content.blobs.clear()
 
@@ -93,18 +92,8 @@ async def check_pull(services: Services, query: PullCheckQuery) -> PullCheck:
         sources=tuple(answer.sources),
         not_checked=(*not_checked, _NEVER_CHECKED),
         regions=tuple(sorted(set(regions.values()) - {""})),
-        admission=await _admission_status(services, repository, content),
+        admission=admission,
     )
-
-
-async def _admission_status(
-    services: Services, repository: RepositoryName, content: PulledContent
-) -> AdmissionStatus | None:
-    if not content.manifests or not services.caller.allows(Action.PULL, repository.value):
-        return None
-    with suppress(TooLarge):  # The step "admission" still has the verdict.
-        return await get_admission.handler(services, ImageSelector(repository.value, str(content.manifests[0])))
-    return None
 
 
 def _validate(query: PullCheckQuery) -> None:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
+from typing import NamedTuple
 
 from consensus.model.names import Digest, Reference, RepositoryName
 from consensus.state.read.view import ReadTxn
@@ -12,11 +14,13 @@ from node.access import ALL_REPOSITORIES, UNAUTHENTICATED, UNRESTRICTED, Action,
 from node.errors import ImageRefused, ManifestUnknown, NotFound, RegionDenied, TooLarge
 from node.features.reports.check.results import PullStep
 from node.features.reports.platforms import images_by_platform, require_platform
+from node.features.security.admission.api import AdmissionStatus, admission_status
 from node.features.security.admission.blocks.lookup import block_reason
 from node.features.security.admission.gate import enforce, verdict_for
 from node.features.security.admission.kinds import admission_policies
 from node.features.security.admission.verdict import Criteria, Verdict, decide
 from node.features.security.scanning.settings import ScanSettings
+from node.features.security.scanning.signatures import ClaimCache
 from node.management.reads import read_in_background
 from node.management.services import Services
 from node.registry.images.graph import ManifestReader
@@ -42,6 +46,13 @@ class PulledContent:
     manifests: list[Digest] = field(default_factory=list)
     blobs: dict[str, int] = field(default_factory=dict)
     not_checked: set[str] = field(default_factory=set)
+
+
+class CheckedAdmission(NamedTuple):
+    """The step "admission", and the status of the requested manifest if the sender of the request may see it."""
+
+    step: PullStep
+    status: AdmissionStatus | None
 
 
 def find_content(
@@ -124,11 +135,25 @@ async def check_residency(services: Services, repository: RepositoryName, region
 
 async def check_admission(
     services: Services, caller: Caller, repository: RepositoryName, manifests: list[Digest]
-) -> PullStep:
+) -> CheckedAdmission:
     """Apply the admission policies to each manifest of a pull. A caller who may not pull gets the general verdict."""
+    shows_status = services.caller.allows(Action.PULL, repository.value)
+    verdict, status = await read_in_background(
+        services, partial(_read_admission, repository, manifests[0], shows_status)
+    )
+    admission = _ReadOnlyAdmission(services, {manifests[0]: verdict})
+    return CheckedAdmission(await _admission_step(services, admission, caller, repository, manifests), status)
+
+
+async def _admission_step(
+    services: Services,
+    admission: _ReadOnlyAdmission,
+    caller: Caller,
+    repository: RepositoryName,
+    manifests: list[Digest],
+) -> PullStep:
     puller = caller if caller.allows(Action.PULL, repository.value) else _Reader()
     requester = Requester(Purpose.PULL, puller, no_audit).exempt(Exemption.MOVES_NO_BLOB_DATA)
-    admission = _ReadOnlyAdmission(services)
     checks = replace(services.registry.checks, admission=admission)
 
     warning = ""
@@ -167,8 +192,9 @@ class _ReadOnlyAdmission:
 
     block_reason = staticmethod(block_reason)
 
-    def __init__(self, services: Services) -> None:
+    def __init__(self, services: Services, known: dict[Digest, Verdict]) -> None:
         self._services = services
+        self._known = known
         self.verdicts: list[Verdict] = []
         self.policies: list[str] = []
 
@@ -186,14 +212,25 @@ class _ReadOnlyAdmission:
         caller: Caller = UNAUTHENTICATED,
         is_pull: bool = True,
     ) -> str:
-        verdict = await read_in_background(self._services, partial(_decide, repository, digest))
+        verdict = self._known.get(digest)
+        if verdict is None:
+            verdict, _ = await read_in_background(self._services, partial(_read_admission, repository, digest, False))
         verdict = verdict_for(caller, repository, verdict)
         subject = name if self.verdicts else "the image"  # The later manifests are the platforms of an index.
         self.verdicts.append(verdict)
         return enforce(verdict, subject, is_exempt=caller.is_exempt_from_admission(repository.value))
 
 
-def _decide(repository: RepositoryName, digest: Digest, txn: ReadTxn) -> Verdict:
+def _read_admission(
+    repository: RepositoryName, digest: Digest, with_status: bool, txn: ReadTxn
+) -> tuple[Verdict, AdmissionStatus | None]:
     policies = admission_policies(txn).of(repository.value)
     criteria = Criteria(policies, ScanSettings(txn), clock.cluster_ms(), use="pull")
-    return decide(criteria, repository, digest, txn)
+    claims = ClaimCache()
+    verdict = decide(criteria, repository, digest, txn, claims)
+
+    status = None
+    if with_status and txn.resolve(repository, digest):
+        with suppress(TooLarge):  # The verdict reports that.
+            status = admission_status(txn, repository, digest, criteria.now_ms, claims)
+    return verdict, status

@@ -11,7 +11,7 @@ import msgspec
 from msgspec import Meta
 
 from consensus.model import globs
-from consensus.model.names import RepositoryName
+from consensus.model.names import Digest, RepositoryName
 from consensus.model.project_limits import ADVISORY_REPOSITORY
 from consensus.model.projects import project_of, qualified_name
 from consensus.state.read.view import ReadTxn
@@ -131,42 +131,47 @@ async def get_admission(services: Services, query: ImageSelector) -> AdmissionSt
 
     def read(txn: ReadTxn) -> AdmissionStatus:
         repository, digest = query.resolve(txn)
-        settings = ScanSettings(txn)
-        now_ms = clock.cluster_ms()
-        policies = admission_policies(txn).of(repository.value)
-        claims = ClaimCache()
-        verdict = decide(Criteria(policies, settings, now_ms), repository, digest, txn, claims)
-
-        gaps: tuple[CoverageGap, ...] = ()
-        awaits_scan = False
-        if any(map(needs_scan, policies.values())):
-            with suppress(TooLarge):  # The verdict reports that.
-                report = ReportBuilder(ManifestReader(txn, repository), digest, settings, now_ms).build()
-                gaps = report.gaps
-                awaits_scan = report.status == "pending"
-
-        trusted: list[Claim] = []
-        rejected: list[str] = []
-        reader = ManifestReader(txn, repository)
-        for trust in settings.signers_of(repository.value):
-            found = claims.read(reader, digest, trust, now_ms)
-            trusted += [claim for claim in found.claims if trust.ids.intersection(claim.signers)]
-            rejected += found.rejected
-        verified = dict.fromkeys(msgspec.convert(claim, VerifiedClaim, from_attributes=True) for claim in trusted)
-        return AdmissionStatus(
-            repository=repository.value,
-            digest=str(digest),
-            admitted=not verdict.enforced,
-            policies=tuple(policies),
-            violations=verdict.violations,
-            verified=tuple(verified)[:MAX_LISTED],
-            rejected=tuple(dict.fromkeys(rejected))[:MAX_LISTED],
-            gaps=gaps,
-            admitted_until=verdict.admitted_until,
-            is_final=not (verdict.is_pending if verdict.enforced else awaits_scan),
-        )
+        return admission_status(txn, repository, digest, clock.cluster_ms(), ClaimCache())
 
     return await read_in_background(services, read)
+
+
+def admission_status(
+    txn: ReadTxn, repository: RepositoryName, digest: Digest, now_ms: int, claims: ClaimCache
+) -> AdmissionStatus:
+    """Return the result of `get_admission`. Raises TooLarge. Call it in `read_in_background`."""
+    settings = ScanSettings(txn)
+    policies = admission_policies(txn).of(repository.value)
+    verdict = decide(Criteria(policies, settings, now_ms), repository, digest, txn, claims)
+
+    gaps: tuple[CoverageGap, ...] = ()
+    awaits_scan = False
+    if any(map(needs_scan, policies.values())):
+        with suppress(TooLarge):  # The verdict reports that.
+            report = ReportBuilder(ManifestReader(txn, repository), digest, settings, now_ms).build()
+            gaps = report.gaps
+            awaits_scan = report.status == "pending"
+
+    trusted: list[Claim] = []
+    rejected: list[str] = []
+    reader = ManifestReader(txn, repository)
+    for trust in settings.signers_of(repository.value):
+        found = claims.read(reader, digest, trust, now_ms)
+        trusted += [claim for claim in found.claims if trust.ids.intersection(claim.signers)]
+        rejected += found.rejected
+    verified = dict.fromkeys(msgspec.convert(claim, VerifiedClaim, from_attributes=True) for claim in trusted)
+    return AdmissionStatus(
+        repository=repository.value,
+        digest=str(digest),
+        admitted=not verdict.enforced,
+        policies=tuple(policies),
+        violations=verdict.violations,
+        verified=tuple(verified)[:MAX_LISTED],
+        rejected=tuple(dict.fromkeys(rejected))[:MAX_LISTED],
+        gaps=gaps,
+        admitted_until=verdict.admitted_until,
+        is_final=not (verdict.is_pending if verdict.enforced else awaits_scan),
+    )
 
 
 @operation("GET", "/admission-preview", Action.INSPECT, NotFound, Conflict, delegated=Action.GRANT)

@@ -74,7 +74,7 @@ async def test_a_verdict_parses_no_report_and_no_valid_signature(
     assert {str(digest) for digest, _ in parsed} == {IMAGE.digest}
 
 
-@pytest.mark.parametrize("path", ["/verdicts/prod/app", "/admissions/prod/app"])
+@pytest.mark.parametrize("path", ["/verdicts/prod/app", "/admissions/prod/app", "/pull-checks/prod/app"])
 async def test_the_signatures_of_an_image_are_read_once_and_no_report_is_parsed(
     node: ScanningNode, monkeypatch: pytest.MonkeyPatch, path: str
 ) -> None:

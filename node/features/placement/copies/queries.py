@@ -101,6 +101,12 @@ def last_blob_change(txn: ReadTxn) -> tuple[int | None, int | None]:
     return blobs, manifests
 
 
+def last_blob_id(txn: ReadTxn) -> int:
+    """Return the id of the newest blob, or 0."""
+    ((last_id,),) = txn.query("SELECT coalesce(max(id), 0) FROM blobs")
+    return int(last_id)
+
+
 def blob_ids(txn: ReadTxn, digests: Sequence[Digest]) -> list[int]:
     """Return the row ids of those of the blobs that the state knows."""
     rows = txn.unobserved_rows_in("SELECT id FROM blobs WHERE digest IN", [digest.packed for digest in digests])

@@ -26,14 +26,17 @@ from node.features.operations.drills.schedules.records import Claim, Schedule, a
 from node.features.operations.drills.start import complete_job, planning_lock
 from node.features.operations.members.upgrade import ClusterVersion, get_cluster_version
 from node.features.placement.copies.counts import current_counts
-from node.features.placement.copies.queries import load_blobs
+from node.features.placement.copies.queries import last_blob_id, load_blobs
 from node.management.services import Services
 from node.schemas.api import ApiRequest
 from node.schemas.base import Schema
 from replication.placement.planner import SAFE_COPIES, Blob, Layout, plan_copies
 
 ACTOR = "system:drill-schedule"
-START_SECONDS = REPLY_SECONDS + 30  # The longest time for the checks of this module and those of the runner.
+COPY_SECONDS = 10.0  # The time that a push which is under way gets for its second copy.
+START_SECONDS = (
+    REPLY_SECONDS + COPY_SECONDS + 30
+)  # The longest time for the checks of this module and those of the runner.
 
 _starts: set[asyncio.Task[None]] = set()  # They outlive their calls, and the event loop does not keep them.
 
@@ -90,7 +93,7 @@ async def _start(services: Services, schedule: Schedule, claim: Claim) -> None:
         raise Conflict("the schedule was changed before the run began")
     if reason := describe_upgrade(await get_cluster_version.handler(services, ApiRequest())):
         raise Conflict(f"the cluster is being upgraded: {reason}")
-    if blob := await _find_blob_at_risk(services, claim.region):
+    if blob := await _find_lasting_risk(services, claim.region):
         raise Conflict(
             f"{claim.region} has the only copy of a blob that should have two: {blob.digest} in {blob.repositories[0]}"
         )
@@ -126,8 +129,18 @@ def describe_upgrade(version: ClusterVersion) -> str:
     return ""
 
 
-async def _find_blob_at_risk(services: Services, region: str) -> Blob | None:
-    """Return a blob that should have two copies, and whose only copy the region would take out of service."""
+async def _find_lasting_risk(services: Services, region: str) -> Blob | None:
+    """Return a blob that is at risk for a while. In a busy registry, some new blob has only one copy at any moment."""
+    last_id = await services.read_local(last_blob_id)
+    if await _find_blob_at_risk(services, region, last_id) is None:
+        return None
+
+    await asyncio.sleep(COPY_SECONDS)
+    return await _find_blob_at_risk(services, region, last_id)
+
+
+async def _find_blob_at_risk(services: Services, region: str, last_id: int) -> Blob | None:
+    """Return a blob up to `last_id` that should have two copies, and whose only one the region would take offline."""
     read_local = services.read_local
     layout = await services.cluster.probe_layout(services.read)
     other_stores = {member.store for member in layout.staying if member.region != region}
@@ -139,7 +152,8 @@ async def _find_blob_at_risk(services: Services, region: str) -> Blob | None:
 
     counts = await current_counts(services.config, read_local)
     async for group in counts.find(read_local, is_only_there):
-        blobs = await read_local(partial(_load_blobs_that_need_copies, layout, group.ids))
+        ids = [blob_id for blob_id in group.ids if blob_id <= last_id]
+        blobs = await read_local(partial(_load_blobs_that_need_copies, layout, ids))
         digests = [blob.digest for blob in blobs]
         cached = await asyncio.to_thread(advertised_by, services.config, other_stores, digests)
         for blob in blobs:

@@ -356,6 +356,7 @@ async def test_only_a_blob_that_lacks_its_second_copy_holds_a_run_back(
 ) -> None:
     members = (ClusterMember("ap-1", "ap", "a" * 32), ClusterMember("us-1", "us", "b" * 32))
     monkeypatch.setattr(ClusterClient, "probe_layout", AsyncMock(return_value=Layout(members, default_copies=copies)))
+    monkeypatch.setattr(launch, "COPY_SECONDS", 0)
     blob = BlobDescriptor(Digest.parse(f"sha256:{'0' * 64}"), 1, b"")
     for store in stores:
         await cluster.node.services.proposer.propose(RecordBlobs(RepositoryName("team/app"), store * 32, (blob,)))
@@ -364,6 +365,30 @@ async def test_only_a_blob_that_lacks_its_second_copy_holds_a_run_back(
     await cluster.settle(FIRST_MS)
     reason = f"ap has the only copy of a blob that should have two: {blob.digest} in team/app"
     assert ((await cluster.state())["obstacle"], len(cluster.jobs)) == ((reason, 0) if is_refused else ("", 1))
+
+
+async def test_pushes_that_are_under_way_hold_no_run_back(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    members = (ClusterMember("ap-1", "ap", "a" * 32), ClusterMember("us-1", "us", "b" * 32))
+    blobs = [BlobDescriptor(Digest.parse(f"sha256:{digit * 64}"), 1, b"") for digit in "01"]
+
+    async def record(blob: BlobDescriptor, store: str) -> None:
+        await cluster.node.services.proposer.propose(RecordBlobs(RepositoryName("team/app"), store * 32, (blob,)))
+
+    async def probe_layout(*_: object) -> Layout:
+        """Before the second look, the first blob gets its copy and the next push begins."""
+        if probe.await_count == 2:
+            await record(blobs[0], "b")
+            await record(blobs[1], "a")
+        return Layout(members, default_copies=2)
+
+    probe = AsyncMock(side_effect=probe_layout)
+    monkeypatch.setattr(ClusterClient, "probe_layout", probe)
+    monkeypatch.setattr(launch, "COPY_SECONDS", 0)
+    await record(blobs[0], "a")
+
+    await cluster.apply()
+    await cluster.settle(FIRST_MS)
+    assert ((await cluster.state())["obstacle"], len(cluster.jobs), probe.await_count) == ("", 1, 2)
 
 
 @pytest.mark.parametrize(

@@ -152,7 +152,7 @@ class SystemClient:
         reply = await self.send(self.origins[member], request)
         if reply.status in (400, 401, 403, 410):
             raise Stalled(f"{member} refused {request}: {reply.body!r}")
-        return json.loads(reply.body) if reply.status == 200 else None
+        return json.loads(reply.body) if reply.status in (200, 202) else None
 
     async def manage(self, path: str, body: Json | None = None) -> Any:
         """Repeat `try_manage` until it succeeds. Raises Stalled."""

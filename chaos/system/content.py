@@ -16,6 +16,7 @@ from chaos.harness import images
 from chaos.harness.images import build_manifest, descriptor_of, digest_of
 
 LAYER_BYTES = 32 * 1024
+WEIGHTS_BYTES = 5 * 1024**2  # A smaller layer is always copied whole.
 
 _BUNDLE = "application/vnd.dev.sigstore.bundle.v0.3+json"
 _IN_TOTO = b"application/vnd.in-toto+json"
@@ -37,11 +38,14 @@ class Image:
         return digest_of(self.manifest)
 
 
-def new_image(repository: str, rng: Random) -> Image:
-    """Return an image with a unique layer. Configs recur, so that pushes race with their garbage collection."""
+def new_image(repository: str, rng: Random, common: bytes = b"") -> Image:
+    """Return an image with a unique layer, which starts with `common`.
+
+    Configs recur, so that pushes race with their garbage collection.
+    """
     variant = rng.randrange(_CONFIGS_PER_REPOSITORY)
     config = json.dumps({"os": "linux", "architecture": "amd64", "author": f"{repository} {variant}"}).encode()
-    layer = rng.randbytes(LAYER_BYTES)
+    layer = common + rng.randbytes(LAYER_BYTES)
     manifest = build_manifest(descriptor_of(config, images.CONFIG), [descriptor_of(layer, images.PLAIN_LAYER)])
     return Image(manifest, config, layer)
 

@@ -37,6 +37,8 @@ REQUIRED = (
     "webhook vault",
     "webhook retry",
     "backup",
+    "warming",
+    "reused bytes",
 )
 
 

@@ -19,6 +19,7 @@ from chaos.lab.faults import LabFault, LabFaults
 from chaos.system import scenario
 from chaos.system.client import SystemClient
 from chaos.system.cluster import SystemCluster
+from chaos.system.drill import scheduled_drill
 from chaos.system.history import Call, FaultPeriod
 from chaos.system.recorder import eventually
 from chaos.system.scenario import BASE, FIXED_TAG, MEMBERS, region_of
@@ -36,6 +37,7 @@ TARGETS = {
     "bucket-outage": scenario.BUCKET_MEMBERS,
     "clock-jump": ("eu-2", "us-2"),
     "replace": _RESTARTABLE,
+    "drill": MEMBERS,
 }
 
 _PROCESSES = ("metadata", "gateway", "replicator", "maintenance")
@@ -48,7 +50,7 @@ class ScheduledFault:
     """A fault that lasts for `hold_seconds` after its effect is seen, and that follows a pause of `pause_seconds`.
 
     With `on_leader`, the member first becomes the leader. `also_killed` is another member that is down meanwhile.
-    `process` is for a hang, and `offset_seconds` for a clock jump. A partition isolates the member's region.
+    `process` is for a hang, and `offset_seconds` for a clock jump. A partition or a drill isolates the member's region.
     """
 
     kind: str
@@ -138,6 +140,7 @@ class Nemesis:
             "bucket-outage": partial(self._freeze_bucket, member),
             "clock-jump": partial(self._fail_partly, clock_jump, "clock"),
             "replace": partial(self._replace, member),
+            "drill": partial(scheduled_drill, self._client, region_of(member)),
         }
         return injections[fault.kind]()
 

@@ -17,7 +17,7 @@ Tags = Mapping[str, str]  # The digest of each tag, in the order of the tags' cr
 _PENDING_VERIFICATION = "Retry shortly"
 _EXPIRED_IMAGE = "cannot be restored"
 # An upload ends if its member is unreachable.
-_INTERRUPTING_FAULTS = ("replace", "kill", "partition", "hang", "clock-jump")
+_INTERRUPTING_FAULTS = ("replace", "kill", "partition", "hang", "clock-jump", "drill")
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,7 +8,7 @@ import json
 import os
 import re
 from collections import defaultdict
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from pathlib import Path
 
 from chaos.checkers.finding import Finding
@@ -34,6 +34,7 @@ _WRONG_CLOCK_ERROR = re.compile(r"[\w.]+BucketErrorResponse: (\w+: RequestTimeTo
 _NO_SPACE = ("No space left", "disk is full")
 _UNKNOWN_BLOB = b"The log has no record of this blob."
 _MAX_DETAIL_CHARACTERS = 500
+_MAX_LARGE_BLOBS = 16  # Retention keeps three, and the others wait for garbage collection.
 
 
 def check_log_line(member: str, line: str, faults: Collection[FaultPeriod]) -> Finding | None:
@@ -139,9 +140,16 @@ class Monitor:
         for member in scenario.LONG_LIVED_MEMBERS:
             started = self._recorder.now
             files = await asyncio.to_thread(_file_sizes, self._lab[member].data_dir)
-            self.samples["disk", member].append(sum(files.values()))
+            self._sample_disk(member, files)
             if member == USUAL_LEADER and not self._had_store_outage(member, started):
                 self._check_collection(_digests([path for path in files if "/blobs/sha256/" in path]))
+
+    def _sample_disk(self, member: str, files: Mapping[str, int]) -> None:
+        """The large layers are counted and not measured, because one more of them would exceed the tolerance."""
+        large = {path for path in files if _digests([path]) <= self._recorder.large_blobs}
+        self.samples["disk", member].append(sum(size for path, size in files.items() if path not in large))
+        if len(large) > _MAX_LARGE_BLOBS:
+            self._recorder.report(Finding("growth", f"large layers of {member}", f"it stores {len(large)}"))
 
     def _had_store_outage(self, member: str, since: float) -> bool:
         recent = [fault for fault in self._recorder.history.faults if fault.overlaps(since, self._recorder.now)]

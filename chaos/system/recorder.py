@@ -25,6 +25,7 @@ class Recorder:
     Attributes:
         effects: Counts the effects of features and faults that the calls and the events do not show.
         restricted_blobs: The digests of the blobs that the residency rule covers.
+        large_blobs: The digests of the layers of WEIGHTS.
     """
 
     def __init__(self, echo: Callable[[str], None]) -> None:
@@ -32,6 +33,7 @@ class Recorder:
         self.findings: dict[tuple[str, str], Finding] = {}
         self.effects = Counter[str]()
         self.restricted_blobs: set[str] = set()
+        self.large_blobs: set[str] = set()
         self._echo = echo
         self._started = time.monotonic()
 

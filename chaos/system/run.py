@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import base64
 import json
+import re
 import shutil
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -34,6 +35,7 @@ from chaos.system.workload import Workload
 
 _DURABLE_FROM_SECONDS = 240  # With a durability rule, garbage collection needs minutes to have an effect.
 _EVENT_POLL_SECONDS = 2.0
+_REUSED_BYTES = re.compile(rb"^meridian_reused_bytes_total (\S+)$", re.MULTILINE)
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,7 +119,8 @@ class _Run:
         async with self._external.serving(self._cluster.host) as url, asyncio.TaskGroup() as group:
             await self._start(url)
             monitor = Monitor(self._cluster, self._recorder)
-            observers = [group.create_task(monitor.run()), group.create_task(self._follow_events())]
+            watchers = (monitor.run(), self._follow_events(), self._count_reused_bytes())
+            observers = [group.create_task(watcher) for watcher in watchers]
             stop = asyncio.Event()
             clients = group.create_task(self._workload.run(stop))
 
@@ -209,6 +212,18 @@ class _Run:
         while True:
             await self._client.read_events()
             await asyncio.sleep(_EVENT_POLL_SECONDS)
+
+    async def _count_reused_bytes(self) -> None:
+        """Count the bytes that the members took from similar layers. A member's counter is reset by a restart."""
+        highest = dict.fromkeys(scenario.MEMBERS, 0)
+        while True:
+            for member in scenario.MEMBERS:
+                origin = f"http://{self._cluster.lab[member].admin_address}"
+                reply = await self._client.send(origin, oci.Request("GET", "/metrics", 200))
+                if counter := _REUSED_BYTES.search(reply.body):
+                    highest[member] = max(highest[member], int(float(counter[1])))
+                self._recorder.effects["reused bytes"] = sum(highest.values())
+                await asyncio.sleep(_EVENT_POLL_SECONDS)
 
     async def _inject_faults(self) -> None:
         started = self._recorder.now

@@ -27,10 +27,12 @@ PRODUCTION = "shop/production"  # It admits only signed images, and is mirrored.
 BASE = "shop/base"
 HELD = "shop/held"  # Its image is blocked and unblocked.
 RENAMED = ("tools/app", "tools/a", "tools/b", "tools/c")  # The first is renamed to each of the others in turn.
+WEIGHTS = "tools/weights"  # Its layers are large and similar, and every region copies them.
 VAULT = "vault/data"
 BATCH = "batch/jobs"  # Its project sends bursts, exceeds its quota, and has a webhook that always fails.
 CACHE = "cache/library"
-REPOSITORIES = (APP, STAGING, PRODUCTION, BASE, HELD, *RENAMED, VAULT, BATCH, CACHE)
+REPOSITORIES = (APP, STAGING, PRODUCTION, BASE, HELD, *RENAMED, WEIGHTS, VAULT, BATCH, CACHE)
+CANARY = "meridian-drill/canary"  # A drill checks its own pushes, so the model leaves them out.
 
 FIXED_TAG = "v1"  # This tag never moves. Retention keeps it for a week, which is less than a clock jump.
 BUILD_PREFIX = "ci-"
@@ -88,7 +90,7 @@ def lifecycle_rules(public_key: str, *, durable: bool) -> list[Json]:
         resource("RetentionPolicy", "builds", **builds, **every_repository),
         resource("RetentionPolicy", "age", tags=[FIXED_TAG], keep_younger_than="7d", **every_repository),
         resource("ResidencyRule", "vault", repositories=["vault/**"], denied_regions=[DENIED_REGION]),
-        resource("ReplicationRule", "base", repositories=[BASE], regions=["eu", "us", "ap"]),
+        resource("ReplicationRule", "base", repositories=[BASE, WEIGHTS], regions=["eu", "us", "ap"]),
         resource(
             "AdmissionPolicy", "signed", repositories=[PRODUCTION], require_signature={"public_keys": [public_key]}
         ),

@@ -88,7 +88,8 @@ class Replay:
 
 
 def _changes_state(event: Event) -> bool:
-    return event.type in ("tag.set", "tag.deleted", "repository.renamed") or event.resource in scenario.RULE_VALUES
+    changes_tags = event.type in ("tag.set", "tag.deleted", "repository.renamed")
+    return (changes_tags and event.repository != scenario.CANARY) or event.resource in scenario.RULE_VALUES
 
 
 def _apply_events(state: State, events: Sequence[Event], call: Call | None) -> State:
@@ -193,8 +194,12 @@ def _check_limits(history: SystemHistory) -> Iterator[Finding]:
 
 def webhook_cursors(history: SystemHistory, webhook: str) -> list[int]:
     """Return the cursors of the events that the webhook "all", or that of a project, must receive."""
-    changes = [event for event in history.events if event.type.startswith("tag.")]
+    changes = [event for event in history.events if event.type.startswith("tag.") and not _is_from_drill(event)]
     return [int(event.cursor) for event in changes if webhook in ("all", scenario.project_of(event.repository))]
+
+
+def _is_from_drill(event: Event) -> bool:
+    return event.resource.startswith("DrillRun/")
 
 
 def _check_webhooks(history: SystemHistory) -> Iterator[Finding]:

@@ -13,17 +13,18 @@ from chaos.harness import oci
 from chaos.harness.images import digest_of
 from chaos.system import scenario
 from chaos.system.client import SystemClient, api_request
-from chaos.system.content import Image, Signer, new_image
+from chaos.system.content import WEIGHTS_BYTES, Image, Signer, new_image
 from chaos.system.external import UPSTREAM_TAGS, ExternalSystems
 from chaos.system.history import Call
-from chaos.system.recorder import eventually
-from chaos.system.scenario import APP, BASE, BATCH, FIXED_TAG, HELD, PRODUCTION, RENAMED, STAGING, VAULT
+from chaos.system.recorder import POLL_SECONDS, eventually
+from chaos.system.scenario import APP, BASE, BATCH, FIXED_TAG, HELD, PRODUCTION, RENAMED, STAGING, VAULT, WEIGHTS
 
 Action = Callable[[], Awaitable[object]]
 
 _TAGS = ("a", "b")
 _BATCH_TAGS = ("a", "b", "c", "d")
 _BURST_REQUESTS = 20
+_WARMED_SECONDS = 3600
 _EAGER_ACTIONS = 4  # The first actions of each client have short pauses, which shortens a short run.
 _EAGER_PAUSE_SECONDS = 5.0
 
@@ -43,6 +44,8 @@ class Workload:
         self._signatures = itertools.cycle(("valid", "other-key", "valid", "other-image"))
         self._new_names = itertools.cycle(RENAMED[1:])
         self._rule_values = {rule: itertools.cycle(values) for rule, values in scenario.RULE_VALUES.items()}
+        self._weights = rng.randbytes(WEIGHTS_BYTES)
+        self._warmed_regions = itertools.cycle((scenario.DENIED_REGION, "us", "eu"))
         self._leaving_member = ""
         self._pushes: set[asyncio.Event] = set()
 
@@ -67,6 +70,8 @@ class Workload:
             (2.0, [self._browse, self._read_everywhere]),
             (2.0, [self._browse, self._browse, self._pull_through_cache]),
             (15.0, [self._release]),
+            (30.0, [self._tune_weights]),
+            (30.0, [self._warm_region]),
             (12.0, [self._rename]),
             (16.0, [self._burst]),
             (10.0, [self._change_rules]),
@@ -150,6 +155,26 @@ class Workload:
     async def _build(self, repository: str) -> None:
         for _ in range(2):
             await self.push(repository, f"{scenario.BUILD_PREFIX}{next(self._builds)}")
+
+    async def _tune_weights(self) -> None:
+        """Push a layer that differs little from the last one, after pulling one that regions have rebuilt."""
+        listing = await self._client.list_tags(WEIGHTS)
+        if listing.result:
+            await self._client.pull(WEIGHTS, self._rng.choice(listing.result.split()))
+
+        image = new_image(WEIGHTS, self._rng, self._weights)
+        self._recorder.large_blobs.add(digest_of(image.layer))
+        await self.push(WEIGHTS, f"{scenario.BUILD_PREFIX}{next(self._builds)}", image)
+
+    async def _warm_region(self) -> None:
+        """Warm a region with the images that were just pulled, which include those that a residency rule covers."""
+        path = f"/regions/{next(self._warmed_regions)}/warming"
+        job = await self._client.try_manage(path, {"since_seconds": _WARMED_SECONDS})
+        while job and job["state"] == "running":
+            await asyncio.sleep(POLL_SECONDS)
+            job = await self._client.try_manage(path)
+        if job and job["state"] == "succeeded" and job["progress"]["images"]:
+            self._recorder.effects["warming"] += 1
 
     async def _overwrite(self) -> None:
         tag = self._rng.choice(_TAGS)

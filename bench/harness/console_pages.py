@@ -11,7 +11,7 @@ import httpx
 
 from chaos.harness.access import call
 from chaos.harness.node import NodeProcess
-from node.features.loaded import CONSOLE
+from node.features.console import CONSOLE
 from node.resources.kinds import KindGroup
 
 LIVE = {"meridian-live": "1"}  # A live update waits for all of the page's data.

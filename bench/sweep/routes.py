@@ -11,7 +11,7 @@ from bench.sweep.site import Scenario, Site, Step, checked
 from chaos.harness import oci
 from chaos.harness.images import digest_of
 from node.api.oci import routes
-from node.features.loaded import CONSOLE
+from node.features.console import CONSOLE
 
 _ROUTES = [route for route in vars(routes).values() if isinstance(route, routes.Route)]
 DECLARED = [f"oci {method} {route.name}" for route in _ROUTES for method in route.endpoints]

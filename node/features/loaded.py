@@ -3,9 +3,7 @@
 Importing it loads the features' server code. The fork server does so once, so no process imports a feature later.
 """
 
-from node.console.app import Console
 from node.features.enabled import FEATURES
-from node.features.identity.access.sessions import get_identity
 from node.resources.kinds import KindCatalog
 
 PARTS = tuple(feature.server_parts() for feature in FEATURES)
@@ -20,4 +18,3 @@ METRICS = tuple(metric for parts in PARTS for metric in parts.metrics)
 GATEWAY_HOOKS = tuple(parts.gateway_hooks for parts in PARTS if parts.gateway_hooks)
 PEER_CALLS = tuple(call for parts in PARTS for call in parts.peer_calls)
 IMPACT_CHECKS = tuple(check for parts in PARTS for check in parts.impact_checks)
-CONSOLE = Console(PAGES, get_identity, {kind.name: kind.title for kind in KINDS})

@@ -32,7 +32,8 @@ from node.api.node_health import OK, GatewayStorage, Health
 from node.api.oci.app import OciApp, create_app, with_cors
 from node.cluster.store_owner import StoreGuard
 from node.config.schema import Config, LimitsConfig
-from node.features.loaded import CONSOLE, OPERATIONS
+from node.features.console import CONSOLE
+from node.features.loaded import OPERATIONS
 from node.gateway.assembly import Gateway, GatewayInputs, assemble_gateway
 from node.gateway.initial_metrics import initialize_metrics
 from node.health.checks import Check

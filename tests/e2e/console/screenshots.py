@@ -29,7 +29,7 @@ from bench.harness.console_pages import every_page, project_documents
 from chaos.harness.access import RBAC, apply, call, create_robot, create_user
 from chaos.harness.cluster import REGION_NAMES, ProcessCluster
 from node.config.schema import Config
-from node.features.loaded import CONSOLE
+from node.features.console import CONSOLE
 from node.local.samples import sample_resources
 from node.pki.ca import CertificateAuthority
 from tests.e2e.console.conftest import CHROMIUM_FLAGS, WIDE, Site, image

@@ -13,7 +13,7 @@ from playwright.sync_api import Locator, Page, expect
 from starlette.routing import compile_path
 
 from chaos.harness.access import binding, call
-from node.features.loaded import CONSOLE
+from node.features.console import CONSOLE
 from node.local.samples import sample_resources
 from tests.e2e.console.conftest import (
     NARROW,

@@ -10,7 +10,7 @@ import httpx
 import pytest
 
 from node import console
-from node.features.loaded import CONSOLE
+from node.features.console import CONSOLE
 from tests.support.access import SecuredNode, advance_wall_clock
 from tests.support.console.client import LIVE, ORIGIN, Browser, Document, console_node, paths
 from tests.support.identity.issuer import CLIENT_ID, running_issuer

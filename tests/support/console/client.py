@@ -12,7 +12,7 @@ from typing import Any
 import httpx
 from starlette.types import ASGIApp
 
-from node.features.loaded import CONSOLE
+from node.features.console import CONSOLE
 from tests.support.access import Credentials, SecuredNode, secured_node
 from tests.support.management import ManagedNode
 

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from contextlib import contextmanager
 from typing import Any
 from urllib.parse import quote, urlencode
 
@@ -35,6 +36,19 @@ class Refusal(Exception):
     def needs_login(self) -> bool:
         """Whether the request could succeed after a new login."""
         return self.status == 401 or any(problem.code == LoginTooOld.code for problem in self.problems)
+
+
+@contextmanager
+def showing_at(input_name: str, field: str) -> Iterator[None]:
+    """Let the problems of a resource's `field` appear at the input from which the API has filled it."""
+    try:
+        yield
+    except Refusal as refusal:
+        problems = [
+            msgspec.structs.replace(problem, field=input_name) if problem.field.endswith(field) else problem
+            for problem in refusal.problems
+        ]
+        raise Refusal(refusal.status, *problems) from refusal
 
 
 class SessionTokens(msgspec.Struct, frozen=True):

@@ -17,6 +17,7 @@ from node.schemas.images import DIGEST_PREFIX_PATTERN, ImageLocations
 _DIGEST_START = re.compile(r"@|(?:^|\s)(?=sha(?:256|512):)")  # Tables put a space between a name and its digest.
 _DIGEST_PREFIX = re.compile(DIGEST_PREFIX_PATTERN)
 _WHOLE_DIGEST = re.compile(r"sha256:[0-9a-f]{64}|sha512:[0-9a-f]{128}")
+_PULL_COMMAND = re.compile(r"^\s*[a-z]+ pull (--\S+ )*")
 _MAX_NAMED = 3  # Repositories in one message.
 
 
@@ -39,8 +40,8 @@ class ImageText(NamedTuple):
 
 
 def split_image(view: View, text: str) -> ImageText:
-    """Split `[SCHEME://][HOST/][NAME][:TAG][@DIGEST]`."""
-    other_host, reference = _split_host(view, text)
+    """Split `[SCHEME://][HOST/][NAME][:TAG][@DIGEST]`, which may follow a command such as `docker pull`."""
+    other_host, reference = _split_host(view, _PULL_COMMAND.sub("", text))
     tagged_name, *digest = _DIGEST_START.split(reference, maxsplit=1)
     name, _, tag = tagged_name.strip().partition(":")
     return ImageText(other_host, name, tag, "".join(digest))
@@ -68,6 +69,22 @@ async def find_image(view: View, field: str, within: str = "") -> tuple[str, str
         return RepositoryName.parse(repository).value, reference
     except InvalidName as error:
         raise mistake(field, str(error)) from error
+
+
+async def find_content(view: View, field: str) -> tuple[str, str]:
+    """Return the repository in a field, or "", and the whole digest of its image or layer. Raise Refusal."""
+    image = read_field(view, field)
+    if not image.digest_prefix:
+        raise mistake(field, "expected a digest, such as sha256:157f0c2a91be or team/app@sha256:157f0c2a91be")
+
+    repository = image.name if image.digest else ""
+    if _WHOLE_DIGEST.fullmatch(image.digest):
+        return repository, image.digest
+
+    found = await _search_digests(view, field, image.digest_prefix, repository)
+    if not found.digests:
+        raise mistake(field, f"no image matches {view[field].strip()}. For a layer, enter its whole digest.", 404)
+    return repository, found.digests[0]
 
 
 def mistake(field: str, message: str, status: int = 400) -> Refusal:
@@ -99,10 +116,7 @@ async def _find_digest(view: View, field: str, image: ImageText, within: str) ->
 
     has_repository = image.name and image.digest
     for repository in [image.name] if has_repository else dict.fromkeys((within, "")):
-        response = await view.api.get("search/digests", {"digest": image.digest_prefix, "within": repository})
-        found = msgspec.convert(response, ImageLocations)
-        if len(found.digests) > 1:
-            raise mistake(field, f"several images match {image.digest_prefix}. Give more of the digest.")
+        found = await _search_digests(view, field, image.digest_prefix, repository)
         if len(found.items) > 1:
             names = ", ".join(location.repository for location in found.items[:_MAX_NAMED])
             example = f"{found.items[0].repository}@{image.digest_prefix}"
@@ -110,6 +124,14 @@ async def _find_digest(view: View, field: str, image: ImageText, within: str) ->
         if found.items:
             return found.items[0].repository, found.items[0].digest
     return None
+
+
+async def _search_digests(view: View, field: str, prefix: str, repository: str) -> ImageLocations:
+    response = await view.api.get("search/digests", {"digest": prefix, "within": repository})
+    found = msgspec.convert(response, ImageLocations)
+    if len(found.digests) > 1:
+        raise mistake(field, f"several images match {prefix}. Give more of the digest.")
+    return found
 
 
 def _split_host(view: View, text: str) -> tuple[str, str]:

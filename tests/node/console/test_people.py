@@ -5,7 +5,7 @@ from __future__ import annotations
 import httpx
 
 from tests.support.access import SecuredNode
-from tests.support.console.client import Browser, Document
+from tests.support.console.client import Browser, Document, invalid_inputs
 from tests.support.identity.projects import new_key
 from tests.support.management import document
 
@@ -91,3 +91,10 @@ async def test_the_member_anonymous_needs_a_confirmation_and_settings_agree(
 
     await admin.submit("/ui/projects/payments/settings", "Save", public="")
     assert await visibility() == ("private", False)
+
+
+async def test_unknown_account_is_reported_at_its_input(admin: Browser, secured: SecuredNode) -> None:
+    await secured.admin.post("/projects", name="payments")
+    member = await admin.submit("/ui/projects/payments/members", "Add member", subject="carol")
+    project = await admin.submit("/ui/projects/-/new", "Create project", name="shop", maintainer="carol")
+    assert (invalid_inputs(member), invalid_inputs(project)) == (["subject"], ["maintainer"])

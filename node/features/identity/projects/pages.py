@@ -13,7 +13,7 @@ from consensus.system.tasks import task_group
 from node.access import ANONYMOUS
 from node.auth.kinds import AUTHENTICATED, ROBOT, ROLE_BINDING
 from node.auth.providers.kinds import WORKLOAD_IDENTITY
-from node.console.client import Refusal
+from node.console.client import Refusal, showing_at
 from node.console.fields import fields_of
 from node.console.navigation import Tab
 from node.console.routing import PageGroup
@@ -64,7 +64,8 @@ async def create_project(view: View) -> Response:
     maintainer = view["maintainer"].strip()
     maintainers = (parse_subject(maintainer),) if maintainer else ()
     creation = api.ProjectCreation(name, view["description"].strip(), bool(view["public"]), maintainers)
-    result = await view.api.call(api.create_project, creation)
+    with showing_at("maintainer", "spec.subjects"):
+        result = await view.api.call(api.create_project, creation)
     return view.redirect(f"/projects/{name}", with_warnings(f"Created the project {name}.", result.warnings))
 
 
@@ -83,9 +84,10 @@ async def change_member(view: View) -> Response:
     subject = parse_subject(view["subject"].strip())
     if not view["remove"]:
         request = api.ProjectMemberRole(project, subject, view["role"])
-        if question := await _confirm_audience(view, request, path):
-            return question
-        added = await view.api.call(api.set_project_member, request)
+        with showing_at("subject", "spec.subjects"):
+            if question := await _confirm_audience(view, request, path):
+                return question
+            added = await view.api.call(api.set_project_member, request)
         return view.redirect(path, with_warnings(f"{subject} has the role {view['role']}.", added.warnings))
 
     removal = api.ProjectMemberRemoval(project, subject, dry_run=not view.form.get("confirmed"))

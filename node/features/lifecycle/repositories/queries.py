@@ -73,9 +73,12 @@ def deletions(txn: ReadTxn, repository: int, upto: int, limit: int) -> list[Dele
 
 
 def deleted_tags(txn: ReadTxn, repository: int, after: str, limit: int) -> list[tuple[str, bytes, int]]:
-    """Return the name, the digest and the time of deletion of up to `limit` tags that do not exist again."""
+    """Return the name, the digest and the time of deletion of up to `limit` tags that can be restored."""
     query = (
-        "SELECT name, digest, removed_ms FROM removed_tags d WHERE repository = ?1 AND name > ?2"
+        "SELECT name, digest, removed_ms FROM removed_tags d CROSS JOIN contents c USING (digest)"
+        " WHERE repository = ?1 AND name > ?2"
+        " AND (EXISTS (SELECT 1 FROM manifests WHERE content = c.id AND repository = ?1)"
+        " OR EXISTS (SELECT 1 FROM deleted_manifests WHERE content = c.id AND repository = ?1))"
         " AND NOT EXISTS (SELECT 1 FROM tags t WHERE t.repository = ?1 AND t.name = d.name) ORDER BY name LIMIT ?3"
     )
     return txn.query(query, repository, after, limit)

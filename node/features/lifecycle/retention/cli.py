@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import re
 import sys
 from collections.abc import Sequence
 from typing import Literal
@@ -16,7 +17,7 @@ from node.client.connection import pass_client
 from node.client.options import Duration, can_ask, yes_option
 from node.client.output import format_age, json_option, row_of, short_digest, show_json, show_table, spinner, warn
 from node.client.previews import confirm_impact, dry_run_option, is_interactive, show_impact
-from node.client.references import parse_image, parse_repositories, split_reference
+from node.client.references import find_images, parse_image, parse_repositories, split_reference, with_whole_digest
 from node.features.content.resources.options import project_option
 from node.features.lifecycle.retention import api, pins
 from node.features.lifecycle.retention.planner import RepositoryRemovals
@@ -279,10 +280,15 @@ def purge(client: ApiClient, *, digest: str, force: bool, dry_run: bool, yes: bo
       meridian image purge team/app@sha256:... --force --yes
     """
     repositories = ALL_REPOSITORIES
+    if re.search(r"sha(256|512):[0-9a-f]{0,11}$", digest):  # The start of a layer's digest could match another image.
+        raise click.UsageError("a purge cannot be undone, so give at least 12 characters of the digest")
     if "@" in digest or "/" in digest:
         repositories, _, digest = split_reference(client, digest)
         if not digest:
             raise click.UsageError(f"a purge needs a digest, which `meridian tag list {repositories}` shows")
+        _, _, digest = with_whole_digest(client, f"{repositories}@{digest}").partition("@")
+    elif found := find_images(client, digest):
+        digest = found.digest
 
     client.timeout = RUN_TIMEOUT_SECONDS
     if not (dry_run or yes):

@@ -11,6 +11,7 @@ from consensus.model.projects import repositories_of
 from consensus.model.rules import RETENTION_KIND
 from node.access import ALL_REPOSITORIES
 from node.console.navigation import Tab
+from node.console.references import find_content
 from node.console.rendering import image_path
 from node.console.routing import PageGroup
 from node.console.view import View
@@ -101,9 +102,10 @@ async def remove_pin(view: View) -> Response:
 
 @PAGES.post("/policies/purge")
 async def purge(view: View) -> Response:
-    """Purge a digest from all repositories."""
-    digest = view["digest"].strip()
-    plan = await view.api.call(purge_digest, PurgeRequest(digest, dry_run=True))
+    """Purge a digest from the repository that is named with it, or else from all."""
+    repository, digest = await find_content(view, "digest")
+    repositories = repository or ALL_REPOSITORIES
+    plan = await view.api.call(purge_digest, PurgeRequest(digest, repositories, dry_run=True))
     effects = []
     for content in plan.repositories[:MAX_LISTED]:
         manifests = format_count(len(content.manifests), "manifest")
@@ -119,7 +121,7 @@ async def purge(view: View) -> Response:
     if confirmation := view.confirm(question, "Purge", _filtered(view, "/policies"), effects):
         return confirmation
 
-    result = await view.api.call(purge_digest, PurgeRequest(digest))
+    result = await view.api.call(purge_digest, PurgeRequest(digest, repositories))
     outcome = f"{digest} was purged."
     if result.pending:
         members = ", ".join(pending.member for pending in result.pending)

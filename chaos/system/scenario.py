@@ -114,13 +114,15 @@ def integrations(url: str) -> list[Json]:
 
 def backup_schedule(backups: Path, interval_seconds: int = 60) -> Json:
     """Return the schedule whose backups must succeed. Any change to it starts a backup."""
-    spec = {"interval": f"{interval_seconds}s", "passphrase": BACKUP_PASSPHRASE, "except_repositories": [VAULT]}
+    spec = {"interval": f"{interval_seconds}s", "passphrase": BACKUP_PASSPHRASE, "except_repositories": [VAULT, CANARY]}
     return _schedule(backups, REGULAR_BACKUPS, spec)
 
 
 def denied_backup_schedule(backups: Path) -> Json:
     """Return a schedule from which only the residency rule keeps VAULT. Its files are named after their blobs."""
-    return _schedule(backups, DENIED_BACKUPS, {"interval": "60s", "without_secrets": True})
+    return _schedule(
+        backups, DENIED_BACKUPS, {"interval": "60s", "without_secrets": True, "except_repositories": [CANARY]}
+    )
 
 
 def _schedule(backups: Path, name: str, spec: Json) -> Json:

@@ -178,7 +178,7 @@ class Console:
             return await page.handler(view)
         except RepeatedSubmission:
             back = submission.page.removeprefix(PREFIX) if submission.page.startswith(f"{PREFIX}/") else "/"
-            return view.redirect(back, "The form was submitted twice. Only the first submission was carried out.")
+            return view.redirect(back, "The form was submitted twice, and the second submission was ignored.")
         except InvalidName as error:
             refusal = Refusal(400, str(error))
         except Refusal as error:

@@ -13,6 +13,7 @@ from starlette.types import ASGIApp, Message, Scope
 
 from consensus.model.names import RepositoryName
 from node.access import LoginTooOld
+from node.console.wording import input_name
 from node.management.operation import PREFIX, Operation
 from node.schemas.api import ApiRequest, ErrorDetail, ErrorResponse
 from node.schemas.base import Schema
@@ -39,13 +40,13 @@ class Refusal(Exception):
 
 
 @contextmanager
-def showing_at(input_name: str, field: str) -> Iterator[None]:
-    """Let the problems of a resource's `field` appear at the input from which the API has filled it."""
+def showing_at(form_input: str, *fields: str) -> Iterator[None]:
+    """Let the problems of some `fields` of a request or a resource appear at the input that has filled them."""
     try:
         yield
     except Refusal as refusal:
         problems = [
-            msgspec.structs.replace(problem, field=input_name) if problem.field.endswith(field) else problem
+            msgspec.structs.replace(problem, field=form_input) if input_name(problem.field) in fields else problem
             for problem in refusal.problems
         ]
         raise Refusal(refusal.status, *problems) from refusal

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import zlib
 from collections import Counter
 from collections.abc import Awaitable, Mapping, Sequence
@@ -154,7 +155,7 @@ class View:
     def number(self, name: str) -> int:
         """Return a parameter that must be a whole number, or raise Refusal."""
         if not (self[name].isascii() and self[name].isdigit() and len(self[name]) <= 18):
-            raise Refusal(400, f"{name} must be a whole number")
+            raise Refusal(400, ErrorDetail("INVALID", f"{name} must be a whole number", name))
         return int(self[name])
 
     def link(self, **changes: object) -> str:
@@ -187,6 +188,17 @@ class View:
         """Return the warning about a revocation by this request or by the one that redirected here, or ""."""
         members = self.api.unconfirmed_members | parse_unconfirmed(self.session.take("unconfirmed"))
         return describe_unconfirmed(members) if members else ""
+
+    def confirm_plan(
+        self, question: str, button: str, back: str, effects: Sequence[str], plan: object
+    ) -> Response | None:
+        """Like `confirm` after a dry run, but ask again if `plan` is no longer what the user has confirmed."""
+        checksum = hashlib.sha256(repr(plan).encode()).hexdigest()
+        if self.form.get("seen", checksum) != checksum:
+            self.form.pop("confirmed", None)
+            effects = ["Something has changed since you were asked. Check the new consequences.", *effects]
+        self.form["seen"] = checksum
+        return self.confirm(question, button, back, effects)
 
     def confirm(
         self, question: str, button: str, back: str, consequences: Sequence[str], impact: Impact | None = None

@@ -66,7 +66,7 @@ async def test_a_repeated_submission_has_no_second_effect(secured: SecuredNode, 
     assert len(await secured.admin.items("/robots/ci/keys")) == 2
 
     repeated = await admin.submit(robots, "Create robot", name="ci", repositories="team/**")
-    assert "Only the first submission was carried out" in (await admin.get(repeated.headers["location"])).text
+    assert "the second submission was ignored" in (await admin.get(repeated.headers["location"])).text
     assert (await admin.submit(robots, "Create robot", name="other", repositories="team/**")).status_code == 200
 
 

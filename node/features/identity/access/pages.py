@@ -18,7 +18,7 @@ from node.access import ANONYMOUS, LoginTooOld
 from node.auth.kinds import BUILT_IN_ROLES
 from node.auth.principal import LOGIN_TOO_OLD
 from node.config.schema import MAX_PASSWORD_CHARACTERS, MIN_PASSWORD_CHARACTERS
-from node.console.client import Refusal
+from node.console.client import Refusal, showing_at
 from node.console.navigation import Tab
 from node.console.routing import PageGroup
 from node.console.view import View
@@ -60,7 +60,8 @@ async def create_token(view: View) -> Response:
     actions: Any = ("list", "pull") if view["pull_only"] else ()
     seconds = view.number("days") * DAY_SECONDS
     request = keys.PersonalTokenRequest(view["name"].strip(), seconds, actions, tuple(_globs(view)))
-    key = await view.api.call(keys.create_personal_token, request)
+    with showing_at("days", "ttl_seconds"):
+        key = await view.api.call(keys.create_personal_token, request)
     return view.render("secret", key=key, title=f"Token {request.name}", back="/access", warnings=())
 
 

@@ -64,7 +64,7 @@ async def create_project(view: View) -> Response:
     maintainer = view["maintainer"].strip()
     maintainers = (parse_subject(maintainer),) if maintainer else ()
     creation = api.ProjectCreation(name, view["description"].strip(), bool(view["public"]), maintainers)
-    with showing_at("maintainer", "spec.subjects"):
+    with showing_at("maintainer", "maintainers", "subjects"):
         result = await view.api.call(api.create_project, creation)
     return view.redirect(f"/projects/{name}", with_warnings(f"Created the project {name}.", result.warnings))
 
@@ -84,7 +84,7 @@ async def change_member(view: View) -> Response:
     subject = parse_subject(view["subject"].strip())
     if not view["remove"]:
         request = api.ProjectMemberRole(project, subject, view["role"])
-        with showing_at("subject", "spec.subjects"):
+        with showing_at("subject", "subjects"):
             if question := await _confirm_audience(view, request, path):
                 return question
             added = await view.api.call(api.set_project_member, request)

@@ -7,8 +7,10 @@ from __future__ import annotations
 
 from starlette.responses import Response
 
+from consensus.errors import InvalidName
 from consensus.model.names import RepositoryName
 from node.console.client import Refusal
+from node.console.references import mistake
 from node.console.rendering import image_path, short_digest
 from node.console.routing import PageGroup
 from node.console.view import View
@@ -162,7 +164,12 @@ async def _describe(view: View, repository: str) -> Response:
 
 
 async def _rename(view: View, repository: str) -> Response:
-    request = rename.RenameRequest(repository, view["target"].strip(), dry_run=not view.form.get("confirmed"))
+    try:
+        target = RepositoryName.parse(view["target"].strip())
+    except InvalidName as error:
+        raise mistake("target", str(error)) from error
+
+    request = rename.RenameRequest(repository, target.value, dry_run=not view.form.get("confirmed"))
     result = await view.api.call(rename.rename_repository, request)
 
     subject = f"{repository} to {result.target}"
@@ -172,14 +179,22 @@ async def _rename(view: View, repository: str) -> Response:
 
 async def _delete(view: View, repository: str) -> Response:
     continued = view.number("deletion") if view["deletion"] else None
-    request = deletion.RepositoryDeletionRequest(repository, dry_run=not view.form.get("confirmed"), deletion=continued)
+    if continued is None:
+        dry_run = deletion.RepositoryDeletionRequest(repository, dry_run=True)
+        plan = await view.api.call(deletion.delete_repository, dry_run)
+        counts = (plan.tags, plan.manifests)
+        if question := view.confirm_plan(
+            f"Delete {repository}?", "Delete", _SETTINGS + repository, plan.consequences, counts
+        ):
+            return question
+
+    request = deletion.RepositoryDeletionRequest(repository, deletion=continued)
     result = await view.api.call(deletion.delete_repository, request)
     if result.has_more:
         values = {"deletion": result.deletion}
         return view.render("repository_progress", activity=f"Deleting {repository}", values=values)
 
-    question = view.confirm(f"Delete {repository}?", "Delete", _SETTINGS + repository, result.consequences)
-    return question or view.redirect(_DELETED + repository, f"Deleted {repository}.")
+    return view.redirect(_DELETED + repository, f"Deleted {repository}.")
 
 
 def _selected_tags(view: View) -> tuple[tags.SelectedTag, ...]:

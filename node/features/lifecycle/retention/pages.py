@@ -10,6 +10,7 @@ from consensus.model.history import DAY_SECONDS
 from consensus.model.projects import repositories_of
 from consensus.model.rules import RETENTION_KIND
 from node.access import ALL_REPOSITORIES
+from node.console.client import showing_at
 from node.console.navigation import Tab
 from node.console.references import find_content
 from node.console.rendering import image_path
@@ -84,7 +85,8 @@ async def pin_image(view: View) -> Response:
     """Pin an image."""
     image = pins.PinnedImage(view["repository"], view["digest"])
     days = view.number("days")
-    await view.api.call(pins.pin_images, pins.PinRequest((image,), days * DAY_SECONDS, view["reason"]))
+    with showing_at("days", "seconds"):
+        await view.api.call(pins.pin_images, pins.PinRequest((image,), days * DAY_SECONDS, view["reason"]))
     message = f"Retention policies keep this image for {format_count(days, 'day')}."
     return view.redirect(image_path(image.repository, image.reference), message)
 
@@ -118,7 +120,7 @@ async def purge(view: View) -> Response:
 
     question = f"Permanently delete this from {format_count(len(plan.repositories), 'repository', 'repositories')}?"
     effects.append("A purge cannot be undone.")
-    if confirmation := view.confirm(question, "Purge", _filtered(view, "/policies"), effects):
+    if confirmation := view.confirm_plan(question, "Purge", _filtered(view, "/policies"), effects, plan.repositories):
         return confirmation
 
     result = await view.api.call(purge_digest, PurgeRequest(digest, repositories))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 
 from starlette.responses import Response
 
@@ -208,17 +209,16 @@ async def promote(view: View) -> Response:
     source = f"{repository}:{view['tag']}" if view["tag"] else repository
     pair = ImagePair(f"{source}@{view['digest']}", _promotion_target(view))
 
-    if not view.form.get("confirmed"):
-        preview = await view.api.call(promote_images, PromotionRequest((pair,), dry_run=True))
-        image = preview.images[0]
-        effects = [
-            _describe_move(f"{image.target}:{tag.name}", tag.previous, image.digest)
-            for tag in image.tags
-            if tag.previous and tag.previous != image.digest
-        ]
-        effects += image.warnings
+    preview = await view.api.call(promote_images, PromotionRequest((pair,), dry_run=True))
+    image = preview.images[0]
+    moves = [
+        _describe_move(f"{image.target}:{tag.name}", tag.previous, image.digest)
+        for tag in image.tags
+        if tag.previous and tag.previous != image.digest
+    ]
+    if effects := [*moves, *image.warnings]:
         back = image_path(repository, view["tag"] or image.digest) + "?tab=manage"
-        if effects and (question := view.confirm(f"Promote to {pair.target}?", "Promote", back, effects)):
+        if question := view.confirm_plan(f"Promote to {pair.target}?", "Promote", back, effects, moves):
             return question
 
     result = await view.api.call(promote_images, PromotionRequest((pair,)))
@@ -248,11 +248,14 @@ async def delete_image(view: View) -> Response:
     is_tag = ":" not in reference
     subject = f"the tag {repository}:{reference}" if is_tag else f"the image {repository}@{short_digest(reference)}"
 
-    request = deletion.ImageDeletion(repository, reference, view["digest"], dry_run=not view.form.get("confirmed"))
-    result = await view.api.call(deletion.delete_image, request)
-    question = view.confirm(f"Delete {subject}?", "Delete", image_path(repository, reference), result.consequences)
-    message = f"Deleted {subject}. The tab Deleted can restore it."
-    return question or view.redirect(f"/repositories/{repository}", message)
+    request = partial(deletion.ImageDeletion, repository, reference, view["digest"])
+    plan = await view.api.call(deletion.delete_image, request(dry_run=True))
+    back = image_path(repository, reference)
+    if question := view.confirm_plan(f"Delete {subject}?", "Delete", back, plan.consequences, plan.tags):
+        return question
+
+    await view.api.call(deletion.delete_image, request())
+    return view.redirect(f"/repositories/{repository}", f"Deleted {subject}. The tab Deleted can restore it.")
 
 
 @PAGES.post("/roll-back")

@@ -3,7 +3,7 @@ VENV := .venv
 BIN := $(VENV)/bin
 PYTHON_VERSION := $(file <.python-version)
 DOWNLOADS := $(VENV)/tools/python
-DOWNLOADED_PYTHON := $(DOWNLOADS)/bin/python$(PYTHON_VERSION)
+DOWNLOADED_PYTHON := $(DOWNLOADS)/current/bin/python$(PYTHON_VERSION)
 INSTALLED_PYTHON := $(shell python$(PYTHON_VERSION) -c 'import ensurepip, sys; print(sys.executable)' 2>/dev/null)
 PYTHON ?= $(or $(INSTALLED_PYTHON),$(DOWNLOADED_PYTHON))
 RUNTIME := $(VENV)/.runtime
@@ -56,8 +56,8 @@ $(DOWNLOADED_PYTHON):
 	@echo "python$(PYTHON_VERSION) with its venv module is not on PATH, so uv downloads it. To use your own, set PYTHON."
 	python3 -m venv $(DOWNLOADS)/uv
 	$(DOWNLOADS)/uv/bin/pip install --quiet --disable-pip-version-check --require-hashes -r requirements-uv.lock
-	UV_PYTHON_INSTALL_DIR="$(abspath $(DOWNLOADS))/versions" UV_PYTHON_BIN_DIR="$(abspath $(@D))" UV_SYSTEM_CERTS=1 \
-		$(DOWNLOADS)/uv/bin/uv python install --quiet --no-config $(PYTHON_VERSION)
+	UV_SYSTEM_CERTS=1 $(DOWNLOADS)/uv/bin/uv python install --quiet --no-config --no-bin --install-dir $(DOWNLOADS) $(PYTHON_VERSION)
+	cd $(DOWNLOADS) && ln -sfn cpython-$(PYTHON_VERSION).* current
 
 $(BIN)/python: | $(filter $(DOWNLOADED_PYTHON),$(PYTHON))
 	@test "$(call version_of,$(PYTHON))" = $(PYTHON_VERSION) || { echo "$(PYTHON) is not Python $(PYTHON_VERSION)." >&2; exit 1; }

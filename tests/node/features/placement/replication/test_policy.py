@@ -228,7 +228,7 @@ async def test_review_of_largest_policy_is_bounded_and_leaves_event_loop_free(
 
     monkeypatch.setattr(globs._Automaton, "matching", counting_matches)
     async with first_region(cluster) as eu:
-        review = Review(before, rows, False, eu.services.this_member, eu.services.cluster, eu.services.config, {})
+        review = Review(before, rows, False, eu.services.this_member, eu.services.cluster, eu.config, {})
         with pytest.raises(InvalidPolicy, match=r"would have \d+ bytes, and the limit is 500000"):
             await review_policy(review)
         monkeypatch.setattr(

@@ -72,7 +72,10 @@ class _LossyFs:
         self._hidden: dict[str, Inode] = {}
         self._partial_writes: set[int] = set()  # File handles whose last write was partial.
 
-    def init(self, path: str) -> None:
+    def init_with_config(self, connection: Any, _config: object) -> None:
+        """Make the kernel call `truncate` for O_TRUNC, and keep its cached pages although a file's time changes."""
+        connection.disable_capability(mfusepy.FuseCapability.ATOMIC_O_TRUNC)
+        connection.disable_capability(mfusepy.FuseCapability.AUTO_INVAL_DATA)
         self._on_mounted()
 
     def crash(self, survival_probability: float, seed: int) -> None:

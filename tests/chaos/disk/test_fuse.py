@@ -230,3 +230,9 @@ def test_statvfs_reports_configured_free_space(mount: LossyMount) -> None:
     mount.set_free_bytes(10 * 4096)
     assert os.statvfs(mount.directory).f_bavail == 10
     mount.set_free_bytes(1 << 40)
+
+
+def test_opening_for_writing_truncates(directory: Path) -> None:
+    (directory / "f").write_bytes(b"longer")
+    (directory / "f").write_bytes(b"new")
+    assert (directory / "f").read_bytes() == b"new"

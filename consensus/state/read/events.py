@@ -242,8 +242,8 @@ def upcoming_repositories(txn: ReadTxn, after: int | None, projects: Collection[
     """
     start = anchor(txn).cursor if after is None else after
     until = min(latest_cursor(txn), start + MAX_SCANNED)
-    rows = _select_between(txn, "SELECT DISTINCT repository FROM {rows}", min(start, until), until, projects)
-    return [name for (name,) in rows], until
+    rows = _select_between(txn, "SELECT repository FROM {rows}", min(start, until), until, projects)
+    return list(dict.fromkeys(name for (name,) in rows)), until
 
 
 def is_routine(event_type: str, actor: str) -> bool:

@@ -13,6 +13,7 @@ import pytest
 from consensus import state
 from consensus.db import files
 from consensus.db.upgrades import UPGRADES
+from consensus.state.read import events
 from consensus.system import sqlite
 from tests.support.consensus.state_node import create_state
 
@@ -46,7 +47,8 @@ def statements() -> list[str]:
     """Return the SQL statements of the state modules, including the ones that are composed from fragments."""
     modules = [import_module(each.name) for each in pkgutil.walk_packages(state.__path__, f"{state.__name__}.")]
     found = {text for module in (*modules, files) for text in strings(module) if _STATEMENT.fullmatch(text)}
-    return sorted(found)
+    event_rows = (events._ALL_ROWS, events._ROWS_OF_PROJECTS)
+    return sorted({text.replace("{rows}", rows) for text in found for rows in event_rows})
 
 
 def trigger_statements() -> list[str]:
@@ -92,6 +94,7 @@ def test_statement_does_not_scan_an_unbounded_table(empty: sqlite.Connection, st
     scanned = {line.split()[1] for line in plan if line.startswith("SCAN ") and line != "SCAN CONSTANT ROW"}
     # A recursive query or a subquery scans its own rows, whose number it limits.
     own_rows = {*re.findall(r"FROM (?:tree|related) (\w)", statement), *(each for each in scanned if each[0] == "(")}
+    own_rows |= {"json_each"} if "json_each(?" in statement else set()  # The values of a parameter.
     one_row = {"events"} if _FIRST_OR_LAST_EVENT.search(statement) else set()
     assert scanned <= BOUNDED_TABLES | own_rows | one_row, plan
     assert scanned - one_row or not any("TEMP B-TREE" in line for line in plan), plan

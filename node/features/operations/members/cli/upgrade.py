@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import subprocess
 import sys
 import time
@@ -12,7 +11,6 @@ from pathlib import Path
 
 import click
 import msgspec
-from packaging.version import Version
 
 from consensus.model.members import LIMITED_ROLES
 from consensus.system import clock
@@ -22,6 +20,7 @@ from node.client.connection import pass_client
 from node.client.options import Duration
 from node.client.output import json_option, show_json, show_table
 from node.config.loader import environment
+from node.features.operations.members.releases import Release
 from node.features.operations.members.removal import MemberRequest, get_removal
 from node.features.operations.members.status import ClusterStatus, MemberRow, get_cluster_status
 from node.features.operations.members.upgrade_order import (
@@ -35,10 +34,6 @@ from node.schemas.api import ApiRequest
 from node.units import format_count
 
 POLL_SECONDS = 0.5
-
-_NUMBER = "(?:0|[1-9][0-9]{0,8})"
-_BUILD = r"[0-9A-Za-z]+(?:[-.][0-9A-Za-z]+)*"
-_RELEASE = re.compile(rf"{_NUMBER}\.{_NUMBER}\.{_NUMBER}(?:[-.]?(?:a|b|rc|dev|post)\.?{_NUMBER})?(?:\+{_BUILD})?")
 
 
 class UpgradeStopped(click.ClickException):
@@ -77,10 +72,11 @@ class Options:
 def _parse_release(_context: click.Context, _parameter: click.Parameter, text: str | None) -> str | None:
     if text is None:
         return None
-    release = text.removeprefix("v")
-    if not _RELEASE.fullmatch(release):
-        raise click.BadParameter(f"{text!r} is not a release, such as {RELEASE}")
-    return str(Version(release))  # Members report 1.0.0rc2, which the chart spells 1.0.0-rc.2.
+    try:
+        release = Release.parse(text.removeprefix("v"))
+    except ValueError:
+        raise click.BadParameter(f"{text!r} is not a release, such as {RELEASE}") from None
+    return str(release)  # Members report 1.0.0rc2, which the chart spells 1.0.0-rc.2.
 
 
 @click.command("upgrade")
@@ -330,9 +326,9 @@ class RollingUpgrade:
 def _check_downgrade(release: str, cluster_version: int) -> None:
     """Refuse a release that is known to be too old for the cluster version."""
     first_release = FIRST_RELEASES.get(cluster_version)
-    if first_release and Version(release) < Version(first_release):
+    if first_release and Release.parse(release) < Release.parse(first_release):
         advice = f"Choose release {first_release} or later"
-    elif cluster_version > max(FIRST_RELEASES) and Version(release) <= Version(RELEASE):
+    elif cluster_version > max(FIRST_RELEASES) and Release.parse(release) <= Release.parse(RELEASE):
         advice = f"Choose a release after {RELEASE}"
     else:
         return

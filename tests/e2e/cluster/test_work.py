@@ -61,10 +61,13 @@ def push(client: httpx.Client, tag: str) -> list[str]:
     return [digest_of(blob) for blob in blobs]
 
 
-def push_with_copies(cluster: ProcessCluster, client: httpx.Client, count: int) -> None:
-    digests = [Digest.parse(text) for number in range(count) for text in push(client, f"v{number}")]
+def push_with_copies(cluster: ProcessCluster, client: httpx.Client, count: int) -> dict[str, list[str]]:
+    """Push images, wait until their second copies are recorded, and return their blobs by tag."""
+    images = {f"v{number}": push(client, f"v{number}") for number in range(count)}
+    digests = [Digest.parse(text) for blobs in images.values() for text in blobs]
     with closing(StateReader(cluster["eu"].data_dir / "state")) as state:
         eventually(lambda: state.read_blocking(lambda txn: all(len(txn.blob_locations(blob)) == 2 for blob in digests)))
+    return images
 
 
 def assert_within_budget_of_pushes(work: Work) -> None:
@@ -89,7 +92,7 @@ def test_work_of_a_push_stays_within_its_budget_as_the_state_grows(
 
 
 def test_pull_writes_nothing_and_takes_few_statements(cluster: ProcessCluster, client: httpx.Client) -> None:
-    images = {f"pulled-{number}": push(client, f"pulled-{number}") for number in range(COUNTED)}
+    images = push_with_copies(cluster, client, COUNTED)
     with counting(cluster["eu"]) as work:
         for tag, digests in images.items():
             assert oci.send(client, oci.get_manifest(REPOSITORY, tag)).status_code == 200
@@ -97,6 +100,6 @@ def test_pull_writes_nothing_and_takes_few_statements(cluster: ProcessCluster, c
                 assert oci.send(client, oci.get_blob(REPOSITORY, digest)).status_code == 200
 
     gateway_sql = work.of("gateway", "sql")
-    assert work.entries < COUNTED  # The copies of the last pushes are still being recorded.
+    assert work.entries < COUNTED  # Controllers write now and then.
     assert COUNTED < gateway_sql.total() <= 60 * COUNTED, gateway_sql.most_common(10)
     assert [path for path in work.of("gateway", "fsync") if "probe" not in path] == []

@@ -11,7 +11,8 @@ import msgspec
 from consensus.errors import DECODE_ERRORS
 from node.features.security.inspection.model import Severity
 from node.features.security.scanning.coverage import unlisted_packages_gap
-from node.features.security.scanning.report import ScanFinding, ScanReport
+from node.features.security.scanning.findings import ScanFinding
+from node.features.security.scanning.report import ScanReport
 from node.features.security.scanning.suppression.products import normalize_name, parse_package
 from node.registry.images.description import JsonValue
 from node.registry.images.manifests import ManifestInfo

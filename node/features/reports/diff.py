@@ -230,7 +230,7 @@ def _summarize(txn: ReadTxn, side: _Side) -> ComparedImage:
 def _scan_of(txn: ReadTxn, side: _Side) -> ImageScan:
     reader = ManifestReader(txn, side.repository)
     builder = ReportBuilder(reader, side.image.digest, ScanSettings(txn), clock.cluster_ms())
-    return ImageScan(builder.build(), builder.packages)
+    return ImageScan(builder.report, builder.packages)
 
 
 def _commands(txn: ReadTxn, side: _Side) -> dict[str, str]:

@@ -89,7 +89,7 @@ def _read_packages(query: ImagePackagesQuery, txn: ReadTxn) -> PackagePage:
     selected = images[require_platform(images, query.platform)].digest if images and query.platform else digest
     builder = ReportBuilder(reader, selected, ScanSettings(txn), clock.cluster_ms())
     builder.add_attached_sboms()
-    report = builder.build()
+    report = builder.report
     listed = _without_qualifiers(set().union(*builder.packages_by_image.values()))
 
     text = _searchable(query.text)

@@ -20,7 +20,6 @@ from node.features.security.admission.gate import enforce, verdict_for
 from node.features.security.admission.kinds import admission_policies
 from node.features.security.admission.verdict import Criteria, Verdict, decide
 from node.features.security.scanning.settings import ScanSettings
-from node.features.security.scanning.signatures import ClaimCache
 from node.management.reads import read_in_background
 from node.management.services import Services
 from node.registry.images.graph import ManifestReader
@@ -226,11 +225,11 @@ def _read_admission(
 ) -> tuple[Verdict, AdmissionStatus | None]:
     policies = admission_policies(txn).of(repository.value)
     criteria = Criteria(policies, ScanSettings(txn), clock.cluster_ms(), use="pull")
-    claims = ClaimCache()
-    verdict = decide(criteria, repository, digest, txn, claims)
+    evidence = criteria.evidence(txn, repository)
+    verdict = decide(criteria, repository, digest, txn, evidence)
 
     status = None
     if with_status and txn.resolve(repository, digest):
         with suppress(TooLarge):  # The verdict reports that.
-            status = admission_status(txn, repository, digest, criteria.now_ms, claims)
+            status = admission_status(criteria._replace(use="report"), digest, evidence)
     return verdict, status

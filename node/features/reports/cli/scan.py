@@ -18,7 +18,8 @@ from node.client.references import parse_image
 from node.features.reports.verdicts import ImageVerdict, list_verdicts
 from node.features.security.inspection.model import SEVERITIES, Severity
 from node.features.security.scanning import api
-from node.features.security.scanning.report import ScanFinding, ScanReport
+from node.features.security.scanning.findings import ScanFinding
+from node.features.security.scanning.report import ScanReport
 from node.features.security.scanning.sarif import to_sarif
 from node.features.security.scanning.upgrades import group_by_upgrade
 from node.schemas.api import DigestsQuery

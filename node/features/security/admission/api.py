@@ -30,14 +30,13 @@ from node.features.security.admission.verdict import Criteria, PolicyViolation, 
 from node.features.security.inspection.model import Claim
 from node.features.security.scanning.api import ImageSelector
 from node.features.security.scanning.coverage import CoverageGap
-from node.features.security.scanning.report import ReportBuilder
+from node.features.security.scanning.evidence import Evidence
 from node.features.security.scanning.settings import ScanSettings
-from node.features.security.scanning.signatures import ClaimCache, SignerSet, signer_ids
+from node.features.security.scanning.signatures import SignerSet, signer_ids
 from node.management.operation import operation
 from node.management.projects import allows_in_project, authorize_in_project
 from node.management.reads import read_in_background
 from node.management.services import Services
-from node.registry.images.graph import ManifestReader
 from node.resources.validation import validate
 from node.schemas.api import Limit
 from node.schemas.base import Schema
@@ -131,32 +130,30 @@ async def get_admission(services: Services, query: ImageSelector) -> AdmissionSt
 
     def read(txn: ReadTxn) -> AdmissionStatus:
         repository, digest = query.resolve(txn)
-        return admission_status(txn, repository, digest, clock.cluster_ms(), ClaimCache())
+        criteria = Criteria(admission_policies(txn).of(repository.value), ScanSettings(txn), clock.cluster_ms())
+        return admission_status(criteria, digest, criteria.evidence(txn, repository))
 
     return await read_in_background(services, read)
 
 
-def admission_status(
-    txn: ReadTxn, repository: RepositoryName, digest: Digest, now_ms: int, claims: ClaimCache
-) -> AdmissionStatus:
+def admission_status(criteria: Criteria, digest: Digest, evidence: Evidence) -> AdmissionStatus:
     """Return the result of `get_admission`. Raises TooLarge. Call it in `read_in_background`."""
-    settings = ScanSettings(txn)
-    policies = admission_policies(txn).of(repository.value)
-    verdict = decide(Criteria(policies, settings, now_ms), repository, digest, txn, claims)
+    repository = evidence.reader.repository
+    policies = criteria.policies
+    verdict = decide(criteria, repository, digest, evidence.reader.txn, evidence)
 
     gaps: tuple[CoverageGap, ...] = ()
     awaits_scan = False
     if any(map(needs_scan, policies.values())):
         with suppress(TooLarge):  # The verdict reports that.
-            report = ReportBuilder(ManifestReader(txn, repository), digest, settings, now_ms).build()
+            report = evidence.builder(digest).report
             gaps = report.gaps
             awaits_scan = report.status == "pending"
 
     trusted: list[Claim] = []
     rejected: list[str] = []
-    reader = ManifestReader(txn, repository)
-    for trust in settings.signers_of(repository.value):
-        found = claims.read(reader, digest, trust, now_ms)
+    for trust in criteria.settings.signers_of(repository.value):
+        found = evidence.claims(digest, trust)
         trusted += [claim for claim in found.claims if trust.ids.intersection(claim.signers)]
         rejected += found.rejected
     verified = dict.fromkeys(msgspec.convert(claim, VerifiedClaim, from_attributes=True) for claim in trusted)

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from functools import lru_cache
 
 from node.features.security.admission.expression_process import VARIABLES, ExpressionProcess
-from node.features.security.scanning.report import ScanFinding
+from node.features.security.scanning.findings import ScanFinding
 from node.features.security.scanning.suppression.products import PackageName
 
 SIGNATURE_FIELDS = ("type", "format", "identity", "predicate_type", "source", "revision", "builder")

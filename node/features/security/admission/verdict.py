@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from datetime import datetime
-from functools import cache, cached_property, partial
+from functools import cached_property
 from typing import Literal, NamedTuple
 
 import msgspec
@@ -22,13 +22,14 @@ from node.features.security.admission.cached_indexes import is_cached_index, is_
 from node.features.security.admission.expression import SIGNATURE_FIELDS, ExpressionFailed, evaluate, uses_variable
 from node.features.security.admission.kinds import AdmissionPolicy, ImageBlock, ProvenanceRule, VulnerabilityRule
 from node.features.security.inspection.model import Claim
+from node.features.security.scanning.evidence import Evidence
+from node.features.security.scanning.findings import ScanFinding
 from node.features.security.scanning.kinds import Signers
-from node.features.security.scanning.report import ReportBuilder, ScanFinding, ScanReport
+from node.features.security.scanning.report import ReportBuilder, ScanReport
 from node.features.security.scanning.results import ContentStatus, check_content, checked_blobs, verification_job
 from node.features.security.scanning.settings import ScanSettings
-from node.features.security.scanning.signatures import ClaimCache, ImageClaims
+from node.features.security.scanning.signatures import ImageClaims
 from node.features.security.scanning.suppression.products import parse_package
-from node.registry.images.graph import ManifestReader
 from node.registry.images.manifests import ManifestInfo
 from node.schemas.base import Schema
 from node.telemetry.logs import timestamp
@@ -113,15 +114,19 @@ class Criteria(NamedTuple):
         """Return whether the image is being copied from this repository into another one."""
         return self.target not in ("", repository.value)
 
+    def evidence(self, txn: ReadTxn, repository: RepositoryName) -> Evidence:
+        """Return an empty cache for the work on one image under these criteria."""
+        return Evidence(txn, repository, self.settings, self.now_ms, self.target)
+
 
 def decide(
-    criteria: Criteria, repository: RepositoryName, digest: Digest, txn: ReadTxn, claims: ClaimCache | None = None
+    criteria: Criteria, repository: RepositoryName, digest: Digest, txn: ReadTxn, evidence: Evidence | None = None
 ) -> Verdict:
     """Check a manifest of a repository against the policies, whether or not they select that repository.
 
-    A caller that also shows the manifest's signatures passes `claims`, so that they are read only once.
+    A caller that also shows the manifest's signatures or findings passes `evidence`, so that they are read only once.
     """
-    decision = _Decision(ManifestReader(txn, repository), digest, criteria, claims or ClaimCache())
+    decision = _Decision(evidence or criteria.evidence(txn, repository), digest, criteria)
     violations = []
     enforced_block = None
     for name, policy in criteria.policies.items():
@@ -178,15 +183,14 @@ class _Scope(NamedTuple):
 class _Decision:
     """The decision on a manifest, which includes that on each manifest that a copy of it would take along."""
 
-    def __init__(self, reader: ManifestReader, digest: Digest, criteria: Criteria, claims: ClaimCache) -> None:
-        self._reader = reader
+    def __init__(self, evidence: Evidence, digest: Digest, criteria: Criteria) -> None:
+        self._evidence = evidence
+        self._reader = evidence.reader
         self._digest = digest
         self._criteria = criteria
-        self._claims = claims
         self.dependencies = _Dependencies()
         self.build_cache: ContentStatus | None = None
-        self._cached_facts = cache(self._new_facts)
-        self._builder_of = cache(self._new_builder)
+        self._facts: dict[tuple[Digest, _Scope], _Facts] = {}
         self._scope = _Scope(NO_PROJECT, has_project_exceptions=False)  # That of the policy that is being checked.
 
     def check(self, name: str, policy: AdmissionPolicy) -> Iterator[_BrokenRule]:
@@ -325,48 +329,28 @@ class _Decision:
 
     def _scope_of(self, name: str, policy: AdmissionPolicy) -> _Scope:
         project, _ = split_name(name)
-        if not (project or policy.allow_project_exceptions):
-            return _Scope(project, has_project_exceptions=False)
-        exceptions = self._criteria.settings.exceptions_of(self._criteria.target or self._reader.repository.value)
-        return _Scope(project, has_project_exceptions=any("/" in exception for exception in exceptions))
+        allows_project_exceptions = bool(project) or policy.allow_project_exceptions
+        return _Scope(project, allows_project_exceptions and self._evidence.has_project_exceptions)
 
     def _facts_of(self, digest: Digest) -> _Facts:
-        return self._cached_facts(digest, self._scope)
-
-    def _new_facts(self, digest: Digest, scope: _Scope) -> _Facts:
-        trust = self._criteria.settings.signers.of(scope.project)
-        get_builder = partial(self._builder_of, digest, scope.has_project_exceptions)
-        get_claims = partial(self._claims.read, self._reader, trust=trust, now_ms=self._criteria.now_ms)
-        return _Facts(
-            self._reader, digest, self._criteria, self.dependencies, get_claims=get_claims, get_builder=get_builder
-        )
-
-    def _new_builder(self, digest: Digest, has_project_exceptions: bool) -> ReportBuilder:
-        criteria = self._criteria
-        settings = criteria.settings if has_project_exceptions else criteria.settings.without_project_exceptions()
-        return ReportBuilder(self._reader, digest, settings, criteria.now_ms, criteria.target)
+        key = (digest, self._scope)
+        if key not in self._facts:
+            self._facts[key] = _Facts(self._evidence, digest, self._criteria, self.dependencies, self._scope)
+        return self._facts[key]
 
 
 class _Facts:
     """The facts about one manifest. Each fact is read when the first rule needs it."""
 
     def __init__(
-        self,
-        reader: ManifestReader,
-        digest: Digest,
-        criteria: Criteria,
-        dependencies: _Dependencies,
-        *,
-        get_claims: Callable[[Digest], ImageClaims],
-        get_builder: Callable[[], ReportBuilder],
+        self, evidence: Evidence, digest: Digest, criteria: Criteria, dependencies: _Dependencies, scope: _Scope
     ) -> None:
-        self._reader = reader
+        self._evidence = evidence
+        self._reader = evidence.reader
         self._digest = digest
         self._criteria = criteria
         self._dependencies = dependencies
-        self._get_claims = get_claims
-        self._get_builder = get_builder
-        self._claims_of = cache(self._read_claims)
+        self._scope = scope
 
     def check(self, policy: AdmissionPolicy) -> Iterator[_BrokenRule]:
         """Yield each broken rule, apart from `blocked_digests`."""
@@ -412,21 +396,22 @@ class _Facts:
 
     @cached_property
     def _builder(self) -> ReportBuilder:
-        builder = self._get_builder()
+        builder = self._evidence.builder(self._digest, with_project_exceptions=self._scope.has_project_exceptions)
         self._dependencies.missing |= builder.missing
         self._dependencies.expire_at(builder.expires_ms)
         return builder
 
-    @cached_property
+    @property
     def _report(self) -> ScanReport:
-        return self._builder.build()
+        return self._builder.report
 
     @property
     def _is_scan_pending(self) -> bool:
         return self._report.status == "pending" or self._builder.awaits_statements
 
-    def _read_claims(self, digest: Digest) -> ImageClaims:
-        found = self._get_claims(digest)
+    def _claims_of(self, digest: Digest) -> ImageClaims:
+        trust = self._criteria.settings.signers.of(self._scope.project)
+        found = self._evidence.claims(digest, trust)
         self._dependencies.missing |= dict.fromkeys(found.pending)
         for claim in found.claims:
             self._dependencies.expire_at(claim.expires_ms)

@@ -23,7 +23,7 @@ from node.features.security.advisories.queries import StoredPackage
 from node.features.security.inspection import model
 from node.features.security.inspection.model import Advisory, PackageMatches, Severity, rating_times
 from node.features.security.inspection.sandbox import InspectionFailed, ProcessLimits
-from node.features.security.scanning.report import MAX_NAMED_ADVISORIES, worst_first
+from node.features.security.scanning.findings import MAX_NAMED_ADVISORIES, worst_first
 from node.management.controllers import Controller, ControllerContext
 from node.metadata.watch import Subscription, writes_while
 from node.runtime.disk_space import while_space_lasts

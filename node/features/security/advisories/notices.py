@@ -11,7 +11,8 @@ from consensus.state.read.view import ReadTxn
 from node.features.security.advisories import queries
 from node.features.security.inspection.model import Advisory
 from node.features.security.scanning.coverage import CoverageGap, feed_gaps, package_gap
-from node.features.security.scanning.report import describe_advisories, overruled_packages
+from node.features.security.scanning.findings import describe_advisories
+from node.features.security.scanning.report import overruled_packages
 from node.features.security.scanning.settings import ScanSettings
 from node.management.controllers import Controller, ControllerContext
 from node.metadata.watch import ANY_WRITE, writes_while

@@ -51,7 +51,7 @@ async def get_scan(services: Services, query: ImageSelector) -> ScanReport:
     """Get the vulnerability report of an image, or of all platforms of an index."""
 
     def read(txn: ReadTxn) -> ScanReport:
-        report = _builder(query, txn).build()
+        report = _builder(query, txn).report
         return replace(report, findings=with_upgrades(report.findings))
 
     return await read_in_background(services, read)

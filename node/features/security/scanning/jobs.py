@@ -38,10 +38,10 @@ from node.features.security.inspection.sandbox import InspectionFailed, ProcessL
 from node.features.security.scanning import queries
 from node.features.security.scanning.adapter import scan_externally
 from node.features.security.scanning.assignment import assign, choose_member
+from node.features.security.scanning.findings import describe_advisories
 from node.features.security.scanning.kinds import EXTERNAL_SCANNER
 from node.features.security.scanning.members import find_unfit_members, members_with_syft
 from node.features.security.scanning.metrics import FINISHED_JOBS
-from node.features.security.scanning.report import describe_advisories
 from node.features.security.scanning.results import (
     ALWAYS_RETRY,
     NO_SYFT,

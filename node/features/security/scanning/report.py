@@ -3,19 +3,18 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterator
 from contextlib import suppress
-from typing import Literal, NamedTuple
+from functools import cached_property
+from typing import Literal
 
-import msgspec
 from msgspec.structs import replace
 
 from consensus.model.names import Digest
 from consensus.state.commands.scans import Job, JobKind, JobPriority
 from consensus.state.read.scans import matched_feeds
 from node.errors import TooLarge
-from node.features.security.inspection.model import SEVERITIES, Advisory, PackageMatches, Severity
-from node.features.security.inspection.packages.package import standard_url
+from node.features.security.inspection.model import SEVERITIES, Advisory, Severity
 from node.features.security.scanning import queries
 from node.features.security.scanning.coverage import (
     NOT_COVERED_REASONS,
@@ -24,7 +23,20 @@ from node.features.security.scanning.coverage import (
     GapReason,
     feed_gaps,
     limit_gaps,
-    package_gap,
+)
+from node.features.security.scanning.findings import (
+    FindingKey,
+    FoundPackage,
+    MatchedPackages,
+    ScanFinding,
+    check_rows,
+    decode_matches,
+    finding_of,
+    key_of,
+    merge,
+    package_of,
+    rank,
+    read_matched_packages,
 )
 from node.features.security.scanning.results import (
     ALWAYS_RETRY,
@@ -39,7 +51,6 @@ from node.features.security.scanning.results import (
     verification_job,
 )
 from node.features.security.scanning.settings import ScanSettings
-from node.features.security.scanning.suppression.products import normalize_name, parse_package
 from node.features.security.scanning.suppression.vulnerability_exceptions import Suppressions
 from node.registry.images.graph import ManifestReader
 from node.registry.images.manifests import EMPTY_CONFIG, ManifestInfo
@@ -48,53 +59,11 @@ from node.schemas.base import Schema
 from node.telemetry.logs import timestamp
 
 RETRY_MS = 60_000  # After this long, a pull repeats a scan that failed for a temporary reason.
-MAX_REPORT_ROWS = 300_000  # Packages and findings, over all platforms.
 MAX_NOT_COVERED = 50
-MAX_NAMED_ADVISORIES = 3  # In one event.
 MAX_NAMED_PACKAGES = 3  # In one sentence of `not_covered`.
 
 
 ScanStatus = Literal["completed", "pending", "failed", "not_applicable"]
-
-decode_matches = msgspec.msgpack.Decoder(PackageMatches).decode
-
-
-class EarlierRating(Schema, frozen=True):
-    """A lower severity that a finding had, and the time from which it had it, if that was after the image's push."""
-
-    severity: Severity
-    found: Time | None
-
-
-class ScanFinding(Schema, frozen=True):
-    """A vulnerability in one version of a package.
-
-    Attributes:
-        id: The CVE id if there is one. `aliases` has the other ids.
-        fixed_in: The lowest version that has a fix, or "".
-        score: The CVSS base score, from 0 to 10.
-        epss: The probability of exploitation within 30 days, if EPSS scores have been imported.
-        known_exploited: Whether it is in CISA's catalog of known exploited vulnerabilities.
-        found: When it became known for this image, if that was after the image's push.
-        suppressed_by: The exception or VEX statement because of which it does not count, or "".
-        upgrade_to: The lowest version that fixes all `findings` of the package that have a fix, or "".
-    """
-
-    package: str
-    version: str
-    id: str
-    aliases: tuple[str, ...]
-    severity: Severity
-    fixed_in: str
-    score: float | None
-    epss: float | None
-    known_exploited: bool
-    summary: str
-    package_url: str
-    found: Time | None
-    suppressed_by: str = ""
-    earlier_ratings: tuple[EarlierRating, ...] = ()
-    upgrade_to: str = ""
 
 
 class ScanReport(Schema, frozen=True):
@@ -145,22 +114,11 @@ class ScanReport(Schema, frozen=True):
         return bool(self.advisories or self.external_scanner or self.findings)
 
 
-class _Package(NamedTuple):
-    name: str
-    version: str
-    url: str = ""  # External scanners report none.
-
-
-class _FindingKey(NamedTuple):
-    package: str  # The normalized name.
-    version: str
-    id: str
-
-
 class ReportBuilder:
     """The report on one manifest. The constructor raises TooLarge if the image is too complex.
 
     With `target`, it uses the exceptions and the scanner of that repository, into which the manifest is being promoted.
+    Builders with the same reader can share `matched`, so that they read the packages of each image only once.
 
     Attributes:
         missing: The jobs that have no result, or that are due for another attempt. `jobs` has all on which it depends.
@@ -171,9 +129,17 @@ class ReportBuilder:
     """
 
     def __init__(
-        self, reader: ManifestReader, digest: Digest, settings: ScanSettings, now_ms: int, target: str = ""
+        self,
+        reader: ManifestReader,
+        digest: Digest,
+        settings: ScanSettings,
+        now_ms: int,
+        *,
+        target: str = "",
+        matched: dict[Digest, MatchedPackages] | None = None,
     ) -> None:
         self._reader = reader
+        self._matched = {} if matched is None else matched
         self._digest = digest
         self._settings = settings
         self._now_ms = now_ms
@@ -190,8 +156,8 @@ class ReportBuilder:
         self.expires_ms: int | None = None
         self.awaits_statements = False
 
-        self._findings: dict[_FindingKey, ScanFinding] = {}
-        self._sbom_findings: dict[_FindingKey, ScanFinding] = {}
+        self._findings: dict[FindingKey, ScanFinding] = {}
+        self._sbom_findings: dict[FindingKey, ScanFinding] = {}
         self._gaps: dict[CoverageGap, set[str]] = {}  # Each with the packages or manifests to which it applies.
         self._scans: list[StoredResult[ScanResult]] = []
         self._external_times_ms: list[int] = []
@@ -219,8 +185,9 @@ class ReportBuilder:
         if is_empty or any(leaf.kind == "artifact" and not leaf.is_known_artifact for leaf in leaves):
             self._add_gap("unknown_content", "the artifact is not a container image")
 
-    def build(self) -> ScanReport:
-        """Return the report."""
+    @cached_property
+    def report(self) -> ScanReport:
+        """The report. It has the attached SBOMs only if they were added before its first use."""
         ranked = sorted(self._findings.values(), key=rank)
         findings = tuple(finding for finding in ranked if not finding.suppressed_by)
         counts = Counter(finding.severity for finding in findings)
@@ -339,8 +306,9 @@ class ReportBuilder:
             for finding in findings:
                 ids = (finding.id, *finding.aliases)
                 reason = suppressions.reason(ids, finding.package, finding.package_url, finding.version)
-                key = _key_of(finding)
-                self._findings[key] = _merge(self._findings.get(key), replace(finding, suppressed_by=reason))
+                judged = replace(finding, suppressed_by=reason) if reason else finding
+                key = key_of(finding)
+                self._findings[key] = merge(self._findings.get(key), judged)
 
         for job in suppressions.pending:
             self.jobs[job] = None
@@ -396,7 +364,8 @@ class ReportBuilder:
                 found_ms=finding.found_ms,
                 lower_ratings_ms=finding.lower_ratings_ms,
             )
-            yield self._finding(_Package(finding.package, finding.version), advisory, image)
+            self._count(1)
+            yield finding_of(FoundPackage(finding.package, finding.version), advisory, image)
 
     def _add_sbom(self, reader: ManifestReader, sbom: ManifestInfo, image: ManifestInfo) -> None:
         job = Job(JobKind.SCAN, reader.repository, sbom.digest)
@@ -413,60 +382,34 @@ class ReportBuilder:
         rows = queries.packages_of(reader.txn, sbom.content)
         overruled = overruled_packages(reader, image.digest, [row.url for row in rows])
         for row in rows:
-            self._count()
+            self._count(1)
             if row.url in overruled:
                 continue
 
             self.packages_by_image[image.digest].add(row.url)
             self._is_matching |= row.matches is None
             for advisory in decode_matches(row.matches).advisories if row.matches else ():
-                finding = self._finding(_package_of(row.url), advisory, image)
-                if _key_of(finding) not in self._findings:
-                    self._sbom_findings[_key_of(finding)] = finding
+                self._count(1)
+                finding = finding_of(package_of(row.url), advisory, image)
+                if key_of(finding) not in self._findings:
+                    self._sbom_findings[key_of(finding)] = finding
 
-    def _package_findings(self, image: ManifestInfo) -> Iterator[ScanFinding]:
-        for row in queries.packages_of(self._reader.txn, image.content):
-            self._count()
-            self.packages.add(row.url)
-            self.packages_by_image[image.digest].add(row.url)
+    def _package_findings(self, image: ManifestInfo) -> list[ScanFinding]:
+        if image.digest not in self._matched:
+            self._matched[image.digest] = read_matched_packages(self._reader.txn, image)
+        matched = self._matched[image.digest]
 
-            if row.matches is None:
-                self._is_matching = True
-                self._gaps[NOT_MATCHED] = set()
-                self._is_pending = True
-                continue
+        self._count(len(matched.urls) + len(matched.findings))
+        self.packages.update(matched.urls)
+        self.packages_by_image[image.digest].update(matched.urls)
+        for gap, package in matched.gaps:
+            self._record_gap(gap, [package])
 
-            matches = decode_matches(row.matches)
-            if not matches.advisories and not matches.not_covered:
-                continue
-
-            package = _package_of(row.url)
-            if matches.not_covered:
-                self._record_gap(package_gap(row.url, matches.not_covered), [package.name])
-            for advisory in matches.advisories:
-                yield self._finding(package, advisory, image)
-
-    def _finding(self, package: _Package, advisory: Advisory, image: ManifestInfo) -> ScanFinding:
-        def found(matched_ms: int) -> Time | None:
-            return timestamp(matched_ms) if matched_ms > image.pushed_ms else None
-
-        self._count()
-        ratings = [EarlierRating(severity, found(time_ms)) for severity, time_ms in advisory.lower_ratings_ms]
-        return ScanFinding(
-            package=package.name,
-            version=package.version,
-            package_url=package.url,
-            id=advisory.id,
-            aliases=advisory.aliases,
-            severity=advisory.severity,
-            fixed_in=advisory.fixed_in,
-            score=advisory.score,
-            epss=advisory.epss,
-            known_exploited=advisory.known_exploited,
-            summary=advisory.summary,
-            found=found(advisory.found_ms),
-            earlier_ratings=tuple(ratings),
-        )
+        if matched.has_unmatched:
+            self._is_matching = True
+            self._is_pending = True
+            self._record_gap(NOT_MATCHED, [])
+        return matched.findings
 
     def _result[R](
         self, manifest: ManifestInfo, kind: JobKind, result_type: type[R], scanner: str = ""
@@ -490,10 +433,9 @@ class ReportBuilder:
     def _expire_at(self, time_ms: int) -> None:
         self.expires_ms = min(time_ms, self.expires_ms or time_ms)
 
-    def _count(self) -> None:
-        self._rows += 1
-        if self._rows > MAX_REPORT_ROWS:
-            raise TooLarge(f"the image has more than {MAX_REPORT_ROWS} packages and findings. Split its index.")
+    def _count(self, rows: int) -> None:
+        self._rows += rows
+        check_rows(self._rows)
 
 
 def _is_temporary_failure(result: object) -> bool:
@@ -519,59 +461,6 @@ def overruled_packages(reader: ManifestReader, digest: Digest, urls: Collection[
 def has_sbom(reader: ManifestReader, result: ScanResult) -> bool:
     """Return whether the repository has the SBOM of a scan. Results are shared, but each repository needs a copy."""
     return bool(result.sbom and reader.get(Digest.parse(result.sbom)))
-
-
-def rank(finding: ScanFinding) -> tuple[object, ...]:
-    """Return a sort key that puts the most urgent finding first."""
-    return (
-        not finding.known_exploited,
-        -SEVERITIES.index(finding.severity),
-        not finding.fixed_in,
-        -(finding.epss or 0),
-        -(finding.score or 0),
-        finding.package,
-        finding.id,
-        finding.version,
-    )
-
-
-def worst_first(advisories: Iterable[Advisory]) -> list[Advisory]:
-    """Sort advisories by severity, and then by evidence of exploitation."""
-
-    def urgency(advisory: Advisory) -> tuple[object, ...]:
-        return -SEVERITIES.index(advisory.severity), not advisory.known_exploited, -(advisory.epss or 0), advisory.id
-
-    return sorted(advisories, key=urgency)
-
-
-def describe_advisories(advisories: Iterable[Advisory]) -> str:
-    """Return the detail of the event `vulnerability.found`, which names the most urgent ones."""
-    ranked = worst_first(advisories)
-    named = ", ".join(f"{advisory.id} ({advisory.severity})" for advisory in ranked[:MAX_NAMED_ADVISORIES])
-    return f"{named} and more" if len(ranked) > MAX_NAMED_ADVISORIES else named
-
-
-def _package_of(url: str) -> _Package:
-    parsed = parse_package(url)
-    return _Package(parsed.name, parsed.version, standard_url(url))
-
-
-def _key_of(finding: ScanFinding) -> _FindingKey:
-    return _FindingKey(normalize_name(finding.package), finding.version, finding.id)
-
-
-def _merge(old: ScanFinding | None, new: ScanFinding) -> ScanFinding:
-    """Combine two reports of one finding, so that it counts if it does on any platform."""
-    if old is None:
-        return new
-    return replace(
-        old,
-        severity=max(old.severity, new.severity, key=SEVERITIES.index),
-        fixed_in=old.fixed_in or new.fixed_in,
-        found=min(old.found, new.found) if old.found and new.found else None,
-        earlier_ratings=tuple(dict.fromkeys((*old.earlier_ratings, *new.earlier_ratings))),
-        suppressed_by=new.suppressed_by if old.suppressed_by else "",
-    )
 
 
 def _describe(reason: str, packages: set[str]) -> str:

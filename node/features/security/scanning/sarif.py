@@ -9,7 +9,8 @@ from urllib.parse import quote
 
 from consensus.version import SEMANTIC_VERSION
 from node.features.security.inspection.model import SEVERITIES
-from node.features.security.scanning.report import ScanFinding, ScanReport
+from node.features.security.scanning.findings import ScanFinding
+from node.features.security.scanning.report import ScanReport
 
 SCHEMA = "https://docs.oasis-open.org/sarif/sarif/v2.1.0/errata01/os/schemas/sarif-schema-2.1.0.json"
 MAX_RESULTS = 25_000  # GitHub refuses a run that has more.

@@ -84,20 +84,6 @@ class ImageClaims(NamedTuple):
         return [claim for claim in self.claims if ids.intersection(claim.signers)]
 
 
-class ClaimCache:
-    """The results of `read_claims` for one repository, one transaction and one time."""
-
-    def __init__(self) -> None:
-        self._found: dict[tuple[Digest, str], ImageClaims] = {}
-
-    def read(self, reader: ManifestReader, digest: Digest, trust: SignerSet, now_ms: int) -> ImageClaims:
-        """Return the result of `read_claims`, which visits every attachment of the manifest."""
-        key = (digest, trust.project)
-        if key not in self._found:
-            self._found[key] = read_claims(reader, digest, trust, now_ms)
-        return self._found[key]
-
-
 @lru_cache(maxsize=1024)
 def signer_ids(signers: Signers) -> frozenset[str]:
     """Return the ids under which results name the signers."""

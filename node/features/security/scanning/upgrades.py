@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from node.features.security.scanning.report import ScanFinding
+from node.features.security.scanning.findings import ScanFinding
 from node.features.security.scanning.search.packages import compare_versions
 from node.features.security.scanning.suppression.products import parse_package
 

@@ -135,6 +135,7 @@ def identify_owner(purl: Any) -> Lookup | None:
     return distribution._replace(names=names, module=purl.qualifiers.get("rpmmod", ""))
 
 
+@lru_cache(maxsize=8192)
 def ecosystem_of(purl: str) -> str:
     """Return the ecosystem of a package, such as PyPI or Debian:12, or "" if it is not supported."""
     distro = re.search("[?&](distro=[^&#]*)", purl)

@@ -22,8 +22,9 @@ from node.errors import Conflict, InvalidRequest, Problem
 from node.features.content.catalog.search import visible_repositories
 from node.features.security.inspection.model import Severity
 from node.features.security.scanning.coverage import CoverageGap, feed_times, limit_gaps
+from node.features.security.scanning.findings import decode_matches
 from node.features.security.scanning.queries import PackageRow
-from node.features.security.scanning.report import decode_matches, overruled_packages
+from node.features.security.scanning.report import overruled_packages
 from node.features.security.scanning.results import ExternalReport
 from node.features.security.scanning.search import queries
 from node.features.security.scanning.search.coverage import ImageCounts, SearchCoverage

@@ -15,7 +15,7 @@ from node.features.security.scanning.coverage import (
     package_gap,
     unlisted_packages_gap,
 )
-from node.features.security.scanning.report import decode_matches
+from node.features.security.scanning.findings import decode_matches
 from node.features.security.scanning.search import queries
 from node.features.security.scanning.search.scan_states import RepositoryScans
 from node.schemas.base import Schema

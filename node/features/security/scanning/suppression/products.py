@@ -34,6 +34,7 @@ def parse_package(url: str) -> PackageName:
     return PackageName(parsed.type, name, parsed.version or "")
 
 
+@lru_cache(maxsize=8192)
 def normalize_name(name: str) -> str:
     """Return the form in which people's and scanners' spellings of a package's name are compared (PEP 503)."""
     return re.sub(r"[-_.]+", "-", name).lower()

@@ -11,7 +11,8 @@ from msgspec.structs import replace
 
 from node.features.security.scanning import sarif
 from node.features.security.scanning.coverage import CoverageGap
-from node.features.security.scanning.report import ScanFinding, ScanReport
+from node.features.security.scanning.findings import ScanFinding
+from node.features.security.scanning.report import ScanReport
 
 FINDING = ScanFinding(
     package="jinja",

@@ -107,6 +107,25 @@ class _Image(NamedTuple):
     digest: Digest
 
 
+class _PlannedStep(NamedTuple):
+    """A removal that can be undone, with the manifests to restore for it and the current row of its tag."""
+
+    repository: int
+    step: RemovalStep
+    restores: list[manifests.ManifestRows]
+    tag: tags.TagRow | None
+
+    @property
+    def target(self) -> Digest:
+        """The tag's target afterwards. A tag that exists again stays where it is."""
+        return self.tag.digest if self.tag and self.tag.digest else self.step.digest
+
+    @property
+    def is_exempt(self) -> bool:
+        """An image comes back with all of its attachments, even if a tag rule would refuse new ones."""
+        return self.tag is not None and attachment_subject(self.tag.name) is not None
+
+
 class _CheckedMove(NamedTuple):
     repository: int
     tag: tags.TagRow
@@ -349,12 +368,34 @@ def block_image(ctx: ApplyContext, command: BlockImage) -> CommandResult:
 def restore_images(ctx: ApplyContext, command: RestoreImages) -> CommandResult:
     """Restore the listed manifests that have not expired, and the listed tags that do not exist."""
     if repository := find_repository(ctx, command.repository):
-        steps = [step for step in command.steps if not _is_refused_attachment(ctx, command.repository, step)]
+        steps = _attempted_steps(ctx, command)
         images = [_Image(repository, step.digest) for step in steps]
         if result := _restore_batch_if_large(ctx, command, images):
             return result
         _restore_steps(ctx, [(repository, step) for step in steps], command.reason, sparse=command.sparse)
     return ctx.done(ctx.index)
+
+
+def preview_restore_images(
+    ctx: ApplyContext, command: RestoreImages, repository: int, visited: set[tuple[int, Digest]]
+) -> set[RemovalStep]:
+    """Return the steps that `restore_images` would undo, and change nothing. See `plan_restore` for `visited`.
+
+    Raises:
+        TagRuleBroken: a rule would refuse the command.
+    """
+    steps = [(repository, step) for step in _attempted_steps(ctx, command)]
+    undone = set()
+    for planned in _plan_steps(ctx, steps, visited, sparse=command.sparse):
+        if planned.tag and planned.tag.digest != planned.target and not planned.is_exempt:
+            tags.require_allowed(ctx, command.repository, planned.tag, planned.target)
+        if planned.target == planned.step.digest:
+            undone.add(planned.step)
+    return undone
+
+
+def _attempted_steps(ctx: ApplyContext, command: RestoreImages) -> list[RemovalStep]:
+    return [step for step in command.steps if not _is_refused_attachment(ctx, command.repository, step)]
 
 
 def _is_refused_attachment(ctx: ApplyContext, repository: RepositoryName, step: RemovalStep) -> bool:
@@ -364,29 +405,34 @@ def _is_refused_attachment(ctx: ApplyContext, repository: RepositoryName, step: 
     return tags.check_tag(ctx, repository.value, step.tag.value, "create", step.digest) is not None
 
 
-def _restore_steps(ctx: ApplyContext, steps: list[tuple[int, RemovalStep]], reason: str, *, sparse: bool) -> None:
-    """Undo each removal that can be undone. `steps` is extended by the attachments of the restored manifests.
+def _plan_steps(
+    ctx: ApplyContext, steps: list[tuple[int, RemovalStep]], visited: set[tuple[int, Digest]], *, sparse: bool
+) -> Iterator[_PlannedStep]:
+    """Yield the removals that can be undone. Each is planned only when the caller has handled the previous one.
 
     Steps that fail can all examine the same large tree, so the remaining steps are skipped once they reach a limit.
     """
-    visited: set[tuple[int, Digest]] = set()
     failed: set[tuple[int, Digest]] = set()
     remaining = MAX_TREE_MANIFESTS
     for repository, step in steps:
         if remaining <= 0 or (repository, step.digest) in failed:
             continue
-        existing = tags.find_tags(ctx, repository, [step.tag] if step.tag else [])
+        tag = tags.find_tags(ctx, repository, [step.tag])[0] if step.tag else None
         plan = plan_restore(ctx.connection, repository, step.digest, visited, sparse=sparse)
         if plan.missing:
             failed.add((repository, step.digest))
             remaining -= plan.examined
         else:
-            steps += _restore_manifests(ctx, plan.restores, reason)  # noqa: B909
-            for tag in existing:
-                # An image comes back with all of its attachments, even if a tag rule would refuse new ones.
-                is_attachment = attachment_subject(tag.name) is not None
-                named = repository_by_id(ctx, repository)
-                _restore_tag(ctx, named, tag, tag.digest or step.digest, reason, is_exempt=is_attachment)
+            yield _PlannedStep(repository, step, plan.restores, tag)
+
+
+def _restore_steps(ctx: ApplyContext, steps: list[tuple[int, RemovalStep]], reason: str, *, sparse: bool) -> None:
+    """Undo each removal that can be undone. `steps` is extended by the attachments of the restored manifests."""
+    for planned in _plan_steps(ctx, steps, set(), sparse=sparse):
+        steps += _restore_manifests(ctx, planned.restores, reason)
+        if planned.tag:
+            named = repository_by_id(ctx, planned.repository)
+            _restore_tag(ctx, named, planned.tag, planned.target, reason, is_exempt=planned.is_exempt)
 
 
 def _restore_tag(

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from consensus.model.names import Digest, Tag
+from consensus.model.names import Digest, RepositoryName, Tag
 from consensus.model.rules import TagChange, Violation, attachment_subject
 from consensus.model.tag_order import UNDATED
 from consensus.state.apply import events, tombstones
@@ -90,6 +90,12 @@ def check_tag(
     return check_digest_tag(ctx.connection, ctx.rules(), changed)
 
 
+def require_allowed(ctx: ApplyContext, repository: RepositoryName, tag: TagRow, target: Digest | None) -> None:
+    """Raise TagRuleBroken if a rule forbids giving a tag a new target, or deleting it if `target` is None."""
+    if violation := check_tag(ctx, repository.value, tag.name, _kind_of_change(tag, target), target):
+        raise TagRuleBroken(violation)
+
+
 def write_tag(
     ctx: ApplyContext,
     repository: StoredRepository,
@@ -117,9 +123,7 @@ def write_tag(
         return tag.mod_index
 
     if ctx.enforces_tag_rules and not is_exempt:
-        violation = check_tag(ctx, repository.name.value, tag.name, _kind_of_change(tag, target), target)
-        if violation:
-            raise TagRuleBroken(violation)
+        require_allowed(ctx, repository.name, tag, target)
 
     time_ms = events.event_time(ctx)
     if tag.digest and not is_expiry:

@@ -79,3 +79,18 @@ async def test_refusal_does_not_quote_the_command_of_a_button(secured: SecuredNo
     await repo.pin(await repo.image("v1"))
     refused = await admin.submit("/ui/repositories/-/settings/team/app", "Delete repository")
     assert "Remove the repository's pins first." in Document(refused).text
+
+
+async def test_restore_of_a_repository_asks_before_it_leaves_something_out(
+    secured: SecuredNode, admin: Browser
+) -> None:
+    repo = Repo(secured.admin)
+    first, _ = await repo.images("v1", "v2")
+    await repo.api.post("/repository-deletions/team/app")
+    newer = await repo.image("v2")
+
+    question = await admin.submit(DELETED, "Restore repository")
+    assert "1 tag and 0 manifests will be left out" in Document(question).text
+    assert await repo.tags() == {"v2": newer}
+    await admin.submit(question, "Restore")
+    assert await repo.tags() == {"v1": first, "v2": newer}

@@ -125,11 +125,10 @@ def _delete_batch(ctx: ApplyContext, repository: StoredRepository, deletion: _De
 
 def restore_repository(ctx: ApplyContext, command: RestoreRepository) -> CommandResult:
     """Undo the newest removals that remain of a deletion. Tags and texts that have been set since then stay."""
-    row = ctx.row(f"{_SELECT} AND id = ?", find_repository(ctx, command.repository), command.deletion)
-    if row is None:
+    deletion = _find_deletion(ctx, command)
+    if deletion is None:
         return ctx.not_found(ResultReason.REPOSITORY_UNKNOWN, mod_index=ctx.index)
 
-    deletion = _Deletion(*row)
     reason = f"undo of {deletion.detail}"
     for limit in (BATCH_SIZE, 1):  # A step that is too large by itself is skipped.
         steps, last_cursor = _next_steps(ctx, deletion, limit)
@@ -150,6 +149,38 @@ def restore_repository(ctx: ApplyContext, command: RestoreRepository) -> Command
     else:
         _save(ctx, deletion._replace(last_cursor=last_cursor, is_open=False))
 
+    return _restore_result(ctx, deletion, steps, is_complete=is_complete)
+
+
+def preview_restore_repository(ctx: ApplyContext, command: RestoreRepository) -> list[CommandResult]:
+    """Return the result that `restore_repository` would have for each remaining batch. This changes nothing.
+
+    Raises:
+        TagRuleBroken: a rule would refuse a batch.
+    """
+    results = []
+    visited: set[tuple[int, Digest]] = set()
+    deletion = _find_deletion(ctx, command)
+    while deletion and deletion.last_cursor >= deletion.id:
+        steps, last_cursor = _next_steps(ctx, deletion, BATCH_SIZE)
+        batch = RestoreImages(command.repository, tuple(steps), deletion.detail, command.sparse)
+        undone = history.preview_restore_images(ctx, batch, deletion.repository, visited)
+
+        others = [step for step in steps if step not in undone]
+        results.append(_restore_result(ctx, deletion, others, is_complete=last_cursor < deletion.id))
+        deletion = deletion._replace(last_cursor=last_cursor)
+    return results
+
+
+def _find_deletion(ctx: ApplyContext, command: RestoreRepository) -> _Deletion | None:
+    row = ctx.row(f"{_SELECT} AND id = ?", find_repository(ctx, command.repository), command.deletion)
+    return _Deletion(*row) if row else None
+
+
+def _restore_result(
+    ctx: ApplyContext, deletion: _Deletion, steps: list[RemovalStep], *, is_complete: bool
+) -> CommandResult:
+    """Return the result of a batch, which lists those of `steps` that are not restored."""
     skipped = [step for step in steps if not _is_restored(ctx, deletion.repository, step)]
     return replace(
         ctx.done(ctx.index, created=is_complete),

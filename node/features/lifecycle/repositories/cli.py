@@ -184,18 +184,16 @@ def restore_repository(
     content = _content(result.tags - result.skipped_tags, result.manifests - result.skipped_manifests)
     if as_json:
         show_json(result)
-    elif dry_run:
-        click.echo(f"would restore up to {content} of {result.repository} (dry run)")
-    elif result.is_partly_expired:
-        click.echo(f"restored a part of {result.repository}")
     else:
-        click.echo(f"restored {content} of {result.repository}")
+        subject = f"{'a part' if result.is_partly_expired else content} of {result.repository}"
+        click.echo(f"would restore {subject} (dry run)" if dry_run else f"restored {subject}")
 
     if result.is_partly_expired:
         raise click.ClickException(deletion.PARTLY_EXPIRED)
     if result.skipped_tags or result.skipped_manifests:
         skipped = _content(result.skipped_tags, result.skipped_manifests)
-        raise click.ClickException(f"{skipped} were not restored, because they were pushed again, expired or purged")
+        outcome = "would not be restored" if dry_run else "were not restored"
+        raise click.ClickException(f"{skipped} {outcome}, because they were pushed again, expired or purged")
 
 
 @click.command("delete")

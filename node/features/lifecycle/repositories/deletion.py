@@ -10,9 +10,13 @@ from typing import Annotated
 
 from msgspec import Meta
 
+from consensus.db.files import read_meta
 from consensus.model.manifest import MAX_INTEGER
 from consensus.model.names import Digest, RepositoryName
 from consensus.model.rules import PINS_BY_REPOSITORY
+from consensus.state.apply.context import ApplyContext
+from consensus.state.apply.repositories.deletion import preview_restore_repository
+from consensus.state.apply.tags import TagRuleBroken
 from consensus.state.commands.base import Command, CommandResult, ResultStatus
 from consensus.state.commands.repositories import DeleteRepository, RestoreRepository
 from consensus.state.read import events
@@ -196,11 +200,13 @@ async def restore_repository(services: Services, request: RepositoryRestoreReque
     await services.registry.checks.authorize_add(services.requester(Purpose.ROLLBACK), Addition(repository))
     deletion = await services.read(partial(_find_deletion, request.repository, request.deletion))
 
-    results = []
-    if not request.dry_run:
-        sparse = services.config.registry.sparse_indexes or services.registry.upstreams.is_cached(repository)
+    sparse = services.config.registry.sparse_indexes or services.registry.upstreams.is_cached(repository)
+    command = RestoreRepository(repository, deletion.id, sparse)
+    if request.dry_run:
+        results = await read_in_background(services, partial(_preview_restore, command))
+    else:
         progress = f"The restore of {repository} has stopped. Repeat it to continue."
-        results = await _propose_batches(services, RestoreRepository(repository, deletion.id, sparse), progress)
+        results = await _propose_batches(services, command, progress)
 
     oldest_event = await services.read(events.anchor)
     return RestoredRepository(
@@ -214,6 +220,15 @@ async def restore_repository(services: Services, request: RepositoryRestoreReque
         has_more=bool(results) and not results[-1].created,
         is_partly_expired=deletion.id < oldest_event.cursor,
     )
+
+
+def _preview_restore(command: RestoreRepository, txn: ReadTxn) -> list[CommandResult]:
+    context = txn.inspect(lambda connection: ApplyContext(connection, read_meta(connection)))
+    try:
+        return preview_restore_repository(context, command)
+    except TagRuleBroken as error:
+        refusal = RuleViolated(error.violation)
+        raise Conflict(f"{refusal} The restore of {command.repository} would stop at this tag.") from refusal
 
 
 async def _propose_batches(services: Services, command: Command, progress: str) -> list[CommandResult]:

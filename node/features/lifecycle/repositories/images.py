@@ -23,9 +23,9 @@ from node.features.lifecycle.retention.api import undo_removals
 from node.management.operation import operation
 from node.management.reads import read_in_background
 from node.management.services import Services
-from node.registry.checks import ROLLBACK_ACTIONS, require_access
 from node.registry.images.queries import parents
 from node.registry.purposes import Purpose
+from node.registry.rules import Addition
 from node.schemas.api import ApiRequest, Repository
 from node.schemas.base import Schema
 from node.schemas.images import ImageQuery
@@ -107,8 +107,8 @@ async def restore_image(services: Services, request: ImageRestoreRequest) -> Res
 
     This works within the rollback window. The caller needs the permissions pull, push and delete.
     """
-    require_access(services.requester(Purpose.ROLLBACK), request.repository, *ROLLBACK_ACTIONS)
     repository = RepositoryName.parse(request.repository)
+    await services.registry.checks.authorize_add(services.requester(Purpose.ROLLBACK), Addition(repository))
     digest = Digest.parse(request.digest)
     manifests = await read_in_background(services, partial(_plan_restore, services, repository, digest))
 

@@ -5,6 +5,7 @@ No repository's name starts with "-", so these paths cannot be that of a tag lis
 
 from __future__ import annotations
 
+from msgspec.structs import replace
 from starlette.responses import Response
 
 from consensus.errors import InvalidName
@@ -102,9 +103,13 @@ async def restore(view: View) -> Response:
         return view.redirect(f"/repositories/{repository}", f"Restored {format_count(len(rollback.changes), 'tag')}.")
 
     request = deletion.RepositoryRestoreRequest(repository, view.number("deletion"))
+    is_continued = bool(view["skipped"])
+    if not is_continued and (question := await _confirm_partial_restore(view, request)):
+        return question
+
     result = await view.api.call(deletion.restore_repository, request)
     skipped = result.skipped_tags + result.skipped_manifests
-    if view["skipped"]:
+    if is_continued:
         skipped += view.number("skipped")
     if result.has_more:
         return view.render("repository_progress", activity=f"Restoring {repository}", values={"skipped": skipped})
@@ -115,6 +120,23 @@ async def restore(view: View) -> Response:
     if result.is_partly_expired:
         warning += f" Warning: {deletion.PARTLY_EXPIRED}."
     return view.redirect(f"/repositories/{repository}", f"Restored {repository}.{warning}")
+
+
+async def _confirm_partial_restore(view: View, request: deletion.RepositoryRestoreRequest) -> Response | None:
+    """Return a page that asks for confirmation, if the restore would leave something out."""
+    preview = await view.api.call(deletion.restore_repository, replace(request, dry_run=True))
+    effects = []
+    if preview.skipped_tags or preview.skipped_manifests:
+        tag_count = format_count(preview.skipped_tags, "tag")
+        manifest_count = format_count(preview.skipped_manifests, "manifest")
+        effects.append(f"{tag_count} and {manifest_count} will be left out: pushed again, expired or purged.")
+    if preview.is_partly_expired:
+        effects.append(f"Note that {deletion.PARTLY_EXPIRED}.")
+    if not effects:
+        return None
+
+    repository = request.repository
+    return view.confirm_plan(f"Restore a part of {repository}?", "Restore", _DELETED + repository, effects, effects)
 
 
 @PAGES.post("/delete-tags")

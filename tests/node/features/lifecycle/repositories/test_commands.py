@@ -182,7 +182,7 @@ async def test_console_continues_a_large_deletion_and_restore(data_dir: Path, mo
         browser = await Browser(node).log_in(await node.user("root", "admin"))
         deleted = await finish("settings", {"change": "delete", "confirmed": "yes"})
         await node.admin.node.push_image("pay/app", "v2", "newer")
-        assert (await finish("deleted", {"deletion": deleted["deletion"]}))["skipped"] == "1"
+        assert (await finish("deleted", {"deletion": deleted["deletion"], "confirmed": "yes"}))["skipped"] == "1"
         assert len(await node.admin.items("/repositories/pay/app/tags")) == 2
 
 

@@ -233,11 +233,13 @@ class Authenticator(Protocol):
         is_blob_pull: bool = False,
         is_repeat: bool = False,
         continues_upload: bool = False,
+        counts_anonymous: bool = True,
     ) -> Caller:
         """Return the caller, with the permissions that are in force in the cluster now.
 
         `is_repeat` means that the request was authenticated before, and is not counted against rate limits again.
         `continues_upload` means that the header has opened the request's upload, so its token may have expired.
+        Without `counts_anonymous`, rate limits do not apply to a request that lacks valid credentials.
 
         Raises:
             InvalidCredentials, RateLimited: the request must be refused.
@@ -271,6 +273,7 @@ class NoAuthentication:
         is_blob_pull: bool = False,
         is_repeat: bool = False,
         continues_upload: bool = False,
+        counts_anonymous: bool = True,
     ) -> Caller:
         """Return the caller."""
         return self._caller

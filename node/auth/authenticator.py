@@ -102,6 +102,7 @@ class RbacAuthenticator:
         is_blob_pull: bool = False,
         is_repeat: bool = False,
         continues_upload: bool = False,
+        counts_anonymous: bool = True,
     ) -> Caller:
         """Return the caller. If the state cannot be confirmed, only the blobs of public repositories are served."""
         try:
@@ -119,9 +120,10 @@ class RbacAuthenticator:
             principal = principal or await self._log_in(state, header or b"", address)
             principal.check_address(address)
         except InvalidCredentials:
-            self.count(self.anonymous(state), address)
+            if counts_anonymous:
+                self.count(self.anonymous(state), address)
             raise
-        if not is_repeat:
+        if not is_repeat and (principal.account or counts_anonymous):
             self.count(principal, address)
         if principal.account and principal.account.is_user and self._refuses_people():
             return PublicOnlyPrincipal(principal.state, principal.login, principal.scope)

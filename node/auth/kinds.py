@@ -156,7 +156,10 @@ class RoleBinding(ResourceSpec, frozen=True):
 
 
 class RateLimit(ResourceSpec, frozen=True):
-    """A limit on the requests that each node accepts. A request over any matching limit gets HTTP 429."""
+    """A limit on the requests that each node accepts. A request over any matching limit gets HTTP 429.
+
+    It does not apply to administrators, or to anonymous requests to the management API, with which a login starts.
+    """
 
     requests_per_second: Annotated[float, Meta(ge=0.001, le=1e6, description="The sustained rate.")]
     burst: Annotated[int, Meta(ge=1, le=1_000_000, description="The number of requests allowed at once.")] = 100

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 from functools import lru_cache
 from ipaddress import ip_network
 from typing import Any, NamedTuple
@@ -101,7 +102,10 @@ class Principal(Caller):
             self.limits = _limits(account, credential, self.lost_creator)
             networks = (tuple(account.spec.get("allowed_networks", ())), credential.allowed_networks)
             self.network_limits = list(filter(None, networks))
+
         self.grants = state.grants(account)
+        if self.grants.limits and account and self.allows_with_new_token(Action.MANAGE, ALL_REPOSITORIES):
+            self.grants = replace(self.grants, limits=())  # An administrator must be able to remove any RateLimit.
 
     @property
     def creators(self) -> tuple[str, ...]:

@@ -231,7 +231,8 @@ class ManagementApp:
         """Set the request's caller and check its permission. Being anonymous is enough only for a public operation."""
         is_public = operation.permission is Action.PUBLIC
         header = None if is_public else record.headers.get(b"authorization")
-        record.caller = caller = await self._authenticator.authenticate(header, record.address)
+        # An anonymous client can only start a login here, and a RateLimit must not prevent that of an administrator.
+        record.caller = caller = await self._authenticator.authenticate(header, record.address, counts_anonymous=False)
         if not is_public:
             caller.authorize(Action.CONNECT)
             record.repository = "" if repository is None else RepositoryName.parse(repository).value

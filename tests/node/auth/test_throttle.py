@@ -71,7 +71,7 @@ def test_new_keys_do_not_displace_a_throttled_one(monkeypatch: pytest.MonkeyPatc
 
 async def test_a_limit_counts_every_path_once(secured: SecuredNode, monkeypatch: pytest.MonkeyPatch) -> None:
     await secured.admin.node.push_image("a", "v1")
-    robot, other = await secured.robot("ci", "admin"), await secured.robot("other", "reader")
+    robot, other = await secured.robot("ci", "maintainer"), await secured.robot("other", "reader")
     token = await secured.bearer(robot, "registry:api:*")
     await secured.admin.apply(document("RateLimit", "slow", {"requests_per_second": 0.125, "burst": 5}))
     async with secured.real_server() as server:

@@ -43,15 +43,16 @@ async def test_a_logout_with_an_expired_access_token_ends_the_session(
 
 
 async def test_a_logout_that_a_thief_prevents_is_not_reported_as_a_success(
-    secured: SecuredNode, admin: Browser, monkeypatch: pytest.MonkeyPatch
+    secured: SecuredNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    browser = await Browser(secured).log_in(await secured.user("alice"))
     set_throttle_clock(monkeypatch, 0)
-    limit = {"requests_per_second": 1, "burst": 1, "subjects": ["user:root"]}
+    limit = {"requests_per_second": 1, "burst": 1, "subjects": ["user:alice"]}
     await secured.admin.apply(document("RateLimit", "slow", limit))
-    await secured.refresh(admin.cookies["__Host-meridian_refresh"])
+    await secured.refresh(browser.cookies["__Host-meridian_refresh"])
 
-    admin.cookies.delete("__Host-meridian_access")
-    response = await admin.send_form("/ui/logout", {}, follow_redirects=True)
+    browser.cookies.delete("__Host-meridian_access")
+    response = await browser.send_form("/ui/logout", {}, follow_redirects=True)
     assert "could not be revoked" in response.text
 
 

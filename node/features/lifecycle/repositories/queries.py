@@ -63,6 +63,23 @@ def uncounted_bytes(txn: ReadTxn, repository: int, quota: str) -> int:
     return int(txn.query(query, repository, quota)[0][0])
 
 
+def added_deleted_bytes(txn: ReadTxn, repository: int, quota: str) -> int:
+    """Return by how much a quota's deleted blobs would grow if it got a repository.
+
+    It is negative if the repository mostly uses blobs that the quota counts as deleted.
+    """
+    query = (
+        "WITH used AS (SELECT blob FROM manifest_blobs WHERE repository = ?1)"
+        " SELECT total(b.size_bytes) FILTER (WHERE i.item IS NULL AND l.blob NOT IN used)"
+        " - total(b.size_bytes) FILTER (WHERE i.uses = 0 AND l.blob IN used)"
+        " FROM links l CROSS JOIN blobs b ON b.id = l.blob"
+        " LEFT JOIN quota_items i ON i.quota = (SELECT id FROM quotas WHERE name = ?2) AND i.item = l.blob"
+        " WHERE l.repository = ?1"
+        " AND NOT EXISTS (SELECT 1 FROM pending_links p WHERE p.repository = ?1 AND p.blob = l.blob)"
+    )
+    return int(txn.query(query, repository, quota)[0][0])
+
+
 def deletions(txn: ReadTxn, repository: int, upto: int, limit: int) -> list[DeletionRow]:
     """Return up to `limit` deletions that can be undone and whose id is at most `upto`, newest first."""
     query = (

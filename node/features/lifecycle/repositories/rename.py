@@ -40,11 +40,11 @@ from node.management.reads import read_in_background
 from node.management.services import Services
 from node.registry.checks import ContentDestination
 from node.registry.purposes import Purpose
-from node.registry.rules import Addition
+from node.registry.rules import DELETED_QUOTA_FACTOR, Addition
 from node.schemas.api import ApiRequest, Repository
 from node.schemas.base import Schema
 from node.schemas.impact import Impact
-from node.units import format_count
+from node.units import format_count, format_size
 from replication.placement.rules import denied_regions
 
 MAX_ATTEMPTS = 8
@@ -151,6 +151,7 @@ def _plan(services: Services, old: RepositoryName, new: RepositoryName, txn: Rea
     _check_size(txn, command)
     if project_of(old.value) != project_of(new.value):
         _check_quota(txn, new.value, counts)
+        _check_deleted_layers(txn, command)
 
     consequences = _consequences(txn, old.value, new.value, counts)
     return _Plan(command, counts, list(consequences))
@@ -218,6 +219,24 @@ def _check_quota(txn: ReadTxn, new: str, counts: queries.RepositoryCounts) -> No
     )
     if violation := quotas.excess(project, txn.project_limits().of(new), before, after):
         raise RuleViolated(violation)
+
+
+def _check_deleted_layers(txn: ReadTxn, command: RenameRepository) -> None:
+    """Check the limit on deleted layers, which only gateways enforce. No quota would refuse to restore them."""
+    project = project_of(command.target.value)
+    max_bytes = txn.project_limits().of(command.target.value).max_bytes
+    if max_bytes is None:
+        return
+
+    limit_bytes = DELETED_QUOTA_FACTOR * max_bytes
+    added_bytes = queries.added_deleted_bytes(txn, command.repository_id, project)
+    total_bytes = txn.inspect(partial(quotas.usage, name=project)).deleted_bytes + added_bytes
+    if added_bytes > 0 and total_bytes > limit_bytes:
+        raise Conflict(
+            f"cannot rename {command.repository} to {command.target}: the deleted layers of project {project} would "
+            f"take {format_size(total_bytes)}, and its quota allows {format_size(limit_bytes)} for those. Raise "
+            "max_bytes, or erase the repository's deleted images (`meridian image purge`)."
+        )
 
 
 def _consequences(txn: ReadTxn, old: str, new: str, counts: queries.RepositoryCounts) -> Iterator[str]:

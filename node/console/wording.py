@@ -15,6 +15,7 @@ _FLAG_HINT = re.compile(r" \((?:(?:add|use|see) --[^()]*|`meridian [^`]*`)\)")
 _STARTS_WITH_WORD = re.compile(r"[a-z]+(?:'[a-z]+)?[,:;]?(?: |$)")
 _RESOURCE_PREFIX = re.compile(r"^[A-Z][A-Za-z]+ [^ ]+: ")
 _BOUND = re.compile(r"expected (array|object|str|int|float)(?: of length)? ([<>]=?) (-?[0-9]{1,20}(?:\.[0-9]+)?)")
+_SUBSCRIPT = re.compile(r"\[[^\[\]]*\]")  # The key of a map appears as `[...]`.
 _COMPARISONS = {">=": "at least", "<=": "at most", ">": "more than", "<": "less than"}
 
 
@@ -69,7 +70,7 @@ def sentence(titles: Mapping[str, str], text: str) -> str:
 
 def input_name(field: str) -> str:
     """Return the name of the input that a problem's field stands for, such as `tags` for `spec.tags[1]`."""
-    return field.rpartition(".")[2].partition("[")[0]
+    return _SUBSCRIPT.sub("", field).rpartition(".")[2]
 
 
 def field_error(message: str, field: str) -> str:

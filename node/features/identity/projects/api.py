@@ -204,7 +204,8 @@ async def create_project(services: Services, creation: ProjectCreation) -> Apply
         result = await _apply(services, [project, *bindings], dry_run=creation.dry_run)
     except Conflict as error:
         if await services.read(lambda txn: get_resource(txn, PROJECT_KIND, name)):
-            raise Conflict(f"the name is taken: the project {name} exists already; nothing was changed") from error
+            message = f"the name is taken: the project {name} exists already; nothing was changed"
+            raise Conflict(Problem(message, "name")) from error
         raise
 
     state = await services.read(services.access.load)

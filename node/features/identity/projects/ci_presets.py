@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from node.auth.providers.kinds import GITHUB_ISSUER
-from node.console.client import Refusal
+from node.console.references import mistake
 from node.schemas.resources import ResourceDocument
 
 GITLAB_ISSUER = "https://gitlab.com"
@@ -68,11 +68,11 @@ def gitlab_spec(host: str, project_id: int, url: str) -> dict[str, Any]:
     """Return the spec that admits the jobs of the protected branches and tags of one project.
 
     Raises:
-        Refusal: the URL has a path, as the URL of a project does.
+        Refusal: the URL lacks a scheme or a host, or has a path as the URL of a project does.
     """
     issuer = url.lower().rstrip("/")
-    if issuer.count("/") > 2:
-        raise Refusal(400, f"enter the URL of GitLab itself, without a path, such as {GITLAB_ISSUER}")
+    if not re.fullmatch(r"https?://[^/]+", issuer):
+        raise mistake("url", f"enter the URL of GitLab itself, without a path, such as {GITLAB_ISSUER}")
 
     claims = {"project_id": [str(project_id)], "ref_protected": ["true"]}
     return {"issuer": issuer, "audience": host, "claims": claims}

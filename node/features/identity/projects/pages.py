@@ -159,7 +159,8 @@ async def connect_ci(view: View) -> Response:
     """Create a CI identity that can push to the project. For an administrator, this also registers its issuer."""
     _check_platform(view)
     project = await find_project(view)
-    if view["platform"] == "github":
+    is_github = view["platform"] == "github"
+    if is_github:
         spec = ci_presets.github_spec(view.host, view.number("id"), view["branch"].strip())
     else:
         spec = ci_presets.gitlab_spec(view.host, view.number("id"), view["url"].strip())
@@ -170,7 +171,8 @@ async def connect_ci(view: View) -> Response:
         name = "-".join(re.findall("[a-z0-9]+", spec["issuer"].lower().partition("://")[2]))
         documents.append(ResourceDocument(WORKLOAD_IDENTITY.name, name, {"issuer": spec["issuer"]}))
 
-    warnings = await create_together(view, documents)
+    with showing_at("branch", "claims") if is_github else showing_at("url", "issuer"):
+        warnings = await create_together(view, documents)
     message = with_warnings(f"Created the CI identity {identity.name}. Copy its pipeline below.", warnings)
     return view.redirect(f"/projects/{project.name}/robots?pipeline={identity.name}", message)
 

@@ -171,19 +171,23 @@ def _check_blocks(txn: ReadTxn, old: RepositoryName, new: RepositoryName) -> Non
 def _check_names(services: Services, txn: ReadTxn, old: RepositoryName, new: RepositoryName) -> None:
     refusal = f"cannot rename {old} to {new}"
     if new.value.startswith(RESERVED_PREFIX):
-        raise Conflict(f"{refusal}: the prefix {RESERVED_PREFIX} is reserved for the registry's own data")
+        raise _bad_target(f"{refusal}: the prefix {RESERVED_PREFIX} is reserved for the registry's own data")
     for name in (old, new):
         if services.registry.upstreams.is_cached(name, txn):
             raise Conflict(f"{refusal}: {name} is the cache of an upstream. Promote images (`meridian image promote`).")
     if queries.counts(txn, new.value).manifests:
-        raise Conflict(f"{refusal}: {new} already exists. Choose another name.")
+        raise _bad_target(f"{refusal}: {new} already exists. Choose another name.")
     if txn.inspect(partial(has_content, name=new.value)):
-        raise Conflict(
+        raise _bad_target(
             f"{refusal}: {new} still has deleted images that can be restored, or blobs. Choose another name, or wait "
             "until the rollback window has ended and garbage collection has erased them."
         )
     if len(list(name_periods(txn, old.value))) > MAX_RENAMES:
         raise Conflict(f"{refusal}: its history has {MAX_RENAMES} renames. Wait until the oldest have been trimmed.")
+
+
+def _bad_target(message: str) -> Conflict:
+    return Conflict(Problem(message, "target"))
 
 
 def _check_size(txn: ReadTxn, command: RenameRepository) -> None:

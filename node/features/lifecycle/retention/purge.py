@@ -24,7 +24,7 @@ from consensus.state.read.view import ReadTxn
 from consensus.system.tasks import run_all
 from node.access import ALL_REPOSITORIES, Action
 from node.cluster.client import UnreachableMember
-from node.errors import Conflict, NotFound
+from node.errors import Conflict, NotFound, Problem
 from node.features.lifecycle.retention import queries
 from node.features.lifecycle.retention.graph import ImageGraph, Item
 from node.features.lifecycle.retention.planner import BATCH_STEPS
@@ -131,7 +131,7 @@ async def purge_digest(services: Services, request: PurgeRequest) -> PurgeResult
 
     if request.dry_run:
         if not purges and not await read_in_background(services, partial(_may_have_left_bytes, digest)):
-            raise NotFound(not_found)
+            raise NotFound(Problem(not_found, "digest"))
         return PurgeResult(dry_run=True, repositories=contents, shared_blobs=shared, other_copies=other_copies)
 
     await _remove_from_repositories(services, request, purges)

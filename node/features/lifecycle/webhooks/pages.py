@@ -7,7 +7,7 @@ from urllib.parse import urlencode
 from starlette.responses import Response
 
 from consensus.model.projects import qualified_name
-from node.console.client import Refusal
+from node.console.client import Refusal, showing_at
 from node.console.navigation import Tab
 from node.console.routing import PageGroup
 from node.console.view import View
@@ -68,7 +68,8 @@ async def replay(view: View) -> Response:
     if question := view.confirm(f"Continue {name} after {position}?", "Continue", _page_of(view), effects):
         return question
 
-    await view.api.call(api.replay_webhook, api.ReplayRequest(view["webhook"], after, project=view["project"]))
+    with showing_at("cursor", "after"):
+        await view.api.call(api.replay_webhook, api.ReplayRequest(view["webhook"], after, project=view["project"]))
     return view.redirect(_page_of(view), f"The webhook {name} continues after {position}.")
 
 

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from starlette.responses import Response
 
-from node.console.client import Refusal
+from node.console.client import showing_at
 from node.console.navigation import Tab
+from node.console.references import mistake
 from node.console.routing import PageGroup
 from node.console.view import View
 from node.features.operations.regions.api import RegionRequest
@@ -31,11 +32,12 @@ async def start_warming(view: View) -> Response:
     try:
         since_seconds = parse_duration(view["since"] or "7d")
     except ValueError as error:
-        raise Refusal(400, str(error)) from error
+        raise mistake("since", str(error)) from error
     request = WarmingRequest(view["region"], view["like"] or None, since_seconds, undrain=bool(view["undrain"]))
 
     if not view["confirmed"]:
-        preview = await view.api.call(api.preview_warming, request)
+        with showing_at("since", "since_seconds"):
+            preview = await view.api.call(api.preview_warming, request)
         effects = [f"The pulls cover {preview.describe()}."]
         effects += [f"Note that {warning}." for warning in preview.warnings]
         effects += [f"The job will fail at its end, because {problem}." for problem in preview.problems]

@@ -22,9 +22,9 @@ from node.features.security.admission.kinds import admission_policies
 from node.features.security.admission.queries import last_changes
 from node.features.security.admission.verdict import Criteria, Verdict, decide
 from node.features.security.inspection.model import Severity
-from node.features.security.scanning.evidence import Evidence
 from node.features.security.scanning.report import ScanReport
 from node.features.security.scanning.settings import SETTINGS_KINDS, ScanSettings
+from node.features.security.scanning.verdict_inputs import VerdictInputs
 from node.management.operation import operation
 from node.management.reads import read_in_background
 from node.management.services import Services
@@ -145,10 +145,10 @@ def summarize_images(
         cached = cache.get((repository, digest))
         if cached is None or cached.version != version or now_ms not in cached.valid_ms:
             criteria = criteria or Criteria(admission_policies(txn).of(repository.value), ScanSettings(txn), now_ms)
-            evidence = criteria.evidence(txn, repository)
-            verdict = decide(criteria, repository, digest, txn, evidence)
+            inputs = criteria.new_inputs(txn, repository)
+            verdict = decide(criteria, repository, digest, txn, inputs)
             expires_ms = min(verdict.expires_ms, now_ms + CACHE_MS)
-            summary = _summarize(evidence, digest, criteria, verdict)
+            summary = _summarize(inputs, digest, criteria, verdict)
             cached = _Cached(version, range(now_ms, expires_ms), summary)
             make_room(cache, MAX_CACHED, lambda key, _: project_of(key[0].value))
             cache[repository, digest] = cached
@@ -167,16 +167,16 @@ def scan_state(report: ScanReport) -> ScanState:
     return "complete" if is_complete else "incomplete"
 
 
-def _summarize(evidence: Evidence, digest: Digest, criteria: Criteria, verdict: Verdict) -> ImageVerdict:
+def _summarize(inputs: VerdictInputs, digest: Digest, criteria: Criteria, verdict: Verdict) -> ImageVerdict:
     signature: SignatureState = "unknown"
     scan: ScanState = "failed"
     findings = {}
     suppressed = 0
     stale_advisories: tuple[str, ...] = ()
     with suppress(TooLarge):
-        signature = _signature_state(evidence, digest)
+        signature = _signature_state(inputs, digest)
     with suppress(TooLarge):
-        report = evidence.builder(digest).report
+        report = inputs.builder(digest).report
         scan = scan_state(report)
         findings = {severity: count for severity, count in report.counts.items() if count}
         suppressed = len(report.suppressed)
@@ -202,12 +202,12 @@ def _verdict_state(verdict: Verdict) -> VerdictState:
     return "warned" if verdict.violations else "admitted"
 
 
-def _signature_state(evidence: Evidence, digest: Digest) -> SignatureState:
-    reader = evidence.reader
+def _signature_state(inputs: VerdictInputs, digest: Digest) -> SignatureState:
+    reader = inputs.reader
     trusted_types = set[str]()
     is_pending = False
-    for trust in evidence.settings.signers_of(reader.repository.value):
-        found = evidence.claims(digest, trust)
+    for trust in inputs.settings.signers_of(reader.repository.value):
+        found = inputs.claims(digest, trust)
         trusted_types.update(claim.type for claim in found.claims if trust.ids.intersection(claim.signers))
         is_pending = is_pending or bool(found.pending)
 

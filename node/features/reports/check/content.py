@@ -225,11 +225,11 @@ def _read_admission(
 ) -> tuple[Verdict, AdmissionStatus | None]:
     policies = admission_policies(txn).of(repository.value)
     criteria = Criteria(policies, ScanSettings(txn), clock.cluster_ms(), use="pull")
-    evidence = criteria.evidence(txn, repository)
-    verdict = decide(criteria, repository, digest, txn, evidence)
+    inputs = criteria.new_inputs(txn, repository)
+    verdict = decide(criteria, repository, digest, txn, inputs)
 
     status = None
     if with_status and txn.resolve(repository, digest):
         with suppress(TooLarge):  # The verdict reports that.
-            status = admission_status(criteria._replace(use="report"), digest, evidence)
+            status = admission_status(criteria._replace(use="report"), digest, inputs)
     return verdict, status

@@ -30,9 +30,9 @@ from node.features.security.admission.verdict import Criteria, PolicyViolation, 
 from node.features.security.inspection.model import Claim
 from node.features.security.scanning.api import ImageSelector
 from node.features.security.scanning.coverage import CoverageGap
-from node.features.security.scanning.evidence import Evidence
 from node.features.security.scanning.settings import ScanSettings
 from node.features.security.scanning.signatures import SignerSet, signer_ids
+from node.features.security.scanning.verdict_inputs import VerdictInputs
 from node.management.operation import operation
 from node.management.projects import allows_in_project, authorize_in_project
 from node.management.reads import read_in_background
@@ -131,29 +131,29 @@ async def get_admission(services: Services, query: ImageSelector) -> AdmissionSt
     def read(txn: ReadTxn) -> AdmissionStatus:
         repository, digest = query.resolve(txn)
         criteria = Criteria(admission_policies(txn).of(repository.value), ScanSettings(txn), clock.cluster_ms())
-        return admission_status(criteria, digest, criteria.evidence(txn, repository))
+        return admission_status(criteria, digest, criteria.new_inputs(txn, repository))
 
     return await read_in_background(services, read)
 
 
-def admission_status(criteria: Criteria, digest: Digest, evidence: Evidence) -> AdmissionStatus:
+def admission_status(criteria: Criteria, digest: Digest, inputs: VerdictInputs) -> AdmissionStatus:
     """Return the result of `get_admission`. Raises TooLarge. Call it in `read_in_background`."""
-    repository = evidence.reader.repository
+    repository = inputs.reader.repository
     policies = criteria.policies
-    verdict = decide(criteria, repository, digest, evidence.reader.txn, evidence)
+    verdict = decide(criteria, repository, digest, inputs.reader.txn, inputs)
 
     gaps: tuple[CoverageGap, ...] = ()
     awaits_scan = False
     if any(map(needs_scan, policies.values())):
         with suppress(TooLarge):  # The verdict reports that.
-            report = evidence.builder(digest).report
+            report = inputs.builder(digest).report
             gaps = report.gaps
             awaits_scan = report.status == "pending"
 
     trusted: list[Claim] = []
     rejected: list[str] = []
     for trust in criteria.settings.signers_of(repository.value):
-        found = evidence.claims(digest, trust)
+        found = inputs.claims(digest, trust)
         trusted += [claim for claim in found.claims if trust.ids.intersection(claim.signers)]
         rejected += found.rejected
     verified = dict.fromkeys(msgspec.convert(claim, VerifiedClaim, from_attributes=True) for claim in trusted)

@@ -22,7 +22,6 @@ from node.features.security.admission.cached_indexes import is_cached_index, is_
 from node.features.security.admission.expression import SIGNATURE_FIELDS, ExpressionFailed, evaluate, uses_variable
 from node.features.security.admission.kinds import AdmissionPolicy, ImageBlock, ProvenanceRule, VulnerabilityRule
 from node.features.security.inspection.model import Claim
-from node.features.security.scanning.evidence import Evidence
 from node.features.security.scanning.findings import ScanFinding
 from node.features.security.scanning.kinds import Signers
 from node.features.security.scanning.report import ReportBuilder, ScanReport
@@ -30,6 +29,7 @@ from node.features.security.scanning.results import ContentStatus, check_content
 from node.features.security.scanning.settings import ScanSettings
 from node.features.security.scanning.signatures import ImageClaims
 from node.features.security.scanning.suppression.products import parse_package
+from node.features.security.scanning.verdict_inputs import VerdictInputs
 from node.registry.images.manifests import ManifestInfo
 from node.schemas.base import Schema
 from node.telemetry.logs import timestamp
@@ -114,19 +114,19 @@ class Criteria(NamedTuple):
         """Return whether the image is being copied from this repository into another one."""
         return self.target not in ("", repository.value)
 
-    def evidence(self, txn: ReadTxn, repository: RepositoryName) -> Evidence:
+    def new_inputs(self, txn: ReadTxn, repository: RepositoryName) -> VerdictInputs:
         """Return an empty cache for the work on one image under these criteria."""
-        return Evidence(txn, repository, self.settings, self.now_ms, self.target)
+        return VerdictInputs(txn, repository, self.settings, self.now_ms, self.target)
 
 
 def decide(
-    criteria: Criteria, repository: RepositoryName, digest: Digest, txn: ReadTxn, evidence: Evidence | None = None
+    criteria: Criteria, repository: RepositoryName, digest: Digest, txn: ReadTxn, inputs: VerdictInputs | None = None
 ) -> Verdict:
     """Check a manifest of a repository against the policies, whether or not they select that repository.
 
-    A caller that also shows the manifest's signatures or findings passes `evidence`, so that they are read only once.
+    A caller that also shows the manifest's signatures or findings passes `inputs`, so that they are read only once.
     """
-    decision = _Decision(evidence or criteria.evidence(txn, repository), digest, criteria)
+    decision = _Decision(inputs or criteria.new_inputs(txn, repository), digest, criteria)
     violations = []
     enforced_block = None
     for name, policy in criteria.policies.items():
@@ -183,9 +183,9 @@ class _Scope(NamedTuple):
 class _Decision:
     """The decision on a manifest, which includes that on each manifest that a copy of it would take along."""
 
-    def __init__(self, evidence: Evidence, digest: Digest, criteria: Criteria) -> None:
-        self._evidence = evidence
-        self._reader = evidence.reader
+    def __init__(self, inputs: VerdictInputs, digest: Digest, criteria: Criteria) -> None:
+        self._inputs = inputs
+        self._reader = inputs.reader
         self._digest = digest
         self._criteria = criteria
         self.dependencies = _Dependencies()
@@ -330,12 +330,12 @@ class _Decision:
     def _scope_of(self, name: str, policy: AdmissionPolicy) -> _Scope:
         project, _ = split_name(name)
         allows_project_exceptions = bool(project) or policy.allow_project_exceptions
-        return _Scope(project, allows_project_exceptions and self._evidence.has_project_exceptions)
+        return _Scope(project, allows_project_exceptions and self._inputs.has_project_exceptions)
 
     def _facts_of(self, digest: Digest) -> _Facts:
         key = (digest, self._scope)
         if key not in self._facts:
-            self._facts[key] = _Facts(self._evidence, digest, self._criteria, self.dependencies, self._scope)
+            self._facts[key] = _Facts(self._inputs, digest, self._criteria, self.dependencies, self._scope)
         return self._facts[key]
 
 
@@ -343,10 +343,10 @@ class _Facts:
     """The facts about one manifest. Each fact is read when the first rule needs it."""
 
     def __init__(
-        self, evidence: Evidence, digest: Digest, criteria: Criteria, dependencies: _Dependencies, scope: _Scope
+        self, inputs: VerdictInputs, digest: Digest, criteria: Criteria, dependencies: _Dependencies, scope: _Scope
     ) -> None:
-        self._evidence = evidence
-        self._reader = evidence.reader
+        self._inputs = inputs
+        self._reader = inputs.reader
         self._digest = digest
         self._criteria = criteria
         self._dependencies = dependencies
@@ -396,7 +396,7 @@ class _Facts:
 
     @cached_property
     def _builder(self) -> ReportBuilder:
-        builder = self._evidence.builder(self._digest, with_project_exceptions=self._scope.has_project_exceptions)
+        builder = self._inputs.builder(self._digest, with_project_exceptions=self._scope.has_project_exceptions)
         self._dependencies.missing |= builder.missing
         self._dependencies.expire_at(builder.expires_ms)
         return builder
@@ -411,7 +411,7 @@ class _Facts:
 
     def _claims_of(self, digest: Digest) -> ImageClaims:
         trust = self._criteria.settings.signers.of(self._scope.project)
-        found = self._evidence.claims(digest, trust)
+        found = self._inputs.claims(digest, trust)
         self._dependencies.missing |= dict.fromkeys(found.pending)
         for claim in found.claims:
             self._dependencies.expire_at(claim.expires_ms)

@@ -56,6 +56,7 @@ class SignersByProject:
     def __init__(self, txn: ReadTxn) -> None:
         self._indexes = [txn.indexed(index) for index in _SIGNER_INDEXES]
         self._verifies_ed25519ph = txn.cluster_version >= OUTSIDE_SERVICES_VERSION  # Every member does.
+        self._sets: dict[str, SignerSet] = {}
 
     def has_resources(self, project: str) -> bool:
         """Return whether a project has any resource of the SIGNER_KINDS."""
@@ -63,8 +64,10 @@ class SignersByProject:
 
     def of(self, project: str) -> SignerSet:
         """Return a project's own signers, or the cluster-wide ones for NO_PROJECT."""
-        groups = chain.from_iterable(index.in_project(project).values() for index in self._indexes)
-        return _collect(project, tuple(chain.from_iterable(groups)), self._verifies_ed25519ph)
+        if project not in self._sets:
+            groups = chain.from_iterable(index.in_project(project).values() for index in self._indexes)
+            self._sets[project] = _collect(project, tuple(chain.from_iterable(groups)), self._verifies_ed25519ph)
+        return self._sets[project]
 
 
 class ImageClaims(NamedTuple):

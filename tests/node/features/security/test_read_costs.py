@@ -9,14 +9,14 @@ import pytest
 
 from node.features.reports import security_totals, verdicts
 from node.features.security.inspection.model import Evidence
-from node.features.security.scanning import signatures
+from node.features.security.scanning import report, signatures
 from node.features.security.scanning.search import queries
 from node.registry.images import graph
 from node.registry.images.manifests import SIGNATURE_TYPE, SIGNATURE_WORDS
 from node.resources.comparison import Comparison
 from tests.support.management import document, managed_node
 from tests.support.security.feeds import store_scan
-from tests.support.security.images import python_image, referrer
+from tests.support.security.images import index_of, python_image, referrer
 from tests.support.security.node import ScanningNode, speed_up
 from tests.support.security.signing import SigningKey
 from tests.support.work.steps import record_calls
@@ -88,6 +88,24 @@ async def test_the_signatures_of_an_image_are_read_once_and_no_report_is_parsed(
     await node.api.get(path, **{"digests" if "verdicts" in path else "reference": IMAGE.digest})
     assert len(reads) == 1
     assert {str(digest) for digest, _ in parsed} == {IMAGE.digest}
+
+
+@pytest.mark.parametrize("path", ["/verdicts/prod/app", "/admissions/prod/app"])
+async def test_each_platform_of_an_index_is_read_once(
+    node: ScanningNode, monkeypatch: pytest.MonkeyPatch, path: str
+) -> None:
+    platforms = [python_image(flask=version) for version in "123"]
+    for image in platforms:
+        await node.push("prod/app", image)
+        await store_scan(node.api, "prod/app", image.digest, "pkg:pypi/flask@1.0")
+    index = await node.push("prod/app", index_of(*platforms), "v1")
+    policy = {"repositories": ["prod/**"], "vulnerabilities": {"unscanned": "allow"}}
+    await node.api.apply(document("AdmissionPolicy", "scans", policy))
+
+    package_reads = record_calls(monkeypatch, report, "read_matched_packages")
+    parsed = record_calls(monkeypatch, graph, "inspect_manifest")
+    await node.api.get(path, **{"digests" if "verdicts" in path else "reference": index})
+    assert (len(package_reads), len(parsed)) == (3, 4)
 
 
 async def test_a_verdict_does_not_search_the_text_of_checked_attachments(

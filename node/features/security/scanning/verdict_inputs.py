@@ -11,7 +11,7 @@ from node.features.security.scanning.signatures import ImageClaims, SignerSet, r
 from node.registry.images.graph import ManifestReader
 
 
-class Evidence:
+class VerdictInputs:
     """A cache for the work on one image, with its platforms and attachments, in one transaction and at one time.
 
     `target` is the repository into which the image is being promoted, or "". The methods raise TooLarge.

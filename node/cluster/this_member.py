@@ -13,10 +13,10 @@ from collections.abc import AsyncGenerator, Callable, Collection, Mapping, Seque
 from concurrent.futures import Executor
 from contextlib import closing, nullcontext, suppress
 from contextvars import copy_context
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 import msgspec
 
@@ -58,7 +58,6 @@ from replication.placement.scan import PolicyScan, is_denied
 from replication.reports import MemberReport, PullStatsReport, ReplicatorReport
 from replication.stores import BlobNotFound, StoreError, UploadStore
 
-MAX_CONCURRENT_STATS = 8
 REQUESTED_FETCH = TransferReason(TransferCause.WARMING)
 MAX_COPY_REPOSITORIES = 64  # A copy belongs to a project if that many of the blob's repositories all do.
 MAX_CONCURRENT_CONFIRMS = 4
@@ -98,8 +97,7 @@ class ReplicatorApi(Protocol):
         """Return the local pull statistics for a repository's images. This never raises."""
 
 
-@dataclass(frozen=True, slots=True)
-class BlobRecord:
+class BlobRecord(NamedTuple):
     """A blob as recorded in the log, with those of the requested regions that residency rules keep it out of."""
 
     facts: BlobMetadata
@@ -209,7 +207,7 @@ class ThisMember:
         Raises:
             StoreError: the store failed.
         """
-        present = await self._present(digests)
+        present = await self._blobs.present(digests)
         replicator_report = await self._report() if include_report else None
         return BlobPresence(
             member=self.member,
@@ -235,7 +233,7 @@ class ThisMember:
         Raises:
             StoreError, StateRejected, sqlite.Error: the store or the state failed.
         """
-        present = set(await self._present(digests))
+        present = set(await self._blobs.present(digests))
         missing = [digest for digest in digests if digest not in present]
         records = await self.lookup_blobs(missing)
         is_witness = (await self.read_local(limited_roles)).get(self.member) == "witness"
@@ -350,7 +348,7 @@ class ThisMember:
             started = clock.monotonic()
             fetches, max_index = await self.read_local(partial(_scan_batch, scan, max_index))
             unlisted = [] if self._blobs.stores_locally else list({fetch.digest for _, fetch in fetches} - sizes.keys())
-            present = set(await self._present(unlisted))
+            present = set(await self._blobs.present(unlisted))
             for repository, fetch in fetches:
                 if fetch.digest not in sizes and fetch.digest not in present:
                     sizes[fetch.digest] = fetch.size_bytes
@@ -419,11 +417,9 @@ class ThisMember:
         def query(txn: ReadTxn) -> dict[Digest, BlobRecord]:
             regions = txn.policy().policy.restricted_regions.among(known_regions)
             records = {}
-            for digest in digests:
-                if facts := txn.blob_metadata(digest):
-                    locations = tuple(txn.blob_locations(digest))
-                    denied = frozenset(region for region in regions if is_denied(txn, region, digest))
-                    records[digest] = BlobRecord(facts, locations, denied)
+            for digest, facts, locations in txn.recorded_blobs(digests):
+                denied = frozenset([region for region in regions if is_denied(txn, region, digest)])
+                records[digest] = BlobRecord(facts, locations, denied)
             return records
 
         return await self.read_local(query)
@@ -469,7 +465,7 @@ class ThisMember:
         progress = (-1, 0)
         deadline = 0.0
         while True:
-            present = await self._present(digests)
+            present = await self._blobs.present(digests)
             missing = list(set(digests) - set(present))
             if not missing:
                 return
@@ -518,20 +514,6 @@ class ThisMember:
 
     async def _report(self) -> ReplicatorReport | None:
         return await self._replicator.report() if self._replicator else None
-
-    async def _present(self, digests: Sequence[Digest]) -> list[Digest]:
-        remaining = iter(digests)
-        present = set[Digest]()
-
-        async def worker() -> None:
-            for digest in remaining:
-                with suppress(BlobNotFound):
-                    await self._blobs.stat(digest)
-                    present.add(digest)
-                await asyncio.sleep(0)  # A store may respond from its cache, and an image may have very many blobs.
-
-        await asyncio.gather(*(worker() for _ in range(MAX_CONCURRENT_STATS)))
-        return [digest for digest in digests if digest in present]
 
     def _allowed_requests(self, records: Mapping[Digest, BlobRecord]) -> list[BlobRequest]:
         """Return fetch requests for the blobs that residency rules allow in this region."""

@@ -7,10 +7,11 @@ complete.
 
 from __future__ import annotations
 
+import asyncio
 import errno
 import os
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from concurrent.futures import Executor, ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from enum import StrEnum
@@ -33,6 +34,7 @@ from replication.stores import (
 CACHED_READ_MAX_BYTES = 1024 * 1024  # The longest read that is attempted on the event loop.
 ERASE_DELAY_SECONDS = 1.0  # The time in which a push that has just found its blob here records that in the log.
 THREADS = 8
+MAX_CONCURRENT_STATS = 8
 MAX_RECORD_BYTES = 1024 * 1024
 PROBE_CONTENT = b"Meridian writes this object to check the store. It is not a blob.\n"
 MAX_UNKNOWN_OBJECTS = 100_000  # Per scan.
@@ -174,6 +176,25 @@ class NodeStore(ABC):
             BlobNotFound: the blob is not in the store.
             StoreFailed: the disk or service failed.
         """
+
+    async def present(self, digests: Sequence[Digest]) -> list[Digest]:
+        """Return those of some blobs that the store has, in their order.
+
+        Raises:
+            StoreFailed: the disk or service failed.
+        """
+        remaining = iter(digests)
+        found = set[Digest]()
+
+        async def look_up_remaining() -> None:
+            for digest in remaining:
+                with suppress(BlobNotFound):
+                    await self.stat(digest)
+                    found.add(digest)
+                await asyncio.sleep(0)  # A store may respond from its cache, and an image may have very many blobs.
+
+        await asyncio.gather(*(look_up_remaining() for _ in range(MAX_CONCURRENT_STATS)))
+        return [digest for digest in digests if digest in found]
 
     @abstractmethod
     async def open(self, digest: Digest) -> BlobReader:

@@ -10,11 +10,11 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from functools import partial
-from itertools import groupby
+from itertools import batched, groupby
 from pathlib import Path
 from typing import Self
 
@@ -45,6 +45,7 @@ _TIME_RESOLUTION_SECONDS = 2.0  # The coarsest timestamps of any file system.
 QUARANTINE_DIRECTORY = "quarantine"
 _MAX_FUTURE_SECONDS = 300.0  # A file time that is further ahead comes from a wrong clock.
 _LIST_BATCH_SIZE = 1000
+_MAX_SINGLE_LOOKUPS = 32  # Up to here, `stat` is faster, because a cached path needs no thread.
 _MAX_LOCK_SECONDS = 0.005  # How long a removal keeps a shard locked. Pushes to that shard wait meanwhile.
 _MAX_UNREADABLE_SHARDS = 8  # If more directories than this cannot be listed, the disk itself is considered faulty.
 _GC_CHECKPOINT_FILE = "gc-checkpoint"
@@ -156,6 +157,16 @@ class FilesystemStore(NodeStore):
             return os.fstat(descriptor).st_size
         finally:
             os.close(descriptor)
+
+    async def present(self, digests: Sequence[Digest]) -> list[Digest]:
+        """Return those of some blobs that the store has. A long list takes one job in a thread for each batch."""
+        if len(digests) <= _MAX_SINGLE_LOOKUPS:
+            return await super().present(digests)
+
+        found = []
+        for batch in batched(digests, _LIST_BATCH_SIZE, strict=False):
+            found += await threads.run(self.readers, partial(self._existing, batch))
+        return found
 
     async def open(self, digest: Digest) -> FileReader:
         """Open a blob for reading, using a thread only if the path is not cached."""
@@ -388,6 +399,19 @@ class FilesystemStore(NodeStore):
     def _check_injected_outage(self) -> None:
         if outage := self.injected_outage():
             raise StoreUnavailable(outage)
+
+    def _existing(self, digests: Sequence[Digest]) -> list[Digest]:
+        found = []
+        with self._read_errors("looking up blobs"):
+            for digest in digests:
+                try:
+                    os.stat(self._path_string(digest))
+                except FileNotFoundError:
+                    continue
+                found.append(digest)
+            if len(found) < len(digests):
+                self._require_present()
+        return found
 
     def _open_cached(self, digest: Digest) -> int | None:
         return None if self.has_file_server else open_cached(self._path_string(digest), _BLOB_OPEN_FLAGS)

@@ -35,6 +35,10 @@ BLOB_LOCATIONS = (
     " CROSS JOIN stores s ON s.id = h.store WHERE b.digest = ? ORDER BY h.store"
 )
 BLOB_METADATA = "SELECT size_bytes, pushed_ms, parts, mod_index FROM blobs WHERE digest = ?"
+RECORDED_BLOBS = (
+    "SELECT digest, size_bytes, pushed_ms, parts, (SELECT json_group_array(s.name) FROM blob_locations h"
+    " CROSS JOIN stores s ON s.id = h.store WHERE h.blob = b.id) FROM blobs b WHERE digest IN"
+)
 BLOBS = (
     "SELECT id, digest, size_bytes, EXISTS (SELECT 1 FROM blob_locations h WHERE h.blob = b.id AND h.store ="
     " (SELECT id FROM stores WHERE name = ?)) FROM blobs b WHERE id > ? ORDER BY id LIMIT ?"

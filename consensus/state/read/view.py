@@ -18,7 +18,8 @@ The mod index of each kind of read is:
 - `blob_locations` and `blob_metadata`: the mod index of the blob, which covers both.
 - `missing` and `check_references`: the highest mod index of all requested items, whether present or missing.
 - `query`, `repositories_with`, `manifests_referencing`, `image_blobs`, `related_manifests`, `manifest_tags`,
-  `pushed_manifests` and `sibling_layers`: the transaction's applied index, because these results have no mod index.
+  `pushed_manifests`, `recorded_blobs` and `sibling_layers`: the transaction's applied index, because these results
+  have no mod index.
 
 `applied`, `generation`, `cluster_version` and `hash` describe the node rather than data served to clients, and have no
 mod index.
@@ -26,9 +27,11 @@ mod index.
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable, Sequence
 from contextlib import closing
 from dataclasses import dataclass
+from functools import cache
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -88,8 +91,7 @@ class BlobView:
     mod_index: int
 
 
-@dataclass(frozen=True, slots=True)
-class BlobMetadata:
+class BlobMetadata(NamedTuple):
     """The replicated metadata of a blob.
 
     `pushed_ms` is the time at which the blob was first recorded, which is roughly when its first push was acknowledged.
@@ -300,6 +302,20 @@ class ReadTxn:
         size_bytes, pushed_ms, parts, mod_index = row
         self.observe(mod_index)
         return BlobMetadata(size_bytes, pushed_ms, parts)
+
+    def recorded_blobs(self, digests: Sequence[Digest]) -> list[tuple[Digest, BlobMetadata, tuple[StoreId, ...]]]:
+        """Return the `blob_metadata` and the `blob_locations` of those blobs that are known, in their order."""
+        self.observe(self.applied)
+        by_packed = {digest.packed: digest for digest in digests}
+        rows = {row[0]: row[1:] for row in self.unobserved_rows_in(queries.RECORDED_BLOBS, list(by_packed))}
+
+        stores_of = cache(lambda names: tuple(map(StoreId, json.loads(names))))
+        found = []
+        for packed, digest in by_packed.items():
+            if packed in rows:
+                size_bytes, pushed_ms, parts, store_names = rows[packed]
+                found.append((digest, BlobMetadata(size_bytes, pushed_ms, parts), stores_of(store_names)))
+        return found
 
     def repositories_with(self, digest: Digest, limit: int) -> list[str]:
         """Return up to `limit` repositories to which a blob is linked."""

@@ -187,6 +187,15 @@ def test_blob_push_time_is_that_of_its_first_record(node: Node) -> None:
         assert node.reads.blob_metadata(digest) == BlobMetadata(5, 5000, b"")
 
 
+def test_recorded_blobs_agree_with_the_lookups_of_single_blobs(node: Node) -> None:
+    contents = [b"%d" % number for number in range(250)]  # More than one statement takes.
+    node.apply(record(APP, *contents))
+    known = [typed_digest(content) for content in reversed(contents)]
+    expected = [(blob, node.reads.blob_metadata(blob), tuple(node.reads.blob_locations(blob))) for blob in known]
+    assert all(locations for _, _, locations in expected)
+    assert node.reads.recorded_blobs([typed_digest(b"unknown"), *known]) == expected
+
+
 def test_repositories_and_manifests_are_found_by_blob(node: Node) -> None:
     layer = typed_digest(b"layer")
     node.apply(record(OTHER, b"layer"), record(APP, b"layer"), put(APP, b"one", blobs=(layer,)))

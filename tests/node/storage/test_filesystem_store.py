@@ -15,7 +15,7 @@ from node.storage import filesystem, uploads
 from node.storage.filesystem import FilesystemStore
 from node.storage.syscalls import is_cached
 from node.storage.uploads import FilesystemUploads
-from replication.stores import InvalidStore, StoreFailed, StoreFull, UploadNotFound
+from replication.stores import InvalidStore, StoreFailed, StoreFull, StoreUnavailable, UploadNotFound
 from tests.support.content import MIB, noise, typed_digest
 from tests.support.storage.file_stores import FileStores
 from tests.support.storage.parts_suite import PartsSuite
@@ -50,6 +50,18 @@ class TestFilesystemStore(PartsSuite, StoreSuite):
 def modes(directory: Path) -> dict[str, int]:
     found = sorted(path for path in directory.rglob("*") if path.is_file())
     return {str(path.relative_to(directory)): stat.S_IMODE(path.stat().st_mode) for path in found}
+
+
+@pytest.mark.parametrize("absent", [1, 2500])
+async def test_present_blobs_are_listed_in_order_unless_the_store_has_vanished(files: FileStores, absent: int) -> None:
+    stores = files.stores()
+    first, last = await push(stores, b"first"), await push(stores, b"last")
+    digests = [first, *(typed_digest(b"%d" % number) for number in range(absent)), last]
+    assert await stores.blobs.present(digests) == [first, last]
+
+    (files.data / "blobs/STORE").unlink()
+    with pytest.raises(StoreUnavailable):
+        await stores.blobs.present(digests)
 
 
 async def test_blob_is_stored_as_one_file_with_restricted_permissions(files: FileStores) -> None:

@@ -6,7 +6,7 @@ They combine the members' responses with the locations recorded in the log.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -18,8 +18,7 @@ from replication.placement.scan import RequiredPart
 from replication.reports import FailureReport
 
 
-@dataclass(frozen=True, slots=True)
-class BlobDetails:
+class BlobDetails(NamedTuple):
     """A blob as recorded in the log. `denied_regions` are the regions that residency rules keep it out of.
 
     `is_attached` means that the image in question has it only through a referrer.

@@ -22,6 +22,7 @@ from node.api.oci.upstreams import upstreams_for
 from node.errors import RepositoryUnknown, UpstreamUnavailable
 from node.http.request import Request
 from node.http.response import JSON, Response, json_response
+from node.metadata.lease_reads import is_stale_request
 from node.registry.headers import INCOMPLETE_HEADER
 from node.runtime.pacing import paced
 
@@ -73,7 +74,7 @@ def try_get_tags(context: Context, repository: RepositoryName, page: PageRequest
 async def get_catalog(context: Context, request: Request) -> Response:
     """List the repositories that have manifests and that the caller may list, in ASCII order."""
 
-    async def listing(after: str | None, limit: int) -> list[str]:
+    async def visible_names(after: str | None, limit: int) -> list[str]:
         visible: list[str] = []
         batch_size = limit
         while limit:
@@ -86,6 +87,9 @@ async def get_catalog(context: Context, request: Request) -> Response:
             await context.long_lists.wait_for_turn(request.sender)
         return visible[:limit]
 
+    # Beyond the staleness bound, only a test of each name shows whether all of them are public.
+    sees_all = not is_stale_request() and request.caller.allows(Action.LIST)
+    listing = context.registry.repositories if sees_all else visible_names
     return await _list(context, request, listing, path="/v2/_catalog", key="repositories")
 
 

@@ -39,6 +39,20 @@ async def test_pages_of_repositories_skip_hidden_names(data_dir: Path) -> None:
             assert (await node.client.get("/v2/_catalog", headers=headers_of(sender))).json()["repositories"] == []
 
 
+async def test_a_deny_rule_hides_repositories_from_the_catalog_of_a_reader_of_all(secured: SecuredNode) -> None:
+    for name in ("a/seen", "b/hidden"):
+        await secured.admin.node.push_image(name, "v1")
+    robot = await secured.robot("ci", "reader", "**")
+
+    async def catalog() -> list[str]:
+        token = await secured.bearer(robot, "registry:catalog:*")
+        return (await secured.client.get("/v2/_catalog", headers=token)).json()["repositories"]
+
+    assert await catalog() == ["a/seen", "b/hidden"]
+    await secured.admin.apply(binding("deny", "robot:ci", "reader", "b/**", effect="deny"))
+    assert await catalog() == ["a/seen"]
+
+
 async def test_events_of_hidden_repositories_are_left_out(secured: SecuredNode) -> None:
     reader, lead = (
         await secured.robot("reader", "reader", "team/**"),

@@ -18,6 +18,7 @@ from consensus.model import globs
 from consensus.model.changes import FieldChange
 from consensus.model.globs import END
 from consensus.model.names import RepositoryName, Tag
+from consensus.model.projects import NO_PROJECT
 from consensus.model.shares import is_limited
 from consensus.proposer import current_actor
 from consensus.state.read import events
@@ -175,6 +176,7 @@ async def list_recent_events(services: Services, query: RecentEventQuery) -> Pag
     `repositories` starts with `meridian-drill/`.
     """
     may_see = services.caller.repository_filter(Action.PULL, Action.AUDIT)
+    is_outside_projects = query.types == events.EventType.ACTIVITY_UNUSUAL  # These events have no repository.
     read = partial(
         events.recent_events,
         before=int(query.after) if query.after else None,
@@ -187,7 +189,7 @@ async def list_recent_events(services: Services, query: RecentEventQuery) -> Pag
         digest=query.digest,
         is_visible=lambda name: may_see(name) if name else services.caller.allows(Action.INSPECT),
         is_own_resource=partial(maintains_resource, services.resources, services.caller),
-        projects=_visible_projects(services.caller),
+        projects=[NO_PROJECT] if is_outside_projects else _visible_projects(services.caller),
     )
     found, cursor = await read_in_background(services, read)
     items = await _to_records(services, found)

@@ -1,5 +1,6 @@
 """The operation that lists the unusual activity that was detected."""
 
+from consensus.state.read.events import EventType
 from node.access import Action
 from node.errors import Conflict
 from node.features.content.history.events import EventRecord, RecentEventQuery, list_recent_events
@@ -18,5 +19,5 @@ class AnomalyQuery(ApiRequest, frozen=True):
 @operation("GET", "/anomalies", Action.INSPECT, Conflict)
 async def list_anomalies(services: Services, query: AnomalyQuery) -> Page[EventRecord]:
     """List the `activity.unusual` events, newest first. A page can be empty although `next` is set."""
-    event_query = RecentEventQuery(types="activity.*", after=query.after, limit=query.limit)
+    event_query = RecentEventQuery(types=EventType.ACTIVITY_UNUSUAL, after=query.after, limit=query.limit)
     return await list_recent_events.handler(services, event_query)

@@ -38,6 +38,7 @@ PROJECT = "ci"
 BUILDS = "ci/builds"  # It has the many tags, from `build-0` on.
 APP = "ci/app"  # Its tag `v1` has the many layers and referrers, `v0` has neither, and `all` has the many platforms.
 VULNERABILITY = "CVE-2030-1000"
+EXCEPTION = {"vulnerabilities": [VULNERABILITY], "owner": "ci", "reason": "unused", "expires": "2099-01-01T00:00:00Z"}
 PACKAGES_PER_IMAGE = 20
 DOCUMENTS_PER_REQUEST = 500
 
@@ -103,7 +104,6 @@ def _projects(size: Size) -> Iterator[Document]:
 
 def _rules(size: Size) -> Iterator[Document]:
     """Yield cluster-wide rules whose globs start with a wildcard, and a policy that verifies the signatures."""
-    exception = {"vulnerabilities": [VULNERABILITY], "owner": "ci", "reason": "unused"}
     specs: dict[str, Document] = {
         "ReplicationRule": {"regions": [REGION]},
         "ResidencyRule": {"denied_regions": ["us"]},
@@ -111,7 +111,7 @@ def _rules(size: Size) -> Iterator[Document]:
         "TagRule": {"immutable": ["release-*"]},
         "RetentionPolicy": {"keep_last": 10, "interval": "0s"},
         "AdmissionPolicy": {"mode": "warn", "vulnerabilities": {}},
-        "VulnerabilityException": exception | {"expires": "2099-01-01T00:00:00Z"},
+        "VulnerabilityException": EXCEPTION,
         "RoleBinding": {"subjects": ["group:developers"], "role": "reader"},
     }
     for number in range(size.rules):

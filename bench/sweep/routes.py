@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 from functools import partial
 
 from bench.harness.console_pages import LIVE, every_page
-from bench.sweep.dataset import APP, BUILDS
+from bench.sweep.dataset import APP, BUILDS, EXCEPTION
 from bench.sweep.site import Scenario, Site, Step, checked
 from chaos.harness import oci
 from chaos.harness.images import digest_of
@@ -30,9 +30,16 @@ def pages(site: Site) -> Iterator[Scenario]:
     def show(path: str) -> bytes:
         return checked(site.admin.get(f"/ui{path}", headers=LIVE)).content
 
+    def change_exception() -> bytes:
+        spec = {**EXCEPTION, "repositories": ["none"], "reason": f"change {next(site.serials)}"}
+        return checked(site.admin.put("/api/v1/resources/VulnerabilityException/changing", json={"spec": spec})).content
+
+    # The totals stop after some seconds, so an earlier step would leave only the smaller node's verdicts all cached.
+    outdate_verdicts = Step("api put_resource", change_exception, "exception")
     variants = [f"/repositories/{BUILDS}", "/repositories?q=build", f"/images/{APP}:all"]
     for path in (*every_page(APP, ("v1", "v0"), site.drill), *variants):
-        yield [Step(f"page {path}", partial(show, path))]
+        page = Step(f"page {path}", partial(show, path))
+        yield [outdate_verdicts, page] if path == "/security/totals" else [page]
 
 
 def registry(site: Site) -> Iterator[Scenario]:

@@ -16,9 +16,10 @@ from bench.harness import servers
 from bench.harness.load import LoadFailed
 from bench.harness.servers import DISTRIBUTION_3, ZOT, ServerSpec
 from chaos.harness.access import RBAC, create_robot
-from chaos.lab.cluster import Lab, create_lab
+from chaos.lab.cluster import Lab, LabSettings, create_lab
 from chaos.lab.topology import load_topology
 from consensus.version import RELEASE
+from node.cluster.settings import ClusterSettings
 
 ORIGIN = "eu"  # The region of Meridian's leader, and of the other registries' only writable server.
 OTHER_PRODUCTS = (DISTRIBUTION_3, ZOT)
@@ -134,7 +135,8 @@ def registry_lab(directory: Path) -> Iterator[RegistryLab]:
     Raises:
         LoadFailed: the leader is no longer in `ORIGIN` at the end, so the measurements do not count.
     """
-    with create_lab(load_topology(), directory, kind="namespaces") as lab, ExitStack() as stack:
+    settings = LabSettings(default_copies=ClusterSettings().default_copies)
+    with create_lab(load_topology(), directory, kind="namespaces", settings=settings) as lab, ExitStack() as stack:
         registries = RegistryLab(lab, directory, stack)
         asyncio.run(registries.start_meridian())
         yield registries
@@ -150,7 +152,8 @@ def describe_setup() -> str:
     others = " and ".join(f"{product.name} {servers.version(product)}" for product in OTHER_PRODUCTS)
     return (
         "The lab's links carry 200 Mbit/s, with round trips of 80 ms (eu-us), 150 ms (us-ap) and 220 ms (eu-ap). "
-        f"Every server uses TLS. Meridian {RELEASE} has its leader in {ORIGIN}, issues tokens to a robot, and makes no "
-        f"background copies. The other registries, {others}, use basic authentication, which saves their clients the "
+        f"Every server uses TLS. Meridian {RELEASE} has its leader in {ORIGIN}, and issues tokens to a robot. As by "
+        "default, a push returns when a second region has its layers. "
+        f"The other registries, {others}, keep one copy. They use basic authentication, which saves their clients the "
         "request for a token."
     )

@@ -2,7 +2,7 @@
 
 Real nodes run in network namespaces with the kernel's own TCP and the host's TCP settings. Images are pushed in eu, and
 each is pulled in only one other region, so that no cached copy is nearer. To compare releases, run it in the
-source tree of each. The results page has a section for each release and congestion control algorithm.
+source tree of each. The results page has a section for each congestion control algorithm.
 """
 
 from __future__ import annotations
@@ -23,7 +23,6 @@ from bench.transfers.lab import LINK_BYTES_PER_SECOND, RegionClientProcess
 from chaos.lab.cluster import create_lab
 from chaos.lab.namespaces import SYSCTLS
 from chaos.lab.topology import CONGESTION_CONTROLS, CongestionControl, load_topology
-from consensus.version import RELEASE
 
 ROUND_TRIP_SECONDS = {"us": 0.080, "ap": 0.220}  # From eu.
 CASES = (("sequential", 1), ("sequential", 4), ("crane", 1))  # The client, and the number of layers.
@@ -101,4 +100,4 @@ def main(run: BenchmarkRun) -> None:
         f"Each row covers {options.pulls} images of {options.size_bytes:,} bytes, "
         f"each pulled after {options.idle_seconds:g} s of idle time."
     )
-    run.report(f"Release {RELEASE} with {options.congestion_control}", f"{setup}\n\n{table(COLUMNS, rows)}")
+    run.report(f"Cold pulls with {options.congestion_control}", f"{setup}\n\n{table(COLUMNS, rows)}")

@@ -73,3 +73,10 @@ async def test_mistake_marks_its_input(
             refusal = await admin.submit(path, button, **values | {name: text})
             assert invalid_inputs(refusal) == [name]
             assert '<small class="bad">' in refusal.text
+
+
+async def test_mistake_in_the_filter_of_the_retention_preview_keeps_the_form(admin: Browser) -> None:
+    refusal = await admin.get("/ui/policies/preview", params={"repositories": "Pay/["})
+    assert refusal.status_code == 400
+    assert invalid_inputs(refusal) == ["repositories"]
+    assert 'value="Pay/["' in refusal.text

@@ -11,6 +11,7 @@ from consensus.model.projects import repositories_of
 from consensus.model.rules import RETENTION_KIND
 from node.access import ALL_REPOSITORIES
 from node.console.client import showing_at
+from node.console.mistakes import keeping_form
 from node.console.navigation import Tab
 from node.console.references import find_content
 from node.console.rendering import image_path
@@ -49,7 +50,11 @@ async def show_preview(view: View) -> Response:
     show = "all" if view["show"] == "all" else "remove"
     repositories = view["repositories"] or _filtered_repositories(view)
     query = api.RetentionQuery(repositories, show, PREVIEW_ROWS)  # type: ignore[arg-type]
-    return view.render("retention_preview", query=query, preview=await view.api.call(api.preview_retention, query))
+
+    preview = None
+    with keeping_form(view):
+        preview = await view.api.call(api.preview_retention, query)
+    return view.render("retention_preview", query=query, preview=preview)
 
 
 @PAGES.post("/policies/run")

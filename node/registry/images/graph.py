@@ -69,6 +69,12 @@ class ManifestReader:
         """From now on, `with_ancestors` ignores the indexes that a promotion of this manifest would not copy."""
         self._scope = {part.digest for part in self.with_referenced(digest)}
 
+    def restart_steps(self) -> None:
+        """Give further work a limit on steps of its own, unless the limit has been exceeded already."""
+        for reader in (self, self.for_attachments):
+            if reader._steps <= MAX_STEPS:
+                reader._steps = 0
+
     def leaves(self, digest: Digest) -> list[ManifestInfo]:
         """Return the images and other artifacts that a manifest is or contains, but no attachment or SOCI index."""
         parts = self.with_descendants(digest)

@@ -126,7 +126,8 @@ def decide(
 
     A caller that also shows the manifest's signatures or findings passes `inputs`, so that they are read only once.
     """
-    decision = _Decision(inputs or criteria.new_inputs(txn, repository), digest, criteria)
+    inputs = inputs or criteria.new_inputs(txn, repository)
+    decision = _Decision(inputs, digest, criteria)
     violations = []
     enforced_block = None
     for name, policy in criteria.policies.items():
@@ -140,6 +141,8 @@ def decide(
             violations.append(PolicyViolation(name, policy.mode, rule, reason + note, pending))
             if block and policy.mode == "enforce":
                 enforced_block = block
+
+    inputs.reader.restart_steps()
 
     dependencies = decision.dependencies
     enforced = [policy.vulnerabilities for policy in criteria.policies.values() if policy.mode == "enforce"]

@@ -108,6 +108,21 @@ async def test_each_platform_of_an_index_is_read_once(
     assert (len(package_reads), len(parsed)) == (3, 4)
 
 
+async def test_a_pull_check_agrees_with_its_status_close_to_the_limit_on_steps(
+    node: ScanningNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await node.push("prod/app", IMAGE)
+    await node.push("prod/app", index_of(*[IMAGE] * 100), "v1")
+    policy = {"repositories": ["prod/**"], "blocked_digests": [f"sha256:{'0' * 64}"]}
+    await node.api.apply(*(document("AdmissionPolicy", f"policy-{number}", policy) for number in range(6)))
+
+    for max_steps, is_admitted in ((900, True), (450, False)):  # A decision takes about 600.
+        monkeypatch.setattr(graph, "MAX_STEPS", max_steps)
+        check = await node.api.get("/pull-checks/prod/app", reference="v1")
+        (step,) = (step for step in check["steps"] if step["name"] == "admission")
+        assert (step["result"] == "passed", check["admission"]["admitted"]) == (is_admitted, is_admitted)
+
+
 async def test_a_verdict_does_not_search_the_text_of_checked_attachments(
     node: ScanningNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:

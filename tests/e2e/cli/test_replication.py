@@ -135,7 +135,7 @@ def test_wait_without_fetch_times_out_and_lists_missing_blobs(regions: IsolatedR
 def test_invalid_arguments_are_reported_in_one_line(regions: IsolatedRegions) -> None:
     push_image(regions.clients[EU], "v1")
     for arguments, code, text in (
-        (("image", "show", "sha256:zz"), 2, "invalid digest"),
+        (("image", "show", "sha256:zz"), 2, "a digest has at least 4 hexadecimal digits"),
         (("image", "show", f"sha256:{'0' * 64}"), 1, "not found: it was never pushed"),
         (("image", "replicate", "team/app:none"), 1, "none not found in repository team/app"),
         (("image", "replicate", "no/such@sha256:" + "0" * 64), 1, "not found in repository no/such"),

@@ -199,8 +199,8 @@ def _show_blob(client: ApiClient, text: str, *, as_json: bool) -> None:
 
     try:
         blob = client.call(get_blob, BlobQuery(str(digest)))
-    except ApiError:
-        warn(f"{no_image}, so it was looked up as a layer")
+    except ApiError as error:
+        error.message = f"{no_image}, so it was looked up as a layer: {error.message}"
         raise
 
     if as_json:

@@ -73,7 +73,8 @@ def populate(address: str, workspace: Workspace, count: int) -> MemorySource:
     """Push `count` images, of which a tenth are multi-platform and four are signed, and two Helm charts."""
     source = MemorySource()
     for number in range(count):
-        name, base = f"team/app{number // 25}:v{number % 25}", noise(2 * MIB, number % 3)
+        repository, version = divmod(number, 23)  # Distribution 2 cannot confirm a list of a round length.
+        name, base = f"team/app{repository}:v{version}", noise(2 * MIB, number % 3)
         if number % 10:
             source.image(name, base, noise(20_000, name))
         else:

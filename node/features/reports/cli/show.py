@@ -200,8 +200,9 @@ def _show_blob(client: ApiClient, text: str, *, as_json: bool) -> None:
     try:
         blob = client.call(get_blob, BlobQuery(str(digest)))
     except ApiError as error:
-        error.message = f"{no_image}, so it was looked up as a layer: {error.message}"
-        raise
+        if error.problems[0].code not in ("NOT_FOUND", "DENIED"):
+            raise
+        raise click.ClickException(f"{no_image}, so it was looked up as a layer: {error.message}") from error
 
     if as_json:
         show_json(blob)

@@ -200,7 +200,7 @@ def _show_blob(client: ApiClient, text: str, *, as_json: bool) -> None:
     try:
         blob = client.call(get_blob, BlobQuery(str(digest)))
     except ApiError as error:
-        if error.problems[0].code not in ("NOT_FOUND", "DENIED"):
+        if error.problems[0].code not in ("UNKNOWN", "DENIED"):
             raise
         raise click.ClickException(f"{no_image}, so it was looked up as a layer: {error.message}") from error
 

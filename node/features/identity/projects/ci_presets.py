@@ -71,7 +71,7 @@ def gitlab_spec(host: str, project_id: int, url: str) -> dict[str, Any]:
         Refusal: the URL lacks a scheme or a host, or has a path as the URL of a project does.
     """
     issuer = url.lower().rstrip("/")
-    if not re.fullmatch(r"https?://[^/]+", issuer):
+    if issuer and not re.fullmatch(r"https?://[^/]+", issuer):
         raise mistake("url", f"enter the URL of GitLab itself, without a path, such as {GITLAB_ISSUER}")
 
     claims = {"project_id": [str(project_id)], "ref_protected": ["true"]}

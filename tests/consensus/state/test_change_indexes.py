@@ -76,6 +76,7 @@ QUERIES: list[Query] = [
     *(("blob", each) for each in product(NAMES, [*BLOB_DIGESTS, UNKNOWN])),
     *((method, (digest,)) for method in ("blob_locations", "blob_metadata") for digest in [*BLOB_DIGESTS, UNKNOWN]),
     *(("query", (queries.BLOBS, store, *page)) for store in STORES for page in ((0, 9), (1, 2))),
+    *(("recorded_blobs", (digests,)) for digests in (BLOB_DIGESTS, (UNKNOWN,))),
     *(
         ("blobs_in_store", (store, digests))
         for store in STORES

@@ -41,7 +41,10 @@ class Outsider(Caller):
     """An anonymous caller that has no access to repositories under `secret/`."""
 
     def allows(self, action: Action, repositories: str = ALL_REPOSITORIES) -> bool:
-        return not repositories.startswith("secret/")
+        return repositories != ALL_REPOSITORIES and not repositories.startswith("secret/")
+
+    def authorize_registry(self, action: Action) -> None:
+        """Everyone may request the catalog."""
 
 
 # Isolation between repositories

@@ -112,7 +112,10 @@ class EvenRepositoriesOnly(Caller):
     """A caller that has no access to the repositories whose names end in an odd digit."""
 
     def allows(self, action: Action, repositories: str = ALL_REPOSITORIES) -> bool:
-        return repositories[-1] not in "13579"
+        return repositories != ALL_REPOSITORIES and repositories[-1] not in "13579"
+
+    def authorize_registry(self, action: Action) -> None:
+        """Everyone may request the catalog."""
 
 
 @pytest.mark.parametrize("batch_size", [1, 2, 3])

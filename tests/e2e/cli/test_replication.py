@@ -137,6 +137,7 @@ def test_invalid_arguments_are_reported_in_one_line(regions: IsolatedRegions) ->
     for arguments, code, text in (
         (("image", "show", "sha256:zz"), 2, "a digest has at least 4 hexadecimal digits"),
         (("image", "show", f"sha256:{'0' * 64}"), 1, "not found: it was never pushed"),
+        (("image", "show", f"sha256:{'0' * 64}"), 1, "no repository that you may pull has the image"),
         (("image", "replicate", "team/app:none"), 1, "none not found in repository team/app"),
         (("image", "replicate", "no/such@sha256:" + "0" * 64), 1, "not found in repository no/such"),
         (("image", "replicate", "No Such:1"), 2, "expected REPOSITORY:TAG or REPOSITORY@DIGEST"),

@@ -76,7 +76,8 @@ class ImpactEstimator:
                 loop = asyncio.get_running_loop()
                 regions = frozenset(self._cluster.regions)
                 compare = partial(self._compare, checks, writes, caller, scope, regions=regions, loop=loop)
-                return await loop.run_in_executor(_executor(is_limited(share)), compare)
+                executor = _executor(is_limited(share))
+                return await self._cluster.this_member.read_local(compare, executor, take_turns=False)
         except TimeoutError:
             return _impact([], [_BUSY])
         except Exception:  # The console and the CLI preview a change first, and must still be able to make it.
@@ -91,6 +92,7 @@ class ImpactEstimator:
         writes: Sequence[ResourceWrite],
         caller: Caller,
         scope: Collection[str],
+        before: ReadTxn,
         *,
         regions: frozenset[str],
         loop: asyncio.AbstractEventLoop,
@@ -102,10 +104,9 @@ class ImpactEstimator:
 
         consequences: list[Consequence] = []
         unchecked = set[str]()
-        state_dir = self._cluster.this_member.state_dir
-        with closing(open_reader(state_dir)) as current, closing(open_reader(state_dir)) as draft:
+        with closing(open_reader(self._cluster.this_member.state_dir)) as draft:
             overlay_resources(draft, [(write.kind, write.name, write.spec) for write in writes])
-            with ReadTxn(current, 0, CompiledCache()) as before, ReadTxn(draft, 0, CompiledCache()) as after:
+            with ReadTxn(draft, 0, CompiledCache()) as after:
                 if membership := get_membership(before):
                     regions |= {member.region for member in membership.members}
                 after.observe(after.applied)  # The first read fixes the snapshot, which must match that of `before`.

@@ -12,8 +12,10 @@ from typing import Any
 import pytest
 
 from chaos.harness.access import binding
+from consensus.model.resource_index import ResourceIndex, StoredResource
 from node.features.lifecycle.retention import impact as retention_impact
 from node.features.loaded import IMPACT_CHECKS, KINDS
+from node.metadata.background_reads import MAX_IDLE_READERS
 from node.resources import impact
 from node.resources.comparison import Comparison, ImpactCheck
 from replication.placement.planner import ClusterMember
@@ -375,3 +377,21 @@ async def test_more_allowed_networks_expose_images(repo: Repo) -> None:
     assert await preview(repo.api, document("Robot", "ci", {})) == [("expose", 4)]
     narrower = document("Robot", "ci", {"allowed_networks": ["10.1.0.0/16"]})
     assert await preview(repo.api, narrower) == [("block", 4)]
+
+
+async def test_preview_of_a_feed_decodes_no_policy_again(repo: Repo, monkeypatch: pytest.MonkeyPatch) -> None:
+    await repo.api.apply(rule("AdmissionPolicy", mode="warn", vulnerabilities={}))
+    source = document("AdvisorySource", "osv", {"url": URL})
+    for _ in range(MAX_IDLE_READERS):
+        await preview(repo.api, source)
+
+    decoded = []
+    updated = ResourceIndex.updated
+
+    def count_decoded(index: ResourceIndex[Any], written: list[StoredResource], deleted: Any = ()) -> Any:
+        decoded.extend(stored.kind for stored in written)
+        return updated(index, written, deleted)
+
+    monkeypatch.setattr(ResourceIndex, "updated", count_decoded)
+    assert await preview(repo.api, source) == []
+    assert "AdmissionPolicy" not in decoded

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
 from consensus.model.names import Digest, RepositoryName
@@ -14,7 +14,7 @@ from consensus.state.read import catalog
 from consensus.state.read.catalog import ListedRepository
 from consensus.system import clock
 from node.cluster.settings import SETTINGS_KIND
-from node.features.security.admission.kinds import admission_policies
+from node.features.security.admission.kinds import AdmissionPolicy, admission_policies
 from node.features.security.admission.verdict import (
     UNCHECKED_ATTACHMENT,
     Criteria,
@@ -50,15 +50,14 @@ class _Image(NamedTuple):
 
 
 def _compare(comparison: Comparison) -> None:
+    changes_feeds = bool(comparison.changed(SOURCE.name))  # Without its feed, an ecosystem is not covered.
+    changes_only_feeds = changes_feeds and not comparison.changed(SETTINGS_KIND, *SETTINGS_KINDS)
+    if changes_only_feeds and not _enforces_scans(admission_policies(comparison.before).all):
+        return  # No verdict can change, so the repositories need not be read.
+
     now_ms = clock.cluster_ms()
     old_settings = ScanSettings(comparison.before)
     new_settings = ScanSettings(comparison.after)
-    changes_feeds = bool(comparison.changed(SOURCE.name))  # Without its feed, an ecosystem is not covered.
-    if changes_feeds and not comparison.changed(SETTINGS_KIND, *SETTINGS_KINDS):
-        policies = admission_policies(comparison.after).all
-        if not _enforces_scans(Criteria(policies, new_settings, now_ms)):
-            return  # No verdict can change, so the repositories need not be read.
-
     affected = []
     for repository in comparison.repositories():
         if repository.name == ADVISORY_REPOSITORY:  # The cluster reads its feeds without admission.
@@ -67,7 +66,7 @@ def _compare(comparison: Comparison) -> None:
         new = Criteria(admission_policies(comparison.after).of(repository.name), new_settings, now_ms)
         if (old.policies or new.policies) and _inputs(old, repository.name) != _inputs(new, repository.name):
             affected.append((repository, old, new))
-        if changes_feeds and _enforces_scans(new):
+        if changes_feeds and _enforces_scans(new.policies):
             comparison.unchecked.add("admission may block images for findings or gaps that appear after the change")
 
     comparison.total_tags = sum(repository.tags for repository, _, _ in affected)
@@ -95,7 +94,7 @@ def compare_images(comparison: Comparison, repository: ListedRepository, old: Cr
             if image.subject:  # A document, such as an SBOM, is exempt as soon as it has been checked.
                 reasons = [reason for reason in reasons if UNCHECKED_ATTACHMENT not in reason]
             comparison.add(effect, image.reference, reasons, unit=image.unit)
-            if after.missing and not (after.enforced or image.subject) and _enforces_scans(new):
+            if after.missing and not (after.enforced or image.subject) and _enforces_scans(new.policies):
                 comparison.unchecked.add("some images await a scan or verification, after which they may be blocked")
             is_covered = not after.enforced
             is_counted = bool(reasons) and effect in (_BLOCKED, _PENDING)
@@ -113,8 +112,8 @@ def _inputs(criteria: Criteria, repository: str) -> tuple[object, ...]:
     return criteria.policies, settings.policy, exceptions, settings.vex.of(repository), settings.scanner_of(repository)
 
 
-def _enforces_scans(criteria: Criteria) -> bool:
-    return any(policy.mode == "enforce" and needs_scan(policy) for policy in criteria.policies.values())
+def _enforces_scans(policies: Mapping[str, AdmissionPolicy]) -> bool:
+    return any(policy.mode == "enforce" and needs_scan(policy) for policy in policies.values())
 
 
 def _images(comparison: Comparison, repository: ListedRepository) -> Iterator[_Image]:

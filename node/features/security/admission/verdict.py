@@ -24,7 +24,7 @@ from node.features.security.admission.kinds import AdmissionPolicy, ImageBlock, 
 from node.features.security.inspection.model import Claim
 from node.features.security.scanning.findings import ScanFinding
 from node.features.security.scanning.kinds import Signers
-from node.features.security.scanning.report import ReportBuilder, ScanReport
+from node.features.security.scanning.report import ReportBuilder
 from node.features.security.scanning.results import ContentStatus, check_content, checked_blobs, verification_job
 from node.features.security.scanning.settings import ScanSettings
 from node.features.security.scanning.signatures import ImageClaims
@@ -391,7 +391,7 @@ class _Facts:
     @property
     def has_new_findings(self) -> bool:
         """Whether any of its vulnerabilities became known after it was stored."""
-        return any(finding.found for finding in self._report.findings)
+        return any(finding.found for finding in self._builder.findings)
 
     @cached_property
     def _claims(self) -> ImageClaims:
@@ -405,12 +405,8 @@ class _Facts:
         return builder
 
     @property
-    def _report(self) -> ScanReport:
-        return self._builder.report
-
-    @property
     def _is_scan_pending(self) -> bool:
-        return self._report.status == "pending" or self._builder.awaits_statements
+        return self._builder.status == "pending" or self._builder.awaits_statements
 
     def _claims_of(self, digest: Digest) -> ImageClaims:
         trust = self._criteria.settings.signers.of(self._scope.project)
@@ -450,20 +446,20 @@ class _Facts:
             yield _BrokenRule("require_provenance", reason, is_pending)
 
     def _check_vulnerabilities(self, rule: VulnerabilityRule) -> Iterator[str]:
-        report = self._report
-        if report.status == "failed":
-            if rule.unscanned == "deny" or not self._builder.lacks_scanner:
-                yield f"its scan failed: {report.reason}"
-        elif report.status == "pending" and rule.unscanned == "deny":
+        scan = self._builder
+        if scan.status == "failed":
+            if rule.unscanned == "deny" or not scan.lacks_scanner:
+                yield f"its scan failed: {scan.reason}"
+        elif scan.status == "pending" and rule.unscanned == "deny":
             yield "it has not been scanned yet"
 
-        blocking = [finding for finding in report.findings if self._blocks(rule, finding)]
+        blocking = [finding for finding in scan.findings if self._blocks(rule, finding)]
         if blocking:
             named = ", ".join(map(_describe, blocking[:MAX_NAMED]))
             more = f" and {len(blocking) - MAX_NAMED} more" if len(blocking) > MAX_NAMED else ""
             yield f"it has vulnerabilities that the policy does not allow: {named}{more}"
 
-        denied = [gap for gap in report.gaps if rule.denies_gap(gap.reason)]
+        denied = [gap for gap in scan.gaps if rule.denies_gap(gap.reason)]
         if denied:
             yield f"the scan does not cover all of it: {min(gap.detail for gap in denied)}"
 
@@ -509,11 +505,11 @@ class _Facts:
         if not uses_variable(policy.expression, "scan"):
             return _why_false(policy.expression, variables)
 
-        report = self._report
-        if report.status == "pending":
+        scan = self._builder
+        if scan.status == "pending":
             return "it has not been scanned yet"
-        if report.status == "failed":
-            return f"its scan failed: {report.reason}"
+        if scan.status == "failed":
+            return f"its scan failed: {scan.reason}"
 
         variables["scan"] = self._scan_variable()
         return _why_false(policy.expression, variables)
@@ -535,7 +531,7 @@ class _Facts:
 
     def _scan_variable(self) -> dict[str, object]:
         """An external scanner lists no packages. An expression that needs them must fail, and not see an empty list."""
-        report = self._report
+        report = self._builder.report
         scan: dict[str, object] = {
             "findings": [_finding_variable(finding) for finding in report.findings],
             "not_covered": list(report.not_covered),

@@ -162,6 +162,7 @@ class ReportBuilder:
         self._scans: list[StoredResult[ScanResult]] = []
         self._external_times_ms: list[int] = []
         self._to_retry: set[Job] = set()
+        self._priorities: dict[Job, JobPriority | None] = {}
         self._errors: list[str] = []
         self._warnings: list[str] = []
         self._is_pending = False
@@ -188,19 +189,17 @@ class ReportBuilder:
     @cached_property
     def report(self) -> ScanReport:
         """The report. It has the attached SBOMs only if they were added before its first use."""
-        ranked = sorted(self._findings.values(), key=rank)
-        findings = tuple(finding for finding in ranked if not finding.suppressed_by)
-        counts = Counter(finding.severity for finding in findings)
-        gaps = self.gaps()
-        not_covered = sorted({gap.detail for gap in gaps if gap.reason in NOT_COVERED_REASONS})
+        counts = Counter(finding.severity for finding in self.findings)
+        suppressed = [finding for finding in self._findings.values() if finding.suppressed_by]
+        not_covered = sorted({gap.detail for gap in self.gaps if gap.reason in NOT_COVERED_REASONS})
         systems = {scan.result.os for scan in self._scans if scan.result.os}
         times_ms = self._external_times_ms or [scan.time_ms for scan in self._scans]
 
         return ScanReport(
             repository=self._reader.repository.value,
             digest=str(self._digest),
-            status=self._status(),
-            reason=self._errors[0] if self._errors else "",
+            status=self.status,
+            reason=self.reason,
             in_progress=any(map(self._is_queued, self.jobs)) or self._is_matching,
             needs_request=bool(self.jobs_to_request()),
             catalogers=tuple(sorted({scan.result.engine for scan in self._scans if scan.result.engine})),
@@ -209,10 +208,10 @@ class ReportBuilder:
             os=", ".join(sorted(systems)),
             packages=len(self.packages),
             counts={severity: counts[severity] for severity in reversed(SEVERITIES)},
-            findings=findings,
-            suppressed=tuple(finding for finding in ranked if finding.suppressed_by),
+            findings=self.findings,
+            suppressed=tuple(sorted(suppressed, key=rank)),
             not_covered=tuple(not_covered[:MAX_NOT_COVERED]),
-            gaps=gaps,
+            gaps=self.gaps,
             external_scanner=self._external_scanner,
             sbom_findings=tuple(sorted(self._sbom_findings.values(), key=rank)),
             warnings=tuple(dict.fromkeys(self._warnings))[:MAX_NOT_COVERED],
@@ -230,6 +229,20 @@ class ReportBuilder:
             self._warnings.append("the image has too many attachments to read all of its SBOMs")
 
     @property
+    def status(self) -> ScanStatus:
+        """The status in the report."""
+        if self._errors:
+            return "failed"
+        if self._is_pending:
+            return "pending"
+        return "not_applicable" if self._has_only_known_artifacts and not self._gaps else "completed"
+
+    @property
+    def reason(self) -> str:
+        """Why the scan has failed, or ""."""
+        return self._errors[0] if self._errors else ""
+
+    @property
     def lacks_scanner(self) -> bool:
         """Whether the scan failed only because no member has syft. The image then counts as unscanned."""
         return set(self._errors) == {NO_SYFT}
@@ -238,20 +251,32 @@ class ReportBuilder:
         """Return the jobs that a request would queue or move ahead, including those that wait in the backlog."""
         jobs = []
         for job in self.jobs:
-            priority = queries.queued_priority(self._reader.txn, job)
+            priority = self._queued_priority(job)
             is_needed = job in self.missing or job in self._to_retry or priority is JobPriority.BACKLOG
             if is_needed and priority is not JobPriority.REQUEST:
                 jobs.append(job)
         return jobs
 
+    def _queued_priority(self, job: Job) -> JobPriority | None:
+        if job not in self._priorities:
+            self._priorities[job] = queries.queued_priority(self._reader.txn, job)
+        return self._priorities[job]
+
     def _is_queued(self, job: Job) -> bool:
         """Another repository's job counts only until there is a result, because it may wait in the backlog."""
         if job in self.missing:
             return queries.is_queued_in_any_repository(self._reader.txn, job)
-        return queries.queued_priority(self._reader.txn, job) is not None
+        return self._queued_priority(job) is not None
 
+    @cached_property
+    def findings(self) -> tuple[ScanFinding, ...]:
+        """The findings that count, with the most urgent one first."""
+        counted = [finding for finding in self._findings.values() if not finding.suppressed_by]
+        return tuple(sorted(counted, key=rank))
+
+    @cached_property
     def gaps(self) -> tuple[CoverageGap, ...]:
-        """Return what the report does not cover."""
+        """Everything that the report does not cover."""
         gaps = [CoverageGap("scan_failed", f"a scan failed: {error}") for error in self._errors]
         recorded = sorted(self._gaps, key=lambda gap: (gap.detail, gap.ecosystem))
         gaps += [replace(gap, detail=_describe(gap.detail, self._gaps[gap])) for gap in recorded]
@@ -263,13 +288,6 @@ class ReportBuilder:
 
     def _record_gap(self, gap: CoverageGap, names: list[str]) -> None:
         self._gaps.setdefault(gap, set()).update(names)
-
-    def _status(self) -> ScanStatus:
-        if self._errors:
-            return "failed"
-        if self._is_pending:
-            return "pending"
-        return "not_applicable" if self._has_only_known_artifacts and not self._gaps else "completed"
 
     def _add_known_artifact(self, artifact: ManifestInfo) -> None:
         """A chart, a model or a build cache needs no scan once its config is known not to be that of an image."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from copy import copy
-from functools import cache
+from functools import cache, lru_cache
 from typing import NamedTuple
 
 import msgspec
@@ -27,6 +27,8 @@ _OWN_KINDS = (SCAN_SETTINGS, kinds.EXTERNAL_SCANNER.name, kinds.EXCEPTION.name, 
 SETTINGS_KINDS = (*_OWN_KINDS, *SIGNER_KINDS, RESIDENCY_KIND)  # Everything that a report depends on.
 PROJECT_SETTINGS_KINDS = (ADMISSION_KIND, kinds.EXCEPTION.name)  # Those that can belong to a project.
 
+_RECENT_REPOSITORIES = 2  # Each platform of an image asks for the rules of its repository, or of a promotion's target.
+
 _SCANNERS = RuleIndex(kinds.EXTERNAL_SCANNER.name, ExternalScanner)
 _EXCEPTIONS = RuleIndex(kinds.EXCEPTION.name, VulnerabilityException)
 _VEX_SOURCES = RuleIndex(kinds.VEX_SOURCE.name, VexSource)
@@ -47,7 +49,7 @@ class ScanSettings:
 
     def __init__(self, txn: ReadTxn) -> None:
         self.policy = current_settings(txn).scan
-        self._exceptions = txn.indexed(_EXCEPTIONS)
+        self._exceptions_of = lru_cache(_RECENT_REPOSITORIES)(txn.indexed(_EXCEPTIONS).of)
         self._omits_project_exceptions = False
         self.vex = txn.indexed(_VEX_SOURCES)
         statements = txn.indexed(_VEX_STATEMENTS).all
@@ -88,7 +90,7 @@ class ScanSettings:
 
     def exceptions_of(self, repository: str) -> Mapping[str, VulnerabilityException]:
         """Return the vulnerability exceptions that count in a repository, by qualified name."""
-        exceptions = self._exceptions.of(repository)
+        exceptions = self._exceptions_of(repository)
         if not self._omits_project_exceptions:
             return exceptions
         return {name: exception for name, exception in exceptions.items() if "/" not in name}

@@ -6,6 +6,8 @@ Each module starts its own browser and cluster, because pytest-xdist distributes
 from __future__ import annotations
 
 import asyncio
+import itertools
+import os
 import re
 import subprocess
 from collections.abc import Iterator, Sequence
@@ -199,4 +201,16 @@ def accessibility_problems(page: Page, widths: Sequence[int] = (WIDE, NARROW)) -
         ]
         if page.evaluate("document.documentElement.scrollWidth > document.documentElement.clientWidth"):
             problems.append(f"{page.url} scrolls sideways at {width} px")
+    return problems
+
+
+def problems_in_all_views(page: Page, name: str) -> list[str]:
+    """Return the `accessibility_problems` at both widths and in both themes, and save any requested screenshots."""
+    problems = []
+    for theme, width in itertools.product(("light", "dark"), (WIDE, NARROW)):
+        page.emulate_media(color_scheme=theme)
+        variant = f"{name}-{'wide' if width == WIDE else 'narrow'}-{theme}"
+        problems += [f"{variant}: {problem}" for problem in accessibility_problems(page, [width])]
+        if directory := os.environ.get("MERIDIAN_SCREENSHOTS"):
+            page.screenshot(path=Path(directory, f"{variant}.png"), full_page=True, caret="initial")
     return problems

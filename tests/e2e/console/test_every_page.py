@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import itertools
-import os
 import re
-from pathlib import Path
 from urllib.parse import parse_qsl, urlencode, urlsplit
 
 import pytest
@@ -17,13 +14,12 @@ from node.features.console import CONSOLE
 from node.local.samples import sample_resources
 from tests.e2e.console.conftest import (
     NARROW,
-    WIDE,
     Site,
-    accessibility_problems,
     button,
     heading,
     image,
     log_in,
+    problems_in_all_views,
     roll_back_to,
     submit,
 )
@@ -142,12 +138,7 @@ def test_every_page_is_accessible_at_both_widths_and_in_both_themes(page: Page, 
     problems: list[str] = []
 
     def check(name: str) -> None:
-        for is_dark, width in itertools.product((False, True), (WIDE, NARROW)):
-            page.emulate_media(color_scheme="dark" if is_dark else "light")
-            variant = f"{name}-{'wide' if width == WIDE else 'narrow'}-{'dark' if is_dark else 'light'}"
-            problems.extend(f"{variant}: {each}" for each in accessibility_problems(page, [width]))
-            if directory := os.environ.get("MERIDIAN_SCREENSHOTS"):
-                page.screenshot(path=Path(directory, f"{variant}.png"), full_page=True, caret="initial")
+        problems.extend(problems_in_all_views(page, name))
 
     page.goto(site.url("/login"))
     check("login")

@@ -34,15 +34,8 @@ class LastConfirmedFile:
         The time is on the same clock as `now`. Return (NEVER, 0) if they are unknown. The age of a record from an
         earlier boot is computed from the wall clock, and is unknown if `wall_ms` is earlier than the recorded time.
         """
-        try:
-            data = self._path.read_bytes()
-        except OSError:
-            return NEVER, 0
-        if len(data) != _RECORD.size + _CHECKSUM.size:
-            return NEVER, 0
-
-        record = data[: _RECORD.size]
-        if crc32(record) != _CHECKSUM.unpack_from(data, _RECORD.size)[0]:
+        record = self._read_record()
+        if record is None:
             return NEVER, 0
 
         boot, confirmed_at, confirmed_ms, confirmed_index = _RECORD.unpack(record)
@@ -53,6 +46,11 @@ class LastConfirmedFile:
         age_seconds = (wall_ms - confirmed_ms) / 1000
         return now - age_seconds, confirmed_index
 
+    def is_from_this_boot(self) -> bool:
+        """Return whether the node has written the record since the machine started."""
+        record = self._read_record()
+        return record is not None and record.startswith(self._boot)
+
     def write(self, confirmed_at: float, confirmed_index: int, now: float, wall_ms: int) -> None:
         """Overwrite the record. Raises OSError on failure."""
         confirmed_ms = max(0, wall_ms - round(1000 * (now - confirmed_at)))
@@ -62,3 +60,15 @@ class LastConfirmedFile:
             os.pwrite(descriptor, record + _CHECKSUM.pack(crc32(record)), 0)
         finally:
             os.close(descriptor)
+
+    def _read_record(self) -> bytes | None:
+        try:
+            data = self._path.read_bytes()
+        except OSError:
+            return None
+        if len(data) != _RECORD.size + _CHECKSUM.size:
+            return None
+
+        record = data[: _RECORD.size]
+        (checksum,) = _CHECKSUM.unpack_from(data, _RECORD.size)
+        return record if crc32(record) == checksum else None

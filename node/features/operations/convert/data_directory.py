@@ -19,6 +19,8 @@ import msgspec
 
 from consensus.db import files
 from consensus.errors import DECODE_ERRORS
+from consensus.leases.last_confirmed import LastConfirmedFile
+from consensus.leases.shared_status import boot_id
 from consensus.log.wal import Wal
 from consensus.model.members import Membership
 from consensus.model.names import StoreId
@@ -170,16 +172,26 @@ def _read_keys(data: Path) -> dict[str, bytes]:
 def _require_applied_log(data: Path, old: _OldState, *, is_member: bool) -> None:
     """Refuse a state that may lack acknowledged writes. Only the old release can apply the old log."""
     restart = f"Start {'the cluster' if is_member else 'the node'} with Meridian {OLD_RELEASE}, and stop it again"
-    if old.membership and old.membership.uses_etcd:
-        commits = Path(f"{old.path}-wal")  # A clean stop leaves this file empty.
-        if commits.exists() and commits.stat().st_size:
-            raise ConversionRefused(f"the node was not stopped cleanly, so etcd may have newer writes. {restart}")
+    if old.membership and old.membership.uses_etcd and _may_have_lost_commits(data, old):
+        problem = "the machine has restarted, and the node may not have stopped cleanly, so etcd may have newer writes"
+        raise ConversionRefused(f"{problem}. {restart}")
 
     last_write = _last_unapplied_write(data / "wal", old.applied, is_member=is_member)
     if last_write:
         problem = f"the state has applied the log up to index {old.applied}, but entry {last_write} is a write"
         alternative = f" while no client writes. If another member has applied that entry, move {data / 'wal'} away"
         raise ConversionRefused(f"{problem}. {restart}{alternative if is_member else ''}")
+
+
+def _may_have_lost_commits(data: Path, old: _OldState) -> bool:
+    """Return whether a power failure may have undone commits, which the old release does not sync.
+
+    An empty `-wal` file shows a clean stop. The file also remains after one, if a reader was the last to close it.
+    """
+    commits = Path(f"{old.path}-wal")
+    if not commits.exists() or not commits.stat().st_size:
+        return False
+    return not LastConfirmedFile(data / "last-confirmed", boot_id()).is_from_this_boot()
 
 
 def _last_unapplied_write(directory: Path, applied: int, *, is_member: bool) -> int:

@@ -11,6 +11,8 @@ import pytest
 
 from chaos.harness.ports import free_addresses
 from consensus.db import files
+from consensus.leases.last_confirmed import LastConfirmedFile
+from consensus.leases.shared_status import boot_id
 from consensus.log.wal import Wal
 from consensus.system import sqlite
 from node.config.loader import load
@@ -176,13 +178,17 @@ def test_unapplied_write_is_refused_but_housekeeping_is_not(member):
         convert(member)
 
 
-def test_member_on_etcd_must_have_stopped_cleanly(member):
+def test_member_on_etcd_needs_a_clean_stop_only_if_its_machine_has_restarted(member):
     etcd = '{"id": "1", "endpoints": ["http://etcd.example.com:2379"], "prefix": "/meridian", "term": 1}'
     edit = "UPDATE resources SET spec = CAST(json_set(CAST(spec AS TEXT), '$.etcd', json(?)) AS BLOB) WHERE kind = ?"
     with state_of(member / "data") as state:  # The open connection keeps its commit in the `-wal` file.
         state.execute(edit, (etcd, "Membership"))
-        with pytest.raises(ConversionRefused, match="not stopped cleanly"):
+        LastConfirmedFile(member / "data/last-confirmed", bytes(16)).write(1.0, 1, 1.0, 1)
+        with pytest.raises(ConversionRefused, match="may not have stopped cleanly"):
             convert(member)
+
+        LastConfirmedFile(member / "data/last-confirmed", boot_id()).write(1.0, 1, 1.0, 1)
+        assert convert(member)
 
 
 def test_running_node_is_refused(member, monkeypatch):

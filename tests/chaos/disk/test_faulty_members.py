@@ -178,15 +178,15 @@ async def test_member_with_corrupt_wal_serves_only_stale_reads_while_others_cont
     good = segment.read_bytes()
     middle = good.index(b"image ", len(good) // 2)
     segment.write_bytes(good[:middle] + b"IMAGE" + good[middle + 5 :])
-    before = node.count_events("metadata_failed")
+    counts = {event: node.count_events(event) for event in ("metadata_failed", "gateway_serving")}
     node.start()
-    await until(lambda: node.count_events("metadata_failed") > before)
+    await until(lambda: all(node.count_events(event) > before for event, before in counts.items()))
     assert segment.name in node.log_tail()
     for name in REGION_NAMES:
         if name != corrupt:
             assert await cluster.push(name) == 201
     response = await cluster.request(corrupt, "GET", "manifests/t0")
-    assert response.status_code == 200
+    assert response.status_code == 200, response.text
     assert "meridian-stale" in response.headers
     assert (await cluster.request(corrupt, "GET", "manifests/unknown")).status_code == 503
     assert await cluster.push(corrupt) == 503

@@ -86,6 +86,7 @@ AUTH_MODULES = ("node.gateway.auth_wiring", "aiohttp")
 BUCKET_MODULES = (
     "node.storage.bucket.cleanup",
     "node.storage.bucket.identity",
+    "node.storage.bucket.redirects",
     "node.storage.bucket.services",
     "node.storage.bucket.uploads",
     "node.features.operations.backup.bucket",

@@ -95,6 +95,7 @@ def test_forked_processes_load_no_code_from_disk(
     assert set(report.read_text().splitlines()) == {"forked"}
 
 
+@pytest.mark.e2e
 def test_every_lazy_import_is_preloaded_on_a_member_with_buckets_and_authentication() -> None:
     """This covers the code paths that the test above does not reach. Such a member can use all of the code."""
     cluster = ClusterConfig(members=("node-1=127.0.0.1:1",))

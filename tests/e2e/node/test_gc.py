@@ -14,6 +14,7 @@ import time
 from collections.abc import Iterable, Iterator
 from email.utils import formatdate
 from pathlib import Path
+from typing import Any
 
 import httpx
 import pytest
@@ -261,8 +262,12 @@ def test_gc_status_reports_unreferenced_blobs(tmp_path: Path) -> None:
         output = meridian("admin", "gc", "status", cwd=node.directory).stdout
         assert "unreferenced blobs: 0, 0 B\ngrace period: 24 h;" in output
         push_blob(client, b"unreferenced")
-        status = json.loads(meridian("admin", "gc", "status", "--json", cwd=node.directory).stdout)
-        assert status["repositories"] == [{"repository": "team/app", "blobs": 1, "size_bytes": 12}]
+
+        def repositories() -> Any:
+            return json.loads(meridian("admin", "gc", "status", "--json", cwd=node.directory).stdout)["repositories"]
+
+        eventually(repositories)  # The log gets a blob without a manifest up to a second after its upload.
+        assert repositories() == [{"repository": "team/app", "blobs": 1, "size_bytes": 12}]
         assert (
             "unreferenced blobs: 1, 12 B\ngrace period: 24 h; marked for deletion: 0\n"
             in meridian("admin", "gc", "status", cwd=node.directory).stdout

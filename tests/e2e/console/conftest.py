@@ -101,7 +101,8 @@ class Site:
 @pytest.fixture(scope="module")
 def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
     directory = tmp_path_factory.mktemp("console")
-    settings = {name: {**RBAC, "outbound.allowed_networks": ["127.0.0.1"]} for name in REGION_NAMES}
+    allowed = {"outbound.allowed_networks": ["127.0.0.1"], "storage.backup_destinations": [str(directory / "backups")]}
+    settings = {name: {**RBAC, **allowed} for name in REGION_NAMES}
     with running_cluster(directory, *REGION_NAMES, gateways=1, settings=settings, relayed=()) as cluster:
         yield Site(cluster, create_user(cluster["eu"], "ada", "admin"), create_robot(cluster["eu"], "pusher", "writer"))
 

@@ -43,6 +43,8 @@ def test_changes_to_an_image(page: Page, site: Site) -> None:
     submit(page, "Block image")
     check(page, "block", "shop/app:next")
 
+    page.goto(site.url("/activity"))
+    check(page, "activity-of-a-robot", "robot:pusher")
     page.goto(site.url(f"/repositories?q={current.digest[:19]}"))
     check(page, "digest-search", "shop/app")
     site.digest("us", "shop/app", "stable")
@@ -115,8 +117,15 @@ def test_changes_to_rules(page: Page, site: Site) -> None:
 
     site.open(page, "/projects/full")
     check(page, "full-quota", "The quota of full is full")
+    page.goto(site.url("/policies/quotas"))
+    check(page, "quota-list", "full")
     page.goto(site.url("/policies/caches"))
     check(page, "cache", "hub")
+
+    (destination,) = node.setting("storage.backup_destinations")
+    node.apply(document("BackupSchedule", "nightly", {"destination": destination, "without_secrets": True}))
+    page.goto(site.url("/operations/backups"))
+    check(page, "backup-schedule", "Run now")
 
     page.goto(site.url("/settings/TagRule/new"))
     page.get_by_text("Paste YAML").click()

@@ -90,7 +90,7 @@ async def test_restore_of_a_repository_asks_before_it_leaves_something_out(
     newer = await repo.image("v2")
 
     question = await admin.submit(DELETED, "Restore repository")
-    assert "1 tag and 0 manifests will be left out" in Document(question).text
+    assert "1 tag will be left out" in Document(question).text
     assert await repo.tags() == {"v2": newer}
     await admin.submit(question, "Restore")
     assert await repo.tags() == {"v1": first, "v2": newer}

@@ -126,10 +126,9 @@ async def _confirm_partial_restore(view: View, request: deletion.RepositoryResto
     """Return a page that asks for confirmation, if the restore would leave something out."""
     preview = await view.api.call(deletion.restore_repository, replace(request, dry_run=True))
     effects = []
-    if preview.skipped_tags or preview.skipped_manifests:
-        tag_count = format_count(preview.skipped_tags, "tag")
-        manifest_count = format_count(preview.skipped_manifests, "manifest")
-        effects.append(f"{tag_count} and {manifest_count} will be left out: pushed again, expired or purged.")
+    counts = {"tag": preview.skipped_tags, "manifest": preview.skipped_manifests}
+    if skipped := [format_count(count, unit) for unit, count in counts.items() if count]:
+        effects.append(f"{' and '.join(skipped)} will be left out: pushed again, expired or purged.")
     if preview.is_partly_expired:
         effects.append(f"Note that {deletion.PARTLY_EXPIRED}.")
     if not effects:

@@ -12,6 +12,7 @@ import pytest
 
 from chaos.harness.cluster import ProcessCluster
 from chaos.harness.images import digest_of
+from node.registry.durability.targets import MAX_SENT_NEAR_BYTES
 from tests.support.gateway.traces import PARENT_ID, ReceivedSpan, otlp_collector
 from tests.support.nodes import replication_status, running_cluster, set_policy
 from tests.support.oci_client import push_blob, push_layers, retry_on_503
@@ -77,12 +78,12 @@ def test_cold_pull_is_one_trace(traced: TracedCluster) -> None:
 
 def test_forwarded_upload_follows_the_decision_of_the_first_member(traced: TracedCluster) -> None:
     with traced.cluster["eu"].client() as eu, traced.cluster["us"].client() as us:
-        location = httpx.URL(retry_on_503(lambda: us.post("/v2/team/app/blobs/uploads/")).headers["location"]).path
+        location = httpx.URL(retry_on_503(lambda: us.post("/v2/new/app/blobs/uploads/")).headers["location"]).path
         assert retry_on_503(lambda: eu.get(location, headers={"x-request-id": "unsampled"})).status_code == 204
         trace_id = start_trace(eu)
         response = retry_on_503(lambda: eu.put(location, params={"digest": digest_of(b"layer")}, content=b"layer"))
     assert response.status_code == 201
-    traced.wait_for(trace_id, "eu PUT upload > us PUT upload > us commit RecordBlobs")
+    traced.wait_for(trace_id, "eu PUT upload > us PUT upload > us commit RecordFirstBlob")
     assert "unsampled" not in [each.attributes.get("meridian.request_id") for each in traced.received]
 
 
@@ -100,8 +101,8 @@ def test_durable_push_is_one_trace(traced: TracedCluster) -> None:
     eventually(lambda: replication_status(eu)["members"])  # eu announces uploads only to members that it knows.
     with eu.client() as client:
         trace_id = start_trace(client)
-        push_layers(client, "v1", os.urandom(100_000), repository="durable/app")
-    traced.wait_for(trace_id, "eu PUT manifest > us POST copies", "eu PUT manifest > eu commit PutManifest")
+        push_layers(client, "v1", os.urandom(2 * MAX_SENT_NEAR_BYTES), repository="durable/app")
+    traced.wait_for(trace_id, "eu PUT manifest > us POST keep", "eu PUT manifest > eu commit PutManifest")
     # Whichever request reaches us first starts the fetch.
-    causes = ("eu PUT upload > eu announce upload > us POST upload_mirrors", "eu PUT manifest > us POST copies")
+    causes = ("eu PUT upload > eu announce upload > us POST keep", "eu PUT manifest > us POST keep")
     eventually(lambda: {f"{cause} > us fetch blob > eu GET peer_blob" for cause in causes} & traced.paths(trace_id))

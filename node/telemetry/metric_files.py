@@ -7,6 +7,7 @@ node.
 from __future__ import annotations
 
 import contextlib
+import json
 import logging
 import math
 import os
@@ -15,7 +16,7 @@ import time
 from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from consensus.system import clock
 from consensus.system.locks import flock
@@ -31,11 +32,18 @@ _DIRECTORY_VARIABLE = "PROMETHEUS_MULTIPROC_DIR"
 # Values are stored in memory-mapped files. Their disk blocks are allocated up front, because writing to a hole in a
 # sparse file raises SIGBUS when the disk is full.
 _FILE_SIZES = {"counter": 1 << 19, "histogram": 1 << 20, "gauge_livesum": 1 << 16, "gauge_livemostrecent": 1 << 16}
+_RECENT_GAUGE_FILES = "gauge_livemostrecent_*.db"
 _EXITED_PID = 0  # The placeholder pid under which the totals of exited processes are stored.
 GAUGE_SECONDS = 10.0  # The gauges of a process expire this long after its last heartbeat.
 _HEARTBEAT_GAUGE = "last_heartbeat"  # The time of that heartbeat on the monotonic clock. It is not exported.
 _LOCK_SECONDS = 0.5
 _LOCK_POLL_SECONDS = 0.01
+
+
+class _StoredGauge(NamedTuple):
+    name: str
+    value: float
+    is_set: bool
 
 
 @cache
@@ -140,15 +148,17 @@ def collect_metrics() -> list[Metric]:
 
     # The lock only keeps a merge from being counted twice, so a stopped supervisor is not waited for.
     with _try_lock(directory, _LOCK_SECONDS, shared=True):
-        files = [str(file) for file in _current_files(directory)]
-        merged = MultiProcessCollector.merge(files)  # type: ignore[no-untyped-call]
+        files = _current_files(directory)
+        unset = _unset_gauges(files)
+        merged = MultiProcessCollector.merge(list(map(str, files)))  # type: ignore[no-untyped-call]
 
     families = {}
     for collector in COLLECTORS:  # This includes the metrics that have no series yet.
         for family in collector.describe():
             families[family.name] = family
     for family in merged:
-        family.samples = [sample for sample in family.samples if not math.isnan(sample.value)]
+        is_set = family.name not in unset
+        family.samples = [sample for sample in family.samples if is_set and not math.isnan(sample.value)]
         families[family.name] = family
     families.pop(_HEARTBEAT_GAUGE, None)
     return list(families.values())
@@ -163,7 +173,7 @@ def _allocate(directory: Path, pid: int) -> None:
 def _current_files(directory: Path) -> list[Path]:
     """Return the files that have values, without the gauges of silent processes."""
     files = {file for file in directory.glob("*.db") if _has_values(file)}
-    for file in directory.glob("gauge_livemostrecent_*.db"):
+    for file in directory.glob(_RECENT_GAUGE_FILES):
         if file in files and _has_expired(file):
             _, _, pid = file.stem.rpartition("_")
             files -= {file, directory / f"gauge_livesum_{pid}.db"}
@@ -171,13 +181,23 @@ def _current_files(directory: Path) -> list[Path]:
 
 
 def _has_expired(file: Path) -> bool:
+    heartbeats = [gauge.value for gauge in _read_gauges(file) if gauge.name == _HEARTBEAT_GAUGE]
+    return bool(heartbeats) and clock.monotonic() - heartbeats[0] > GAUGE_SECONDS
+
+
+def _unset_gauges(files: list[Path]) -> set[str]:
+    """Return the names of the gauges that no process has set. The library reports 0, which would trigger alerts."""
+    gauges = [gauge for file in files if file.match(_RECENT_GAUGE_FILES) for gauge in _read_gauges(file)]
+    return {gauge.name for gauge in gauges} - {gauge.name for gauge in gauges if gauge.is_set}
+
+
+def _read_gauges(file: Path) -> Iterator[_StoredGauge]:
     from prometheus_client.mmap_dict import MmapedDict
 
     with contextlib.suppress(FileNotFoundError):
-        for key, value, _, _ in MmapedDict.read_all_values_from_file(str(file)):  # type: ignore[no-untyped-call]
-            if key.startswith(f'["{_HEARTBEAT_GAUGE}"'):
-                return bool(clock.monotonic() - value > GAUGE_SECONDS)
-    return False
+        for key, value, set_at, _ in MmapedDict.read_all_values_from_file(str(file)):  # type: ignore[no-untyped-call]
+            name, *_ = json.loads(key)
+            yield _StoredGauge(name, value, is_set=set_at > 0)
 
 
 def _has_values(file: Path) -> bool:

@@ -381,3 +381,9 @@ def test_gauges_of_a_dead_process_go_at_once_and_its_counters_are_merged_later(o
     body = run_script("child_ended(1)\nprint(render_metrics()[0].decode())", tmp_path)
     assert sample(body.encode(), "meridian_http_received_bytes_total") == 1
     assert not list(tmp_path.glob(f"*_{pid}.db"))
+
+
+def test_gauge_is_absent_until_a_process_sets_it(tmp_path: Path) -> None:
+    script = "TLS_EXPIRY.collector\nDISK_FREE_BYTES.set(0)\nprint(render_metrics()[0].decode())"
+    samples = [line for line in run_script(script, tmp_path).splitlines() if line.startswith("meridian_")]
+    assert samples == ["meridian_store_free_bytes 0.0"]

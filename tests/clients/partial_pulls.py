@@ -36,10 +36,11 @@ def version_files(version: str) -> dict[str, bytes]:
     return {f"data/{n:03}": noise(100_000, n if n % 10 else f"{version}/{n}") for n in range(200)}
 
 
-def pull_old_and_new(workspace: Workspace, target: str, storage_root: Path) -> bool:
+def pull_old_and_new(workspace: Workspace, target: str) -> bool:
     """Pull `old` and then `new` into an empty storage. Return False if Podman's own race ended a partial pull."""
     storage = Path(workspace.environment["CONTAINERS_STORAGE_CONF"])
-    storage.write_text(PARTIAL_PULLS.format(root=storage_root))
+    storage.write_text(PARTIAL_PULLS.format(root=workspace.directory / "overlay"))
+    workspace.run("podman", "rmi", "--all", "--force")  # Podman would ignore another path for the storage.
     for version in ("old", "new"):
         pull = workspace.run_unchecked("podman", "--log-level=debug", "pull", "--quiet", f"{target}/{version}")
         assert pull.returncode == 0, pull.stderr

@@ -90,7 +90,7 @@ def test_partial_pull_downloads_only_the_changed_files(
         for version in ("old", "new"):
             options = ("--dest-tls-verify=false", "--preserve-digests")
             workspace.run("skopeo", "copy", *options, f"oci:{chunked_images}:{version}", f"docker://{target}/{version}")
-        if pull_old_and_new(workspace, target, workspace.directory / f"overlay-{attempt}"):
+        if pull_old_and_new(workspace, target):
             break
     else:
         pytest.fail("Podman's race ended a partial pull in every attempt")

@@ -71,7 +71,7 @@ def test_layers_are_scanned_whole_and_pulled_in_part(node: NodeProcess, push_ima
     for attempt in range(5):
         name = f"{prefix}/{attempt}"
         assert (refusal(name, "old"), refusal(name, "new")) == ("", "")
-        if pull_old_and_new(workspace, f"{node.address}/{name}", tmp_path / f"overlay-{attempt}"):
+        if pull_old_and_new(workspace, f"{node.address}/{name}"):
             break
     else:
         pytest.fail("Podman's race ended a partial pull in every attempt")

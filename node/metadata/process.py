@@ -28,7 +28,7 @@ import apsw
 from consensus.db import files
 from consensus.db.damage import Damage, damage_of, read_damage, report_damage
 from consensus.db.integrity import check_integrity
-from consensus.errors import ConsensusError, LogCorrupt, LogFull, MemberHalted, VersionUnsupported
+from consensus.errors import ConsensusError, LogCorrupt, LogFull, LogUnavailable, MemberHalted, VersionUnsupported
 from consensus.leases.last_confirmed import LastConfirmedFile
 from consensus.leases.service import LeaseService
 from consensus.leases.shared_status import LeaseStatusWriter, boot_id, open_shared_status
@@ -295,7 +295,7 @@ async def _serve_replica(
 async def _raise_version_of_new_log(replica: Replica, service: MetadataService) -> None:
     """Give a new standalone node the highest cluster version, so that its first request can use every feature."""
     if await replica.read_index() == 0:
-        with suppress(LogFull):  # The `upgrade` controller raises the version when there is room.
+        with suppress(LogFull, LogUnavailable):  # The `upgrade` controller then raises the version later.
             await Proposer(service, "metadata").propose(RaiseClusterVersion(MAX_CLUSTER_VERSION))
 
 

@@ -219,8 +219,19 @@ class LocalTarget(Target):
         self._cluster = cluster
         self.has_external_etcd = bool(load(running[0].config_file, {}).etcd.endpoints)
         self._environments: dict[str, dict[str, str]] = {}
+
+        # The cluster recognizes a drill's pushes only if they are made by the principal that records the run.
+        self._regional = [(region.name, ApiClient(region.url(), password=password)) for region in running]
         sockets = {region.name: runtime_directory(load(region.config_file, {})) / API_SOCKET for region in running}
-        self._regional = [(name, ApiClient(f"unix://{path}")) for name, path in sockets.items()]
+        self._socket_clients = {name: ApiClient(f"unix://{path}") for name, path in sockets.items()}
+
+    @property
+    def regional_clients(self) -> dict[str, ApiClient]:
+        """A client for the API socket of each region, which also responds while the region refuses clients."""
+        return self._socket_clients
+
+    def _all_clients(self) -> list[ApiClient]:
+        return [*super()._all_clients(), *self._socket_clients.values()]
 
     async def take_down(self, region: str, outage: Outage, seconds: float) -> None:
         """Stop or kill the region's processes, and for `wipe` also delete its data directory."""

@@ -38,6 +38,8 @@ DIAGNOSES = {
 
 
 WITNESS_DRILL = "data-center-loss"  # It needs another topology.
+# The drill `restore` runs first, because its backup would include the deleted canary images of all earlier drills.
+DRILLS = sorted(built_in_files().keys() - {WITNESS_DRILL}, key=lambda name: (name != "restore", name))
 DISTANCE_DRILLS = ("distant-region", "distant-leader")
 # On etcd, these depend on the place of etcd's own leader, which Meridian cannot move.
 DELAY_OBJECTIVES = ("pull_rto_seconds", "push_rto_seconds", "error_rate")
@@ -82,7 +84,7 @@ def run_drill(directory: Path, name: str, *options: str, may_miss: Collection[st
     return report
 
 
-@pytest.mark.parametrize("name", [name for name in built_in_files() if name != WITNESS_DRILL])
+@pytest.mark.parametrize("name", DRILLS)
 def test_built_in_drill_passes(directory: Path, engine: str, name: str) -> None:
     may_miss = DELAY_OBJECTIVES if engine == "etcd" and name in DISTANCE_DRILLS else ()
     report = run_drill(directory, name, may_miss=may_miss)

@@ -205,7 +205,7 @@ def chart_of(run: RunRecord) -> ElementTree.Element:
 
 
 def points_of(chart: ElementTree.Element, series: str) -> list[tuple[float, float]]:
-    (path,) = chart.iterfind(f"*[@aria-label='client eu']/*[@aria-label='{series}']")
+    (path,) = chart.iterfind(f"*[@data-client='eu']/*[@data-series='{series}']")
     return [(float(x), float(y)) for x, y in re.findall(r"M([\d.]+) ([\d.]+)", path.attrib["d"])]
 
 

@@ -140,8 +140,9 @@ def _webhook_never_retries() -> None:
     # The feature is removable, so no module may import it statically.
     controller = import_module("node.features.lifecycle.webhooks.controller")
 
-    async def deliver_once(sender: Any, endpoint: Any, event: Any) -> None:
+    async def deliver_once(sender: Any, endpoint: Any, event: Any) -> bool:
         await sender._attempt(endpoint, event, is_brief=False)
+        return True
 
     controller._Sender._deliver = deliver_once
 

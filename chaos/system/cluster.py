@@ -117,6 +117,10 @@ def _topology() -> Topology:
 
 
 def _member_settings(cluster: SystemCluster, member: str, s3: SeaweedSetup) -> Settings:
+    destinations = [scenario.REGULAR_BACKUPS]
+    if region_of(member) != scenario.DENIED_REGION:  # Only the destination's region must keep VAULT out.
+        destinations.append(scenario.DENIED_BACKUPS)
+
     settings = {
         **cluster.access_settings,
         "node.region": region_of(member),
@@ -126,9 +130,7 @@ def _member_settings(cluster: SystemCluster, member: str, s3: SeaweedSetup) -> S
         "outbound.allowed_networks": [cluster.host],
         "outbound.allowed_networks_for_projects": [cluster.host],
         "registry.max_staleness_seconds": scenario.MAX_STALE_SECONDS,
-        "storage.backup_destinations": [
-            str(cluster.backups / name) for name in (scenario.REGULAR_BACKUPS, scenario.DENIED_BACKUPS)
-        ],
+        "storage.backup_destinations": [str(cluster.backups / name) for name in destinations],
         "limits.upload_idle_seconds": 60,
         "limits.manifest_cache_bytes": 256 * 1024,
         "audit.max_bytes": 1024**2,

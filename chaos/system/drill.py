@@ -7,11 +7,14 @@ from collections.abc import AsyncIterator
 
 from chaos.checkers.finding import Finding
 from chaos.system.client import SystemClient
-from chaos.system.recorder import eventually
+from chaos.system.recorder import PATIENCE_SECONDS, eventually
 from chaos.system.scenario import Json, resource
 
 _EVERY_MINUTE = "* * * * *"
 _NEXT_LEAP_DAY = "0 0 29 2 *"
+# On a saturated machine, a drill reaches its own limits: 120 s for the failback, 40 s for the pushes in flight and 60 s
+# for the cleanup. The fault and the checks of the pushes come on top of those.
+_END_SECONDS = PATIENCE_SECONDS + 220
 
 
 @contextlib.asynccontextmanager
@@ -37,7 +40,7 @@ async def scheduled_drill(client: SystemClient, region: str) -> AsyncIterator[No
         current = await client.try_manage(f"/drill-runs/{run['id']}")
         return current if current and current["state"] != "running" else None
 
-    run = await eventually("the end of the drill", ended_run)
+    run = await eventually("the end of the drill", ended_run, _END_SECONDS)
     report = run["progress"]["report"]
     client.recorder.effects[f"drill {run['state']}"] += 1
     if report and report["lost_tags"]:

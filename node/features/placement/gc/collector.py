@@ -25,6 +25,7 @@ from consensus.state.read.gc_queries import grace_seconds, orphaned_blobs, unlin
 from consensus.system import atomic_file, clock
 from consensus.system.tasks import task_group
 from node.cluster.settings import current_settings
+from node.features.placement.gc.ages import AgeCheck
 from node.features.placement.gc.controller import PAGE_SIZE, UNCONFIRMED_CLOCK, wait_for_round
 from node.features.placement.gc.erasure import BlobEraser
 from node.features.placement.gc.metrics import GC_DELETED_BLOBS
@@ -65,6 +66,7 @@ class GarbageCollector:
         self._eraser = BlobEraser(
             context.config.data, context.blobs, context.proposer, context.read_local, context.intents.lookup
         )
+        self._ages = AgeCheck(context.blobs)
         self._jumps = clock.ClockJumps()
 
     async def run(self) -> None:
@@ -189,7 +191,7 @@ class GarbageCollector:
 
         started = clock.monotonic()
         unreferenced, _ = await self._read_local(partial(unlinked_and_unknown_blobs, digests=digests))
-        old = await threads.run(self._blobs.readers, partial(self._blobs.older_than, unreferenced, before))
+        old = await self._ages.older_than(unreferenced, before)
         if protected_ms:
             protected = {*await self._blobs.stored_before(old, protected_ms / 1000)}
             old = [digest for digest in old if digest not in protected]

@@ -29,6 +29,7 @@ from node.cluster.keeping import blob_sizes, request_copies, verify_copies
 from node.cluster.members import Probes, read_layout
 from node.cluster.settings import current_settings
 from node.features.placement.copies.queries import blob_ids, load_blobs
+from node.features.placement.gc.ages import AgeCheck
 from node.features.placement.gc.controller import wait_for_round
 from node.features.placement.gc.sweep import sweep
 from node.features.placement.residency.queries import blobs_only_in, denied_repository_ids
@@ -78,6 +79,7 @@ class ResidencyEnforcer:
         self._blobs = context.blobs
         self._cluster = context.cluster
         self._this_member = context.this_member
+        self._ages = AgeCheck(context.blobs)
         self._jumps = clock.ClockJumps()
         self._rounds = 0
         self._probes: Probes = {}
@@ -122,7 +124,7 @@ class ResidencyEnforcer:
 
         # Query the store only for these, because requests may cost money.
         denied = await self._read_local(partial(self._denied_blobs, digests))
-        old = await threads.run(self._blobs.readers, partial(self._blobs.older_than, denied, before))
+        old = await self._ages.older_than(denied, before)
         await throttle(started)
         replicated = await self._safe_elsewhere(old)
 

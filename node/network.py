@@ -64,11 +64,16 @@ def proxy_for(url: str) -> str | None:
         return None
 
     _, no_proxy = _variable("NO_PROXY")
-    exceptions = (*NEVER_PROXIED, *_settings.no_proxy, *re.split(r"[,\s]+", no_proxy))
     port = target.port or (443 if target.scheme == "https" else 80)
-    if matches_host(exceptions, target.hostname or "", port):
+    if _is_direct(target.hostname or "", port, _settings.no_proxy, no_proxy):
         return None
     return proxy_for_scheme(target.scheme)
+
+
+@lru_cache(maxsize=256)  # Every request to a bucket needs the result.
+def _is_direct(host: str, port: int, configured: tuple[str, ...], no_proxy: str) -> bool:
+    exceptions = (*NEVER_PROXIED, *configured, *re.split(r"[,\s]+", no_proxy))
+    return matches_host(exceptions, host, port)
 
 
 def proxy_for_scheme(scheme: str) -> str | None:

@@ -17,6 +17,7 @@ from collections.abc import Container, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
+from types import MappingProxyType
 from typing import Any, get_type_hints
 
 import msgspec
@@ -119,8 +120,8 @@ class ConfigWithOrigins:
 
 
 def environment() -> Mapping[str, str]:
-    """Return a copy of this process's environment."""
-    return dict(os.environ)
+    """Return a read-only view of this process's environment."""
+    return MappingProxyType(os.environ)
 
 
 def export(name: str, value: str | None) -> None:

@@ -232,7 +232,7 @@ class HttpConnection(asyncio.BufferedProtocol):
         """Send an error, or abort the connection if the response has started so that the client sees the failure."""
         if cycle.aborted or cycle.response_complete:
             return
-        if cycle.response_started:
+        if cycle.response_started or self.transport.is_closing():
             self.abort()
             return
         cycle.fail()

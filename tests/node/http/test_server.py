@@ -264,6 +264,23 @@ async def test_application_failure_returns_500(path: bytes, caplog: pytest.LogCa
 
 
 @on_uvloop
+async def test_request_that_is_dropped_on_a_closing_connection_is_no_server_error(caplog) -> None:
+    """A member that a drill isolates drops the requests of the others when they give up."""
+    async with running_http_server() as service, service.client() as client:
+
+        async def drop(*_) -> None:
+            connection.transport.close()
+
+        await until(lambda: service.server.connections)
+        (connection,) = service.server.connections
+        connection.app = drop
+        with caplog.at_level("INFO"):
+            await client.send(GET)
+            await until(lambda: not service.server.connections)
+    assert "request_refused" not in caplog.messages
+
+
+@on_uvloop
 async def test_truncated_response_closes_connection() -> None:
     async with running_http_server() as service, service.client() as client:
         await client.send(b"GET /short HTTP/1.1\r\nHost: here\r\n\r\n")

@@ -73,6 +73,8 @@ class EtcdConnection:
         self._channel: grpc.aio.Channel | None = None
         self._previous_channel: grpc.aio.Channel | None = None
         self._login = Login(self._authenticate)
+        self._raft_term = 0  # etcd's own term, which is not that of the log.
+        self._write_timeouts: set[asyncio.Timeout] = set()
 
     async def open(self, seconds: float = CALL_SECONDS) -> None:
         """Read the credentials, and log in if there is a user name and etcd has authentication turned on."""
@@ -118,10 +120,22 @@ class EtcdConnection:
     ) -> bool:
         """Run the operations atomically if all conditions hold, and return whether they did.
 
-        A transaction that fails with LogFull has been applied if it is the one that exceeded the quota.
+        A transaction that fails with LogFull has been applied if it is the one that exceeded the quota. etcd drops
+        writes silently while its leader changes, so a write fails as soon as another reply shows a new term.
         """
         request = api.TxnRequest(compare=conditions, success=operations)
-        return bool((await self._call("KV/Txn", request, api.TxnResponse, seconds)).succeeded)
+        try:
+            async with asyncio.timeout(None) as timeout:
+                self._write_timeouts.add(timeout)
+                try:
+                    reply = await self._call("KV/Txn", request, api.TxnResponse, seconds)
+                finally:
+                    self._write_timeouts.discard(timeout)
+        except TimeoutError:
+            raise LogUnavailable(f"etcd at {self.endpoint} changed its leader during a write; try again") from None
+
+        self._observe_term(reply.header.raft_term)
+        return bool(reply.succeeded)
 
     async def read(
         self, ranges: Sequence[api.RangeRequest], *, unused_key: bytes = b"", seconds: float = CALL_SECONDS
@@ -146,6 +160,8 @@ class EtcdConnection:
             for key_range in ranges:
                 key_range.revision = revision
             return revision, await asyncio.gather(*(self.get(key_range, seconds) for key_range in ranges))
+
+        self._observe_term(reply.header.raft_term)
         return reply.header.revision, [response.range for response in reply.responses]
 
     async def get(self, request: api.RangeRequest, seconds: float = CALL_SECONDS) -> api.RangeResponse:
@@ -202,6 +218,13 @@ class EtcdConnection:
                     pass
 
         await self._login.send(renew)
+
+    def _observe_term(self, raft_term: int) -> None:
+        """End the writes in progress if etcd has a new leader."""
+        if raft_term > self._raft_term:
+            self._raft_term = raft_term
+            while self._write_timeouts:
+                self._write_timeouts.pop().reschedule(asyncio.get_running_loop().time())
 
     async def _authenticate(self, seconds: float = CALL_SECONDS) -> str:
         """Return a new token, or "" if etcd has authentication turned off."""

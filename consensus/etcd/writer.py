@@ -207,7 +207,7 @@ class LogWriter:
             await connection.write(is_usable, [put(key, value[number * CHUNK_BYTES : (number + 1) * CHUNK_BYTES])])
 
         batch = [put(keys(f"log/{name}"), b"" if chunks else value), put(keys("head"))]
-        # etcd drops a write silently while its leader changes, so a small write is not given long.
+        # etcd can also lose a write without a new term, as when a link fails, so a small write is not given long.
         seconds = min(self._follower.timeout_seconds + len(value) / _MIN_BYTES_PER_SECOND, CALL_SECONDS)
         return await connection.write([*is_usable, *map(exists, chunks), *conditions], [*batch, *operations], seconds)
 

@@ -16,7 +16,7 @@ import pytest
 from chaos.harness.etcd import EtcdCluster
 from consensus.errors import LogFull, LogUnavailable
 from consensus.etcd import election, follower
-from consensus.etcd.client import EtcdAccess, EtcdConnection
+from consensus.etcd.client import EtcdAccess, EtcdConnection, put
 from consensus.etcd.engine import EtcdLog
 from consensus.log.port import Entry
 from consensus.system.tasks import run_all
@@ -80,6 +80,30 @@ async def test_lost_requests_cost_neither_the_connection_nor_the_leadership(
         delays.append(60.0)  # The next request never arrives, as when etcd's leader changes.
         await log.read_index()
     assert (log._follower.connection, log.status.term) == (connection, term)
+
+
+async def test_lost_write_fails_as_soon_as_etcd_has_a_new_leader(shared_etcd: EtcdCluster) -> None:
+    delays: list[float] = []
+    leader = shared_etcd.leader()
+    access = EtcdAccess(link_delay=lambda _: delays.pop() if delays else 0.0)
+    connection = EtcdConnection(access, shared_etcd.endpoints[leader])
+    await connection.open()
+    try:
+        assert await connection.write([], [put(b"key")])
+        delays.append(3600.0)  # The next request never arrives.
+        lost_write = asyncio.create_task(connection.write([], [put(b"key")]))
+        await until(lambda: not delays)
+        assert await connection.write([], [put(b"key")])
+        assert not lost_write.done()
+
+        members = json.loads(shared_etcd.etcdctl("member", "list", "--write-out=json"))["members"]
+        successor = next(member for member in members if member["name"] != shared_etcd.members[leader].name)
+        shared_etcd.etcdctl("move-leader", f"{successor['ID']:x}", f"--endpoints={connection.endpoint}")
+        assert await connection.write([], [put(b"key")])
+        with pytest.raises(LogUnavailable, match="changed its leader"):
+            await lost_write
+    finally:
+        await connection.close()
 
 
 async def test_member_that_reconnects_leaves_the_leader_in_place(

@@ -109,6 +109,7 @@ async def prepare_fault(step: Step, target: Target, prober: Prober, undo: AsyncE
             case "drain" | "restart":
                 await _drain(target, region, undo, seconds)
                 if fault.action == "restart":
+                    undo.push_async_callback(_wait_until_up, target, region)
                     await _take_down(target, step.regions, "stop", undo, seconds)
             case _ if fault.is_partial_failure:
                 undo.push_async_callback(target.end_partial_failure, region)
@@ -150,6 +151,20 @@ async def _take_down(
 ) -> None:
     undo.push_async_callback(_uninterrupted, map(target.bring_back, regions))
     await _uninterrupted(target.take_down(region, outage, seconds) for region in regions)
+
+
+async def _wait_until_up(target: Target, region: str) -> None:
+    """Wait for a restarted region before its drain ends. Otherwise pushes would wait for copies that it cannot make.
+
+    The runner reports a region that does not return.
+    """
+    deadline = monotonic() + RESTART_SECONDS
+    while monotonic() < deadline:
+        with suppress(click.ClickException):
+            status = await target.call(get_cluster_status, ApiRequest())
+            if all(row.up for row in status.members if row.region == region):
+                return
+        await asyncio.sleep(POLL_SECONDS)
 
 
 async def _drain(target: Target, region: str, undo: AsyncExitStack, seconds: float) -> None:

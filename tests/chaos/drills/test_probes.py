@@ -7,7 +7,7 @@ import contextlib
 import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from aiohttp import web
@@ -100,6 +100,22 @@ async def test_reversal_does_not_overtake_an_injection_that_is_aborted() -> None
     calls: list[str] = []
     await asyncio.wait([task := asyncio.create_task(run())])
     assert (calls, task.cancelled()) == (["injected", "cleared"], True)
+
+
+async def test_restarted_region_is_undrained_only_once_it_is_up(monkeypatch) -> None:
+    async def call(operation, _):
+        calls.append(operation.name)
+        is_up = calls.count("get_cluster_status") == 3
+        members = [Mock(region="eu", up=is_up), Mock(region="us", up=False)]
+        return Mock(safe_to_stop=True, ends_by_itself=True, members=members)
+
+    calls: list[str] = []
+    monkeypatch.setattr("chaos.drills.faults.POLL_SECONDS", 0)
+    target = AsyncMock(call=call)
+    async with contextlib.AsyncExitStack() as undo:
+        await (await prepare_fault(Step(Fault(action="restart"), ("eu",), ""), target, Mock(), undo, 1))()
+        calls.clear()
+    assert calls == [*3 * ["get_cluster_status"], "get_drain", "undrain_region"]
 
 
 def test_time_for_checking_the_pushes_covers_those_during_a_drain() -> None:

@@ -96,6 +96,13 @@ def anchor_row(txn: ReadTxn) -> AnchorRow | None:
     return AnchorRow(*rows[0]) if rows else None
 
 
+def latest_time_ms(txn: ReadTxn, after: int, last: int) -> int:
+    """Return the latest time of the events after one cursor and up to another, or 0 if there are none."""
+    query = "SELECT max(CAST(time_ms AS INTEGER)) FROM events WHERE cursor > ? AND cursor <= ?"
+    ((time_ms,),) = txn.query(query, after, last)
+    return int(time_ms or 0)
+
+
 def read_changes(txn: ReadTxn, after: int, limit: int) -> FoundChanges:
     """Return up to `limit` events that follow a cursor. After -1, the first is the anchor."""
     found = txn.inspect(partial(_read_page, f"{_EVENTS_AFTER} ORDER BY cursor", (after,), limit))

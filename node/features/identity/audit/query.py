@@ -13,6 +13,7 @@ import zlib
 from datetime import datetime
 from functools import cache, partial
 from typing import Annotated, NamedTuple
+from weakref import WeakKeyDictionary
 
 import msgspec
 from msgspec import Meta
@@ -31,9 +32,11 @@ from node.access import ALL_REPOSITORIES, Action
 from node.auth.state import EXTERNAL_USER
 from node.cluster.calls import MemberContext, peer_call
 from node.cluster.client import UnreachableMember
+from node.cluster.this_member import ThisMember
 from node.errors import InvalidRequest, Problem
 from node.features.content.resources.visibility import may_read_values
 from node.features.identity.audit.chain import MAX_REPLY_BYTES, to_milliseconds
+from node.features.identity.audit.event_times import EventTimes
 from node.features.identity.audit.files import MAX_DELAY_MS, START, AuditScan, Position, ScannedRecord, scan_files
 from node.features.identity.audit.queries import ChangeFilter, cursor_range, read_changes, search_changes
 from node.management.operation import operation
@@ -59,6 +62,7 @@ class _Source(NamedTuple):
 
 
 _LOG = _Source(member="", category="events")  # Its positions have the file number 0, and a cursor as the offset.
+_EVENT_TIMES = WeakKeyDictionary[ThisMember, EventTimes]()
 
 
 class AuditQuery(ApiRequest, frozen=True):
@@ -238,7 +242,8 @@ async def _scan_sources(
 ) -> tuple[dict[_Source, AuditScan], dict[str, str]]:
     """Return a scan of each source, and the reason for each member that is unreachable. None skips the files."""
     await services.read(cursor_range)  # From now on, the local state has every acknowledged change.
-    scans = {_LOG: await services.read_local(partial(_scan_events, search))}
+    event_times = _EVENT_TIMES.setdefault(services.this_member, EventTimes())
+    scans = {_LOG: await services.read_local(partial(_scan_events, search, event_times))}
     if files_until_ms is None:
         return scans, {}
 
@@ -287,11 +292,11 @@ def _parse_cursor(text: str) -> _Cursor:
         raise InvalidRequest(Problem("this is not the `next` value of a page", "after")) from error
 
 
-def _scan_events(search: AuditSearch, txn: ReadTxn) -> AuditScan:
+def _scan_events(search: AuditSearch, event_times: EventTimes, txn: ReadTxn) -> AuditScan:
     anchor, latest = cursor_range(txn)
     _, cursor = search.position_in(_LOG.member, _LOG.category)
-    after = max(anchor, cursor)
     since_ms, until_ms = search.times_ms
+    after = event_times.skip_older(txn, max(anchor, cursor), since_ms)
     wanted = ChangeFilter(
         last_cursor=min(latest, after + MAX_SCANNED_EVENTS),
         since_ms=since_ms,

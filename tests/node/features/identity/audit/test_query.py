@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -18,7 +19,7 @@ from node.cluster.calls import PeerCall
 from node.cluster.client import ClusterClient
 from node.cluster.this_member import ThisMember
 from node.config.schema import Config, NodeConfig
-from node.features.identity.audit import files, query
+from node.features.identity.audit import event_times, files, query
 from node.features.identity.audit.query import AuditPage, AuditQuery, list_audit_records
 from node.features.loaded import PEER_CALLS
 from node.telemetry.audit import AuditType, audit_files
@@ -105,6 +106,7 @@ async def test_records_of_all_sources_are_merged_and_filtered(
 ) -> None:
     monkeypatch.setattr(files, "MAX_SCANNED_BYTES", scanned)
     monkeypatch.setattr(query, "MAX_SCANNED_EVENTS", scanned)
+    monkeypatch.setattr(event_times, "BLOCK_EVENTS", scanned)
     for limit in (1, 3, 100):
         assert await pair.find(limit=limit) == ALL
     assert await pair.find(principal="user:alice") == [ALL[0], ALL[3]]
@@ -114,6 +116,32 @@ async def test_records_of_all_sources_are_merged_and_filtered(
     assert await pair.find(since=times[3], until=times[6]) == ALL[3:7]
     assert await pair.find(since="0001-01-01T00:00:00+23:00", until="9999-12-31T23:59:59-23:00") == ALL
     assert await pair.find(until="2000-01-01T00:00:00Z") == await pair.find(since="2999-01-01T00:00:00Z") == []
+
+
+async def test_first_page_of_a_recent_period_has_its_records_however_long_the_history(pair: Pair, monkeypatch) -> None:
+    monkeypatch.setattr(query, "MAX_SCANNED_EVENTS", 6)
+    monkeypatch.setattr(event_times, "BLOCK_EVENTS", 3)
+    for number in range(12):
+        await pair.api.node.push_image("team/app", f"old-{number}", seed=str(number))
+    since = timestamp(clock.wall_ms())
+    await pair.api.node.push_image("team/app", "new", seed="new")
+
+    read_blocks = Mock(wraps=event_times.latest_time_ms)
+    monkeypatch.setattr(event_times, "latest_time_ms", read_blocks)
+    for expects_reads in (True, False):
+        read_blocks.reset_mock()
+        page = await pair.api.get("/audit/records", since=since)
+        assert [found["tag"] for found in page["items"] if found["type"] == "tag.set"] == ["new"]
+        assert read_blocks.called == expects_reads
+
+
+def test_events_are_not_skipped_because_later_ones_have_a_slow_clock(monkeypatch) -> None:
+    times = [10, 20, 500, 30, 30, 30, 30, 30, 600]
+    monkeypatch.setattr(event_times, "BLOCK_EVENTS", 2)
+    monkeypatch.setattr(event_times, "cursor_range", lambda _: (0, len(times)))
+    monkeypatch.setattr(event_times, "latest_time_ms", lambda _, after, last: max(times[after:last]))
+    skipped = [event_times.EventTimes().skip_older(Mock(), after, 500) for after in (0, 3, 4, 9)]
+    assert skipped == [2, 3, 8, 9]
 
 
 async def test_digest_selects_its_push_its_pulls_and_the_tags_that_left_it(pair: Pair) -> None:

@@ -356,6 +356,7 @@ async def _wait_for_store(spec: ProcessSpec, blobs: NodeStore) -> None:
 
 def main(spec: ProcessSpec) -> None:
     """Run the replicator process, and exit with status 1 if it cannot start."""
+    malloc.use_one_arena()
     configure_logging(spec.name, spec.config.telemetry)
     network.configure(spec.config.outbound)
     try:

@@ -12,6 +12,7 @@ from __future__ import annotations
 import argparse
 import re
 import resource
+import time
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from itertools import chain, cycle
@@ -30,10 +31,12 @@ from consensus.system import clock
 FACTOR = 10
 MAX_EXCESS = 2.0  # The growth of the CPU time, divided by that of the result.
 NOISE_SECONDS = 0.005  # A smaller increase is never reported.
+MIN_SECONDS = 0.00001  # A sample can be 0.
 ROUNDS = 3
 REPEAT_SECONDS = 0.7  # A scenario is not repeated once it has taken this long at the usual size.
 SETTLE_SECONDS = 0.005
 MAX_SETTLE_SECONDS = 0.5
+FINISH_SECONDS = 0.001  # Other processes see a thread's CPU time only once it sleeps, or at the next tick.
 SLOWEST = 10
 
 DECLARED = (*api.DECLARED, *routes.DECLARED, *commands.DECLARED)
@@ -86,7 +89,7 @@ class Growth(NamedTuple):
     @property
     def cpu(self) -> float:
         """The factor by which the CPU time has grown."""
-        return self.large.cpu_seconds / self.usual.cpu_seconds
+        return self.large.cpu_seconds / max(self.usual.cpu_seconds, MIN_SECONDS)
 
     @property
     def result(self) -> float:
@@ -152,6 +155,7 @@ def _sample(site: Site, step: Step) -> Sample:
     except LoadFailed as error:
         raise LoadFailed(f"{step.name}: {error}") from error
     client_seconds = _own_cpu_seconds() - own_before if step.operation.startswith("cli ") else 0
+    time.sleep(FINISH_SECONDS)
     return Sample(site.cpu_seconds() - node_before + client_seconds, len(result))
 
 

@@ -40,3 +40,9 @@ def test_cpu_time_may_grow_twice_as_fast_as_the_result(name: str, large: Sample,
     row = Growth(name, Sample(0.01, 100), large)
     assert row.is_too_fast is is_too_fast
     assert ("| **" in benchmark.format_results(Size(), [row])) is is_too_fast
+
+
+@pytest.mark.parametrize(("large_seconds", "is_too_fast"), [(0.001, False), (0.1, True)])
+def test_step_without_measurable_cpu_time_at_the_usual_size_is_judged(large_seconds, is_too_fast) -> None:
+    row = Growth("oci GET health", Sample(0.0, 100), Sample(large_seconds, 100))
+    assert (row.cpu > 1, row.is_too_fast) == (True, is_too_fast)

@@ -21,7 +21,7 @@ from consensus.state.commands.blobs import BlobDescriptor
 from consensus.system import clock, sqlite, tracing
 from node.cluster.calls import MemberContext, peer_call
 from node.cluster.client import ClusterClient, UnreachableMember
-from node.cluster.keeping import own_exclusion, read_contents, request_copies
+from node.cluster.keeping import own_exclusion, read_contents
 from node.registry.durability.targets import PushTargets, is_limited
 from node.registry.durability.waiting_push import region_of, store_of
 from node.registry.policy import PushWait
@@ -302,16 +302,17 @@ class _Copy:
             ((str(blob.digest), blob.size_bytes),),
             "demand",
             repository=self._repository,
-            wait_seconds=KEEP_SECONDS,
             unrecorded=(UnrecordedBlob.of(blob),),
             source_store=self._this_member.store_id,
         )
         started_at = clock.monotonic()
         sends_content = blob.size_bytes <= targets.max_sent_bytes(self.member)
         while clock.monotonic() - max(started_at, self.upload.backlog.progressed_at) < STALL_SECONDS:
+            # The progress of a large blob paces the uploads, so it must be reported often.
+            wait_seconds = KEEP_SECONDS if blob.size_bytes >= MIN_MULTIPART_BYTES else targets.poll_seconds
             async with targets.sending(blob.digest) if sends_content else nullcontext():
                 contents = await read_contents(self._this_member, [blob.digest] if sends_content else [])
-                reply = await request_copies(self._cluster, self.member, replace(request, contents=contents))
+                reply = await targets.poll(self.member, replace(request, contents=contents, wait_seconds=wait_seconds))
             sends_content = False
             if isinstance(reply, UnreachableMember) or reply.has_store_failed:
                 return False

@@ -16,13 +16,16 @@ from node.cluster.client import ClusterClient, UnreachableMember
 from node.cluster.keeping import request_copies
 from node.cluster.members import members, read_layout
 from node.registry.policy import MAX_SENT_BYTES
-from node.schemas.replication import KeepRequest
+from node.schemas.replication import KeepRequest, KeepResponse
 from replication.placement.planner import ClusterMember, Exclusion, Layout, rank_members
 
 PROBE_SECONDS = 0.5  # The pause between two attempts to reach a member that has failed.
 MAX_SENT_NEAR_BYTES = 256 * 1024  # At a distant member, such a blob arrives sooner if it is fetched in stripes.
 MAX_SENDING = 4  # Uploads per gateway. No window protects the log from these requests on a thin link.
 SENDING_WAIT_SECONDS = 1.0
+MIN_POLL_SECONDS = 1.0  # It is short, so that a silent member is soon replaced.
+MAX_POLL_SECONDS = 3.5
+POLLS_PER_SECOND = 8  # Per gateway, as far as MAX_POLL_SECONDS allows.
 
 
 class PushTargets:
@@ -34,6 +37,23 @@ class PushTargets:
         self._probes: dict[str, asyncio.Task[None]] = {}  # Of the unreachable members.
         self._sending_slots = asyncio.Semaphore(MAX_SENDING)
         self._sending: dict[Digest, asyncio.Future[None]] = {}
+        self._open_polls = 0
+
+    @property
+    def poll_seconds(self) -> float:
+        """How long a member may wait for blobs before it responds without them.
+
+        This grows with the backlog. Otherwise the repeated requests would use up the CPU time that the copies need.
+        """
+        return min(max(MIN_POLL_SECONDS, self._open_polls / POLLS_PER_SECOND), MAX_POLL_SECONDS)
+
+    async def poll(self, member: ClusterMember, request: KeepRequest) -> KeepResponse | UnreachableMember:
+        """Call `request_copies`, and count the request as part of the backlog."""
+        self._open_polls += 1
+        try:
+            return await request_copies(self._cluster, member, request)
+        finally:
+            self._open_polls -= 1
 
     async def layout(self) -> Layout:
         """Return the current layout. This contacts no other member."""

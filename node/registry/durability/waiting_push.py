@@ -18,7 +18,7 @@ from consensus.model.names import Digest, RepositoryName, StoreId
 from consensus.state.commands.blobs import BlobDescriptor
 from consensus.system import clock
 from node.cluster.client import ClusterClient, UnreachableMember
-from node.cluster.keeping import read_contents, request_copies
+from node.cluster.keeping import read_contents
 from node.errors import WriteQuorumNotMet
 from node.registry.durability.targets import PushTargets, bandwidth_limit, is_limited
 from node.registry.manifest_push import PushCopies
@@ -31,7 +31,6 @@ ONE_COPY = "some layers are in only one store until they have been copied"
 MAX_MEMBER_REQUESTS = 2  # Per push and member, at the same time. More would time out before they had fetched anything.
 MAX_SENT_TOTAL_BYTES = 128 * 1024  # Of the blobs within one request.
 WAIT_FRACTION = 0.25  # The longest wait of one request, as a fraction of the deadline of a rule.
-DEFAULT_POLL_SECONDS = 1.0  # The same without a rule. It is short, so that a silent member is soon replaced.
 RESPONSE_MARGIN_SECONDS = 1.0  # Allowed for a response, in addition to the requested wait.
 
 Domain = Callable[[ClusterMember], str]  # The name of what can fail together with a member. It counts as one copy.
@@ -66,14 +65,13 @@ class WaitingPush:
         wait: PushWait,
         blobs: Mapping[Digest, PushedBlob],
     ) -> None:
-        self._cluster = cluster
         self._this_member = cluster.this_member
         self._targets = targets
         self._repository = repository.value
         self._wait = wait
         self._blobs = blobs
         self._deadline = clock.monotonic() + wait.deadline_seconds
-        self._poll_seconds = DEFAULT_POLL_SECONDS
+        self._poll_seconds = targets.poll_seconds
         if wait.is_required:
             self._poll_seconds = min(MAX_WAIT_SECONDS, WAIT_FRACTION * wait.deadline_seconds)
         self._layout = Layout(())
@@ -213,7 +211,7 @@ class WaitingPush:
         async with self._request_slots[member.name] if digests else nullcontext():
             request = await self._request(member, digests)
             sent_at = clock.monotonic()
-            reply = await request_copies(self._cluster, member, request)
+            reply = await self._targets.poll(member, request)
 
         now = clock.monotonic()
         if isinstance(reply, UnreachableMember):

@@ -15,7 +15,7 @@ from consensus.model.names import Digest
 from consensus.model.policy import ReplicationPolicy, ReplicationRule, ResidencyRule
 from node.cluster import keeping
 from node.cluster.this_member import ThisMember
-from node.registry.durability import gate, waiting_push
+from node.registry.durability import gate, targets, waiting_push
 from replication.fetch.sources import BlobRequest
 from tests.support.content import MIB
 from tests.support.gateway.cluster import REPOSITORY, InProcessCluster, set_roles, two_regions
@@ -124,7 +124,7 @@ async def test_large_image_is_copied_with_few_requests_at_a_time(
         await set_roles((eu, us, ap), ap="edge")
         layers, active, counts = [b"%d" % number for number in range(6)], list[object](), list[int]()
         await push_blobs((eu, us, ap), EMPTY, *layers)
-        request_copies = waiting_push.request_copies
+        request_copies = targets.request_copies
 
         async def counted(*arguments: Any) -> Any:
             if arguments[1].name != "us":
@@ -136,7 +136,7 @@ async def test_large_image_is_copied_with_few_requests_at_a_time(
             finally:
                 active.pop()
 
-        monkeypatch.setattr(waiting_push, "request_copies", counted)
+        monkeypatch.setattr(targets, "request_copies", counted)
         await push_manifest(eu, image(*layers))
         assert all(blob_locations(eu, layer) == {eu.store_id, us.store_id} for layer in layers)
         assert max(counts) <= waiting_push.MAX_MEMBER_REQUESTS

@@ -21,7 +21,7 @@ import math
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
-from functools import partial
+from functools import cache, partial
 from typing import TYPE_CHECKING, NamedTuple, Self
 
 from consensus.model.names import Digest, StoreId
@@ -256,7 +256,8 @@ class Fetcher:
         known = {*self._transfers, *(request.digest for request in self._prefetch_queue)}
         if added := [request for request in prefetches if request.digest not in known]:
             self._prefetch_queue = deque(_queue_of([*self._prefetch_queue, *added], MAX_PREFETCH_QUEUE))
-        self.start_background()
+        if copies or added:  # A push that waits for a blob repeats its request.
+            self.start_background()
 
     def delay_until(self, digest: Digest, task: asyncio.Task[None]) -> None:
         """Delay any new transfer of the blob until `task`, which has locked part of its data, has finished."""
@@ -449,8 +450,9 @@ class Fetcher:
         """Divide the range requests among the transfers. Transfers with readers are served first."""
         with_readers = [transfer for transfer in self._transfers.values() if transfer.subscriptions]
         idle = self._idle()
-        fast = [transfer for transfer in idle if not _needs_no_slot(transfer)]
-        slow = [transfer for transfer in idle if _needs_no_slot(transfer) and not _is_small_prefetch(transfer)]
+        limited = [transfer for transfer in idle if not _is_small_prefetch(transfer)]
+        fast = [transfer for transfer in limited if not _is_small_copy_or_slow(transfer)]
+        slow = [transfer for transfer in limited if _is_small_copy_or_slow(transfer)]
         max_slow = BACKGROUND_TRANSFERS if with_readers else 2 * MAX_BACKGROUND_TRANSFERS
         paused = fast[BACKGROUND_TRANSFERS:] + slow[max_slow:]
 
@@ -475,10 +477,11 @@ class Fetcher:
 
         all_bytes = sum(missing.values())
         client_bytes = sum(count for transfer, count in missing.items() if transfer.priority < Priority.POLICY)
+        max_stripes = cache(self._max_stripes)  # Each call reads the state.
         for transfer in missing:
             total_bytes = client_bytes if transfer.priority < Priority.POLICY else all_bytes
             nearest = min(transfer.blob_request.sources, key=self._source.rtt_seconds)
-            transfer.stripe_bytes = stripes.stripe_size(total_bytes, self._max_stripes(nearest))
+            transfer.stripe_bytes = stripes.stripe_size(total_bytes, max_stripes(nearest))
 
     async def _run(self, transfer: Transfer, after: Collection[asyncio.Task[None]]) -> None:
         started_at = clock.monotonic()
@@ -563,9 +566,13 @@ def _used_slots(transfers: Collection[Transfer]) -> int:
 
 
 def _needs_no_slot(transfer: Transfer) -> bool:
+    return _is_small_copy_or_slow(transfer) or _is_small_prefetch(transfer)
+
+
+def _is_small_copy_or_slow(transfer: Transfer) -> bool:
     request = transfer.blob_request
     is_small_copy = request.priority >= Priority.POLICY and request.size_bytes <= SMALL_COPY_BYTES
-    return is_small_copy or _is_small_prefetch(transfer) or clock.monotonic() - transfer.started_at >= SLOW_SECONDS
+    return is_small_copy or clock.monotonic() - transfer.started_at >= SLOW_SECONDS
 
 
 def _is_small_prefetch(transfer: Transfer) -> bool:

@@ -60,8 +60,8 @@ class PathDelay:
 
     @property
     def queueing_seconds(self) -> float:
-        """The time that the latest responses have spent in queues. At least one must have been recorded."""
-        return min(self._latencies) - self.base_seconds
+        """The time that the latest responses have spent in queues, or 0 before the first one."""
+        return min(self._latencies) - self.base_seconds if self._latencies else 0.0
 
     def record(self, latency: float, wall_ms: int) -> None:
         """Record the seconds from a request to the start of its response."""
@@ -86,6 +86,11 @@ class Window:
     def slice_bytes(self) -> int:
         """The size that a request should have at the moment."""
         return max(MIN_SLICE_BYTES, min(self.size_bytes // SLICES_PER_WINDOW, MAX_SLICE_BYTES))
+
+    @property
+    def has_long_queue(self) -> bool:
+        """Whether the latest responses were delayed by a full link or a busy node."""
+        return self._path.queueing_seconds > FULL_LINK_SECONDS
 
     def has_room(self, count: int) -> bool:
         """Return whether a request for `count` bytes may be sent now."""
@@ -211,6 +216,11 @@ class LedbatQueue:
         if stripe_count > 1:
             return max(MIN_SLICE_BYTES, self.window.size_bytes * stripe_count // STRIPES_PER_WINDOW)
         return max(MIN_SLICE_BYTES, self.window.size_bytes // max(own_requests, self._request_count + 1))
+
+    @property
+    def is_congested(self) -> bool:
+        """Whether several requests share a path with a long queue. A lone request may follow a pause."""
+        return self._request_count > 1 and self.window.has_long_queue
 
     def must_wait(self, count: int) -> bool:
         """Return whether a request for `count` bytes would have to wait."""

@@ -20,11 +20,13 @@ from typing import Protocol
 
 from consensus.model.names import Digest, StoreId
 from consensus.system import clock, tracing
+from consensus.system.backoff import backoff_seconds
 from replication.fetch.verify import PartDigests
 from replication.peers.directory import PeerProtocolError
 from replication.peers.messages import NO_REASON, TransferReason
 
-LOOKUP_SECONDS = 0.25  # The time between two lookups of a blob's advertised sources.
+LOOKUP_SECONDS = 0.25  # The time between the first two lookups of a blob's advertised sources. It then doubles.
+MAX_LOOKUP_SECONDS = 2.0
 
 
 class AdvertisedSources:
@@ -43,17 +45,19 @@ class AdvertisedSources:
         self.report_missing = report_missing
         self._lookup = lookup
         self._wait_seconds = wait_seconds
-        self._last_lookup_at = float("-inf")
+        self._next_lookup_at = float("-inf")
+        self._lookups = 0
         self._exhausted_since: float | None = None
 
     def poll(self, now: float, *, exhausted: bool) -> Iterable[StoreId]:
         """Return the currently known sources.
 
-        The result is empty if the previous lookup was very recent, unless all sources are `exhausted`.
+        The result is empty if the previous lookup was recent, unless all sources are `exhausted`.
         """
-        if not exhausted and now - self._last_lookup_at < LOOKUP_SECONDS:
+        if not exhausted and now < self._next_lookup_at:
             return ()
-        self._last_lookup_at = now
+        self._lookups += 1
+        self._next_lookup_at = now + backoff_seconds(self._lookups, LOOKUP_SECONDS, MAX_LOOKUP_SECONDS)
         return self._lookup()
 
     def has_timed_out(self, now: float, *, exhausted: bool) -> bool:

@@ -403,7 +403,9 @@ class Transfer(TransferProgress):
             scheduler.pause(request)
         async with queue.reserve(count, is_urgent=lambda: bool(background and self.subscriptions)) as on_response:
             stop = matches.stop_after(request.position, span_stop, count)
-            yield _Slice(stop, stripes.stripe_size(count, stripe_count), matches, on_response)
+            # Stripes only shorten slow start. On a congested path, their many requests would add to the load.
+            stripe_bytes = 0 if queue.is_congested else stripes.stripe_size(count, stripe_count)
+            yield _Slice(stop, stripe_bytes, matches, on_response)
 
     async def _receive_slice(
         self, download: Download, scheduler: RangeScheduler, request: RangeRequest, next_slice: _Slice

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
+from unittest.mock import Mock
 
 import pytest
 
@@ -197,3 +198,33 @@ async def test_source_with_another_size_yields_nothing() -> None:
 def test_many_blobs_are_not_striped() -> None:
     assert stripes.stripe_size(stripes.MAX_TOTAL_BYTES, MAX_STRIPES) > 0
     assert stripes.stripe_size(stripes.MAX_TOTAL_BYTES + 1, MAX_STRIPES) == 0
+
+
+@pytest.mark.parametrize(("latency", "is_striped"), [(0.08, True), (0.5, False)])
+async def test_backlog_on_a_path_with_a_long_queue_is_not_striped(store: FilesystemStore, latency, is_striped) -> None:
+    source = DistantSource()
+    limiter = BandwidthLimiter()
+    path = limiter._queues[STORE].pulls.window._path
+    for seconds in (0.08, *4 * [latency]):
+        path.record(seconds, 0)
+
+    async with striping_fetcher(store, source, limiter) as fetcher:
+        fetcher.prefetch([source.add(noise(100_000, "first"))])
+        await until(lambda: source.requested_bytes == 100_000)
+        assert len(source.ranges) > 1  # The delays may be from before a pause.
+        source.ranges.clear()
+        fetcher.prefetch([source.add(noise(100_000, "second"))])
+        await until(lambda: source.requested_bytes == 100_000)
+        assert (len(source.ranges) > 1) == is_striped
+
+
+async def test_work_for_a_waiting_push_does_not_read_the_state_for_each_transfer(store: FilesystemStore) -> None:
+    source = DistantSource()
+    blobs = [source.add(noise(100_000, f"layer {number}")) for number in range(8)]
+    async with striping_fetcher(store, source) as fetcher:
+        fetcher.prefetch(blobs)
+        fetcher._max_stripes = max_stripes = Mock(return_value=MAX_STRIPES)
+        fetcher.prefetch(blobs[:1])
+        assert max_stripes.call_count == 0
+        fetcher.subscribe(blobs[0], 0, 1)
+        assert max_stripes.call_count == 1

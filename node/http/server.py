@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import ssl
 import struct
 from collections.abc import Callable, Mapping
@@ -35,7 +36,6 @@ OVERLOAD_STALL_SECONDS = 3.0
 MAX_SWEEP_SECONDS = 1.0
 IDLE_GRACE_SECONDS = 1.0  # While draining, a request may already be in transit on an idle connection.
 DRAIN_SWEEP_SECONDS = 0.05
-TLS_SHUTDOWN_SECONDS = 5.0
 MAX_ANONYMOUS_CONNECTIONS = 64
 MAX_ANONYMOUS_CONNECTIONS_PER_CLIENT = 8
 ANONYMOUS_SECONDS = 30.0  # The lifetime of a connection to `anonymous_app`.
@@ -254,7 +254,8 @@ class HttpServer:
         timeouts: dict[str, Any] = {}
         if self._tls:
             timeouts["ssl_handshake_timeout"] = self.limits.header_seconds
-            timeouts["ssl_shutdown_timeout"] = TLS_SHUTDOWN_SECONDS
+            # This timer would drop data that a slow client is still receiving. `SocketWriter.is_stalled` replaces it.
+            timeouts["ssl_shutdown_timeout"] = math.inf
         try:
             if accepted.family in (AF_INET, AF_INET6):
                 accepted.setsockopt(IPPROTO_TCP, TCP_NODELAY, 1)

@@ -33,6 +33,7 @@ LARGE_UNSENT_BYTES = 2 * 1024 * 1024
 MAX_LARGE_BUFFERS = 16  # Per server.
 READING_AFTER_BYTES = 1024 * 1024  # A client that has taken this much of a connection's bodies is reading.
 MAX_AT_ONCE_BYTES = 224 * 1024  # The kernel takes a response up to this size whether or not the client has room for it.
+TLS_SHUTDOWN_SECONDS = 5.0  # How long to wait for the client's close_notify when nothing is left to send.
 
 _ACKNOWLEDGED = struct.Struct("120xQ")  # struct tcp_info (linux/tcp.h) up to tcpi_bytes_acked.
 _WINDOW = struct.Struct("228xI")  # The same up to tcpi_snd_wnd (Linux 5.4).
@@ -47,7 +48,6 @@ class SocketWriter:
         "_acknowledged",
         "_batch",
         "_drain_waiter",
-        "_is_close_deferred",
         "_large_buffers",
         "_pending",
         "_progress_at",
@@ -75,7 +75,6 @@ class SocketWriter:
         self._socket = transport_socket
         self.has_tls = transport.get_extra_info("ssl_object") is not None
         self._transport = transport
-        self._is_close_deferred = False
         # Not sampled yet. Zero would look like a stall: a distant client acknowledges nothing for a round trip.
         self._acknowledged = -1
         self._progress_at = 0.0
@@ -153,15 +152,9 @@ class SocketWriter:
             offset += len(piece)
 
     def close(self) -> None:
-        """Close the connection after sending all buffered data, or leave that to a later call of `is_stalled`.
-
-        A TLS transport drops the data that it has not sent a few seconds after it is closed. It therefore stays open
-        while a slow client is still receiving.
-        """
+        """Close the connection after sending all buffered data. `is_stalled` limits how long that may take."""
         self.flush()
-        self._is_close_deferred = self.has_tls and not self._transport.is_closing() and self._is_congested()
-        if not self._is_close_deferred:
-            self._transport.close()
+        self._transport.close()
 
     def resume(self) -> None:
         """Wake waiting writers, because the transport has space again or the client has disconnected."""
@@ -178,20 +171,31 @@ class SocketWriter:
             await asyncio.shield(self._drain_waiter)
 
     def is_stalled(self, now: float, seconds: float) -> bool:
-        """Return whether data is buffered and, judging by earlier calls, none was acknowledged for `seconds`.
+        """Return whether the connection waits for a client that, judging by earlier calls, took no data for `seconds`.
 
-        Call this periodically. It also completes a deferred `close`.
+        Call this periodically. A closing TLS connection also waits for the client's close_notify, for at most
+        TLS_SHUTDOWN_SECONDS without progress.
         """
-        if self._is_close_deferred:
-            self.close()
-        # A TLS transport does not report the data that it has already passed to the transport below it.
-        hidden_bytes = TLS_PIECE_BYTES if self._is_close_deferred else 0
-        self.unsent_bytes = self._transport.get_write_buffer_size() or hidden_bytes
-        acknowledged = self._sample_progress() if self.unsent_bytes else self._acknowledged
-        if not self.unsent_bytes or acknowledged != self._acknowledged:
+        self.unsent_bytes = self._transport.get_write_buffer_size()
+        is_ending_tls = self.has_tls and self._transport.is_closing()
+        if not self.unsent_bytes and not is_ending_tls:
+            self._progress_at = now
+            return False
+
+        try:
+            # A TLS transport does not report the data that it has already passed to the transport below it. The
+            # socket's queue is sampled first, so that a client that has just emptied it counts as making progress.
+            if not self.unsent_bytes and self._is_congested():
+                self.unsent_bytes = TLS_PIECE_BYTES
+            acknowledged = self._sample_progress()
+        except OSError:  # The transport has just closed the socket.
+            return False
+
+        if acknowledged != self._acknowledged:
             self._acknowledged = acknowledged
             self._progress_at = now
-        return now - self._progress_at > seconds
+        allowed_seconds = seconds if self.unsent_bytes else TLS_SHUTDOWN_SECONDS
+        return now - self._progress_at > allowed_seconds
 
     def send_file(self, file: int, offset: int, count: int) -> int:
         """Send up to `count` bytes of a file without blocking, and return the number of bytes sent.
@@ -245,7 +249,7 @@ class SocketWriter:
     def _is_congested(self) -> bool:
         """Return whether data may be waiting for the socket. Linux asks for more below half of the limit."""
         capacity, queued = self._send_buffer()
-        return self._transport.get_write_buffer_size() > 0 or 2 * queued > min(capacity, self._unsent_limit)
+        return 2 * queued > min(capacity, self._unsent_limit)
 
     def _sample_progress(self) -> int:
         """Return a number that changes when the client takes data. A Unix socket has no acknowledgements to count."""

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from node.config.schema import LimitsConfig
-from node.http import server
+from node.http import writer
 from node.http.request import Receive, Scope, Send
 from node.pki.tls import tls_context
 from tests.support.certificates import make_certificate
@@ -25,24 +25,56 @@ from tests.support.http_server import (
     on_uvloop,
     running_http_server,
 )
-from tests.support.waiting import until
+from tests.support.waiting import TIMEOUT_SECONDS, until
 
 GET_FILE = b"GET /file HTTP/1.1\r\nHost: here\r\n\r\n"
+LIMITS = LimitsConfig(body_stall_seconds=0.5)
+
+
+@contextlib.asynccontextmanager
+async def serving_socket(directory: Path) -> AsyncIterator[tuple[ServerUnderTest, socket.socket]]:
+    """Yield a TLS server and a connected socket with a small receive buffer."""
+    certificate, key = directory / "c.pem", directory / "k.pem"
+    make_certificate(certificate, key)
+    trust = ssl.create_default_context(cafile=certificate)
+    async with running_http_server(LIMITS, tls=tls_context(certificate, key), client_tls=trust) as service:
+        raw = socket.create_connection(service.address)
+        raw.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 65536)
+        yield service, raw
 
 
 @contextlib.asynccontextmanager
 async def serving(directory: Path) -> AsyncIterator[tuple[ServerUnderTest, RawHttpClient]]:
-    """Yield a TLS server and a connected client with a small receive buffer."""
-    certificate, key = directory / "c.pem", directory / "k.pem"
-    make_certificate(certificate, key)
-    trust = ssl.create_default_context(cafile=certificate)
-    limits = LimitsConfig(body_stall_seconds=0.5)
-    async with running_http_server(limits, tls=tls_context(certificate, key), client_tls=trust) as service:
-        raw = socket.create_connection(service.address)
-        raw.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 65536)
-        client = RawHttpClient(*await asyncio.open_connection(sock=raw, ssl=trust, server_hostname="127.0.0.1"))
+    async with serving_socket(directory) as (service, raw):
+        client = RawHttpClient(*await asyncio.open_connection(sock=raw, ssl=service.tls, server_hostname="127.0.0.1"))
         with contextlib.closing(client):
             yield service, client
+
+
+@contextlib.asynccontextmanager
+async def serving_blocking_client(directory: Path) -> AsyncIterator[tuple[ServerUnderTest, ssl.SSLSocket]]:
+    """Like `serving`, with a client that acts only when the test calls it, and without running the event loop."""
+    async with serving_socket(directory) as (service, raw):
+        assert service.tls
+        raw.settimeout(TIMEOUT_SECONDS)
+        with await asyncio.to_thread(service.tls.wrap_socket, raw, server_hostname="127.0.0.1") as client:
+            yield service, client
+
+
+def read_available(client: ssl.SSLSocket) -> bytes:
+    """Read all that the server has passed to the kernel."""
+    received = bytearray()
+    client.setblocking(False)
+    with contextlib.suppress(ssl.SSLWantReadError):
+        while piece := client.recv(len(CHUNK)):
+            received += piece
+    client.settimeout(TIMEOUT_SECONDS)
+    return bytes(received)
+
+
+async def send_file_at_once(scope: Scope, receive: Receive, send: Send) -> None:
+    await send({"type": "http.response.start", "status": 200, "headers": [(b"content-length", b"%d" % len(FILE))]})
+    await send({"type": "http.response.body", "body": FILE})
 
 
 @on_manual_clock
@@ -81,19 +113,60 @@ async def test_client_that_stops_reading_a_file_is_disconnected_with_little_buff
 async def test_last_response_outlasts_the_tls_shutdown_timeout_unless_the_client_stalls(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, resumes: bool
 ) -> None:
-    async def send_at_once(scope: Scope, receive: Receive, send: Send) -> None:
-        await send({"type": "http.response.start", "status": 200, "headers": [(b"content-length", b"%d" % len(FILE))]})
-        await send({"type": "http.response.body", "body": FILE})
-
-    monkeypatch.setattr(server, "TLS_SHUTDOWN_SECONDS", 0.01)
-    async with serving(tmp_path) as (service, client):
-        monkeypatch.setattr(service.application, "do_file", send_at_once)
-        await client.send(b"GET /file HTTP/1.1\r\nHost: here\r\nConnection: close\r\n\r\n")
+    monkeypatch.setattr(writer, "TLS_SHUTDOWN_SECONDS", 0.01)
+    async with serving_blocking_client(tmp_path) as (service, client):
+        monkeypatch.setattr(service.application, "do_file", send_file_at_once)
+        client.sendall(b"GET /file HTTP/1.1\r\nHost: here\r\nConnection: close\r\n\r\n")
         await service.application.handler_finished.wait()
-        await asyncio.sleep(2 * server.TLS_SHUTDOWN_SECONDS)  # This timer fires after the server's.
+        await service.advance_clock(0.1)
+
+        # The timeouts are checked while the kernel's queue is empty, before the event loop has refilled it.
+        body = read_available(client).partition(b"\r\n\r\n")[2]
+        service.server._check_connections()
+        for _ in range(4):
+            await service.advance_clock(0.1)
+
         if resumes:
-            assert (await client.read_response()).body == FILE
+            with client.makefile("rb") as stream:
+                body += await asyncio.to_thread(stream.read, len(FILE) - len(body))
+            assert len(body) == len(FILE)
+            assert body == FILE
         await service.run_clock_until(lambda: not service.server.connections)
+
+
+@on_manual_clock
+async def test_client_that_ends_tls_and_reads_no_more_is_disconnected(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with serving_blocking_client(tmp_path) as (service, client):
+        monkeypatch.setattr(service.application, "do_file", send_file_at_once)
+        client.sendall(GET_FILE)
+        await service.application.handler_finished.wait()
+        await service.advance_clock(0.1)
+        (connection,) = service.server.connections
+
+        read_available(client)
+        client.setblocking(False)
+        with pytest.raises(ssl.SSLWantReadError):
+            client.unwrap()  # Sends close_notify.
+        await until(connection.transport.is_closing)
+        await service.run_clock_until(lambda: not service.server.connections)
+
+
+@on_manual_clock
+async def test_client_that_has_its_response_and_does_not_end_tls_is_disconnected_early(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(writer, "TLS_SHUTDOWN_SECONDS", 0.01)
+    async with serving_blocking_client(tmp_path) as (service, client):
+        client.sendall(b"GET /a HTTP/1.1\r\nHost: here\r\nConnection: close\r\n\r\n")
+        await service.application.handler_finished.wait()
+        loop = asyncio.get_running_loop()
+        responded_at = loop.time()
+
+        await service.run_clock_until(lambda: not service.server.connections)
+        assert loop.time() - responded_at < LIMITS.body_stall_seconds
+        assert client.recv(1000).startswith(b"HTTP/1.1 200")
 
 
 @on_uvloop

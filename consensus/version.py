@@ -4,7 +4,7 @@ The cluster version is replicated, as in etcd. It determines which commands and 
 which schema the state has. See docs/contributing/internals/upgrades.md.
 """
 
-RELEASE = "1.0.0rc3"  # In the normal form of PEP 440.
+RELEASE = "1.0.0rc4"  # In the normal form of PEP 440.
 SEMANTIC_VERSION = RELEASE.replace(".dev", "-dev.").replace("rc", "-rc.")  # For Helm and SARIF, which require SemVer.
 INITIAL_CLUSTER_VERSION = 15  # The version of an empty state, and the lowest one that this build supports.
 MAX_CLUSTER_VERSION = 20  # Each version above the initial one needs an entry in `consensus.db.upgrades.UPGRADES`.

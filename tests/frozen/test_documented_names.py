@@ -6,7 +6,7 @@ import pytest
 
 from tests.frozen.documented_names import ROOT, Name, current_names, released_names
 
-FIRST_LISTED_RELEASE = "1.0.0rc2"
+FIRST_LISTED_RELEASE = "1.0.0rc3"
 API_FIELDS = ("request-field", "response-field", "error-field")
 
 

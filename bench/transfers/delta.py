@@ -47,7 +47,7 @@ class Copy(NamedTuple):
 
 
 def add_options(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--base", default="fb063ef9", help="the Git revision to compare with (default: %(default)s)")
+    parser.add_argument("--base", default="9a8a537f", help="the Git revision to compare with (default: %(default)s)")
     parser.add_argument(
         "--model",
         default="sentence-transformers/all-MiniLM-L6-v2",

@@ -22,10 +22,9 @@ from tests.support.management import document
 from tests.support.nodes import blob_file, blobs_at, replication_status, running_cluster, use_default_copies
 from tests.support.oci_client import push_layers, stream_blob
 from tests.support.storage.buckets import connected, node_settings, settings
-from tests.support.upgrade.source_tree import unpack_release
+from tests.support.upgrade.source_tree import PREVIOUS_COMMIT, unpack_release
 from tests.support.waiting import eventually
 
-RC2_COMMIT = "fb063ef9"
 OLD = noise(12 * MIB)
 NEW = b"a longer header" + OLD[: 5 * MIB] + noise(100_000) + OLD[5 * MIB + 90_000 :]
 
@@ -123,22 +122,21 @@ def test_copy_survives_a_kill(cluster: ProcessCluster, victim: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("old_member", ["eu", "us"], ids=["source", "destination"])
-def test_member_of_rc2_gets_or_sends_the_whole_layer(tmp_path: Path, old_member: str) -> None:
-    rc2 = unpack_release(RC2_COMMIT, tmp_path / "rc2")
+def test_member_of_the_previous_release_gets_or_sends_only_what_changed(tmp_path: Path, old_member: str) -> None:
+    previous_build = unpack_release(PREVIOUS_COMMIT, tmp_path / "previous")
 
-    def use_rc2(cluster: ProcessCluster) -> None:
+    def use_previous_build(cluster: ProcessCluster) -> None:
         for node in cluster.nodes.values():
-            node.use_source_root(rc2)
+            node.use_source_root(previous_build)
 
-    with running_cluster(tmp_path, "eu", "us", gateways=1, prepare=use_rc2) as cluster:
+    with running_cluster(tmp_path, "eu", "us", gateways=1, prepare=use_previous_build) as cluster:
         upgraded = cluster["us" if old_member == "eu" else "eu"]
         assert upgraded.stop() == 0
         upgraded.use_source_root(None)
         asyncio.run(cluster.start())
 
         copy_old_image(cluster["eu"], "us", cluster["us"])
-        assert copy_new_image(cluster, "eu", "us") > len(NEW)
-        assert bool(cluster["us"].events("delta_abandoned")) == (old_member == "eu")
+        assert copy_new_image(cluster, "eu", "us") < 0.05 * len(NEW)
 
 
 @pytest.mark.slow

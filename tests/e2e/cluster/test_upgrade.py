@@ -1,4 +1,4 @@
-"""Three real members are upgraded from 1.0.0rc2 to this build, and from this build to a simulated next release."""
+"""Three real members are upgraded from the previous release to this build, and from this build to a simulated one."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from chaos.harness.node import KILL_ON_PARENT_EXIT, SHORT_LOG, NodeProcess, Sett
 from consensus.db import files
 from consensus.db.hash import state_hash
 from consensus.system import sqlite
-from consensus.version import INITIAL_CLUSTER_VERSION, MAX_CLUSTER_VERSION, RELEASE
+from consensus.version import MAX_CLUSTER_VERSION, RELEASE
 from node.features.operations.members.upgrade import INTERVAL_SECONDS
 from tests.support.management import document
 from tests.support.membership.checks import readiness
@@ -34,7 +34,12 @@ from tests.support.upgrade.next_build import (
     UPGRADED_PREFIX,
     create_next_build,
 )
-from tests.support.upgrade.source_tree import unpack_release
+from tests.support.upgrade.source_tree import (
+    PREVIOUS_CLUSTER_VERSION,
+    PREVIOUS_COMMIT,
+    PREVIOUS_RELEASE,
+    unpack_release,
+)
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.timeout(300)
@@ -43,7 +48,6 @@ MEMBERS = ("eu", "us", "ap")
 NEW_RESOURCE = {"kind": "NotePolicy", "name": "default", "spec": {"max_notes": 3}}
 NEW_SETTINGS = {"default_copies": 1, "access": {"banner": "Welcome"}, "upgrade": {"hold": False}}
 NEW_FIELD = {"kind": "ClusterSettings", "name": "default", "spec": NEW_SETTINGS}
-RC2_COMMIT = "fb063ef9"
 TOO_OLD = (
     f"the cluster has been upgraded to cluster version {NEXT_VERSION}, but Meridian {RELEASE} supports versions up to "
     f"{MAX_CLUSTER_VERSION}: install a newer release"
@@ -210,15 +214,16 @@ def test_rolling_upgrade_and_rollback_under_load(tmp_path: Path, next_build: Pat
 
 
 @pytest.mark.slow
-def test_rolling_upgrade_from_the_real_rc2(tmp_path: Path) -> None:
-    rc2 = unpack_release(RC2_COMMIT, tmp_path / "rc2")
+def test_rolling_upgrade_from_the_previous_release(tmp_path: Path) -> None:
+    previous_build = unpack_release(PREVIOUS_COMMIT, tmp_path / "previous")
 
-    def use_rc2(cluster: ProcessCluster) -> None:
+    def use_previous_build(cluster: ProcessCluster) -> None:
         for node in cluster.nodes.values():
-            node.use_source_root(rc2)
+            node.use_source_root(previous_build)
 
-    with running_cluster(tmp_path, *MEMBERS, gateways=1, relayed=(), prepare=use_rc2) as cluster:
+    with running_cluster(tmp_path, *MEMBERS, gateways=1, relayed=(), prepare=use_previous_build) as cluster:
         eu, us, ap = nodes = list(cluster.nodes.values())
+        wait_for_version(PREVIOUS_CLUSTER_VERSION, *nodes)
         eu.change_settings(default_copies=2)
         eu.apply(document("DurabilityRule", "wait", {"repositories": ["**"], "copies": 2, "wait_on_push": True}))
         with RegistryLoad([node.address for node in nodes]) as load:
@@ -228,8 +233,8 @@ def test_rolling_upgrade_from_the_real_rc2(tmp_path: Path) -> None:
             for leader in ("eu", "ap"):  # Each release leads members of the other one.
                 post(eu, "/cluster/leader", {"member": leader}).raise_for_status()
                 load.wait_for_progress()
-            assert {cluster_version(node) for node in nodes} == {INITIAL_CLUSTER_VERSION}
-            install(rc2, us, load, "1.0.0rc2")
+            assert {cluster_version(node) for node in nodes} == {PREVIOUS_CLUSTER_VERSION}
+            install(previous_build, us, load, PREVIOUS_RELEASE)
             install(None, us, load)
             install(None, ap, load)
             wait_for_version(MAX_CLUSTER_VERSION, *nodes)

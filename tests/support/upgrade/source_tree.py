@@ -13,6 +13,10 @@ from chaos.harness.node import NodeProcess
 
 PACKAGES = ("consensus", "replication", "node")
 ROOT = Path(__file__).parents[3]
+# The release whose members must work in one cluster with this build.
+PREVIOUS_RELEASE = "1.0.0rc3"
+PREVIOUS_COMMIT = "9a8a537f"
+PREVIOUS_CLUSTER_VERSION = 20
 
 
 def copy_sources(tree: Path) -> Path:

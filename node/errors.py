@@ -12,6 +12,7 @@
     ├── UploadUnknown           the upload was never started, or has been completed, cancelled or expired
     ├── UploadOutOfOrder        the chunk does not start at the upload's current offset
     ├── UploadLengthMismatch    the chunk is longer or shorter than declared
+    ├── NodeBusy                the request was held, and its turn did not come; retry
     ├── TooManyUploads          the limit on open uploads has been reached
     ├── ContentTooLarge         the content exceeds a size limit
     ├── ManifestDigestMismatch  the manifest does not hash to the given digest
@@ -162,6 +163,10 @@ class UploadOutOfOrder(RegistryError):
 
 class UploadLengthMismatch(RegistryError):
     """The number of bytes received differs from the declared length."""
+
+
+class NodeBusy(RegistryError):
+    """The request was held for as long as its client waits (`node.runtime.hold`), and its turn did not come."""
 
 
 class TooManyUploads(RegistryError):

@@ -24,10 +24,10 @@ from consensus.model.names import Digest, StoreId
 from consensus.model.parts import valid_part_digests
 from consensus.system import clock
 from consensus.system.tasks import first_result
+from consensus.system.timeouts import timeout_in_steps
 from node.metadata.rpc import STATUS_TIMEOUT_SECONDS
 from node.runtime.ipc import IpcClient
 from node.runtime.ipc_calls import CallRequest, ipc_call, ipc_stream, serve_calls
-from node.runtime.timeouts import timeout_in_steps
 from replication import stores
 from replication.durability.upload_prefetch import UploadPrefetcher
 from replication.fetch import sources

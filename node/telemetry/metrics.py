@@ -72,6 +72,17 @@ RESTARTS = Counter(
     process=("gateway", "metadata", "replicator", "maintenance"),
 )
 
+# Load.
+QUEUE_WAITING = Gauge(
+    "meridian_queue_waiting", "Requests that are waiting for their turn, by queue.", "queue", summed=True
+)
+QUEUE_WAIT_SECONDS = Histogram(
+    "meridian_queue_wait_seconds",
+    "Seconds that a request waited for its turn, by queue. Requests that did not wait are left out.",
+    PUSH_BUCKETS,
+    queue=("upload", "cold_blob", "upstream"),
+)
+
 # The node.
 BUILD_INFO = Gauge(
     "meridian_build_info", "Always 1. The labels identify the node.", "release", "node", "region", "cluster_id"

@@ -35,6 +35,7 @@ from node.http.request import FORWARDED, Observer, Receive, Request, Scope, Send
 from node.http.response import Response, send_response, with_cache_control
 from node.metadata.lease_reads import read_options
 from node.registry.service import Registry
+from node.runtime.hold import start_hold
 from node.telemetry import logs
 from node.telemetry.records import RequestRecord
 from replication.fetch.sources import TransferError
@@ -127,6 +128,7 @@ def with_cors(app: ASGIApp, origins: Sequence[str]) -> ASGIApp:
 
 async def _serve(context: Context, observer: Observer, match: Matcher, request: Request) -> None:
     started_at = clock.monotonic()
+    start_hold()
     observer.request_started()
     request.start_span(may_start_trace=match is routes.match)  # A peer has made the sampling decision already.
     logs.request_id.set(request.request_id)

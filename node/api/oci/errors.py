@@ -42,6 +42,7 @@ An exception class that is not listed uses the rule of its nearest base class.
     ├── UploadUnknown           404 BLOB_UPLOAD_UNKNOWN
     ├── UploadOutOfOrder        416 BLOB_UPLOAD_INVALID, Range, Location
     ├── UploadLengthMismatch    400 SIZE_INVALID
+    ├── NodeBusy                429 TOOMANYREQUESTS, Retry-After
     ├── TooManyUploads          429 TOOMANYREQUESTS, Retry-After
     ├── ContentTooLarge         413 SIZE_INVALID, gives the limit
     ├── ManifestDigestMismatch  400 DIGEST_INVALID
@@ -86,7 +87,7 @@ The codes for 4xx statuses are defined by the OCI distribution specification. It
 from __future__ import annotations
 
 import logging
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import msgspec
@@ -200,6 +201,7 @@ RULES: dict[type[BaseException], ErrorRule] = {
     errors.UploadUnknown: ErrorRule(404, "BLOB_UPLOAD_UNKNOWN"),
     errors.UploadOutOfOrder: ErrorRule(416, "BLOB_UPLOAD_INVALID"),
     errors.UploadLengthMismatch: ErrorRule(400, "SIZE_INVALID"),
+    errors.NodeBusy: ErrorRule(429, "TOOMANYREQUESTS", 1),
     errors.TooManyUploads: ErrorRule(429, "TOOMANYREQUESTS", 5),
     errors.ContentTooLarge: ErrorRule(413, "SIZE_INVALID"),
     errors.ManifestDigestMismatch: ErrorRule(400, "DIGEST_INVALID"),
@@ -252,6 +254,8 @@ def rule_for(error: BaseException) -> ErrorRule:
 def error_response(request: Request, error: Exception) -> Response:
     """Build the OCI error response. This is the only place that logs errors that the client did not cause."""
     rule = rule_for(error)
+    if rule.status == 429 and not isinstance(error, access.RateLimited) and _is_classic_docker(request):
+        rule = replace(rule, status=503, code="UNAVAILABLE")
     if rule.logged:
         log.error("request_failed", exc_info=error, extra={"route": request.route, "repository": request.repository})
 
@@ -267,6 +271,12 @@ def error_response(request: Request, error: Exception) -> Response:
     # A response to HEAD has no body, and containerd shows only its status line.
     reason = message if request.method == "HEAD" and rule.status == 403 else ""
     return Response(rule.status, _headers(request, error, rule), msgspec.json.encode(body), reason=reason)
+
+
+def _is_classic_docker(request: Request) -> bool:
+    """Return whether the client is Docker with its classic image store, which repeats a 503 but never a 429."""
+    user_agent = request.headers.get(b"user-agent", b"")
+    return user_agent.startswith(b"docker/") and b"containerd-client/" not in user_agent
 
 
 def challenge_response(message: str) -> Response:

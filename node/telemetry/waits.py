@@ -1,0 +1,39 @@
+"""The requests that wait for their turn in this process, for the metrics and for the health check `load`."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager
+from enum import StrEnum
+
+from consensus.system import clock
+from node.telemetry import metrics
+
+
+class WaitReason(StrEnum):
+    """The queue in which a request waits. The values are used as metric labels."""
+
+    UPLOAD = "upload"
+    COLD_BLOB = "cold_blob"
+    UPSTREAM = "upstream"
+
+
+waiters = Counter[WaitReason]()  # The number of requests that are waiting now.
+
+
+@contextmanager
+def waiting(reason: WaitReason) -> Iterator[None]:
+    """Count the current request as waiting for the duration of the block."""
+    started_at = clock.monotonic()
+    _count(reason, 1)
+    try:
+        yield
+    finally:
+        _count(reason, -1)
+        metrics.QUEUE_WAIT_SECONDS.labels(reason.value).observe(clock.monotonic() - started_at)
+
+
+def _count(reason: WaitReason, change: int) -> None:
+    waiters[reason] += change
+    metrics.QUEUE_WAITING.labels(reason.value).set(waiters[reason])

@@ -23,7 +23,6 @@
         ├── MemberHalted     this member must stop serving until an operator intervenes
         ├── LogFull          the disk is full; nothing was appended and reads continue
         ├── LogBusy          the proposer's share has to wait; nothing was appended
-        │   ├── LogOverloaded    the cluster receives more proposals than it can apply
         │   └── HistoryFull      it has made too many of the events that the cluster keeps
         ├── LogCompacted     the requested entries have been compacted
         └── LogUnavailable   the log has stopped or failed; a pending append may or may not be in the log
@@ -156,12 +155,6 @@ class LogBusy(LogError):
     """The proposer's share has used up its part of the log. The entry is not in the log and will not appear there."""
 
     retry_seconds = 2
-
-
-class LogOverloaded(LogBusy):
-    """More of the share's proposals are waiting than the cluster can apply soon, so waiting longer will not help."""
-
-    retry_seconds = 5
 
 
 class HistoryFull(LogBusy):

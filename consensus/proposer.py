@@ -18,16 +18,16 @@ from typing import Protocol
 
 from msgspec.structs import replace
 
-from consensus.errors import HistoryFull, LogBusy, LogError, LogFull, LogOverloaded, LogPartitioned, LogUnavailable
+from consensus.errors import HistoryFull, LogBusy, LogError, LogFull, LogPartitioned, LogUnavailable
 from consensus.model.shares import access_share, is_access_share, is_limited
 from consensus.state.commands.base import SYSTEM, Actor, Command, CommandResult, ResultReason
 from consensus.state.commands.resources import WriteResources
 from consensus.system import clock, tracing
 from consensus.system.backoff import Backoff
 from consensus.system.fair_queue import FairQueue
+from consensus.system.hold import is_held_request, remaining_hold
 
 DEFAULT_DEADLINE_SECONDS = 10.0
-MAX_QUEUED_SECONDS = 20.0  # How long a command waits for the turn of its share.
 MAX_IN_FLIGHT = 1024  # For one share. All shares together can have half as many more.
 MAX_SEQUENCE_WINDOW = 32_768  # Maximum distance from the watermark, half of the state machine's limit.
 
@@ -84,11 +84,13 @@ class ProposalChannel(Protocol):
 
 
 class Proposer:
-    """The client through which a process changes the state. Use it from one event loop. It needs no closing."""
+    """The client through which a process changes the state. Use it from one event loop. It needs no closing.
 
-    def __init__(
-        self, channel: ProposalChannel, name: str, *, deadline_seconds: float = DEFAULT_DEADLINE_SECONDS
-    ) -> None:
+    Without `deadline_seconds`, a proposal gets DEFAULT_DEADLINE_SECONDS, or the rest of its request's hold if that is
+    longer. A client therefore waits for an election.
+    """
+
+    def __init__(self, channel: ProposalChannel, name: str, *, deadline_seconds: float | None = None) -> None:
         self._channel = channel
         self._name = name
         self._deadline_seconds = deadline_seconds
@@ -106,8 +108,7 @@ class Proposer:
 
         Raises:
             InvalidCommand, LogFull: the command was not applied and never will be.
-            LogBusy: the same, because the turn of the actor's share did not come within MAX_QUEUED_SECONDS, or
-                because the cluster is overloaded.
+            LogBusy: the same, because the turn of the actor's share did not come within the hold.
             LogUnavailable: no result was received before the deadline.
             LogPartitioned: there is no quorum. This is raised immediately.
         """
@@ -135,8 +136,8 @@ class Proposer:
                 self._session = self._session or _Session(proposer)
 
     async def _propose_in_turn(self, command: Command, actor: Actor) -> CommandResult:
-        give_up_at = clock.monotonic() + MAX_QUEUED_SECONDS
-        if not await self._slots.acquire(actor.share, seconds=MAX_QUEUED_SECONDS):
+        give_up_at = clock.monotonic() + remaining_hold()
+        if not await self._slots.acquire(actor.share, seconds=remaining_hold()):
             raise _too_many_waiting(actor)
 
         backoff = Backoff(_MIN_BACKOFF_SECONDS, _MAX_BACKOFF_SECONDS)
@@ -146,7 +147,7 @@ class Proposer:
                 try:
                     result = await attempt()
                 except LogBusy as error:
-                    if isinstance(error, HistoryFull | LogOverloaded) or clock.monotonic() >= give_up_at:
+                    if isinstance(error, HistoryFull) or clock.monotonic() >= give_up_at:
                         raise
                 else:
                     self._results_at.append(clock.monotonic())
@@ -175,8 +176,10 @@ class Proposer:
         self._resend_slots.resize(max(_MIN_RESENT, _RESENT_PER_RESULT * len(self._results_at)))
 
     async def _propose(self, command: Command, actor: Actor) -> CommandResult:
+        held_seconds = remaining_hold() if is_held_request() else 0.0
+        seconds = self._deadline_seconds or max(DEFAULT_DEADLINE_SECONDS, held_seconds)
         try:
-            async with asyncio.timeout(self._deadline_seconds):
+            async with asyncio.timeout(seconds):
                 for _ in range(_MAX_SESSIONS):
                     session = await self._get_session()
                     result = await self._propose_in_session(session, command, actor)
@@ -184,7 +187,7 @@ class Proposer:
                         return result
                     self._drop_session(session)
         except TimeoutError as error:
-            raise LogUnavailable(f"the proposal got no response within {self._deadline_seconds:g} s") from error
+            raise LogUnavailable(f"the proposal got no response within {seconds:.2g} s") from error
         raise LogUnavailable("every new client session expired immediately; the command was not applied")
 
     async def _propose_in_session(self, session: _Session, command: Command, actor: Actor) -> CommandResult | None:

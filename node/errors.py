@@ -12,7 +12,7 @@
     ├── UploadUnknown           the upload was never started, or has been completed, cancelled or expired
     ├── UploadOutOfOrder        the chunk does not start at the upload's current offset
     ├── UploadLengthMismatch    the chunk is longer or shorter than declared
-    ├── NodeBusy                the request was held, and its turn did not come; retry
+    ├── NodeBusy                the node has no capacity for the request now; retry
     ├── TooManyUploads          the limit on open uploads has been reached
     ├── ContentTooLarge         the content exceeds a size limit
     ├── ManifestDigestMismatch  the manifest does not hash to the given digest
@@ -27,6 +27,7 @@
     ├── UpstreamUnavailable     content is not stored, and could not be fetched from its upstream
     ├── OutcomeUnknown          the command may or may not have been applied; retry
     ├── StateUnconfirmed        this node's state may be out of date; retry, or use another region
+    │   └── ConfirmationDelayed the cluster is too busy to confirm it; retry
     ├── ClientsRefused          this member refuses all clients; use another region
     └── ManagementError         the errors of the management API, each of which has its own status and code
 
@@ -166,7 +167,7 @@ class UploadLengthMismatch(RegistryError):
 
 
 class NodeBusy(RegistryError):
-    """The request was held for as long as its client waits (`node.runtime.hold`), and its turn did not come."""
+    """The request's turn did not come within its hold (`consensus.system.hold`), or a limit on memory is reached."""
 
 
 class TooManyUploads(RegistryError):
@@ -447,6 +448,10 @@ class ClientsRefused(RegistryError):
 
 class StateUnconfirmed(RegistryError):
     """No leader confirmed in time that this node's state is up to date, and no stale result may be served."""
+
+
+class ConfirmationDelayed(StateUnconfirmed):
+    """This member is not cut off, but its state was not confirmed in time, because the cluster is busy."""
 
 
 class Problem(NamedTuple):

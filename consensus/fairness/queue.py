@@ -11,7 +11,7 @@ The first two limits are far higher while no other share is writing.
 
 The queue also protects the cluster from **overload**. All shares together have only as many proposals in flight as are
 applied promptly by the cluster (`consensus.system.overload.ConcurrencyLimit`), so that they do not time out. The others
-wait here. If a share's backlog persists, the proposals that would wait for too long are refused at once.
+wait here.
 
 The proposals of one share enter the log in the order of their arrival. The exceptions are that a costly command, or one
 that waits because of its events, lets later ones pass, and that a refused proposal loses its place.
@@ -22,17 +22,17 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections import deque
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import ExitStack, asynccontextmanager
 
-from consensus.errors import HistoryFull, LogBusy, LogOverloaded
+from consensus.errors import HistoryFull, LogBusy
 from consensus.model.shares import is_access_share, is_limited
 from consensus.state.commands.base import Actor, Command, Limit
 from consensus.state.machine import ApplyCost
 from consensus.state.read.rules.history_usage import HistoryUsage
 from consensus.system import clock
 from consensus.system.fair_queue import FairQueue
+from consensus.system.hold import HOLD_SECONDS
 from consensus.system.overload import ConcurrencyLimit
 
 MAX_WAIT_SECONDS = 2.0  # Well below the timeout of a call to the metadata server. The proposer then tries again.
@@ -40,10 +40,6 @@ MAX_PROPOSALS = 1536  # Waiting or in flight. One share can have 1,024.
 MAX_UNITS = 4096
 CONTENDED_SHARE_UNITS = 256
 MAX_COSTLY = 2
-
-BURST_BACKLOG_SECONDS = 10.0  # A backlog that is younger than this may be due to a burst or to a change of the leader.
-MAX_BACKLOG_SECONDS = 5.0  # An older one may hold as many proposals as have left it within this time.
-MIN_BACKLOG = 16  # This many proposals of a share may always wait.
 
 CONTENTION_SECONDS = 5.0  # How long a share counts as writing after its last command.
 FREE_SECONDS = 0.002  # Of each command's time to apply. An ordinary push takes less, so it is never slowed down.
@@ -65,17 +61,9 @@ log = logging.getLogger(__name__)
 class _Line:
     """The proposals of one share that wait to enter the log. Only the one that holds `front` may acquire capacity."""
 
-    def __init__(self, now: float) -> None:
+    def __init__(self) -> None:
         self.front = FairQueue(1)
         self.length = 0
-        self.admitted_at = deque[float](maxlen=MAX_PROPOSALS)
-        self._since = now
-
-    def is_too_long(self, now: float) -> bool:
-        while self.admitted_at and self.admitted_at[0] < now - MAX_BACKLOG_SECONDS:
-            self.admitted_at.popleft()
-        is_persistent = now - self._since >= BURST_BACKLOG_SECONDS
-        return is_persistent and self.length >= max(MIN_BACKLOG, len(self.admitted_at))
 
 
 class ProposalQueue:
@@ -108,15 +96,13 @@ class ProposalQueue:
 
         Raises:
             LogBusy: the share's turn did not come within MAX_WAIT_SECONDS.
-            HistoryFull: the share has to wait for a long time because of its events.
-            LogOverloaded: the cluster is overloaded, and too many of the share's proposals are waiting.
+            HistoryFull: the share has to wait for longer than a request is held, because of its events.
         """
         share = actor.share
         if not is_limited(share):
             yield
             return
 
-        self._refuse_if_overloaded(share)
         if not self._proposals.try_acquire(share):
             raise _busy(share)
         try:
@@ -146,14 +132,6 @@ class ProposalQueue:
         )
         self._in_flight.resize(self._concurrency.value)
 
-    def _refuse_if_overloaded(self, share: str) -> None:
-        line = self._lines.get(share)
-        if line and self._in_flight.waiting(share) and line.is_too_long(clock.monotonic()):
-            raise LogOverloaded(
-                f"the cluster is receiving more changes than it can apply, and {line.length} changes of {share} are "
-                f"already waiting. Retry in {LogOverloaded.retry_seconds} s, with fewer pushes at a time."
-            )
-
     async def _wait_in_line(self, command: Command, actor: Actor) -> ExitStack:
         """Wait behind the share's earlier proposals, and then for the command's turn."""
         share = actor.share
@@ -161,7 +139,7 @@ class ProposalQueue:
         deadline = now + MAX_WAIT_SECONDS
         waits_for_events = self._events_paid_at.get(share, now) > now and Limit.EVENT_RATE in command.limits
 
-        line = self._lines.setdefault(share, _Line(now))
+        line = self._lines.setdefault(share, _Line())
         with ExitStack() as in_line:
             line.length += 1
             in_line.callback(self._leave_line, share)
@@ -170,9 +148,7 @@ class ProposalQueue:
             in_line.callback(line.front.release, share)
 
             if actor.cheap_only and not waits_for_events:
-                held = await self._wait_for_turn(command, actor, deadline)
-                line.admitted_at.append(clock.monotonic())
-                return held
+                return await self._wait_for_turn(command, actor, deadline)
         return await self._wait_for_turn(command, actor, deadline)
 
     def _leave_line(self, share: str) -> None:
@@ -211,7 +187,7 @@ class ProposalQueue:
         if events_delay <= 0 or Limit.EVENT_RATE not in command.limits:
             return max(0.0, time_delay)
 
-        if events_delay > MAX_DELAY_SECONDS:
+        if events_delay > HOLD_SECONDS:
             raise HistoryFull(
                 f"the event history is nearly full and {share} has made too many of its changes, so it can make the "
                 f"next one in {math.ceil(events_delay)} s. An administrator can raise max_events in ClusterSettings."

@@ -13,6 +13,7 @@ from typing import Any
 
 MIN_STEPS = 6
 MAX_STEP_SECONDS = 0.25
+MAX_DELAY_SECONDS = 20.0  # Add this to a timeout in real time that runs within one in steps.
 
 
 @asynccontextmanager
@@ -24,6 +25,7 @@ async def timeout_in_steps(seconds: float) -> AsyncIterator[None]:
     """
     loop = asyncio.get_running_loop()
     steps = max(MIN_STEPS, math.ceil(seconds / MAX_STEP_SECONDS))
+    timer: asyncio.TimerHandle
 
     def step(remaining_steps: int) -> None:
         nonlocal timer

@@ -22,9 +22,10 @@ from node.cluster.store_owner import StoreGuard
 from node.health.checks import PASSED, Check, Outcome
 from node.health.clock_check import ClockCheck
 from node.health.effects import NEEDED_FOR_READINESS, failures
+from node.load.check import LoadCheck
 from node.metadata.rpc import MetadataClient, MetadataStatus
 from node.runtime.alarm import Alarm, read_alarm
-from node.runtime.launch import ProcessSpec
+from node.runtime.launch import LOAD_FILE, ProcessSpec
 from node.runtime.majority_time import MajorityTimeFile
 from node.schemas.status import CheckResult, NodeStatus
 from replication.stores import StoreError, UploadStore
@@ -70,6 +71,7 @@ class Health:
         self.launch = launch
         self.table = launch.open_health_table()
         self.clock = ClockCheck(MajorityTimeFile(Path(launch.runtime)).now_ms)
+        self.load = LoadCheck(Path(launch.runtime, LOAD_FILE), launch.number, launch.config.node.gateway_count)
         self.storage: GatewayStorage | None = None
         self.registry = "not serving yet"
         self.store_guard: StoreGuard | None = None
@@ -153,6 +155,7 @@ class Health:
             results.pop(Check.REDIRECTS, None)
 
         _add(results, Check.CLOCK, self.clock.outcome())
+        _add(results, Check.LOAD, self.load.outcome())
         if self.store_guard and (refusal := self.store_guard.explain()):
             results[Check.STORE] = _result(Check.STORE, Outcome.from_message("failed", refusal))
         return results

@@ -9,12 +9,15 @@ from __future__ import annotations
 
 import asyncio
 import hmac
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from typing import NamedTuple
 from weakref import WeakValueDictionary
 
 from consensus.system import clock
+from consensus.system.fair_queue import FairQueue
+from consensus.system.hold import turn_within_hold
 from node.access import InvalidCredentials, RateLimited
 from node.auth.principal import Login
 from node.auth.throttle import Rate, Throttle
@@ -55,7 +58,7 @@ class PasswordThrottle:
     def __init__(self, throttle: Throttle) -> None:
         self._throttle = throttle
         self._queues = WeakValueDictionary[str, _Queue]()
-        self._checks = 0
+        self._checks = {is_known: FairQueue(MAX_CHECKS) for is_known in (False, True)}
 
     def may_use_cache(self, username: str, address: str) -> bool:
         """Return whether a cached login may replace `check`. For any other client, the cache would confirm guesses."""
@@ -67,13 +70,12 @@ class PasswordThrottle:
 
         Raises:
             InvalidCredentials: `verify` raised it.
-            RateLimited: the client has failed too often, or the gateway is checking too many passwords.
+            RateLimited: the client has failed too often, or the gateway has had no turn for it within the hold.
         """
         started_at = clock.monotonic()
         attempt = f"{username}:{password}".encode()
         queue = self._queues.setdefault(self._allowances(username, address)[0].key, _Queue())
-        async with queue.lock:
-            await self._wait_for_other_gateways(self._allowances(username, address)[0])
+        async with queue.lock, self._turn(username, address):
             allowances = self._allowances(username, address)  # The address may have become known in the meantime.
             for allowance in allowances:
                 if seconds := self._throttle.delay(allowance.key, allowance.rate):
@@ -85,6 +87,14 @@ class PasswordThrottle:
                 queue.finished_at = clock.monotonic()
             self._throttle.charge(_known_key(username, address), RECENT_LOGIN)
             return queue.login
+
+    @asynccontextmanager
+    async def _turn(self, username: str, address: str) -> AsyncIterator[None]:
+        await self._wait_for_other_gateways(self._allowances(username, address)[0])
+        checks = self._checks[self._is_known(username, address)]
+        refusal = RateLimited("the registry is checking too many passwords", 1)
+        async with turn_within_hold(checks, client_key(address), refusal):
+            yield
 
     async def _wait_for_other_gateways(self, allowance: _Allowance) -> None:
         """Wait while an allowance may be used up only by running checks, which give it back if they succeed."""
@@ -98,14 +108,10 @@ class PasswordThrottle:
     async def _verify(
         self, allowances: list[_Allowance], verify: Callable[[], Awaitable[Login]], *, is_known: bool
     ) -> Login:
-        if self._checks >= MAX_CHECKS * (2 if is_known else 1):
-            raise RateLimited("the registry is checking too many passwords", 1)
-
         # A new address is charged in advance, so that parallel guesses in all gateways count. A known one is not,
         # because the parallel logins of one client would then look like failures.
         advance = int(not is_known)
         failures = 0
-        self._checks += 1
         self._charge(allowances, advance)
         self._throttle.charge(f"running {allowances[0].key}", RUNNING_CHECK, advance)
 
@@ -115,7 +121,6 @@ class PasswordThrottle:
             failures = 1
             raise
         finally:
-            self._checks -= 1
             self._charge(allowances, failures - advance)
             self._throttle.charge(f"running {allowances[0].key}", RUNNING_CHECK, -advance)
 

@@ -14,6 +14,7 @@ import msgspec
 from consensus.errors import DECODE_ERRORS, StateRejected
 from consensus.model.names import Digest
 from consensus.system import sqlite
+from consensus.system.timeouts import MAX_DELAY_SECONDS, timeout_in_steps
 from node.cluster import calls
 from node.cluster.calls import MemberContext, MemberReply, PeerCall
 from node.cluster.members import Probes, members, read_layout
@@ -76,11 +77,12 @@ class ClusterClient:
         seconds = REQUEST_TIMEOUT_SECONDS + call.processing_seconds(request)
         assert self._peers
         try:
-            async with asyncio.timeout(seconds):
+            async with timeout_in_steps(seconds):
+                build = partial(build_request, call, request, seconds + MAX_DELAY_SECONDS)
                 try:
-                    response = await self._peers.request(member, build_request(call, request, seconds))
+                    response = await self._peers.request(member, build())
                 except PeerUnreachable:  # Retry once, because a pooled connection may have been closed.
-                    response = await self._peers.request(member, build_request(call, request, seconds))
+                    response = await self._peers.request(member, build())
             reply = _decode_response(member, response, call.reply_type)
         except TimeoutError:
             return UnreachableMember(member, self._region(member), f"no response within {seconds:.0f} s")

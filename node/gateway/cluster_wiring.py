@@ -93,7 +93,7 @@ async def connect(
     return ClusterServices(
         peer_identity=peer_identity,
         remote_blobs=remote_blobs,
-        remote=RemoteRegions(remote_blobs, DurabilityGate(cluster, targets, config.limits), followers),
+        remote=RemoteRegions(remote_blobs, DurabilityGate(cluster, targets), followers),
         upload_proxy=UploadProxy(peers, identity.node_id),
         replicator=replicator,
         this_member=this_member,

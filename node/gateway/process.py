@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import resource
 import signal
 import socket
@@ -40,6 +41,7 @@ from node.health.checks import Check
 from node.health.probing import keep_probing
 from node.http.forwarded import TrustedProxies
 from node.http.server import HttpServer
+from node.load.ipc import share_queue
 from node.metadata.consistency import Consistency, StandaloneConsistency, wait_until_caught_up
 from node.metadata.lease_reads import LeaseReader
 from node.metadata.rpc import MetadataClient
@@ -51,7 +53,7 @@ from node.pki.tls import TlsConfigError, load_tls_context
 from node.runtime import event_loop, malloc
 from node.runtime.alarm import client_refusal
 from node.runtime.identity import IdentityError, NodeIdentity
-from node.runtime.launch import ACTIVITY_FILE, ProcessSpec
+from node.runtime.launch import ACTIVITY_FILE, NICENESS, UPLOADS_SOCKET, ProcessSpec
 from node.runtime.service import unless_stopped
 from node.runtime.signals import SUPERSEDED_SIGNAL
 from node.storage.base import NodeStore
@@ -91,13 +93,13 @@ async def serve(launch: ProcessSpec) -> None:
     loop = asyncio.get_running_loop()
     loop.add_signal_handler(signal.SIGTERM, stopping.set)
     loop.add_signal_handler(SUPERSEDED_SIGNAL, superseded.set)
-    start_heartbeat(stopping, drain_seconds=config.supervisor.drain_seconds)
 
     async with AsyncExitStack() as stack:
         metadata = MetadataClient(launch.metadata_socket)
         stack.push_async_callback(metadata.close)
         initialize_metrics(config)
         health = Health(launch, metadata)
+        start_heartbeat("gateway", stopping, drain_seconds=config.supervisor.drain_seconds, on_beat=health.load.publish)
         admin = HttpServer(create_admin_app(health), ADMIN_LIMITS)
         await admin.start(socket.socket(fileno=launch.admin_descriptor))
         stack.push_async_callback(admin.drain, ADMIN_DRAIN_SECONDS)
@@ -119,6 +121,8 @@ async def serve(launch: ProcessSpec) -> None:
         can_replay_log = disk.has_room(config.data, files.INDEX_ROOM_BYTES)
         if not config.is_member and can_replay_log:
             await unless_stopped(wait_until_caught_up(inputs.watch), stopping)
+        upload_queue = gateway.services.registry.upload_queue
+        await stack.enter_async_context(share_queue(upload_queue, Path(launch.runtime, UPLOADS_SOCKET), launch.number))
         servers = await _start_servers(gateway, observer, tls, stack)
 
         await stack.enter_async_context(in_background(malloc.trim_periodically()))
@@ -317,6 +321,7 @@ def _limits(config: Config) -> LimitsConfig:
 
 def main(launch: ProcessSpec) -> None:
     """Run the gateway process. Exit with status 1 if it cannot start."""
+    os.nice(NICENESS)
     configure_logging(launch.name, launch.config.telemetry)
     network.configure(launch.config.outbound)
     try:

@@ -26,6 +26,7 @@ class Check(StrEnum):
     MAINTENANCE = "maintenance"
     JOBS = "jobs"
     REDIRECTS = "redirects"
+    LOAD = "load"
 
 
 class Outcome(msgspec.Struct, frozen=True):

@@ -16,7 +16,7 @@ import httptools
 
 from consensus.system import entropy
 from node.config.schema import LimitsConfig
-from node.http.backlog import InputBacklog
+from node.http.backlog import SMALL_READ_BYTES, InputBacklog
 from node.http.batch import Batch
 from node.http.cycle import READ_AHEAD_BYTES, CycleServer, RequestCycle
 from node.http.forwarded import Forwarded, TrustedProxies
@@ -152,6 +152,7 @@ class HttpConnection(asyncio.BufferedProtocol):
         """Unregister the connection and fail its outstanding requests."""
         self.server.connections.discard(self)
         self.server.backlog.update(self.client_key, self._backlog_bytes, 0)
+        self.server.backlog.large_reads.discard(self)
         self.server.release(self)
         self._discarding_input = True
         for cycle in self._cycles:
@@ -171,7 +172,8 @@ class HttpConnection(asyncio.BufferedProtocol):
 
     def get_buffer(self, sizehint: int) -> memoryview:
         """Return the server's shared read buffer, which is smaller under memory pressure."""
-        return self.server.backlog.buffer_for(self.client_key)
+        is_awaited = bool(self._cycles) and self._cycles[-1].awaits_body
+        return self.server.backlog.buffer_for(self.client_key, is_awaited=is_awaited)
 
     def buffer_updated(self, nbytes: int) -> None:
         """Parse the bytes just read into the shared buffer, and enforce the input limits."""
@@ -188,6 +190,10 @@ class HttpConnection(asyncio.BufferedProtocol):
                 self._last_activity_at, self._body_progress_at + len(data) / MIN_BODY_BYTES_PER_SECOND
             )
 
+        is_large_read = nbytes > SMALL_READ_BYTES and self.server.backlog.is_under_pressure(self.client_key)
+        if is_large_read:
+            self.server.backlog.large_reads.add(self)
+
         self._parser_progressed = self._used_fast_path = False
         self._framing_bytes = nbytes
         self._parse(data)
@@ -197,7 +203,7 @@ class HttpConnection(asyncio.BufferedProtocol):
             self._unparsed_bytes = 0
         elif not self._discarding_input:
             self._limit_unparsed(len(data))
-        if self._backlog_bytes or self._head or len(self._cycles) > 1:
+        if is_large_read or self._backlog_bytes or self._head or len(self._cycles) > 1:
             self._limit_backlog(len(data))
 
     def pause_writing(self) -> None:
@@ -465,7 +471,7 @@ class HttpConnection(asyncio.BufferedProtocol):
     def _limit_backlog(self, received_bytes: int = 0) -> bool:
         """Report this connection's buffered input to the backlog, and return whether reading may continue.
 
-        When the backlog is over its limit, a body is read only as fast as the application consumes it, an unfinished
+        Under pressure, a body is read only as fast as the application consumes it. Over the limit, an unfinished
         head is rejected, and a connection with pipelined requests is aborted. `received_bytes` is the size of the last
         read, which the parser may still be buffering.
         """
@@ -475,17 +481,22 @@ class HttpConnection(asyncio.BufferedProtocol):
         header_bytes = self._held_header_bytes(received_bytes)
         buffered += header_bytes
         self._backlog_bytes = buffered
-        if self.server.backlog.update(self.client_key, before, buffered):
+        backlog = self.server.backlog
+        is_within_limits = backlog.update(self.client_key, before, buffered)
+        if buffered <= SMALL_READ_BYTES:
+            backlog.large_reads.discard(self)
             return True
 
-        if len(self._cycles) > 1:
+        if len(self._cycles) > 1 and not is_within_limits:
             self.abort()
         elif self._discarding_input:
             return True
-        elif header_bytes:
+        elif header_bytes and not is_within_limits:
             self._reject(CLIENT_LIMIT_EXCEEDED)
-        else:
+        elif not header_bytes and backlog.is_under_pressure(self.client_key):
             self._pause()
+        else:
+            return True
         return False
 
     def _held_header_bytes(self, received_bytes: int) -> int:

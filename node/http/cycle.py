@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from typing import Protocol
 
 from node.http.head import BODY_UNAVAILABLE, INTERNAL_ERROR, Rejection
-from node.http.request import SEND_FILE, AsgiApp, Message, Scope
+from node.http.request import DISCONNECTED, SEND_FILE, AsgiApp, Message, Scope
 from node.http.writer import SocketWriter, read_file
 
 READ_AHEAD_BYTES = 512 * 1024
@@ -84,6 +84,7 @@ class RequestCycle:
         "_chunks",
         "_connection",
         "_continue_pending",
+        "_disconnect",
         "_end_delivered",
         "_head",
         "_probes_left",
@@ -131,6 +132,7 @@ class RequestCycle:
         self._continue_pending = expects_continue
         self._chunks: list[bytes] = []
         self._waiter: asyncio.Future[None] | None = None
+        self._disconnect: asyncio.Future[None] | None = None
         self._end_delivered = False
         self._probes_left = 0
         self._head = b""
@@ -186,6 +188,8 @@ class RequestCycle:
 
     def fail(self) -> None:
         """Abort the cycle, so that nothing more is received or sent."""
+        if self._disconnect and not self._disconnect.done():
+            self._disconnect.set_result(None)
         self.aborted = True
         self._drop_body()
 
@@ -193,6 +197,11 @@ class RequestCycle:
     def is_waiting_for_client(self) -> bool:
         """Whether the server is waiting for the client to send more of the request."""
         return not (self.request_complete or self._continue_pending)
+
+    @property
+    def awaits_body(self) -> bool:
+        """Whether the application has consumed all of the body so far, and is waiting for more."""
+        return not self.request_complete and self._waiter is not None and not self._waiter.done()
 
     def cancel(self) -> None:
         """Cancel the application task."""
@@ -211,6 +220,14 @@ class RequestCycle:
             waiter.set_result(None)
 
     # Methods called by the application.
+
+    def disconnected(self) -> asyncio.Future[None]:
+        """Return a future that is done once the cycle has been aborted. Unlike `receive`, it leaves the body unread."""
+        if self._disconnect is None:
+            self._disconnect = self._connection.loop.create_future()
+            if self.aborted:
+                self._disconnect.set_result(None)
+        return self._disconnect
 
     async def receive(self) -> Message:
         """Return the next part of the request body, or a disconnect message (ASGI `receive`)."""
@@ -380,6 +397,7 @@ class RequestCycle:
         try:
             # Wait first, or responses would pile up for a client that sends requests but never reads.
             await connection.writer.wait_drained()
+            self.scope[DISCONNECTED] = self.disconnected
             await connection.app(self.scope, self.receive, self.send)
             if not (self.response_complete or self.aborted):
                 # The application gives up after the head if the source of the body fails.
@@ -393,6 +411,7 @@ class RequestCycle:
             log.exception("application_failed", extra={"path": self.scope["path"]})
             connection.on_application_error(self, INTERNAL_ERROR)
         finally:
+            self.scope.pop(DISCONNECTED, None)  # It refers back to this object.
             connection.server.cycles.discard(self)
 
 

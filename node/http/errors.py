@@ -11,7 +11,7 @@ RequestError
 ├── BodyTimeout             the body took too long overall, although it never stalled
 ├── RangeUnsatisfiable      the range contains no byte of the blob
 ├── ClientLimitExceeded     a per-client limit has been reached; retry
-└── Overloaded              a process-wide memory limit has been reached; retry
+└── Overloaded              this node cannot serve the request now; retry, or use another one
 ClientClosedRequest         the connection closed, so no response can be sent
 """
 
@@ -78,7 +78,7 @@ class ClientLimitExceeded(RequestError):
 
 
 class Overloaded(RequestError):
-    """The process has reached its limit for a resource that all clients share."""
+    """This node cannot serve the request now, but another one may."""
 
 
 class ClientClosedRequest(Exception):

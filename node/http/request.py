@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, MutableMapping
 from typing import TYPE_CHECKING, Any, Protocol
@@ -9,6 +10,7 @@ from urllib.parse import quote, unquote
 
 from consensus.state.commands.base import Actor
 from consensus.system import entropy, tracing
+from consensus.system.hold import restart_hold
 from node.access import UNAUTHENTICATED, UNRESTRICTED, Caller
 from node.config.addresses import client_key
 from node.http.errors import ClientClosedRequest, MalformedRequest, TooManyParameters
@@ -26,6 +28,7 @@ AsgiApp = Callable[[Scope, Receive, Send], Awaitable[None]]
 
 SEND_FILE = "http.response.zerocopysend"  # An ASGI extension in which the server sends part of an open file.
 PEER_CONNECTION = "meridian.connection"  # The key in the ASGI scope of a connection that has a client certificate.
+DISCONNECTED = "meridian.disconnected"  # The scope key of the function behind `Request.disconnected`.
 FORWARDED = "meridian.forwarded"  # The scope key of a `Forwarded`, if the request came through a trusted proxy.
 
 MAX_PARAMETERS = 128
@@ -212,7 +215,14 @@ class Request:
             chunk: bytes = message.get("body", b"")
             self.bytes_in += len(chunk)
             self.body_read = not message.get("more_body", False)
+            if self.body_read and self.bytes_in:
+                restart_hold()
             yield chunk
+
+    def disconnected(self) -> asyncio.Future[None]:
+        """Return a future that is done once the client has disconnected. This leaves the body unread."""
+        create: Callable[[], asyncio.Future[None]] = self.scope.get(DISCONNECTED, asyncio.Future)
+        return create()
 
     async def wait_for_disconnect(self) -> None:
         """Wait until the client disconnects or the response is complete, discarding any remaining body."""

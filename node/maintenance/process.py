@@ -45,7 +45,7 @@ from node.metadata.watch import StateWatch
 from node.replicator.rpc import ReplicatorClient
 from node.runtime import event_loop, malloc
 from node.runtime.identity import IdentityError, NodeIdentity
-from node.runtime.launch import SCRATCH_DIRECTORY, ProcessSpec
+from node.runtime.launch import NICENESS, SCRATCH_DIRECTORY, ProcessSpec
 from node.runtime.majority_time import MajorityTimeFile
 from node.runtime.service import unless_stopped
 from node.storage.base import NodeStore
@@ -59,7 +59,8 @@ from replication.stores import StoreError
 if TYPE_CHECKING:
     from replication.peers.client import PeerClient
 
-NICENESS = 5  # Added to the node's niceness. Not higher, because the process holds directory locks that pushes need.
+# Not higher, because the process holds directory locks that pushes need.
+MAINTENANCE_NICENESS = NICENESS + 5
 
 
 log = logging.getLogger("node.maintenance")
@@ -75,7 +76,7 @@ async def serve(launch: ProcessSpec) -> None:
     """
     stopping = asyncio.Event()
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stopping.set)
-    start_heartbeat(stopping)
+    start_heartbeat("maintenance", stopping)
     config = launch.config
     identity = NodeIdentity.from_config(config)
     if not await wait_until_initialized(config, stopping):
@@ -222,7 +223,7 @@ async def _run_while_owned(controllers: Sequence[Controller], context: Controlle
 
 def main(launch: ProcessSpec) -> None:
     """Run the maintenance process."""
-    os.nice(NICENESS)
+    os.nice(MAINTENANCE_NICENESS)
     malloc.use_one_arena()
     configure_logging(launch.name, launch.config.telemetry)
     network.configure(launch.config.outbound)

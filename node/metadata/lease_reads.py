@@ -10,7 +10,8 @@ server writes to shared memory, without making an RPC:
 - `stale`: the node has no lease, and either has had no recent contact with a leader, or its metadata server has stopped
   confirming the state. The gateway returns local data and reports its maximum age. A read that finds nothing is
   rejected, because the data may exist in another region.
-- `refused`: no other mode applies. The read raises StateUnconfirmed after at most READ_TIMEOUT_SECONDS.
+- `refused`: no other mode applies. The read raises StateUnconfirmed after at most READ_TIMEOUT_SECONDS, or for a
+  client's write, at the end of its hold.
 
 The context variable `read_options` holds the options of the current request and the traces of its reads.
 """
@@ -32,7 +33,8 @@ from consensus.state.read.lookup_cache import CachedLookup
 from consensus.system import clock
 from consensus.system.backoff import Backoff
 from consensus.system.coalesce import Coalescer
-from node.errors import RegistryError, StateUnconfirmed
+from consensus.system.hold import HOLD_SECONDS, is_held_request, remaining_hold
+from node.errors import ConfirmationDelayed, RegistryError, StateUnconfirmed
 from node.metadata.stored_state import StoredState
 
 READ_TIMEOUT_SECONDS = 8.0  # Long enough for a slow election, or for the lease of a dead node to expire.
@@ -292,30 +294,36 @@ class LeaseReader[S: read_rules.ReadTxnView]:
             options.read_index = 0
             return index
 
+        while not limit.is_reached(clock.boottime(), self._no_leader_seconds()):
+            with suppress(TimeoutError):  # The shared request can end before the limit of this read.
+                return await self._join_read_index(limit)
+
+        if self._is_cut_off():
+            raise _Partitioned
+        reason = "timed out waiting for the leader to confirm that the local state is up to date"
+        raise self._reject(reason, ConfirmationDelayed)
+
+    async def _join_read_index(self, limit: _WaitLimit) -> int:
+        """Wait for the shared request for a read index. Raises TimeoutError at its timeout or at the limit."""
         pending = asyncio.ensure_future(self._coalescer.join())
         try:
-            while not pending.done() and not limit.is_reached(clock.boottime(), self._no_leader_seconds()):
+            while not pending.done():
+                if limit.is_reached(clock.boottime(), self._no_leader_seconds()):
+                    raise TimeoutError
                 if self._accepts_stale() and self._is_unconfirmed() and not self._is_too_old():
                     raise _Partitioned
                 await asyncio.wait([pending], timeout=_POLL_SECONDS)
                 if self._no_quorum and _request_writes():
                     reason = self._no_quorum.partition(": ")[2] or "a majority of the members is unreachable"
                     raise self._reject(f"writes need a quorum, but {reason}")
-            if pending.done():
-                return await pending
-        except TimeoutError:
-            pass  # The shared request has the same timeout as this read, so there is no time to retry.
+            return await pending
         finally:
             pending.cancel()
-
-        if self._is_cut_off():
-            raise _Partitioned
-        raise self._reject("timed out waiting for the leader to confirm that the local state is up to date")
 
     async def _request_read_index(self) -> int:
         """Request a read index, retrying with backoff until it succeeds.
 
-        The attempts are limited to READ_TIMEOUT_SECONDS, which is the longest that any read waits for the result.
+        The attempts are limited to READ_TIMEOUT_SECONDS, so that they end when no read waits for them any more.
         """
         backoff = Backoff(_MIN_BACKOFF_SECONDS, _MAX_BACKOFF_SECONDS)
         try:
@@ -338,7 +346,7 @@ class LeaseReader[S: read_rules.ReadTxnView]:
         if status is None or status.stable < result.mod_index:
             if self._is_cut_off():
                 raise _Partitioned
-            raise self._reject("timed out waiting for all regions to apply the data that was read")
+            raise self._reject("timed out waiting for all regions to apply the data that was read", ConfirmationDelayed)
 
         self._record(ReadTrace(mode, read_index_seconds, clock.boottime() - started_at))
         return result.unwrap()
@@ -436,9 +444,9 @@ class LeaseReader[S: read_rules.ReadTxnView]:
         status = self._lease_status()
         return read_rules.seconds_without_leader(status, clock.boottime()) if status is not None else 0.0
 
-    def _reject(self, reason: str) -> StateUnconfirmed:
+    def _reject(self, reason: str, error_type: type[StateUnconfirmed] = StateUnconfirmed) -> StateUnconfirmed:
         self._record(ReadTrace(ReadMode.REFUSED))
-        return StateUnconfirmed(reason)
+        return error_type(reason)
 
     def _record(self, trace: ReadTrace) -> None:
         self._observe(trace)
@@ -450,12 +458,15 @@ class LeaseReader[S: read_rules.ReadTxnView]:
 def _new_wait_limit() -> _WaitLimit:
     """Return the limits for a read that starts waiting now.
 
-    A read that does not accept stale results waits long enough for an election to finish.
+    A read that does not accept stale results waits long enough for an election to finish. That of a client's write is
+    held for longer, unless the quorum is lost.
     """
     now = clock.boottime()
     options = read_options.get()
     if options is None or not options.never_stale:
         return _WaitLimit(now + READ_TIMEOUT_SECONDS, read_rules.PARTITIONED_SECONDS)
+    if not options.strict and is_held_request():
+        return _WaitLimit(now + max(remaining_hold(), STRICT_READ_TIMEOUT_SECONDS), HOLD_SECONDS)
     timeout_seconds = STRICT_READ_TIMEOUT_SECONDS if options.strict else READ_TIMEOUT_SECONDS
     return _WaitLimit(now + timeout_seconds, ELECTION_WAIT_SECONDS)
 

@@ -157,7 +157,7 @@ async def serve(spec: ProcessSpec) -> None:
     """
     stopping = asyncio.Event()
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stopping.set)
-    start_heartbeat(stopping)
+    start_heartbeat("metadata", stopping)
     _reset_lease_status(spec)
 
     try:

@@ -18,7 +18,6 @@ from consensus.errors import (
     InvalidCommand,
     LogBusy,
     LogFull,
-    LogOverloaded,
     LogPartitioned,
     LogUnavailable,
     MembershipRefused,
@@ -27,6 +26,7 @@ from consensus.log.port import LogStatus
 from consensus.model.members import Membership
 from consensus.state.commands.base import SYSTEM, Actor, Command, CommandResult
 from consensus.state.commands.codec import decode_command, decode_result, encode_command, encode_result
+from consensus.system.timeouts import MAX_DELAY_SECONDS, timeout_in_steps
 from node.metadata.progress import HEARTBEAT_SECONDS, Progress
 from node.runtime.ipc import IpcClient
 from node.runtime.ipc_calls import CallRequest, ipc_call, serve_calls
@@ -46,7 +46,6 @@ _LOG_ERRORS = (
     InvalidCommand,
     LogBusy,
     LogFull,
-    LogOverloaded,
     LogPartitioned,
     LogUnavailable,
     MembershipRefused,
@@ -250,7 +249,7 @@ class MetadataClient:
         Raises:
             LogUnavailable: there was no response within STATUS_TIMEOUT_SECONDS.
         """
-        return await self._send(_Service.status.request(), seconds=STATUS_TIMEOUT_SECONDS)
+        return await self._check(_Service.status.request(), STATUS_TIMEOUT_SECONDS)
 
     async def next_progress(self, seen: Progress | None) -> Progress:
         """Return the progress as soon as it differs from `seen`, or after HEARTBEAT_SECONDS.
@@ -262,7 +261,7 @@ class MetadataClient:
             LogUnavailable: the server is stopping, or did not respond.
         """
         seconds = HEARTBEAT_SECONDS + STATUS_TIMEOUT_SECONDS
-        return await self._send(_Service.next_progress.request(seen), seconds=seconds, wait_for_server=seen is None)
+        return await self._check(_Service.next_progress.request(seen), seconds, wait_for_server=seen is None)
 
     async def wait_stable(self, index: int) -> None:
         """Wait until reads on every member reflect the log up to `index`.
@@ -278,7 +277,7 @@ class MetadataClient:
         Raises:
             LogUnavailable: there was no response within STATUS_TIMEOUT_SECONDS.
         """
-        return await self._send(_Service.leases.request(), seconds=STATUS_TIMEOUT_SECONDS)
+        return await self._check(_Service.leases.request(), STATUS_TIMEOUT_SECONDS)
 
     async def move_leader(self, member: str) -> None:
         """Transfer leadership to `member`, and return once it is the leader.
@@ -304,6 +303,14 @@ class MetadataClient:
     async def close(self) -> None:
         """Close the connection. Calls that are in flight fail with LogUnavailable."""
         await self._ipc.close()
+
+    async def _check[R](self, request: CallRequest[R], seconds: float, *, wait_for_server: bool = True) -> R:
+        """Make a call whose timeout marks the server as failed. A delay of the caller therefore does not count."""
+        try:
+            async with timeout_in_steps(seconds):
+                return await self._send(request, seconds=seconds + MAX_DELAY_SECONDS, wait_for_server=wait_for_server)
+        except TimeoutError as error:
+            raise LogUnavailable(f"no response from the metadata server within {seconds:g} s") from error
 
     async def _send[R](
         self, request: CallRequest[R], *, seconds: float | None = None, wait_for_server: bool = True

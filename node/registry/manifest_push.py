@@ -14,8 +14,8 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mapping, Sequence
-from contextlib import asynccontextmanager, nullcontext, suppress
+from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
 from itertools import chain
@@ -35,18 +35,20 @@ from consensus.state.commands.manifests import ABSENT, PutManifest
 from consensus.state.read.view import ReadTxn, StateReader
 from consensus.system import clock
 from consensus.system.fair_queue import FairQueue
+from consensus.system.hold import turn_within_hold
 from consensus.system.tasks import task_group
 from node.cluster.copy_records import CopyRecorder, record_copies
 from node.errors import (
     ImageRefused,
     ManifestDigestMismatch,
     ManifestIncomplete,
+    NodeBusy,
     OutcomeUnknown,
     RuleViolated,
     TagConflict,
     WriteQuorumNotMet,
 )
-from node.http.errors import ClientLimitExceeded
+from node.load.backlog import Backlog
 from node.metadata.consistency import Consistency
 from node.metadata.outcomes import error_for_result, propose_or_raise
 from node.registry.checks import ContentChecks
@@ -65,7 +67,6 @@ _MAX_CHECKED_ENTRIES = 100  # Of an index, for blocks. The check of a pull cover
 _MAX_CONCURRENT_STAGING = 2  # Multi-part manifests per gateway. The state holds 64 MiB of parts across all gateways.
 _MAX_SIMPLE_VALUES = 100_000  # A manifest with more values than this can take up to 100 MB while it is being pushed.
 _MAX_CONCURRENT_COMPLEX = 1
-_SLOT_TIMEOUT_SECONDS = 30.0
 _LOOKUP_BATCH = 1000  # References per read transaction, which blocks the event loop.
 _LATE_SECONDS = 10.0  # After waiting longer than this for copies, a push no longer overwrites a tag that has moved.
 
@@ -129,10 +130,10 @@ class CopyWaiter(Protocol):
     ) -> PushCopies:
         """Wait until all blobs that the manifest references have their copies. `pending` has the unrecorded ones.
 
-        Raises, but only if the copies are required:
-            WriteQuorumNotMet: too few regions stored the blobs in time.
-            InvalidManifest: the manifest references too many blobs.
-            Overloaded, ClientLimitExceeded: too many pushes are waiting.
+        Raises:
+            NodeBusy: other pushes have used up the capacity for copies during the whole hold.
+            WriteQuorumNotMet: too few regions stored the blobs in time, although a rule requires that.
+            InvalidManifest: the manifest references too many blobs for such a rule.
         """
 
 
@@ -170,6 +171,7 @@ class ManifestPusher:
         intents: IntentLookup,
         sparse: bool,
         durability: CopyWaiter | None,
+        writes: Backlog,
     ) -> None:
         self._views = views
         self._consistency = consistency
@@ -178,6 +180,7 @@ class ManifestPusher:
         self._intents = intents
         self._sparse = sparse
         self._durability = durability
+        self._writes = writes
         self._recorder = CopyRecorder(proposer)
         self._staging = FairQueue(_MAX_CONCURRENT_STAGING)
         self._complex = FairQueue(_MAX_CONCURRENT_COMPLEX)
@@ -440,7 +443,8 @@ class ManifestPusher:
     async def _propose(self, command: PutManifest) -> int:
         *parts, last = split_manifest(command)
         if not parts:
-            return (await propose_or_raise(self._proposer, last)).index
+            with self._writes.item():
+                return (await propose_or_raise(self._proposer, last)).index
 
         async with _slot(self._staging):
             for _ in range(_MAX_ATTEMPTS):
@@ -458,16 +462,10 @@ class ManifestPusher:
                 group.create_task(propose_or_raise(self._proposer, part))
 
 
-@asynccontextmanager
-async def _slot(slots: FairQueue) -> AsyncIterator[None]:
+def _slot(slots: FairQueue) -> AbstractAsyncContextManager[None]:
     """Limit the concurrent pushes of large manifests, which use much memory and evict each other's staged parts."""
-    share = current_actor.get().share
-    if not await slots.acquire(share, seconds=_SLOT_TIMEOUT_SECONDS):
-        raise ClientLimitExceeded("too many large manifests are being pushed at once. Retry shortly.")
-    try:
-        yield
-    finally:
-        slots.release(share)
+    refusal = NodeBusy("too many large manifests are being pushed at once. Retry shortly.")
+    return turn_within_hold(slots, current_actor.get().share, refusal)
 
 
 def _conditional_tag(push: ManifestPush) -> Tag | None:

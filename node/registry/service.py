@@ -42,6 +42,8 @@ from node.errors import (
 )
 from node.health.table import HealthTable
 from node.http.errors import Overloaded
+from node.load.backlog import Backlog
+from node.load.gateway import GatewayQueue
 from node.metadata.consistency import Consistency, LinearizableReader, StandaloneConsistency
 from node.metadata.lease_reads import LeaseReader, read_options
 from node.metadata.outcomes import propose_or_raise
@@ -77,6 +79,7 @@ MAX_TAGS_PER_DELETE = 1000  # A manifest with more tags than this is not deleted
 
 _MAX_CHECKED_BLOBS = 512
 _CONCURRENT_CHECKS = 32
+_WRITES = "(writes)"  # The name of a backlog. No member has this name.
 _MAX_SIBLING_LAYERS = 64  # Blobs of the same image that are prefetched when one of them is pulled.
 
 
@@ -85,6 +88,12 @@ class UploadFollowing(Protocol):
 
     def listener_for(self, repository: RepositoryName, signed_id: str, wait: PushWait) -> UploadListener | None:
         """Return the listener of an upload whose push will wait for copies, or None if it is not followed."""
+
+    async def targets_for(self, repository: RepositoryName, wait: PushWait) -> list[str]:
+        """Return the members that will follow an upload."""
+
+    def full_targets(self) -> list[str]:
+        """Return the members whose backlog of copies is full."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -140,6 +149,8 @@ class Registry:
         self._consistency = consistency or StandaloneConsistency(views)
         self._proposer = proposer
         self._long_checks = FairQueue(1)
+        self._writes = Backlog()
+        self.upload_queue = GatewayQueue(self._full_backlogs, config.limits)
         self._blobs = blobs
         self._remote_blobs = remote.blobs if remote else None
         self._remote = remote
@@ -165,6 +176,7 @@ class Registry:
             intents=self.intents.lookup,
             sparse=config.registry.sparse_indexes,
             durability=remote.durability if remote else None,
+            writes=self._writes,
         )
         self.ensure_copies = self._pushes.ensure_copies
         self.close = self._pushes.close
@@ -196,10 +208,21 @@ class Registry:
             upload_ids=upload_ids,
             limits=limits,
             checks=self.checks,
+            writes=self._writes,
             listener_for=self._upload_listener,
             check_accepting=self._check_accepting,
             check_store=self._access.require_writable,
         )
+
+    async def backlogs_of(self, repository: RepositoryName) -> frozenset[str]:
+        """Return the names of the backlogs to which an upload adds: that of writes, and one for each second copy."""
+        wait = self._views.read_blocking(lambda txn: push_wait(txn, repository)) if self._remote else None
+        members = await self._remote.followers.targets_for(repository, wait) if self._remote and wait else []
+        return frozenset([_WRITES, *members])
+
+    def _full_backlogs(self) -> frozenset[str]:
+        members = frozenset(self._remote.followers.full_targets() if self._remote else ())
+        return members | {_WRITES} if self._writes.is_full() else members
 
     async def default_repository(self, repository: RepositoryName) -> RepositoryName:
         """Return the result of `UpstreamAccess.by_default`. Only another name than the given one is confirmed."""

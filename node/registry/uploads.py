@@ -18,6 +18,7 @@ from consensus.model.parts import MIN_MULTIPART_BYTES
 from consensus.state.commands.blobs import BlobDescriptor, RecordBlobs
 from consensus.system import clock
 from consensus.system.backoff import Backoff
+from consensus.system.hold import remaining_hold
 from node.errors import (
     ContentTooLarge,
     RuleViolated,
@@ -27,6 +28,7 @@ from node.errors import (
     UploadProgress,
     UploadUnknown,
 )
+from node.load.backlog import Backlog
 from node.registry.checks import ContentChecks
 from node.registry.intents.writer import IntentWriter
 from node.registry.policy import MAX_SENT_BYTES
@@ -53,6 +55,7 @@ MAX_UNCHECKED_BYTES = 1024 * 1024  # For a body up to this size, the free space 
 
 _MIN_POLL_SECONDS = 0.01
 _MAX_POLL_SECONDS = 0.25
+_ROOM_POLL_SECONDS = 1.0  # The uploads that other gateways end are counted this often.
 
 Mount = Callable[[Requester, RepositoryName, Digest, RepositoryName | None], Awaitable[bool]]
 
@@ -104,6 +107,7 @@ class UploadService:
         upload_ids: UploadIds,
         limits: UploadLimits,
         checks: ContentChecks,
+        writes: Backlog,
         listener_for: Callable[[RepositoryName, str], UploadListener | None] = lambda repository, signed_id: None,
         check_accepting: Callable[[], None] = lambda: None,
         check_store: Callable[[], None] = lambda: None,
@@ -119,10 +123,20 @@ class UploadService:
         self._upload_ids = upload_ids
         self._limits = limits
         self._checks = checks
+        self._writes = writes
         self._listener_for = listener_for
         self._check_accepting = check_accepting
         self._check_store = check_store
         self._lock_waiters = 0
+
+    async def wait_for_room(self, client: str, disconnected: asyncio.Future[None]) -> None:
+        """Hold the request while the node or the client is at its limit of open uploads. Raises TooManyUploads."""
+        self._check_store()
+        owner = self._upload_ids.owner(client)
+        while refusal := await self._check_open_uploads(owner):
+            if disconnected.done() or not remaining_hold():
+                raise refusal
+            await asyncio.wait([disconnected], timeout=min(_ROOM_POLL_SECONDS, remaining_hold()))
 
     async def begin(
         self,
@@ -321,11 +335,8 @@ class UploadService:
         """
         self._check_store()
         owner = self._upload_ids.owner(client)
-        count = await self._sessions.count()
-        if count.total() >= self._limits.uploads:
-            raise TooManyUploads(self._limits.uploads)
-        if count[owner] >= self._limits.uploads_per_client:
-            raise TooManyUploads(self._limits.uploads_per_client, "a single client")
+        if refusal := await self._check_open_uploads(owner):
+            raise refusal
 
         may_wait = self._checks.may_wait(repository)
         upload = await self._sessions.begin(algorithm, f"{owner}-{opener_of(authorization)}", on_disk=may_wait)
@@ -336,6 +347,14 @@ class UploadService:
             await upload.abort()
             raise
         return upload
+
+    async def _check_open_uploads(self, owner: str) -> TooManyUploads | None:
+        count = await self._sessions.count()
+        if count.total() >= self._limits.uploads:
+            return TooManyUploads(self._limits.uploads)
+        if count[owner] >= self._limits.uploads_per_client:
+            return TooManyUploads(self._limits.uploads_per_client, "a single client")
+        return None
 
     async def _require_space(self, size_bytes: int) -> None:
         """Refuse new bytes that cannot fit on the disk before the client sends them. Raises StoreFull."""
@@ -498,7 +517,8 @@ class UploadService:
         async with self._checks.reserving(requester, addition):
             started = clock.monotonic()
             pending = self._intents.pending_writer(intent, repository)
-            fact = await upload.commit(digest, pending.write if pending else None)
+            with self._writes.item():
+                fact = await upload.commit(digest, pending.write if pending else None)
             # Without an intent, the copy can be made while the upload waits for the log.
             is_left_to_manifest = intent is not None and fact.size_bytes <= MAX_SENT_BYTES
             listener = None if until_recorded or is_left_to_manifest else self._listener(repository, upload)
@@ -510,7 +530,8 @@ class UploadService:
             elif until_recorded:
                 await self._intents.record_now(command)
             else:
-                await self._intents.record(command, intent, repository, fact)
+                with self._writes.item():
+                    await self._intents.record(command, intent, repository, fact)
 
         await require_not_erased(self._blobs, digest, fact.size_bytes, started)
         self._check_accepting()  # The removal of this member may not wait for a blob that was recorded after it began.

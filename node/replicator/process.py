@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+import os
 import signal
 import sys
 from collections.abc import AsyncIterator, Callable, Sequence
@@ -45,7 +46,7 @@ from node.replicator.rpc import BlobRead, serve_replicator
 from node.runtime import event_loop, malloc
 from node.runtime.disk_space import SpaceLimit
 from node.runtime.identity import IdentityError, NodeIdentity
-from node.runtime.launch import ProcessSpec
+from node.runtime.launch import NICENESS, ProcessSpec
 from node.runtime.service import background, unless_stopped
 from node.storage.base import NodeStore
 from node.storage.downloads import DOWNLOADS_DIRECTORY, UPLOAD_PREFETCH_DIRECTORY, FilesystemDownloads
@@ -319,7 +320,7 @@ async def serve(spec: ProcessSpec) -> None:
     """
     stopping = asyncio.Event()
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stopping.set)
-    start_heartbeat(stopping)
+    start_heartbeat("replicator", stopping)
     config = spec.config
     identity = NodeIdentity.from_config(config)
     if not await wait_until_initialized(config, stopping):
@@ -356,6 +357,7 @@ async def _wait_for_store(spec: ProcessSpec, blobs: NodeStore) -> None:
 
 def main(spec: ProcessSpec) -> None:
     """Run the replicator process, and exit with status 1 if it cannot start."""
+    os.nice(NICENESS)
     malloc.use_one_arena()
     configure_logging(spec.name, spec.config.telemetry)
     network.configure(spec.config.outbound)

@@ -23,13 +23,15 @@ METADATA_SOCKET = "metadata.sock"
 REPLICATOR_SOCKET = "blobs.sock"  # Keep this no longer than the name above: socket paths have a length limit.
 API_SOCKET = "api.sock"
 UPSTREAM_SOCKET = "upstream.sock"
-SOCKETS = (METADATA_SOCKET, REPLICATOR_SOCKET, API_SOCKET, UPSTREAM_SOCKET)
+UPLOADS_SOCKET = "uploads.sock"
+SOCKETS = (METADATA_SOCKET, REPLICATOR_SOCKET, API_SOCKET, UPSTREAM_SOCKET, UPLOADS_SOCKET)
 UNSUPPORTED_FILE = "unsupported"
 THROTTLE_FILE = "rate-limits"
 SUBMISSIONS_FILE = "submitted-forms"
 CHECKED_COPIES_FILE = "checked-copies"
 BLOB_COUNTS_FILE = "blob-counts"
 ACTIVITY_FILE = "last-client"
+LOAD_FILE = "load"
 METRICS_DIRECTORY = "metrics"
 # The reports that a process writes to its `ready_descriptor`. FAILED is the last one, and the reason follows it.
 STARTED = b"0"
@@ -37,6 +39,8 @@ READY = b"1"
 FAILED = b"!"
 MAX_REPORT_BYTES = 2048
 SCRATCH_DIRECTORY = "scratch"  # In the data directory. The maintenance process empties it when it starts.
+# Gateways and the replicator add this to the node's niceness, so that the metadata server renews its leases in time.
+NICENESS = 4
 
 
 class ProcessSpec(msgspec.Struct, frozen=True, kw_only=True):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from consensus.system import clock, disk
+from consensus.system.timeouts import wait_in_steps
 from node.config.schema import Config
 from node.health.checks import PASSED, Outcome
 from node.health.probing import PROBE_TIMEOUT_SECONDS
@@ -40,7 +41,7 @@ class DiskProbe:
             self._running = asyncio.create_task(asyncio.to_thread(inspect_volume, self._config), name="disk-probe")
             self._started_at = clock.monotonic()
         running = self._running
-        await asyncio.wait([running], timeout=PROBE_TIMEOUT_SECONDS)
+        await wait_in_steps(running, PROBE_TIMEOUT_SECONDS)
 
         seconds = clock.monotonic() - self._started_at
         if running.done():

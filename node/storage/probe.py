@@ -1,7 +1,7 @@
 """The health check `store`, which reads the store's marker, and writes a small object and reads it back.
 
 At most one read and one write are in progress, however long the store hangs. A write may outlast the probe that started
-it, because a busy disk can need several seconds for a sync.
+it, because a busy disk can need several seconds for a sync. A delay of the event loop does not count against either.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from consensus.system import clock
+from consensus.system.timeouts import wait_in_steps
 from node.health.checks import PASSED, Outcome
 from node.runtime.faults import STORE_OUTAGE
 from node.storage.base import NodeStore
@@ -40,7 +40,7 @@ class StoreProbe:
         self._cure = _DISK_CURE if blobs.stores_locally else _BUCKET_CURE
         self._reading: asyncio.Task[str] | None = None
         self._writing: asyncio.Task[str] | None = None
-        self._write_started_at = 0.0
+        self._write_timer: asyncio.Task[None] | None = None  # It ends with the write, or when that is overdue.
         self._write_problem = ""
 
     async def __call__(self) -> Outcome:
@@ -59,7 +59,7 @@ class StoreProbe:
 
     async def close(self) -> None:
         """Stop waiting for the operations in progress."""
-        tasks = [task for task in (self._reading, self._writing) if task]
+        tasks = [task for task in (self._reading, self._writing, self._write_timer) if task]
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
@@ -68,7 +68,7 @@ class StoreProbe:
         is_overdue = self._reading is not None and not self._reading.done()
         if self._reading is None or not is_overdue:
             self._reading = asyncio.create_task(self._read())
-        await asyncio.wait([self._reading], timeout=READ_SECONDS + MARGIN_SECONDS)
+        await wait_in_steps(self._reading, READ_SECONDS + MARGIN_SECONDS)
 
         too_slow = f"no response within {READ_SECONDS:g} s"
         if not self._reading.done():
@@ -78,14 +78,14 @@ class StoreProbe:
     async def _continue_writing(self) -> None:
         if self._writing is None:
             self._writing = asyncio.create_task(self._write())
-            self._write_started_at = clock.monotonic()
+            self._write_timer = asyncio.create_task(wait_in_steps(self._writing, WRITE_SECONDS + MARGIN_SECONDS))
         writing = self._writing
         await asyncio.wait([writing], timeout=WRITE_WAIT_SECONDS)
 
         if writing.done():
             self._writing = None
             self._write_problem = writing.result()
-        elif clock.monotonic() - self._write_started_at > WRITE_SECONDS + MARGIN_SECONDS:
+        elif self._write_timer and self._write_timer.done():
             self._write_problem = f"no response within {WRITE_SECONDS:g} s"
 
     def _forget_finished_write(self) -> None:

@@ -6,7 +6,6 @@ two files, `<uuid>/data` and `<uuid>/state` (`node.storage.upload_session`).
 
 from __future__ import annotations
 
-import asyncio
 import os
 import re
 from collections import Counter
@@ -26,6 +25,7 @@ from node.storage.base import NodeStore, disk_errors
 from node.storage.empty_uploads import EmptyUploads, table_path
 from node.storage.hashing import ALGORITHMS
 from node.storage.upload_session import WHOLE_BLOB_SUFFIX, LockedUpload, discard, is_recent
+from node.storage.write_slots import WriteSlots
 from replication.stores import NO_OWNER, ReceivedBody, RecordBlob, StoreError, UploadBusy, UploadNotFound, owner_of
 
 BATCH_BYTES = 1024 * 1024
@@ -49,6 +49,7 @@ class FilesystemUpload:
         self._uploads = uploads
         self._locked = locked
         self._has_lock = True
+        self._opened_at = clock.monotonic()
         self._offset = locked.offset
         self._buffer: list[bytes] = []
         self._buffered_bytes = 0
@@ -137,7 +138,7 @@ class FilesystemUpload:
             if self._last_job:
                 await threads.wait_for_result(self._last_job)
             if is_memory_low:  # Wait for the write, so that this upload receives no more data meanwhile.
-                async with self._uploads.unbatched_slots:
+                async with self._uploads.unbatched_slots.slot(self._opened_at):
                     await threads.wait_for_result(self._submit(self._locked.append))
             elif self._locked.has_files:
                 self._submit(self._locked.append)
@@ -253,7 +254,7 @@ class FilesystemUploads:
         self.store = store
         self.buffered_bytes = 0  # Bytes buffered by this process's uploads and not yet queued for writing.
         self._queued_bytes = 0  # Bytes queued for writing.
-        self.unbatched_slots = asyncio.Semaphore(MAX_UNBATCHED_WRITES)
+        self.unbatched_slots = WriteSlots(MAX_UNBATCHED_WRITES)
         self._queued_bytes_lock = Lock()
         self._directory = directory
         self._incarnation = incarnation

@@ -73,6 +73,13 @@ RESTARTS = Counter(
 )
 
 # Load.
+LOOP_DELAY_SECONDS = Histogram(
+    "meridian_event_loop_delay_seconds",
+    "Seconds by which a timer ran late, sampled once a second in each process, by process type.",
+    REQUEST_BUCKETS,
+    process=("gateway", "metadata", "replicator", "maintenance"),
+)
+UPLOAD_LIMIT = Gauge("meridian_upload_limit", "Uploads on which the node works at once while others are waiting.")
 QUEUE_WAITING = Gauge(
     "meridian_queue_waiting", "Requests that are waiting for their turn, by queue.", "queue", summed=True
 )

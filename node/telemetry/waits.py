@@ -20,18 +20,26 @@ class WaitReason(StrEnum):
 
 
 waiters = Counter[WaitReason]()  # The number of requests that are waiting now.
+_started_at: dict[object, float] = {}  # Of each of them. The oldest is first.
 
 
 @contextmanager
 def waiting(reason: WaitReason) -> Iterator[None]:
     """Count the current request as waiting for the duration of the block."""
-    started_at = clock.monotonic()
+    key = object()
+    _started_at[key] = clock.monotonic()
     _count(reason, 1)
     try:
         yield
     finally:
         _count(reason, -1)
-        metrics.QUEUE_WAIT_SECONDS.labels(reason.value).observe(clock.monotonic() - started_at)
+        metrics.QUEUE_WAIT_SECONDS.labels(reason.value).observe(clock.monotonic() - _started_at.pop(key))
+
+
+def longest_wait_seconds() -> float:
+    """Return how long the oldest waiting request has waited, or 0 if there is none."""
+    now = clock.monotonic()
+    return now - next(iter(_started_at.values()), now)
 
 
 def _count(reason: WaitReason, change: int) -> None:

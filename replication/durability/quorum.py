@@ -176,6 +176,11 @@ class WriteQuorum:
         else:
             self._back_off(state, now)
 
+    def on_activity(self, member: str, now: float) -> None:
+        """Record that the member is confirming the blobs of other pushes, so that it does not count as late."""
+        if state := self._members.get(member):
+            state.late_at = now + self._response_seconds
+
     def on_failure(
         self, member: str, requested: Collection[Digest], now: float, reason: str, *, excluded: bool = False
     ) -> None:

@@ -28,11 +28,11 @@ class RequestSlots:
         """Hold a slot until `cleanup` is closed, and return whether the request had to wait for it.
 
         Raises:
-            TooManyRequests: the share got no slot within MAX_WAIT_SECONDS. A stream does not wait.
+            TooManyRequests: the share got no slot within MAX_WAIT_SECONDS.
         """
         queue = self._queue(pool, share, MAX_STREAMS if pool == "streams" else MAX_REQUESTS)
         must_wait = not queue.try_acquire(share)
-        if must_wait and (pool == "streams" or not await queue.acquire(share, seconds=MAX_WAIT_SECONDS)):
+        if must_wait and not await queue.acquire(share, seconds=MAX_WAIT_SECONDS):
             raise TooManyRequests(f"too many management {pool} of {share} are open; retry shortly")
 
         cleanup.callback(queue.release, share)

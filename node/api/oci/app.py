@@ -17,6 +17,7 @@ from consensus.errors import InvalidName
 from consensus.proposer import current_actor
 from consensus.state.commands.base import Actor
 from consensus.system import clock
+from consensus.system.hold import start_hold
 from node.access import ANONYMOUS, Action
 from node.api.oci import access, routes
 from node.api.oci.consistency import check_consistency, consistency_headers, parse_read_options
@@ -35,7 +36,6 @@ from node.http.request import FORWARDED, Observer, Receive, Request, Scope, Send
 from node.http.response import Response, send_response, with_cache_control
 from node.metadata.lease_reads import read_options
 from node.registry.service import Registry
-from node.runtime.hold import start_hold
 from node.telemetry import logs
 from node.telemetry.records import RequestRecord
 from replication.fetch.sources import TransferError
@@ -128,7 +128,7 @@ def with_cors(app: ASGIApp, origins: Sequence[str]) -> ASGIApp:
 
 async def _serve(context: Context, observer: Observer, match: Matcher, request: Request) -> None:
     started_at = clock.monotonic()
-    start_hold()
+    hold = start_hold()
     observer.request_started()
     request.start_span(may_start_trace=match is routes.match)  # A peer has made the sampling decision already.
     logs.request_id.set(request.request_id)
@@ -154,6 +154,7 @@ async def _serve(context: Context, observer: Observer, match: Matcher, request: 
             request.status = 503
         log.warning("response_aborted", extra={"bytes": request.bytes_out, "reason": str(error)})
     finally:
+        hold.end()
         request.status = request.status or CLIENT_CLOSED_REQUEST
         observer(request.record(clock.monotonic() - started_at))
 

@@ -11,7 +11,8 @@ from node.access import Authenticator
 from node.api.oci.pagination import LongLists
 from node.api.oci.upload_proxy import UploadProxy
 from node.config.schema import LimitsConfig
-from node.http.errors import ClientLimitExceeded, Overloaded
+from node.errors import NodeBusy
+from node.http.errors import ClientLimitExceeded
 from node.http.request import Request
 from node.http.response import JSON, Response
 from node.registry.pulls import PullListener
@@ -64,7 +65,7 @@ class ManifestBuffer:
 
         Raises:
             ClientLimitExceeded: the per-client limit would be exceeded.
-            Overloaded: the limit for the process would be exceeded.
+            NodeBusy: the limit for the process would be exceeded.
         """
         self._bytes += size_bytes
         if self._usage.add(client, size_bytes) > MAX_CLIENT_BYTES:
@@ -72,7 +73,7 @@ class ManifestBuffer:
             raise ClientLimitExceeded("this client is pushing too many manifests at once. Retry shortly.")
         if self._bytes > MAX_BUFFERED_BYTES:
             self.release(client, size_bytes)
-            raise Overloaded("the registry is receiving too many manifests at once. Retry shortly.")
+            raise NodeBusy("the registry is receiving too many manifests at once. Retry shortly.")
 
     def release(self, client: str, size_bytes: int) -> None:
         """Release bytes that `acquire` counted."""

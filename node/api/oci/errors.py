@@ -10,7 +10,6 @@ An exception class that is not listed uses the rule of its nearest base class.
     ├── StateRejected           503 UNAVAILABLE, Retry-After: the state database was edited by hand
     └── LogError                503 UNAVAILABLE, Retry-After
         ├── LogBusy             429 TOOMANYREQUESTS, Retry-After: the caller's share of the log is used up
-        │   ├── LogOverloaded   429 TOOMANYREQUESTS, Retry-After: the cluster cannot apply changes any faster
         │   └── HistoryFull     429 TOOMANYREQUESTS, Retry-After
         └── LogFull             507 STORAGE_FULL
     StoreError                  replication.stores; 503 UNAVAILABLE, Retry-After
@@ -66,6 +65,7 @@ An exception class that is not listed uses the rule of its nearest base class.
     ├── IntentHolderUnreachable 503 UNAVAILABLE, Retry-After
     ├── ClientsRefused          503 UNAVAILABLE, Retry-After
     └── StateUnconfirmed        503 UNAVAILABLE, Retry-After
+        └── ConfirmationDelayed 429 TOOMANYREQUESTS, Retry-After
     RequestError                node.http.errors
     ├── RouteUnknown            404 UNSUPPORTED
     ├── MethodNotAllowed        405 UNSUPPORTED, Allow
@@ -102,7 +102,6 @@ from consensus.errors import (
     LogBusy,
     LogError,
     LogFull,
-    LogOverloaded,
     StateRejected,
 )
 from consensus.system import sqlite
@@ -162,7 +161,6 @@ RULES: dict[type[BaseException], ErrorRule] = {
     LogError: _UNAVAILABLE,
     LogFull: _FULL,
     LogBusy: ErrorRule(429, "TOOMANYREQUESTS", LogBusy.retry_seconds),
-    LogOverloaded: ErrorRule(429, "TOOMANYREQUESTS", LogOverloaded.retry_seconds),
     HistoryFull: ErrorRule(429, "TOOMANYREQUESTS", HistoryFull.retry_seconds),
     stores.StoreError: _STORAGE_FAILED,
     stores.BlobNotFound: ErrorRule(404, "BLOB_UNKNOWN", 0, "blob not found"),
@@ -225,6 +223,7 @@ RULES: dict[type[BaseException], ErrorRule] = {
     errors.IntentHolderUnreachable: ErrorRule(503, "UNAVAILABLE", 2),
     errors.ClientsRefused: ErrorRule(503, "UNAVAILABLE", 2),
     errors.StateUnconfirmed: ErrorRule(503, "UNAVAILABLE", 2),
+    errors.ConfirmationDelayed: ErrorRule(429, "TOOMANYREQUESTS", 1),
     http_errors.RouteUnknown: ErrorRule(404, "UNSUPPORTED"),
     http_errors.MethodNotAllowed: ErrorRule(405, "UNSUPPORTED"),
     http_errors.MalformedRequest: ErrorRule(400, "UNSUPPORTED"),

@@ -8,7 +8,8 @@ from dataclasses import dataclass
 from urllib.parse import quote, urlencode
 
 from consensus.system.fair_queue import FairQueue
-from node.http.errors import ClientLimitExceeded, MalformedRequest, Overloaded
+from node.errors import NodeBusy
+from node.http.errors import ClientLimitExceeded, MalformedRequest
 from node.http.request import Query, Request
 from node.http.response import Header
 from node.runtime.fair_share import PerClientUsage
@@ -62,12 +63,12 @@ class LongLists:
 
         Raises:
             ClientLimitExceeded: the client's unsent pages have reached their limit.
-            Overloaded: the gateway's unsent pages have reached their limit.
+            NodeBusy: the gateway's unsent pages have reached their limit.
         """
         if self._usage.get(client) >= MAX_CLIENT_UNSENT_BYTES:
             raise ClientLimitExceeded("this client is reading too many long lists at once. Retry shortly.")
         if self._unsent_bytes >= MAX_UNSENT_BYTES:
-            raise Overloaded("the registry is sending too many long lists at once. Retry shortly.")
+            raise NodeBusy("the registry is sending too many long lists at once. Retry shortly.")
 
     def add_unsent(self, client: str, size_bytes: int) -> None:
         """Count an unsent page. A negative size releases it."""

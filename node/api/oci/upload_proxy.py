@@ -11,9 +11,11 @@ import asyncio
 from collections.abc import AsyncIterator
 from typing import Protocol
 
-from node.errors import UploadUnknown
+from consensus.system.fair_queue import FairQueue
+from consensus.system.hold import turn_within_hold
+from node.errors import NodeBusy, UploadUnknown
 from node.http.cycle import MAX_UNREAD_BYTES
-from node.http.errors import ClientClosedRequest, Overloaded
+from node.http.errors import ClientClosedRequest
 from node.http.request import Request
 from node.http.response import Response
 from node.registry.upload_ids import owner_node
@@ -47,7 +49,7 @@ class UploadProxy:
         """Create a proxy. `node_id` is the ID of this node."""
         self._peers = peers
         self._node_id = node_id
-        self._in_flight = 0
+        self._forwards = FairQueue(MAX_FORWARDS)
 
     def remote_owner(self, signed_id: str) -> str:
         """Return the ID of the node that owns the upload, or "" if it is this node or the upload ID is malformed."""
@@ -73,16 +75,12 @@ class UploadProxy:
         Raises:
             UploadUnknown: the node cannot be found, and no other node has the upload's data.
             PeerError: the node is slow to respond, or it disconnected or stalled during the request.
-            Overloaded: too many requests are already being forwarded.
+            NodeBusy: too many other requests were being forwarded during the whole hold.
             ClientClosedRequest: the client disconnected.
         """
-        if self._in_flight >= MAX_FORWARDS:
-            raise Overloaded("too many upload requests are being forwarded to other nodes. Retry shortly.")
-        self._in_flight += 1
-        try:
+        refusal = NodeBusy("too many upload requests are being forwarded to other nodes. Retry shortly.")
+        async with turn_within_hold(self._forwards, request.share, refusal):
             response = await self._send(request, node_id)
-        finally:
-            self._in_flight -= 1
         headers = [
             (name.encode(), text.encode("latin-1")) for name, text in response.headers if name in _RESPONSE_HEADERS
         ]

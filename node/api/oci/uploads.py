@@ -6,10 +6,11 @@ import hashlib
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 
 from consensus.errors import InvalidName
 from consensus.model.names import Digest, RepositoryName
-from node.api.oci.access import requester_of
+from node.api.oci.access import reauthenticate, requester_of
 from node.api.oci.blobs import blob_location
 from node.api.oci.context import Context
 from node.api.oci.ranges import parse_content_range
@@ -21,7 +22,7 @@ from node.http.response import Header, Response
 from node.registry.checks import ContentDestination
 from node.registry.purposes import Purpose
 from node.registry.rules import Addition
-from node.registry.upload_ids import with_offset
+from node.registry.upload_ids import split_offset, with_offset
 from replication.peers.messages import TransferCause, TransferReason
 from replication.stores import DigestMismatch
 
@@ -41,27 +42,44 @@ async def post_upload(context: Context, request: Request, repository: Repository
     if mounted := await _mount(context, request, repository):
         return _created(repository, mounted)
 
-    uploads = context.registry.uploads
-    requester = requester_of(context, request, Purpose.PUSH_BLOB)
     text = request.parameter("digest")
     digest = Digest.parse(text) if text else None
+    length = _check_size(context, request) if digest else 0
+    registry = context.registry
+    await registry.uploads.wait_for_room(request.sender, request.disconnected())
+    async with registry.upload_queue.new_upload(request, partial(registry.backlogs_of, repository)) as counted:
+        if counted.has_waited:
+            await reauthenticate(context.access.authenticator, request)
+        progress = await _start_upload(context, request, repository, digest, length)
+        if progress:
+            counted.upload_id = progress.signed_id
+            return _accepted(progress)
+
+    assert digest
+    return _created(repository, digest)
+
+
+async def _start_upload(
+    context: Context, request: Request, repository: RepositoryName, digest: Digest | None, length: int
+) -> UploadProgress | None:
+    """Open an upload. Return None instead if the request had the whole blob."""
+    uploads = context.registry.uploads
+    requester = requester_of(context, request, Purpose.PUSH_BLOB)
     if digest and (request.has_body or digest in _EMPTY_DIGESTS):
-        length = _check_size(context, request)
         try:
             await uploads.push(requester, repository, request.chunks(), digest, request.sender, declared_bytes=length)
         except DigestMismatch:
             if request.bytes_in:  # A chunked body can turn out to be empty.
                 raise
         else:
-            return _created(repository, digest)
+            return None
 
     with suppress(InvalidName):  # Like any mount that is impossible, a malformed one starts an upload.
         digest = digest or Digest.parse(_first(request, "mount"))
     header = request.headers.get(b"authorization")
-    progress = await uploads.begin(
+    return await uploads.begin(
         requester, repository, _algorithm(request), client=request.sender, digest=digest, authorization=header
     )
-    return _accepted(progress)
 
 
 def route_to_owner(handle: Handler) -> Handler:
@@ -80,8 +98,13 @@ def route_to_owner(handle: Handler) -> Handler:
             if request.method in _DATA_METHODS:
                 await _authorize_forwarding(context, request, repository, await proxy.region_of(owner))
             return await proxy.forward(request, owner)
+        upload_id, _ = split_offset(signed_id)
         try:
-            return await handle(context, request, repository, signed_id)
+            with context.registry.upload_queue.started_upload(request, upload_id) as counted:
+                response = await handle(context, request, repository, signed_id)
+                if response.status == 202:
+                    counted.upload_id = upload_id
+                return response
         finally:
             count_received(TransferReason(TransferCause.FORWARDED_UPLOAD, repository.value), request.bytes_in)
 

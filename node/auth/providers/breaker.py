@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 
 from consensus.system import clock
+from consensus.system.fair_queue import FairQueue
+from consensus.system.hold import turn_within_hold
 from node.errors import ProviderBusy, ProviderUnavailable
 
 TIMEOUT_SECONDS = 10.0
@@ -32,28 +33,26 @@ class CircuitBreaker:
     """
 
     def __init__(self) -> None:
-        self._calls: Counter[str] = Counter()
+        self._calls: dict[str, FairQueue] = {}
         self._timed_out_at: dict[str, float] = {}
 
-    @contextmanager
-    def call(self, provider: str) -> Iterator[None]:
-        """Admit one call, and turn its TimeoutError into ProviderUnavailable."""
-        timed_out_at = self._timed_out_at.get(provider)
-        if timed_out_at is not None and (self._calls[provider] or clock.monotonic() < timed_out_at + RETRY_SECONDS):
-            raise unavailable(provider, "a recent request timed out. Retry in a few seconds.")
-        if self._calls[provider] >= MAX_CALLS:
-            raise busy(provider)
+    @asynccontextmanager
+    async def call(self, provider: str) -> AsyncIterator[None]:
+        """Wait for a turn to make one call, and convert its TimeoutError into ProviderUnavailable."""
+        calls = self._calls.setdefault(provider, FairQueue(2 * MAX_CALLS, share_limit=MAX_CALLS))
+        async with turn_within_hold(calls, provider, busy(provider)):
+            timed_out_at = self._timed_out_at.get(provider)
+            if timed_out_at is not None and (calls.used > 1 or clock.monotonic() < timed_out_at + RETRY_SECONDS):
+                raise unavailable(provider, "a recent request timed out. Retry in a few seconds.")
 
-        self._calls[provider] += 1
-        timed_out = False
-        try:
-            yield
-        except TimeoutError:
-            timed_out = True
-            raise unavailable(provider, f"it did not respond within {TIMEOUT_SECONDS:g} s") from None
-        finally:
-            self._calls[provider] -= 1
-            if timed_out:
-                self._timed_out_at[provider] = clock.monotonic()
-            else:
-                self._timed_out_at.pop(provider, None)
+            timed_out = False
+            try:
+                yield
+            except TimeoutError:
+                timed_out = True
+                raise unavailable(provider, f"it did not respond within {TIMEOUT_SECONDS:g} s") from None
+            finally:
+                if timed_out:
+                    self._timed_out_at[provider] = clock.monotonic()
+                else:
+                    self._timed_out_at.pop(provider, None)

@@ -144,7 +144,7 @@ class Issuer:
         """Send a GET, or a POST if there is a body. Return the status and the JSON object, or else an empty one."""
         url = self.checked_url(name, url)
         try:
-            with self._breaker.call(self.url):
+            async with self._breaker.call(self.url):
                 response = await self._outbound.request(
                     "GET" if body is None else "POST",
                     url,

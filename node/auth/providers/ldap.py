@@ -82,9 +82,8 @@ class LdapClient:
     async def _call(self, provider: LdapProvider, username: str, password: bytes | None) -> ExternalIdentity:
         if not (0 < len(username) <= _MAX_INPUT_LENGTH and username.isprintable()):
             raise InvalidCredentials(_REFUSED)
-        with self._breaker.call(provider.url):
-            async with asyncio.timeout(breaker.TIMEOUT_SECONDS):
-                return await asyncio.wrap_future(self._pool.submit(self._identify, provider, username, password))
+        async with self._breaker.call(provider.url), asyncio.timeout(breaker.TIMEOUT_SECONDS):
+            return await asyncio.wrap_future(self._pool.submit(self._identify, provider, username, password))
 
     def _identify(self, provider: LdapProvider, username: str, password: bytes | None) -> ExternalIdentity:
         try:

@@ -12,6 +12,7 @@ from collections.abc import Coroutine
 from contextlib import nullcontext, suppress
 from typing import Any
 
+from cachetools import TTLCache
 from msgspec.structs import replace
 
 from consensus.errors import StateRejected
@@ -182,6 +183,7 @@ class UploadFollowers:
         self._targets = targets
         self._backlogs: dict[str, _Backlog] = {}  # By repository.
         self._tasks: set[asyncio.Task[None]] = set()
+        self._recent_targets = TTLCache[tuple[str, PushWait], list[str]](MAX_FOLLOWED, KEEP_SECONDS, clock.monotonic)
 
     def listener_for(self, repository: RepositoryName, signed_id: str, wait: PushWait) -> FollowedUpload | None:
         """Start to have an upload followed, unless it already is. Return None if too many are."""
@@ -195,6 +197,19 @@ class UploadFollowers:
         upload = backlog.uploads[signed_id] = FollowedUpload(backlog)
         self._start(self._follow(repository.value, signed_id, wait, tracing.traceparent()))
         return upload
+
+    async def targets_for(self, repository: RepositoryName, wait: PushWait) -> list[str]:
+        """Return the members that will follow an upload."""
+        key = repository.value, wait
+        names = self._recent_targets.get(key)
+        if names is None:
+            chosen = await self._choose(repository.value, wait, set())
+            names = self._recent_targets[key] = [member.name for member in chosen]
+        return names
+
+    def full_targets(self) -> list[str]:
+        """Return the members whose backlog of copies is full."""
+        return [name for name, load in self._targets.loads.items() if load.backlog.is_full()]
 
     async def close(self) -> None:
         """Stop following."""
@@ -248,7 +263,10 @@ class UploadFollowers:
         name = copy.member.name
         copy.upload.received_bytes[name] = 0
         try:
-            has_responded = await copy.follow() and await copy.complete(self._targets)
+            has_responded = await copy.follow()
+            if has_responded:
+                with self._targets.loads[name].backlog.item():
+                    has_responded = await copy.complete(self._targets)
         finally:
             copy.upload.received_bytes.pop(name, None)
         if not has_responded:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager
 from functools import partial
 
 from consensus.errors import InvalidManifest
@@ -15,10 +15,10 @@ from consensus.model.shares import project_share
 from consensus.state.commands.intents import PendingBlob
 from consensus.state.read.view import ReadTxn
 from consensus.system import clock
+from consensus.system.fair_queue import FairQueue
+from consensus.system.hold import turn_within_hold
 from node.cluster.client import ClusterClient
-from node.config.schema import LimitsConfig
-from node.errors import WriteQuorumNotMet
-from node.http.errors import ClientLimitExceeded, Overloaded
+from node.errors import NodeBusy, WriteQuorumNotMet
 from node.registry.durability.targets import PushTargets
 from node.registry.durability.waiting_push import ONE_COPY, PushedBlob, WaitingPush
 from node.registry.manifest_push import ManifestPush, PushCopies
@@ -30,7 +30,7 @@ from node.schemas.replication import (
 from node.telemetry import metrics
 from replication.placement.queries import direct_references
 
-MAX_WAITING = 256  # Waiting pushes per gateway.
+MAX_WAITING = 384  # The pushes of a gateway that ask for copies at once. One share can have two thirds.
 # Their total manifest size. The rest of the manifest buffer is left for pushes that do not wait.
 MAX_WAITING_BYTES = 32 * 1024 * 1024
 MAX_WAITING_BLOBS = 4 * MAX_IMAGE_BLOBS  # Each takes about 1 KB of memory. A small index can reference very many.
@@ -41,7 +41,7 @@ log = logging.getLogger(__name__)
 
 
 class _Capacity:
-    """The capacity for waiting pushes, with a total limit and a per-client limit."""
+    """A guard on the memory of waiting pushes, with a total limit and a per-client limit."""
 
     def __init__(self, limit: int, client_limit: int) -> None:
         self._limit = limit
@@ -51,18 +51,11 @@ class _Capacity:
 
     @contextmanager
     def reserve(self, client: str, count: int, unit: str) -> Iterator[None]:
-        """Reserve `count` units for the duration of the block.
-
-        Raises:
-            Overloaded: the total limit would be exceeded.
-            ClientLimitExceeded: the per-client limit would be exceeded.
-        """
+        """Reserve `count` units for the duration of the block. Raises NodeBusy if a limit would be exceeded."""
         if self.used + count > self._limit:
-            raise Overloaded(f"too many {unit} are waiting for copies in other regions. Retry shortly.")
+            raise NodeBusy(f"too many {unit} are waiting for copies in other regions. Retry shortly.")
         if self._usage.get(client) + count > self._client_limit:
-            raise ClientLimitExceeded(
-                f"too many {unit} from this client are waiting for copies in other regions. Retry shortly."
-            )
+            raise NodeBusy(f"too many {unit} from this client are waiting for copies in other regions. Retry shortly.")
         self.used += count
         self._usage.add(client, count)
         try:
@@ -73,18 +66,12 @@ class _Capacity:
 
 
 class DurabilityGate:
-    """One gateway's implementation of `node.registry.manifest_push.CopyWaiter`.
+    """One gateway's implementation of `node.registry.manifest_push.CopyWaiter`."""
 
-    A client may use the same fraction of the waiting slots as it may of the connections. Raising
-    `limits.connections_per_client` for a proxy therefore also raises its share of the waiting pushes.
-    """
-
-    def __init__(self, cluster: ClusterClient, targets: PushTargets, limits: LimitsConfig) -> None:
+    def __init__(self, cluster: ClusterClient, targets: PushTargets) -> None:
         self._cluster = cluster
         self._targets = targets
-        pushes_per_client = MAX_WAITING * limits.connections_per_client // limits.connections
-        self._pushes = _Capacity(MAX_WAITING, max(1, pushes_per_client))
-        self._project_pushes = _Capacity(MAX_WAITING, MAX_WAITING // 2)
+        self._pushes = FairQueue(MAX_WAITING)
         self._bytes = _Capacity(MAX_WAITING_BYTES, MAX_WAITING_BYTES // 4)
         self._blobs = _Capacity(MAX_WAITING_BLOBS, MAX_WAITING_BLOBS // 2)
 
@@ -102,7 +89,7 @@ class DurabilityGate:
         try:
             copies = await self._wait_within_capacity(repository, push, facts, wait, pending)
             outcome = "one_copy" if copies.warning else "stored"
-        except (Overloaded, ClientLimitExceeded, InvalidManifest) as error:
+        except InvalidManifest as error:
             if wait.is_required:
                 raise
             outcome = "one_copy"
@@ -131,17 +118,14 @@ class DurabilityGate:
         # A project decides how long its own rule makes pushes wait, so all of its clients count as one.
         project = project_share(project_of(repository.value))
         account = project if wait.is_project_rule else push.client
-        is_limited_per_project = wait.is_project_rule or not wait.is_required
-        with (
-            self._pushes.reserve(push.client, 1, "pushes"),
-            self._project_pushes.reserve(project, 1, "pushes") if is_limited_per_project else nullcontext(),
-            self._bytes.reserve(account, len(push.content), "manifest bytes"),
-        ):
-            blobs = await self._find_blobs(repository, facts, pending)
-            with self._blobs.reserve(account, len(blobs), "blobs"):
-                await self._targets.until_sent(blobs)
-                waiter = WaitingPush(self._cluster, self._targets, repository, wait, blobs)
-                return await (waiter.require_copies() if wait.is_required else waiter.try_second_copy())
+        refusal = NodeBusy("too many pushes are waiting for copies in other regions. Retry shortly.")
+        with self._bytes.reserve(account, len(push.content), "manifest bytes"):
+            async with turn_within_hold(self._pushes, account, refusal):
+                blobs = await self._find_blobs(repository, facts, pending)
+                with self._blobs.reserve(account, len(blobs), "blobs"):
+                    await self._targets.until_sent(blobs)
+                    waiter = WaitingPush(self._cluster, self._targets, repository, wait, blobs)
+                    return await (waiter.require_copies() if wait.is_required else waiter.try_second_copy())
 
     async def _find_blobs(
         self, repository: RepositoryName, facts: ManifestFacts, pending: Sequence[PendingBlob]

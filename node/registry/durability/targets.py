@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import math
+from collections import defaultdict
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager
 from contextvars import Context
+from dataclasses import dataclass, field
 from functools import partial
 
 from consensus.model.names import Digest
@@ -15,6 +17,7 @@ from consensus.system import clock
 from node.cluster.client import ClusterClient, UnreachableMember
 from node.cluster.keeping import request_copies
 from node.cluster.members import members, read_layout
+from node.load.backlog import Backlog
 from node.registry.policy import MAX_SENT_BYTES
 from node.schemas.replication import KeepRequest, KeepResponse
 from replication.placement.planner import ClusterMember, Exclusion, Layout, rank_members
@@ -22,19 +25,40 @@ from replication.placement.planner import ClusterMember, Exclusion, Layout, rank
 PROBE_SECONDS = 0.5  # The pause between two attempts to reach a member that has failed.
 MAX_SENT_NEAR_BYTES = 256 * 1024  # At a distant member, such a blob arrives sooner if it is fetched in stripes.
 MAX_SENDING = 4  # Uploads per gateway. No window protects the log from these requests on a thin link.
-SENDING_WAIT_SECONDS = 1.0
+SENDING_WAIT_SECONDS = 1.0  # A manifest waits again for as long as sends keep ending, up to BUSY_SECONDS.
+BUSY_SECONDS = 5.0  # A member that has confirmed a blob within this time is busy, however late its replies are.
 MIN_POLL_SECONDS = 1.0  # It is short, so that a silent member is soon replaced.
 MAX_POLL_SECONDS = 3.5
 POLLS_PER_SECOND = 8  # Per gateway, as far as MAX_POLL_SECONDS allows.
 
 
+@dataclass(slots=True)
+class TargetLoad:
+    """The copies that this gateway has open at one member, and those that the member has confirmed."""
+
+    backlog: Backlog = field(default_factory=Backlog)
+    confirmed_at: float = -math.inf
+    confirmed_bytes: int = 0
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether the member is known to be working on copies."""
+        return clock.monotonic() - self.confirmed_at < BUSY_SECONDS
+
+
 class PushTargets:
-    """One gateway's view of the members. One that has failed is unreachable until it answers a probe. Close it."""
+    """One gateway's view of the members. Close it.
+
+    A member that fails a request and then a probe is unreachable until it answers one.
+    """
 
     def __init__(self, cluster: ClusterClient) -> None:
         self._cluster = cluster
         self._this_member = cluster.this_member
-        self._probes: dict[str, asyncio.Task[None]] = {}  # Of the unreachable members.
+        self.loads = defaultdict[str, TargetLoad](TargetLoad)  # By member.
+        self._probes: dict[str, asyncio.Task[None]] = {}
+        self._unreachable: set[str] = set()
+        self._sends_ended = 0
         self._sending_slots = asyncio.Semaphore(MAX_SENDING)
         self._sending: dict[Digest, asyncio.Future[None]] = {}
         self._open_polls = 0
@@ -51,14 +75,21 @@ class PushTargets:
         """Call `request_copies`, and count the request as part of the backlog."""
         self._open_polls += 1
         try:
-            return await request_copies(self._cluster, member, request)
+            reply = await request_copies(self._cluster, member, request)
         finally:
             self._open_polls -= 1
+
+        if isinstance(reply, KeepResponse) and reply.stored:
+            sizes = dict(request.blobs)
+            load = self.loads[member.name]
+            load.confirmed_at = clock.monotonic()
+            load.confirmed_bytes += sum(sizes.get(digest, 0) for digest in reply.stored)
+        return reply
 
     async def layout(self) -> Layout:
         """Return the current layout. This contacts no other member."""
         own_name = self._this_member.member
-        probes = {name: dict[str, float]() for name in self._cluster.others if name not in self._probes}
+        probes = {name: dict[str, float]() for name in self._cluster.others if name not in self._unreachable}
         probes[own_name] = await self._this_member.round_trips()
         return self._this_member.read_blocking(partial(read_layout, probes))
 
@@ -84,16 +115,21 @@ class PushTargets:
                 yield
         finally:
             sent.set_result(None)
+            self._sends_ended += 1
             if self._sending.get(digest) is sent:
                 del self._sending[digest]
 
     async def until_sent(self, digests: Iterable[Digest]) -> None:
-        """Wait briefly for the blobs that this gateway is sending, so that a member does not fetch them as well."""
-        if sending := [self._sending[digest] for digest in digests if digest in self._sending]:
-            await asyncio.wait(sending, timeout=SENDING_WAIT_SECONDS)
+        """Wait for the blobs that this gateway is sending, so that a member does not fetch them as well."""
+        sending = {self._sending[digest] for digest in digests if digest in self._sending}
+        deadline = clock.monotonic() + BUSY_SECONDS
+        sends_ended = None
+        while sending and sends_ended != self._sends_ended and clock.monotonic() < deadline:
+            sends_ended = self._sends_ended
+            _, sending = await asyncio.wait(sending, timeout=SENDING_WAIT_SECONDS)
 
     def report_failure(self, name: str) -> None:
-        """Let the following pushes skip a member that does not respond."""
+        """Probe a member whose request has failed, so that the following pushes skip it if it does not respond."""
         if name not in self._probes and name != self._this_member.member:
             self._probes[name] = asyncio.create_task(self._probe(name), name="copy target probe", context=Context())
 
@@ -110,8 +146,10 @@ class PushTargets:
                 reply = await request_copies(self._cluster, member, KeepRequest((), "none"))
                 if not isinstance(reply, UnreachableMember):
                     return
+                self._unreachable.add(name)
                 await asyncio.sleep(PROBE_SECONDS)
         finally:
+            self._unreachable.discard(name)
             del self._probes[name]
 
 

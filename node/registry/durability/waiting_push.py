@@ -10,16 +10,18 @@ from __future__ import annotations
 import asyncio
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from functools import partial
 from typing import NamedTuple
 
 from consensus.model.names import Digest, RepositoryName, StoreId
 from consensus.state.commands.blobs import BlobDescriptor
 from consensus.system import clock
+from consensus.system.hold import remaining_hold
+from consensus.system.timeouts import timeout_in_steps
 from node.cluster.client import ClusterClient, UnreachableMember
 from node.cluster.keeping import read_contents
-from node.errors import WriteQuorumNotMet
+from node.errors import NodeBusy, WriteQuorumNotMet
 from node.registry.durability.targets import PushTargets, bandwidth_limit, is_limited
 from node.registry.manifest_push import PushCopies
 from node.registry.policy import MAX_SENT_BYTES, PushWait
@@ -79,6 +81,7 @@ class WaitingPush:
         self._stored = defaultdict[str, set[Digest]](set)  # The blobs that each store has confirmed.
         self._given_up: set[str] = set()  # The members that this push asks no more, unless a rule requires copies.
         self._sent_to: set[str] = set()
+        self._confirmed_before: dict[str, int] = {}  # `TargetLoad.confirmed_bytes` when each member was first asked.
         self._request_slots = defaultdict[str, asyncio.Semaphore](partial(asyncio.Semaphore, MAX_MEMBER_REQUESTS))
 
     async def require_copies(self) -> PushCopies:
@@ -106,14 +109,24 @@ class WaitingPush:
         raise WriteQuorumNotMet(copies, reason, quorum.missing_copies(now))
 
     async def try_second_copy(self) -> PushCopies:
-        """Wait for copies in two regions, or else in two stores. Without them, the result has a warning."""
+        """Wait for copies in two regions, or else in two stores. Without them, the result has a warning.
+
+        Raises:
+            NodeBusy: the copies of other pushes have kept the member busy during the whole hold.
+        """
         self._layout = await self._targets.layout()
         stores = {store_of(member) for member in self._layout.members if member.is_full_region}
         copies = min(self._wait.copies, len(stores))
         ranked = self._targets.ranked(self._layout, self._repository)
-        for domain in (region_of, store_of):
-            if await self._try(copies, ranked, domain):
+        if await self._try_domains(copies, ranked):
+            return self._result()
+
+        if self._is_behind_other_pushes():
+            self._deadline = clock.monotonic() + remaining_hold()
+            if await self._try_domains(copies, ranked):
                 return self._result()
+            if self._is_behind_other_pushes():
+                raise NodeBusy("the second copy of the layers is waiting behind those of other pushes. Retry the push.")
 
         await self._try(1, ranked, store_of)  # The copy of an edge does not count, so even one other is a gain.
         reason = "no other store is reachable and has room, or its bandwidth is limited"
@@ -122,6 +135,30 @@ class WaitingPush:
         elif clock.monotonic() >= self._deadline:
             reason = f"they were not copied within {self._wait.deadline_seconds} s"
         return self._result(f"{ONE_COPY}: {reason}")
+
+    async def _try_domains(self, copies: int, ranked: Sequence[ClusterMember]) -> bool:
+        return await self._try(copies, ranked, region_of) or await self._try(copies, ranked, store_of)
+
+    def _is_behind_other_pushes(self) -> bool:
+        """Return whether a member is busy, and has confirmed more during this wait than this push still lacks there.
+
+        Otherwise the link is too slow for this push alone, and a retry would not help.
+        """
+        for name, confirmed_before in self._confirmed_before.items():
+            member = self._layout.member(name)
+            load = self._targets.loads[name]
+            if member is None or name in self._given_up or not load.is_busy:
+                continue
+            stored = self._stored[member.store]
+            own_bytes = sum(self._blobs[digest].size_bytes for digest in stored)
+            missing_bytes = sum(
+                blob.size_bytes
+                for digest, blob in self._blobs.items()
+                if digest not in stored and member.store not in blob.stores
+            )
+            if 0 < missing_bytes <= load.confirmed_bytes - confirmed_before - own_bytes:
+                return True
+        return False
 
     async def _try(self, copies: int, ranked: Sequence[ClusterMember], domain: Domain) -> bool:
         """Return whether each blob has copies in this many domains. A blob that the log has there costs nothing."""
@@ -170,6 +207,9 @@ class WaitingPush:
         try:
             now = clock.monotonic()
             while not quorum.is_complete(now):
+                for name in self._confirmed_before:
+                    if self._targets.loads[name].is_busy:
+                        quorum.on_activity(name, now)
                 if now >= self._deadline or quorum.is_impossible(now):
                     for name in quorum.lost_members(now):
                         self._given_up.add(name)
@@ -208,15 +248,20 @@ class WaitingPush:
             return
 
         # A request without blobs only checks that the member is alive, and must not wait behind the others.
+        load = self._targets.loads[member.name]
+        self._confirmed_before.setdefault(member.name, load.confirmed_bytes)
         async with self._request_slots[member.name] if digests else nullcontext():
             request = await self._request(member, digests)
             sent_at = clock.monotonic()
-            reply = await self._targets.poll(member, request)
+            with load.backlog.item():
+                reply = await self._targets.poll(member, request)
 
         now = clock.monotonic()
-        if isinstance(reply, UnreachableMember):
+        was_silent = now - sent_at >= UNRESPONSIVE_SECONDS
+        if isinstance(reply, UnreachableMember) and was_silent and load.is_busy:
+            quorum.on_response(member.name, digests, (), now, progressed=True, reason=reply.reason)
+        elif isinstance(reply, UnreachableMember):
             self._targets.report_failure(member.name)
-            was_silent = now - sent_at >= UNRESPONSIVE_SECONDS
             quorum.on_failure(
                 member.name, digests, now, reply.reason, excluded=was_silent and not self._wait.is_required
             )
@@ -269,6 +314,8 @@ class WaitingPush:
         stored = [digest for digest in digests if str(digest) in stored_names]
         self._stored[reply.store_id].update(stored)
         progressed = bool(stored) or reply.received_bytes > self._received_bytes.get(reply.member, 0)
+        is_queued = not reply.reason and self._targets.loads[reply.member].is_busy
+        progressed |= is_queued
         self._received_bytes[reply.member] = reply.received_bytes
         quorum.on_response(reply.member, digests, stored, clock.monotonic(), progressed=progressed, reason=reply.reason)
 
@@ -283,11 +330,18 @@ class WaitingPush:
 
 
 async def _wait_for_any(tasks: set[asyncio.Task[None]], seconds: float) -> set[asyncio.Task[None]]:
-    """Wait until a task finishes or `seconds` have passed, and return the tasks that are still pending."""
+    """Wait until a task finishes or `seconds` have passed, and return the tasks that are still pending.
+
+    A delay of this process does not count, so that it makes no member late.
+    """
     if not tasks:
         await asyncio.sleep(max(seconds, 0))
         return tasks
-    done, pending = await asyncio.wait(tasks, timeout=max(seconds, 0), return_when=asyncio.FIRST_COMPLETED)
+    with suppress(TimeoutError):
+        async with timeout_in_steps(max(seconds, 0)):
+            await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+
+    done = {task for task in tasks if task.done()}
     for task in done:
         task.result()
-    return pending
+    return tasks - done

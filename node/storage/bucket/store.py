@@ -26,6 +26,7 @@ from cachetools import TTLCache
 
 from consensus.model.names import Digest, StoreId
 from consensus.system import clock, entropy
+from consensus.system.timeouts import timeout_in_steps
 from node.runtime import threads
 from node.runtime.launch import SCRATCH_DIRECTORY
 from node.storage.base import (
@@ -470,7 +471,7 @@ class BucketStore(NodeStore):
 async def _within(seconds: float, requests: Coroutine[Any, Any, None]) -> None:
     """Run requests to the bucket, and raise StoreUnavailable if together they take longer than `seconds`."""
     try:
-        async with asyncio.timeout(seconds):
+        async with timeout_in_steps(seconds):
             await requests
     except TimeoutError:
         raise StoreUnavailable(describe_timeout(seconds)) from None

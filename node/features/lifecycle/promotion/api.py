@@ -29,7 +29,6 @@ from node.features.lifecycle.promotion.plan import (
     refusal_error,
     refused_attachments,
 )
-from node.http.errors import ClientLimitExceeded, Overloaded
 from node.management.operation import operation
 from node.management.services import Services
 from node.registry.checks import ContentDestination, record_read, require_access
@@ -254,7 +253,7 @@ async def _wait_for_copies(services: Services, preview: PromotionPreview) -> lis
             f"nothing was promoted: the blobs are not yet in as many regions as the durability rule of "
             f"{addition.repository} requires. Check that enough regions are up, and retry; copied data is kept."
         ) from error
-    except (Overloaded, ClientLimitExceeded) as error:
+    except errors.NodeBusy as error:
         raise errors.TooManyRequests(str(error)) from error
     return locations
 

@@ -40,10 +40,10 @@ def status(client: ApiClient, as_json: bool) -> None:
     Every user sees the regions, and whether writes work. The permission inspect adds the members, the number of
     failures that the cluster can tolerate, and the images that cannot be pulled. Long lists are complete in --json.
 
-    STATE is "degraded" if a member is up, but one of its health checks has a fault. It is "waiting" if the member has
-    no leader, "timeout" if it did not answer in time, and "refused" if it refused the connection. HEALTHZ is the check
-    that DNS uses. BLOBS shows whether its store, its replicator and its connections to the other members work. SINGLE
-    COPY counts the blobs that no other reachable member has.
+    STATE is "busy" if requests wait at a healthy member, and "degraded" if one of its health checks has a fault. It is
+    "waiting" if the member has no leader, "timeout" if it did not answer in time, and "refused" if it refused the
+    connection. HEALTHZ is the check that DNS uses. BLOBS shows whether its store, its replicator and its connections to
+    the other members work. SINGLE COPY counts the blobs that no other reachable member has.
 
     This works without a quorum, and on a halted or joining node. Exits with code 3 if it finds no quorum.
 
@@ -122,7 +122,9 @@ def member_state(member: MemberRow) -> str:
     if member.alarm:
         return "halted"
     if member.up:
-        return "degraded" if faults(member.checks) else "up"
+        is_busy = any(check.name == Check.LOAD and check.state != "ok" for check in member.checks)
+        healthy_state = "busy" if is_busy else "up"
+        return "degraded" if faults(member.checks) else healthy_state
     if faults(member.checks, [Check.METADATA, Check.STATE]):
         return "failed"
     if member.failure:
@@ -132,7 +134,7 @@ def member_state(member: MemberRow) -> str:
 
 def _is_running(member: MemberRow) -> bool:
     state = member_state(member)
-    return state in {"up", "degraded", "waiting"} or (state == "timeout" and bool(member.release))
+    return state in {"up", "busy", "degraded", "waiting"} or (state == "timeout" and bool(member.release))
 
 
 def _blob_state(member: MemberRow) -> str | None:

@@ -1,0 +1,251 @@
+"""One gateway's part of the queue of uploads: it holds its requests, counts its uploads, and reports both."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import zlib
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import asynccontextmanager, contextmanager
+from contextvars import Context
+from dataclasses import dataclass
+from functools import partial
+
+from consensus.system.hold import remaining_hold
+from consensus.system.turns import may_take_more
+from node.config.schema import LimitsConfig
+from node.errors import NodeBusy
+from node.http.errors import ClientClosedRequest
+from node.http.request import Request
+from node.load.limit import ONE_PUSH
+from node.load.messages import Arrived, Event, Left, ManifestArrived, PlaceKey, Progressed, Report, Update
+from node.load.queue import UploadQueue
+from node.runtime.fair_share import PerClientUsage
+from node.telemetry.waits import WaitReason, waiting
+
+TICK_SECONDS = 0.05  # The interval of the measurements, while the gateway has uploads or waiting requests.
+CALM_REPORT_TICKS = 10  # While no upload waits on the node, reports are this far apart.
+DELAY_WEIGHT = 0.3  # Of the latest sample in the moving average.
+# An upload stops counting once its client has sent less than this in each of several ticks.
+MIN_BYTES_PER_TICK = 64 * 1024
+MAX_SLOW_TICKS = 3
+
+SendReport = Callable[[Report], None]
+
+
+@dataclass(eq=False, slots=True)
+class CountedUpload:
+    """An upload with its running request, if it has one. Set `upload_id` if the client will send another request."""
+
+    request: Request | None
+    upload_id: str = ""
+    has_waited: bool = False
+    bytes_seen: int = 0
+    slow_ticks: int = 0
+
+    @property
+    def counts(self) -> bool:
+        """Whether the upload counts against the limit."""
+        return self.slow_ticks < MAX_SLOW_TICKS
+
+    def measure(self) -> None:
+        """Find out whether the upload has waited for its client since the last tick."""
+        request = self.request
+        is_slow = True
+        if request:
+            is_receiving = request.has_body and not request.body_read
+            is_slow = is_receiving and request.bytes_in - self.bytes_seen < MIN_BYTES_PER_TICK
+            self.bytes_seen = request.bytes_in
+        self.slow_ticks = self.slow_ticks + 1 if is_slow else 0
+
+
+@dataclass(frozen=True, slots=True)
+class _HeldRequest:
+    arrival: Arrived
+    upload: CountedUpload
+    turn: asyncio.Future[None]
+
+
+class GatewayQueue:
+    """Holds new uploads until the queue gives them a turn. Use it from one event loop.
+
+    It uses `own_queue`, except while it is connected to that of another gateway (`node.load.ipc`). `full_backlogs`
+    returns the names of the gateway's backlogs that are full.
+    """
+
+    def __init__(self, full_backlogs: Callable[[], frozenset[str]], limits: LimitsConfig) -> None:
+        self.own_queue = UploadQueue()
+        self._full_backlogs = full_backlogs
+        self._max_waiting = limits.connections * 3 // 4  # The rest is left for pulls.
+        self._numbers = itertools.count()
+        self._held: dict[int, _HeldRequest] = {}
+        self._held_by_share = PerClientUsage()
+        self._running: set[CountedUpload] = set()
+        self._between_requests: dict[str, CountedUpload] = {}  # By upload ID, while they count.
+        self._events: list[Event] = []
+        self._turns_received = 0
+        self._has_node_waiters = False
+        self._delay_seconds = 0.0
+        self._ticks = 0
+        self._is_ticking = False
+        self._is_report_due = False
+        self._subscription = self.own_queue.subscribe(self.on_update)
+        self._send: SendReport = partial(self.own_queue.receive, self._subscription)
+
+    @contextmanager
+    def connected(self, send: SendReport) -> Iterator[None]:
+        """Use another gateway's queue during the block. The caller passes its updates to `on_update`."""
+        self.own_queue.unsubscribe(self._subscription)
+        self._switch_to(send)
+        try:
+            yield
+        finally:
+            self._subscription = self.own_queue.subscribe(self.on_update)
+            self._switch_to(partial(self.own_queue.receive, self._subscription))
+
+    def on_update(self, update: Update) -> None:
+        """Start the uploads whose turn has come."""
+        self._turns_received += len(update.turns)
+        self._has_node_waiters = update.has_waiters
+        for number in update.turns:
+            if held := self._held.pop(number, None):
+                self._running.add(held.upload)
+                held.turn.set_result(None)
+        self._on_change()
+
+    @asynccontextmanager
+    async def new_upload(
+        self, request: Request, backlogs: Callable[[], Awaitable[frozenset[str]]]
+    ) -> AsyncIterator[CountedUpload]:
+        """Wait for the turn of a new upload, and count it. `backlogs` returns the names of those that it adds to.
+
+        Raises:
+            NodeBusy: the turn did not come within the request's hold, or too many requests are waiting.
+            ClientClosedRequest: the client disconnected while it waited.
+        """
+        upload = CountedUpload(request)
+        try:
+            if self._may_start_at_once():
+                self._running.add(upload)
+                self._add_event(Progressed(_place_of(request), _connection_of(request)))
+            else:
+                await self._wait_for_turn(upload, request, await backlogs())
+                upload.has_waited = True
+            yield upload
+        finally:
+            self._end_request(upload, request)
+
+    @contextmanager
+    def started_upload(self, request: Request, upload_id: str) -> Iterator[CountedUpload]:
+        """Count an upload during a further request, which never waits."""
+        upload = CountedUpload(request)
+        self._between_requests.pop(upload_id, None)
+        self._running.add(upload)
+        self._on_change()
+        try:
+            yield upload
+        finally:
+            self._end_request(upload, request)
+
+    def on_manifest(self, request: Request) -> None:
+        """End the place of a push."""
+        self._add_event(ManifestArrived(_place_of(request)))
+
+    def _may_start_at_once(self) -> bool:
+        """A calm gateway starts one push without asking the queue."""
+        is_calm = not (self._has_node_waiters or self._held)
+        return is_calm and self._count_uploads() < ONE_PUSH and not self._full_backlogs()
+
+    async def _wait_for_turn(self, upload: CountedUpload, request: Request, backlogs: frozenset[str]) -> None:
+        place = _place_of(request)
+        if not may_take_more(self._held_by_share.get(place.share), len(self._held), self._max_waiting):
+            raise NodeBusy("this region is busy, and too many uploads are already waiting. Retry shortly.")
+
+        arrival = Arrived(next(self._numbers), place, _connection_of(request), backlogs)
+        turn = asyncio.get_running_loop().create_future()
+        self._held[arrival.number] = _HeldRequest(arrival, upload, turn)
+        self._held_by_share.add(place.share)
+        self._add_event(arrival)
+        disconnect = request.disconnected()
+        try:
+            with waiting(WaitReason.UPLOAD):
+                await asyncio.wait([turn, disconnect], timeout=remaining_hold(), return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            self._held_by_share.subtract(place.share)
+            if self._held.pop(arrival.number, None):
+                self._add_event(Left(arrival.number))
+
+        if disconnect.done():
+            raise ClientClosedRequest
+        if not turn.done():
+            raise NodeBusy("this region is busy with other pushes. Retry: the upload keeps its place in the queue.")
+
+    def _end_request(self, upload: CountedUpload, request: Request) -> None:
+        if upload not in self._running:
+            return
+        self._running.remove(upload)
+        if upload.upload_id:
+            upload.request = None
+            self._between_requests[upload.upload_id] = upload
+            self._on_change()
+        else:
+            self._add_event(Progressed(_place_of(request), _connection_of(request)))
+
+    def _count_uploads(self) -> int:
+        return len(self._between_requests) + sum(upload.counts for upload in self._running)
+
+    def _switch_to(self, send: SendReport) -> None:
+        self._send = send
+        self._turns_received = 0
+        self._has_node_waiters = False
+        self._events = [held.arrival for held in self._held.values()]
+        self._on_change()
+
+    def _add_event(self, event: Event) -> None:
+        self._events.append(event)
+        self._on_change()
+
+    def _on_change(self) -> None:
+        """Report in the next round of the event loop if an upload waits on the node, and otherwise with a tick."""
+        loop = asyncio.get_running_loop()
+        if (self._has_node_waiters or self._held) and not self._is_report_due:
+            self._is_report_due = True
+            loop.call_soon(self._report, context=Context())
+        if not self._is_ticking and (self._events or self._running or self._between_requests):
+            self._is_ticking = True
+            self._schedule_tick(loop)
+
+    def _schedule_tick(self, loop: asyncio.AbstractEventLoop) -> None:
+        loop.call_later(TICK_SECONDS, self._tick, loop, loop.time() + TICK_SECONDS, context=Context())
+
+    def _tick(self, loop: asyncio.AbstractEventLoop, due_at: float) -> None:
+        self._delay_seconds += DELAY_WEIGHT * (loop.time() - due_at - self._delay_seconds)
+        for upload in (*self._running, *self._between_requests.values()):
+            upload.measure()
+        self._between_requests = {key: upload for key, upload in self._between_requests.items() if upload.counts}
+
+        self._ticks += 1
+        self._is_ticking = bool(self._held or self._running or self._between_requests or self._full_backlogs())
+        if self._is_ticking:
+            self._schedule_tick(loop)
+        if self._has_node_waiters or self._held or not self._is_ticking or self._ticks % CALM_REPORT_TICKS == 0:
+            self._report()
+
+    def _report(self) -> None:
+        self._is_report_due = False
+        events = self._events
+        self._events = []
+        uploads = self._count_uploads()
+        self._send(Report(events, uploads, self._turns_received, self._delay_seconds, self._full_backlogs()))
+
+
+def _place_of(request: Request) -> PlaceKey:
+    """Each push gets a token of its own, which tells the jobs of a CI matrix apart even behind one address."""
+    credentials = request.headers.get(b"authorization", b"") + request.headers.get(b"user-agent", b"")
+    client = f"{request.client} {request.caller.name} {zlib.crc32(credentials)}"
+    return PlaceKey(request.share, request.repository, client)
+
+
+def _connection_of(request: Request) -> int:
+    peer = request.scope.get("client")
+    return peer[1] if peer else 0

@@ -1,0 +1,96 @@
+"""The node's queue of new uploads. It adds up the reports of the gateways, and gives turns up to the limit."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+
+from consensus.system import clock
+from node.load.limit import UploadLimit
+from node.load.messages import Arrived, Event, Left, ManifestArrived, Progressed, Report, Update
+from node.load.order import UploadOrder
+from node.telemetry import metrics
+
+SILENT_SECONDS = 2.0  # A gateway with uploads reports far more often. One that hangs must not block the others.
+
+
+@dataclass(eq=False, slots=True)
+class Subscription:
+    """A gateway that uses the queue."""
+
+    on_update: Callable[[Update], None]
+    report: Report = field(default_factory=lambda: Report([], 0, 0, 0.0, frozenset()))
+    reported_at: float = field(default_factory=clock.monotonic)
+    turns_given: int = 0
+    knows_of_waiters: bool = False
+
+    @property
+    def uploads(self) -> int:
+        """Its uploads that count against the limit, including those whose turn is on its way to the gateway."""
+        return self.report.uploads + self.turns_given - self.report.turns_received
+
+
+class UploadQueue:
+    """The queue has no timer, because a gateway keeps reporting while it has uploads or waiting requests."""
+
+    def __init__(self) -> None:
+        self.limit = UploadLimit()
+        self._order = UploadOrder[tuple[Subscription, int]]()
+        self._gateways: list[Subscription] = []
+
+    def subscribe(self, on_update: Callable[[Update], None]) -> Subscription:
+        """Add a gateway. `on_update` must not call the queue."""
+        gateway = Subscription(on_update)
+        self._gateways.append(gateway)
+        return gateway
+
+    def unsubscribe(self, gateway: Subscription) -> None:
+        """Remove a gateway with its requests."""
+        self._gateways.remove(gateway)
+        for request in self._order.requests():
+            if request[0] is gateway:
+                self._order.withdraw(request)
+        self._give_turns()
+
+    def receive(self, gateway: Subscription, report: Report) -> None:
+        """Apply a gateway's report, and send the updates that follow from it."""
+        gateway.report = report
+        gateway.reported_at = clock.monotonic()
+        for event in report.events:
+            self._apply(gateway, event)
+        self._give_turns()
+
+    def _apply(self, gateway: Subscription, event: Event) -> None:
+        match event:
+            case Arrived():
+                self._order.add((gateway, event.number), event.place, event.connection, event.backlogs)
+            case Left():
+                self._order.withdraw((gateway, event.number))
+            case Progressed():
+                self._order.record_progress(event.place, event.connection)
+            case ManifestArrived():
+                self._order.end_place(event.place)
+
+    def _give_turns(self) -> None:
+        now = clock.monotonic()
+        active = [gateway for gateway in self._gateways if now - gateway.reported_at < SILENT_SECONDS]
+        uploads = sum(gateway.uploads for gateway in active)
+        full_backlogs = frozenset[str]().union(*(gateway.report.full_backlogs for gateway in active))
+
+        turns: dict[Subscription, list[int]] = {gateway: [] for gateway in self._gateways}
+        while uploads < self.limit.value and (requests := self._order.take_next(full_backlogs)):
+            uploads += len(requests)
+            for gateway, number in requests:
+                turns[gateway].append(number)
+
+        has_waiters = len(self._order) > 0
+        delay_seconds = max((gateway.report.delay_seconds for gateway in active), default=0.0)
+        self.limit.adjust(now, delay_seconds, is_reached=has_waiters and uploads >= self.limit.value)
+        if has_waiters:
+            metrics.UPLOAD_LIMIT.set(self.limit.value)
+
+        for gateway, numbers in turns.items():
+            if numbers or gateway.knows_of_waiters != has_waiters:
+                gateway.turns_given += len(numbers)
+                gateway.knows_of_waiters = has_waiters
+                gateway.on_update(Update(numbers, has_waiters))

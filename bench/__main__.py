@@ -40,6 +40,7 @@ BENCHMARKS = {
     "idle": Benchmark("cluster.idle", "The CPU use of an idle cluster, empty and with many blobs"),
     "learners": Benchmark("cluster.learners", "Write latency with nine learners and with none"),
     "scale": Benchmark("cluster.scale", "Both log engines with up to 12 nodes, and under overload (make bench-scale)"),
+    "overload": Benchmark("overload.benchmark", "Bursts, lasting overload and cold rollouts (needs root)"),
     "wan": Benchmark("cluster.wan", "Write latency, throughput and leader stability over a WAN"),
     "leases": Benchmark("leases.benchmark", "Reads and writes while other regions are frozen or crash"),
     "backlog": Benchmark("transfers.backlog", "Background copies: their rate, and the delay of pulls (needs root)"),

@@ -24,6 +24,9 @@ LONG_LIST_REPOSITORY = "bench/long-list"
 PUSHED_REPOSITORIES = tuple(f"bench/pushed-{number}" for number in range(8))
 BINDINGS = 1000
 TOKEN_SECONDS = 86400
+HTPASSWD_ACCOUNT = ("bench", "bench")
+# The bcrypt hash has the lowest cost, because zot and distribution may compute it for every request.
+HTPASSWD = "bench:$2b$04$J6Plw.CCxLFirWcuPZO9xu4LEGG1qVDfME8vlpajrTKoVwcm5tDpS\n"
 _ROBOT = "bench"
 # The tokens can pull from these and push to them.
 _REPOSITORIES = (REPOSITORY, SHORT_LIST_REPOSITORY, LONG_LIST_REPOSITORY, *PUSHED_REPOSITORIES)

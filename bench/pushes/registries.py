@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from bench.harness import servers
+from bench.harness.credentials import HTPASSWD, HTPASSWD_ACCOUNT
 from bench.harness.load import LoadFailed
 from bench.harness.servers import DISTRIBUTION_3, ZOT, ServerSpec
 from chaos.harness.access import RBAC, create_robot
@@ -24,10 +25,7 @@ from node.cluster.settings import ClusterSettings
 ORIGIN = "eu"  # The region of Meridian's leader, and of the other registries' only writable server.
 OTHER_PRODUCTS = (DISTRIBUTION_3, ZOT)
 _PORTS = {DISTRIBUTION_3.name: 6000, ZOT.name: 6001}
-_USER = "bench"
-_PASSWORD = "bench"  # noqa: S105
-# The bcrypt hash has the lowest cost, because both registries may compute it for every request.
-_HTPASSWD = "bench:$2b$04$J6Plw.CCxLFirWcuPZO9xu4LEGG1qVDfME8vlpajrTKoVwcm5tDpS\n"
+_USER, _PASSWORD = HTPASSWD_ACCOUNT
 
 
 @dataclass(frozen=True)
@@ -79,7 +77,7 @@ class RegistryLab:
         """
         directory = self.directory / f"{product.name}-{region}"
         directory.mkdir()
-        (directory / "htpasswd").write_text(_HTPASSWD)
+        (directory / "htpasswd").write_text(HTPASSWD)
         configure = self._zot_config if product is ZOT else self._distribution_config
         address = f"{self.host(region)}:{_PORTS[product.name]}"
         config_file = directory / "config.json"

@@ -1,0 +1,1 @@
+"""Bursts, lasting overload and cold rollouts, with work that arrives on a schedule."""

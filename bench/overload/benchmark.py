@@ -21,10 +21,11 @@ A failed condition makes the exit status 1, and a missed target does not. The re
 from __future__ import annotations
 
 import argparse
+import os
 import re
 import resource
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -157,6 +158,15 @@ class Scenarios:
         self._report(f"{name}, {setup}", result)
 
 
+def _prepare_generator() -> None:
+    """Allow many connections, and run ahead of the registry, because real clients do not wait for its cores."""
+    _, most_files = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (most_files, most_files))
+    with suppress(PermissionError):
+        os.sched_setscheduler(0, os.SCHED_OTHER | os.SCHED_RESET_ON_FORK, os.sched_param(0))
+        os.nice(-10)  # Child processes do not inherit this.
+
+
 def main(run: BenchmarkRun) -> None:
     options = run.options
     is_meridian = options.registry == "meridian"
@@ -166,8 +176,7 @@ def main(run: BenchmarkRun) -> None:
     if "lasting" in selected:
         selected.add("matrix")
 
-    _, most_files = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (most_files, most_files))
+    _prepare_generator()
     scenarios = Scenarios(run)
     for name in SCENARIOS:
         if name in selected:

@@ -31,6 +31,7 @@ _REPOSITORIES_PER_PROJECT = 5
 _FIRST_SOURCE = IPv4Address("127.1.0.1")
 _MACHINE_NUMBERS = itertools.count()
 _TLS = unverified_tls()
+_TLS.set_ecdh_curve("X25519")  # A post-quantum key exchange would take much of the generator's time.
 
 Work = Callable[[int], Coroutine[None, None, object]]  # Makes the push or the pull with this number.
 
@@ -139,7 +140,7 @@ class Traffic:
         finally:
             self.bad_responses += client.bad_responses
             del self._transports[transport]
-            await transport.close()
+            transport.close()
         outcome.ended = self.now()
         return outcome
 

@@ -77,7 +77,7 @@ class LoadClient(ABC):
         target = f"{self._root}/manifests/{self._image.tag}"
         request = Request("manifest", "PUT", target, {"Content-Type": IMAGE_MANIFEST}, self._image.manifest)
         response = await self._call(request, {201})
-        return response.headers.get("Warning", "")
+        return response.headers.get("warning", "")
 
     async def pull(self) -> None:
         """Pull the image, and check the size of each blob. Raises TransferFailed."""
@@ -112,7 +112,7 @@ class LoadClient(ABC):
 
     def _failure(self, request: Request, response: Response) -> TransferFailed:
         detail = response.body[:400].decode(errors="replace").strip()
-        timing = (response.wait_seconds, "Retry-After" in response.headers)
+        timing = (response.wait_seconds, "retry-after" in response.headers)
         self.bad_responses.append(
             BadResponse(self.name, request.method, request.subject, response.status, detail, *timing)
         )
@@ -133,7 +133,7 @@ class LoadClient(ABC):
         return await self._send(request, expected)
 
     async def _log_in(self, challenge: Response, account: Account) -> None:
-        header = challenge.headers.get("WWW-Authenticate", "")
+        header = challenge.headers.get("www-authenticate", "")
         if not header.startswith("Bearer"):
             self._authorization = _basic(account)
             return
@@ -157,7 +157,7 @@ class LoadClient(ABC):
 
     async def _start_upload(self) -> str:
         response = await self._call(Request("upload", "POST", f"{self._root}/blobs/uploads/"), {202})
-        return response.headers["Location"]
+        return response.headers["location"]
 
 
 class Containerd(LoadClient):
@@ -243,7 +243,7 @@ class Docker(LoadClient):
     async def _upload(self, blob: LoadBlob) -> None:
         location = await self._start_upload()
         patched = await self._call(Request("upload", "PATCH", location, _OCTETS, blob), {202})
-        await self._call(Request("upload", "PUT", _with_digest(patched.headers["Location"], blob)), {201})
+        await self._call(Request("upload", "PUT", _with_digest(patched.headers["location"], blob)), {201})
         await self._call(Request("blob", "HEAD", f"{self._root}/blobs/{blob.digest}"), {200})
 
     async def _download(self, blob: LoadBlob) -> None:

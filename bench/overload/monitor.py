@@ -19,6 +19,7 @@ from chaos.harness.node import NodeProcess
 from consensus.system import clock
 
 PROBE_TIMEOUT_SECONDS = 5.0
+_USAGE_SECONDS = 2.5
 _CLUSTER_STATUS_SECONDS = 5.0
 _NOTABLE_INFO_EVENTS = ("lease_ended", "push_has_one_copy")
 
@@ -73,7 +74,7 @@ def monitoring(site: Site) -> Iterator[Observations]:
 
     limits = httpx.Limits(max_keepalive_connections=0)  # Like a real probe, each request must first be accepted.
     with httpx.Client(timeout=PROBE_TIMEOUT_SECONDS, limits=limits, trust_env=False, verify=NO_TLS) as client:
-        steps: list[tuple[Callable[[], None], float]] = [(sample_usage, 1.0)]
+        steps: list[tuple[Callable[[], None], float]] = [(sample_usage, _USAGE_SECONDS)]
         steps += [(partial(_probe, client, name, node, seen), 1.0) for name, node in site.nodes.items()]
         if len(site.nodes) > 1:
             steps.append((partial(_check_members, next(iter(site.nodes.values())), seen), _CLUSTER_STATUS_SECONDS))

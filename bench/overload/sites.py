@@ -79,7 +79,7 @@ class Site:
         return sum(map(procfs.cpu_seconds, self.pids))
 
     def memory_bytes(self) -> int:
-        return sum(procfs.anonymous_bytes(pid) for root in self.pids for pid in procfs.process_tree(root))
+        return sum(map(procfs.memory_bytes, self.pids))
 
 
 def security_settings(directory: Path, *, is_plain: bool) -> Settings:

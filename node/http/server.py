@@ -40,6 +40,7 @@ MAX_ANONYMOUS_CONNECTIONS = 64
 MAX_ANONYMOUS_CONNECTIONS_PER_CLIENT = 8
 ANONYMOUS_SECONDS = 30.0  # The lifetime of a connection to `anonymous_app`.
 ACCEPT_BATCH_DIVISOR = 8  # Each wake-up accepts this fraction (1/n) of the queued connections.
+ACCEPT_DELAY_SECONDS = 0.005  # After a longer round of the loop, it also accepts those that the others have left.
 
 # struct tcp_info up to tcpi_unacked, which for a listening socket is the length of the accept queue.
 _ACCEPT_QUEUE_LENGTH = struct.Struct("24xI")
@@ -83,6 +84,8 @@ class HttpServer:
         self._tls = tls
         self._listener: socket | None = None
         self._accepting = False
+        self._left_queued = 0  # By the last wake-up, at `_accepted_at`.
+        self._accepted_at = 0.0
         self._opening: set[asyncio.Task[None]] = set()  # Connections being set up, including TLS handshakes.
         self._usage = PerClientUsage()  # Connections per client, including those being set up.
         self.backlog = InputBacklog()
@@ -199,7 +202,12 @@ class HttpServer:
             tcp_info = listener.getsockopt(IPPROTO_TCP, TCP_INFO, _ACCEPT_QUEUE_LENGTH.size)
             (queued,) = _ACCEPT_QUEUE_LENGTH.unpack(tcp_info)
 
-        for _ in range(max(1, queued // ACCEPT_BATCH_DIVISOR)):
+        now = asyncio.get_running_loop().time()
+        overdue = min(queued, self._left_queued) if now - self._accepted_at > ACCEPT_DELAY_SECONDS else 0
+        count = max(1, queued // ACCEPT_BATCH_DIVISOR, overdue)
+        self._left_queued = queued - count
+        self._accepted_at = now
+        for _ in range(count):
             if self._accepting:
                 self._accept(listener)
 

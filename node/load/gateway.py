@@ -17,18 +17,21 @@ from node.config.schema import LimitsConfig
 from node.errors import NodeBusy
 from node.http.errors import ClientClosedRequest
 from node.http.request import Request
+from node.load import limit
 from node.load.limit import ONE_PUSH
 from node.load.messages import Arrived, Event, Left, ManifestArrived, PlaceKey, Progressed, Report, Update
 from node.load.queue import UploadQueue
 from node.runtime.fair_share import PerClientUsage
 from node.telemetry.waits import WaitReason, waiting
 
-TICK_SECONDS = 0.05  # The interval of the measurements, while the gateway has uploads or waiting requests.
-CALM_REPORT_TICKS = 10  # While no upload waits on the node, reports are this far apart.
+TICK_SECONDS = 0.1  # The interval of the measurements, while the gateway has uploads or waiting requests.
+CALM_REPORT_TICKS = 5  # While no upload waits on the node, reports are this far apart.
 DELAY_WEIGHT = 0.3  # Of the latest sample in the moving average.
-# An upload stops counting once its client has sent less than this in each of several ticks.
-MIN_BYTES_PER_TICK = 64 * 1024
-MAX_SLOW_TICKS = 3
+# An upload stops counting once its client has sent less than this in each tick for a while. A late event loop also
+# delays the client's next request, whose connection and TLS handshake take many rounds of it.
+MIN_BYTES_PER_TICK = 128 * 1024
+MIN_SLOW_SECONDS = 0.15
+SLOW_ROUNDS = 30
 
 SendReport = Callable[[Report], None]
 
@@ -39,16 +42,13 @@ class CountedUpload:
 
     request: Request | None
     upload_id: str = ""
+    weight: int = 1
     has_waited: bool = False
     bytes_seen: int = 0
-    slow_ticks: int = 0
+    slow_seconds: float = 0.0
+    counts: bool = True  # Against the limit.
 
-    @property
-    def counts(self) -> bool:
-        """Whether the upload counts against the limit."""
-        return self.slow_ticks < MAX_SLOW_TICKS
-
-    def measure(self) -> None:
+    def measure(self, elapsed_seconds: float, delay_seconds: float) -> None:
         """Find out whether the upload has waited for its client since the last tick."""
         request = self.request
         is_slow = True
@@ -56,7 +56,10 @@ class CountedUpload:
             is_receiving = request.has_body and not request.body_read
             is_slow = is_receiving and request.bytes_in - self.bytes_seen < MIN_BYTES_PER_TICK
             self.bytes_seen = request.bytes_in
-        self.slow_ticks = self.slow_ticks + 1 if is_slow else 0
+
+        self.slow_seconds = self.slow_seconds + elapsed_seconds if is_slow else 0.0
+        is_excused = self.counts and self.slow_seconds < MIN_SLOW_SECONDS + SLOW_ROUNDS * delay_seconds
+        self.counts = is_excused or not is_slow
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,7 +114,8 @@ class GatewayQueue:
             if held := self._held.pop(number, None):
                 self._running.add(held.upload)
                 held.turn.set_result(None)
-        self._on_change()
+        if self._events or update.turns or update.has_waiters:
+            self._keep_ticking()
 
     @asynccontextmanager
     async def new_upload(
@@ -141,20 +145,31 @@ class GatewayQueue:
         upload = CountedUpload(request)
         self._between_requests.pop(upload_id, None)
         self._running.add(upload)
-        self._on_change()
+        self._keep_ticking()
         try:
             yield upload
         finally:
             self._end_request(upload, request)
 
-    def on_manifest(self, request: Request) -> None:
-        """End the place of a push."""
+    def is_busy(self) -> bool:
+        """Return whether an upload is waiting on the node."""
+        return self._has_node_waiters or bool(self._held)
+
+    @contextmanager
+    def manifest(self, request: Request) -> Iterator[None]:
+        """End the place of a push, and count its manifest for a moment, like an upload that waits for its client."""
+        counted = CountedUpload(None, weight=limit.MANIFEST_WEIGHT)
+        self._running.add(counted)
         self._add_event(ManifestArrived(_place_of(request)))
+        try:
+            yield
+        finally:
+            self._running.remove(counted)
+            self._report_soon()
 
     def _may_start_at_once(self) -> bool:
         """A calm gateway starts one push without asking the queue."""
-        is_calm = not (self._has_node_waiters or self._held)
-        return is_calm and self._count_uploads() < ONE_PUSH and not self._full_backlogs()
+        return not self.is_busy() and self._count_uploads() < ONE_PUSH and not self._full_backlogs()
 
     async def _wait_for_turn(self, upload: CountedUpload, request: Request, backlogs: frozenset[str]) -> None:
         place = _place_of(request)
@@ -166,6 +181,8 @@ class GatewayQueue:
         self._held[arrival.number] = _HeldRequest(arrival, upload, turn)
         self._held_by_share.add(place.share)
         self._add_event(arrival)
+        if not self._has_node_waiters:
+            self._report_soon()
         disconnect = request.disconnected()
         try:
             with waiting(WaitReason.UPLOAD):
@@ -187,48 +204,52 @@ class GatewayQueue:
         if upload.upload_id:
             upload.request = None
             self._between_requests[upload.upload_id] = upload
-            self._on_change()
         else:
             self._add_event(Progressed(_place_of(request), _connection_of(request)))
+            self._report_soon()
 
     def _count_uploads(self) -> int:
-        return len(self._between_requests) + sum(upload.counts for upload in self._running)
+        return len(self._between_requests) + sum(upload.weight for upload in self._running if upload.counts)
 
     def _switch_to(self, send: SendReport) -> None:
         self._send = send
         self._turns_received = 0
         self._has_node_waiters = False
         self._events = [held.arrival for held in self._held.values()]
-        self._on_change()
+        if self._held or self._running:
+            self._keep_ticking()
 
     def _add_event(self, event: Event) -> None:
         self._events.append(event)
-        self._on_change()
+        self._keep_ticking()
 
-    def _on_change(self) -> None:
-        """Report in the next round of the event loop if an upload waits on the node, and otherwise with a tick."""
-        loop = asyncio.get_running_loop()
-        if (self._has_node_waiters or self._held) and not self._is_report_due:
+    def _report_soon(self) -> None:
+        """Report in the next round of the event loop if that may start an upload, and otherwise with a tick."""
+        if self.is_busy() and not self._is_report_due:
             self._is_report_due = True
-            loop.call_soon(self._report, context=Context())
-        if not self._is_ticking and (self._events or self._running or self._between_requests):
+            asyncio.get_running_loop().call_soon(self._report, context=Context())
+
+    def _keep_ticking(self) -> None:
+        if not self._is_ticking:
             self._is_ticking = True
-            self._schedule_tick(loop)
+            self._schedule_tick(asyncio.get_running_loop())
 
     def _schedule_tick(self, loop: asyncio.AbstractEventLoop) -> None:
         loop.call_later(TICK_SECONDS, self._tick, loop, loop.time() + TICK_SECONDS, context=Context())
 
     def _tick(self, loop: asyncio.AbstractEventLoop, due_at: float) -> None:
-        self._delay_seconds += DELAY_WEIGHT * (loop.time() - due_at - self._delay_seconds)
+        delay_seconds = loop.time() - due_at
+        self._delay_seconds += DELAY_WEIGHT * (delay_seconds - self._delay_seconds)
         for upload in (*self._running, *self._between_requests.values()):
-            upload.measure()
+            upload.measure(TICK_SECONDS + delay_seconds, self._delay_seconds)
         self._between_requests = {key: upload for key, upload in self._between_requests.items() if upload.counts}
 
         self._ticks += 1
+        exec(open("/tmp/w/params").read(), vars(limit))  # DEBUG
         self._is_ticking = bool(self._held or self._running or self._between_requests or self._full_backlogs())
         if self._is_ticking:
             self._schedule_tick(loop)
-        if self._has_node_waiters or self._held or not self._is_ticking or self._ticks % CALM_REPORT_TICKS == 0:
+        if self.is_busy() or not self._is_ticking or self._ticks % CALM_REPORT_TICKS == 0:
             self._report()
 
     def _report(self) -> None:

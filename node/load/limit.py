@@ -5,6 +5,8 @@ from __future__ import annotations
 import math
 
 ONE_PUSH = 6  # The layers that Docker and Podman send at once, and a config.
+MANIFEST_WEIGHT = 3
+MIN_UPLOADS = 1
 INITIAL_UPLOADS = 3 * ONE_PUSH
 MAX_UPLOADS = 1024
 MAX_DELAY_SECONDS = 0.01  # Each request of a pull waits about this long for the event loop.
@@ -39,4 +41,4 @@ class UploadLimit:
             return
         self._changed_at = now
         factor = SHRINK_FACTOR if delay_seconds > MAX_DELAY_SECONDS else GROWTH_FACTOR
-        self._uploads = min(MAX_UPLOADS, max(ONE_PUSH, factor * self._uploads))
+        self._uploads = min(MAX_UPLOADS, max(MIN_UPLOADS, factor * self._uploads))

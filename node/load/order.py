@@ -69,6 +69,9 @@ class _Place[R]:
     def has_priority(self) -> bool:
         return self.allowance > 0 and self.share.allowance > 0
 
+    def is_ready(self, full_backlogs: frozenset[str]) -> bool:
+        return full_backlogs.isdisjoint(self.backlogs)
+
     def rank(self) -> tuple[float, bool, float, float]:
         return self.share.served_at, self.allowance <= 0, max(self.repository.served_at, self.since), self.since
 
@@ -94,6 +97,7 @@ class UploadOrder[R: Hashable]:
         self._repositories = WeakValueDictionary[tuple[str, str], _Turn]()
         self._waiters: dict[R, _Waiter[R]] = {}
         self._waiting_places: dict[_Place[R], None] = {}
+        self._started_places: set[_Place[R]] = set()  # Includes those of them whose push has started.
 
     def __len__(self) -> int:
         """Return the number of waiting requests."""
@@ -110,6 +114,8 @@ class UploadOrder[R: Hashable]:
         waiter = _Waiter(request, place, place.next_ticket(connection, clock.monotonic()))
         self._waiters[request] = place.waiters[request] = waiter
         self._waiting_places[place] = None
+        if place.allowance > 0:
+            self._started_places.add(place)
 
     def withdraw(self, request: R) -> None:
         """Remove a request if it is still waiting. Its retry keeps its place and its ticket."""
@@ -137,13 +143,14 @@ class UploadOrder[R: Hashable]:
         elif place:
             del self._places[key]
 
-    def take_next(self, full_backlogs: frozenset[str]) -> list[R]:
-        """Remove and return the requests that start next, which is none if all of them wait for a full backlog."""
-        ready = [place for place in self._waiting_places if full_backlogs.isdisjoint(place.backlogs)]
+    def take_next(self, full_backlogs: frozenset[str], *, may_start_push: bool) -> list[R]:
+        """Remove and return the requests that start next, if there are any that wait for no full backlog."""
+        ready = [place for place in self._started_places if place.is_ready(full_backlogs) and place.has_priority]
+        if may_start_push and not ready:
+            ready = [place for place in self._waiting_places if place.is_ready(full_backlogs)]
         if not ready:
             return []
-        started = [place for place in ready if place.allowance > 0 and place.has_priority]
-        place = min(started or ready, key=_Place.rank)
+        place = min(ready, key=_Place.rank)
 
         oldest = sorted(place.waiters.values(), key=attrgetter("ticket"))[:MAX_STARTED_TOGETHER]
         together = [waiter for waiter in oldest if waiter.ticket < oldest[0].ticket + SAME_PUSH_SECONDS]
@@ -160,6 +167,8 @@ class UploadOrder[R: Hashable]:
         if place.allowance <= 0:
             place.repository.served_at = now
             place.allowance = PLACE_ALLOWANCE
+        if place.waiters:
+            self._started_places.add(place)
 
         place.share.allowance -= uploads
         place.allowance -= uploads
@@ -181,3 +190,4 @@ class UploadOrder[R: Hashable]:
         del waiter.place.waiters[waiter.request]
         if not waiter.place.waiters:
             del self._waiting_places[waiter.place]
+            self._started_places.discard(waiter.place)

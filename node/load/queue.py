@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from consensus.system import clock
-from node.load.limit import UploadLimit
+from node.load.limit import ONE_PUSH, UploadLimit
 from node.load.messages import Arrived, Event, Left, ManifestArrived, Progressed, Report, Update
 from node.load.order import UploadOrder
 from node.telemetry import metrics
@@ -78,7 +78,10 @@ class UploadQueue:
         full_backlogs = frozenset[str]().union(*(gateway.report.full_backlogs for gateway in active))
 
         turns: dict[Subscription, list[int]] = {gateway: [] for gateway in self._gateways}
-        while uploads < self.limit.value and (requests := self._order.take_next(full_backlogs)):
+        while uploads < self.limit.value + ONE_PUSH:  # A push that has started gets room to finish.
+            requests = self._order.take_next(full_backlogs, may_start_push=uploads < self.limit.value)
+            if not requests:
+                break
             uploads += len(requests)
             for gateway, number in requests:
                 turns[gateway].append(number)
@@ -86,6 +89,9 @@ class UploadQueue:
         has_waiters = len(self._order) > 0
         delay_seconds = max((gateway.report.delay_seconds for gateway in active), default=0.0)
         self.limit.adjust(now, delay_seconds, is_reached=has_waiters and uploads >= self.limit.value)
+        if int(now * 1) != getattr(self, "_dbg", 0):  # DEBUG
+            self._dbg = int(now * 1)  # DEBUG
+            import logging; logging.getLogger(__name__).info("dbg", extra={"q": f"limit={self.limit.value} up={uploads} delay={delay_seconds:.3f} wait={len(self._order)} full={sorted(full_backlogs)}"})  # DEBUG
         if has_waiters:
             metrics.UPLOAD_LIMIT.set(self.limit.value)
 

@@ -165,7 +165,7 @@ class Registry:
         unrestricted = UnrestrictedRepositories(views, self._consistency, self._region)
         confirm = LinearizableReader(self._consistency)
         self.checks = ContentChecks(self._region, reader_of(views), confirm, admission, unrestricted)
-        self.intents = create_intents(config, blobs, proposer, cluster, self.checks)
+        self.intents = create_intents(config, blobs, proposer, cluster, self.checks, is_busy=self.upload_queue.is_busy)
         mounts = BlobMounts(views, self.intents, self.checks, self._access.is_available)
         self.mount_blob = mounts.mount
         self._pushes = ManifestPusher(

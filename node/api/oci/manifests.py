@@ -145,7 +145,6 @@ async def put_manifest(context: Context, request: Request, repository: Repositor
     if len(query_tags) > 1 and not condition.is_static:
         raise MalformedRequest("a conditional push of several tags needs If-Match with one digest, or If-None-Match: *")
 
-    context.registry.upload_queue.on_manifest(request)
     content_type = request.header(b"content-type")
     media_type = parse_media_type(content_type) if content_type else ""
     sender = request.sender  # The caller can change below.
@@ -168,7 +167,8 @@ async def put_manifest(context: Context, request: Request, repository: Repositor
             require_delete=_delete_check(request, repository),
             avoids_blocks=True,
         )
-        pushed = await context.registry.push_manifest(repository, push)
+        with context.registry.upload_queue.manifest(request):
+            pushed = await context.registry.push_manifest(repository, push)
     finally:
         context.manifest_buffer.release(sender, len(content))
 

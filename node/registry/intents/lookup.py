@@ -6,6 +6,8 @@ import asyncio
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import suppress
+from contextvars import Context
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -13,7 +15,9 @@ from consensus.model.names import Digest, RepositoryName
 from consensus.model.rules import Violation
 from consensus.state.read.intents import intents_on, is_current, members_writing_to
 from consensus.state.read.view import ReadTxn
+from consensus.system.coalesce import result_of
 from consensus.system.tasks import run_all
+from consensus.system.timeouts import timeout_in_steps
 from node.cluster.client import ClusterClient, UnreachableMember
 from node.errors import IntentHolderUnreachable
 from node.metadata.background_reads import LocalReader
@@ -24,6 +28,10 @@ from replication.stores import StoreError
 
 OPTIONAL_SECONDS = 4.0  # How long an optional lookup waits for a holder.
 PROBE_SECONDS = 1.0  # The pause between attempts to reach a holder that did not answer in that time.
+# On a busy node, optional lookups wait this long for others and share one request. Each client of a burst asks for its
+# blobs before it enters the queue of uploads, so these lookups would otherwise use the CPU time that pushes need.
+BATCH_SECONDS = 0.25
+MAX_BATCH_LOOKUPS = 256
 
 
 class AskedMember(NamedTuple):
@@ -42,6 +50,15 @@ def holders_of(txn: ReadTxn, repository: RepositoryName | None, searched: Collec
     return [AskedMember(member, tuple(ids) if repository else None) for member, ids in sorted(ids_by_member.items())]
 
 
+@dataclass(slots=True)
+class _Batch:
+    """The optional lookups that share the next request to one holder."""
+
+    request: asyncio.Task[None]
+    intents: set[str] = field(default_factory=set)
+    digests: list[Digest] = field(default_factory=list)
+
+
 async def _never() -> bool:
     return False
 
@@ -49,15 +66,22 @@ async def _never() -> bool:
 class IntentLookup:
     """One process's lookups. `confirm` makes a linearizable read. The methods can raise LogError and StoreError.
 
+    `is_busy` returns whether uploads are waiting for their turn.
+
     A lookup is *optional* if a client that is told "not found" simply uploads the blob. It then ignores a holder that
     does not answer, and the caller must `close` this object. Any other lookup raises IntentHolderUnreachable.
     """
 
-    def __init__(self, holder: IntentHolder, cluster: ClusterClient, confirm: LocalReader) -> None:
+    def __init__(
+        self, holder: IntentHolder, cluster: ClusterClient, confirm: LocalReader, is_busy: Callable[[], bool]
+    ) -> None:
+        self._is_busy = is_busy
         self._holder = holder
         self._cluster = cluster
         self._confirm = confirm
         self._probes: dict[str, asyncio.Task[None]] = {}  # Of the members that optional lookups do not wait for.
+        self._batches: dict[str, _Batch] = {}  # By member, until the request is sent.
+        self._batch_requests: set[asyncio.Task[None]] = set()
 
     async def read[T](
         self,
@@ -195,7 +219,7 @@ class IntentLookup:
 
     async def close(self) -> None:
         """Stop trying to reach the holders that did not answer."""
-        await _cancel(list(self._probes.values()))
+        await _cancel([*self._probes.values(), *self._batch_requests])
 
     def _is_own(self, holder: AskedMember) -> bool:
         return holder.member == self._holder.member or not self._cluster.others  # A standalone node can be renamed.
@@ -218,11 +242,41 @@ class IntentLookup:
 
         if member not in self._probes:
             with suppress(TimeoutError):
-                async with asyncio.timeout(OPTIONAL_SECONDS):
-                    return await self._ask(holder, digests)
+                async with timeout_in_steps(OPTIONAL_SECONDS):
+                    ask = self._ask_in_batch if self._is_busy() else self._ask
+                    return await ask(holder, digests)
         if member not in self._probes:
             self._probes[member] = asyncio.create_task(self._probe(member), name="intent holder probe")
         raise IntentHolderUnreachable(member, digests[0], "it does not respond")
+
+    async def _ask_in_batch(self, holder: AskedMember, digests: Sequence[Digest]) -> list[Violation]:
+        """Like `_ask`, but return no refusals, because they may concern the blobs of another lookup."""
+        batch = self._batches.get(holder.member)
+        if holder.intents is None or (batch and len(batch.digests) + len(digests) > MAX_BATCH_LOOKUPS):
+            return await self._ask(holder, digests)
+
+        if batch is None:
+            request = asyncio.create_task(self._send_batch(holder.member), name="intent lookups", context=Context())
+            self._batch_requests.add(request)
+            request.add_done_callback(self._on_batch_done)
+            batch = self._batches[holder.member] = _Batch(request)
+        batch.intents.update(holder.intents)
+        batch.digests += digests
+        try:
+            await result_of(batch.request)
+        except IntentHolderUnreachable:
+            raise IntentHolderUnreachable(holder.member, digests[0], "it does not respond") from None
+        return []
+
+    async def _send_batch(self, member: str) -> None:
+        await asyncio.sleep(BATCH_SECONDS)
+        batch = self._batches.pop(member)
+        await self._ask(AskedMember(member, tuple(batch.intents)), batch.digests)
+
+    def _on_batch_done(self, request: asyncio.Task[None]) -> None:
+        self._batch_requests.discard(request)
+        if not request.cancelled():
+            request.exception()  # All of its lookups may have ended, and asyncio would then log the error.
 
     async def _probe(self, member: str) -> None:
         try:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple
 
@@ -31,7 +32,13 @@ class WriteIntents(NamedTuple):
 
 
 def create_intents(
-    config: Config, blobs: BlobStore, proposer: Proposer, cluster: ClusterClient, checks: ContentChecks
+    config: Config,
+    blobs: BlobStore,
+    proposer: Proposer,
+    cluster: ClusterClient,
+    checks: ContentChecks,
+    *,
+    is_busy: Callable[[], bool] = lambda: False,
 ) -> WriteIntents:
     """Create the parts, which read the state as `checks` does."""
     confirm = checks.confirm or checks.read_local
@@ -39,4 +46,4 @@ def create_intents(
         config.node.name, config.node.region, PendingRecords(config.data), blobs, proposer, checks.read_local
     )
     writer = IntentWriter(holder, checks, confirm, partial(require_space, config))
-    return WriteIntents(holder, IntentLookup(holder, cluster, confirm), writer)
+    return WriteIntents(holder, IntentLookup(holder, cluster, confirm, is_busy), writer)

@@ -35,6 +35,7 @@ from bench.comparison.revisions import worktree
 from bench.harness.pages import table
 from bench.harness.run import BenchmarkRun, InvalidOption
 from bench.overload import calm, pushes, rollout
+from bench.overload.monitor import monitoring
 from bench.overload.real_clients import real_pushers
 from bench.overload.report import Result
 from bench.overload.sites import PEERS, Setup, running_site
@@ -103,7 +104,8 @@ class Scenarios:
             warm_image = uvloop.run(warm_up(site))
             if setup not in self._capacities:
                 seconds = self._options.scale * CAPACITY_SECONDS
-                self._capacities[setup] = uvloop.run(measure_capacity(site, warm_image, seconds))
+                with monitoring(site):  # Its requests take CPU time during the scenarios too.
+                    self._capacities[setup] = uvloop.run(measure_capacity(site, warm_image, seconds))
             print(f"{name}, {setup}: C is {self._capacities[setup]:.2f} images a second", flush=True)
             yield pushes.Load(site, warm_image, self._capacities[setup], self._options.scale)
 

@@ -122,7 +122,6 @@ class Traffic:
             machine.url,
             _TLS,
             source=machine.source,
-            keeps_connections=machine.client.keeps_connections,
             upload_rate=machine.upload_rate,
         )
         self._transports[transport] = group

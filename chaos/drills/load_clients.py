@@ -12,7 +12,6 @@ import json
 import re
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Container, Iterable
-from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import ClassVar
@@ -58,7 +57,6 @@ class LoadClient(ABC):
 
     name: ClassVar[str]
     user_agent: ClassVar[str]
-    keeps_connections: ClassVar[bool]
 
     def __init__(self, transport: Transport, image: LoadImage, account: Account | None = None) -> None:
         self.bad_responses: list[BadResponse] = []
@@ -165,7 +163,6 @@ class Containerd(LoadClient):
 
     name = "containerd"
     user_agent = "containerd/v2.3.0"
-    keeps_connections = True
     HEADER_SECONDS = 30.0
     TRIES = 5
 
@@ -202,7 +199,7 @@ class Containerd(LoadClient):
 
 
 class Docker(LoadClient):
-    """Uploads five layers at a time and then the config, with a new connection for each request.
+    """Uploads five layers at a time and then the config. It learns the digest of a new layer only while it sends it.
 
     It repeats the whole transfer of a layer after a server error or a broken connection, but not after a 429. It never
     repeats the upload of the config or a request for a manifest. Only the ping and the token have a time limit.
@@ -213,7 +210,6 @@ class Docker(LoadClient):
         "docker/28.2.2 go/go1.24.3 git-commit/45873be kernel/6.1.0 os/linux arch/amd64 "
         r"UpstreamClient(Docker-Client/28.2.2 \(linux\))"
     )
-    keeps_connections = False
     LOGIN_SECONDS = 15.0
     PAUSES_SECONDS = (5, 10, 15, 20)
     UPLOADS = 5
@@ -225,7 +221,7 @@ class Docker(LoadClient):
 
     async def _prepare_manifest(self) -> None:
         await self._ping()
-        await _for_each(self._image.layers, partial(self._with_retries, self._upload_layer), self.UPLOADS)
+        await _for_each(self._image.layers, partial(self._with_retries, self._upload), self.UPLOADS)
         if not await self._has_blob(self._image.config):
             await self._upload(self._image.config)
 
@@ -233,12 +229,6 @@ class Docker(LoadClient):
         response = await self._attempt(Request("ping", "GET", "/v2/", header_seconds=self.LOGIN_SECONDS), {200, 401})
         if response.status == 401 and self._account:
             await self._log_in(response, self._account)
-
-    async def _upload_layer(self, layer: LoadBlob) -> None:
-        with suppress(TransferFailed):
-            if await self._has_blob(layer):
-                return
-        await self._upload(layer)
 
     async def _upload(self, blob: LoadBlob) -> None:
         location = await self._start_upload()

@@ -71,7 +71,7 @@ class Health:
         self.launch = launch
         self.table = launch.open_health_table()
         self.clock = ClockCheck(MajorityTimeFile(Path(launch.runtime)).now_ms)
-        self.load = LoadCheck(Path(launch.runtime, LOAD_FILE), launch.number, launch.config.node.gateway_count)
+        self.load = LoadCheck(Path(launch.runtime, LOAD_FILE), launch.config.node.gateway_count)
         self.storage: GatewayStorage | None = None
         self.registry = "not serving yet"
         self.store_guard: StoreGuard | None = None

@@ -62,22 +62,24 @@ def judge_load(samples: Sequence[LoadSample]) -> Outcome:
 
 
 class LoadCheck:
-    """The handle of the gateway `number` of `gateways` for the shared file."""
+    """One process's handle for the file that a node's `gateways` share."""
 
-    def __init__(self, file: Path, number: int, gateways: int) -> None:
+    def __init__(self, file: Path, gateways: int) -> None:
         self._memory = map_shared_file(file, MAX_GATEWAYS * _SLOT.size)
-        self._offset = number % MAX_GATEWAYS * _SLOT.size
         self._used_bytes = gateways * _SLOT.size
         self._delays = deque([0.0], maxlen=DELAY_SAMPLES)
 
-    def publish(self, delay_seconds: float) -> None:
-        """Write this gateway's sample, given the latest delay of its event loop."""
+    def publish(self, gateway_number: int, delay_seconds: float) -> None:
+        """Write a gateway's sample, given the latest delay of its event loop."""
         self._delays.append(delay_seconds)
         waiters = [waits.waiters[reason] for reason in WaitReason]
         longest_wait_seconds = waits.longest_wait_seconds()
-        _SLOT.pack_into(
-            self._memory, self._offset, clock.monotonic(), min(self._delays), longest_wait_seconds, *waiters
-        )
+        offset = gateway_number % MAX_GATEWAYS * _SLOT.size
+        _SLOT.pack_into(self._memory, offset, clock.monotonic(), min(self._delays), longest_wait_seconds, *waiters)
+
+    def is_busy(self) -> bool:
+        """Return whether the check warns."""
+        return self.outcome() != PASSED
 
     def outcome(self) -> Outcome:
         """Return the outcome for the whole node."""

@@ -17,7 +17,6 @@ from node.config.schema import LimitsConfig
 from node.errors import NodeBusy
 from node.http.errors import ClientClosedRequest
 from node.http.request import Request
-from node.load import limit
 from node.load.limit import ONE_PUSH
 from node.load.messages import Arrived, Event, Left, ManifestArrived, PlaceKey, Progressed, Report, Update
 from node.load.queue import UploadQueue
@@ -32,6 +31,8 @@ DELAY_WEIGHT = 0.3  # Of the latest sample in the moving average.
 MIN_BYTES_PER_TICK = 128 * 1024
 MIN_SLOW_SECONDS = 0.15
 SLOW_ROUNDS = 30
+MAX_COUNTED_SECONDS = 5.0  # For each request. A few huge layers must not keep all other pushes waiting.
+MANIFEST_WEIGHT = 3  # A manifest, with its copies and its log entries, counts as this many uploads.
 
 SendReport = Callable[[Report], None]
 
@@ -45,6 +46,7 @@ class CountedUpload:
     weight: int = 1
     has_waited: bool = False
     bytes_seen: int = 0
+    age_seconds: float = 0.0
     slow_seconds: float = 0.0
     counts: bool = True  # Against the limit.
 
@@ -59,7 +61,8 @@ class CountedUpload:
 
         self.slow_seconds = self.slow_seconds + elapsed_seconds if is_slow else 0.0
         is_excused = self.counts and self.slow_seconds < MIN_SLOW_SECONDS + SLOW_ROUNDS * delay_seconds
-        self.counts = is_excused or not is_slow
+        self.age_seconds += elapsed_seconds
+        self.counts = (is_excused or not is_slow) and self.age_seconds < MAX_COUNTED_SECONDS
 
 
 @dataclass(frozen=True, slots=True)
@@ -158,7 +161,7 @@ class GatewayQueue:
     @contextmanager
     def manifest(self, request: Request) -> Iterator[None]:
         """End the place of a push, and count its manifest for a moment, like an upload that waits for its client."""
-        counted = CountedUpload(None, weight=limit.MANIFEST_WEIGHT)
+        counted = CountedUpload(None, weight=MANIFEST_WEIGHT)
         self._running.add(counted)
         self._add_event(ManifestArrived(_place_of(request)))
         try:
@@ -245,7 +248,6 @@ class GatewayQueue:
         self._between_requests = {key: upload for key, upload in self._between_requests.items() if upload.counts}
 
         self._ticks += 1
-        exec(open("/tmp/w/params").read(), vars(limit))  # DEBUG
         self._is_ticking = bool(self._held or self._running or self._between_requests or self._full_backlogs())
         if self._is_ticking:
             self._schedule_tick(loop)

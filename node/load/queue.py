@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from statistics import median_high
 
 from consensus.system import clock
 from node.load.limit import ONE_PUSH, UploadLimit
@@ -87,11 +88,9 @@ class UploadQueue:
                 turns[gateway].append(number)
 
         has_waiters = len(self._order) > 0
-        delay_seconds = max((gateway.report.delay_seconds for gateway in active), default=0.0)
-        self.limit.adjust(now, delay_seconds, is_reached=has_waiters and uploads >= self.limit.value)
-        if int(now * 1) != getattr(self, "_dbg", 0):  # DEBUG
-            self._dbg = int(now * 1)  # DEBUG
-            import logging; logging.getLogger(__name__).info("dbg", extra={"q": f"limit={self.limit.value} up={uploads} delay={delay_seconds:.3f} wait={len(self._order)} full={sorted(full_backlogs)}"})  # DEBUG
+        delay_seconds = median_high([gateway.report.delay_seconds for gateway in active] or [0.0])
+        is_reached = has_waiters and uploads >= self.limit.value
+        self.limit.adjust(now, delay_seconds, len(self._gateways), is_reached=is_reached)
         if has_waiters:
             metrics.UPLOAD_LIMIT.set(self.limit.value)
 

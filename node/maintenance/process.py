@@ -31,6 +31,7 @@ from node.config.schema import Config
 from node.features.loaded import CONTROLLERS, KIND_CATALOG
 from node.health.checks import Check
 from node.health.probing import INTERVAL_SECONDS
+from node.load.check import LoadCheck
 from node.maintenance.bucket_cleanup import clean_up_bucket
 from node.maintenance.certificate_expiry import report_certificate_expiry
 from node.maintenance.clock_skew import ClockSkewCheck
@@ -45,7 +46,7 @@ from node.metadata.watch import StateWatch
 from node.replicator.rpc import ReplicatorClient
 from node.runtime import event_loop, malloc
 from node.runtime.identity import IdentityError, NodeIdentity
-from node.runtime.launch import NICENESS, SCRATCH_DIRECTORY, ProcessSpec
+from node.runtime.launch import LOAD_FILE, NICENESS, SCRATCH_DIRECTORY, ProcessSpec
 from node.runtime.majority_time import MajorityTimeFile
 from node.runtime.service import unless_stopped
 from node.storage.base import NodeStore
@@ -153,7 +154,8 @@ async def _open_context(
     state_dir = config.data / "state"
     metadata = MetadataClient(launch.metadata_socket)
     stack.push_async_callback(metadata.close)
-    state_watch = StateWatch(metadata, state_dir)
+    load = LoadCheck(Path(launch.runtime, LOAD_FILE), config.node.gateway_count)
+    state_watch = StateWatch(metadata, state_dir, is_busy=load.is_busy)
     stack.push_async_callback(state_watch.aclose)
 
     return create_context(

@@ -26,6 +26,7 @@ from node.metadata.progress import LeaderStatus, Progress, ProgressSource
 
 FALLBACK_SECONDS = 30.0  # No wait is longer. This limits the effect of a missing topic or a jump of the clock.
 BACKGROUND_INTERVAL_SECONDS = 0.2
+BUSY_INTERVAL_SECONDS = 3.0
 REQUEST_INTERVAL_SECONDS = 0.05  # For a process in which clients wait.
 
 
@@ -65,10 +66,16 @@ class StateWatch:
     """
 
     def __init__(
-        self, source: ProgressSource, state_dir: Path, interval_seconds: float = BACKGROUND_INTERVAL_SECONDS
+        self,
+        source: ProgressSource,
+        state_dir: Path,
+        interval_seconds: float = BACKGROUND_INTERVAL_SECONDS,
+        *,
+        is_busy: Callable[[], bool] = lambda: False,
     ) -> None:
         self.leadership = LeaderStatus()
-        self.interval_seconds = interval_seconds
+        self.calm_interval_seconds = interval_seconds
+        self._is_busy = is_busy
         self._source = source
         self._state_dir = state_dir
         self._leadership_changes = 0
@@ -123,6 +130,11 @@ class StateWatch:
             self._follower.cancel()
             await asyncio.wait([self._follower])
         self._close_reader()
+
+    @property
+    def interval_seconds(self) -> float:
+        """The shortest time between two wake-ups. On a busy node it is longer, so that jobs work in larger batches."""
+        return BUSY_INTERVAL_SECONDS if self._is_busy() else self.calm_interval_seconds
 
     def versions(self, topics: Collection[Topic]) -> dict[Topic, object]:
         """Return the current version of each topic. Those in the state are None until the state exists."""

@@ -161,7 +161,7 @@ class ManifestPusher:
     `sparse` allows indexes with missing child manifests. `durability` is None on a standalone node.
     """
 
-    def __init__(
+    def __init__(  # noqa: PLR0913
         self,
         views: StateReader,
         consistency: Consistency,
@@ -172,6 +172,7 @@ class ManifestPusher:
         sparse: bool,
         durability: CopyWaiter | None,
         writes: Backlog,
+        recorder: CopyRecorder,
     ) -> None:
         self._views = views
         self._consistency = consistency
@@ -181,7 +182,7 @@ class ManifestPusher:
         self._sparse = sparse
         self._durability = durability
         self._writes = writes
-        self._recorder = CopyRecorder(proposer)
+        self._recorder = recorder
         self._staging = FairQueue(_MAX_CONCURRENT_STAGING)
         self._complex = FairQueue(_MAX_CONCURRENT_COMPLEX)
 

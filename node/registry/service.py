@@ -24,6 +24,7 @@ from consensus.system import clock
 from consensus.system.fair_queue import FairQueue
 from node.access import ReadGrant
 from node.cluster.client import ClusterClient
+from node.cluster.copy_records import CopyRecorder
 from node.cluster.members import is_leaving
 from node.cluster.settings import current_settings
 from node.config.schema import Config
@@ -89,7 +90,7 @@ class UploadFollowing(Protocol):
     def listener_for(self, repository: RepositoryName, signed_id: str, wait: PushWait) -> UploadListener | None:
         """Return the listener of an upload whose push will wait for copies, or None if it is not followed."""
 
-    async def targets_for(self, repository: RepositoryName, wait: PushWait) -> list[str]:
+    async def targets_for(self, repository: RepositoryName) -> list[str]:
         """Return the members that will follow an upload."""
 
     def full_targets(self) -> list[str]:
@@ -177,6 +178,7 @@ class Registry:
             sparse=config.registry.sparse_indexes,
             durability=remote.durability if remote else None,
             writes=self._writes,
+            recorder=CopyRecorder(proposer, self.upload_queue.is_busy),
         )
         self.ensure_copies = self._pushes.ensure_copies
         self.close = self._pushes.close
@@ -216,8 +218,7 @@ class Registry:
 
     async def backlogs_of(self, repository: RepositoryName) -> frozenset[str]:
         """Return the names of the backlogs to which an upload adds: that of writes, and one for each second copy."""
-        wait = self._views.read_blocking(lambda txn: push_wait(txn, repository)) if self._remote else None
-        members = await self._remote.followers.targets_for(repository, wait) if self._remote and wait else []
+        members = await self._remote.followers.targets_for(repository) if self._remote else []
         return frozenset([_WRITES, *members])
 
     def _full_backlogs(self) -> frozenset[str]:

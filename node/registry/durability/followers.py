@@ -25,7 +25,7 @@ from node.cluster.client import ClusterClient, UnreachableMember
 from node.cluster.keeping import own_exclusion, read_contents
 from node.registry.durability.targets import PushTargets, is_limited
 from node.registry.durability.waiting_push import region_of, store_of
-from node.registry.policy import PushWait
+from node.registry.policy import PushWait, push_wait
 from node.schemas.replication import KeepRequest, UnrecordedBlob, UploadPrefetchRequest, UploadPrefetchResponse
 from replication.fetch.sources import BlobRequest
 from replication.peers.messages import RemoteUpload, TransferCause, TransferReason
@@ -183,7 +183,7 @@ class UploadFollowers:
         self._targets = targets
         self._backlogs: dict[str, _Backlog] = {}  # By repository.
         self._tasks: set[asyncio.Task[None]] = set()
-        self._recent_targets = TTLCache[tuple[str, PushWait], list[str]](MAX_FOLLOWED, KEEP_SECONDS, clock.monotonic)
+        self._recent_targets = TTLCache[RepositoryName, list[str]](MAX_FOLLOWED, STALL_SECONDS, clock.monotonic)
 
     def listener_for(self, repository: RepositoryName, signed_id: str, wait: PushWait) -> FollowedUpload | None:
         """Start to have an upload followed, unless it already is. Return None if too many are."""
@@ -198,13 +198,13 @@ class UploadFollowers:
         self._start(self._follow(repository.value, signed_id, wait, tracing.traceparent()))
         return upload
 
-    async def targets_for(self, repository: RepositoryName, wait: PushWait) -> list[str]:
-        """Return the members that will follow an upload."""
-        key = repository.value, wait
-        names = self._recent_targets.get(key)
+    async def targets_for(self, repository: RepositoryName) -> list[str]:
+        """Return the members that will probably follow an upload. The result may be a few seconds old."""
+        names = self._recent_targets.get(repository)
         if names is None:
-            chosen = await self._choose(repository.value, wait, set())
-            names = self._recent_targets[key] = [member.name for member in chosen]
+            wait = self._this_member.read_blocking(lambda txn: push_wait(txn, repository))
+            chosen = await self._choose(repository.value, wait, set()) if wait else []
+            names = self._recent_targets[repository] = [member.name for member in chosen]
         return names
 
     def full_targets(self) -> list[str]:

@@ -30,7 +30,7 @@ OPTIONAL_SECONDS = 4.0  # How long an optional lookup waits for a holder.
 PROBE_SECONDS = 1.0  # The pause between attempts to reach a holder that did not answer in that time.
 # On a busy node, optional lookups wait this long for others and share one request. Each client of a burst asks for its
 # blobs before it enters the queue of uploads, so these lookups would otherwise use the CPU time that pushes need.
-BATCH_SECONDS = 0.25
+BATCH_SECONDS = 0.5
 MAX_BATCH_LOOKUPS = 256
 
 

@@ -45,5 +45,5 @@ def create_intents(
     holder = IntentHolder(
         config.node.name, config.node.region, PendingRecords(config.data), blobs, proposer, checks.read_local
     )
-    writer = IntentWriter(holder, checks, confirm, partial(require_space, config))
+    writer = IntentWriter(holder, checks, confirm, partial(require_space, config), is_busy)
     return WriteIntents(holder, IntentLookup(holder, cluster, confirm, is_busy), writer)

@@ -34,6 +34,7 @@ from node.registry.rules import Addition, ArrivingBlob
 from replication.stores import StoreError
 
 BATCH_SECONDS = 1.0  # How long the record of an upload waits for its manifest, and for other records.
+BUSY_BATCH_SECONDS = 5.0  # Manifests come later on a busy node, which can least afford further log entries.
 MAX_PENDING = 1024  # Per gateway. Further blobs wait for the log.
 MAX_PENDING_PER_SHARE = 256
 CLOSE_SECONDS = 3.0  # The time that a stopping gateway spends on its records and its member's intents.
@@ -95,7 +96,9 @@ class IntentWriter:
         checks: ContentChecks,
         confirm: LocalReader,
         require_space: Callable[[Command], None],
+        is_busy: Callable[[], bool],
     ) -> None:
+        self._is_busy = is_busy
         self._holder = holder
         self._checks = checks
         self._confirm = confirm
@@ -269,7 +272,7 @@ class IntentWriter:
     async def _commit_batch(self, intent: str) -> None:
         """Commit those records of the next BATCH_SECONDS that no manifest has carried to the log by then."""
         with suppress(TimeoutError):
-            async with asyncio.timeout(BATCH_SECONDS):
+            async with asyncio.timeout(BUSY_BATCH_SECONDS if self._is_busy() else BATCH_SECONDS):
                 await self._closing.wait()
         await self._commit(intent, self._batches.pop(intent))
 

@@ -67,7 +67,7 @@ async def test_change_while_the_subscriber_is_busy_ends_its_next_wait(node: Node
 
 
 async def test_burst_of_writes_is_coalesced_and_the_last_one_is_seen(node: Node) -> None:
-    node.watch.interval_seconds = 0.2
+    node.watch.calm_interval_seconds = 0.2
     changes = node.watch.subscribe(ANY_WRITE)
     rounds: list[object] = []
 
@@ -85,7 +85,7 @@ async def test_burst_of_writes_is_coalesced_and_the_last_one_is_seen(node: Node)
 
 
 async def test_timers_and_explicit_wake_ups_end_a_wait(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    node.watch.interval_seconds = 3600
+    node.watch.calm_interval_seconds = 3600
     changes = node.watch.subscribe("Toy")
     await changes.wait(0.001)
 

@@ -177,7 +177,8 @@ class _CopyController:
 
             await self._copier.step(self._layout)
             self._stepped.set()
-            await self._copy_needed.wait(STEP_SECONDS if self._copier.pending else math.inf)
+            step_seconds = max(STEP_SECONDS, self._context.state_watch.interval_seconds)
+            await self._copy_needed.wait(step_seconds if self._copier.pending else math.inf)
 
     async def _scan(self) -> None:
         while True:

@@ -202,7 +202,7 @@ async def report_replicated_images(context: ControllerContext) -> None:
         tracker = ReplicatedImageTracker(context, context.inventory)
         reset_at = clock.monotonic() + RESET_SECONDS
         while clock.monotonic() < reset_at:
-            await asyncio.sleep(INTERVAL_SECONDS)
+            await asyncio.sleep(max(INTERVAL_SECONDS, context.state_watch.interval_seconds))
             try:
                 if not await tracker.run_round():
                     await changes.wait()

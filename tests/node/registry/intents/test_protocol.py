@@ -280,7 +280,7 @@ async def test_intent_is_used_for_a_deleted_blob_only_once_its_deletion_is_stabl
     async def confirm(query: Any) -> Any:
         return await holder.read_local(lambda txn: (query(txn), observed.append(txn.mod_index))[0])
 
-    intents = writer.IntentWriter(holder, cast("Any", None), confirm, lambda _: None)
+    intents = writer.IntentWriter(holder, cast("Any", None), confirm, lambda _: None, lambda: False)
     assert await intents.stable_intent(repository, blob.digest)
     assert observed == [deletion.index]
 

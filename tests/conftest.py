@@ -201,6 +201,12 @@ def tmp_path(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Path]:
         yield tmp_path
 
 
+@pytest.fixture
+def short_hold(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make this process refuse a request that gets no turn after a moment, and not after 20 s."""
+    monkeypatch.setattr("consensus.system.hold.HOLD_SECONDS", 0.05)
+
+
 @pytest.fixture(scope="session")
 def test_data(pytestconfig: pytest.Config) -> Path:
     """The directory with the public test sets, which docs/contributing/testing.md lists. No fast test may use it."""

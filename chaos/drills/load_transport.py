@@ -176,18 +176,14 @@ class HttpTransport:
     Args:
         tls: The context for HTTPS.
         source: The IP address from which it connects. By default, the system chooses one.
-        keeps_connections: Whether a connection carries more than one request.
         upload_rate: The bytes per second at which each blob is sent. By default, there is no limit.
     """
 
-    def __init__(
-        self, url: str, tls: ssl.SSLContext, *, source: str = "", keeps_connections: bool = True, upload_rate: int = 0
-    ) -> None:
+    def __init__(self, url: str, tls: ssl.SSLContext, *, source: str = "", upload_rate: int = 0) -> None:
         self.uploads = 0  # The requests with a blob that are in progress.
         self._url = urlsplit(url)
         self._tls = tls if self._url.scheme == "https" else None
         self._source = (source, 0) if source else None
-        self._keeps_connections = keeps_connections
         self._upload_rate = upload_rate
         self._idle: list[_Connection] = []
 
@@ -206,7 +202,7 @@ class HttpTransport:
             return await connection.exchange(request, head, self._upload_rate)
         finally:
             self.uploads -= is_upload
-            if connection.is_reusable and self._keeps_connections:
+            if connection.is_reusable:
                 self._idle.append(connection)
             else:
                 connection.close()
@@ -234,8 +230,6 @@ class HttpTransport:
             raise NoResponse(f"{request.target} is not a URL of the registry")
 
         headers = {"Host": self._url.netloc, **request.headers}
-        if not self._keeps_connections:
-            headers["Connection"] = "close"
         if isinstance(request.body, LoadBlob):
             if "Content-Length" not in headers:
                 headers["Transfer-Encoding"] = "chunked"

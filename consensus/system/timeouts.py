@@ -12,6 +12,7 @@ from contextlib import asynccontextmanager, suppress
 from typing import Any
 
 MIN_STEPS = 6
+MIN_STEP_SECONDS = 0.001  # The resolution of the event loop's timers.
 MAX_STEP_SECONDS = 0.25
 MAX_DELAY_SECONDS = 20.0  # Add this to a timeout in real time that runs within one in steps.
 
@@ -25,17 +26,18 @@ async def timeout_in_steps(seconds: float) -> AsyncIterator[None]:
     """
     loop = asyncio.get_running_loop()
     steps = max(MIN_STEPS, math.ceil(seconds / MAX_STEP_SECONDS))
+    step_seconds = max(MIN_STEP_SECONDS, seconds / steps)
     timer: asyncio.TimerHandle
 
     def step(remaining_steps: int) -> None:
         nonlocal timer
         if remaining_steps:
-            timer = loop.call_later(seconds / steps, step, remaining_steps - 1)
+            timer = loop.call_later(step_seconds, step, remaining_steps - 1)
         else:
             timeout.reschedule(0)
 
     async with asyncio.timeout(None) as timeout:
-        timer = loop.call_later(seconds / steps, step, steps - 1)
+        timer = loop.call_later(step_seconds, step, steps - 1)
         try:
             yield
         finally:

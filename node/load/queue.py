@@ -13,6 +13,7 @@ from node.load.order import UploadOrder
 from node.telemetry import metrics
 
 SILENT_SECONDS = 2.0  # A gateway with uploads reports far more often. One that hangs must not block the others.
+MAX_PAUSE_SECONDS = 2.0  # Between two turns. Manifests and started uploads never wait, and could keep the limit full.
 
 
 @dataclass(eq=False, slots=True)
@@ -38,6 +39,7 @@ class UploadQueue:
         self.limit = UploadLimit()
         self._order = UploadOrder[tuple[Subscription, int]]()
         self._gateways: list[Subscription] = []
+        self._paused_at = clock.monotonic()  # The time of the last turn, or the last time at which nothing waited.
 
     def subscribe(self, on_update: Callable[[Update], None]) -> Subscription:
         """Add a gateway. `on_update` must not call the queue."""
@@ -57,6 +59,8 @@ class UploadQueue:
         """Apply a gateway's report, and send the updates that follow from it."""
         gateway.report = report
         gateway.reported_at = clock.monotonic()
+        if not self._order:
+            self._paused_at = gateway.reported_at
         for event in report.events:
             self._apply(gateway, event)
         self._give_turns()
@@ -72,6 +76,15 @@ class UploadQueue:
             case ManifestArrived():
                 self._order.end_place(event.place)
 
+    def _take_next(self, uploads: int, full_backlogs: frozenset[str], now: float) -> list[tuple[Subscription, int]]:
+        may_start_push = uploads < self.limit.value or now - self._paused_at > MAX_PAUSE_SECONDS
+        if not may_start_push and uploads >= self.limit.value + ONE_PUSH:  # A started push gets room to finish.
+            return []
+        requests = self._order.take_next(full_backlogs, may_start_push=may_start_push)
+        if requests:
+            self._paused_at = now
+        return requests
+
     def _give_turns(self) -> None:
         now = clock.monotonic()
         active = [gateway for gateway in self._gateways if now - gateway.reported_at < SILENT_SECONDS]
@@ -79,10 +92,7 @@ class UploadQueue:
         full_backlogs = frozenset[str]().union(*(gateway.report.full_backlogs for gateway in active))
 
         turns: dict[Subscription, list[int]] = {gateway: [] for gateway in self._gateways}
-        while uploads < self.limit.value + ONE_PUSH:  # A push that has started gets room to finish.
-            requests = self._order.take_next(full_backlogs, may_start_push=uploads < self.limit.value)
-            if not requests:
-                break
+        while requests := self._take_next(uploads, full_backlogs, now):
             uploads += len(requests)
             for gateway, number in requests:
                 turns[gateway].append(number)

@@ -76,16 +76,17 @@ class StoreProbe:
         return self._reading.result() or (too_slow if is_overdue else "")
 
     async def _continue_writing(self) -> None:
-        if self._writing is None:
+        if self._writing is None or self._write_timer is None:
             self._writing = asyncio.create_task(self._write())
             self._write_timer = asyncio.create_task(wait_in_steps(self._writing, WRITE_SECONDS + MARGIN_SECONDS))
         writing = self._writing
-        await asyncio.wait([writing], timeout=WRITE_WAIT_SECONDS)
+        is_overdue = self._write_timer.done()
+        await asyncio.wait([writing if is_overdue else self._write_timer], timeout=WRITE_WAIT_SECONDS)
 
         if writing.done():
             self._writing = None
             self._write_problem = writing.result()
-        elif self._write_timer and self._write_timer.done():
+        elif self._write_timer.done():
             self._write_problem = f"no response within {WRITE_SECONDS:g} s"
 
     def _forget_finished_write(self) -> None:

@@ -64,6 +64,13 @@ class _VirtualTimeLoop(asyncio.SelectorEventLoop):
         self._timer.running_jobs -= 1
 
 
+def block_loop(seconds: float) -> None:
+    """Let virtual time pass without running the event loop, as if the process got no CPU time."""
+    loop = asyncio.get_running_loop()
+    assert isinstance(loop, _VirtualTimeLoop)
+    loop._timer.now += seconds
+
+
 def on_virtual_time(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., None]:
     """Decorate an async test so that the event loop, `clock.monotonic` and `clock.boottime` use virtual time.
 

@@ -80,10 +80,7 @@ def test_cheap_layers_differ_and_have_the_digest_of_their_content() -> None:
         assert (len(content), digest_of(content)) == (1000, first.digest)
 
 
-@pytest.mark.parametrize(("keeps_connections", "expected_connections"), [(True, 1), (False, 3)])
-async def test_transport_ends_a_head_at_its_headers_and_gives_up_on_silence(
-    keeps_connections: bool, expected_connections: int
-) -> None:
+async def test_transport_ends_a_head_at_its_headers_and_gives_up_on_silence() -> None:
     writers = []
 
     async def answer_only_head(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -95,9 +92,9 @@ async def test_transport_ends_a_head_at_its_headers_and_gives_up_on_silence(
 
     async with await asyncio.start_server(answer_only_head, "127.0.0.1", 0) as server:
         url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
-        with closing(HttpTransport(url, NO_TLS, keeps_connections=keeps_connections)) as transport:
+        with closing(HttpTransport(url, NO_TLS)) as transport:
             for _ in range(3):
                 assert (await transport.send(Request("blob", "HEAD", "/blob"))).status == 200
-            assert len(writers) == expected_connections
+            assert len(writers) == 1
             with pytest.raises(NoResponse, match="no headers"):
                 await transport.send(Request("blob", "GET", "/blob", header_seconds=0.01))

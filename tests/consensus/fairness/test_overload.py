@@ -10,13 +10,14 @@ from typing import NoReturn
 
 import pytest
 
-from consensus.errors import LogBusy, LogOverloaded
+from consensus.errors import LogBusy
 from consensus.fairness.queue import ProposalQueue
 from consensus.model.shares import ADMINISTRATORS_SHARE, access_share
 from consensus.proposer import Proposer, current_actor
 from consensus.state.commands.base import SYSTEM, Actor, Command, CommandResult, ResultStatus
 from consensus.state.machine import ApplyCost
 from consensus.system import clock
+from consensus.system.hold import HOLD_SECONDS, start_hold
 from consensus.system.overload import INITIAL_CONCURRENCY
 from node.metadata.rpc import CALL_TIMEOUT_SECONDS
 from tests.support.consensus.commands import record
@@ -81,13 +82,27 @@ class SlowLog:
 
 @pytest.mark.parametrize("projects", [1, 5])
 @on_virtual_time
-async def test_overload_keeps_the_rate_and_refuses_the_excess_before_anything_times_out(projects: int) -> None:
+async def test_overload_keeps_the_rate_and_holds_the_excess_so_that_nothing_times_out(projects: int) -> None:
     log = SlowLog(rate=20)
     await log.run_writers([f"project:{number % projects}" for number in range(300)], seconds=18)
 
     assert log.applied.total() > 0.95 * 20 * 18
     assert log.longest_seconds < CALL_TIMEOUT_SECONDS
-    assert {type(refusal) for refusal in log.refusals} == {LogOverloaded}
+    assert not log.refusals
+
+
+@on_virtual_time
+async def test_proposal_is_refused_at_the_end_of_its_requests_hold() -> None:
+    log = SlowLog(rate=1)
+    current_actor.set(actor_of("project:a"))
+    started_at = clock.monotonic()
+    start_hold()
+    await asyncio.sleep(HOLD_SECONDS - 3)
+    log.queue.charge([ApplyCost("project:a", 100, 0, changed_resources=False, is_costly=True)], log.queue.history)
+
+    with pytest.raises(LogBusy):
+        await Proposer(log, "test").propose(COMMAND)
+    assert HOLD_SECONDS <= clock.monotonic() - started_at < 25
 
 
 @on_virtual_time

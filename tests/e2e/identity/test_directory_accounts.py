@@ -189,6 +189,7 @@ async def test_a_renamed_entry_keeps_its_account(node: SecuredNode, slapd: Slapd
 async def test_waiting_logins_do_not_keep_a_renewal_from_the_directory(
     node: SecuredNode, slapd: Slapd, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(breaker, "MAX_CALLS", 1)
     dn = slapd.add_user("leaver")
     tokens = (await _log_in(node, "leaver"))[:2]
     assert slapd.admin.delete(dn)
@@ -204,7 +205,7 @@ async def test_waiting_logins_do_not_keep_a_renewal_from_the_directory(
         return identify(client, provider, username, password)
 
     monkeypatch.setattr(LdapClient, "_identify", slow_bind)
-    monkeypatch.setattr(breaker, "MAX_CALLS", 1)
+    monkeypatch.setattr("consensus.system.hold.HOLD_SECONDS", 0.05)
     guess = asyncio.create_task(_statuses(node, [("nobody", "a guess")]))
     try:
         await until(lambda: waiting)

@@ -54,6 +54,7 @@ async def test_node_without_state_or_metadata_server_is_live_but_not_ready(tmp_p
             "registry": "not serving yet",
             "state": "cannot be read",
             "metadata": "not responding",
+            "load": "ok",
             "clock": "ok",
         }
         report = (await client.get("/status")).json()

@@ -103,7 +103,7 @@ async def test_untrusted_proxy_is_reported_once(data_dir: Path, caplog: pytest.L
     assert warnings == ["127.0.0.77"]
 
 
-async def test_upload_limit_applies_to_each_client(data_dir: Path) -> None:
+async def test_upload_limit_applies_to_each_client(data_dir: Path, short_hold: None) -> None:
     async with served(data_dir, uploads=1) as (_, client):
         responses = [await client.post(UPLOADS, headers=sent_by(address)) for address in (ALICE, BOB, ALICE)]
         assert [response.status_code for response in responses] == [202, 202, 429]

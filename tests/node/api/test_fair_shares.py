@@ -129,7 +129,7 @@ async def test_share_that_has_to_wait_gets_429_before_the_log_but_can_revoke(
     robot, other = await robot_of(node, "a"), await robot_of(node, "b")
     leaked = document("RoleBinding", "leaked", {"subjects": ["robot:b-ci"], "role": "reader"}, project="a")
     await node.admin.apply(document("Project", "a"), leaked)
-    monkeypatch.setattr(proposer, "MAX_QUEUED_SECONDS", 0)
+    monkeypatch.setattr(proposer, "remaining_hold", lambda: 0.0)
     monkeypatch.setattr(queue, "MAX_WAIT_SECONDS", 0.1)
     with monkeypatch.context() as costly:
         costly.setattr(queue, "FREE_SECONDS", -1000)
@@ -175,6 +175,7 @@ async def test_robots_of_a_project_have_one_share_of_the_streams(
     node: SecuredNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(slots, "MAX_STREAMS", 4)
+    monkeypatch.setattr(slots, "MAX_WAIT_SECONDS", 0.01)
     robots = [await robot_of(node, "a", f"ci{number}") for number in range(4)]
     other = await robot_of(node, "b")
 

@@ -4,6 +4,8 @@ import asyncio
 
 import pytest
 
+from node.http.backlog import SMALL_READ_BYTES
+from node.http.connection import HttpConnection
 from tests.support.http_server import CLOSE_SECONDS, GET, RawHttpClient, on_uvloop, post_request, running_http_server
 from tests.support.waiting import until
 
@@ -101,3 +103,15 @@ async def test_read_that_ends_after_a_chunk_size_is_not_refused(monkeypatch: pyt
         await until(lambda: bool(service.server.cycles))
         await client.send(b"x\r\n0\r\n\r\n")
         assert (await client.read_response()).json["length"] == 0x7001
+
+
+@on_uvloop
+async def test_pressure_does_not_shrink_the_reads_of_a_body_that_is_consumed(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("node.http.backlog.MAX_WAITING_BYTES", -1)
+    reads = []
+    buffer_updated = HttpConnection.buffer_updated
+    monkeypatch.setattr(HttpConnection, "buffer_updated", lambda *call: (reads.append(1), buffer_updated(*call)))
+    async with running_http_server() as service:
+        assert (await service.request(post_request(b"/x", b"b" * 4_000_000))).json["length"] == 4_000_000
+        assert len(reads) < 4_000_000 / SMALL_READ_BYTES / 4
+        assert not service.server.backlog.large_reads

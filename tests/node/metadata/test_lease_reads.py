@@ -24,7 +24,8 @@ from consensus.state.read import lookup_cache
 from consensus.state.read.lookup_cache import LookupCache
 from consensus.state.read.view import ReadTxn, StateReader
 from consensus.system import clock
-from node.errors import BlobUnknown, StateUnconfirmed
+from consensus.system.hold import HOLD_SECONDS, start_hold
+from node.errors import BlobUnknown, ConfirmationDelayed, StateUnconfirmed
 from node.metadata import lease_reads as module
 from node.metadata.lease_reads import LeaseReader, ReadMode, ReadOptions, ReadTrace, read_options
 from tests.support.consensus.commands import REPOSITORY, record
@@ -313,6 +314,34 @@ async def test_read_that_rejects_stale_data_waits_for_an_election(node: Node, op
     node.sync = lambda: 2  # A leader has been elected.
     assert await reading == 2
     assert [each.mode for each in options.traces] == [ReadMode.READ_INDEX]
+
+
+@on_virtual_time
+async def test_clients_write_is_held_through_a_long_election(node: Node) -> None:
+    node.sync = no_leader
+    node.set_status(lease_until=0.0)
+    read_options.set(ReadOptions(writes=True))
+    start_hold()
+    reading = asyncio.create_task(node.lease_reader.read(blob_query(1)))
+    await asyncio.sleep(12)
+    node.sync = lambda: 2
+    node.set_status(leader_contact_at=clock.boottime())
+    assert await reading == 2
+
+
+@on_virtual_time
+async def test_write_that_a_busy_leader_does_not_confirm_is_told_to_retry_after_its_hold(node: Node) -> None:
+    def slow_leader() -> int:
+        node.set_status(leader_contact_at=clock.boottime())
+        raise LogUnavailable("the read index was not applied in time")
+
+    node.sync = slow_leader
+    node.set_status(lease_until=0.0)
+    read_options.set(ReadOptions(writes=True))
+    start_hold()
+    with pytest.raises(ConfirmationDelayed):
+        await node.lease_reader.read(blob_query(1))
+    assert clock.boottime() - START_SECONDS == pytest.approx(HOLD_SECONDS, abs=0.1)
 
 
 @pytest.mark.parametrize(("seconds", "reason"), [(3.0, "but etcd is unavailable"), (6.0, "this region has no quorum")])

@@ -160,10 +160,12 @@ async def test_bandwidth_limit_holds_back_only_a_copy_that_would_take_too_long(c
 
 
 @on_uvloop
-async def test_push_that_finds_no_room_to_wait_warns(cluster, monkeypatch):
+async def test_push_that_finds_no_memory_to_wait_is_refused_and_does_not_get_one_copy(cluster, monkeypatch):
     monkeypatch.setattr(gate, "MAX_WAITING_BLOBS", 1)
     async with default_cluster(cluster) as (eu, _, _):
-        assert "too many blobs" in await push(eu)
+        for content in (EMPTY, LAYER):
+            await eu.push(content)
+        assert (await put_manifest(eu, image(LAYER))).status_code == 429
 
 
 @on_uvloop

@@ -161,13 +161,14 @@ async def test_half_closed_client_receives_response(cluster: InProcessCluster, m
         assert {*answers} == {100, 201}
 
 
+@pytest.mark.usefixtures("short_hold")
 @on_uvloop
 async def test_client_disconnect_cancels_waiting_push(
     cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level("INFO")
     monkeypatch.setattr("node.http.server.MAX_SWEEP_SECONDS", 0.1)
-    monkeypatch.setattr("node.registry.durability.gate.MAX_WAITING", 2)  # One client may use one of these slots.
+    monkeypatch.setattr("node.registry.durability.gate.MAX_WAITING", 1)
     async with three_regions(cluster, ReplicationPolicy()) as (eu, us, ap):
         for content in (EMPTY, b"not there yet"):
             await eu.push(content)
@@ -187,22 +188,23 @@ async def test_client_disconnect_cancels_waiting_push(
 
 
 @on_uvloop
-async def test_single_client_can_use_all_waiting_slots_behind_proxy(
+async def test_push_waits_for_a_slot_until_an_earlier_one_ends(
     cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Behind a proxy all clients count as one, so the per-client connection limit is raised to the total limit."""
-    monkeypatch.setattr("node.registry.durability.gate.MAX_WAITING", 2)
-    cluster.sections["limits"] = {"connections": 100, "connections_per_client": 100}
+    monkeypatch.setattr("node.http.server.MAX_SWEEP_SECONDS", 0.1)
+    monkeypatch.setattr("node.registry.durability.gate.MAX_WAITING", 1)
     async with three_regions(cluster, ReplicationPolicy()) as (eu, us, ap):
         for content in (EMPTY, b"not there yet"):
             await eu.push(content)
+        await us.record_blob(EMPTY, eu.store_id)
         await set_policy((eu, us, ap), durable(deadline_seconds=600))
-        manifest, gate = image(b"not there yet"), eu.services.remote.durability
+        gate = eu.services.remote.durability
         assert isinstance(gate, DurabilityGate)
-        async with waiting_push(eu, manifest), waiting_push(eu, manifest, "v2"):
-            await until(lambda: gate._pushes.used == 2)
-            rejected = await put_manifest(eu, manifest, "v3")
-            assert (rejected.status_code, error_code(rejected)) == (503, "UNAVAILABLE")
+        async with waiting_push(eu, image(b"not there yet")) as first:
+            second = asyncio.create_task(put_manifest(eu, image(), "v2"))
+            await until(lambda: gate._pushes.waiting("127.0.0.1") == 1)
+            first.cancel()
+            assert (await second).status_code == 201
 
 
 @on_uvloop

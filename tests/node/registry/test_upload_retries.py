@@ -21,6 +21,7 @@ from consensus.model.names import RepositoryName
 from consensus.proposer import Proposer
 from node.errors import ContentTooLarge, UploadOutOfOrder, UploadProgress
 from node.http.errors import ClientClosedRequest
+from node.load.backlog import Backlog
 from node.registry import upload_retries, uploads
 from node.registry.checks import AddGrant
 from node.registry.intents import writer
@@ -155,6 +156,7 @@ def memory_client(style: Style, blob_bytes: int = MIB) -> ModelClient:
         mount=lambda requester, repository, digest, source: asyncio.sleep(0, blobs.contains(digest)),
         upload_ids=UploadIds("1" * 32, b"s" * 32),
         limits=UploadLimits(1, 1, blob_bytes),
+        writes=Backlog(),
         checks=Mock(
             authorize_add=lambda *_, **__: asyncio.sleep(0, AddGrant(math.inf, {})),
             reserving=lambda *_: nullcontext(),

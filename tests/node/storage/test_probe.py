@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import AsyncExitStack, closing
 from pathlib import Path
 from typing import NoReturn
+from unittest.mock import Mock
 
 import pytest
 
@@ -27,6 +28,7 @@ from node.storage.uploads import FilesystemUploads
 from replication.stores import InvalidStore, StoreUnavailable
 from tests.support.content import typed_digest
 from tests.support.gateway.node import STORE_ID, in_process_node
+from tests.support.virtual_time import block_loop, on_virtual_time
 from tests.support.waiting import until
 
 DIGEST = typed_digest(b"content")
@@ -110,11 +112,12 @@ async def test_hanging_disk_gets_one_operation(
 
     with monkeypatch.context() as patch:
         patch.setattr(filesystem, function, hang)
-        for name in ("READ_SECONDS",) if state == "failed" else ("WRITE_SECONDS", "WRITE_WAIT_SECONDS"):
-            patch.setattr(probe, name, 0.01)
+        patch.setattr(probe, "READ_SECONDS" if state == "failed" else "WRITE_SECONDS", 0.01)
         patch.setattr(probe, "MARGIN_SECONDS", -0.005)
         try:
-            outcomes = [await check() for _ in range(5)]
+            outcomes = [await check()]
+            patch.setattr(probe, "WRITE_WAIT_SECONDS", 0.01)
+            outcomes += [await check() for _ in range(4)]
             await until(lambda: calls)
             assert len(calls) == 1
         finally:
@@ -124,6 +127,18 @@ async def test_hanging_disk_gets_one_operation(
 
     await check()  # This one may still find the overdue operation.
     assert await check() == PASSED
+
+
+@on_virtual_time
+async def test_late_event_loop_does_not_fail_a_healthy_store() -> None:
+    async def starved(_: float) -> None:
+        for _ in range(3):
+            block_loop(10)
+            await asyncio.sleep(0.01)
+
+    check = StoreProbe(Mock(probe_read=starved, probe_write=starved), lambda: "")
+    assert [await check() for _ in range(3)] == [PASSED] * 3
+    await check.close()
 
 
 async def check_is_unavailable(blobs: FilesystemStore, check: StoreProbe, cause: str) -> None:

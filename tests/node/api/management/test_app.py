@@ -253,6 +253,7 @@ async def test_too_many_requests_wait_and_then_get_429(api: ManagedNode, monkeyp
 
 async def test_streams_have_their_own_limit(api: ManagedNode, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(slots, "MAX_STREAMS", 2)
+    monkeypatch.setattr(slots, "MAX_WAIT_SECONDS", 0.01)
     monkeypatch.setattr(slots, "MAX_REQUESTS", 1)
     async with asyncio.TaskGroup() as group, asyncio.timeout(30):
         tasks = [group.create_task(api.client.get("/events", headers=STREAM)) for _ in range(2)]

@@ -188,6 +188,7 @@ async def test_stalled_upload_is_unlocked_and_keeps_received_bytes(data_dir: Pat
         assert put.status_code == 201
 
 
+@pytest.mark.usefixtures("short_hold")
 @pytest.mark.parametrize(("limits", "max_open"), [({"uploads": 7}, 7), ({"uploads_per_client": 5}, 5)])
 async def test_concurrent_upload_starts_respect_limits(data_dir: Path, limits: dict[str, int], max_open: int) -> None:
     async with in_process_node(data_dir, limits=limits) as node:
@@ -197,6 +198,7 @@ async def test_concurrent_upload_starts_respect_limits(data_dir: Path, limits: d
         assert node.open_upload_count() == max_open
 
 
+@pytest.mark.usefixtures("short_hold")
 async def test_per_client_upload_limit_does_not_affect_other_clients(data_dir: Path) -> None:
     async with in_process_node(data_dir, limits={"uploads_per_client": 2}) as node:
         locations = [await node.start_upload("a") for _ in range(2)]

@@ -127,7 +127,7 @@ def test_error_tree_in_module_docstring_matches_rules() -> None:
         (stores.BlobDenied("x"), 403, "DENIED", {}, None),
         (stores.UploadBusy("x"), 409, "BLOB_UPLOAD_INVALID", {"retry-after": "1"}, None),
         (stores.StoreFull("x"), 507, "STORAGE_FULL", {}, {"request_id": "id"}),
-        (consensus_errors.LogOverloaded("x"), 429, "TOOMANYREQUESTS", {"retry-after": "5"}, None),
+        (registry_errors.NodeBusy("x"), 429, "TOOMANYREQUESTS", {"retry-after": "1"}, None),
         (consensus_errors.LogFull("x"), 507, "STORAGE_FULL", {}, {"request_id": "id"}),
         (consensus_errors.LogUnavailable("x"), 503, "UNAVAILABLE", {"retry-after": "2"}, {"request_id": "id"}),
     ],
@@ -138,6 +138,25 @@ def test_error_maps_to_status_code_headers_and_detail(
     assert respond(error)[:2] == (status, headers)
     (entry,) = respond(error)[2]
     assert (entry["code"], entry.get("detail")) == (code, detail)
+
+
+DOCKER = b"docker/28.2.2 go/go1.24.3 os/linux arch/amd64 %bUpstreamClient(Docker-Client/28.2.2)"
+
+
+@pytest.mark.parametrize(
+    ("user_agent", "error", "status"),
+    [
+        (DOCKER % b"", registry_errors.NodeBusy("x"), 503),
+        (DOCKER % b"", consensus_errors.LogBusy("x"), 503),
+        (DOCKER % b"", access.RateLimited("x", 1), 429),
+        (DOCKER % b"containerd-client/2.0.5 storage-driver/overlayfs ", registry_errors.NodeBusy("x"), 429),
+        (b"containerd/v2.3.0", registry_errors.ConfirmationDelayed("x"), 429),
+    ],
+)
+def test_busy_node_refuses_in_the_way_that_the_client_repeats(user_agent, error, status) -> None:
+    scope = {"method": "POST", "path": "/", "query_string": b"", "headers": [(b"user-agent", user_agent)]}
+    response = errors.error_response(Request(scope, _must_not_be_called, _must_not_be_called), error)
+    assert (response.status, b"retry-after" in dict(response.headers)) == (status, True)
 
 
 def test_out_of_order_error_reports_where_to_resume() -> None:

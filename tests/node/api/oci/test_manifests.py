@@ -10,7 +10,8 @@ import pytest
 
 from chaos.harness.images import IMAGE_INDEX, IMAGE_MANIFEST, descriptor_of, digest_of
 from node.api.oci.context import MAX_BUFFERED_BYTES, MAX_CLIENT_BYTES, ManifestBuffer
-from node.http.errors import ClientLimitExceeded, Overloaded
+from node.errors import NodeBusy
+from node.http.errors import ClientLimitExceeded
 from tests.support.gateway.node import (
     DOCKER,
     InProcessNode,
@@ -329,7 +330,7 @@ def test_manifest_buffer_enforces_total_and_per_client_limits() -> None:
         with pytest.raises(ClientLimitExceeded):
             buffered.acquire(client, 2)
         buffered.acquire(client, 1)
-    with pytest.raises(Overloaded):
+    with pytest.raises(NodeBusy):
         buffered.acquire("10.0.1.0", 1)
     buffered.release(clients[0], 1)
     buffered.acquire("10.0.1.0", 1)

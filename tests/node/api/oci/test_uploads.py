@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator
+from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 
@@ -16,7 +18,7 @@ from consensus.state.read.view import ReadTxn
 from node.access import ALL_REPOSITORIES, Action, Caller
 from node.registry import uploads
 from tests.support.consensus.images import resource
-from tests.support.gateway.node import InProcessNode, error_code, in_process_node
+from tests.support.gateway.node import InProcessNode, error_code, image, in_process_node
 
 BASE = "http://registry"
 UNKNOWN = "sha256:" + "0" * 64
@@ -286,6 +288,7 @@ async def test_concurrent_write_to_upload_returns_409(
     assert (await patch(node, location, ONE))[0] == 202
 
 
+@pytest.mark.usefixtures("short_hold")
 async def test_open_upload_limit_returns_429(data_dir: Path) -> None:
     async with in_process_node(data_dir, limits={"uploads": 2}) as node:
         locations = [await node.start_upload("a") for _ in range(2)]
@@ -294,6 +297,33 @@ async def test_open_upload_limit_returns_429(data_dir: Path) -> None:
             assert (response.status_code, error_code(response)) == (429, "TOOMANYREQUESTS")
             assert int(response.headers["retry-after"]) >= 1
         assert (await patch(node, locations[0], ONE))[0] == 202
+
+
+async def test_upload_beyond_the_open_upload_limit_waits_for_room(data_dir: Path, monkeypatch) -> None:
+    monkeypatch.setattr("node.registry.uploads._ROOM_POLL_SECONDS", 0.01)
+    async with in_process_node(data_dir, limits={"uploads": 1}) as node:
+        location = await node.start_upload("a")
+        held = asyncio.create_task(node.client.post("/v2/a/blobs/uploads/"))
+        assert (await patch(node, location, ONE))[0] == 202
+        assert not held.done()
+        await node.client.delete(location)
+        assert (await held).status_code == 202
+
+
+async def test_new_upload_waits_for_a_full_backlog_and_started_work_does_not(data_dir: Path, short_hold) -> None:
+    async with in_process_node(data_dir) as node:
+        await node.push_blob("a", b"{}")
+        location = await node.start_upload("a")
+        with ExitStack() as writes:
+            for _ in range(100):
+                writes.enter_context(node.registry._writes.item())
+            refused = await node.client.post("/v2/a/blobs/uploads/")
+            assert (refused.status_code, refused.headers["retry-after"]) == (429, "1")
+
+            mounted = await node.client.post(f"/v2/b/blobs/uploads/?mount={digest_of(b'{}')}&from=a")
+            finished = await node.client.put(f"{location}?digest={digest_of(ONE)}", content=ONE)
+            manifest = await node.push_manifest("a", "v1", image())
+            assert [response.status_code for response in (mounted, finished, manifest)] == [201, 201, 201]
 
 
 async def test_oversized_blob_returns_413(data_dir: Path) -> None:

@@ -188,14 +188,16 @@ async def test_logins_fail_at_once_after_a_timeout_until_a_probe_succeeds(
     assert await asyncio.gather(*(client.refresh(provider, each) for each in "ab")) == [ALICE, ALICE]
 
 
-async def test_concurrent_calls_are_limited(
-    client: OidcClient, provider: OidcProvider, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("hold_seconds", [0.0, 20.0])
+async def test_calls_beyond_the_limit_wait_within_their_hold(
+    client: OidcClient, provider: OidcProvider, monkeypatch: pytest.MonkeyPatch, hold_seconds: float
 ) -> None:
-    await client.refresh(provider, "old")
     monkeypatch.setattr(breaker, "MAX_CALLS", 2)
+    monkeypatch.setattr("consensus.system.hold.HOLD_SECONDS", hold_seconds)
+    await client.refresh(provider, "old")
     results = await asyncio.gather(*(client.refresh(provider, "old") for _ in range(3)), return_exceptions=True)
     assert results[:2] == [ALICE, ALICE]
-    assert "too many logins" in str(results[2])
+    assert results[2] == ALICE if hold_seconds else "too many logins" in str(results[2])
 
 
 async def test_only_the_address_that_is_the_name_counts_as_verified(

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator
 from functools import partial
 from pathlib import Path
+from unittest.mock import Mock
 
 import httpx
 import pytest
@@ -14,7 +15,7 @@ from chaos.harness.access import binding
 from node.api.oci.token import DEVICE_GRANT
 from node.auth.credentials import update_resource
 from node.auth.principal import Login
-from node.auth.providers.breaker import MAX_CALLS
+from node.auth.providers.breaker import MAX_CALLS, busy
 from node.auth.providers.identity import ExternalIdentity
 from node.auth.state import EXTERNAL_USER
 from tests.support.access import Credentials, SecuredNode, advance_wall_clock, secured_node
@@ -129,15 +130,15 @@ async def test_a_busy_provider_extends_no_session(
     assert (await node.refresh(session)).status_code == 503
 
     del issuer.responses["/token"]
-    monkeypatch.setattr("node.auth.providers.breaker.MAX_CALLS", 0)
+    monkeypatch.setattr("node.auth.providers.breaker.turn_within_hold", Mock(side_effect=busy("the provider")))
     assert (await node.refresh(session)).status_code == 503
 
 
 async def test_waiting_logins_do_not_keep_a_renewal_from_the_provider(
     node: SecuredNode, issuer: FakeIssuer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    session = (await _log_in(node)).json()["refresh_token"]
     monkeypatch.setattr("node.auth.providers.breaker.MAX_CALLS", 1)
+    session = (await _log_in(node)).json()["refresh_token"]
     issuer.responses["/token"] = (400, {"error": "invalid_grant"})
     issuer.responding.clear()
     issuer.requests.clear()

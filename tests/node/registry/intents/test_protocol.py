@@ -7,6 +7,7 @@ import os
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any, cast
+from unittest.mock import AsyncMock
 
 import httpx
 import pytest
@@ -466,3 +467,21 @@ async def test_records_of_a_repository_are_committed_before_its_rename(
     cluster.log.release()
     await committing
     assert is_linked(cluster, digest)
+
+
+async def test_lookups_of_a_busy_member_share_one_request_and_miss_nothing(
+    cluster: SharedLogCluster, ap: SharedLogMember, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(writer, "BATCH_SECONDS", 600.0)
+    digest = await ap.upload(APP, b"layer")
+    eu = cluster.members["eu"]
+    lookups = eu.registry.intents.lookup
+    monkeypatch.setattr(lookup, "BATCH_SECONDS", 0.05)
+    monkeypatch.setattr(lookups, "_is_busy", lambda: True)
+    monkeypatch.setattr(lookups, "_ask", ask := AsyncMock(side_effect=lookups._ask))
+
+    heads = asyncio.gather(*(eu.head(APP, name) for name in (UNKNOWN, digest, UNKNOWN)))
+    await until(lambda: cluster.log.held)
+    cluster.log.release()
+    assert await heads == [404, 200, 404]
+    assert ask.await_count == 1

@@ -16,8 +16,7 @@ from consensus.model.policy import ReplicationPolicy, build_policy
 from consensus.model.projects import split_name
 from consensus.model.residency import NONE_DENIED
 from consensus.state.read.view import ReadTxn
-from node.config.schema import LimitsConfig
-from node.http.errors import ClientLimitExceeded
+from node.errors import NodeBusy
 from node.registry.durability import gate
 from node.registry.policy import PushWait, push_wait
 from replication.placement.backlog import PlannedFetch, plan
@@ -149,10 +148,12 @@ async def test_change_in_another_project_does_not_make_a_push_wait_again(node: S
     assert await node.services.read(read) == before
 
 
+@pytest.mark.usefixtures("short_hold")
 async def test_own_durability_rule_cannot_fill_the_waiting_slots(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(gate, "MAX_WAITING", 2)
+    monkeypatch.setattr("consensus.system.fair_queue.BORROWING_FACTOR", 1)
     monkeypatch.setattr(gate.DurabilityGate, "_find_blobs", lambda *_: asyncio.Event().wait())
-    waiter = gate.DurabilityGate(Mock(), Mock(), LimitsConfig())
+    waiter = gate.DurabilityGate(Mock(), Mock())
     wait = PushWait(2, 30, is_required=True, is_project_rule=True, denied=NONE_DENIED)
 
     def push(repository: str, address: str) -> Awaitable[object]:
@@ -160,7 +161,7 @@ async def test_own_durability_rule_cannot_fill_the_waiting_slots(monkeypatch: py
 
     async with in_background(cast(Awaitable[None], push("team/app", "192.0.2.1"))):
         await until(lambda: waiter._pushes.used == 1)
-        with pytest.raises(ClientLimitExceeded):
+        with pytest.raises(NodeBusy):
             await push("team/web", "192.0.2.2")
         async with in_background(cast(Awaitable[None], push("other/app", "192.0.2.3"))):
             await until(lambda: waiter._pushes.used == 2)

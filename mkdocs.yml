@@ -153,6 +153,7 @@ nav:
           - contributing/internals/clocks.md
           - contributing/internals/content-checks.md
           - contributing/internals/scanning.md
+          - contributing/internals/overload.md
           - contributing/internals/dos-protection.md
       - Design decisions:
           - contributing/decisions/index.md

@@ -177,6 +177,19 @@ tests:
         eval_time: 35m
         exp_samples:
           - {value: 1, labels: '{alertname="MeridianCorruptBlobs", severity="warning", instance="eu-1"}'}
+  - name: One member is busy for a burst of three minutes, and another one from minute 10 on.
+    interval: 1m
+    input_series:
+      - {series: 'up{job="meridian", instance="eu-1"}', values: 1x40}
+      - {series: 'meridian_caught_up{job="meridian", instance="eu-1"}', values: 1x40}
+      - {series: 'meridian_health_check{job="meridian", instance="eu-1", check="load", state="warning"}', values: 0x9 1x30}
+      - {series: 'meridian_health_check{job="meridian", instance="us-1", check="load", state="warning"}', values: 0x9 1x2 0x27}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 15m}
+      - expr: *firing
+        eval_time: 35m
+        exp_samples:
+          - {value: 1, labels: '{alertname="MeridianMemberBusy", severity="warning", instance="eu-1"}'}
   - name: The events in the rollback window approach their limit.
     interval: 1m
     input_series:

@@ -128,7 +128,7 @@ groups:
       - alert: MeridianHealthCheckFailing
         expr: |
           max by (job, instance, check, process) (
-            meridian_health_check{job="meridian", state!="ok"} == 1
+            meridian_health_check{job="meridian", check!="load", state!="ok"} == 1
             or label_replace(
               abs(meridian_clock_timestamp_seconds{job="meridian"} - timestamp(meridian_clock_timestamp_seconds)) > 30,
               "check", "clock", "", "")
@@ -252,6 +252,17 @@ groups:
           summary: A certificate expires within 14 days.
           description: The {{ $labels.certificate }} certificate of {{ $labels.instance }} must be renewed.
           runbook_url: https://docs.example.com/meridian/reference/alerts/#meridiancertificateexpiring
+      - alert: MeridianMemberBusy
+        expr: |
+          max by (job, instance) (
+            avg_over_time(meridian_health_check{job="meridian", check="load", state="warning"}[10m])
+          ) > 0.5
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Clients have been waiting at a member for minutes.
+          description: Requests wait in the queues of {{ $labels.instance }}. `meridian status` shows what waits there.
+          runbook_url: https://docs.example.com/meridian/reference/alerts/#meridianmemberbusy
       - alert: MeridianHistoryFull
         expr: max by (job) (meridian_history_usage_ratio{job="meridian"}) > 0.6
         for: 5m

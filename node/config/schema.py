@@ -273,7 +273,9 @@ class LimitsConfig(ConfigSection, frozen=True):
     ] = 12288
     uploads: Annotated[
         Positive,
-        Meta(description="The maximum number of open uploads on this node. Further uploads get HTTP 429."),
+        Meta(
+            description="The maximum number of open uploads on this node. Further uploads wait, and then get HTTP 429."
+        ),
     ] = 20000
     uploads_per_client: Annotated[
         Positive,

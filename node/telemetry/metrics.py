@@ -79,7 +79,9 @@ LOOP_DELAY_SECONDS = Histogram(
     REQUEST_BUCKETS,
     process=("gateway", "metadata", "replicator", "maintenance"),
 )
-UPLOAD_LIMIT = Gauge("meridian_upload_limit", "Uploads on which the node works at once while others are waiting.")
+UPLOAD_LIMIT = Gauge(
+    "meridian_upload_limit", "The limit on the uploads in progress, as of the last time that an upload waited."
+)
 QUEUE_WAITING = Gauge(
     "meridian_queue_waiting", "Requests that are waiting for their turn, by queue.", "queue", summed=True
 )

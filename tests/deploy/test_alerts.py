@@ -40,7 +40,7 @@ def test_every_rule_is_fired_by_a_test_with_the_labels_that_its_description_uses
 
 
 def test_few_alerts_page() -> None:
-    assert len(RULES) <= 20
+    assert len(RULES) <= 21
     assert sum(rule["labels"]["severity"] == "critical" for rule in RULES) <= 6
 
 

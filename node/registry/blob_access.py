@@ -17,6 +17,7 @@ from consensus.model.names import Digest, RepositoryName, StoreId
 from consensus.model.projects import project_of
 from consensus.state.read.view import StateReader
 from consensus.system.tasks import first_result
+from consensus.system.timeouts import timeout_in_steps, wait_in_steps
 from node.access import ReadGrant
 from node.cluster.members import read_layout
 from node.config.schema import NodeConfig
@@ -28,7 +29,7 @@ from node.metadata.lease_reads import ReadMode, read_options
 from node.registry.integrity.reader import CheckedReader, CopyCheck
 from node.registry.integrity.verifier import CorruptCopy, PullVerifier
 from node.registry.remote import failover
-from node.registry.remote.failover import FailoverReader, LocalSource
+from node.registry.remote.failover import FailoverReader, LocalSource, SharedWait
 from replication.fetch.sources import BlobRequest, HoldersUnreachable, SourcesUnreachable
 from replication.peers.messages import TransferCause, TransferReason
 from replication.placement.scan import build_blob_request, is_denied
@@ -104,6 +105,7 @@ class BlobAccess:
         self._health = health
         self._node = node
         self._store = LocalSource(partial(health.has_reported_failure, Check.STORE), _hedge_delay)
+        self._stuck = SharedWait(self._until_stuck)
 
     async def open(self, grant: ReadGrant, size_bytes: int, start: int, stop: int) -> BlobReader:
         """Open the bytes [start, stop) of a blob for sequential reading. The caller closes the reader.
@@ -130,7 +132,7 @@ class BlobAccess:
             return await pass_through(start, stop)
 
         request = self._request(grant, size_bytes)
-        replicator = LocalSource(self._remote.is_replicator_unresponsive, partial(self._until_stuck, self._remote))
+        replicator = LocalSource(self._remote.is_replicator_unresponsive, self._stuck.wait)
         try:
             download = partial(self._remote.open, request, start, stop)
             reader = await replicator.run(download, partial(pass_through, start, stop), _close)
@@ -183,7 +185,7 @@ class BlobAccess:
                 return await check_and_presign()
         elif not self._store.has_failed():
             with suppress(BlobNotFound, StoreFailed, TimeoutError):
-                async with asyncio.timeout(failover.HEDGE_SECONDS):
+                async with timeout_in_steps(failover.HEDGE_SECONDS):
                     return await check_and_presign()
         return ""
 
@@ -245,7 +247,7 @@ class BlobAccess:
                 "so it accepts no pushes. Push to another region, or retry later."
             )
 
-    async def _until_stuck(self, remote: RemoteBlobSource) -> None:
+    async def _until_stuck(self) -> None:
         """Return once a download cannot be expected to continue, because of the replicator or of the store."""
 
         async def until_store_fault() -> None:
@@ -254,7 +256,8 @@ class BlobAccess:
                 if self._health.has_reported_fault(Check.STORE):
                     return
 
-        await first_result(remote.until_replicator_unresponsive(), until_store_fault())
+        assert self._remote
+        await first_result(self._remote.until_replicator_unresponsive(), until_store_fault())
 
     async def _open_checked(self, grant: ReadGrant, size_bytes: int, start: int, stop: int) -> BlobReader:
         """Open the stored copy, and have it checked if that is due. Raises BlobNotFound if it is missing or corrupt."""
@@ -334,7 +337,7 @@ class BlobAccess:
 
 
 async def _hedge_delay() -> None:
-    await asyncio.sleep(failover.HEDGE_SECONDS)
+    await wait_in_steps(asyncio.get_running_loop().create_future(), failover.HEDGE_SECONDS)
 
 
 def _close(reader: BlobReader) -> None:

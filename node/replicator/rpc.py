@@ -1,10 +1,10 @@
 """The calls from a node's gateways to its replicator (see `node.runtime.ipc_calls`).
 
-`subscribe`, `acquire_bandwidth` and `until_inventory_changed` are streams, because they have no deadline and must end
-when the caller gives up.
+`subscribe`, `acquire_bandwidth`, `until_inventory_changed` and `ping` are streams, because they have no deadline and
+must end when the caller gives up.
 
-`subscribe` sends only progress. Gateways read the blob's bytes directly from the partial download on disk. The first
-message is sent immediately, and further messages follow at least every few seconds.
+`subscribe` sends only progress. Gateways read the blob's bytes directly from the partial download on disk. A
+subscription is silent while it waits, so any message on the connection shows that the replicator is working.
 """
 
 from __future__ import annotations
@@ -24,25 +24,23 @@ from consensus.model.names import Digest, StoreId
 from consensus.model.parts import valid_part_digests
 from consensus.system import clock
 from consensus.system.tasks import first_result
-from consensus.system.timeouts import timeout_in_steps
 from node.metadata.rpc import STATUS_TIMEOUT_SECONDS
+from node.replicator.silence import SilenceTimer
 from node.runtime.ipc import IpcClient
 from node.runtime.ipc_calls import CallRequest, ipc_call, ipc_stream, serve_calls
 from replication import stores
 from replication.durability.upload_prefetch import UploadPrefetcher
 from replication.fetch import sources
 from replication.fetch.fetcher import Fetcher
-from replication.fetch.progress import HEARTBEAT_SECONDS
 from replication.fetch.sources import BlobRequest, ReplicatorUnavailable, TransferError
 from replication.peers.directory import PeerDirectory
 from replication.peers.messages import RemoteUpload
 from replication.reports import MemberReport, PullStatsReport, ReplicatorReport
 
 CONNECT_TIMEOUT_SECONDS = 6.0  # Long enough for a crashed replicator to be restarted.
-SILENCE_SECONDS = 3 * HEARTBEAT_SECONDS
+SILENCE_SECONDS = 15.0  # After this silence, the subscriptions that the replicator has answered fail too.
 UNLIMITED_CACHE_SECONDS = 1.0  # How long not to ask for bandwidth after finding no limit or getting no response.
-MAX_FAILED_CHECKS = 3  # After this many failed status checks in a row, the replicator is considered hung or dead.
-CHECK_INTERVAL_SECONDS = 1.0  # The pause before the first status check, and after one that has succeeded.
+UNRESPONSIVE_SECONDS = 3.5  # After this silence, the replicator is considered hung or dead.
 MAX_PREFETCH_BLOBS = 256  # Per call.
 MAX_PREFETCH_PARTS_BYTES = 256 * 1024  # Bytes of part digests per message.
 
@@ -71,6 +69,10 @@ _FETCH_ERRORS = (
 )
 
 
+class RangeQueued(msgspec.Struct, frozen=True, tag=True, array_like=True):
+    """The blob waits for its turn until the next message."""
+
+
 class DownloadStarted(msgspec.Struct, frozen=True, tag=True, array_like=True):
     """The data is in the download with this ID, and the range is readable up to the offset `limit`."""
 
@@ -90,7 +92,7 @@ class RangeComplete(msgspec.Struct, frozen=True, tag=True, array_like=True):
     download_id: str
 
 
-RangeProgress = DownloadStarted | RangeReadable | RangeComplete
+RangeProgress = RangeQueued | DownloadStarted | RangeReadable | RangeComplete
 
 
 @dataclass(frozen=True, slots=True)
@@ -133,14 +135,14 @@ class _Service:
         self._read_tracker = read_tracker
 
     @ipc_stream(raises=_FETCH_ERRORS)
-    async def subscribe(self, request: BlobRequest, start: int, stop: int) -> AsyncGenerator[RangeProgress | None]:
+    async def subscribe(self, request: BlobRequest, start: int, stop: int) -> AsyncGenerator[RangeProgress]:
         _check_parts(request)
-        yield None  # The request has been accepted.
-
         subscription = self._fetcher.subscribe(request, start, stop)
         transfer = subscription.transfer
         id_sent = False
         try:
+            if transfer.is_queued:
+                yield RangeQueued()
             async for limit in subscription.updates():
                 if id_sent or transfer.download is None:
                     yield RangeReadable(limit)
@@ -150,6 +152,10 @@ class _Service:
             yield RangeComplete(transfer.download.download_id if transfer.download else "")
         finally:
             subscription.unsubscribe()
+
+    @ipc_stream()
+    async def ping(self) -> AsyncGenerator[bool]:
+        yield True
 
     @ipc_stream()
     async def acquire_bandwidth(self, store: StoreId, count: int) -> AsyncGenerator[bool]:
@@ -238,12 +244,12 @@ async def serve_replicator(
 class ReplicatorClient:
     """A gateway's client for the replicator. It reconnects automatically.
 
-    `is_unresponsive` is true from the end of `until_unresponsive` to the next successful call.
+    `is_unresponsive` is true from the end of `until_unresponsive` to the next response.
     """
 
     def __init__(self, socket: Path) -> None:
         self.is_unresponsive = False
-        self._responded_at = float("-inf")
+        self._silence = SilenceTimer(self._ping)
         self._ipc = IpcClient(socket)
         self._unlimited_until: dict[StoreId, float] = {}
 
@@ -252,18 +258,18 @@ class ReplicatorClient:
 
         Raises:
             TransferError, StoreError: the replicator could not fetch or store the blob.
-            ReplicatorUnavailable: the replicator did not respond within CONNECT_TIMEOUT_SECONDS, disconnected, or sent
-                nothing for SILENCE_SECONDS.
+            ReplicatorUnavailable: the replicator disconnected, or sent nothing to any caller for SILENCE_SECONDS.
+                Before the first message of this call, the limit is CONNECT_TIMEOUT_SECONDS.
         """
         responses = _Service.subscribe.request(request, start, stop).send(self._ipc)
         seconds = CONNECT_TIMEOUT_SECONDS
         try:
             while True:
-                async with timeout_in_steps(seconds):
+                async with self._silence.limit(seconds):
                     progress = await anext(responses)
                 seconds = SILENCE_SECONDS
-                if progress is not None:
-                    yield progress
+                self._record_response()
+                yield progress
         except TransferError as error:
             error.digest = request.digest
             raise
@@ -327,13 +333,12 @@ class ReplicatorClient:
                 await anext(responses, None)
 
     async def until_unresponsive(self) -> None:
-        """Keep checking the replicator's status, and return once MAX_FAILED_CHECKS checks in a row have failed."""
-        failed_checks = 0
-        while failed_checks < MAX_FAILED_CHECKS and not self.is_unresponsive:
-            if not failed_checks:
-                await asyncio.sleep(CHECK_INTERVAL_SECONDS)
-            has_just_responded = clock.monotonic() - self._responded_at < CHECK_INTERVAL_SECONDS
-            failed_checks = 0 if has_just_responded or await self.status() else failed_checks + 1
+        """Return once the replicator has sent nothing for UNRESPONSIVE_SECONDS, although it was asked to."""
+        if self.is_unresponsive:
+            return
+        with suppress(TimeoutError):
+            async with self._silence.limit(UNRESPONSIVE_SECONDS):
+                await asyncio.Event().wait()
         self.is_unresponsive = True
 
     async def prefetch_upload(self, upload: RemoteUpload, blob: BlobRequest | None) -> int | None:
@@ -365,7 +370,18 @@ class ReplicatorClient:
 
     async def close(self) -> None:
         """Close the connection, which fails the calls in progress."""
+        self._silence.stop()
         await self._ipc.close()
+
+    async def _ping(self) -> None:
+        with suppress(OSError, InvalidCommand):
+            async with aclosing(_Service.ping.request().send(self._ipc)) as responses:
+                async for _ in responses:
+                    self._record_response()
+
+    def _record_response(self) -> None:
+        self.is_unresponsive = False
+        self._silence.record_response()
 
     async def _try_send[T](self, request: CallRequest[T], *, wait_for_server: bool = False) -> T | None:
         """Return the result of a call, or None if it fails or takes longer than STATUS_TIMEOUT_SECONDS."""
@@ -373,8 +389,7 @@ class ReplicatorClient:
             result = await request.send(self._ipc, STATUS_TIMEOUT_SECONDS, wait_for_server=wait_for_server)
         except OSError, InvalidCommand:
             return None
-        self.is_unresponsive = False
-        self._responded_at = clock.monotonic()
+        self._record_response()
         return result
 
 

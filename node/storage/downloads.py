@@ -240,9 +240,10 @@ class FilesystemDownloads:
     def _resume_or_begin(
         self, header: DownloadStateHeader, part_digests: PartDigests | None, spare_bytes: int
     ) -> LockedDownload:
+        running = {download.directory.name for download in self._active if download.is_locked}
         resumable = (
             LockedDownload.resume(self._store, candidate, header, part_digests)
-            for candidate in _list_subdirectories(self._directory)
+            for candidate in _list_subdirectories(self._directory, skipped=running)
         )
         locked = next(filter(None, resumable), None) or self._begin_from_upload(header, part_digests)
 
@@ -326,6 +327,8 @@ def discard_partial_copies(data_dir: Path, digests: Collection[Digest]) -> None:
         raise StoreFailed(f"{active[0]} is still being downloaded")
 
 
-def _list_subdirectories(directory: Path) -> list[Path]:
+def _list_subdirectories(directory: Path, skipped: Collection[str] = ()) -> list[Path]:
     with disk_errors("listing downloads"):
-        return [directory / name for name in os.listdir(directory) if _DOWNLOAD_ID.fullmatch(name)]
+        return [
+            directory / name for name in os.listdir(directory) if name not in skipped and _DOWNLOAD_ID.fullmatch(name)
+        ]

@@ -20,6 +20,7 @@ from typing import Protocol
 from consensus.model.names import Digest, StoreId
 from consensus.system import clock
 from consensus.system.tasks import run_all
+from consensus.system.timeouts import timeout_in_steps
 from replication.fetch.ratelimit import BandwidthLimiter
 from replication.fetch.sources import BlobRequest, Priority
 from replication.peers.directory import PeerError
@@ -27,6 +28,7 @@ from replication.peers.messages import MAX_BATCH_BLOBS, MAX_BATCHED_BLOB_BYTES, 
 from replication.stores import DownloadBatch, DownloadStore, StoreError
 
 MAX_BATCHES = 32  # Further blobs wait in their work source. Each batch holds up to MAX_BATCHED_BLOB_BYTES in memory.
+MAX_BATCHES_BESIDE_READERS = 2  # While clients wait for other blobs, which need the link and the CPU.
 MAX_COMMITS = 4  # At a time. This leaves threads for the transfers that have readers.
 MAX_WINDOW_SHARE = 4  # A blob that is larger than this part of the LEDBAT window needs a transfer, which has slices.
 RESPONSE_SECONDS = 10.0  # The time for a whole response.
@@ -64,7 +66,8 @@ class BatchFetcher:
 
     `on_stored` gets each blob that is now present, with the batch's store and the seconds that the fetch took, or None
     if the blob was there already. `on_done` is called after each batch. The owner must take the blobs that were not
-    stored from `failed`. A batch fails if `is_wanted` returns False for one of its blobs.
+    stored from `failed`. A batch fails if `is_wanted` returns False for one of its blobs. `has_readers` returns whether
+    clients are waiting for any blob.
     """
 
     def __init__(
@@ -74,6 +77,7 @@ class BatchFetcher:
         limiter: BandwidthLimiter,
         *,
         is_wanted: Callable[[Digest], bool],
+        has_readers: Callable[[], bool],
         on_stored: StoredObserver,
         on_done: Callable[[], None],
     ) -> None:
@@ -83,6 +87,7 @@ class BatchFetcher:
         self._downloads = downloads
         self._limiter = limiter
         self._is_wanted = is_wanted
+        self._has_readers = has_readers
         self._on_stored = on_stored
         self._on_done = on_done
         self._unsent: dict[tuple[StoreId, Priority], _Batch] = {}
@@ -93,7 +98,7 @@ class BatchFetcher:
     @property
     def is_full(self) -> bool:
         """Whether no more blobs should be added until a batch has ended."""
-        return len(self._tasks) >= MAX_BATCHES
+        return len(self._tasks) >= (MAX_BATCHES_BESIDE_READERS if self._has_readers() else MAX_BATCHES)
 
     def try_add(self, request: BlobRequest) -> bool:
         """Add a small copy or repair to a batch for its nearest source, or return False. Call `send_all` afterwards."""
@@ -190,7 +195,7 @@ class BatchFetcher:
             if clock.monotonic() < self._paused_until.get(batch.store, 0.0):
                 return contents
             try:
-                async with asyncio.timeout(RESPONSE_SECONDS), source.stream_batch(batch.store, blobs) as stream:
+                async with timeout_in_steps(RESPONSE_SECONDS), source.stream_batch(batch.store, blobs) as stream:
                     on_response()
                     digests = (request.digest for request in requests)
                     async for content in stream:

@@ -2,7 +2,7 @@
 
 Each blob is fetched once, however many readers request it. Transfers have three levels of priority:
 
-1. Blobs that a reader is waiting for.
+1. Blobs that a reader is waiting for. If there are too many, they wait for their turn (`replication.fetch.queue`).
 2. Blobs that will probably be requested soon, and blobs whose readers have all left. Only a few of these run at a time,
    and while any reader is waiting they use few range requests. The others pause. A transfer without readers that blocks
    a more urgent one is suspended and resumed later.
@@ -16,13 +16,12 @@ small image arrive together. Small copies and repairs are fetched in batches (`r
 from __future__ import annotations
 
 import asyncio
-import logging
 import math
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
 from functools import cache, partial
-from typing import TYPE_CHECKING, NamedTuple, Self
+from typing import NamedTuple, Self
 
 from consensus.model.names import Digest, StoreId
 from consensus.system import clock, tracing
@@ -30,34 +29,35 @@ from consensus.system.turns import in_turns, may_take_more
 from replication.fetch import stripes
 from replication.fetch.batches import BatchFetcher, BatchSource
 from replication.fetch.delta import DeltaContext
-from replication.fetch.outcomes import BytesBySource, TransferObserver, TransferRecord, failure_outcome
+from replication.fetch.outcomes import TransferObserver
 from replication.fetch.progress import RangeSubscription
+from replication.fetch.queue import BlobQueue, Place
 from replication.fetch.ratelimit import PASSTHROUGH_CONSUMER, UNLIMITED, BandwidthLimiter
+from replication.fetch.results import ResultRecorder, describe_transfer
 from replication.fetch.scheduler import MAX_REQUESTS
 from replication.fetch.sources import (
     AdvertisedSources,
-    BlobLost,
     BlobRequest,
     BlobSource,
+    Deliveries,
     Priority,
     SourceBlocklist,
     SourcesUnreachable,
     TooManyTransfers,
+    TransferAborted,
     TransferError,
 )
 from replication.fetch.stats import FetchStats, MemberReports
 from replication.fetch.transfer import Transfer
 from replication.fetch.work_source import ChainedWorkSource, WorkSource
 from replication.peers.inventory import PROPAGATION_SECONDS, CacheIndex, EmptyCacheIndex
+from replication.peers.messages import TransferCause
 from replication.reports import ReplicatorReport
 from replication.stores import BlobStore, DownloadStore
 
-if TYPE_CHECKING:
-    from opentelemetry.trace import Span
-
 # Transfers that have readers or are fully received. The overall limit is BACKGROUND_TRANSFERS higher.
 MAX_TRANSFERS = 48  # One project can have two thirds of these, and of the subscriptions.
-MAX_SUBSCRIPTIONS = 6144
+MAX_SUBSCRIPTIONS = 12_288  # Including those of queued blobs. Each gateway needs one for all readers of a range.
 MAX_TOTAL_REQUESTS = 48  # Across all transfers, although each running transfer gets at least one.
 MAX_PREFETCH_QUEUE = 256  # The length of the prefetch queue.
 MAX_COPY_QUEUE = 4096  # The length of the queue of second copies, which the leader refills.
@@ -71,8 +71,6 @@ MAX_BACKGROUND_TRANSFERS = 8  # Including those. Applies separately to planned t
 TIME_SLICE_SECONDS = 300.0  # The minimum time that a planned transfer runs before it is suspended for another.
 MAX_DEFERRED = 32  # The number of planned transfers that can be suspended and waiting to resume.
 DEFER_SECONDS = 1800.0  # A deferred transfer is next in line after this time, before its partial download expires.
-
-log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,7 +124,6 @@ class Fetcher:
         self._source = source
         self._blobs = blobs
         self._downloads = downloads
-        self._observe = observe
         self._has_gossip = cache_index is not None
         self._cache_index = cache_index or EmptyCacheIndex()
         self._work_source = work_source or ChainedWorkSource()
@@ -139,13 +136,20 @@ class Fetcher:
             downloads,
             self._limiter,
             is_wanted=is_wanted,
+            has_readers=lambda: bool(self._readers),
             on_stored=self._record_batched,
             on_done=self.start_background,
         )
         self._planned: set[Transfer] = set()  # The transfers that came from the work source.
         self._blocklist = SourceBlocklist()
         self._stats = FetchStats()
-        self._transfers: dict[Digest, Transfer] = {}
+        self._results = ResultRecorder(observe, self._cache_index, self._stats, self._blocklist)
+        self._deliveries = Deliveries()
+        self._transfers: dict[Digest, Transfer] = {}  # Those that have started.
+        self._queued: dict[Digest, Transfer] = {}  # Those that wait for a slot. Each has a reader.
+        self._queue = BlobQueue(MAX_TRANSFERS)
+        self._places: dict[Transfer, Place] = {}
+        self._readers = Counter[str]()  # The number of subscriptions by project.
         self._prefetch_queue: deque[BlobRequest] = deque()
         self._copy_queue: dict[Digest, BlobRequest] = {}
         self._deferred: deque[_DeferredFetch] = deque()
@@ -156,6 +160,10 @@ class Fetcher:
         return self
 
     async def __aexit__(self, *_: object) -> None:
+        for transfer in list(self._queued.values()):
+            self._leave_queue(transfer)
+            transfer.failure = TransferAborted("the node is shutting down", transfer.blob_request.digest)
+            transfer.notify()
         await self._batches.close()
         tasks = [*self._tasks.values()]
         for task in tasks:
@@ -168,7 +176,7 @@ class Fetcher:
         transfers = self._transfers.values()
         return FetcherStatus(
             transfers=len(transfers) + len(self._batches.digests),
-            subscriptions=sum(len(transfer.subscriptions) for transfer in transfers),
+            subscriptions=self._readers.total(),
             requests_in_flight=sum(transfer.requests_in_flight for transfer in transfers),
             waiting=len(self._prefetch_queue),
         )
@@ -187,51 +195,76 @@ class Fetcher:
         return self._stats.misses
 
     def subscribe(self, request: BlobRequest, start: int, stop: int) -> RangeSubscription:
-        """Subscribe to the bytes from `start` to `stop` (exclusive), starting a transfer if necessary.
+        """Subscribe to the bytes from `start` to `stop` (exclusive), starting or queueing a transfer if necessary.
 
         Raises:
             SourcesUnreachable: every source of the blob is blocked for sending corrupt data.
-            TooManyTransfers: the limit on transfers or subscriptions has been reached.
+            TooManyTransfers: the project has used up its part of MAX_SUBSCRIPTIONS.
         """
-        existing = self._transfers.get(request.digest)
+        existing = self._transfers.get(request.digest) or self._queued.get(request.digest)
         if existing is None or not existing.was_requested:
             self._stats.record_miss()
         try:
-            return self._subscribe(request, start, stop)
+            return self._subscribe(request, existing, start, stop)
         except TransferError as error:
             self._stats.record_failure(request.digest, error)
             raise
 
-    def _subscribe(self, request: BlobRequest, start: int, stop: int) -> RangeSubscription:
-        if self.status.subscriptions >= MAX_SUBSCRIPTIONS:
-            raise TooManyTransfers(
-                f"{MAX_SUBSCRIPTIONS} requests are already waiting for blobs; retry later", request.digest
-            )
-        transfer = self._transfers.get(request.digest)
-        is_first_reader = transfer is None or not transfer.subscriptions
-        self._check_share(request, is_first_reader=is_first_reader)
-        if transfer is None:
-            self._make_room(request.digest)
-            transfer = self._start(request)
-        if is_first_reader:
-            transfer.project = request.project
+    def _subscribe(self, request: BlobRequest, existing: Transfer | None, start: int, stop: int) -> RangeSubscription:
+        readers = self._readers[request.project]
+        if not may_take_more(readers, self._readers.total(), MAX_SUBSCRIPTIONS):
+            raise TooManyTransfers(f"{self._readers.total()} requests are already waiting for blobs", request.digest)
+
+        transfer = existing or self._create(request)
+        is_first_reader = not transfer.subscriptions
         transfer.reader_sources.update(request.sources)
         subscription = transfer.subscribe(start, stop)
-        self._rebalance()
+        subscription.on_end = partial(self._on_unsubscribed, transfer, request.project)
+        self._readers[request.project] += 1
+
+        if existing is None:
+            transfer.is_queued = True
+            self._queued[request.digest] = transfer
+            self._places[transfer] = self._queue.join(
+                _share_of(request), request.size_bytes, partial(self._on_admitted, transfer)
+            )
+        elif is_first_reader:
+            if transfer not in self._places:
+                self._places[transfer] = self._queue.take(_share_of(request), request.size_bytes)
+            self._rebalance()
         return subscription
 
-    def _check_share(self, request: BlobRequest, *, is_first_reader: bool) -> None:
-        """Raise TooManyTransfers if the request's project has used up its share of the transfers or subscriptions."""
-        busy = [transfer for transfer in self._transfers.values() if transfer.subscriptions]
-        own = [transfer for transfer in busy if request.project and transfer.project == request.project]
-        if not own:
+    def _on_admitted(self, transfer: Transfer) -> None:
+        """Start a queued transfer, and suspend an idle one if there are too many."""
+        del self._queued[transfer.blob_request.digest]
+        transfer.is_queued = False
+        if self._is_full() and (idle := self._idle()):
+            self._suspend(idle[-1])
+        self._start(transfer)
+        self._rebalance()
+
+    def _on_unsubscribed(self, transfer: Transfer, project: str) -> None:
+        """Drop a queued transfer that has lost its last reader. One that has started continues in the background."""
+        self._readers[project] -= 1
+        if not self._readers[project]:
+            del self._readers[project]
+        if transfer.subscriptions or transfer not in self._places:
             return
 
-        own_readers = sum(len(transfer.subscriptions) for transfer in own)
-        has_transfer = not is_first_reader or may_take_more(len(own), len(busy), MAX_TRANSFERS)
-        if not has_transfer or not may_take_more(own_readers, self.status.subscriptions, MAX_SUBSCRIPTIONS):
-            message = f"{own_readers} requests are already waiting for {len(own)} blobs of project {request.project}"
-            raise TooManyTransfers(f"{message}; retry later", request.digest)
+        if transfer.is_queued:
+            self._leave_queue(transfer)
+            return
+        if transfer.idle:
+            self._queue.leave(self._places.pop(transfer))
+        self._rebalance()
+
+    def _leave_queue(self, transfer: Transfer) -> None:
+        del self._queued[transfer.blob_request.digest]
+        self._queue.leave(self._places.pop(transfer))
+        self._work_source.on_finished(transfer.blob_request.digest, stored=False, tried=False)
+
+    def _has_transfer(self, digest: Digest) -> bool:
+        return digest in self._transfers or digest in self._queued
 
     async def acquire_bandwidth(self, store: StoreId, count: int) -> bool:
         """Wait for bandwidth to pass `count` bytes from `store` through to a client without storing them.
@@ -253,7 +286,8 @@ class Fetcher:
             self._copy_queue = {request.digest: request for request in queue}
 
         prefetches = [request for request in requests if request.priority is not Priority.POLICY]
-        known = {*self._transfers, *(request.digest for request in self._prefetch_queue)}
+        prefetches = [request for request in prefetches if not self._has_transfer(request.digest)]
+        known = {request.digest for request in self._prefetch_queue} if prefetches else set()
         if added := [request for request in prefetches if request.digest not in known]:
             self._prefetch_queue = deque(_queue_of([*self._prefetch_queue, *added], MAX_PREFETCH_QUEUE))
         if copies or added:  # A push that waits for a blob repeats its request.
@@ -268,18 +302,6 @@ class Fetcher:
 
         self._blocking_tasks[digest] = task
         task.add_done_callback(on_done)
-
-    def _make_room(self, digest: Digest) -> None:
-        """Make room for a blob that a reader has requested, suspending an idle transfer if necessary.
-
-        Raises:
-            TooManyTransfers: MAX_TRANSFERS transfers that cannot be suspended are already running.
-        """
-        idle = self._idle()
-        if len(self._transfers) - len(idle) >= MAX_TRANSFERS:
-            raise TooManyTransfers(f"{MAX_TRANSFERS} blobs are already being fetched; retry later", digest)
-        if self._is_full():
-            self._suspend(idle[-1])
 
     def _idle(self) -> list[Transfer]:
         """Return the idle transfers, ordered so that the last one is the first to be paused or suspended."""
@@ -310,18 +332,24 @@ class Fetcher:
         if self._transfers.get(transfer.blob_request.digest) is transfer:
             del self._transfers[transfer.blob_request.digest]
             self._stats.record_end(transfer)
+        if place := self._places.pop(transfer, None):
+            self._queue.leave(place)
 
-    def _start(self, request: BlobRequest) -> Transfer:
+    def _create(self, request: BlobRequest) -> Transfer:
         request = self._blocklist.without_blocked(self._with_cached_sources(request), clock.monotonic())
-        transfer = Transfer(
+        return Transfer(
             request,
             self._source,
             self._advertised_sources(request),
-            self._rebalance,
+            self._deliveries,
             limiter=self._limiter,
             is_wanted=partial(self._is_wanted, request.digest),
             delta=self._delta,
         )
+
+    def _start(self, transfer: Transfer) -> Transfer:
+        request = transfer.blob_request
+        transfer.started_at = clock.monotonic()
         lock_holders = [task for other, task in self._tasks.items() if other.blob_request.digest == request.digest]
         if request.digest in self._blocking_tasks:
             lock_holders.append(self._blocking_tasks[request.digest])
@@ -359,12 +387,20 @@ class Fetcher:
             background = [transfer for transfer in self._transfers.values() if not transfer.subscriptions]
             unplanned = [transfer for transfer in background if transfer not in self._planned]
             has_slot = len(unplanned) < MAX_BACKGROUND_TRANSFERS and _used_slots(unplanned) < BACKGROUND_TRANSFERS
-            if self._prefetch_queue and has_slot:
-                self._start_in_background(self._prefetch_queue.popleft())
+            if has_slot and (request := self._next_prefetch()):
+                self._start_in_background(request)
             elif not self._start_planned(background):
                 break
         self._batches.send_all()
         self._rebalance()
+
+    def _next_prefetch(self) -> BlobRequest | None:
+        """Take the first prefetch whose share has room. The readers of any other would overtake the queued ones."""
+        for index, request in enumerate(self._prefetch_queue):
+            if self._queue.has_room(_share_of(request), request.size_bytes):
+                del self._prefetch_queue[index]
+                return request
+        return None
 
     def _start_planned(self, background: Collection[Transfer]) -> bool:
         """Take the next planned blob if there is a slot for it, and return whether one was taken.
@@ -399,7 +435,7 @@ class Fetcher:
         """Add the blob to a batch if it is suitable, and return whether it is in one."""
         if request.digest in self._batches.digests:
             return True
-        if request.digest in self._transfers:
+        if self._has_transfer(request.digest):
             return False
         try:
             return self._batches.try_add(self._blocklist.without_blocked(request, clock.monotonic()))
@@ -436,11 +472,11 @@ class Fetcher:
         return bool(sources) and all(self._source.rtt_seconds(store) == math.inf for store in sources)
 
     def _start_in_background(self, request: BlobRequest) -> Transfer | None:
-        if request.digest in self._transfers:
+        if self._has_transfer(request.digest):
             return None
         try:
             if self._with_cached_sources(request).sources:
-                return self._start(request)
+                return self._start(self._create(request))
         except SourcesUnreachable as error:
             self._stats.record_failure(request.digest, error)
         self._work_source.on_finished(request.digest, stored=False)
@@ -457,11 +493,13 @@ class Fetcher:
         paused = fast[BACKGROUND_TRANSFERS:] + slow[max_slow:]
 
         active_count = len(with_readers) or len(idle) - len(paused)
+        has_backlog = bool(self._queued) or len(with_readers) > MAX_REQUESTS
         fair_share = max(1, MAX_TOTAL_REQUESTS // max(1, active_count))
         for transfer in self._transfers.values():
             has_priority = transfer.subscriptions or not with_readers
             max_requests = MAX_REQUESTS if has_priority else _requests_beside_readers(transfer)
             transfer.max_requests = min(max_requests, fair_share)
+            transfer.has_backlog = has_backlog
 
         for transfer in paused:
             transfer.max_requests = 0
@@ -472,7 +510,7 @@ class Fetcher:
         missing: dict[Transfer, int] = {}
         for transfer in self._transfers.values():
             transfer.stripe_bytes = 0
-            if transfer.max_requests and transfer.is_latency_bound:
+            if transfer.max_requests and not transfer.has_backlog and transfer.is_latency_bound:
                 missing[transfer] = max(0, transfer.blob_request.size_bytes - transfer.received_bytes)
 
         all_bytes = sum(missing.values())
@@ -491,70 +529,30 @@ class Fetcher:
                     await transfer.run(self._blobs, self._downloads, after)
                 finally:
                     if span:
-                        _describe(span, transfer)
+                        describe_transfer(span, transfer)
         finally:
             self._remove(transfer)
             self._planned.discard(transfer)
             if not transfer.already_present:
-                self._record(transfer, clock.monotonic() - started_at)
+                self._results.record(transfer, clock.monotonic() - started_at)
             if not transfer.suspended:
                 self._work_source.on_finished(transfer.blob_request.digest, stored=transfer.failure is None)
         self.start_background()
 
-    def _record(self, transfer: Transfer, seconds: float) -> None:
-        failure = transfer.failure
-        digest = transfer.blob_request.digest
-        if failure and not transfer.suspended:
-            stores = sorted(transfer.used_sources or transfer.blob_request.sources)
-            fields = {"digest": str(digest), "reason": str(failure), "stores": stores}
-            if isinstance(failure, BlobLost):
-                log.error("blob_lost", extra=fields)
-            else:
-                log.warning("blob_fetch_failed", extra=fields)
-        if transfer.part_digests_discarded:
-            log.error(
-                "part_digests_invalid", extra={"digest": str(digest), "stores": sorted(transfer.blob_request.sources)}
-            )
-        if transfer.bad_sources:
-            log.warning("peer_digest_mismatch", extra={"digest": str(digest), "stores": sorted(transfer.bad_sources)})
-            self._blocklist.block(digest, transfer.bad_sources, clock.monotonic())
-
-        if failure:
-            outcome = "suspended" if transfer.suspended else failure_outcome(failure)
-            lag_seconds = None
-        else:
-            outcome = "stored"
-            lag_seconds = self._record_stored(transfer.blob_request)
-        source_errors = {str(cause): count for cause, count in transfer.source_errors.items()}
-        details = (transfer.blob_request, transfer.by_source, transfer.was_requested)
-        self._observe(TransferRecord(outcome, seconds, transfer.received_bytes, source_errors, lag_seconds, *details))
-
     def _record_batched(self, request: BlobRequest, source: StoreId, seconds: float | None) -> None:
         if seconds is not None:
-            self._stats.record_received(request.size_bytes)
-            lag_seconds = self._record_stored(request)
-            by_source = BytesBySource(Counter({source: request.size_bytes}))
-            self._observe(TransferRecord("stored", seconds, request.size_bytes, {}, lag_seconds, request, by_source))
+            self._results.record_batched(request, source, seconds)
         self._work_source.on_finished(request.digest, stored=True)
 
-    def _record_stored(self, request: BlobRequest) -> float | None:
-        """Announce and count a stored blob, and return its lag in seconds, if that is known."""
-        lag_seconds = _lag_seconds(request)
-        self._cache_index.record_stored(request.digest)
-        self._stats.record_stored(request.digest, lag_seconds)
-        return lag_seconds
+
+def _share_of(request: BlobRequest) -> str:
+    """Return the share of a blob in the queue. A push waits for its second copies, so they do not follow the pulls."""
+    is_for_push = request.reason.cause is TransferCause.SECOND_COPY
+    return f"copies:{request.project}" if is_for_push else request.project
 
 
 def _queue_of(requests: Iterable[BlobRequest], max_length: int) -> list[BlobRequest]:
     return in_turns(requests, lambda request: request.project)[:max_length]
-
-
-def _describe(span: Span, transfer: Transfer) -> None:
-    span.set_attribute("meridian.blob.digest", str(transfer.blob_request.digest))
-    span.set_attribute("meridian.blob.size_bytes", transfer.blob_request.size_bytes)
-    span.set_attribute("meridian.blob.received_bytes", transfer.received_bytes)
-    if transfer.failure and not transfer.suspended:
-        tracing.mark_failed(span, failure_outcome(transfer.failure))
 
 
 def _requests_beside_readers(transfer: Transfer) -> int:
@@ -588,9 +586,3 @@ def _next_to_preempt(transfers: Collection[Transfer]) -> Transfer | None:
         if transfer.idle and clock.monotonic() - transfer.started_at >= TIME_SLICE_SECONDS
     ]
     return min(candidates, key=lambda transfer: transfer.started_at, default=None)
-
-
-def _lag_seconds(request: BlobRequest) -> float | None:
-    """Return for how long this node has needed the blob, or None if its push is unknown. It is never negative."""
-    started_ms = max(request.pushed_ms, request.needed_ms)
-    return max(0, clock.cluster_ms() - started_ms) / 1000 if request.pushed_ms else None

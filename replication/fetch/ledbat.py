@@ -215,7 +215,10 @@ class LedbatQueue:
         self.window.on_request(clock.monotonic())
         if stripe_count > 1:
             return max(MIN_SLICE_BYTES, self.window.size_bytes * stripe_count // STRIPES_PER_WINDOW)
-        return max(MIN_SLICE_BYTES, self.window.size_bytes // max(own_requests, self._request_count + 1))
+        requests = self._request_count + 1
+        if self.is_congested:  # More requests would deliver no more, and each costs CPU time on both sides.
+            requests = min(requests, SLICES_PER_WINDOW)
+        return max(MIN_SLICE_BYTES, self.window.size_bytes // max(own_requests, requests))
 
     @property
     def is_congested(self) -> bool:

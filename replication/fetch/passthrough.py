@@ -8,20 +8,22 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncGenerator, Awaitable, Callable
-from contextlib import AsyncExitStack, aclosing
+from contextlib import AsyncExitStack, aclosing, nullcontext
 from dataclasses import dataclass, field
 from functools import partial
 
 from consensus.model.names import StoreId
-from consensus.model.parts import MIN_MULTIPART_BYTES
 from consensus.system import clock
-from consensus.system.fair_queue import FairQueue
+from consensus.system.timeouts import timeout_in_steps
+from consensus.system.turns import may_take_more
 from replication.fetch.outcomes import TransferObserver, TransferRecord, failure_outcome
-from replication.fetch.scheduler import STALL_RATE, STALL_SECONDS
+from replication.fetch.queue import BlobQueue, Place, WhileWaiting
+from replication.fetch.scheduler import MAX_BACKOFF_SECONDS, STALL_RATE, STALL_SECONDS
 from replication.fetch.sources import (
     BlobLost,
     BlobRequest,
     BlobSource,
+    Deliveries,
     SourceBlocklist,
     SourcesUnreachable,
     TooManyTransfers,
@@ -30,14 +32,16 @@ from replication.fetch.sources import (
     require_size,
 )
 from replication.fetch.verify import PartDigests, Verifier
-from replication.peers.directory import PeerBlobNotFound, PeerError, PeerProtocolError, PeerUnreachable
+from replication.peers.directory import PeerBlobNotFound, PeerBusy, PeerError, PeerProtocolError, PeerUnreachable
 from replication.stores import StoreFull
 
 AcquireBandwidth = Callable[[StoreId, int], Awaitable[None]]
-MAX_PASSTHROUGHS = 32  # Per process. Each holds up to three parts in memory.
+MAX_PASSTHROUGHS = 32  # Per project and process. Each holds up to three parts in memory.
 MAX_SMALL_PASSTHROUGHS = 64  # In addition, for blobs that are too small to have parts.
-QUEUE_SECONDS = 60.0  # How long a further pull waits for one of those streams to end.
-MAX_ROUNDS = 4  # The maximum number of passes over the sources. A pass without progress is the last.
+MAX_WAITING = 6144  # Pulls that wait for one of those streams to end. One project can have two thirds of them.
+MAX_ROUNDS = (
+    4  # The maximum number of passes over the sources. A pass without progress is the last, unless one is busy.
+)
 
 log = logging.getLogger(__name__)
 
@@ -55,6 +59,7 @@ class _StallBudget:
 
     def __init__(self) -> None:
         self._seconds = STALL_SECONDS
+        self.has_run_out = False
 
     async def wait[T](self, awaitable: Awaitable[T]) -> T:
         """Await `awaitable` within the remaining budget, and return its result.
@@ -64,12 +69,13 @@ class _StallBudget:
         """
         started_at = clock.monotonic()
         try:
-            async with asyncio.timeout(self._seconds):
+            async with timeout_in_steps(self._seconds):
                 return await awaitable
         except TimeoutError as error:
+            self.has_run_out = True
             raise PeerUnreachable("the source stopped sending data") from error
         finally:
-            self._seconds -= clock.monotonic() - started_at
+            self._seconds = max(0.0, self._seconds - (clock.monotonic() - started_at))
 
     def on_bytes(self, count: int) -> None:
         """Extend the budget for `count` received bytes."""
@@ -92,6 +98,8 @@ class PartStream:
     received_bytes: int = 0  # Includes bytes that failed verification.
     bad_sources: set[StoreId] = field(default_factory=set)
     acquire: AcquireBandwidth = _unlimited
+    deliveries: Deliveries = field(default_factory=Deliveries)
+    _has_busy_source: bool = False  # In the current pass.
     _not_found: set[StoreId] = field(default_factory=set)
     _last_error: str = "no other store is known to have the blob"
 
@@ -105,13 +113,16 @@ class PartStream:
         """
         for _ in range(MAX_ROUNDS):
             before = self.offset
+            self._has_busy_source = False
             for store in sorted(self.request.sources, key=self.source.rtt_seconds):
                 async with aclosing(self._parts_from(store)) as parts:
                     async for part in parts:
                         yield part
                 if self.offset == self.stop:
                     return
-            if self.offset == before:
+            if self._has_busy_source:
+                await asyncio.sleep(MAX_BACKOFF_SECONDS)
+            elif self.offset == before:
                 break
 
         digest = self.request.digest
@@ -128,6 +139,7 @@ class PartStream:
         verifier = Verifier(self.digests, self.offset)
         buffer = bytearray()
         budget = _StallBudget()
+        started_at = clock.monotonic()
         try:
             async with AsyncExitStack() as stack:
                 opening = self.source.stream_blob(
@@ -140,6 +152,7 @@ class PartStream:
                     if verifier.position + len(chunk) > self.stop:
                         raise PeerProtocolError("the source sent more bytes than were requested")
                     budget.on_bytes(len(chunk))
+                    self.deliveries.record(store, self.request.digest, clock.monotonic())
                     self.received_bytes += len(chunk)
                     await self.acquire(store, len(chunk))
 
@@ -157,6 +170,8 @@ class PartStream:
             self._not_found.add(store)
         except PeerError as error:
             self._last_error = str(error)
+            is_late = budget.has_run_out and self.deliveries.is_busy(store, self.request.digest, since=started_at)
+            self._has_busy_source |= is_late or isinstance(error, PeerBusy)
 
 
 class Passthrough:
@@ -246,29 +261,42 @@ class PassthroughManager:
         self._acquire = acquire
         self._observe = observe
         self._blocklist = SourceBlocklist()
-        self._slots = FairQueue(MAX_PASSTHROUGHS * 3 // 2, MAX_PASSTHROUGHS)  # The limits apply to each project.
-        self._small_slots = FairQueue(MAX_SMALL_PASSTHROUGHS * 3 // 2, MAX_SMALL_PASSTHROUGHS)
+        self._deliveries = Deliveries()
+        large_slots = MAX_PASSTHROUGHS * 3 // 2  # One project can have two thirds of the slots.
+        self._queue = BlobQueue(large_slots + MAX_SMALL_PASSTHROUGHS * 3 // 2, large_slots)
         self._closing: set[asyncio.Task[None]] = set()
 
-    async def open(self, request: BlobRequest, start: int, stop: int) -> Passthrough:
+    async def open(
+        self, request: BlobRequest, start: int, stop: int, while_waiting: WhileWaiting = nullcontext
+    ) -> Passthrough:
         """Return a reader for the bytes from `start` to `stop` (exclusive), once the first bytes are available.
 
+        If too many streams are open, the call waits for its turn in a block of `while_waiting`.
+
         Raises:
-            TransferError: the blob could not be fetched, or too many streams stay open for QUEUE_SECONDS.
+            TransferError: the blob could not be fetched, or too many pulls are waiting.
             StoreFull: the blob has no part digests, so nothing can be verified until all of it has been stored.
         """
         digests = request.part_digests
         if digests is None:
             raise StoreFull("no space to store the blob, and it cannot be streamed because it has no part digests")
         request = self._blocklist.without_blocked(request, clock.monotonic())
-        if not await self._slots_for(request).acquire(request.project, seconds=QUEUE_SECONDS):
-            raise TooManyTransfers(
-                "too many blobs are already being streamed without storing; retry later", request.digest
-            )
+        waiting = self._queue.total_waiting
+        if not may_take_more(self._queue.waiting(request.project), waiting, MAX_WAITING):
+            raise TooManyTransfers(f"{waiting} requests are already waiting for blobs", request.digest)
+        place = await self._queue.acquire(request.project, request.size_bytes, while_waiting)
 
         parts_end = digests.stop(stop - 1) if start < stop else digests.start(start)
-        part_stream = PartStream(self._source, request, digests, digests.start(start), parts_end, acquire=self._acquire)
-        on_close = partial(self._on_close, clock.monotonic())
+        part_stream = PartStream(
+            self._source,
+            request,
+            digests,
+            digests.start(start),
+            parts_end,
+            acquire=self._acquire,
+            deliveries=self._deliveries,
+        )
+        on_close = partial(self._on_close, place, clock.monotonic())
         passthrough = Passthrough(request, part_stream, start, stop, on_close=on_close)
 
         try:
@@ -282,11 +310,8 @@ class PassthroughManager:
         """Wait until the closed streams have released their source connections."""
         await asyncio.gather(*self._closing, return_exceptions=True)
 
-    def _slots_for(self, request: BlobRequest) -> FairQueue:
-        return self._small_slots if request.size_bytes < MIN_MULTIPART_BYTES else self._slots
-
-    def _on_close(self, started_at: float, passthrough: Passthrough) -> None:
-        self._slots_for(passthrough.request).release(passthrough.request.project)
+    def _on_close(self, place: Place, started_at: float, passthrough: Passthrough) -> None:
+        self._queue.leave(place)
         task = asyncio.get_running_loop().create_task(passthrough.release())
         self._closing.add(task)
         task.add_done_callback(self._closing.discard)

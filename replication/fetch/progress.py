@@ -12,19 +12,17 @@ from replication.stores import Download, StoreError
 
 UPDATE_INTERVAL_SECONDS = 0.02  # The minimum time between two updates to one reader.
 UPDATE_INTERVAL_PER_READER_SECONDS = 0.0002  # Added for each reader, so that the total update rate stays bounded.
-HEARTBEAT_SECONDS = 5.0
 MAX_NEEDED_OFFSETS = 64
-COALESCE_BYTES = 128 * 1024
-COALESCE_SECONDS = 0.1
+COALESCE_BYTES = 256 * 1024
+COALESCE_SECONDS = 0.25
 
 
 class TransferProgress:
-    """The progress of a download, or the reason why it ended.
+    """The progress of a download, or the reason why it ended."""
 
-    `on_last_unsubscribe` is called when the last reader unsubscribes.
-    """
-
-    def __init__(self, on_last_unsubscribe: Callable[[], None] = lambda: None) -> None:
+    def __init__(self) -> None:
+        self.is_queued = False  # The download waits for its turn.
+        self.has_backlog = False  # Many other downloads are running or queued, so CPU time matters more than latency.
         self.download: Download | None = None
         self.resumed_bytes = 0  # Bytes that were already present when the download was opened.
         self.verified = False  # The blob is stored.
@@ -32,7 +30,6 @@ class TransferProgress:
         self.matches_digest = False
         self.failure: TransferError | StoreError | None = None
         self.subscriptions: set[RangeSubscription] = set()
-        self.on_last_unsubscribe = on_last_unsubscribe
         self.changed = asyncio.Event()
 
     def notify(self) -> None:
@@ -70,7 +67,7 @@ class TransferProgress:
         return [*offsets]
 
     async def coalesce(self, chunks: AsyncIterator[bytes]) -> AsyncGenerator[bytes]:
-        """Yield the same bytes, merging chunks that arrive close together while there are no readers.
+        """Yield the same bytes, merging chunks that arrive close together, unless a reader needs them at once.
 
         A distant source delivers one TLS record at a time, and passing each record to a thread costs more than writing
         it. If the request is cancelled, the buffered bytes (fewer than COALESCE_BYTES) are lost.
@@ -83,7 +80,8 @@ class TransferProgress:
         try:
             async for chunk in chunks:
                 has_room = len(buffer) + len(chunk) < COALESCE_BYTES
-                if not self.subscriptions and has_room and clock.monotonic() < flush_at:
+                may_wait = self.has_backlog or not self.subscriptions
+                if may_wait and has_room and clock.monotonic() < flush_at:
                     buffer += chunk
                     continue
                 yield b"".join((buffer, chunk)) if buffer else chunk
@@ -100,19 +98,21 @@ class TransferProgress:
 class RangeSubscription:
     """One reader's subscription to a range of a blob that is being downloaded.
 
-    `limit` is the offset up to which the reader has been allowed to read. End the subscription with `unsubscribe`.
+    `limit` is the offset up to which the reader has been allowed to read. End the subscription with `unsubscribe`,
+    which calls `on_end`.
     """
 
     def __init__(self, transfer: TransferProgress, start: int, stop: int) -> None:
         self.transfer = transfer
         self.limit = start
         self.stop = stop
+        self.on_end: Callable[[], None] = lambda: None
 
     async def updates(self) -> AsyncIterator[int]:
         """Yield the offset up to which the blob is readable, until the whole range is readable.
 
         The first value is yielded when the download has been opened. Further values follow whenever the offset
-        advances, and at least every HEARTBEAT_SECONDS.
+        advances.
 
         Raises:
             TransferError, StoreError: the transfer failed.
@@ -137,15 +137,10 @@ class RangeSubscription:
 
             if transfer.failure:
                 raise transfer.failure
-            try:
-                async with asyncio.timeout(HEARTBEAT_SECONDS):
-                    await changed.wait()
-            except TimeoutError:
-                yield self.limit
+            await changed.wait()
 
     def unsubscribe(self) -> None:
         """End the subscription. This is idempotent."""
         if self in self.transfer.subscriptions:
             self.transfer.subscriptions.discard(self)
-            if not self.transfer.subscriptions:
-                self.transfer.on_last_unsubscribe()
+            self.on_end()

@@ -11,7 +11,8 @@ source that loses such a race is ranked lower from then on.
 After a failure, a source is not used for a short backoff. After two failures with little data in between it is
 abandoned, but only once the retry budget has run out. Received bytes postpone both the request's stall deadline and the
 transfer's retry deadline, in proportion to their number, so a source that trickles data gains almost no time. A source
-that returns an invalid response, sends corrupt data or does not have the blob is not used again.
+that returns an invalid response, sends corrupt data or does not have the blob is not used again. A source that is only
+busy is ranked lower too, but is retried for much longer.
 
 A piece is the unit of scheduling, and a part is the unit of verification. If a corrupt part was assembled from several
 sources, its piece becomes suspect. A suspect piece is requested from one source at a time until that part passes
@@ -27,6 +28,7 @@ from enum import StrEnum
 
 from consensus.model.names import StoreId
 from consensus.system.backoff import backoff_seconds
+from replication.peers.directory import PeerBlobNotFound, PeerBusy, PeerError, PeerProtocolError
 from replication.pieces import Pieces
 
 MAX_REQUESTS = 16  # With fewer, a high-latency link fills more slowly and each lost packet costs more throughput.
@@ -42,6 +44,7 @@ FAILURE_RESET_BYTES = 64 * 1024  # A source's failure count is reset after it de
 BACKOFF_SECONDS = 0.1  # The backoff after a failure. It doubles with each consecutive failure.
 MAX_BACKOFF_SECONDS = 1.0
 RETRY_BUDGET_SECONDS = 10.0  # The longest time for which failing sources are retried after data last arrived.
+MAX_BUSY_SECONDS = 120.0  # The same for a busy source.
 
 SILENCE_SECONDS = 1.0  # A request that receives nothing for this long is hedged.
 WINDOW_SECONDS = 2.0  # The window over which the rate of a request is measured.
@@ -99,8 +102,15 @@ class FailureCause(StrEnum):
     UNREACHABLE = "unreachable"
     BAD_RESPONSE = "bad_response"
     STALLED = "stalled"
+    BUSY = "busy"  # The source was late or refused the request, but it serves others.
     NOT_FOUND = "not_found"
     OVERTAKEN = "overtaken"  # Another request finished the piece first.
+
+    @classmethod
+    def of(cls, error: PeerError) -> FailureCause:
+        """Return the cause for the error of a request."""
+        causes = {PeerBlobNotFound: cls.NOT_FOUND, PeerProtocolError: cls.BAD_RESPONSE, PeerBusy: cls.BUSY}
+        return next((cause for kind, cause in causes.items() if isinstance(error, kind)), cls.UNREACHABLE)
 
 
 @dataclass(eq=False, slots=True)
@@ -147,6 +157,7 @@ class _SourceState:
     failed_at: float = float("-inf")
     backoff_until: float = float("-inf")
     bytes_since_failure: int = 0
+    busy_since: float | None = None  # None unless the last failure was BUSY.
     overtaken: int = 0
     request_count: int = 0
     not_found: bool = False
@@ -236,6 +247,15 @@ class RangeScheduler:
         request.started_at = request.last_byte_at = now
         request.stall_deadline = now + FIRST_BYTE_SECONDS
 
+    def excuse(self, seconds: float, now: float) -> None:
+        """Extend all timeouts, because this process was late by `seconds` and could not read the responses."""
+        for request in self.requests:
+            if request.last_byte_at < now:
+                request.last_byte_at = min(request.last_byte_at + seconds, now)
+            request.stall_deadline += seconds
+        if self._retry_deadline is not None:
+            self._retry_deadline += seconds
+
     def on_bytes(self, request: RangeRequest, count: int, now: float) -> None:
         """Record that the request received `count` bytes, even if they duplicate existing data."""
         request.on_bytes(count, now)
@@ -243,6 +263,7 @@ class RangeScheduler:
         state.bytes_since_failure += count
         if state.bytes_since_failure >= FAILURE_RESET_BYTES:
             state.failures = 0
+            state.busy_since = None
 
         self._extend_retry_budget(count, now)
         self._window = self._window or RateWindow(WINDOW_SECONDS, now)
@@ -267,6 +288,10 @@ class RangeScheduler:
             state.failed_at = now
             state.backoff_until = now + backoff_seconds(state.failures, BACKOFF_SECONDS, MAX_BACKOFF_SECONDS)
             state.bytes_since_failure = 0
+            if cause is not FailureCause.BUSY:
+                state.busy_since = None
+            elif state.busy_since is None:
+                state.busy_since = now
 
     def ban_source(self, source: StoreId) -> None:
         """Stop using a source that sent corrupt data, and invalidate its requests."""
@@ -366,7 +391,8 @@ class RangeScheduler:
         return min(others or usable, key=rank, default=None)
 
     def _is_abandoned(self, state: _SourceState, now: float) -> bool:
-        is_out_of_retries = state.failures >= MAX_FAILURES and not self._has_retry_budget(now)
+        is_busy = state.busy_since is not None and now - state.busy_since < MAX_BUSY_SECONDS
+        is_out_of_retries = state.failures >= MAX_FAILURES and not is_busy and not self._has_retry_budget(now)
         return state.not_found or state.bad_response or is_out_of_retries
 
     def _extend_retry_budget(self, count: int, now: float) -> None:

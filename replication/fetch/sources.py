@@ -6,7 +6,7 @@ TransferError
 ├── BlobLost                every source reports that it does not have the blob
 ├── TransferCorrupt         the received bytes do not match the blob's digest
 ├── TransferAborted         the process that was downloading the blob has stopped
-├── TooManyTransfers        the node has reached its limit on concurrent transfers
+├── TooManyTransfers        too many requests are already waiting for blobs
 └── ReplicatorUnavailable   the replicator process does not respond
 """
 
@@ -70,6 +70,22 @@ class AdvertisedSources:
         return now - self._exhausted_since >= self._wait_seconds
 
 
+class Deliveries:
+    """The blob that each store has sent last. It tells a busy store, which serves other blobs, from a broken one."""
+
+    def __init__(self) -> None:
+        self._last: dict[StoreId, tuple[Digest, float]] = {}
+
+    def record(self, store: StoreId, digest: Digest, now: float) -> None:
+        """Record that bytes of the blob have arrived."""
+        self._last[store] = digest, now
+
+    def is_busy(self, store: StoreId, digest: Digest, since: float) -> bool:
+        """Return whether the store has sent another blob after the time `since`."""
+        last_digest, sent_at = self._last.get(store, (digest, since))
+        return last_digest != digest and sent_at > since
+
+
 class TransferError(Exception):
     """Base class for errors in fetching the blob `digest`."""
 
@@ -99,7 +115,7 @@ class TransferAborted(TransferError):
 
 
 class TooManyTransfers(TransferError):
-    """The limit on concurrent transfers has been reached. A later retry may succeed."""
+    """The queue for transfers is full. A later retry may succeed."""
 
 
 class ReplicatorUnavailable(TransferError):

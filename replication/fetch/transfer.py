@@ -43,6 +43,7 @@ from replication.fetch.sources import (
     BlobLost,
     BlobRequest,
     BlobSource,
+    Deliveries,
     Priority,
     RangeResponse,
     SourcesUnreachable,
@@ -51,7 +52,7 @@ from replication.fetch.sources import (
     TransferError,
     require_size,
 )
-from replication.peers.directory import DISTANT_SECONDS, PeerBlobNotFound, PeerError, PeerProtocolError, PeerUnreachable
+from replication.peers.directory import DISTANT_SECONDS, PeerError, PeerProtocolError, PeerUnreachable
 from replication.stores import (
     BlobNotFound,
     BlobStore,
@@ -92,15 +93,14 @@ class Transfer(TransferProgress):
         blob_request: BlobRequest,
         source: BlobSource,
         advertised: AdvertisedSources | None = None,
-        on_last_unsubscribe: Callable[[], None] = lambda: None,
+        deliveries: Deliveries | None = None,
         *,
         limiter: BandwidthLimiter | None = None,
         is_wanted: Callable[[], bool] = lambda: True,
         delta: DeltaContext | None = None,
     ) -> None:
-        super().__init__(on_last_unsubscribe)
+        super().__init__()
         self.blob_request = blob_request
-        self.project = blob_request.project  # The project whose share its readers use.
         self.started_at = clock.monotonic()
         self.hashed_bytes = 0  # Progress of the whole-blob hash.
         self.already_present = False  # The blob was already in the local store.
@@ -116,6 +116,7 @@ class Transfer(TransferProgress):
         self.was_requested = False  # A reader subscribed at some point, although it may have left.
         self.suspended = False  # The transfer was stopped without failing, and may be resumed.
         self._advertised = advertised or AdvertisedSources()
+        self._deliveries = deliveries or Deliveries()
         self._source = source
         self._is_wanted = is_wanted
         self._limiter = limiter or BandwidthLimiter()
@@ -260,6 +261,8 @@ class Transfer(TransferProgress):
                     async with asyncio.timeout(POLL_SECONDS):
                         await self._wakeup.wait()
                 self._wakeup.clear()
+                woken_at = clock.monotonic()
+                scheduler.excuse(max(0.0, woken_at - now - POLL_SECONDS), woken_at)
             await hash_task
         finally:
             hash_task.cancel()
@@ -345,7 +348,7 @@ class Transfer(TransferProgress):
             await self._receive_span(download, scheduler, request)
             cause = FailureCause.BAD_RESPONSE if request.source in self.bad_sources else None
         except PeerError as error:
-            cause = _cause_of(error)
+            cause = FailureCause.of(error)
             self._last_error = str(error)
         except asyncio.CancelledError:
             cause = self._cancellation_cause(scheduler, request)
@@ -420,6 +423,7 @@ class Transfer(TransferProgress):
                 offset = request.position
                 now = clock.monotonic()
                 scheduler.on_bytes(request, len(chunk), now)
+                self._deliveries.record(request.source, self.blob_request.digest, now)
                 if not finishing and scheduler.is_finishing(request, now):
                     finishing = True
                     self._wakeup.set()
@@ -472,7 +476,8 @@ class Transfer(TransferProgress):
         if request.invalidated or not scheduler.is_stalled(request, clock.monotonic()):
             return FailureCause.OVERTAKEN
         self._last_error = "the source stopped sending data"
-        return FailureCause.STALLED
+        is_busy = self._deliveries.is_busy(request.source, self.blob_request.digest, since=request.last_byte_at)
+        return FailureCause.BUSY if is_busy else FailureCause.STALLED
 
     def _spawn(self, write: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Run a write in its own task, so that it finishes even if the caller is cancelled.
@@ -592,9 +597,3 @@ def _may_have_unverified_bytes(download: Download, piece: int) -> bool:
     # Spans arrive in any order, so they can hold bytes anywhere in the piece.
     data_end = pieces.received_end(piece) if _uses_whole_pieces(download) else pieces.stop(piece)
     return pieces.verified_end(piece) != data_end
-
-
-def _cause_of(error: PeerError) -> FailureCause:
-    if isinstance(error, PeerBlobNotFound):
-        return FailureCause.NOT_FOUND
-    return FailureCause.BAD_RESPONSE if isinstance(error, PeerProtocolError) else FailureCause.UNREACHABLE

@@ -27,11 +27,13 @@ from yarl import URL
 from consensus.errors import DECODE_ERRORS
 from consensus.model.names import Digest, StoreId
 from consensus.system import clock, tracing
+from consensus.system.timeouts import timeout_in_steps
 from consensus.transport.faults import CUT, LinkDelay, no_delay
 from replication.peers.directory import (
     DISTANT_SECONDS,
     PeerBlobDenied,
     PeerBlobNotFound,
+    PeerBusy,
     PeerDirectory,
     PeerError,
     PeerIdentity,
@@ -68,6 +70,7 @@ CONNECT_SECONDS = 4.0
 IDENTITY_SECONDS = 3.0
 STALL_SECONDS = 15.0
 UNRESPONSIVE_SECONDS = 4.0  # Shorter than the time after which the fetch scheduler cancels an unanswered request.
+RESPONDING_SECONDS = 2.0  # A member that has sent anything within this time is busy, if another request times out.
 IDLE_SECONDS = 60.0  # Shorter than the server's idle timeout, so that the client closes idle connections first.
 WARM_CONNECTIONS = 4  # Per member.
 WARM_SECONDS = 12.0
@@ -157,6 +160,7 @@ class PeerClient:
         self.directory = PeerDirectory(self._addresses, self.identity)
         self._rtt_seconds: dict[str, float] = {}  # The duration of the fastest request of the last round of probes.
         self._earlier_rtt_seconds = defaultdict[str, deque[float]](partial(deque, maxlen=REMEMBERED_ROUNDS))
+        self._responded_at: dict[str, float] = {}
         self._kernel_rtt_seconds: dict[str, float] = {}
         # The members to which connections for stripes are kept open, with the kernel's round-trip time in seconds.
         self._distant_members: dict[str, float] = {}
@@ -170,9 +174,10 @@ class PeerClient:
     async def identity(self, member: str) -> PeerIdentity:
         """Request the member's identity. The first response also gives an initial round-trip time estimate."""
         started_at = clock.monotonic()
-        timeout = _timeout(IDENTITY_SECONDS, IDENTITY_SECONDS)
-        async with self._send(member, "GET", IDENTITY_PATH, timeout=timeout) as response:
-            body = await self._read_body(member, response)
+        with self._translate_errors(member):
+            request = self._send(member, "GET", IDENTITY_PATH, timeout=_timeout(STALL_SECONDS))
+            async with timeout_in_steps(IDENTITY_SECONDS), request as response:
+                body = await self._read_body(member, response)
 
         try:
             identity = msgspec.json.decode(body, type=_Identity)
@@ -217,12 +222,15 @@ class PeerClient:
                     raise PeerBlobDenied(
                         f"member {member} denied the request: a residency rule does not allow the blob in this region"
                     )
+                if response.status == 429:
+                    raise PeerBusy(f"member {member} is busy")
                 if response.status >= 500:
                     self.directory.invalidate(member)
                     raise PeerUnreachable(f"member {member} returned HTTP status {response.status}")
                 yield BlobStream(_validate_range(response, start, stop), self._chunks(member, response))
         except asyncio.CancelledError:
-            if not responded and clock.monotonic() - started_at >= UNRESPONSIVE_SECONDS:
+            is_late = not responded and clock.monotonic() - started_at >= UNRESPONSIVE_SECONDS
+            if is_late and not self.is_responding(member):
                 self.directory.invalidate(member)
             raise
 
@@ -344,6 +352,10 @@ class PeerClient:
         """Return the member's store ID, or None if another member has already claimed that ID."""
         return await self.directory.store_of(member)
 
+    def is_responding(self, member: str) -> bool:
+        """Return whether the member has just sent a response to any request, or a part of one."""
+        return clock.monotonic() - self._responded_at.get(member, -math.inf) < RESPONDING_SECONDS
+
     def rtt_seconds(self, store: StoreId) -> float:
         """Return the round-trip time of the network to the store's member, or infinity if it is unknown.
 
@@ -407,6 +419,8 @@ class PeerClient:
     async def _warm(self, member: str) -> None:
         try:
             durations = [await self._probe(member)]  # An unreachable member gets only this one request.
+        except PeerBusy:
+            return
         except PeerError:
             self._rtt_seconds.pop(member, None)
             return
@@ -490,6 +504,7 @@ class PeerClient:
 
         with self._translate_errors(member):
             response = await self._session.request(method, url, server_hostname=name, allow_redirects=False, **options)
+        self._responded_at[member] = clock.monotonic()
         try:
             if response.status == HTTPStatus.MISDIRECTED_REQUEST:
                 self.directory.invalidate(member)
@@ -502,6 +517,7 @@ class PeerClient:
         with self._translate_errors(member):
             async for chunk in response.content.iter_any():
                 self._check_link(member, response.url.raw_path)
+                self._responded_at[member] = clock.monotonic()
                 yield chunk
 
     async def _until_cut(self, member: str, target: str, body: AsyncIterable[bytes]) -> AsyncIterator[bytes]:
@@ -530,14 +546,14 @@ class PeerClient:
         try:
             yield
         except (aiohttp.ClientError, OSError, TimeoutError, asyncio.IncompleteReadError) as error:
+            if isinstance(error, TimeoutError) and self.is_responding(member):
+                raise PeerBusy(f"{member}: no response in time, although it responds to other requests") from error
             self.directory.invalidate(member)
             raise PeerUnreachable(f"{member}: {_describe(error)}"[:300]) from error
 
 
-def _timeout(stall_seconds: float, total_seconds: float | None = None) -> aiohttp.ClientTimeout:
-    return aiohttp.ClientTimeout(
-        total=total_seconds, connect=CONNECT_SECONDS, sock_connect=CONNECT_SECONDS, sock_read=stall_seconds
-    )
+def _timeout(stall_seconds: float) -> aiohttp.ClientTimeout:
+    return aiohttp.ClientTimeout(connect=CONNECT_SECONDS, sock_connect=CONNECT_SECONDS, sock_read=stall_seconds)
 
 
 def _is_size(text: str) -> bool:

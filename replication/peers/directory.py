@@ -4,6 +4,7 @@ An identity is cached until a request to that member fails. A lookup that finds 
 
     PeerError
     ├── PeerUnreachable     the connection failed, broke or timed out
+    │   └── PeerBusy        the member was late or refused the request, but it responds to others
     ├── PeerProtocolError   the response does not match the request
     ├── PeerBlobNotFound    the member does not have the blob
     ├── UploadEnded         the member no longer has the upload
@@ -33,6 +34,10 @@ class PeerError(Exception):
 
 class PeerUnreachable(PeerError):
     """The response was missing or incomplete. The request may still have taken effect."""
+
+
+class PeerBusy(PeerUnreachable):
+    """The member was late or refused the request for lack of capacity, but it is working."""
 
 
 class PeerProtocolError(PeerError):

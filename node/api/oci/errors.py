@@ -21,6 +21,7 @@ An exception class that is not listed uses the rule of its nearest base class.
     ├── StoreUnavailable        503 UNAVAILABLE, Retry-After: the bucket or the whole disk does not work
     └── StoreFull               507 STORAGE_FULL
     TransferError               replication.fetch.sources; 503 UNAVAILABLE, Retry-After, names the missing blob
+    ├── TooManyTransfers        429 TOOMANYREQUESTS, Retry-After: the queue for cold blobs is full
     ├── HoldersUnreachable      503 UNAVAILABLE, Retry-After, names the members that have the blob
     └── BlobLost                503 UNAVAILABLE, Retry-After: the blob is in the metadata, so this is a loss, not a 404
     PeerError                   replication.peers.directory; 503 UNAVAILABLE, Retry-After
@@ -176,6 +177,9 @@ RULES: dict[type[BaseException], ErrorRule] = {
     ),
     sources.TransferError: ErrorRule(
         503, "UNAVAILABLE", 2, "the blob is not on this node and could not be fetched from another. Retry shortly."
+    ),
+    sources.TooManyTransfers: ErrorRule(
+        429, "TOOMANYREQUESTS", 5, "too many pulls are waiting for blobs. Retry shortly."
     ),
     sources.HoldersUnreachable: ErrorRule(503, "UNAVAILABLE", 2),
     sources.BlobLost: ErrorRule(

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from dataclasses import replace
+from functools import partial
 
 from consensus.model.names import Digest, RepositoryName, StoreId
 from node.registry.remote.progress import ProgressFanout
@@ -16,6 +17,7 @@ from node.registry.remote.reader import DownloadReader
 from node.replicator.rpc import ReplicatorClient
 from node.storage.base import NodeStore
 from node.storage.downloads import FilesystemDownloads
+from node.telemetry.waits import WaitReason, waiting
 from replication.fetch.passthrough import PassthroughManager
 from replication.fetch.sources import BlobLost, BlobRequest, SourcesUnreachable, TransferCorrupt
 from replication.stores import BlobNotFound, BlobReader, StoreFailed, StoreFull, StoreUnavailable
@@ -65,7 +67,7 @@ class PullReporter:
 
 
 MAX_PREFETCH_TASKS = 64
-PREFETCH_DEDUP_SECONDS = 1.0  # A prefetch request is not repeated for this long.
+PREFETCH_DEDUP_SECONDS = 10.0  # A prefetch request is not repeated for this long.
 MAX_ATTEMPTS = 4  # A retry happens only after a source has sent corrupt data.
 
 
@@ -151,7 +153,8 @@ class RemoteBlobs:
         raise AssertionError
 
     async def _pass_through(self, request: BlobRequest, start: int, stop: int) -> BlobReader:
-        return await self._passthroughs.open(request.with_sources(self._cached_locations(request.digest)), start, stop)
+        request = request.with_sources(self._cached_locations(request.digest))
+        return await self._passthroughs.open(request, start, stop, partial(waiting, WaitReason.COLD_BLOB))
 
     def is_replicator_unresponsive(self) -> bool:
         """Return whether the replicator has stopped responding. The next pull report that it accepts ends that."""

@@ -13,6 +13,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
+from consensus.system.timeouts import wait_in_steps
+from node.registry.remote.reader import DownloadReader
 from node.storage.reader import FileReader
 from replication.fetch.passthrough import Passthrough
 from replication.fetch.sources import ReplicatorUnavailable, TransferAborted, TransferError
@@ -26,6 +28,34 @@ LOCAL_FAILURES = (StoreFailed, StoreFull, ReplicatorUnavailable, TransferAborted
 _PEER_FAILURES = (TransferError, StoreFull, StoreUnavailable)
 
 type Attempt[T] = Callable[[], Coroutine[Any, Any, T]]
+
+
+class SharedWait:
+    """One call of `until` for all the tasks that wait for the same condition. It runs only while one of them waits."""
+
+    def __init__(self, until: Attempt[None]) -> None:
+        self._until = until
+        self._task: asyncio.Task[None] | None = None
+        self._waiters: set[asyncio.Event] = set()
+
+    async def wait(self) -> None:
+        """Return when the shared call does."""
+        if self._task is None or self._task.done():
+            self._task = asyncio.create_task(self._run())
+        waiter = asyncio.Event()
+        self._waiters.add(waiter)
+        try:
+            await waiter.wait()
+        finally:
+            self._waiters.remove(waiter)
+            if not self._waiters:
+                self._task.cancel()
+                self._task = None
+
+    async def _run(self) -> None:
+        await self._until()
+        for waiter in self._waiters:
+            waiter.set()
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,7 +111,7 @@ class LocalSource:
 
         local_task = local_task or start(local)
         while not local_task.done():
-            await asyncio.wait([local_task], timeout=LAST_RESORT_SECONDS)
+            await wait_in_steps(local_task, LAST_RESORT_SECONDS)
             if not local_task.done() and self.has_failed():
                 raise StoreUnavailable(f"this node does not deliver the blob: {remote_task.exception()}")
         return local_task
@@ -136,9 +166,12 @@ class FailoverReader:
         Raises:
             TransferError, StoreError: neither this node nor another one can deliver the bytes.
         """
-        if isinstance(self.current, FileReader):
+        file: BlobReader | None = self.current
+        if isinstance(file, DownloadReader):
+            file, length = file.take_readable(offset, length)
+        if isinstance(file, FileReader):
             with suppress(StoreFailed):
-                cached = self.current.read_cached(offset, length)
+                cached = file.read_cached(offset, length)
                 if len(cached) == length:
                     return cached
 

@@ -44,7 +44,7 @@ class _SharedCall:
                 is_same = _is_same_download(last_sent, self._download)
                 last_sent = self._download
                 yield RangeReadable(last_sent.limit) if is_same else last_sent
-            elif self._last:  # No download has started yet, but the replicator is responding.
+            elif self._last:  # No download has started yet.
                 yield self._last
             if changed is self._changed:
                 await changed.wait()

@@ -7,17 +7,20 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Collection, Coroutine, Iterable
+from contextlib import suppress
 from functools import partial
 from http import HTTPStatus
 from typing import Any
 
 from consensus.model.names import Digest, StoreId
 from consensus.system import clock
+from consensus.system.timeouts import wait_in_steps
 from replication.peers.client import BLOBS_PATH, IDENTITY_SECONDS, PeerClient
-from replication.peers.directory import PeerError, PeerUnreachable
+from replication.peers.directory import PeerBusy, PeerError, PeerUnreachable
 from replication.peers.messages import PeerRequest
 
 SILENT_SECONDS = 5.0  # How long a timeout is trusted. A refused connection is cheap to try again.
+MAX_WAITS = 5  # Of IDENTITY_SECONDS each, for a member that responds to other requests meanwhile.
 
 
 class StoreReachability:
@@ -71,7 +74,7 @@ class StoreReachability:
         try:
             store = await self._peers.directory.store_of(member)
         except PeerError as error:
-            if isinstance(error.__cause__, TimeoutError):
+            if isinstance(error.__cause__, TimeoutError) and not isinstance(error, PeerBusy):
                 self._silent_until[member] = clock.monotonic() + SILENT_SECONDS
             return None
         if store is None or store in tried:
@@ -79,24 +82,34 @@ class StoreReachability:
         return await self._probe(store, digest, size_bytes, is_expected=False)
 
     async def _probe(self, store: StoreId, digest: Digest, size_bytes: int, *, is_expected: bool) -> StoreId | None:
-        """Return the store if it confirms within IDENTITY_SECONDS that it has the blob."""
+        """Return the store if it confirms that it has the blob. A member that is busy gets more time."""
         if self._is_silent(store):
             return None
-        ask = partial(self._has_blob, store, digest, size_bytes, is_expected=is_expected)
+        directory = self._peers.directory
+        answer = asyncio.create_task(self._confirms(store, digest, size_bytes, is_expected=is_expected))
         try:
-            async with asyncio.timeout(IDENTITY_SECONDS):
-                try:
-                    has_blob = await ask()
-                except PeerUnreachable:  # A pooled connection may have been closed, or another member shares the store.
-                    has_blob = await ask()
-        except TimeoutError:
-            directory = self._peers.directory
-            directory.invalidate(directory.find_cached_by_store(store) or "")
-            self._silent_until[store] = clock.monotonic() + SILENT_SECONDS
-            return None
-        except PeerError:
-            return None
-        return store if has_blob else None
+            for _ in range(MAX_WAITS):
+                await wait_in_steps(answer, IDENTITY_SECONDS)
+                if answer.done():
+                    return store if answer.result() else None
+                member = directory.find_cached_by_store(store) or ""
+                if not self._peers.is_responding(member):
+                    break
+        finally:
+            answer.cancel()
+
+        directory.invalidate(member)
+        self._silent_until[store] = clock.monotonic() + SILENT_SECONDS
+        return None
+
+    async def _confirms(self, store: StoreId, digest: Digest, size_bytes: int, *, is_expected: bool) -> bool:
+        ask = partial(self._has_blob, store, digest, size_bytes, is_expected=is_expected)
+        with suppress(PeerError):
+            try:
+                return await ask()
+            except PeerUnreachable:  # A pooled connection may have been closed, or another member shares the store.
+                return await ask()
+        return False
 
     def _is_silent(self, store_or_member: str) -> bool:
         return clock.monotonic() < self._silent_until.get(store_or_member, 0.0)
@@ -107,7 +120,8 @@ class StoreReachability:
             raise PeerUnreachable(f"no reachable member has store {store}")
 
         path = f"{BLOBS_PATH}/{digest}"
-        request = PeerRequest("HEAD", path, (), None, expect_continue=False, timeout_seconds=2 * IDENTITY_SECONDS)
+        seconds = (MAX_WAITS + 1) * IDENTITY_SECONDS
+        request = PeerRequest("HEAD", path, (), None, expect_continue=False, timeout_seconds=seconds)
         response = await self._peers.request(member, request)
         if response.status == HTTPStatus.FORBIDDEN:  # A residency rule. Members respond so even without the blob.
             return is_expected

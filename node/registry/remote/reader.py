@@ -8,15 +8,23 @@ downloads, because one of them may have been corrupt.
 from __future__ import annotations
 
 import asyncio
-from contextlib import aclosing
+from contextlib import ExitStack, aclosing
 
 from consensus.system import clock
 from node.registry.remote.progress import ProgressFanout
-from node.replicator.rpc import CONNECT_TIMEOUT_SECONDS, DownloadStarted, RangeComplete, RangeProgress, RangeReadable
+from node.replicator.rpc import (
+    CONNECT_TIMEOUT_SECONDS,
+    DownloadStarted,
+    RangeComplete,
+    RangeProgress,
+    RangeQueued,
+    RangeReadable,
+)
 from node.storage.base import NodeStore
 from node.storage.bucket.reader import BucketReader
 from node.storage.downloads import FilesystemDownloads
 from node.storage.reader import FileReader
+from node.telemetry.waits import WaitReason, waiting
 from replication.fetch.sources import BlobRequest, ReplicatorUnavailable, TransferAborted, TransferError
 from replication.stores import BlobNotFound, BlobReader, StoreError
 
@@ -49,6 +57,7 @@ class DownloadReader:
         self._reader: BlobReader | None = None
         self._failure: TransferError | StoreError | None = None
         self._changed = asyncio.Event()
+        self._queued = ExitStack()  # Counts the request as waiting, until it is closed.
         self._task = asyncio.get_running_loop().create_task(self._listen())
 
     @property
@@ -107,6 +116,7 @@ class DownloadReader:
             self._failure = TransferAborted("the reader stopped receiving download progress", self._request.digest)
             raise
         finally:
+            self._queued.close()
             self._changed.set()
 
     async def _receive_progress(self) -> None:
@@ -129,7 +139,10 @@ class DownloadReader:
                 await asyncio.sleep(RETRY_SECONDS)
 
     async def _handle(self, message: RangeProgress) -> None:
+        self._queued.close()
         match message:
+            case RangeQueued():
+                self._queued.enter_context(waiting(WaitReason.COLD_BLOB))
             case DownloadStarted(download_id, limit):
                 await self._open_download(download_id)
                 self._advance_limit(limit)

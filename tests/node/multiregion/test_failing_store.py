@@ -16,7 +16,7 @@ from consensus.model.policy import ReplicationPolicy, ResidencyRule
 from node.health.checks import PASSED, Check, Outcome
 from node.registry import blob_access
 from node.registry.remote import failover
-from node.replicator import rpc
+from node.replicator import rpc, silence
 from node.runtime.ipc import IpcClient
 from node.storage.reader import FileReader
 from replication.fetch import passthrough
@@ -257,7 +257,8 @@ async def test_remote_layers_are_streamed_without_the_replicator(
         digest = await store_on_eu(eu, us, LAYER)
         with monkeypatch.context() as patch:
             patch.setattr(rpc, "STATUS_TIMEOUT_SECONDS", 0.05)
-            patch.setattr(rpc, "CHECK_INTERVAL_SECONDS", 0.05)
+            patch.setattr(rpc, "UNRESPONSIVE_SECONDS", 0.1)
+            patch.setattr(silence, "CHECK_INTERVAL_SECONDS", 0.05)
             async with without_replicator(us, is_hung=is_hung):
                 await check_pulls(us, digest, LAYER)
                 assert us.services.replicator.is_unresponsive

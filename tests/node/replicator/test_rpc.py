@@ -17,7 +17,7 @@ from consensus.model.parts import MAX_PARTS, PART_DIGEST_BYTES
 from consensus.model.policy import MAX_RULES, MIN_BYTES_PER_SECOND, BandwidthLimit
 from consensus.system import clock
 from node.registry.remote.blobs import MAX_READS, PullReporter, RemoteBlobs
-from node.replicator import rpc
+from node.replicator import rpc, silence
 from node.replicator.rpc import BlobRead, ReplicatorClient, serve_replicator
 from node.runtime.ipc import MAX_MESSAGE_BYTES
 from node.storage.downloads import FilesystemDownloads
@@ -107,7 +107,8 @@ async def test_unlimited_result_is_cached(
 
 
 async def test_hung_replicator_does_not_block_client(socket: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(rpc, "STATUS_TIMEOUT_SECONDS", 0.1)
+    monkeypatch.setattr(rpc, "UNRESPONSIVE_SECONDS", 0.05)
+    monkeypatch.setattr(silence, "CHECK_INTERVAL_SECONDS", 0.02)
     connections = list[asyncio.StreamWriter]()
     async with await asyncio.start_unix_server(lambda _, writer: connections.append(writer), socket):
         client = ReplicatorClient(socket)
@@ -236,6 +237,7 @@ def test_largest_report_fits_into_a_message() -> None:
 
 async def test_missing_replicator_fails_a_subscription(socket: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rpc, "CONNECT_TIMEOUT_SECONDS", 0.06)
+    monkeypatch.setattr(silence, "CHECK_INTERVAL_SECONDS", 0.02)
     client = ReplicatorClient(socket)
     with pytest.raises(ReplicatorUnavailable, match="not responding"):
         await anext(client.subscribe(BlobRequest(Digest.parse(LONGEST_DIGEST), 1, ()), 0, 1))

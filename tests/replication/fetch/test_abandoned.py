@@ -6,14 +6,13 @@ import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 import pytest
 
 from consensus.model.names import Digest, StoreId
 from node.storage.filesystem import FilesystemStore
 from replication.fetch import fetcher as fetcher_module
-from replication.fetch.sources import TooManyTransfers
 from replication.peers.client import BlobStream
 from replication.peers.messages import NO_REASON, TransferReason
 from tests.support.content import noise
@@ -54,17 +53,19 @@ async def test_abandoned_transfers_yield_to_transfers_with_readers(
             await asyncio.sleep(0)  # Let the transfer start.
         assert fetcher.status.transfers == 3 + fetcher_module.BACKGROUND_TRANSFERS
         assert [transfer.max_requests for transfer in transfers(fetcher)] == [16, 16, 0, 0, 0]
-        readers = [asyncio.create_task(follow(fetcher, gate.add(b"%d" % number))) for number in range(3)]
+        pulls = [replace(gate.add(name.encode()), reason=TransferReason(repository=f"{name}/app")) for name in "abc"]
+        readers = [asyncio.create_task(follow(fetcher, request)) for request in pulls]
         await asyncio.sleep(0)
         assert [transfer.max_requests for transfer in transfers(fetcher)] == [1, 1, 16, 16, 16]
-        with pytest.raises(TooManyTransfers, match="3 blobs"):
-            await follow(fetcher, gate.add(b"one more"))
+        one_more = fetcher.subscribe(gate.add(b"one more"), 0, 1)
+        assert one_more.transfer.is_queued
+        one_more.unsubscribe()
         gate.open.set()
         await asyncio.gather(*readers)
         await until_idle(fetcher)
         assert [await store.stat(each.digest) for each in abandoned] == [each.size_bytes for each in abandoned]
         assert Counter(record.outcome for record in records) == {"stored": 13, "suspended": 8}
-        assert fetcher.report(1, ()).totals.failed == {"TooManyTransfers": 1}
+        assert fetcher.report(1, ()).totals.failed == {}
 
 
 @on_virtual_time_with_threads

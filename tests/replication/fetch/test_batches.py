@@ -208,3 +208,18 @@ async def test_files_that_a_crash_has_left_expire(store: FilesystemStore) -> Non
         assert await downloads.remove_expired(3600) == 0
         assert await downloads.remove_expired(-60) == 1
         assert not list(directory.iterdir())
+
+
+async def test_a_backlog_takes_few_batches_while_a_client_waits(store: FilesystemStore) -> None:
+    source = BatchingSource()
+    source.open.clear()
+    source.open_batches.clear()
+    copies = source.copies(10 * MAX_BATCH_BLOBS)
+    async with batching_fetcher(store, source) as (fetcher, _):
+        reader = fetcher.subscribe(source.add(b"pulled"), 0, 1)
+        fetcher.prefetch(copies)
+        assert len(fetcher._batches._tasks) == batches.MAX_BATCHES_BESIDE_READERS
+
+        reader.unsubscribe()
+        fetcher.start_background()
+        assert len(fetcher._batches.digests) == len(copies)

@@ -13,8 +13,15 @@ from consensus.model.names import StoreId
 from node.storage.filesystem import FilesystemStore
 from replication.fetch import fetcher as fetcher_module
 from replication.fetch import scheduler
-from replication.fetch.sources import BlobLost, BlobRequest, SourcesUnreachable, TooManyTransfers, TransferCorrupt
-from replication.peers.messages import TransferReason
+from replication.fetch.sources import (
+    BlobLost,
+    BlobRequest,
+    SourcesUnreachable,
+    TooManyTransfers,
+    TransferAborted,
+    TransferCorrupt,
+)
+from replication.peers.messages import TransferCause, TransferReason
 from replication.stores import StoreFailed, StoreUnavailable
 from tests.support.content import noise
 from tests.support.gateway.traces import PARENT_ID, TRACEPARENT, recorded_spans
@@ -36,32 +43,46 @@ pytestmark = pytest.mark.usefixtures("small_parts")
 
 
 @on_virtual_time_with_threads
-async def test_transfer_and_subscription_limits_are_enforced_and_released(
+async def test_blobs_wait_for_a_slot_and_only_a_full_queue_refuses(
     store: FilesystemStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(fetcher_module, "MAX_TRANSFERS", 3)
-    monkeypatch.setattr(fetcher_module, "MAX_SUBSCRIPTIONS", 5)
+    monkeypatch.setattr(fetcher_module, "MAX_TRANSFERS", 3)  # One project gets two thirds of each limit.
+    monkeypatch.setattr(fetcher_module, "MAX_SUBSCRIPTIONS", 9)
     gate = GatedSource()
     async with running_fetcher(store, gate) as (fetcher, records):
-        requests = [gate.add(b"%d" % number) for number in range(4)]
-        readers = [asyncio.create_task(follow(fetcher, each)) for each in (*requests[:3], requests[0])]
+        requests = [gate.add(b"%d" % number) for number in range(5)]
+        readers = [asyncio.create_task(follow(fetcher, request)) for request in (*requests, requests[4])]
         await asyncio.sleep(0)
-        with pytest.raises(TooManyTransfers, match="3 blobs"):
-            await follow(fetcher, requests[3])
-        readers.append(asyncio.create_task(follow(fetcher, requests[1])))
-        await asyncio.sleep(0)
-        with pytest.raises(TooManyTransfers, match="5 requests"):
+        assert [transfer.blob_request for transfer in transfers(fetcher)] == requests[:2]
+        with pytest.raises(TooManyTransfers, match="6 requests"):
             await follow(fetcher, requests[0])
-        readers[2].cancel()
+
+        for reader in (readers[2], readers[4], readers[0]):
+            reader.cancel()
         await asyncio.sleep(0)
-        readers.append(asyncio.create_task(follow(fetcher, requests[3])))
-        await asyncio.sleep(0)
-        assert fetcher.status.transfers == 4  # The abandoned transfer continues.
+        started = [transfer.blob_request for transfer in transfers(fetcher)]
+        assert started == [requests[0], requests[1], requests[3]]  # The abandoned transfer continues.
+
         gate.open.set()
-        await asyncio.gather(*readers, return_exceptions=True)
+        await asyncio.gather(readers[1], readers[3], readers[5])
         await until_idle(fetcher)
-        assert [record.outcome for record in records] == ["stored"] * 4
-        assert fetcher.status.subscriptions == 0
+        assert [store.contains(request.digest) for request in requests] == [True, True, False, True, True]
+        assert (len(records), fetcher.status.subscriptions) == (4, 0)
+
+
+@on_virtual_time_with_threads
+async def test_stopping_fails_the_queued_blobs_without_starting_them(
+    store: FilesystemStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(fetcher_module, "MAX_TRANSFERS", 1)
+    gate = GatedSource()
+    async with running_fetcher(store, gate) as (fetcher, _):
+        readers = [asyncio.create_task(follow(fetcher, gate.add(b"%d" % number))) for number in range(3)]
+        await until(lambda: gate.requests)
+
+    failures = await asyncio.gather(*readers, return_exceptions=True)
+    assert [type(failure) for failure in failures] == [TransferAborted] * 3
+    assert not transfers(fetcher)
 
 
 @on_virtual_time_with_threads
@@ -336,17 +357,51 @@ async def test_one_project_leaves_transfers_and_queue_space_to_another(
             replace(gate.add(content), reason=TransferReason(repository="quiet/app"))
             for content in (b"wanted", b"later")
         )
-        readers = [asyncio.create_task(follow(fetcher, request)) for request in flood[:2]]
+        readers = [asyncio.create_task(follow(fetcher, request)) for request in flood[:3]]
         await asyncio.sleep(0)
-        with pytest.raises(TooManyTransfers, match="2 blobs of project flood"):
-            await follow(fetcher, flood[2])
 
         fetcher.prefetch(flood[3:10])
         fetcher.prefetch(flood[10:])
         fetcher.prefetch([later])
         readers.append(asyncio.create_task(follow(fetcher, wanted)))
         await asyncio.sleep(0)
+        assert [transfer.blob_request for transfer in transfers(fetcher)] == [*flood[:2], later, wanted]
         gate.open.set()
         await asyncio.gather(*readers)
         await until_idle(fetcher)
         assert store.contains(later.digest)
+
+
+@on_virtual_time_with_threads
+async def test_a_second_copy_does_not_wait_behind_the_pulls_of_its_project(
+    store: FilesystemStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(fetcher_module, "MAX_TRANSFERS", 3)
+    gate = GatedSource()
+    async with running_fetcher(store, gate) as (fetcher, _):
+
+        def is_queued(content: bytes, cause: TransferCause) -> bool:
+            request = replace(gate.add(content), reason=TransferReason(cause, "team/app"))
+            return fetcher.subscribe(request, 0, 1).transfer.is_queued
+
+        assert [is_queued(b"%d" % number, TransferCause.PULL) for number in range(3)] == [False, False, True]
+        assert not is_queued(b"pushed", TransferCause.SECOND_COPY)
+
+
+@on_virtual_time_with_threads
+async def test_a_late_source_that_sends_other_blobs_is_not_abandoned(store: FilesystemStore) -> None:
+    gate = GatedSource()
+    gate.open.set()
+    async with running_fetcher(store, gate, seconds=60) as (fetcher, records):
+        late = gate.add(b"late")
+        gate.silent.add(late.digest)
+        reader = asyncio.create_task(follow(fetcher, late))
+        for number in range(8):
+            await asyncio.sleep(3)
+            await follow(fetcher, gate.add(b"%d" % number))
+
+        gate.silent.clear()
+        await reader
+        await until_idle(fetcher)
+    assert "busy" in records[-1].source_errors
+    assert "stalled" not in records[-1].source_errors

@@ -20,7 +20,7 @@ from replication.fetch import passthrough
 from replication.fetch.outcomes import TransferRecord
 from replication.fetch.passthrough import PassthroughManager
 from replication.fetch.ratelimit import PASSTHROUGH_CONSUMER, BandwidthLimiter
-from replication.fetch.sources import BlobRequest, SourcesUnreachable
+from replication.fetch.sources import BlobRequest, SourcesUnreachable, TooManyTransfers
 from replication.peers.client import BlobStream
 from replication.peers.messages import NO_REASON, TransferReason
 from tests.support.content import typed_digest
@@ -153,3 +153,14 @@ async def test_passthrough_respects_bandwidth_limit() -> None:
         started_at = clock.monotonic()
         assert await pull(manager, request) == CONTENT
         assert clock.monotonic() - started_at > 0.3
+
+
+@on_virtual_time
+async def test_pulls_wait_for_a_stream_and_only_a_full_queue_refuses(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(passthrough, "MAX_PASSTHROUGHS", 1)
+    monkeypatch.setattr(passthrough, "MAX_WAITING", 3)
+    async with running_passthrough(SlowSource()) as (manager, request, _):
+        pulls = [pull(manager, request, pause=0.5) for _ in range(4)]
+        *served, refused = await asyncio.gather(*pulls, return_exceptions=True)
+    assert served == [CONTENT] * 3
+    assert isinstance(refused, TooManyTransfers)

@@ -1,4 +1,4 @@
-"""Tests that received chunks are coalesced only while no reader is waiting for them."""
+"""Tests that received chunks are coalesced only while no reader needs them at once."""
 
 from __future__ import annotations
 
@@ -35,6 +35,13 @@ async def test_chunks_are_not_coalesced_while_reader_waits() -> None:
     blob = TransferProgress()
     blob.subscriptions.add(RangeSubscription(blob, 0, 1))
     assert [chunk async for chunk in blob.coalesce(records())] == RECORDS
+
+
+async def test_chunks_are_coalesced_for_a_reader_under_a_backlog() -> None:
+    blob = TransferProgress()
+    blob.subscriptions.add(RangeSubscription(blob, 0, 1))
+    blob.has_backlog = True
+    assert [len(chunk) // len(RECORDS[0]) async for chunk in blob.coalesce(records())] == [1, 8, 8, 3]
 
 
 async def test_slowly_arriving_chunks_are_not_coalesced(monkeypatch: pytest.MonkeyPatch) -> None:

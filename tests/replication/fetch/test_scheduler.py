@@ -367,3 +367,24 @@ def test_next_piece_is_requested_one_round_trip_early() -> None:
     assert early
     assert early.piece == scheduler_module.MAX_REQUESTS
     assert scheduler.next([], 1.5) is None
+
+
+@pytest.mark.parametrize(
+    ("cause", "seconds"), [(FailureCause.STALLED, 1), (FailureCause.BUSY, scheduler_module.MAX_BUSY_SECONDS)]
+)
+def test_a_busy_source_is_retried_for_longer_than_a_stalled_one(cause: FailureCause, seconds: float) -> None:
+    scheduler = RangeScheduler(Pieces(PIECE, PIECE), [NEAR], rtt_seconds=lambda _: 0.1)
+    now = 0.0
+    while request := scheduler.next([], now):
+        scheduler.on_finished(request, cause, now)
+        now += 1
+    assert scheduler.is_exhausted(now)
+    assert seconds <= now <= seconds + 1
+
+
+def test_a_late_process_neither_hedges_nor_cancels_its_requests() -> None:
+    scheduler = RangeScheduler(Pieces(PIECE, PIECE), [NEAR, FAR], rtt_seconds=lambda _: 0.1)
+    request = scheduler.next([], 0)
+    scheduler.excuse(29.5, 30)
+    assert (scheduler.next([], 30), scheduler.requests_to_cancel(30)) == (None, [])
+    assert scheduler.requests_to_cancel(30 + scheduler_module.FIRST_BYTE_SECONDS) == [request]

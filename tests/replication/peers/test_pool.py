@@ -19,7 +19,7 @@ from node.runtime.service import background
 from replication.fetch.scheduler import NEAR_SECONDS
 from replication.peers import client
 from replication.peers.client import DISTANT_CONNECTIONS, MAX_DISTANT_CONNECTIONS, WARM_CONNECTIONS, PeerClient
-from replication.peers.directory import DISTANT_SECONDS, PeerUnreachable
+from replication.peers.directory import DISTANT_SECONDS, PeerBusy, PeerUnreachable
 from replication.peers.pool import MAX_HANDSHAKES
 from tests.support.gateway.fake_peer import FakePeer, never_respond
 from tests.support.http_server import on_uvloop
@@ -187,3 +187,20 @@ async def test_large_cluster_stays_within_the_connection_limit(others: int, stri
 def test_connections_are_refreshed_before_either_side_closes_them() -> None:
     longest_round = client.WARM_SECONDS + client.CONNECT_SECONDS
     assert client.REFRESH_SECONDS + longest_round < client.IDLE_SECONDS < LimitsConfig().idle_seconds
+
+
+async def test_a_late_reply_is_excused_only_if_the_member_answers_others(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with client_of(SlowMember(), tmp_path) as peers:
+        await peers.store_of("eu")
+        monkeypatch.setattr(client, "IDENTITY_SECONDS", 0.0)
+        monkeypatch.setattr(client, "RESPONDING_SECONDS", 3600.0)
+        with pytest.raises(PeerBusy):
+            await peers.identity("eu")
+        assert peers.directory.find_cached_by_store(STORE) == "eu"
+
+        monkeypatch.setattr(client, "RESPONDING_SECONDS", 0.0)
+        with pytest.raises(PeerUnreachable):
+            await peers.identity("eu")
+        assert peers.directory.find_cached_by_store(STORE) is None

@@ -36,7 +36,7 @@ class GatedSource:
     """A blob source that responds only once `open` is set, and whose stores can fail in several ways.
 
     A store in `corrupt` sends zeros from the offset `corrupt_from` on. A store in `empty` has no blobs. A store in
-    `stalls_after` stops sending after that many bytes.
+    `stalls_after` stops sending after that many bytes. A request for a blob in `silent` gets no response.
     """
 
     contents: dict[Digest, bytes] = field(default_factory=dict)
@@ -46,6 +46,7 @@ class GatedSource:
     unreachable: set[StoreId] = field(default_factory=set)
     corrupt_from: int = 0
     stalls_after: dict[StoreId, int] = field(default_factory=dict)
+    silent: set[Digest] = field(default_factory=set)
     requests: list[tuple[StoreId, Digest]] = field(default_factory=list)
 
     def add(self, content: bytes, *stores: StoreId) -> BlobRequest:
@@ -62,6 +63,8 @@ class GatedSource:
     ) -> AsyncIterator[BlobStream]:
         self.requests.append((store, digest))
         await self.open.wait()
+        if digest in self.silent:
+            await asyncio.Event().wait()
         if store in self.unreachable:
             raise PeerUnreachable(store)
         if digest not in self.contents or store in self.empty:
@@ -140,6 +143,8 @@ async def running_fetcher(
     cache_index: FakeCacheIndex | None = None,
     work_source: WorkSource | None = None,
     check_allowed: Callable[[Digest], None] = lambda _: None,
+    *,
+    seconds: float = 20,
 ) -> AsyncIterator[tuple[Fetcher, list[TransferRecord]]]:
     """Yield a fetcher, and the list to which it appends a record of each finished transfer."""
     records: list[TransferRecord] = []
@@ -149,7 +154,7 @@ async def running_fetcher(
     fetcher = Fetcher(
         source, store, downloads, observe=records.append, cache_index=cache_index, work_source=work_source
     )
-    async with asyncio.timeout(20), fetcher:
+    async with asyncio.timeout(seconds), fetcher:
         yield fetcher, records
 
 

@@ -69,9 +69,8 @@ class ScriptedReplicator:
             self.messages.put_nowait(message)
 
     @ipc_stream()
-    async def subscribe(self, request: BlobRequest, start: int, stop: int) -> AsyncGenerator[RangeProgress | None]:
+    async def subscribe(self, request: BlobRequest, start: int, stop: int) -> AsyncGenerator[RangeProgress]:
         self.subscribed.set()
-        yield None
         while message := await self.messages.get():
             yield message
 

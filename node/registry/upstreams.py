@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from contextvars import ContextVar
 from typing import NamedTuple
 
 from consensus.model.names import Digest, Reference, RepositoryName
@@ -10,9 +11,11 @@ from consensus.state.read.view import ManifestView, ReadTxn
 from node.errors import UpstreamUnavailable
 from replication.stores import BlobReader
 
+pull_share = ContextVar("pull_share", default="")  # The share of the current pull, for its turns at an upstream.
+
 
 class UnstoredBlob(NamedTuple):
-    """A blob that is being downloaded from an upstream. `open` returns a reader for the bytes [start, stop)."""
+    """A blob that is queued or being downloaded. `open` returns a reader for the bytes [start, stop)."""
 
     size_bytes: int
     open: Callable[[int, int], Awaitable[BlobReader]]
@@ -22,7 +25,7 @@ class UpstreamAccess:
     """A gateway's access to the upstreams. This base class has none.
 
     The methods that fetch do nothing for a repository that caches no upstream. They raise UpstreamUnavailable only if
-    the stored content cannot answer the request.
+    the stored content cannot answer the request. At the end of the request's hold, that error is also a NodeBusy.
     """
 
     def is_cached(self, repository: RepositoryName, txn: ReadTxn | None = None) -> bool:
@@ -79,7 +82,8 @@ class UpstreamAccess:
     ) -> UnstoredBlob | None:
         """Fetch a blob that the repository lacks. Return None if the state then has the answer.
 
-        With `is_partial`, the client wants only ranges, so this returns as soon as the download has started.
+        With `is_partial`, the client wants only ranges, so this returns as soon as the download is queued or started.
+        Otherwise a blob that is still queued is returned at the end of the request's hold, if its size is known.
         """
         return None
 

@@ -6,12 +6,14 @@ import asyncio
 import os
 from array import array
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from typing import Any
 
 from consensus.model.parts import PART_BYTES
 from consensus.system import entropy
+from consensus.system.hold import remaining_hold
 from node.api.oci.ranges import ByteRange
+from node.errors import RegistryError
 from node.http.errors import ClientClosedRequest
 from node.http.request import SEND_FILE, Message, Request
 from node.http.response import Header
@@ -22,13 +24,15 @@ from node.registry.remote.unverified import UnverifiedReader
 from node.storage.bucket.reader import BucketReader
 from node.storage.reader import FileReader
 from replication.fetch.passthrough import Passthrough
-from replication.stores import BlobReader, StoreFailed
+from replication.fetch.sources import TransferAborted
+from replication.stores import BlobReader, StoreError, StoreFailed
 
 CHUNK_BYTES = 512 * 1024
 FIRST_CHUNK_BYTES = 64 * 1024  # Chunks grow from this size, so that a client which never reads holds little memory.
 FILE_CHUNK_BYTES = 2 * 1024 * 1024  # Per SEND_FILE message, for which the server holds at most a small part in memory.
 # Ranges that are at most this far apart are read as one, because each request to a bucket or a peer takes a round trip.
 MAX_GAP_BYTES = 128 * 1024
+QUICK_SECONDS = 0.25  # A shorter wait is not worth a task that watches for the client's disconnect.
 
 OpenReader = Callable[[int, int], Awaitable[BlobReader]]  # Opens the bytes [start, stop) for sequential reading.
 
@@ -37,6 +41,7 @@ class BlobBody:
     """The body of a response with the given ranges of a blob. Several ranges are sent as multipart/byteranges.
 
     Call `open` before sending the head of the response, so that an error can still be reported. Call `close` last.
+    If the blob is still waiting for its turn at the end of the request's hold, the head is sent and the wait continues.
     """
 
     def __init__(self, open_reader: OpenReader, ranges: Sequence[ByteRange], size_bytes: int) -> None:
@@ -46,6 +51,8 @@ class BlobBody:
         self._size_bytes = size_bytes
         self._boundary = entropy.token_bytes(16).hex().encode() if len(ranges) > 1 else b""
         self._reader: BlobReader
+        self._opening: asyncio.Task[BlobReader] | None = None  # Until its result is in `_reader`.
+        self._has_started = False  # Whether any of the body has been sent.
 
     @property
     def multipart_type(self) -> Header:
@@ -58,20 +65,60 @@ class BlobBody:
         heads = sum(len(self._part_head(number)) for number in range(len(self._starts)))
         return heads + sum(self._stops) - sum(self._starts) + len(self._ending)
 
-    async def open(self) -> None:
-        """Open the first range. The errors of `open_reader` propagate."""
-        self._reader = await self._open_reader(self._starts[0], self._stop_of_nearby(0, MAX_GAP_BYTES))
+    async def open(self, request: Request) -> None:
+        """Open the first range, or wait for that until the end of the hold. The errors of `open_reader` propagate."""
+
+        async def open_first() -> BlobReader:
+            return await self._open_reader(self._starts[0], self._stop_of_nearby(0, MAX_GAP_BYTES))
+
+        opening = self._opening = asyncio.Task(open_first(), loop=asyncio.get_running_loop(), eager_start=True)
+        try:
+            if not opening.done():
+                await asyncio.wait([opening], timeout=QUICK_SECONDS)
+            if not opening.done():
+                await cancel_on_disconnect(asyncio.wait([opening], timeout=remaining_hold()), request)
+        except BaseException:
+            self.close()
+            raise
+
+        if opening.done():
+            self._reader = opening.result()
+            self._opening = None
 
     def close(self) -> None:
-        """Close the blob."""
-        self._reader.close()
+        """Close the blob, or stop waiting for it."""
+        if self._opening:
+            self._opening.cancel()
+            self._opening.add_done_callback(_close_result)
+        else:
+            self._reader.close()
 
     async def send(self, request: Request) -> None:
         """Send the body at the client's pace. `request.send` blocks while the client is slow."""
-        if self._is_remote:
-            await _cancel_on_disconnect(self._send(request), request)
+        if self._opening or isinstance(self._source, UnverifiedReader):
+            await cancel_on_disconnect(self._send_queued(request), request)
+        elif self._is_remote:
+            await cancel_on_disconnect(self._send(request), request)
         else:
             await self._send(request)
+
+    async def _send_queued(self, request: Request) -> None:
+        """Send a body that may have no bytes yet. The server keeps the head until the first ones or the hold's end."""
+
+        async def send_head_after_hold() -> None:
+            await asyncio.sleep(remaining_hold())
+            if not self._has_started:
+                with suppress(ClientClosedRequest):
+                    await request.send_body(b"", more=True)
+
+        head_task = asyncio.create_task(send_head_after_hold())
+        try:
+            if self._opening:
+                self._reader = await _after_head(self._opening)
+                self._opening = None
+            await self._send(request)
+        finally:
+            head_task.cancel()
 
     @property
     def _unchecked(self) -> BlobReader:
@@ -131,6 +178,7 @@ class BlobBody:
 
             if self._boundary:
                 await asyncio.sleep(0)  # Many small ranges would otherwise block all other connections.
+                self._has_started = True
                 await request.send_body(self._part_head(number), more=True)
             await self._send_range(request, ByteRange(start, stop), use_sendfile=use_sendfile)
             offset = stop
@@ -146,7 +194,7 @@ class BlobBody:
             if isinstance(self._reader, CheckedReader):
                 await self._reader.wait_sendable(offset + length)
             file: BlobReader | None = self._source
-            if use_sendfile and isinstance(file, DownloadReader):
+            if use_sendfile and isinstance(file, DownloadReader | UnverifiedReader):
                 file, length = file.take_readable(offset, length)
 
             with ExitStack() as stack:
@@ -162,6 +210,7 @@ class BlobBody:
                     length = len(chunk)
                 offset += length
                 is_sent = offset >= part.stop
+                self._has_started = True
                 await request.send({**message, "more_body": not is_sent or bool(self._boundary)})
             request.bytes_out += length
 
@@ -179,16 +228,29 @@ def _is_cached(file: FileReader, offset: int, length: int) -> bool:
         return False
 
 
-async def _cancel_on_disconnect(sending: Coroutine[Any, Any, None], request: Request) -> None:
-    """Run `sending`, and stop if the client disconnects, which would go unnoticed while the reader waits for data."""
-    send_task = asyncio.ensure_future(sending)
+async def _after_head(opening: asyncio.Task[BlobReader]) -> BlobReader:
+    """Wait for the reader. It is too late for an error response, so any refusal becomes a TransferError."""
+    try:
+        return await opening
+    except (StoreError, RegistryError) as error:
+        raise TransferAborted(str(error)) from error
+
+
+def _close_result(opening: asyncio.Task[BlobReader]) -> None:
+    if not opening.cancelled() and opening.exception() is None:
+        opening.result().close()
+
+
+async def cancel_on_disconnect[T](work: Coroutine[Any, Any, T], request: Request) -> T:
+    """Return the result of `work`. If the client disconnects first, cancel it and raise ClientClosedRequest."""
+    work_task = asyncio.ensure_future(work)
     disconnect_task = asyncio.ensure_future(request.wait_for_disconnect())
     try:
-        await asyncio.wait((send_task, disconnect_task), return_when=asyncio.FIRST_COMPLETED)
-        if not send_task.done():
+        await asyncio.wait((work_task, disconnect_task), return_when=asyncio.FIRST_COMPLETED)
+        if not work_task.done():
             raise ClientClosedRequest
-        await send_task
+        return work_task.result()
     finally:
-        send_task.cancel()
+        work_task.cancel()
         disconnect_task.cancel()
-        await asyncio.wait((send_task, disconnect_task))
+        await asyncio.wait((work_task, disconnect_task))

@@ -9,7 +9,7 @@ from consensus.model.names import Digest, RepositoryName
 from consensus.state.read.view import BlobView
 from node.access import ReadGrant
 from node.api.oci.access import requester_of
-from node.api.oci.blob_streams import BlobBody, OpenReader
+from node.api.oci.blob_streams import BlobBody, OpenReader, cancel_on_disconnect
 from node.api.oci.context import Context
 from node.api.oci.preconditions import entity_tag, is_fresh, parse_condition, require_match
 from node.api.oci.ranges import ByteRange, parse_ranges
@@ -60,7 +60,7 @@ async def _serve_blob(context: Context, request: Request, grant: ReadGrant, view
         ranges = _requested_ranges(request, digest, view.size_bytes)
         if ranges:  # Nothing has verified these bytes, so no proxy may keep them.
             headers = tuple(NO_STORE if header == IMMUTABLE else header for header in headers)
-        return await _blob_response(headers, view.open, ranges, view.size_bytes)
+        return await _blob_response(request, headers, view.open, ranges, view.size_bytes)
 
     # S3 sends the whole object if several ranges are requested.
     if context.redirect_url and b"," not in request.headers.get(b"range", b""):
@@ -71,7 +71,7 @@ async def _serve_blob(context: Context, request: Request, grant: ReadGrant, view
 
     ranges = _requested_ranges(request, digest, view.size_bytes)
     open_reader = partial(context.registry.open_blob, grant, view.size_bytes)
-    return await _blob_response(headers, open_reader, ranges, view.size_bytes)
+    return await _blob_response(request, headers, open_reader, ranges, view.size_bytes)
 
 
 async def _find_blob(context: Context, request: Request, repository: RepositoryName, digest: Digest) -> _FoundBlob:
@@ -86,7 +86,8 @@ async def _find_blob(context: Context, request: Request, repository: RepositoryN
         is_pushing = may_be_pushing(request)
         is_partial = b"range" in request.headers
         try:
-            unstored = await upstreams.blob(repository, digest, must_be_stored=is_pushing, is_partial=is_partial)
+            fetch = upstreams.blob(repository, digest, must_be_stored=is_pushing, is_partial=is_partial)
+            unstored = await cancel_on_disconnect(fetch, request)
             return unstored or await find()
         except UpstreamUnavailable:
             if is_pushing:  # A push must work without the upstream.
@@ -112,20 +113,20 @@ async def get_local_blob(context: Context, request: Request, text: str) -> Respo
         reader.close()
         count_sent(TransferReason.from_headers(request.headers), request.bytes_out, digest)
 
-    response = await _blob_response(blob_headers(digest), open_reader, ranges, reader.size_bytes)
+    response = await _blob_response(request, blob_headers(digest), open_reader, ranges, reader.size_bytes)
     response.close = close
     return response
 
 
 async def _blob_response(
-    headers: tuple[Header, ...], open_reader: OpenReader, ranges: list[ByteRange], size_bytes: int
+    request: Request, headers: tuple[Header, ...], open_reader: OpenReader, ranges: list[ByteRange], size_bytes: int
 ) -> Response:
     stream = BlobBody(open_reader, ranges or [ByteRange(0, size_bytes)], size_bytes)
     if len(ranges) > 1:
         headers = (stream.multipart_type, *(header for header in headers if header[0] != b"content-type"))
     elif ranges:
         headers += (content_range(ranges[0], size_bytes),)
-    await stream.open()
+    await stream.open(request)
     return Response(206 if ranges else 200, headers, length=stream.length, stream=stream.send, close=stream.close)
 
 

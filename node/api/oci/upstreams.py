@@ -14,7 +14,7 @@ from node.api.oci.context import Context
 from node.api.oci.mirrors import has_mirror_header
 from node.errors import RepositoryUnknown
 from node.http.request import Request
-from node.registry.upstreams import NO_UPSTREAMS, UpstreamAccess
+from node.registry.upstreams import NO_UPSTREAMS, UpstreamAccess, pull_share
 
 MAX_HOST_CHARACTERS = 260
 _NO_UPSTREAM = (
@@ -27,7 +27,9 @@ def upstreams_for(context: Context, request: Request) -> UpstreamAccess:
     """Return the upstreams, or none if the client wants only stored content (RFC 9111, section 5.2.1.7).
 
     The mirror of another registry reads only to learn what it must push, so it never gets an upstream's content.
+    The calls that follow use the request's share.
     """
+    pull_share.set(request.share)
     is_stored_only = b"only-if-cached" in request.headers.get(b"cache-control", b"")
     return NO_UPSTREAMS if is_stored_only or has_mirror_header(request) else context.registry.upstreams
 

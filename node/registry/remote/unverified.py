@@ -9,30 +9,109 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import closing, nullcontext, suppress
 from typing import Any
 
 from node.storage.upload_tail import UploadTailReader
-from replication.stores import BlobReader
+from node.telemetry.waits import WaitReason, waiting
+from replication.stores import BlobReader, StoreError
 
-POLL_SECONDS = 0.03
+POLL_SECONDS = 0.03  # Another process writes the file. One task polls it for all the readers.
+POLL_SECONDS_PER_READER = 0.02  # Added for each further reader, so that many readers get fewer and larger chunks.
+MAX_POLL_SECONDS = 0.5
+CATCH_UP_BYTES = 1024 * 1024  # A reader that was this far behind looks at the file again without waiting for the poll.
 MAX_FORWARDED_BYTES = 64 * 1024 * 1024  # A longer range waits for the download, instead of being transferred twice.
+
+
+class UnverifiedDownload:
+    """A download, as all of a gateway's readers see it. It is followed until the last reader has been closed.
+
+    `stored` returns once the blob is verified and stored, or raises TransferError. `open_upload` takes an offset, and
+    returns the file that is being written, or None if there is none. The owner calls `start` when there may be one.
+
+    Attributes:
+        changed: Set and replaced when there may be more to read.
+        on_unused: Called after the last reader.
+    """
+
+    def __init__(
+        self,
+        stored: Coroutine[Any, Any, None],
+        open_upload: Callable[[int], Awaitable[UploadTailReader | None]],
+        *,
+        has_started: bool,
+    ) -> None:
+        self.open_upload = open_upload
+        self.changed = asyncio.Event()
+        self.is_queued = False
+        self.on_unused: Callable[[], object] = lambda: None
+        self.stored = asyncio.create_task(stored)
+        self.stored.add_done_callback(self._on_stored)
+        self._readers = 0
+        self._watcher: asyncio.Task[None] | None = None
+        if has_started:
+            self.start()
+
+    def set_queued(self, *, is_queued: bool) -> None:
+        """Record whether the download waits for its turn."""
+        if is_queued != self.is_queued:
+            self.is_queued = is_queued
+            self._notify()
+
+    def start(self) -> None:
+        """Start watching the file. Idempotent."""
+        self._watcher = self._watcher or asyncio.create_task(self._watch())
+
+    def add_reader(self) -> None:
+        """Count a reader, which must call `remove_reader` once."""
+        self._readers += 1
+
+    def remove_reader(self) -> None:
+        """Stop following the download if that was the last reader."""
+        self._readers -= 1
+        if not self._readers:
+            self.stored.cancel()
+            self.on_unused()
+
+    def _on_stored(self, stored: asyncio.Task[None]) -> None:
+        if not stored.cancelled():
+            stored.exception()  # The clients may leave before it is raised.
+        if self._watcher:
+            self._watcher.cancel()
+        self._notify()
+
+    def _notify(self) -> None:
+        self.changed.set()
+        self.changed = asyncio.Event()
+
+    async def _watch(self) -> None:
+        with suppress(StoreError):  # The readers then wait until the blob is stored.
+            while (upload := await self.open_upload(0)) is None:  # noqa: ASYNC110
+                await asyncio.sleep(POLL_SECONDS)
+
+            with closing(upload):
+                seen_bytes = 0
+                while not upload.has_ended:
+                    if await upload.wait_for_more(seen_bytes, 0):
+                        seen_bytes = upload.size_bytes
+                        self._notify()
+                    extra_seconds = (self._readers - 1) * POLL_SECONDS_PER_READER
+                    await asyncio.sleep(min(POLL_SECONDS + extra_seconds, MAX_POLL_SECONDS))
 
 
 class UnverifiedReader:
     """A BlobReader for sequential reads of `positions`.
 
-    `stored` returns once the blob is verified and stored, or raises TransferError. Until then, the bytes come from the
-    file that `open_upload` returns when it exists, or from `read_range`, which takes a start and a stop and may return
-    fewer bytes or none. The rest comes from `open_stored`, which takes an offset.
+    Until the download is stored, the bytes come from its file, or from `read_range`, which takes a start and a stop and
+    may return fewer bytes or none. The rest comes from `open_stored`, which takes an offset.
     """
 
     def __init__(
         self,
         size_bytes: int,
         positions: range,
-        stored: Coroutine[Any, Any, None],
+        download: UnverifiedDownload,
         *,
-        open_upload: Callable[[], Awaitable[UploadTailReader | None]],
         open_stored: Callable[[int], Awaitable[BlobReader]],
         read_range: Callable[[int, int], Awaitable[bytes]],
     ) -> None:
@@ -42,11 +121,13 @@ class UnverifiedReader:
         self._may_forward = not is_whole and len(positions) <= MAX_FORWARDED_BYTES
         self._read_range = read_range
         self._forwarded = b""  # The bytes from the upstream that follow those of the last read.
-        self._stored = asyncio.create_task(stored)
-        self._open_upload = open_upload
+        self._download = download
         self._open_stored = open_stored
         self._upload: UploadTailReader | None = None
         self._blob: BlobReader | None = None
+        self._caught_up_with: asyncio.Event | None = None  # The download's `changed` at the last look at the file.
+        self._is_open = True
+        download.add_reader()
 
     async def read(self, offset: int, length: int) -> bytes:
         """Read up to `length` bytes at `offset`, waiting until there are some.
@@ -54,31 +135,57 @@ class UnverifiedReader:
         Raises:
             TransferError: the download has failed, or its bytes were wrong.
         """
-        while not self._forwarded and not self._stored.done():
-            upload = self._upload = self._upload or await self._open_upload()
-            available_bytes = self._unverified_stop - offset
-            # The fetcher extends the file with a hole when it takes it over, so the size of an ended upload is wrong.
-            if upload and available_bytes > 0 and await upload.wait_for_more(offset, 0) and not upload.has_ended:
-                return await upload.read(offset, min(length, available_bytes))
+        download = self._download
+        while not self._forwarded and not download.stored.done():
+            changed = download.changed
+            may_have_grown = changed is not self._caught_up_with or self._may_forward
+            if may_have_grown and offset >= self._readable_stop:
+                await self._look_at_upload(offset)
+            upload, count = self.take_readable(offset, length)
+            if upload:
+                return await upload.read(offset, count)
 
             if self._may_forward:
                 self._forwarded = await self._read_range(offset, self._unverified_stop)
                 self._may_forward = bool(self._forwarded)
             else:
-                await asyncio.wait([self._stored], timeout=POLL_SECONDS)
+                with waiting(WaitReason.UPSTREAM) if download.is_queued else nullcontext():
+                    await changed.wait()
 
         if self._forwarded:
             chunk = self._forwarded[:length]
             self._forwarded = self._forwarded[length:]
             return chunk
 
-        self._stored.result()
+        download.stored.result()
         self._blob = self._blob or await self._open_stored(offset)
         return await self._blob.read(offset, length)
 
+    def take_readable(self, offset: int, length: int) -> tuple[UploadTailReader | None, int]:
+        """Return the file and the number of its bytes at `offset`, up to `length`, that may be sent now, or None."""
+        if self._forwarded or self._blob or offset >= self._readable_stop:
+            return None, length
+        return self._upload, min(length, self._readable_stop - offset)
+
+    @property
+    def _readable_stop(self) -> int:
+        # The fetcher extends the file with a hole when it takes it over, so the size of an ended upload is wrong.
+        if self._upload is None or self._upload.has_ended:
+            return 0
+        return min(self._upload.size_bytes, self._unverified_stop)
+
+    async def _look_at_upload(self, offset: int) -> None:
+        changed = self._download.changed
+        self._upload = self._upload or await self._download.open_upload(offset)
+        if self._upload:
+            await self._upload.wait_for_more(offset, 0)
+        is_far_behind = self._readable_stop - offset >= CATCH_UP_BYTES
+        self._caught_up_with = None if is_far_behind else changed
+
     def close(self) -> None:
         """Stop waiting, and close the files. Idempotent."""
-        if not self._stored.cancel() and not self._stored.cancelled():
-            self._stored.exception()  # The client may have left before it could be raised.
+        if self._is_open:
+            self._is_open = False
+            self._download.remove_reader()
         for reader in filter(None, (self._upload, self._blob)):
             reader.close()

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import base64
+import math
 import re
 import ssl
 from collections.abc import AsyncIterable, AsyncIterator, Iterator, Mapping
@@ -23,10 +24,11 @@ from cachetools import LRUCache
 
 from consensus.errors import DECODE_ERRORS
 from consensus.system import clock
-from consensus.system.backoff import Backoff, retry_after_seconds, with_jitter
+from consensus.system.backoff import retry_after_seconds
 from consensus.version import RELEASE
 from node.access import IDENTITY_TOKEN
 from node.config.schema import Config
+from node.features.external.client.pause import Pause
 from node.features.external.client.spec import RemoteRegistry
 from node.outbound import Outbound, OutboundError, translated_errors
 
@@ -37,7 +39,6 @@ if TYPE_CHECKING:
 MAX_REDIRECTS = 10  # As in Go's HTTP client, which Docker, skopeo and crane use.
 BLOB_TIMEOUT_FACTOR = 6  # A proxy such as Nexus downloads a whole layer before it sends the first byte.
 MAX_CONNECT_SECONDS = 10.0
-FIRST_RETRY_SECONDS = 0.25
 MAX_TOKENS = 1024
 MAX_SMALL_BODY_BYTES = 64 * 1024  # Of a token or an error.
 ECR_SECONDS = 3600.0  # ECR's passwords last for twelve hours.
@@ -119,8 +120,10 @@ def guarded_client(config: Config, spec: RemoteRegistry) -> aiohttp.ClientSessio
 class RegistrySession:
     """The connections and tokens for one registry. `http` must not decompress bodies, and the caller closes it.
 
-    `own_tls` replaces the CAs of `http` for the registry itself, but not for the hosts to which it redirects. A request
-    without a body that gets 429 is repeated, with pauses of at most `rate_limit_seconds` in total.
+    `own_tls` replaces the CAs of `http` for the registry itself, but not for the hosts to which it redirects.
+
+    With `rate_limit_seconds`, a 429 pauses all requests, and one without a body is then repeated. A request waits that
+    long for the end of the pause, or BLOB_TIMEOUT_FACTOR times as long for a blob. Otherwise it fails with status 429.
     """
 
     def __init__(
@@ -133,6 +136,7 @@ class RegistrySession:
         rate_limit_seconds: float = 0.0,
     ) -> None:
         self._rate_limit_seconds = rate_limit_seconds
+        self._pause = Pause()
         self._own_tls = own_tls
         self.spec = spec
         self.url = parse_url(spec.api_url)
@@ -231,19 +235,25 @@ class RegistrySession:
         raise error
 
     async def _send(self, method: str, url: URL, headers: Mapping[str, str], body: Any) -> aiohttp.ClientResponse:
-        remaining_seconds = self._rate_limit_seconds
-        backoff = Backoff(FIRST_RETRY_SECONDS, self._rate_limit_seconds)
-        while True:
+        if not self._rate_limit_seconds:
+            return await self._send_once(method, url, headers, body)
+
+        deadline = clock.monotonic() + self._rate_limit_seconds * _patience_factor(url.raw_path)
+        while await self._pause.wait(deadline):
             response = await self._send_once(method, url, headers, body)
-            if response.status != 429 or body is not None or not remaining_seconds:
+            if response.status != 429:
+                self._pause.record_acceptance()
                 return response
 
-            pause_seconds = max(with_jitter(backoff.next_delay()), retry_after_seconds(response.headers))
-            if pause_seconds > remaining_seconds:
+            self._pause.record_refusal(retry_after_seconds(response.headers))
+            if body is not None or clock.monotonic() + self._pause.remaining_seconds > deadline:
                 return response
             response.release()
-            remaining_seconds -= pause_seconds
-            await asyncio.sleep(pause_seconds)
+
+        seconds = math.ceil(self._pause.remaining_seconds)
+        raise RemoteError(
+            f"has returned 429 Too Many Requests, and gets no requests for another {seconds} s", 429, seconds
+        )
 
     async def _send_once(self, method: str, url: URL, headers: Mapping[str, str], body: Any) -> aiohttp.ClientResponse:
         from aiohttp import ClientTimeout
@@ -263,8 +273,7 @@ class RegistrySession:
             )
 
     def _timeout_seconds(self, target: str) -> float:
-        is_blob = "/blobs/sha" in target
-        return self.spec.timeout_seconds * (BLOB_TIMEOUT_FACTOR if is_blob else 1)
+        return self.spec.timeout_seconds * _patience_factor(target)
 
     def _tls_for(self, url: URL) -> ssl.SSLContext | bool:
         return self._own_tls if self._own_tls and self._is_own(url) else True
@@ -456,6 +465,10 @@ class RegistrySession:
                     raise RemoteError(reason, is_transient=True) from None
         except OutboundError as error:
             raise _unavailable(error) from None
+
+
+def _patience_factor(target: str) -> int:
+    return BLOB_TIMEOUT_FACTOR if "/blobs/sha" in target else 1
 
 
 def _unavailable(error: OutboundError) -> RemoteError:

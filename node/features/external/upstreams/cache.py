@@ -1,8 +1,4 @@
-"""A gateway's side of the pull-through cache.
-
-One member at a time fetches from an upstream, so that the upstream sees each request once. Every gateway ranks the
-members in the same way, and uses the first one that responds and can store the content.
-"""
+"""A gateway's side of the pull-through cache: which requests need an upstream, and how long they wait for it."""
 
 from __future__ import annotations
 
@@ -17,64 +13,33 @@ from cachetools import FIFOCache
 from msgspec.structs import replace
 
 from consensus.model.names import Digest, Reference, RepositoryName, Tag
-from consensus.proposer import current_actor
 from consensus.state.read.view import ManifestView, ReadTxn
 from consensus.system import clock
+from consensus.system.hold import HOLD_SECONDS, remaining_hold
 from node.cluster.calls import peer_call
-from node.cluster.client import UnreachableMember
-from node.errors import BlobUnknown, ManifestUnknown, RegionDenied, UpstreamNotFound, UpstreamUnavailable
+from node.errors import ManifestUnknown, UpstreamNotFound, UpstreamUnavailable
+from node.features.external.upstreams.calls import CallKey, JobCalls, StillFetching
 from node.features.external.upstreams.jobs import UpstreamJobs, call_jobs
 from node.features.external.upstreams.kinds import UpstreamRoute, route_of, routes_without_url, upstream_routes
-from node.features.external.upstreams.messages import (
-    MAX_CONTENT_BYTES,
-    MAX_RANGE_BYTES,
-    POLL_SECONDS,
-    TAGS_PER_REPLY,
-    EarlyContent,
-    JobReply,
-    JobRequest,
-    JobType,
-)
+from node.features.external.upstreams.messages import TAGS_PER_REPLY, EarlyContent, JobReply, JobRequest, JobType
+from node.features.external.upstreams.unstored import UnstoredBlobs, size_of
 from node.features.security.admission.kinds import admission_policies
 from node.management.hooks import GatewayHooks, HookContext
 from node.management.services import Services
 from node.metadata.lease_reads import is_stale_request
 from node.registry.images.graph import ManifestReader
 from node.registry.purposes import CONTINUATION
-from node.registry.remote.unverified import UnverifiedReader
 from node.registry.rules import Addition
 from node.registry.upstreams import UnstoredBlob, UpstreamAccess
 from node.runtime.ipc import IpcClient
 from node.runtime.ipc_calls import serve_calls
 from node.runtime.launch import UPSTREAM_SOCKET
-from node.storage.upload_tail import UploadTailReader, UploadTails
-from replication.fetch.sources import TransferAborted
-from replication.peers.messages import RemoteUpload, TransferCause, TransferReason
-from replication.placement.scan import build_blob_request
-from replication.stores import BlobReader, UploadNotFound
 
 REVALIDATE_SECONDS = 2.0  # How long a pull waits for the upstream if it can be served without it.
-RETRY_SECONDS = 5.0  # How long such pulls then do not ask again, and how long an unreachable member is avoided.
+RETRY_SECONDS = 5.0  # How long such pulls then do not ask again.
 MOVE_SECONDS = 15.0  # How long a pull of a tag that has moved waits for the new image to be stored.
-MANIFEST_SECONDS = 25.0  # How long a request waits for a job that has not failed.
-BLOB_SECONDS = 120.0  # The same for a blob that can be served before it is stored.
-MAX_MISSED_REPLIES = 4  # A blob that is being served is cut off after this many failed calls in a row to its job.
 MAX_COPIED_ENTRIES = 64  # The entries of an index that one request fetches in order to copy it.
 MAX_FRESH = 20_000
-MAX_SHARED_CALLS = 2000
-
-
-class _Key(NamedTuple):
-    """A request to one version of an upstream."""
-
-    upstream: str
-    stored_spec: bytes
-    request: JobRequest
-
-    @property
-    def subject(self) -> _Key:
-        """The key of the same content, however it is fetched."""
-        return self._replace(request=replace(self.request, is_lazy=False))
 
 
 class _ManifestState(NamedTuple):
@@ -89,10 +54,6 @@ class _ManifestState(NamedTuple):
         return any(digest == early.digest or digest.encode() in early.manifest for digest in self.blocked_digests)
 
 
-class _StillFetching(UpstreamUnavailable):
-    pass
-
-
 class UpstreamCache(UpstreamAccess):
     """The implementation of `UpstreamAccess`."""
 
@@ -100,12 +61,11 @@ class UpstreamCache(UpstreamAccess):
         self.jobs = jobs
         self._get_services = context.services
         self._state = context.state
-        self._replicator = context.replicator
-        self._uploads = UploadTails(context.config.data / "uploads", context.blobs)
-        self._prefetches = UploadTails(context.config.data / "upload-mirrors", context.blobs)
-        self._fresh_until = FIFOCache[_Key, float](MAX_FRESH)
-        self._calls: dict[_Key, asyncio.Task[JobReply]] = {}
-        self._unreachable_until: dict[str, float] = {}
+        self._fresh_until = FIFOCache[CallKey, float](MAX_FRESH)
+        self._calls = JobCalls(
+            context.services, jobs, upstream_job, lambda key, reply: self._remember(key, reply.fresh_seconds)
+        )
+        self._unstored = UnstoredBlobs(context, self._calls)
 
     @property
     def _services(self) -> Services:
@@ -199,7 +159,7 @@ class UpstreamCache(UpstreamAccess):
         reply = None
         if not state.is_stored:
             try:
-                reply = await self._fetch(route, key, MANIFEST_SECONDS, accepts_early=may_be_early)
+                reply = await self._calls.fetch(route, key, remaining_hold(), accepts_early=may_be_early)
             except UpstreamNotFound:
                 raise ManifestUnknown(repository, reference) from None
         elif state.follows_upstream:
@@ -220,7 +180,7 @@ class UpstreamCache(UpstreamAccess):
             with suppress(ManifestUnknown, UpstreamNotFound):  # The copy names the manifest that is missing.
                 if await self.manifest(repository, part, must_be_stored=True):
                     key = _key(route, "manifest", repository, part)
-                    await self._fetch(route, key, MANIFEST_SECONDS, accepts_early=False)
+                    await self._calls.fetch(route, key, HOLD_SECONDS, accepts_early=False)
 
         await store(reference)
         requested = set[str]()
@@ -248,12 +208,17 @@ class UpstreamCache(UpstreamAccess):
         await self._services.registry.checks.authorize_add(CONTINUATION, Addition(repository), linearizable=True)
         key = _key(route, "blob", repository, digest)
         first_call = key._replace(request=replace(key.request, is_partial=is_partial))
-        with suppress(UpstreamNotFound):
-            seconds = MANIFEST_SECONDS if must_be_stored else BLOB_SECONDS
-            reply = await self._fetch(route, first_call, seconds, accepts_early=not must_be_stored)
-            if reply.early and not reply.is_done:
-                return UnstoredBlob(reply.early.size_bytes, partial(self._open_unstored, key.request, reply))
-        return None
+        try:
+            reply = await self._calls.fetch(route, first_call, remaining_hold(), accepts_early=not must_be_stored)
+        except UpstreamNotFound:
+            return None
+        except StillFetching as error:
+            if must_be_stored or error.reply is None or not size_of(error.reply):
+                raise
+            reply = error.reply  # The size is all that the head of the response needs.
+        if reply.is_done:
+            return None
+        return UnstoredBlob(size_of(reply), partial(self._unstored.open, key.request, reply))
 
     async def tags(self, repository: RepositoryName, after: str | None, limit: int, *, is_optional: bool) -> list[str]:
         """See `UpstreamAccess.tags`."""
@@ -261,12 +226,14 @@ class UpstreamCache(UpstreamAccess):
         if route is None:
             return []
 
-        seconds = 2 * REVALIDATE_SECONDS if is_optional else MANIFEST_SECONDS
         tags = list[str]()
         while len(tags) < limit:
+            seconds = 2 * REVALIDATE_SECONDS if is_optional else remaining_hold()
             last_tag = tags[-1] if tags else (after or "")[:200]
             request = JobRequest(type="tags", upstream=route.name, repository=repository.value, after=last_tag)
-            reply = await self._fetch(route, _Key(route.name, route.stored, request), seconds, accepts_early=False)
+            reply = await self._calls.fetch(
+                route, CallKey(route.name, route.stored, request), seconds, accepts_early=False
+            )
             tags += reply.tags
             if len(reply.tags) < TAGS_PER_REPLY:
                 break
@@ -276,17 +243,14 @@ class UpstreamCache(UpstreamAccess):
         """See `UpstreamAccess.ping`."""
         for route in self._state.read_blocking(upstream_routes):
             if route.name == upstream:
-                key = _Key(route.name, route.stored, JobRequest(type="ping", upstream=upstream))
-                reply = await self._fetch(route, key, MANIFEST_SECONDS, accepts_early=False)
+                key = CallKey(route.name, route.stored, JobRequest(type="ping", upstream=upstream))
+                reply = await self._calls.fetch(route, key, HOLD_SECONDS, accepts_early=False)
                 return reply.member
         raise UpstreamUnavailable(f"upstream {upstream} has just been deleted")
 
     async def close(self) -> None:
         """Cancel the calls in progress."""
-        tasks = list(self._calls.values())
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await self._calls.close()
         await self.jobs.close()
 
     def _route(self, repository: RepositoryName) -> UpstreamRoute | None:
@@ -294,7 +258,7 @@ class UpstreamCache(UpstreamAccess):
             return None
         return self._state.read_blocking(lambda txn: route_of(txn, repository))
 
-    async def _refresh(self, route: UpstreamRoute, key: _Key, *, may_be_early: bool) -> JobReply | None:
+    async def _refresh(self, route: UpstreamRoute, key: CallKey, *, may_be_early: bool) -> JobReply | None:
         """Repeat a job if its result has expired. Return None if it is fresh, or if the job fails or takes too long.
 
         If a tag has moved, its new image is served early only after its download has had time to fail.
@@ -303,12 +267,12 @@ class UpstreamCache(UpstreamAccess):
             return None
 
         try:
-            reply = await self._fetch(route, key, REVALIDATE_SECONDS, accepts_early=True)
+            reply = await self._calls.fetch(route, key, REVALIDATE_SECONDS, accepts_early=True)
             if reply.is_done:
                 return reply
             try:
-                return await self._fetch(route, key, MOVE_SECONDS, accepts_early=False)
-            except _StillFetching:
+                return await self._calls.fetch(route, key, min(MOVE_SECONDS, remaining_hold()), accepts_early=False)
+            except StillFetching:
                 if may_be_early:
                     return reply
                 raise
@@ -316,170 +280,10 @@ class UpstreamCache(UpstreamAccess):
             self._remember(key, RETRY_SECONDS)
             return None
 
-    async def _fetch(self, route: UpstreamRoute, key: _Key, seconds: float, *, accepts_early: bool) -> JobReply:
-        """Return the reply of a job that has succeeded or has early content. Concurrent requests share the calls.
-
-        Raises:
-            UpstreamUnavailable: the job has failed, or has no result after `seconds`.
-        """
-        request = replace(key.request, accepts_early=accepts_early, share=current_actor.get().share)
-        call_key = key._replace(request=request)
-        task = self._calls.get(call_key)
-        if task is None:
-            if len(self._calls) >= MAX_SHARED_CALLS:
-                raise UpstreamUnavailable("too many requests are waiting for upstreams. Retry shortly.")
-            task = asyncio.create_task(self._poll(route, request))
-            self._calls[call_key] = task
-            task.add_done_callback(partial(self._on_reply, key, call_key))
-
-        finished, _ = await asyncio.wait([task], timeout=seconds)
-        if not finished:
-            name = request.repository or "a response"
-            raise _StillFetching(f"{name} is still being fetched from upstream {route.name}. Retry shortly.")
-
-        reply = task.result()
-        if reply.failure:
-            raise reply.failure.error()
-        return reply
-
-    def _on_reply(self, key: _Key, call_key: _Key, task: asyncio.Task[JobReply]) -> None:
-        del self._calls[call_key]
-        if task.cancelled() or task.exception():
-            return
-
-        reply = task.result()
-        if reply.is_done and not reply.failure:
-            self._remember(key, reply.fresh_seconds)
-
-    def _remember(self, key: _Key, seconds: float) -> None:
+    def _remember(self, key: CallKey, seconds: float) -> None:
         self._fresh_until.pop(key.subject, None)
         if seconds and key.request.type in ("manifest", "attachments"):
             self._fresh_until[key.subject] = clock.monotonic() + seconds
-
-    async def _poll(self, route: UpstreamRoute, request: JobRequest) -> JobReply:
-        members = self._state.read_blocking(lambda txn: route.members(txn, request.repository))
-        if members is None:
-            members = [self._services.this_member.member]
-
-        reason = "its regions have no member that may store this repository"
-        own_reason = ""  # If this member has no quorum, that also explains why the others are unreachable.
-        now = clock.monotonic()
-        for member in sorted(members, key=lambda name: self._unreachable_until.get(name, 0) > now):
-            try:
-                reply = await self._follow(member, request)
-            except UpstreamUnavailable as error:
-                reason = f"member {member}: {error}"
-            else:
-                if isinstance(reply, UnreachableMember):
-                    reason = f"member {member} is unreachable ({reply.reason})"
-                elif reply.failure and reply.failure.is_member_fault:
-                    reason = f"member {member}: {reply.failure.message}"
-                else:
-                    return reply
-
-            self._unreachable_until[member] = clock.monotonic() + RETRY_SECONDS
-            if member == self._services.this_member.member:
-                own_reason = reason
-        raise UpstreamUnavailable(f"no member can fetch from upstream {route.name}: {own_reason or reason}")
-
-    async def _call(self, member: str, request: JobRequest) -> JobReply | UnreachableMember:
-        if member == self._services.this_member.member:
-            return await call_jobs(self.jobs, request)
-        return await self._services.cluster.call(member, upstream_job, request)
-
-    async def _follow(self, member: str, request: JobRequest) -> JobReply | UnreachableMember:
-        """Call a member until its job is done or has early content."""
-        while True:
-            reply = await self._call(member, request)
-            if isinstance(reply, UnreachableMember) or reply.is_done or reply.early:
-                return reply
-            request = replace(request, job=reply.job)
-
-    async def _call_with_retries(self, member: str, request: JobRequest) -> JobReply:
-        """Call the job of a blob that is being served. A late reply does not mean that its download has failed.
-
-        Raises:
-            TransferAborted: MAX_MISSED_REPLIES calls have failed.
-        """
-        for _ in range(MAX_MISSED_REPLIES):
-            try:
-                reply = await self._call(member, request)
-            except UpstreamUnavailable as error:
-                reason = str(error)
-                continue
-            if isinstance(reply, JobReply):
-                return reply
-            reason = f"member {member} is unreachable ({reply.reason})"
-        raise TransferAborted(reason, Digest.parse(request.reference))
-
-    async def _wait_until_stored(self, member: str, request: JobRequest) -> None:
-        """Wait until the job that `request` names has stored its blob, or raise TransferAborted."""
-        digest = Digest.parse(request.reference)
-        while True:
-            reply = await self._call_with_retries(member, request)
-            if reply.failure:
-                raise TransferAborted(reply.failure.message, digest)
-            if reply.job != request.job:  # Another download cannot verify the bytes that have been sent.
-                raise TransferAborted("the download from the upstream has restarted", digest)
-            if reply.is_done:
-                return
-
-    async def _read_range(self, member: str, request: JobRequest, start: int, stop: int) -> bytes:
-        """Return the first bytes of [start, stop) from the upstream, or none if it does not deliver them."""
-        stop = min(stop, start + MAX_RANGE_BYTES)
-        request = replace(request, byte_range=(start, stop), share=current_actor.get().share)
-
-        async def read_page(offset: int) -> bytes:
-            with suppress(UpstreamUnavailable):
-                reply = await self._follow(member, replace(request, offset=offset))
-                if isinstance(reply, JobReply):
-                    return reply.content
-            return b""
-
-        pages = await asyncio.gather(*map(read_page, range(0, stop - start, MAX_CONTENT_BYTES)))
-        content = b"".join(pages)
-        return content if len(content) == stop - start else b""
-
-    async def _open_unstored(self, request: JobRequest, started: JobReply, start: int, stop: int) -> BlobReader:
-        """Open a blob that a job is downloading. Another member's upload is read through this node's copy of it."""
-        early = started.early
-        assert early
-        registry = self._services.registry
-        repository = RepositoryName(request.repository)
-        digest = Digest.parse(request.reference)
-        upload = RemoteUpload(started.member, early.repository, early.signed_upload_id, TransferCause.PULL)
-        replicator = None if started.member == self._services.this_member.member else self._replicator
-
-        async def open_upload() -> UploadTailReader | None:
-            with suppress(UploadNotFound):
-                if replicator:
-                    return await self._prefetches.reader(await replicator.locate_prefetched_upload(upload), start, 0)
-                upload_id = registry.uploads.verify_id(RepositoryName(upload.repository), upload.token)
-                return await self._uploads.reader(upload_id, start, 0)
-            return None
-
-        async def open_stored(offset: int) -> BlobReader:
-            store = self._services.this_member.store_id
-            build = partial(build_blob_request, reason=TransferReason(TransferCause.PULL, repository.value))
-            blob = await self._services.read(lambda txn: build(txn, digest, early.size_bytes, store))
-            try:
-                grant = await registry.checks.authorize_read(CONTINUATION, repository, blob=digest)
-            except (BlobUnknown, RegionDenied) as error:
-                raise TransferAborted(str(error), digest) from error
-            if replicator:  # The fetcher continues where the copy ends.
-                await replicator.prefetch_upload(upload, blob)
-            return await registry.open_blob(grant, early.size_bytes, offset, stop)
-
-        stored = self._wait_until_stored(started.member, replace(request, job=started.job))
-        read_range = partial(self._read_range, started.member, request)
-        return UnverifiedReader(
-            early.size_bytes,
-            range(start, stop),
-            stored,
-            open_upload=open_upload,
-            open_stored=open_stored,
-            read_range=read_range,
-        )
 
 
 def _for_host(
@@ -530,12 +334,12 @@ def _official_image(repository: RepositoryName, txn: ReadTxn) -> RepositoryName 
     return None
 
 
-def _key(route: UpstreamRoute, type_: JobType, repository: RepositoryName, reference: Reference) -> _Key:
+def _key(route: UpstreamRoute, type_: JobType, repository: RepositoryName, reference: Reference) -> CallKey:
     request = JobRequest(type=type_, upstream=route.name, repository=repository.value, reference=str(reference))
-    return _Key(route.name, route.stored, request)
+    return CallKey(route.name, route.stored, request)
 
 
-@peer_call("upstream-jobs", processing_seconds=lambda _: POLL_SECONDS)
+@peer_call("upstream-jobs", processing_seconds=lambda request: request.poll_seconds)
 async def upstream_job(services: Services, request: JobRequest) -> JobReply:
     """Start or join a job for another member. Raises the same errors as `call_jobs`."""
     cache = services.registry.upstreams

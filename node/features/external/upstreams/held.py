@@ -27,11 +27,31 @@ class HeldManifest:
         return all(layer in self.wanted or layer not in missing for layer in layers_of(self.manifest))
 
 
+class _IndexedCache(FIFOCache[tuple[RepositoryName, Reference], HeldManifest]):
+    """A cache that also lists the references of each repository, so that a request never scans the others."""
+
+    def __init__(self) -> None:
+        super().__init__(MAX_HELD_BYTES, _size)
+        self.references: dict[RepositoryName, dict[Reference, None]] = {}
+
+    def __setitem__(self, key: tuple[RepositoryName, Reference], held: HeldManifest) -> None:
+        super().__setitem__(key, held)
+        repository, reference = key
+        self.references.setdefault(repository, {})[reference] = None
+
+    def __delitem__(self, key: tuple[RepositoryName, Reference]) -> None:
+        super().__delitem__(key)
+        repository, reference = key
+        del self.references[repository][reference]
+        if not self.references[repository]:
+            del self.references[repository]
+
+
 class HeldManifests:
     """The held manifests of one upstream. Those that were fetched longest ago are forgotten first."""
 
     def __init__(self) -> None:
-        self._held = FIFOCache[tuple[RepositoryName, Reference], HeldManifest](MAX_HELD_BYTES, _size)
+        self._held = _IndexedCache()
 
     def get(self, repository: RepositoryName, reference: Reference) -> HeldManifest | None:
         """Return the manifest that is held under a tag or digest."""
@@ -74,7 +94,8 @@ class HeldManifests:
         return images
 
     def _of(self, repository: RepositoryName) -> list[tuple[Reference, HeldManifest]]:
-        return [(reference, self._held[name, reference]) for name, reference in self._held if name == repository]
+        references = self._held.references.get(repository, ())
+        return [(reference, self._held[repository, reference]) for reference in references]
 
     def _manifests(self, repository: RepositoryName) -> list[HeldManifest]:
         return list(dict.fromkeys(held for _, held in self._of(repository)))

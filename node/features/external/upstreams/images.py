@@ -136,7 +136,9 @@ class ImageFetch:
             return replaces_image and await self._is_unused_index(manifest)
 
         held = self._held.get(self._repository, manifest.digest) or HeldManifest(manifest)
-        missing = await self._missing(blobs=layers_of(manifest))
+        # Clients may already have the manifest. Their requests for its layers must find it, so this does not wait.
+        layers = layers_of(manifest)
+        missing = self._transfers.services.state.read_blocking(lambda txn: txn.missing(self._repository, layers, ()))
         return not held.is_pulled(set(missing))
 
     async def _hold(self, manifest: RemoteManifest, tag: Tag | None, old: RemoteManifest | None) -> None:
@@ -152,12 +154,15 @@ class ImageFetch:
     async def _store(
         self, manifest: RemoteManifest, tag: Tag | None, old: RemoteManifest | None, *, is_whole: bool
     ) -> None:
-        self._transfers.unstored[self._repository, manifest.digest] = manifest
+        unstored = self._transfers.unstored
+        unstored.setdefault(self._repository, {})[manifest.digest] = manifest
         try:
             await self._store_references(manifest, old, is_whole=is_whole)
             await self._push(manifest, tag, old)
         finally:
-            self._transfers.unstored.pop((self._repository, manifest.digest), None)
+            unstored.get(self._repository, {}).pop(manifest.digest, None)
+            if not unstored.get(self._repository):
+                unstored.pop(self._repository, None)
 
     async def _is_unused_index(self, manifest: RemoteManifest) -> bool:
         """Return whether this is a lazy fetch of an index of which no platform has been pulled."""
@@ -185,7 +190,7 @@ class ImageFetch:
 
     async def _get(self, reference: Reference) -> RemoteManifest:
         if isinstance(reference, Digest):
-            if unstored := self._transfers.unstored.get((self._repository, reference)):
+            if unstored := self._transfers.unstored.get(self._repository, {}).get(reference):
                 return unstored
             if held := self._held.get(self._repository, reference):
                 return held.manifest

@@ -1,6 +1,7 @@
 """The table of a node's requests to upstreams. Only its first gateway has one, so that no work is done twice.
 
-A job runs to its end even if its callers leave. A finished job stays in the table for as long as its result is fresh.
+A job that has started runs to its end even if its callers leave, but a queued download is dropped. A finished job stays
+in the table for as long as its result is fresh.
 """
 
 from __future__ import annotations
@@ -8,8 +9,9 @@ from __future__ import annotations
 import asyncio
 import logging
 from bisect import bisect_right
-from collections import deque
-from collections.abc import Awaitable, Callable
+from collections import Counter, defaultdict
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple
@@ -23,6 +25,7 @@ from consensus.model.projects import project_of
 from consensus.proposer import current_actor
 from consensus.state.commands.base import Actor
 from consensus.system import clock, entropy, sqlite
+from consensus.system.fair_queue import FairQueue
 from consensus.system.turns import may_take_more
 from node.cluster.traffic import count_sent
 from node.errors import (
@@ -57,7 +60,10 @@ from replication.peers.messages import TransferCause, TransferReason
 from replication.stores import DigestMismatch, StoreError, StoreFull
 
 EARLY_SECONDS = 1.0  # Most small images are stored within this time, and their pulls then take the ordinary path.
-MAX_RUNNING = 768  # Per upstream. One share can have two thirds of them.
+MAX_JOBS = 12_288  # Per upstream, including the queued ones. One share can have two thirds of them.
+MAX_LOOKUPS = 768  # The jobs for manifests, attachments and tags that run at a time, per upstream. Others wait.
+MAX_REMEMBERED = 4096  # Finished downloads, and images that lack a blob.
+ABANDONED_SECONDS = 5.0  # A queued download is dropped after this time without a caller. That covers a client's retry.
 MAX_FINISHED = 200_000  # Each tag of a list counts as one, and so do 256 bytes of a range.
 MAX_LIST_SECONDS = 30.0
 RANGE_SECONDS = 10.0  # How long the bytes of a range are reused.
@@ -88,7 +94,50 @@ class _Job:
     failure: JobFailure | None = None
     tags: list[str] = field(default_factory=list)
     content: bytes = b""
+    size_bytes: int = 0  # Of a blob, if a manifest states it.
+    is_queued: bool = False
+    callers: int = 0
+    changed: asyncio.Event = field(default_factory=asyncio.Event)  # Replaced after each change.
     task: asyncio.Task[None] = field(init=False)
+    _drop_timer: asyncio.TimerHandle | None = None
+
+    def notify(self) -> None:
+        self.changed.set()
+        self.changed = asyncio.Event()
+
+    def publish(self, early: EarlyContent) -> None:
+        self.early = early
+        self.notify()
+
+    @contextmanager
+    def queued(self) -> Iterator[None]:
+        """Mark a download as waiting for its turn."""
+        self.is_queued = True
+        self.notify()
+        self._update_drop_timer()
+        try:
+            yield
+        finally:
+            self.is_queued = False
+            self.notify()
+            self._update_drop_timer()
+
+    @contextmanager
+    def wanted(self) -> Iterator[None]:
+        """Count a caller that waits for the job."""
+        self.callers += 1
+        self._update_drop_timer()
+        try:
+            yield
+        finally:
+            self.callers -= 1
+            self._update_drop_timer()
+
+    def _update_drop_timer(self) -> None:
+        if self._drop_timer:
+            self._drop_timer.cancel()
+        if self.is_queued and not self.callers:
+            self._drop_timer = asyncio.get_running_loop().call_later(ABANDONED_SECONDS, self.task.cancel)
 
 
 class UpstreamJobs:
@@ -97,17 +146,19 @@ class UpstreamJobs:
     def __init__(self, services: Services) -> None:
         self._services = services
         self._running: dict[_Key, _Job] = {}
+        self._job_counts = defaultdict[str, Counter[str]](Counter)  # By upstream and share.
+        self._lookups = defaultdict[str, FairQueue](lambda: FairQueue(MAX_LOOKUPS))  # By upstream.
         self._finished = FIFOCache[_Key, _Job](MAX_FINISHED, _size)
         # A response that has served the bytes of a download needs its result, even if the job has been repeated since.
-        self._recent_downloads = deque[_Job](maxlen=MAX_RUNNING)
+        self._recent_downloads = FIFOCache[str, _Job](MAX_REMEMBERED)
         # The jobs that failed because of a blob. A client that already has the manifest may retry only that blob.
-        self._incomplete = FIFOCache[tuple[str, str], set[JobRequest]](MAX_RUNNING)
+        self._incomplete = FIFOCache[tuple[str, str], set[JobRequest]](MAX_REMEMBERED)
         self._transfers: dict[tuple[str, bytes], UpstreamTransfers] = {}
         self._held: dict[tuple[str, ...], HeldManifests] = {}  # A pull in progress needs them after an edit too.
 
     @ipc_call()
     async def poll(self, request: JobRequest) -> JobReply:
-        """Start or join a job, and return its state within POLL_SECONDS."""
+        """Start or join a job, and return its state within the request's `poll_seconds`."""
         this_member = self._services.this_member
         reply = partial(JobReply, member=this_member.member, region=this_member.region)
         try:
@@ -120,14 +171,16 @@ class UpstreamJobs:
         await self._close_unused(routes)
 
         route = next((route for route in routes if route.name == request.upstream), None)
-        images = await self._store_pulled_images(route, request) if route else []
+        images = self._store_pulled_images(route, request) if route else []
         job = self._find(route, request) if route else None
         if job is None:
             reason = "is receiving too many requests" if route else "has just been deleted"
-            failure = JobFailure(status=503, message=f"upstream {request.upstream} {reason}. Retry shortly.")
+            status = 429 if route else 503
+            failure = JobFailure(status=status, message=f"upstream {request.upstream} {reason}. Retry shortly.")
             return reply(is_done=True, failure=failure)
 
-        await _wait_for_result(job, request)
+        with job.wanted():
+            await _wait_for_result(job, request)
         if job.task.done() and not job.failure and not request.is_partial:
             await _wait_for_small_images(images)
 
@@ -142,6 +195,8 @@ class UpstreamJobs:
             early=self._early_content(job, request),
             content=content,
             tags=tuple(job.tags[start : start + TAGS_PER_REPLY]),
+            is_queued=job.is_queued,
+            size_bytes=job.size_bytes,
         )
 
     async def close(self) -> None:
@@ -159,13 +214,13 @@ class UpstreamJobs:
         store_faults = faults(self._services.reported_checks(), [Check.STORE, Check.DISK])
         return public_reason(store_faults[0]) if store_faults else ""
 
-    async def _store_pulled_images(self, route: UpstreamRoute, request: JobRequest) -> list[_Job]:
+    def _store_pulled_images(self, route: UpstreamRoute, request: JobRequest) -> list[_Job]:
         """Start the jobs that store the held images whose layer a client asks for."""
         if request.type != "blob" or request.job or request.byte_range:
             return []
 
         repository = RepositoryName(request.repository)
-        images = await self._transfers_of(route).pulled_images(repository, Digest.parse(request.reference))
+        images = self._transfers_of(route).pulled_images(repository, Digest.parse(request.reference))
         store = JobRequest(
             type="image", upstream=route.name, repository=request.repository, share=request.share, is_lazy=True
         )
@@ -194,9 +249,8 @@ class UpstreamJobs:
 
     def _find(self, route: UpstreamRoute, request: JobRequest) -> _Job | None:
         """Return the job that answers a request, and start one if necessary. Return None if too many are running."""
-        for download in self._recent_downloads:
-            if download.id == request.job:
-                return download
+        if download := self._recent_downloads.get(request.job):
+            return download
 
         key = _key(route, request)
         finished = self._finished.get(key)
@@ -204,8 +258,8 @@ class UpstreamJobs:
             return finished
 
         if key not in self._running:
-            shares = [job.share for job in self._running.values() if job.route.name == route.name]
-            if not may_take_more(shares.count(request.share), len(shares), MAX_RUNNING):
+            counts = self._job_counts[route.name]
+            if not may_take_more(counts[request.share], counts.total(), MAX_JOBS):
                 return None
         return self._start(route, replace(request, job="", accepts_early=False))
 
@@ -222,7 +276,13 @@ class UpstreamJobs:
             return self._running[key]
 
         job = _Job(route, request.share or job_share.get())  # The blobs of an image use the share of its job.
+        if request.type == "blob" and not request.byte_range:
+            repository = RepositoryName(request.repository)
+            job.size_bytes = (
+                self._transfers_of(route).size_in_manifest(repository, Digest.parse(request.reference)) or 0
+            )
         self._running[key] = job
+        self._job_counts[route.name][job.share] += 1
         job.task = asyncio.create_task(self._run(job, route, request))
         job.task.add_done_callback(lambda _: self._retire(key, job))
         return job
@@ -231,7 +291,9 @@ class UpstreamJobs:
         job_share.set(job.share)
         current_actor.set(Actor(ACTOR, share=f"cache:{project_of(request.repository)}"))
         try:
-            job.fresh_until = job.started_at + await self._perform(job, route, request)
+            has_own_queue = request.type in ("blob", "image")
+            async with nullcontext() if has_own_queue else self._lookups[route.name].turn(job.share):
+                job.fresh_until = job.started_at + await self._perform(job, route, request)
         except _BlobFailed as error:
             job.failure = error.failure
             self._incomplete.setdefault((request.repository, error.digest), set()).add(request)
@@ -247,17 +309,13 @@ class UpstreamJobs:
 
     async def _perform(self, job: _Job, route: UpstreamRoute, request: JobRequest) -> float:
         """Do the work, and return the number of seconds for which the result is fresh."""
-
-        def publish(early: EarlyContent) -> None:
-            job.early = early
-
         transfers = self._transfers_of(route)
         repository = RepositoryName(request.repository)
         ttl_seconds = route.spec.tag_ttl_seconds
         match request.type:
             case "manifest":
                 images = await self._image_fetch(route, request)
-                if unchanged := await images.fetch(parse_reference(request.reference), publish=publish):
+                if unchanged := await images.fetch(parse_reference(request.reference), publish=job.publish):
                     self._find(route, replace(request, type="attachments", reference=str(unchanged), is_lazy=False))
                 if self._held_manifest(route, request) and self._is_stored(request):
                     return 0.0  # The tag's stored image must be served again as soon as the upstream fails.
@@ -278,7 +336,7 @@ class UpstreamJobs:
                     job.content = await transfers.blob_range(repository, digest, *request.byte_range)
                 return RANGE_SECONDS
             case "blob":
-                await transfers.blob(repository, Digest.parse(request.reference), publish)
+                await transfers.blob(repository, Digest.parse(request.reference), job.publish, job.queued)
                 for waiting in self._incomplete.pop((request.repository, request.reference), ()):
                     self._find(route, waiting)
                 return 0.0
@@ -304,7 +362,8 @@ class UpstreamJobs:
         async def fetch(repository: RepositoryName, digest: Digest) -> None:
             request = JobRequest(type="blob", upstream=route.name, repository=repository.value, reference=str(digest))
             job = self._start(route, request)
-            await asyncio.wait([job.task])
+            with job.wanted():
+                await asyncio.wait([job.task])
             if job.failure:  # The manifest exists, so a missing blob is a fault of the upstream.
                 status = 503 if job.failure.status == 404 else job.failure.status
                 raise _BlobFailed(str(digest), replace(job.failure, status=status))
@@ -313,12 +372,22 @@ class UpstreamJobs:
 
     def _retire(self, key: _Key, job: _Job) -> None:
         del self._running[key]
+        job.notify()
+        counts = self._job_counts[key.upstream]
+        counts[job.share] -= 1
+        if not counts[job.share]:
+            del counts[job.share]
+
         if key.type == "blob" and not key.byte_range:
-            self._recent_downloads.append(job)
+            self._recent_downloads[job.id] = job
         self._finished.pop(key, None)
         self._finished[key] = job
 
     async def _close_unused(self, routes: list[UpstreamRoute]) -> None:
+        outdated = self._transfers.keys() - {(route.name, route.stored) for route in routes}
+        if not outdated:
+            return
+
         running_routes = [job.route for job in self._running.values()]
         used = {(route.name, route.stored) for route in (*routes, *running_routes)}
         for source in self._held.keys() - set(map(_source_of, (*routes, *running_routes))):
@@ -336,7 +405,7 @@ async def call_jobs(jobs: IpcClient, request: JobRequest) -> JobReply:
         UpstreamUnavailable: that gateway does not respond.
     """
     try:
-        return await UpstreamJobs.poll.request(request).send(jobs, 3 * POLL_SECONDS)
+        return await UpstreamJobs.poll.request(request).send(jobs, request.poll_seconds + 2 * POLL_SECONDS)
     except OSError as error:
         raise UpstreamUnavailable("the process that fetches from upstreams does not respond. Retry shortly.") from error
 
@@ -349,15 +418,23 @@ class _BlobFailed(RemoteError):
 
 
 async def _wait_for_result(job: _Job, request: JobRequest) -> None:
-    """Wait for up to POLL_SECONDS until a job is done, or has early content that the caller may use."""
-    deadline = clock.monotonic() + POLL_SECONDS
+    """Wait for up to `poll_seconds` until a job is done, or has anything else that the caller needs."""
+    started_at = clock.monotonic()
     early_at = job.started_at + (0 if request.is_partial else EARLY_SECONDS)
+    is_first_call = not request.job
     while not job.task.done():
-        now = clock.monotonic()
-        has_early_result = request.accepts_early and job.early and now > early_at
-        if has_early_result or now >= deadline:
+        deadline = started_at + request.poll_seconds
+        if request.accepts_early and job.early:
+            deadline = min(deadline, early_at)
+        has_left_queue = request.is_queued and not job.is_queued
+        has_joined_queue = is_first_call and job.is_queued
+
+        seconds = deadline - clock.monotonic()
+        if seconds <= 0 or has_left_queue or has_joined_queue:
             return
-        await asyncio.wait([job.task], timeout=0.02 if request.accepts_early else deadline - now)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                await job.changed.wait()
 
 
 async def _wait_for_small_images(images: list[_Job]) -> None:

@@ -8,6 +8,7 @@ from node.errors import UpstreamNotFound, UpstreamRateLimited, UpstreamRefused, 
 from node.schemas.base import Schema
 
 POLL_SECONDS = 2.0  # A call returns after this time at the latest, so that callers notice a failed member.
+QUEUED_POLL_SECONDS = 10.0  # The same for a blob that waits for its turn, of which there can be thousands.
 TAGS_PER_REPLY = 1000
 MAX_CONTENT_BYTES = 128 * 1024  # Of a manifest or a range in one reply. A larger manifest is served once it is stored.
 MAX_RANGE_BYTES = 8 * MAX_CONTENT_BYTES  # Of one range request to the upstream.
@@ -28,6 +29,7 @@ class JobRequest(Schema, frozen=True):
         is_partial: Whether the client wants only a part of a blob, and should not wait for its download at all.
         byte_range: The start and the stop of the bytes to request from the upstream, while a blob is downloaded.
         offset: The position in those bytes at which the reply's `content` begins.
+        is_queued: The value in the last reply. The call returns early once the job has left the queue.
     """
 
     type: JobType
@@ -42,6 +44,12 @@ class JobRequest(Schema, frozen=True):
     is_partial: bool = False
     byte_range: tuple[int, int] | None = None
     offset: int = 0
+    is_queued: bool = False
+
+    @property
+    def poll_seconds(self) -> float:
+        """The longest time for which the call waits."""
+        return QUEUED_POLL_SECONDS if self.is_queued else POLL_SECONDS
 
 
 class EarlyContent(Schema, frozen=True):
@@ -77,6 +85,7 @@ class JobReply(Schema, frozen=True):
     """The state of a job. Once it `is_done` without a failure, its content is in the replicated state or in `early`.
 
     `fresh_seconds` is the time for which the job need not be repeated. `content` is empty if a range is unavailable.
+    `is_queued` means that the job waits for its turn. `size_bytes` is the size of its blob in a manifest, or 0.
     """
 
     member: str
@@ -88,3 +97,5 @@ class JobReply(Schema, frozen=True):
     early: EarlyContent | None = None
     tags: tuple[str, ...] = ()
     content: bytes = b""
+    is_queued: bool = False
+    size_bytes: int = 0

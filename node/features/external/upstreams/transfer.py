@@ -18,6 +18,7 @@ from cachetools import FIFOCache
 from consensus.model.names import Digest, RepositoryName
 from consensus.system import clock
 from consensus.system.fair_queue import FairQueue
+from consensus.system.hold import HOLD_SECONDS
 from node.access import SystemCaller
 from node.features.external.client.client import RegistryClient, RemoteManifest
 from node.features.external.client.session import RegistrySession, RemoteError, guarded_client
@@ -28,11 +29,14 @@ from node.management.services import Services
 from node.registry.purposes import CONTINUATION, Purpose, Requester
 from node.registry.rules import Addition, ArrivingBlob, limits_of
 from node.telemetry.audit import AuditType
+from replication.fetch.queue import BlobQueue, WhileWaiting
 
-MAX_DOWNLOADS = 24  # Blobs per upstream, and as many ranges. One share can have two thirds of them.
+MAX_DOWNLOADS = 48  # Per upstream. One share can have two thirds of them. A download also waits for the log.
+MAX_RANGES = 24  # The same for ranges.
 MAX_TAGS = 100_000
 MIN_BYTES_PER_SECOND = 10_000  # A slower download would keep its slot for too long.
-RATE_LIMIT_SECONDS = 5.0  # How long a request waits for the end of a 429. Some clients, such as Trivy, never retry.
+UNKNOWN_SIZE_BYTES = 16 * 1024 * 1024  # The size by which a blob without a manifest is queued.
+RATE_LIMIT_SECONDS = HOLD_SECONDS  # How long a request waits for the end of a pause. Trivy never retries a 429.
 MAX_DELIVERED = 20_000  # The number of downloads that other repositories can share.
 
 Publish = Callable[[EarlyContent], None]
@@ -61,12 +65,12 @@ class UpstreamTransfers:
         self.services = services
         self.route = route
         self.fetch_blob = fetch_blob
-        self.unstored: dict[tuple[RepositoryName, Digest], RemoteManifest] = {}
+        self.unstored: dict[RepositoryName, dict[Digest, RemoteManifest]] = {}  # The manifests that are being stored.
         self.held = held
         self._stack = AsyncExitStack()
         self._client: RegistryClient | None = None
-        self._slots = FairQueue(MAX_DOWNLOADS)
-        self._range_slots = FairQueue(MAX_DOWNLOADS)
+        self._queue = BlobQueue(MAX_DOWNLOADS)
+        self._range_slots = FairQueue(MAX_RANGES)
         self._downloads = WeakValueDictionary[Digest, _Download]()
         self._delivered = FIFOCache[Digest, RepositoryName](MAX_DELIVERED)  # The repository that each blob went into.
         self._quota_locks = WeakValueDictionary[str, asyncio.Lock]()
@@ -91,11 +95,14 @@ class UpstreamTransfers:
         tags = await client.tags(self.remote_name(repository), MAX_TAGS)
         return sorted({tag.value for tag in tags})
 
-    async def blob(self, repository: RepositoryName, digest: Digest, publish: Publish) -> None:
+    async def blob(
+        self, repository: RepositoryName, digest: Digest, publish: Publish, while_queued: WhileWaiting
+    ) -> None:
         """Add a blob to the repository, and download it unless this upstream has delivered it for another one.
 
         A digest alone must not give access to a blob. Only the bytes prove that the upstream has it, so a blob of any
-        other origin is never shared. The upstream must also confirm that this repository has the blob.
+        other origin is never shared. The upstream must also confirm that this repository has the blob. If the download
+        has to wait for its turn, it does so in a block of `while_queued`.
         """
         client = await self.client()
         mount = partial(self.services.registry.mount_blob, self.requester(Purpose.MOUNT), repository, digest)
@@ -117,7 +124,9 @@ class UpstreamTransfers:
             source = self._delivered.get(digest) if is_shared else None
             if source and await mount(source):
                 return
-            async with self._quota_turn(repository, digest), self._slots.turn(job_share.get()):
+            async with self._quota_turn(repository, digest):
+                size_bytes = self.size_in_manifest(repository, digest) or UNKNOWN_SIZE_BYTES
+                place = await self._queue.acquire(job_share.get(), size_bytes, while_queued)
                 try:
                     await self._download(client, repository, digest, download)
                 except BaseException:
@@ -126,6 +135,7 @@ class UpstreamTransfers:
                     raise
                 finally:
                     download.early = None
+                    self._queue.leave(place)
 
     async def blob_range(self, repository: RepositoryName, digest: Digest, start: int, stop: int) -> bytes:
         """Return the unverified bytes [start, stop) of a blob, or none if the upstream does not serve ranges."""
@@ -133,14 +143,14 @@ class UpstreamTransfers:
         async with self._range_slots.turn(job_share.get()), asyncio.timeout(3 * self.route.spec.timeout_seconds):
             return await client.blob_range(self.remote_name(repository), digest, start, stop)
 
-    async def pulled_images(self, repository: RepositoryName, layer: Digest) -> list[Digest]:
+    def pulled_images(self, repository: RepositoryName, layer: Digest) -> list[Digest]:
         """Record a client's request for a layer, and return the held images that are now known to be pulled."""
         images = self.held.want(repository, layer)
         if not images:
             return []
 
         layers = list({digest for image in images for digest in layers_of(image.manifest)})
-        missing = set(await self.services.read_local(lambda txn: txn.missing(repository, layers, ())))
+        missing = set(self.services.state.read_blocking(lambda txn: txn.missing(repository, layers, ())))
         return [image.manifest.digest for image in images if image.is_pulled(missing)]
 
     def requester(self, purpose: Purpose) -> Requester:
@@ -154,9 +164,9 @@ class UpstreamTransfers:
             raise RemoteError("no longer provides this repository", 404)
         return name
 
-    def _size_in_manifest(self, repository: RepositoryName, digest: Digest) -> int | None:
+    def size_in_manifest(self, repository: RepositoryName, digest: Digest) -> int | None:
         """Return the size of a blob in a manifest that is held or being stored, or None if there is no such one."""
-        manifests = [manifest for (name, _), manifest in self.unstored.items() if name == repository]
+        manifests = list(self.unstored.get(repository, {}).values())
         manifests += [held.manifest for held in self.held.listing(repository, digest)]
         for manifest in manifests:
             if digest in manifest.parsed.sizes:
@@ -167,7 +177,7 @@ class UpstreamTransfers:
     async def _quota_turn(self, repository: RepositoryName, digest: Digest) -> AsyncIterator[None]:
         """Download blobs without a manifest one at a time per quota, so that each check counts the earlier ones."""
         async with AsyncExitStack() as stack:
-            if self._size_in_manifest(repository, digest) is None:
+            if self.size_in_manifest(repository, digest) is None:
                 limits = self.services.state.read_blocking(lambda txn: limits_of(txn, repository.value))
                 for quota in sorted(state.name for state in limits if state.limits.max_bytes is not None):
                     await stack.enter_async_context(self._quota_locks.setdefault(quota, asyncio.Lock()))
@@ -177,7 +187,7 @@ class UpstreamTransfers:
         self, client: RegistryClient, repository: RepositoryName, digest: Digest, download: _Download
     ) -> None:
         declared_bytes, chunks = await client.blob(self.remote_name(repository), digest)
-        size_in_manifest = self._size_in_manifest(repository, digest)
+        size_in_manifest = self.size_in_manifest(repository, digest)
         size_bytes = size_in_manifest or declared_bytes or 0
         requester = self.requester(Purpose.CACHE_BLOB if size_in_manifest is None else Purpose.CACHE_IMAGE)
         grace_until = clock.monotonic() + 3 * self.route.spec.timeout_seconds

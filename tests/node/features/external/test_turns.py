@@ -35,7 +35,7 @@ async def test_one_share_leaves_jobs_of_an_upstream_to_others(monkeypatch: pytes
     async def hang(*_: object) -> None:
         await asyncio.Event().wait()
 
-    monkeypatch.setattr(jobs, "MAX_RUNNING", 6)
+    monkeypatch.setattr(jobs, "MAX_JOBS", 6)
     monkeypatch.setattr(jobs.UpstreamJobs, "_perform", hang)
     table = jobs.UpstreamJobs(Mock())
     route = Mock()

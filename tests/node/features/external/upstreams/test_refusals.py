@@ -10,11 +10,12 @@ from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
 from chaos.harness.images import digest_of
-from node.features.external.client import session
+from node.features.external.client import pause
 from node.features.external.upstreams import transfer
 from tests.support.harbor.company import response
 from tests.support.management import ManagedNode, document, managed_node
 from tests.support.security.images import image_of
+from tests.support.waiting import until
 
 IMAGE = image_of(b"layer")
 
@@ -24,9 +25,15 @@ class Upstream:
 
     def __init__(self, node: ManagedNode) -> None:
         self.client = node.node.client
+        self.requests = 0
         self.refusals: dict[str, list[web.Response]] = {"manifests": [], "blobs": []}
 
+    async def is_stored(self, tag: str) -> bool:
+        stored = await self.client.get(f"/v2/up/app/manifests/{tag}", headers={"cache-control": "only-if-cached"})
+        return stored.status_code == 200
+
     async def handle(self, request: web.BaseRequest) -> web.Response:
+        self.requests += 1
         *_, resource, reference = request.path.split("/")
         bodies = {"v1": IMAGE.manifest} | {digest_of(blob): blob for blob in IMAGE.blobs}
         if resource not in self.refusals or reference not in bodies:
@@ -38,8 +45,8 @@ class Upstream:
 
 @pytest.fixture
 async def upstream(data_dir: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Upstream]:
-    monkeypatch.setattr(session, "FIRST_RETRY_SECONDS", 0.001)
-    monkeypatch.setattr(transfer, "RATE_LIMIT_SECONDS", 0.1)
+    monkeypatch.setattr(pause, "FIRST_SECONDS", 0.001)
+    monkeypatch.setattr(transfer, "RATE_LIMIT_SECONDS", 5.0)
     async with managed_node(data_dir, outbound={"allowed_networks": ["127.0.0.0/8"]}) as node:
         scripted = Upstream(node)
         async with RawTestServer(scripted.handle) as server:
@@ -48,14 +55,20 @@ async def upstream(data_dir: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIter
 
 
 async def test_a_brief_rate_limit_is_hidden_and_a_long_one_is_passed_on(upstream: Upstream) -> None:
-    for count, headers in ((100, {}), (1, {"Retry-After": "60"})):
-        upstream.refusals["manifests"] = [web.Response(status=429, headers=headers) for _ in range(count)]
-        assert (await upstream.client.get("/v2/up/app/manifests/v1")).status_code == 429
-
     for resource in upstream.refusals:
         upstream.refusals[resource] = [web.Response(status=429) for _ in range(2)]
     assert (await upstream.client.get("/v2/up/app/manifests/v1")).content == IMAGE.manifest
     assert (await upstream.client.get(f"/v2/up/app/blobs/{digest_of(b'layer')}")).content == b"layer"
+
+    await until(lambda: upstream.is_stored("v1"))
+    upstream.refusals["manifests"] = [web.Response(status=429, headers={"Retry-After": "60"})]
+    assert (await upstream.client.get("/v2/up/other/manifests/v1")).status_code == 429
+    requests = upstream.requests
+    for path in ("other/manifests/v1", "third/manifests/v1", "third/tags/list"):
+        refusal = await upstream.client.get(f"/v2/up/{path}")
+        assert (refusal.status_code, 0 < int(refusal.headers["retry-after"]) <= 60) == (429, True)
+    assert (await upstream.client.get("/v2/up/app/manifests/v1")).content == IMAGE.manifest
+    assert upstream.requests == requests
 
 
 async def test_only_a_temporary_failure_becomes_503(upstream: Upstream) -> None:

@@ -88,7 +88,7 @@ def test_tag_is_revalidated_with_head_after_its_ttl(node: NodeProcess, client: h
     [
         ("down", 503, "is unavailable"),
         ("hang", 503, "did not respond within 0.5 s"),
-        ("429", 429, "returned 429 Too Many Requests (injected fault)"),
+        ("429", 429, "returned 429 Too Many Requests, and gets no requests for another"),
         ("401", 403, "returned 401 Unauthorized"),
         ("500", 503, "returned 500"),
         ("corrupt", 503, "invalid manifest"),
@@ -101,6 +101,7 @@ def test_failing_upstream_leaves_cached_images_pullable(  # noqa: PLR0917
     cached, uncached = origin.cache(client, "cached"), origin.publish("uncached")
     origin.publish("cached")
     origin.proxy.fault = fault
+    origin.proxy.retry_after = "600"  # A pause that no request waits for.
     assert pull(client, origin.cached, "cached") == cached.digest
     listed = client.get(f"/v2/{origin.cached}/tags/list")
     assert listed.json()["tags"] == ["cached"]
@@ -108,9 +109,11 @@ def test_failing_upstream_leaves_cached_images_pullable(  # noqa: PLR0917
     response = get_manifest(client, origin.cached, "uncached")
     assert (response.status_code, reason in message_of(response)) == (status, True), response.text
     assert f"upstream {origin.name}" in message_of(response)
-    assert status != 429 or response.headers["retry-after"] == "7"
+    assert status != 429 or 500 < int(response.headers["retry-after"]) <= 600
     assert not is_stored(client, origin.cached, "uncached")
     origin.proxy.fault = ""
+    if fault == "429":  # An edit ends the pause.
+        origin.apply(node, tag_ttl="0s", timeout="31s")
     if fault == "hang":  # On a slow machine, a healthy upstream can also exceed the short timeout.
         origin.cache(client, "uncached", uncached)
     assert pull(client, origin.cached, "uncached") == uncached.digest

@@ -27,6 +27,7 @@ class FaultyProxy:
     address: str = ""
     fault: Fault = ""
     only: str = ""
+    retry_after: str = "7"  # The header of the faults that are a status.
     requests: list[tuple[str, str, int]] = field(default_factory=list)  # The method, path and status of each response.
     unrecorded: set[object] = field(default_factory=set)  # The forwarded requests that are not in `requests` yet.
     resume: threading.Event = field(default_factory=threading.Event)
@@ -53,7 +54,7 @@ def faulty_proxy(target: str) -> Iterator[FaultyProxy]:
                 self.close_connection = True
             elif fault.isdigit():
                 proxy.requests.append((self.command, self.path, int(fault)))
-                self.respond(int(fault), b'{"errors":[{"message":"injected fault"}]}', Retry_After="7")
+                self.respond(int(fault), b'{"errors":[{"message":"injected fault"}]}', Retry_After=proxy.retry_after)
             else:
                 with closing(HTTPConnection(target, timeout=60)) as connection:
                     headers = {key: text for key, text in self.headers.items() if key.lower() not in _NOT_FORWARDED}

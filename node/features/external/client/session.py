@@ -137,6 +137,7 @@ class RegistrySession:
     ) -> None:
         self._rate_limit_seconds = rate_limit_seconds
         self._pause = Pause()
+        self._pause_reason = "returned 429 Too Many Requests"  # With the registry's own message, once there is one.
         self._own_tls = own_tls
         self.spec = spec
         self.url = parse_url(spec.api_url)
@@ -246,14 +247,17 @@ class RegistrySession:
                 return response
 
             self._pause.record_refusal(retry_after_seconds(response.headers))
-            if body is not None or clock.monotonic() + self._pause.remaining_seconds > deadline:
+            if body is not None:
                 return response
-            response.release()
+            try:
+                await self.require(response)
+            except RemoteError as error:
+                self._pause_reason = str(error)
+            finally:
+                response.release()
 
         seconds = math.ceil(self._pause.remaining_seconds)
-        raise RemoteError(
-            f"has returned 429 Too Many Requests, and gets no requests for another {seconds} s", 429, seconds
-        )
+        raise RemoteError(f"{self._pause_reason}, and gets no requests for another {seconds} s", 429, seconds)
 
     async def _send_once(self, method: str, url: URL, headers: Mapping[str, str], body: Any) -> aiohttp.ClientResponse:
         from aiohttp import ClientTimeout

@@ -34,7 +34,8 @@ class LimitingRegistry:
     async def _respond(self, *_: object, **__: object) -> Mock:
         self.seconds.append(clock.monotonic() - START_SECONDS)
         await asyncio.sleep(0)
-        return Mock(status=429 if self.seconds[-1] < self._until else 200, headers=self._headers)
+        status = 429 if self.seconds[-1] < self._until else 200
+        return Mock(status=status, headers=self._headers, request_info=Mock(headers={}))
 
 
 @on_virtual_time
@@ -47,7 +48,8 @@ async def test_requests_are_held_until_a_short_pause_has_ended() -> None:
 @on_virtual_time
 async def test_a_long_pause_refuses_manifests_without_a_request_and_holds_blobs() -> None:
     registry = LimitingRegistry(until=60, retry_after="60")
-    assert await registry.status() == 429
+    with pytest.raises(RemoteError, match="returned 429"):
+        await registry.status()
     with pytest.raises(RemoteError, match="another 45 s") as refusal:
         await registry.status(at=15)
     assert (refusal.value.status, refusal.value.retry_seconds) == (429, 45)
@@ -60,11 +62,13 @@ async def test_a_long_pause_refuses_manifests_without_a_request_and_holds_blobs(
 @on_virtual_time
 async def test_without_retry_after_the_pause_grows_and_is_shared() -> None:
     registry = LimitingRegistry(until=100)
-    assert await registry.status() == 429
+    with pytest.raises(RemoteError, match="returned 429"):
+        await registry.status()
     requests = len(registry.seconds)
     assert 5 <= requests <= 11
 
     later = asyncio.create_task(registry.status(at=registry.seconds[-1]))
     await asyncio.sleep(3.9)
     assert len(registry.seconds) == requests
-    await later
+    with pytest.raises(RemoteError, match="returned 429"):
+        await later

@@ -61,12 +61,14 @@ async def test_a_brief_rate_limit_is_hidden_and_a_long_one_is_passed_on(upstream
     assert (await upstream.client.get(f"/v2/up/app/blobs/{digest_of(b'layer')}")).content == b"layer"
 
     await until(lambda: upstream.is_stored("v1"))
-    upstream.refusals["manifests"] = [web.Response(status=429, headers={"Retry-After": "60"})]
+    body = {"errors": [{"message": "pull limit reached"}]}
+    upstream.refusals["manifests"] = [web.json_response(body, status=429, headers={"Retry-After": "60"})]
     assert (await upstream.client.get("/v2/up/other/manifests/v1")).status_code == 429
     requests = upstream.requests
     for path in ("other/manifests/v1", "third/manifests/v1", "third/tags/list"):
         refusal = await upstream.client.get(f"/v2/up/{path}")
         assert (refusal.status_code, 0 < int(refusal.headers["retry-after"]) <= 60) == (429, True)
+        assert "pull limit reached" in refusal.text
     assert (await upstream.client.get("/v2/up/app/manifests/v1")).content == IMAGE.manifest
     assert upstream.requests == requests
 

@@ -39,9 +39,7 @@ AcquireBandwidth = Callable[[StoreId, int], Awaitable[None]]
 MAX_PASSTHROUGHS = 32  # Per project and process. Each holds up to three parts in memory.
 MAX_SMALL_PASSTHROUGHS = 64  # In addition, for blobs that are too small to have parts.
 MAX_WAITING = 6144  # Pulls that wait for one of those streams to end. One project can have two thirds of them.
-MAX_ROUNDS = (
-    4  # The maximum number of passes over the sources. A pass without progress is the last, unless one is busy.
-)
+MAX_ROUNDS = 4  # Passes over the sources. One without progress is the last, unless a source is busy.
 
 log = logging.getLogger(__name__)
 

@@ -49,7 +49,7 @@ WAYS = (
     Way("Import", paths.import_images, (R, P, R, P, R), "manifest.pushed"),
     Way("Restore", paths.restore, (P, P, S, S, P), ""),
     Way("Cache an image", paths.cache_image, (R, R, R, P, R), "manifest.pushed", "upstream_job"),
-    Way("Cache a blob", paths.cache_blob, (R, P, R, P, R), "blob.pushed", "upstream_job"),
+    Way("Cache a blob", paths.cache_blob, (R, P, R, P, R), "blob.pushed", "upstream_job upstream_job_batch"),
     Way(
         "Store advisories",
         paths.store_advisories,

@@ -18,10 +18,20 @@ from consensus.system import clock
 from consensus.system.hold import HOLD_SECONDS, remaining_hold
 from node.cluster.calls import peer_call
 from node.errors import ManifestUnknown, UpstreamNotFound, UpstreamUnavailable
+from node.features.external.upstreams.batches import MemberCalls
 from node.features.external.upstreams.calls import CallKey, JobCalls, StillFetching
-from node.features.external.upstreams.jobs import UpstreamJobs, call_jobs
+from node.features.external.upstreams.jobs import UpstreamJobs, call_jobs, call_jobs_in_batch
 from node.features.external.upstreams.kinds import UpstreamRoute, route_of, routes_without_url, upstream_routes
-from node.features.external.upstreams.messages import TAGS_PER_REPLY, EarlyContent, JobReply, JobRequest, JobType
+from node.features.external.upstreams.messages import (
+    POLL_SECONDS,
+    TAGS_PER_REPLY,
+    EarlyContent,
+    JobBatch,
+    JobBatchReply,
+    JobReply,
+    JobRequest,
+    JobType,
+)
 from node.features.external.upstreams.unstored import UnstoredBlobs, size_of
 from node.features.security.admission.kinds import admission_policies
 from node.management.hooks import GatewayHooks, HookContext
@@ -63,7 +73,7 @@ class UpstreamCache(UpstreamAccess):
         self._state = context.state
         self._fresh_until = FIFOCache[CallKey, float](MAX_FRESH)
         self._calls = JobCalls(
-            context.services, jobs, upstream_job, lambda key, reply: self._remember(key, reply.fresh_seconds)
+            context.services, jobs, self._connect, lambda key, reply: self._remember(key, reply.fresh_seconds)
         )
         self._unstored = UnstoredBlobs(context, self._calls)
 
@@ -253,6 +263,10 @@ class UpstreamCache(UpstreamAccess):
         await self._calls.close()
         await self.jobs.close()
 
+    def _connect(self, member: str) -> MemberCalls:
+        call = self._services.cluster.call
+        return MemberCalls(partial(call, member, upstream_job), partial(call, member, upstream_job_batch))
+
     def _route(self, repository: RepositoryName) -> UpstreamRoute | None:
         if not self._state.read_resources(upstream_routes):
             return None
@@ -345,6 +359,15 @@ async def upstream_job(services: Services, request: JobRequest) -> JobReply:
     cache = services.registry.upstreams
     assert isinstance(cache, UpstreamCache)
     return await call_jobs(cache.jobs, request)
+
+
+@peer_call("upstream-job-batches", processing_seconds=lambda _: POLL_SECONDS)
+async def upstream_job_batch(services: Services, batch: JobBatch) -> JobBatchReply:
+    """Do the same as `upstream_job` for a batch."""
+    cache = services.registry.upstreams
+    assert isinstance(cache, UpstreamCache)
+    replies = await call_jobs_in_batch(cache.jobs, batch)
+    return JobBatchReply(member=services.this_member.member, region=services.this_member.region, replies=replies)
 
 
 def gateway_hooks(context: HookContext) -> GatewayHooks:

@@ -21,9 +21,9 @@ from consensus.model.names import Digest
 from consensus.proposer import current_actor
 from consensus.system import clock
 from consensus.system.turns import may_take_more
-from node.cluster.calls import PeerCall
 from node.cluster.client import UnreachableMember
 from node.errors import NodeBusy, UpstreamUnavailable
+from node.features.external.upstreams.batches import MemberCalls
 from node.features.external.upstreams.jobs import MAX_JOBS, call_jobs
 from node.features.external.upstreams.kinds import UpstreamRoute
 from node.features.external.upstreams.messages import JobReply, JobRequest
@@ -92,7 +92,7 @@ class _SharedCall:
 
 
 class JobCalls:
-    """One gateway's calls. `jobs` reaches this member's jobs, and `peer_call` those of the others.
+    """One gateway's calls. `jobs` reaches this member's jobs, and `connect` those of another member.
 
     `on_success` receives each job that has succeeded, even if its callers have left.
     """
@@ -101,12 +101,13 @@ class JobCalls:
         self,
         services: Callable[[], Services],
         jobs: IpcClient,
-        peer_call: PeerCall[Services, JobRequest, JobReply],
+        connect: Callable[[str], MemberCalls],
         on_success: Callable[[CallKey, JobReply], None],
     ) -> None:
         self._services = services
         self._jobs = jobs
-        self._peer_call = peer_call
+        self._connect = connect
+        self._members: dict[str, MemberCalls] = {}
         self._on_success = on_success
         self._calls: dict[CallKey, _SharedCall] = {}
         self._calls_by_share = Counter[str]()
@@ -190,6 +191,7 @@ class JobCalls:
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
+        await asyncio.gather(*(calls.close() for calls in self._members.values()))
 
     def _start(self, route: UpstreamRoute, key: CallKey, call_key: CallKey) -> _SharedCall:
         share = current_share()
@@ -270,7 +272,9 @@ class JobCalls:
         if member == services.this_member.member:
             reply = await call_jobs(self._jobs, request)
         else:
-            reply = await services.cluster.call(member, self._peer_call, request)
+            if member not in self._members:
+                self._members[member] = self._connect(member)
+            reply = await self._members[member].call(request)
         if isinstance(reply, JobReply):
             self._replied_at[member] = clock.monotonic()
         return reply

@@ -12,7 +12,7 @@ def _server_parts() -> ServerParts:
         kinds=(UPSTREAM,),
         impact_checks=(impact.CHECK,),
         operations=(list_upstreams,),
-        peer_calls=(cache.upstream_job,),
+        peer_calls=(cache.upstream_job, cache.upstream_job_batch),
         pages=(pages.PAGES,),
         gateway_hooks=cache.gateway_hooks,
     )

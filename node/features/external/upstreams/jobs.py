@@ -37,6 +37,7 @@ from node.errors import (
     UpstreamUnavailable,
 )
 from node.features.external.client.session import RemoteError
+from node.features.external.upstreams.batches import BatchedPolls
 from node.features.external.upstreams.held import HeldManifest, HeldManifests
 from node.features.external.upstreams.images import ImageFetch, as_early_content
 from node.features.external.upstreams.kinds import ACTOR, UpstreamRoute, upstream_routes
@@ -45,6 +46,7 @@ from node.features.external.upstreams.messages import (
     POLL_SECONDS,
     TAGS_PER_REPLY,
     EarlyContent,
+    JobBatch,
     JobFailure,
     JobReply,
     JobRequest,
@@ -55,7 +57,7 @@ from node.health.effects import faults, public_reason
 from node.http.errors import RequestError
 from node.management.services import Services
 from node.runtime.ipc import IpcClient
-from node.runtime.ipc_calls import ipc_call
+from node.runtime.ipc_calls import CallRequest, ipc_call
 from replication.peers.messages import TransferCause, TransferReason
 from replication.stores import DigestMismatch, StoreError, StoreFull
 
@@ -63,7 +65,7 @@ EARLY_SECONDS = 1.0  # Most small images are stored within this time, and their 
 MAX_JOBS = 12_288  # Per upstream, including the queued ones. One share can have two thirds of them.
 MAX_LOOKUPS = 768  # The jobs for manifests, attachments and tags that run at a time, per upstream. Others wait.
 MAX_REMEMBERED = 4096  # Finished downloads, and images that lack a blob.
-ABANDONED_SECONDS = 5.0  # A queued download is dropped after this time without a caller. That covers a client's retry.
+ABANDONED_SECONDS = 15.0  # A queued download is dropped after this time without a caller, which may only be late.
 MAX_FINISHED = 200_000  # Each tag of a list counts as one, and so do 256 bytes of a range.
 MAX_LIST_SECONDS = 30.0
 RANGE_SECONDS = 10.0  # How long the bytes of a range are reused.
@@ -155,10 +157,19 @@ class UpstreamJobs:
         self._incomplete = FIFOCache[tuple[str, str], set[JobRequest]](MAX_REMEMBERED)
         self._transfers: dict[tuple[str, bytes], UpstreamTransfers] = {}
         self._held: dict[tuple[str, ...], HeldManifests] = {}  # A pull in progress needs them after an edit too.
+        self._batches = BatchedPolls(self._poll)
 
     @ipc_call()
     async def poll(self, request: JobRequest) -> JobReply:
         """Start or join a job, and return its state within the request's `poll_seconds`."""
+        return await self._poll(request)
+
+    @ipc_call()
+    async def poll_batch(self, batch: JobBatch) -> dict[int, JobReply]:
+        """Start to poll for several requests, and return some results within POLL_SECONDS."""
+        return await self._batches.exchange(batch)
+
+    async def _poll(self, request: JobRequest) -> JobReply:
         this_member = self._services.this_member
         reply = partial(JobReply, member=this_member.member, region=this_member.region)
         try:
@@ -201,6 +212,7 @@ class UpstreamJobs:
 
     async def close(self) -> None:
         """Cancel all jobs, and close the connections."""
+        await self._batches.close()
         tasks = [job.task for job in self._running.values()]
         for task in tasks:
             task.cancel()
@@ -404,8 +416,17 @@ async def call_jobs(jobs: IpcClient, request: JobRequest) -> JobReply:
     Raises:
         UpstreamUnavailable: that gateway does not respond.
     """
+    return await _send(jobs, UpstreamJobs.poll.request(request), request.poll_seconds)
+
+
+async def call_jobs_in_batch(jobs: IpcClient, batch: JobBatch) -> dict[int, JobReply]:
+    """Do the same as `call_jobs` for a batch."""
+    return await _send(jobs, UpstreamJobs.poll_batch.request(batch), POLL_SECONDS)
+
+
+async def _send[R](jobs: IpcClient, request: CallRequest[R], poll_seconds: float) -> R:
     try:
-        return await UpstreamJobs.poll.request(request).send(jobs, request.poll_seconds + 2 * POLL_SECONDS)
+        return await request.send(jobs, poll_seconds + 2 * POLL_SECONDS)
     except OSError as error:
         raise UpstreamUnavailable("the process that fetches from upstreams does not respond. Retry shortly.") from error
 

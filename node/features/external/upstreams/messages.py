@@ -99,3 +99,18 @@ class JobReply(Schema, frozen=True):
     content: bytes = b""
     is_queued: bool = False
     size_bytes: int = 0
+
+
+class JobBatch(Schema, frozen=True):
+    """Requests that a gateway has numbered. `caller` identifies that gateway, and the list may be empty."""
+
+    caller: str
+    requests: dict[int, JobRequest]
+
+
+class JobBatchReply(Schema, frozen=True):
+    """Results by the numbers of their requests, which can come from any batch of the same caller."""
+
+    member: str
+    region: str
+    replies: dict[int, JobReply]

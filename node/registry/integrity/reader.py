@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 
+from consensus.system.timeouts import timeout_in_steps
 from node.registry.remote import failover
 from replication.fetch.sources import TransferCorrupt
 from replication.stores import BlobReader
@@ -41,7 +42,7 @@ class CopyCheck:
         """Wait until the bytes before `stop` are sendable or the check has ended. Return False if it stalls first."""
         with suppress(TimeoutError):
             while self.sendable_bytes < stop and not self._has_ended:
-                async with asyncio.timeout(failover.HEDGE_SECONDS):
+                async with timeout_in_steps(failover.HEDGE_SECONDS):
                     await self._changed.wait()
             return True
         return False

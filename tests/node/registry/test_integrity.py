@@ -22,6 +22,7 @@ from node.storage.verification import BlobHasher
 from tests.support.content import typed_digest
 from tests.support.gateway.node import in_process_node
 from tests.support.storage.file_stores import FileStores, add_blob, flip_bit
+from tests.support.virtual_time import block_loop, on_virtual_time
 
 CONTENT = b"a layer"
 
@@ -131,3 +132,16 @@ def test_progress_of_the_scrub_keeps_the_findings_of_pulls(tmp_path: Path) -> No
     save_progress(tmp_path / "scrub", ScrubReport(blobs=7))
     report = read_scrub_report(tmp_path / "scrub")
     assert (report.blobs, report.corrupt_blobs, len(report.corrupt)) == (7, 1, 1)
+
+
+@on_virtual_time
+async def test_a_late_event_loop_does_not_release_the_pull() -> None:
+    check = CopyCheck("team")
+    reaching = asyncio.create_task(check.reach(100))
+    await asyncio.sleep(0)
+
+    block_loop(10 * failover.HEDGE_SECONDS)
+    await asyncio.sleep(0.01)
+    check.advance(100)
+
+    assert await reaching

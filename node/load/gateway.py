@@ -61,7 +61,7 @@ class CountedUpload:
 
         self.slow_seconds = self.slow_seconds + elapsed_seconds if is_slow else 0.0
         is_excused = self.counts and self.slow_seconds < MIN_SLOW_SECONDS + SLOW_ROUNDS * delay_seconds
-        self.age_seconds += elapsed_seconds
+        self.age_seconds += TICK_SECONDS  # An upload that is slow because the node is late must keep counting.
         self.counts = (is_excused or not is_slow) and self.age_seconds < MAX_COUNTED_SECONDS
 
 

@@ -97,15 +97,11 @@ class UploadOrder[R: Hashable]:
         self._repositories = WeakValueDictionary[tuple[str, str], _Turn]()
         self._waiters: dict[R, _Waiter[R]] = {}
         self._waiting_places: dict[_Place[R], None] = {}
-        self._started_places: set[_Place[R]] = set()  # Includes those of them whose push has started.
+        self._started_places: dict[_Place[R], None] = {}  # Includes those of them whose push has started.
 
     def __len__(self) -> int:
         """Return the number of waiting requests."""
         return len(self._waiters)
-
-    def requests(self) -> list[R]:
-        """Return the waiting requests."""
-        return list(self._waiters)
 
     def add(self, request: R, key: PlaceKey, connection: int, backlogs: frozenset[str]) -> None:
         """Add a request. It does not start while one of the `backlogs` is full."""
@@ -115,7 +111,7 @@ class UploadOrder[R: Hashable]:
         self._waiters[request] = place.waiters[request] = waiter
         self._waiting_places[place] = None
         if place.allowance > 0:
-            self._started_places.add(place)
+            self._started_places[place] = None
 
     def withdraw(self, request: R) -> None:
         """Remove a request if it is still waiting. Its retry keeps its place and its ticket."""
@@ -168,7 +164,7 @@ class UploadOrder[R: Hashable]:
             place.repository.served_at = now
             place.allowance = PLACE_ALLOWANCE
         if place.waiters:
-            self._started_places.add(place)
+            self._started_places[place] = None
 
         place.share.allowance -= uploads
         place.allowance -= uploads
@@ -190,4 +186,4 @@ class UploadOrder[R: Hashable]:
         del waiter.place.waiters[waiter.request]
         if not waiter.place.waiters:
             del self._waiting_places[waiter.place]
-            self._started_places.discard(waiter.place)
+            self._started_places.pop(waiter.place, None)

@@ -25,6 +25,8 @@ class Subscription:
     reported_at: float = field(default_factory=clock.monotonic)
     turns_given: int = 0
     knows_of_waiters: bool = False
+    waiting: dict[int, Arrived] = field(default_factory=dict)  # By the number of the request.
+    is_silent: bool = False  # Its requests are then not in the order, because their turns could not be counted.
 
     @property
     def uploads(self) -> int:
@@ -50,9 +52,7 @@ class UploadQueue:
     def unsubscribe(self, gateway: Subscription) -> None:
         """Remove a gateway with its requests."""
         self._gateways.remove(gateway)
-        for request in self._order.requests():
-            if request[0] is gateway:
-                self._order.withdraw(request)
+        self._withdraw_all(gateway)
         self._give_turns()
 
     def receive(self, gateway: Subscription, report: Report) -> None:
@@ -61,6 +61,10 @@ class UploadQueue:
         gateway.reported_at = clock.monotonic()
         if not self._order:
             self._paused_at = gateway.reported_at
+        if gateway.is_silent:
+            gateway.is_silent = False
+            for arrival in list(gateway.waiting.values()):
+                self._apply(gateway, arrival)
         for event in report.events:
             self._apply(gateway, event)
         self._give_turns()
@@ -68,13 +72,19 @@ class UploadQueue:
     def _apply(self, gateway: Subscription, event: Event) -> None:
         match event:
             case Arrived():
+                gateway.waiting[event.number] = event
                 self._order.add((gateway, event.number), event.place, event.connection, event.backlogs)
             case Left():
+                gateway.waiting.pop(event.number, None)
                 self._order.withdraw((gateway, event.number))
             case Progressed():
                 self._order.record_progress(event.place, event.connection)
             case ManifestArrived():
                 self._order.end_place(event.place)
+
+    def _withdraw_all(self, gateway: Subscription) -> None:
+        for number in reversed(gateway.waiting):  # A place returns its tickets in the opposite order.
+            self._order.withdraw((gateway, number))
 
     def _take_next(self, uploads: int, full_backlogs: frozenset[str], now: float) -> list[tuple[Subscription, int]]:
         may_start_push = uploads < self.limit.value or now - self._paused_at > MAX_PAUSE_SECONDS
@@ -87,7 +97,12 @@ class UploadQueue:
 
     def _give_turns(self) -> None:
         now = clock.monotonic()
-        active = [gateway for gateway in self._gateways if now - gateway.reported_at < SILENT_SECONDS]
+        for gateway in self._gateways:
+            if not gateway.is_silent and now - gateway.reported_at >= SILENT_SECONDS:
+                gateway.is_silent = True
+                self._withdraw_all(gateway)
+
+        active = [gateway for gateway in self._gateways if not gateway.is_silent]
         uploads = sum(gateway.uploads for gateway in active)
         full_backlogs = frozenset[str]().union(*(gateway.report.full_backlogs for gateway in active))
 
@@ -95,6 +110,7 @@ class UploadQueue:
         while requests := self._take_next(uploads, full_backlogs, now):
             uploads += len(requests)
             for gateway, number in requests:
+                del gateway.waiting[number]
                 turns[gateway].append(number)
 
         has_waiters = len(self._order) > 0

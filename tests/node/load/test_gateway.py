@@ -80,7 +80,7 @@ class Node:
         """Send layers and then a config. Return the time of the manifest, or None after a failure."""
         await asyncio.sleep(delay_seconds)
         upload = partial(self.upload, str(number) if has_token else "", repository)
-        layers = [upload(number * LAYERS + layer) for layer in range(LAYERS)]
+        layers = [asyncio.create_task(upload(number * LAYERS + layer)) for layer in range(LAYERS)]
         ended = [task async for task in asyncio.as_completed(layers)]
         errors = [task.exception() for task in ended]
         if any(errors):

@@ -21,6 +21,7 @@ A failed condition makes the exit status 1, and a missed target does not. The re
 from __future__ import annotations
 
 import argparse
+import gc
 import os
 import re
 import resource
@@ -58,6 +59,7 @@ def add_options(parser: argparse.ArgumentParser) -> None:
         "--registry", choices=("meridian", *PEERS), default="meridian", help="another registry gets only the burst"
     )
     parser.add_argument("--plain", action="store_true", help="use no TLS and no logins")
+    parser.add_argument("--no-tls", action="store_true", help="use logins without TLS, as behind a load balancer")
     parser.add_argument("--base", metavar="REV", help="the Git revision with which `calm` compares this tree")
     parser.add_argument("--no-real-clients", action="store_true", help="use only simulated clients")
     parser.add_argument("--keep-logs", action="store_true", help="copy the nodes' logs to overload-logs in --work-dir")
@@ -71,7 +73,7 @@ class Scenarios:
     def __init__(self, run: BenchmarkRun) -> None:
         self._run = run
         self._options = options = run.options
-        self._setup = Setup(options.registry, options.plain, options.regions, options.engine)
+        self._setup = Setup(options.registry, options.plain, options.regions, options.engine, options.no_tls)
         self._capacities: dict[Setup, float] = {self._setup: options.capacity} if options.capacity else {}
         self._completed_shares: dict[Setup, float] = {}
 
@@ -120,7 +122,7 @@ class Scenarios:
         rows = []
         targets = []
         for is_plain in (False, True):
-            own = replace(self._setup, is_plain=is_plain)
+            own = replace(self._setup, is_plain=is_plain, has_only_logins=False)
             peers = [Setup(peer, is_plain) for peer in PEERS]
             for setup in (own, *peers):
                 if setup not in self._completed_shares:
@@ -164,6 +166,7 @@ def _prepare_generator() -> None:
     """Allow many connections, and run ahead of the registry, because real clients do not wait for its cores."""
     _, most_files = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (most_files, most_files))
+    gc.set_threshold(50_000)  # Each collection visits thousands of waiting clients.
     with suppress(PermissionError):
         os.sched_setscheduler(0, os.SCHED_OTHER | os.SCHED_RESET_ON_FORK, os.sched_param(0))
         os.nice(-10)  # Child processes do not inherit this.

@@ -17,9 +17,10 @@ from bench.overload.sites import Site
 from chaos.harness.client import NO_TLS
 from chaos.harness.node import NodeProcess
 from consensus.system import clock
+from node.health.checks import Check
 
 PROBE_TIMEOUT_SECONDS = 5.0
-_USAGE_SECONDS = 2.5
+_USAGE_SECONDS = 5.0
 _CLUSTER_STATUS_SECONDS = 5.0
 _NOTABLE_INFO_EVENTS = ("lease_ended", "push_has_one_copy")
 
@@ -104,7 +105,7 @@ def _probe(client: httpx.Client, name: str, node: NodeProcess, seen: Observation
         return
     if response.status_code != 200:
         seen.unready.append(f"{name}: {problems}")
-    if not problems:
+    if problems.keys() <= {Check.LOAD}:  # That check never fails.
         return
 
     # Only the status tells a fault from a warning.

@@ -48,7 +48,7 @@ def rollout(
         directory = stack.enter_context(scratch_directory(work_dir))
         lab = _start_lab(setup, directory, stack)
         stack.callback(sites.copy_logs, lab.nodes, log_dir)
-        site = sites.meridian_site(lab.nodes, is_plain=setup.is_plain)
+        site = sites.meridian_site(lab.nodes, setup)
         urls = dict(zip(lab.nodes, site.urls, strict=True))
         if is_cache:
             upstream = _start_upstream(lab, directory / "upstream", stack)
@@ -101,7 +101,7 @@ def _start_lab(setup: sites.Setup, directory: Path, stack: ExitStack) -> Lab:
     settings = LabSettings(access_log=True, default_copies=sites.DEFAULT_COPIES, engine=setup.engine)
     (directory / "lab").mkdir()
     lab = stack.enter_context(create_lab(load_topology(), directory / "lab", kind="namespaces", settings=settings))
-    security = sites.security_settings(directory, is_plain=setup.is_plain)
+    security = sites.security_settings(directory, setup)
     for node in lab.nodes.values():
         node.configure({**security, "node.gateways": None, "listen.allow_remote_admin": True})
         node.configure({"outbound.allowed_networks": [_host(lab, ORIGIN)]})

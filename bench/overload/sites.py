@@ -48,15 +48,22 @@ PEERS = tuple(_PEERS)
 
 @dataclass(frozen=True)
 class Setup:
-    """A kind of registry. `is_plain` turns off TLS and logins. `regions` and `engine` apply only to Meridian."""
+    """A kind of registry. `is_plain` turns off TLS and logins. The later fields apply only to Meridian."""
 
     registry: str = "meridian"
     is_plain: bool = False
     regions: int = 3
     engine: Engine = "raft"
+    has_only_logins: bool = False
+
+    @property
+    def has_tls(self) -> bool:
+        return not (self.is_plain or self.has_only_logins)
 
     def __str__(self) -> str:
-        security = "without TLS and logins" if self.is_plain else "with TLS and logins"
+        security = "with TLS and logins" if self.has_tls else "with logins and without TLS"
+        if self.is_plain:
+            security = "without TLS and logins"
         if self.registry != "meridian":
             return f"{self.registry} {security}"
         size = "one node" if self.regions == 1 else f"{self.regions} regions"
@@ -82,20 +89,20 @@ class Site:
         return sum(map(procfs.memory_bytes, self.pids))
 
 
-def security_settings(directory: Path, *, is_plain: bool) -> Settings:
+def security_settings(directory: Path, setup: Setup) -> Settings:
     """Return the settings for TLS and logins, and write the certificate that they name."""
-    if is_plain:
-        return {}
+    if not setup.has_tls:
+        return {} if setup.is_plain else access.RBAC
     credentials.write_keys(directory)
     return {**access.RBAC, "listen.tls_certificate": f"{directory}/tls.crt", "listen.tls_key": f"{directory}/tls.key"}
 
 
-def meridian_site(nodes: Mapping[str, NodeProcess], *, is_plain: bool) -> Site:
+def meridian_site(nodes: Mapping[str, NodeProcess], setup: Setup) -> Site:
     """Create the projects on running nodes. Each gets a robot of its own, unless there are no logins."""
     first = next(iter(nodes.values()))
     access.apply(first, *({"kind": "Project", "name": project, "spec": {}} for project in PROJECTS))
-    accounts = {} if is_plain else {project: _create_robot(first, project) for project in PROJECTS}
-    urls = [f"{'http' if is_plain else 'https'}://{node.address}" for node in nodes.values()]
+    accounts = {} if setup.is_plain else {project: _create_robot(first, project) for project in PROJECTS}
+    urls = [f"{'https' if setup.has_tls else 'http'}://{node.address}" for node in nodes.values()]
     return Site(urls, [node.pids()[0] for node in nodes.values()], accounts, nodes)
 
 
@@ -129,7 +136,7 @@ def running_site(setup: Setup, work_dir: Path, log_dir: Path | None, source_root
 
         nodes = _start_nodes(setup, directory, stack, source_root)
         stack.callback(copy_logs, nodes, log_dir)
-        yield meridian_site(nodes, is_plain=setup.is_plain)
+        yield meridian_site(nodes, setup)
 
 
 def _start_peer(setup: Setup, directory: Path, stack: ExitStack) -> Site:
@@ -142,7 +149,7 @@ def _start_peer(setup: Setup, directory: Path, stack: ExitStack) -> Site:
 
 def _start_nodes(setup: Setup, directory: Path, stack: ExitStack, source_root: Path | None) -> dict[str, NodeProcess]:
     # The webhook's receiver is on loopback.
-    settings = {**security_settings(directory, is_plain=setup.is_plain), "outbound.allowed_networks": ["127.0.0.1"]}
+    settings = {**security_settings(directory, setup), "outbound.allowed_networks": ["127.0.0.1"]}
     if setup.regions == 1 and setup.engine == "raft":
         node = NodeProcess(directory / "node", settings, prefix=KILL_ON_PARENT_EXIT, source_root=source_root)
         stack.callback(node.kill)

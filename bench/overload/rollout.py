@@ -34,7 +34,7 @@ ARRIVAL_SECONDS = 10.0
 MAX_LINK_RATIO = 1.3
 ORIGIN, SECOND, COLD = "eu", "us", "ap"  # The second copy of a push goes to the nearest region.
 
-_PUSHING_CLIENTS = 4
+_PUSHING_CLIENTS = 16
 
 
 def rollout(

@@ -92,7 +92,7 @@ class Site:
 def security_settings(directory: Path, setup: Setup) -> Settings:
     """Return the settings for TLS and logins, and write the certificate that they name."""
     if not setup.has_tls:
-        return {} if setup.is_plain else access.RBAC
+        return {} if setup.is_plain else {**access.RBAC, "listen.allow_plaintext": True}
     credentials.write_keys(directory)
     return {**access.RBAC, "listen.tls_certificate": f"{directory}/tls.crt", "listen.tls_key": f"{directory}/tls.key"}
 

@@ -38,7 +38,7 @@ def main(spec):
     asyncio.run(serve(spec, globals()[spec.name] if is_first_run else healthy))
 
 async def serve(spec, behave):
-    heartbeat.start_heartbeat(stopping)
+    heartbeat.start_heartbeat("gateway", stopping)
     await asyncio.sleep(0)
     spec.report_ready()
     await behave()

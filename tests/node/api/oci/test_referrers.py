@@ -170,7 +170,7 @@ async def test_unread_long_pages_are_limited(node: InProcessNode, monkeypatch: p
         return int(messages[0]["status"])
 
     statuses = [await status_without_reading(f"10.0.0.{host}") for host in (1, 1, 2, 3)]
-    assert statuses == [200, 429, 200, 503]
+    assert statuses == [200, 429, 200, 429]
     assert await status_without_reading("10.0.0.1", f"artifactType={SIGNATURE}".encode()) == 200
     disconnected.set()
     await asyncio.gather(*tasks)

@@ -249,6 +249,7 @@ async def test_upload_survives_a_brief_timeout_of_its_node(
 
         with monkeypatch.context() as overload:
             overload.setattr("replication.peers.pool.PeerConnector.connect", AsyncMock(side_effect=TimeoutError))
+            overload.setattr("replication.peers.client.RESPONDING_SECONDS", 0.0)
             assert (await us.client.patch(location, content=b"x")).status_code == 503
             assert (await us.client.get(f"{UPLOADS}{new_uuid()}.{'9' * 32}.{'0' * 32}")).status_code == 404
 

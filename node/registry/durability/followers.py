@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Coroutine
+from collections.abc import Collection, Coroutine
 from contextlib import nullcontext, suppress
 from typing import Any
 
@@ -203,7 +203,7 @@ class UploadFollowers:
         names = self._recent_targets.get(repository)
         if names is None:
             wait = self._this_member.read_blocking(lambda txn: push_wait(txn, repository))
-            chosen = await self._choose(repository.value, wait, set()) if wait else []
+            chosen = await self._choose(repository.value, wait) if wait else []
             names = self._recent_targets[repository] = [member.name for member in chosen]
         return names
 
@@ -227,14 +227,16 @@ class UploadFollowers:
         backlog = self._backlogs[repository]
         upload = backlog.uploads[signed_id]
         asked: set[str] = set()
+        failed: set[str] = set()
         try:
             with tracing.child_span("announce upload", parent), suppress(StateRejected, sqlite.Error):
-                while chosen := await self._choose(repository, wait, asked):
+                while chosen := await self._choose(repository, wait, asked, failed):
                     asked.update(member.name for member in chosen)
                     copies = (_Copy(self._cluster, repository, signed_id, upload, member) for member in chosen)
                     results = await asyncio.gather(*(map(self._run, copies)))
                     if all(results):
                         return
+                    failed.update(member.name for member, is_done in zip(chosen, results, strict=True) if not is_done)
         finally:
             upload.is_adopted.set()
             del backlog.uploads[signed_id]
@@ -242,10 +244,13 @@ class UploadFollowers:
             if not backlog.uploads:
                 del self._backlogs[repository]
 
-    async def _choose(self, repository: str, wait: PushWait, asked: set[str]) -> list[ClusterMember]:
+    async def _choose(
+        self, repository: str, wait: PushWait, asked: Collection[str] = (), failed: Collection[str] = ()
+    ) -> list[ClusterMember]:
         """Return the further members that the push will ask, unless a bandwidth limit holds their copies back."""
         layout = await self._targets.layout()
-        ranked = [member for member in self._targets.ranked(layout, repository) if member.reachable]
+        candidates = self._targets.ranked(layout, repository)
+        ranked = [member for member in candidates if member.reachable and member.name not in failed]
         chosen: dict[str, ClusterMember] = {}
         for domain in (region_of,) if wait.is_required else (region_of, store_of):
             if len(chosen) < wait.copies:

@@ -220,7 +220,7 @@ class HttpConnection(asyncio.BufferedProtocol):
         """Resume reading if the limits allow it. Called when the application can take more of the body."""
         if self._backlog_bytes and not self._limit_backlog():
             return
-        if self._reading_paused and len(self._cycles) == 1 and not self.transport.is_closing():
+        if self._reading_paused and len(self._cycles) <= 1 and not self.transport.is_closing():
             self._reading_paused = False
             self._body_progress_at = self.loop.time()
             self.transport.resume_reading()

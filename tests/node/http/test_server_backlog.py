@@ -115,3 +115,16 @@ async def test_pressure_does_not_shrink_the_reads_of_a_body_that_is_consumed(mon
         assert (await service.request(post_request(b"/x", b"b" * 4_000_000))).json["length"] == 4_000_000
         assert len(reads) < 4_000_000 / SMALL_READ_BYTES / 4
         assert not service.server.backlog.large_reads
+
+
+@on_uvloop
+async def test_connection_that_was_paused_for_its_last_body_serves_the_next_request(monkeypatch) -> None:
+    monkeypatch.setattr("node.http.backlog.MAX_WAITING_BYTES", -1)
+    async with running_http_server() as service, service.client() as client:
+        await client.send(post_request(b"/x", b"b" * 50_000))
+        assert (await client.read_response()).json["length"] == 50_000
+
+        (connection,) = service.server.connections
+        assert connection.transport.is_reading()
+        await client.send(GET)
+        assert (await client.read_response()).json["path"] == "/a/b"

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections import defaultdict
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Sequence
 from contextlib import suppress
 from contextvars import Context
 from dataclasses import dataclass, field
@@ -32,6 +32,7 @@ PROBE_SECONDS = 1.0  # The pause between attempts to reach a holder that did not
 # blobs before it enters the queue of uploads, so these lookups would otherwise use the CPU time that pushes need.
 BATCH_SECONDS = 0.5
 MAX_BATCH_LOOKUPS = 256
+MAX_SINGLE_LOOKUPS = 8  # Per holder. Further reads share a request too, as when a rollout pulls through a cache.
 
 
 class AskedMember(NamedTuple):
@@ -52,11 +53,11 @@ def holders_of(txn: ReadTxn, repository: RepositoryName | None, searched: Collec
 
 @dataclass(slots=True)
 class _Batch:
-    """The optional lookups that share the next request to one holder."""
+    """The lookups that share the next request to one holder."""
 
-    request: asyncio.Task[None]
+    request: asyncio.Task[None] = field(init=False)
     intents: set[str] = field(default_factory=set)
-    digests: list[Digest] = field(default_factory=list)
+    digests: set[Digest] = field(default_factory=set)
 
 
 async def _never() -> bool:
@@ -81,6 +82,7 @@ class IntentLookup:
         self._confirm = confirm
         self._probes: dict[str, asyncio.Task[None]] = {}  # Of the members that optional lookups do not wait for.
         self._batches: dict[str, _Batch] = {}  # By member, until the request is sent.
+        self._open_requests = Counter[str]()  # By member.
         self._batch_requests: set[asyncio.Task[None]] = set()
 
     async def read[T](
@@ -112,7 +114,8 @@ class IntentLookup:
 
         result = await self._confirm(query_with_holders)
         if result is None and holders:
-            await self.commit(holders, [digest], read_again, is_optional=is_optional)
+            ask = self._ask_if_reachable if is_optional else self._ask_or_join_batch
+            await self._commit(ask, holders, [digest], read_again, is_optional=is_optional)
         return result
 
     async def commit(
@@ -129,6 +132,17 @@ class IntentLookup:
         remaining holders do not matter.
         """
         ask = self._ask_if_reachable if is_optional else self._ask
+        return await self._commit(ask, holders, digests, is_found, is_optional=is_optional)
+
+    async def _commit(
+        self,
+        ask: Callable[[AskedMember, Sequence[Digest]], Coroutine[Any, Any, list[Violation]]],
+        holders: Collection[AskedMember],
+        digests: Sequence[Digest],
+        is_found: Callable[[], Awaitable[bool]],
+        *,
+        is_optional: bool,
+    ) -> Violation | None:
         batches = [digests[start : start + MAX_DIGESTS] for start in range(0, len(digests), MAX_DIGESTS)]
         requests = [asyncio.create_task(ask(holder, batch)) for holder in holders for batch in batches]
         refusals: list[Violation] = []
@@ -229,10 +243,19 @@ class IntentLookup:
             return await self._holder.commit_blobs(holder.intents, digests)
 
         request = CommitRequest(holder.intents, tuple(map(str, digests)))
-        reply = await self._cluster.call(holder.member, commit_pending, request)
+        self._open_requests[holder.member] += 1
+        try:
+            reply = await self._cluster.call(holder.member, commit_pending, request)
+        finally:
+            self._open_requests[holder.member] -= 1
         if isinstance(reply, UnreachableMember):
             raise IntentHolderUnreachable(holder.member, digests[0], reply.reason)
         return list(reply.refusals)
+
+    async def _ask_or_join_batch(self, holder: AskedMember, digests: Sequence[Digest]) -> list[Violation]:
+        is_crowded = self._open_requests[holder.member] >= MAX_SINGLE_LOOKUPS or holder.member in self._batches
+        ask = self._ask_in_batch if is_crowded else self._ask
+        return await ask(holder, digests)
 
     async def _ask_if_reachable(self, holder: AskedMember, digests: Sequence[Digest]) -> list[Violation]:
         """Ask a holder, unless it has not responded since an earlier request timed out."""
@@ -251,27 +274,29 @@ class IntentLookup:
 
     async def _ask_in_batch(self, holder: AskedMember, digests: Sequence[Digest]) -> list[Violation]:
         """Like `_ask`, but return no refusals, because they may concern the blobs of another lookup."""
-        batch = self._batches.get(holder.member)
-        if holder.intents is None or (batch and len(batch.digests) + len(digests) > MAX_BATCH_LOOKUPS):
+        if holder.intents is None or len(digests) > MAX_BATCH_LOOKUPS:
             return await self._ask(holder, digests)
 
-        if batch is None:
-            request = asyncio.create_task(self._send_batch(holder.member), name="intent lookups", context=Context())
-            self._batch_requests.add(request)
-            request.add_done_callback(self._on_batch_done)
-            batch = self._batches[holder.member] = _Batch(request)
+        batch = self._batches.get(holder.member)
+        if batch is None or len(batch.digests) + len(digests) > MAX_BATCH_LOOKUPS:
+            batch = self._batches[holder.member] = _Batch()
+            sending = self._send_batch(holder.member, batch)
+            batch.request = asyncio.create_task(sending, name="intent lookups", context=Context())
+            self._batch_requests.add(batch.request)
+            batch.request.add_done_callback(self._on_batch_done)
         batch.intents.update(holder.intents)
-        batch.digests += digests
+        batch.digests.update(digests)
         try:
             await result_of(batch.request)
         except IntentHolderUnreachable:
             raise IntentHolderUnreachable(holder.member, digests[0], "it does not respond") from None
         return []
 
-    async def _send_batch(self, member: str) -> None:
+    async def _send_batch(self, member: str, batch: _Batch) -> None:
         await asyncio.sleep(BATCH_SECONDS)
-        batch = self._batches.pop(member)
-        await self._ask(AskedMember(member, tuple(batch.intents)), batch.digests)
+        if self._batches.get(member) is batch:
+            del self._batches[member]
+        await self._ask(AskedMember(member, tuple(batch.intents)), list(batch.digests))
 
     def _on_batch_done(self, request: asyncio.Task[None]) -> None:
         self._batch_requests.discard(request)

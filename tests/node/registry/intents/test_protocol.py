@@ -485,3 +485,25 @@ async def test_lookups_of_a_busy_member_share_one_request_and_miss_nothing(
     cluster.log.release()
     assert await heads == [404, 200, 404]
     assert ask.await_count == 1
+
+
+async def test_many_pulls_of_missing_blobs_share_their_requests_and_miss_nothing(
+    cluster: SharedLogCluster, ap: SharedLogMember, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(writer, "BATCH_SECONDS", 600.0)
+    pending = Digest.parse(await ap.upload(APP, b"layer"))
+    lookups = cluster.members["eu"].registry.intents.lookup
+    repository = RepositoryName(APP)
+    monkeypatch.setattr(lookup, "BATCH_SECONDS", 0.01)
+    monkeypatch.setattr(lookup, "MAX_SINGLE_LOOKUPS", 0)
+    monkeypatch.setattr(lookups, "_confirm", AsyncMock(side_effect=cluster.state.read_blocking))
+    monkeypatch.setattr(lookups, "_ask", ask := AsyncMock(side_effect=lookups._ask))
+
+    def read(digest: Digest) -> Any:
+        return lookups.read(lambda txn: txn.blob(repository, digest), [repository], digest)
+
+    reads = asyncio.gather(*(read(digest) for digest in [Digest.parse(UNKNOWN)] * 299 + [pending]))
+    await until(lambda: cluster.log.held)
+    cluster.log.release()
+    assert [view is not None for view in await reads] == [False] * 299 + [True]
+    assert ask.await_count == 1

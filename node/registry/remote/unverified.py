@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import closing, nullcontext, suppress
 from typing import Any
 
+from consensus.system.backoff import Backoff
 from node.storage.upload_tail import UploadTailReader
 from node.telemetry.waits import WaitReason, waiting
 from replication.stores import BlobReader, StoreError
@@ -19,6 +20,7 @@ from replication.stores import BlobReader, StoreError
 POLL_SECONDS = 0.03  # Another process writes the file. One task polls it for all the readers.
 POLL_SECONDS_PER_READER = 0.02  # Added for each further reader, so that many readers get fewer and larger chunks.
 MAX_POLL_SECONDS = 0.5
+MAX_OPEN_SECONDS = 2.0  # The longest pause between two attempts to open a file that does not exist yet.
 CATCH_UP_BYTES = 1024 * 1024  # A reader that was this far behind looks at the file again without waiting for the poll.
 MAX_FORWARDED_BYTES = 64 * 1024 * 1024  # A longer range waits for the download, instead of being transferred twice.
 
@@ -86,8 +88,9 @@ class UnverifiedDownload:
 
     async def _watch(self) -> None:
         with suppress(StoreError):  # The readers then wait until the blob is stored.
+            backoff = Backoff(POLL_SECONDS, MAX_OPEN_SECONDS, factor=1.5)
             while (upload := await self.open_upload(0)) is None:  # noqa: ASYNC110
-                await asyncio.sleep(POLL_SECONDS)
+                await asyncio.sleep(backoff.next_delay())
 
             with closing(upload):
                 seen_bytes = 0

@@ -157,8 +157,8 @@ class JobCalls:
             reply = await self._call_while_busy(member, request)
             if isinstance(reply, UnreachableMember) or reply.is_done or reply.early:
                 return reply
-            if request.is_partial and request.accepts_early and reply.size_bytes:
-                return reply  # Ranges need no download slot.
+            if request.accepts_early and reply.size_bytes and (request.is_partial or reply.is_queued):
+                return reply  # Ranges and the head of the response need no download slot.
             on_reply(reply)
             request = replace(request, job=reply.job, is_queued=reply.is_queued)
 

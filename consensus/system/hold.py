@@ -14,6 +14,9 @@ from consensus.system import clock
 from consensus.system.fair_queue import FairQueue
 
 HOLD_SECONDS = 20.0
+RESPONSE_ROUNDS = 10  # Of the event loop: those before a request's hold starts, and from its end to the response.
+SPARE_SECONDS = 5.0  # Those rounds may take this long without shortening the hold.
+DELAY_DECAY = 0.8
 
 
 class Hold:
@@ -29,7 +32,18 @@ class Hold:
         self.deadline = None
 
 
+class _LoopDelay:
+    """The longest recent delay of this process's event loop."""
+
+    seconds = 0.0
+
+
 _current: ContextVar[Hold | None] = ContextVar("hold", default=None)
+
+
+def record_loop_delay(seconds: float) -> None:
+    """Record a sample of the event loop's delay. Holds end earlier while it is late, so that responses are in time."""
+    _LoopDelay.seconds = max(seconds, DELAY_DECAY * _LoopDelay.seconds)
 
 
 def start_hold() -> Hold:
@@ -57,7 +71,9 @@ def remaining_hold() -> float:
     hold = _current.get()
     if hold is None or hold.deadline is None:
         return HOLD_SECONDS
-    return max(0.0, hold.deadline - clock.monotonic())
+    excess_seconds = max(0.0, RESPONSE_ROUNDS * _LoopDelay.seconds - SPARE_SECONDS)
+    deadline = hold.deadline - min(excess_seconds, HOLD_SECONDS / 2)
+    return max(0.0, deadline - clock.monotonic())
 
 
 @asynccontextmanager

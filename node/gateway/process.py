@@ -23,6 +23,7 @@ from consensus.leases.shared_status import LeaseStatusReader, boot_id, open_shar
 from consensus.proposer import Proposer
 from consensus.state.read.view import ReadTxn, StateReader
 from consensus.system import disk, sqlite
+from consensus.system.hold import record_loop_delay
 from consensus.system.tasks import in_background
 from node import network
 from node.access import SOCKET_USER, NoAuthentication
@@ -99,8 +100,12 @@ async def serve(launch: ProcessSpec) -> None:
         stack.push_async_callback(metadata.close)
         initialize_metrics(config)
         health = Health(launch, metadata)
-        publish_load = partial(health.load.publish, launch.number)
-        start_heartbeat("gateway", stopping, drain_seconds=config.supervisor.drain_seconds, on_beat=publish_load)
+
+        def on_beat(delay_seconds: float) -> None:
+            record_loop_delay(delay_seconds)
+            health.load.publish(launch.number, delay_seconds)
+
+        start_heartbeat("gateway", stopping, drain_seconds=config.supervisor.drain_seconds, on_beat=on_beat)
         admin = HttpServer(create_admin_app(health), ADMIN_LIMITS)
         await admin.start(socket.socket(fileno=launch.admin_descriptor))
         stack.push_async_callback(admin.drain, ADMIN_DRAIN_SECONDS)

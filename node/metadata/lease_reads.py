@@ -45,6 +45,8 @@ CATCH_UP_SECONDS = 3.0  # How long reads wait for a metadata server that has jus
 
 _STABLE_POLL_SECONDS = 0.001  # Interval between checks of the lease status while reads wait for the stable index.
 _POLL_SECONDS = 0.05  # Interval between checks while a read waits for a read index or for its age to be known.
+_MAX_POLLS_PER_SECOND = 400  # Of all reads that wait for a read index, as far as _MAX_POLL_SECONDS allows.
+_MAX_POLL_SECONDS = 1.0
 _MIN_BACKOFF_SECONDS = 0.02
 _MAX_BACKOFF_SECONDS = 0.25
 
@@ -202,6 +204,7 @@ class LeaseReader[S: read_rules.ReadTxnView]:
         self._no_quorum = ""  # The error, if the last attempt of the running read-index request found no quorum.
         self._stale_seconds = stale_seconds
         self._observe = observe
+        self._waiting_reads = 0
         self._stable_watcher = _StableIndexWatcher(lease_status)
 
     async def read[T](self, query: Callable[[S], T]) -> T:
@@ -306,18 +309,21 @@ class LeaseReader[S: read_rules.ReadTxnView]:
     async def _join_read_index(self, limit: _WaitLimit) -> int:
         """Wait for the shared request for a read index. Raises TimeoutError at its timeout or at the limit."""
         pending = asyncio.ensure_future(self._coalescer.join())
+        self._waiting_reads += 1
         try:
             while not pending.done():
                 if limit.is_reached(clock.boottime(), self._no_leader_seconds()):
                     raise TimeoutError
                 if self._accepts_stale() and self._is_unconfirmed() and not self._is_too_old():
                     raise _Partitioned
-                await asyncio.wait([pending], timeout=_POLL_SECONDS)
+                shared_seconds = min(self._waiting_reads / _MAX_POLLS_PER_SECOND, _MAX_POLL_SECONDS)
+                await asyncio.wait([pending], timeout=max(_POLL_SECONDS, shared_seconds))
                 if self._no_quorum and _request_writes():
                     reason = self._no_quorum.partition(": ")[2] or "a majority of the members is unreachable"
                     raise self._reject(f"writes need a quorum, but {reason}")
             return await pending
         finally:
+            self._waiting_reads -= 1
             pending.cancel()
 
     async def _request_read_index(self) -> int:

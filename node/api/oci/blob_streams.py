@@ -95,10 +95,10 @@ class BlobBody:
 
     async def send(self, request: Request) -> None:
         """Send the body at the client's pace. `request.send` blocks while the client is slow."""
-        if self._opening or isinstance(self._source, UnverifiedReader):
+        if self._opening or self._is_remote:
+            if not remaining_hold():
+                await request.send_body(b"", more=True)
             await cancel_on_disconnect(self._send_queued(request), request)
-        elif self._is_remote:
-            await cancel_on_disconnect(self._send(request), request)
         else:
             await self._send(request)
 

@@ -307,6 +307,7 @@ class Permissions:
         self._possible_subjects = subjects.union(possible_groups) if possible_groups else subjects
         self._public = public
         self._cache = FIFOCache[tuple[Action, str], bool](MAX_CACHED_DECISIONS)
+        self._writer_in = FIFOCache[str, bool](MAX_CACHED_DECISIONS)
 
     def allows(self, action: Action, target: str) -> bool:
         """Return the result of `decide`, from a cache if possible."""
@@ -331,7 +332,10 @@ class Permissions:
 
     def is_writer_in(self, project: str) -> bool:
         """Return whether a rule of this principal names the project without a wildcard, and allows changes in it."""
-        return self._policy.names_as_writer(self._subjects, project)
+        is_writer = self._writer_in.get(project)
+        if is_writer is None:
+            is_writer = self._writer_in[project] = self._policy.names_as_writer(self._subjects, project)
+        return is_writer
 
     def granted_globs(self, action: Action) -> set[str]:
         """Return the globs of the rules that grant the action, whatever the deny rules."""

@@ -28,6 +28,7 @@ MAX_GATEWAYS = 1024
 _SLOT = struct.Struct(f"ddd{len(WaitReason)}Q")
 _SUBJECTS = {
     WaitReason.UPLOAD: "new upload",
+    WaitReason.PULL: "pull request",
     WaitReason.COLD_BLOB: "cold blob request",
     WaitReason.UPSTREAM: "upstream request",
 }
@@ -72,6 +73,7 @@ class LoadCheck:
     def publish(self, gateway_number: int, delay_seconds: float) -> None:
         """Write a gateway's sample, given the latest delay of its event loop."""
         self._delays.append(delay_seconds)
+        waits.publish_waiters()
         waiters = [waits.waiters[reason] for reason in WaitReason]
         longest_wait_seconds = waits.longest_wait_seconds()
         offset = gateway_number % MAX_GATEWAYS * _SLOT.size

@@ -11,17 +11,16 @@ from contextvars import Context
 from dataclasses import dataclass
 from functools import partial
 
-from consensus.system.hold import remaining_hold
 from consensus.system.turns import may_take_more
 from node.config.schema import LimitsConfig
 from node.errors import NodeBusy
-from node.http.errors import ClientClosedRequest
 from node.http.request import Request
+from node.load.held import wait_within_hold, wake
 from node.load.limit import ONE_PUSH
 from node.load.messages import Arrived, Event, Left, ManifestArrived, PlaceKey, Progressed, Report, Update
 from node.load.queue import UploadQueue
 from node.runtime.fair_share import PerClientUsage
-from node.telemetry.waits import WaitReason, waiting
+from node.telemetry.waits import WaitReason
 
 TICK_SECONDS = 0.1  # The interval of the measurements, while the gateway has uploads or waiting requests.
 CALM_REPORT_TICKS = 5  # While no upload waits on the node, reports are this far apart.
@@ -69,7 +68,7 @@ class CountedUpload:
 class _HeldRequest:
     arrival: Arrived
     upload: CountedUpload
-    turn: asyncio.Future[None]
+    wake_up: asyncio.Future[None]
 
 
 class GatewayQueue:
@@ -116,7 +115,7 @@ class GatewayQueue:
         for number in update.turns:
             if held := self._held.pop(number, None):
                 self._running.add(held.upload)
-                held.turn.set_result(None)
+                wake(held.wake_up)
         if self._events or update.turns or update.has_waiters:
             self._keep_ticking()
 
@@ -180,24 +179,20 @@ class GatewayQueue:
             raise NodeBusy("this region is busy, and too many uploads are already waiting. Retry shortly.")
 
         arrival = Arrived(next(self._numbers), place, _connection_of(request), backlogs)
-        turn = asyncio.get_running_loop().create_future()
-        self._held[arrival.number] = _HeldRequest(arrival, upload, turn)
+        wake_up = asyncio.get_running_loop().create_future()
+        self._held[arrival.number] = _HeldRequest(arrival, upload, wake_up)
         self._held_by_share.add(place.share)
         self._add_event(arrival)
         if not self._has_node_waiters:
             self._report_soon()
-        disconnect = request.disconnected()
         try:
-            with waiting(WaitReason.UPLOAD):
-                await asyncio.wait([turn, disconnect], timeout=remaining_hold(), return_when=asyncio.FIRST_COMPLETED)
+            await wait_within_hold(wake_up, request, WaitReason.UPLOAD)
         finally:
             self._held_by_share.subtract(place.share)
             if self._held.pop(arrival.number, None):
                 self._add_event(Left(arrival.number))
 
-        if disconnect.done():
-            raise ClientClosedRequest
-        if not turn.done():
+        if upload not in self._running:
             raise NodeBusy("this region is busy with other pushes. Retry: the upload keeps its place in the queue.")
 
     def _end_request(self, upload: CountedUpload, request: Request) -> None:

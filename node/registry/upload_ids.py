@@ -16,6 +16,7 @@ from __future__ import annotations
 import hashlib
 import hmac
 import re
+from functools import lru_cache
 
 from consensus.model.names import RepositoryName
 from node.errors import UploadUnknown
@@ -55,6 +56,11 @@ def was_opened_with(signed_id: str, header: bytes | None) -> bool:
     return after_owner.startswith(opener_of(header))
 
 
+@lru_cache(maxsize=1024)
+def _owner_prefix(secret: bytes, client: str) -> str:
+    return hmac.digest(secret, b"\0" + client.encode(), "sha256").hex()[: len(NO_OWNER)]
+
+
 class UploadIds:
     """The signer and verifier of one node's upload IDs."""
 
@@ -85,7 +91,7 @@ class UploadIds:
 
     def owner(self, client: str) -> str:
         """Return the prefix of a client's upload IDs: eight hexadecimal digits that do not reveal the client."""
-        return hmac.digest(self._secret, b"\0" + client.encode(), "sha256").hex()[: len(NO_OWNER)]
+        return _owner_prefix(self._secret, client)
 
     def _mac(self, upload_id: str, node_id: str, repository: RepositoryName) -> str:
         message = "\0".join((upload_id, node_id, repository.value)).encode()

@@ -18,6 +18,8 @@ from node import pace
 
 COLLECT_INTERVAL_SECONDS = 30.0
 CHECK_INTERVAL_SECONDS = 0.5
+# The growth in objects that starts a collection. With Python's 2,000, each one visits requests that are still waiting.
+COLLECT_AFTER_OBJECTS = 50_000
 TRIM_THRESHOLD_BYTES = 8 * 1024 * 1024  # Growth since the last trim that justifies the milliseconds that a trim takes.
 # From malloc.h. Setting either one disables the dynamic adjustment of both.
 _M_TRIM_THRESHOLD = -1
@@ -83,6 +85,7 @@ def collect_periodically(loop: asyncio.AbstractEventLoop) -> None:
         used_seconds = clock.thread_cpu_seconds() - started_at
         loop.call_later(max(COLLECT_INTERVAL_SECONDS, pace.CYCLE_COLLECTION.pause_after(used_seconds)), collect)
 
+    gc.set_threshold(COLLECT_AFTER_OBJECTS)
     loop.call_later(COLLECT_INTERVAL_SECONDS, collect)
 
 

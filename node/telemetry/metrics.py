@@ -89,7 +89,7 @@ QUEUE_WAIT_SECONDS = Histogram(
     "meridian_queue_wait_seconds",
     "Seconds that a request waited for its turn, by queue. Requests that did not wait are left out.",
     PUSH_BUCKETS,
-    queue=("upload", "cold_blob", "upstream"),
+    queue=("upload", "pull", "cold_blob", "upstream"),
 )
 
 # The node.

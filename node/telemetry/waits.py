@@ -15,6 +15,7 @@ class WaitReason(StrEnum):
     """The queue in which a request waits. The values are used as metric labels."""
 
     UPLOAD = "upload"
+    PULL = "pull"
     COLD_BLOB = "cold_blob"
     UPSTREAM = "upstream"
 
@@ -28,11 +29,11 @@ def waiting(reason: WaitReason) -> Iterator[None]:
     """Count the current request as waiting for the duration of the block."""
     key = object()
     _started_at[key] = clock.monotonic()
-    _count(reason, 1)
+    waiters[reason] += 1
     try:
         yield
     finally:
-        _count(reason, -1)
+        waiters[reason] -= 1
         metrics.QUEUE_WAIT_SECONDS.labels(reason.value).observe(clock.monotonic() - _started_at.pop(key))
 
 
@@ -42,6 +43,7 @@ def longest_wait_seconds() -> float:
     return now - next(iter(_started_at.values()), now)
 
 
-def _count(reason: WaitReason, change: int) -> None:
-    waiters[reason] += change
-    metrics.QUEUE_WAITING.labels(reason.value).set(waiters[reason])
+def publish_waiters() -> None:
+    """Update the metric of the waiting requests. Call this periodically."""
+    for reason in WaitReason:
+        metrics.QUEUE_WAITING.labels(reason.value).set(waiters[reason])

@@ -33,10 +33,12 @@ _CHALLENGE_ERRORS: dict[type | None, str] = {
 _UPLOAD_ENDS = {("uploads", "POST"), ("upload", "PUT")}
 
 
-async def authorize(authenticator: Authenticator, request: Request, action: Action, reference: str) -> None:
+async def authorize(
+    authenticator: Authenticator, request: Request, action: Action, reference: str, *, is_repeat: bool = False
+) -> None:
     """Set the request's caller, and check that it may perform the action on the request's repository.
 
-    `reference` is the last argument in the request's path.
+    `reference` is the last argument in the request's path. With `is_repeat`, rate limits do not count it again.
 
     Raises:
         AccessDenied, RateLimited, RegistryError: the request must be refused.
@@ -44,7 +46,11 @@ async def authorize(authenticator: Authenticator, request: Request, action: Acti
     header = request.headers.get(b"authorization")
     continues_upload = request.route == "upload" and was_opened_with(reference, header)
     request.caller = caller = await authenticator.authenticate(
-        header, request.address, is_blob_pull=request.route == "blob", continues_upload=continues_upload
+        header,
+        request.address,
+        is_blob_pull=request.route == "blob",
+        continues_upload=continues_upload,
+        is_repeat=is_repeat,
     )
     if request.repository:
         caller.authorize(action, request.repository)

@@ -28,7 +28,7 @@ from node.api.oci.mirrors import authorize_mirror
 from node.api.oci.routes import RouteMatch
 from node.api.oci.upload_proxy import UploadProxy
 from node.api.oci.uploads import mount_source, with_absolute_location
-from node.api.oci.upstreams import locate_repository
+from node.api.oci.upstreams import locate_repository, may_be_pushing
 from node.config.schema import Config
 from node.errors import ClientsRefused, StateUnconfirmed
 from node.http.errors import ClientClosedRequest, MethodNotAllowed, RouteUnknown
@@ -242,7 +242,20 @@ async def _dispatch(context: Context, match: RouteMatch, request: Request, refer
         is_mirror = await authorize_mirror(context, request)
         caller = request.caller
         current_actor.set(Actor(caller.name, request.address, is_mirror, share=request.share, key=caller.key))
-    return await endpoint.handle(context, request, *arguments)
+    if not _is_pull(request, match.route):
+        return await endpoint.handle(context, request, *arguments)
+
+    async with context.pull_queue.turn(request) as has_waited:
+        if has_waited:  # The caller may have lost its access meanwhile.
+            await access.authorize(context.access.authenticator, request, Action.PULL, reference, is_repeat=True)
+        return await endpoint.handle(context, request, *arguments)
+
+
+def _is_pull(request: Request, route: routes.Route) -> bool:
+    """Return whether a request is a step of a pull. The checks with which a push starts and ends are not."""
+    if request.method == "HEAD":
+        return route is routes.MANIFEST and not may_be_pushing(request)
+    return request.method == "GET" and (route is routes.MANIFEST or route is routes.BLOB)
 
 
 async def _run_lifespan(receive: Receive, send: Send) -> None:

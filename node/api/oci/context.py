@@ -15,6 +15,7 @@ from node.errors import NodeBusy
 from node.http.errors import ClientLimitExceeded
 from node.http.request import Request
 from node.http.response import JSON, Response
+from node.load.pulls import PullQueue
 from node.registry.pulls import PullListener
 from node.registry.service import Registry
 from node.runtime.fair_share import PerClientUsage
@@ -116,4 +117,5 @@ class Context:
     has_cors: bool = False
     region: str = ""
     long_lists: LongLists = field(default_factory=LongLists)
+    pull_queue: PullQueue = field(default_factory=PullQueue)
     manifest_buffer: ManifestBuffer = field(default_factory=ManifestBuffer)

@@ -44,6 +44,7 @@ PROGRESS_SECONDS = 0.05  # The pause between two questions about the progress, w
 IDLE_PROGRESS_SECONDS = 0.5
 IDLE_SECONDS = 10.0  # A gateway forgets an upload that has not grown for this long.
 KEEP_SECONDS = 1.0
+TARGETS_SECONDS = 30.0  # For this long, the queue of uploads expects a repository's copies to go to the same members.
 ADOPTION_SECONDS = 3.0  # The longest wait of a response until the members know which blob the upload has become.
 
 
@@ -183,7 +184,7 @@ class UploadFollowers:
         self._targets = targets
         self._backlogs: dict[str, _Backlog] = {}  # By repository.
         self._tasks: set[asyncio.Task[None]] = set()
-        self._recent_targets = TTLCache[RepositoryName, list[str]](MAX_FOLLOWED, STALL_SECONDS, clock.monotonic)
+        self._recent_targets = TTLCache[RepositoryName, list[str]](MAX_FOLLOWED, TARGETS_SECONDS, clock.monotonic)
 
     def listener_for(self, repository: RepositoryName, signed_id: str, wait: PushWait) -> FollowedUpload | None:
         """Start to have an upload followed, unless it already is. Return None if too many are."""
@@ -199,7 +200,7 @@ class UploadFollowers:
         return upload
 
     async def targets_for(self, repository: RepositoryName) -> list[str]:
-        """Return the members that will probably follow an upload. The result may be a few seconds old."""
+        """Return the members that will probably follow an upload. The result may be TARGETS_SECONDS old."""
         names = self._recent_targets.get(repository)
         if names is None:
             wait = self._this_member.read_blocking(lambda txn: push_wait(txn, repository))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, MutableMapping
+from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Any, Protocol
 from urllib.parse import quote, unquote
 
@@ -224,10 +225,28 @@ class Request:
         create: Callable[[], asyncio.Future[None]] = self.scope.get(DISCONNECTED, asyncio.Future)
         return create()
 
-    async def wait_for_disconnect(self) -> None:
-        """Wait until the client disconnects or the response is complete, discarding any remaining body."""
-        while (await self._receive())["type"] != "http.disconnect":
-            pass
+    @asynccontextmanager
+    async def cancel_on_disconnect(self) -> AsyncIterator[None]:
+        """Cancel the block if the client disconnects, and raise ClientClosedRequest."""
+        disconnect = self.disconnected()
+        scope = asyncio.timeout(None)
+        is_running = True
+
+        def cancel(_: object) -> None:
+            if is_running:  # The call may already have been scheduled when the block ends.
+                scope.reschedule(0)
+
+        disconnect.add_done_callback(cancel)
+        try:
+            async with scope:
+                yield
+        except TimeoutError:
+            if scope.expired():
+                raise ClientClosedRequest from None
+            raise
+        finally:
+            is_running = False
+            disconnect.remove_done_callback(cancel)
 
     async def send(self, message: Message) -> None:
         """Send an ASGI message, and block while the client is slow to read.

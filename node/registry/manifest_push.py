@@ -14,12 +14,12 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
 from itertools import chain
-from typing import Any, NamedTuple, NoReturn, Protocol
+from typing import NamedTuple, Protocol
 
 from msgspec.structs import replace
 
@@ -49,6 +49,7 @@ from node.errors import (
     WriteQuorumNotMet,
 )
 from node.load.backlog import Backlog
+from node.load.shared_tick import until_shared_tick
 from node.metadata.consistency import Consistency
 from node.metadata.outcomes import error_for_result, propose_or_raise
 from node.registry.checks import ContentChecks
@@ -77,7 +78,7 @@ class ManifestPush:
 
     `media_type` is empty if the request has no Content-Type. `digest` is the digest that the client specified, or None
     for a push by tag. `condition` applies to the tags, and a condition that is not static allows only one tag. `client`
-    is the key for per-client limits. `raise_on_disconnect` waits until the client disconnects and then raises.
+    is the key for per-client limits. `cancel_on_disconnect` ends its block with an error if the client leaves.
     `sparse` allows an index with missing child manifests, whatever the configuration. `require_delete`
     is called if the push takes something away from an existing image, and raises if the client may not do that.
     Without `waits_by_default`, the push waits only for copies that a rule requires. With `avoids_blocks`, it
@@ -90,7 +91,7 @@ class ManifestPush:
     tags: tuple[Tag, ...]
     condition: Condition = UNCONDITIONAL
     client: str = ""
-    raise_on_disconnect: Callable[[], Coroutine[Any, Any, NoReturn]] | None = None
+    cancel_on_disconnect: Callable[[], AbstractAsyncContextManager[None]] = nullcontext
     sparse: bool = False
     require_delete: Callable[[], None] | None = None
     waits_by_default: bool = True
@@ -172,7 +173,7 @@ class ManifestPusher:
         sparse: bool,
         durability: CopyWaiter | None,
         writes: Backlog,
-        recorder: CopyRecorder,
+        is_busy: Callable[[], bool],
     ) -> None:
         self._views = views
         self._consistency = consistency
@@ -182,7 +183,8 @@ class ManifestPusher:
         self._sparse = sparse
         self._durability = durability
         self._writes = writes
-        self._recorder = recorder
+        self._is_busy = is_busy
+        self._recorder = CopyRecorder(proposer, is_busy)
         self._staging = FairQueue(_MAX_CONCURRENT_STAGING)
         self._complex = FairQueue(_MAX_CONCURRENT_COMPLEX)
 
@@ -294,8 +296,10 @@ class ManifestPusher:
         copies = PushCopies()
         started_at = clock.monotonic()
         if lookup.wait:
-            waiting = self._ensure_copies(repository, push, lookup.facts, lookup.wait, pending)
-            copies = await _cancel_on_disconnect(push, waiting)
+            async with push.cancel_on_disconnect():
+                copies = await self._ensure_copies(repository, push, lookup.facts, lookup.wait, pending)
+        if self._is_busy():
+            await until_shared_tick()
         is_late = is_required and clock.monotonic() - started_at > _LATE_SECONDS
 
         command = PutManifest(
@@ -512,23 +516,6 @@ def _batches(parsed: ParsedManifest) -> Iterator[ParsedManifest]:
         part = slice(start, start + _LOOKUP_BATCH)
         batch = replace(facts, blobs=facts.blobs[part], manifests=facts.manifests[part])
         yield ParsedManifest(batch, parsed.sizes, parsed.ambiguous, parsed.optional[part])
-
-
-async def _cancel_on_disconnect[T](push: ManifestPush, operation: Coroutine[Any, Any, T]) -> T:
-    """Return the result of `operation`. If the client disconnects first, cancel it and raise the disconnect error."""
-    if push.raise_on_disconnect is None:
-        return await operation
-
-    work = asyncio.ensure_future(operation)
-    disconnect = asyncio.ensure_future(push.raise_on_disconnect())
-    tasks = (work, disconnect)
-    try:
-        done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-        return await (work if work in done else disconnect)
-    finally:
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
 
 
 def _require_condition(

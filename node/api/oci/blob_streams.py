@@ -5,9 +5,8 @@ from __future__ import annotations
 import asyncio
 import os
 from array import array
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import ExitStack, suppress
-from typing import Any
 
 from consensus.model.parts import PART_BYTES
 from consensus.system import entropy
@@ -32,7 +31,6 @@ FIRST_CHUNK_BYTES = 64 * 1024  # Chunks grow from this size, so that a client wh
 FILE_CHUNK_BYTES = 2 * 1024 * 1024  # Per SEND_FILE message, for which the server holds at most a small part in memory.
 # Ranges that are at most this far apart are read as one, because each request to a bucket or a peer takes a round trip.
 MAX_GAP_BYTES = 128 * 1024
-QUICK_SECONDS = 0.25  # A shorter wait is not worth a task that watches for the client's disconnect.
 
 OpenReader = Callable[[int, int], Awaitable[BlobReader]]  # Opens the bytes [start, stop) for sequential reading.
 
@@ -74,9 +72,8 @@ class BlobBody:
         opening = self._opening = asyncio.Task(open_first(), loop=asyncio.get_running_loop(), eager_start=True)
         try:
             if not opening.done():
-                await asyncio.wait([opening], timeout=QUICK_SECONDS)
-            if not opening.done():
-                await cancel_on_disconnect(asyncio.wait([opening], timeout=remaining_hold()), request)
+                async with request.cancel_on_disconnect():
+                    await asyncio.wait([opening], timeout=remaining_hold())
         except BaseException:
             self.close()
             raise
@@ -98,7 +95,8 @@ class BlobBody:
         if self._opening or self._is_remote:
             if not remaining_hold():
                 await request.send_body(b"", more=True)
-            await cancel_on_disconnect(self._send_queued(request), request)
+            async with request.cancel_on_disconnect():
+                await self._send_queued(request)
         else:
             await self._send(request)
 
@@ -239,18 +237,3 @@ async def _after_head(opening: asyncio.Task[BlobReader]) -> BlobReader:
 def _close_result(opening: asyncio.Task[BlobReader]) -> None:
     if not opening.cancelled() and opening.exception() is None:
         opening.result().close()
-
-
-async def cancel_on_disconnect[T](work: Coroutine[Any, Any, T], request: Request) -> T:
-    """Return the result of `work`. If the client disconnects first, cancel it and raise ClientClosedRequest."""
-    work_task = asyncio.ensure_future(work)
-    disconnect_task = asyncio.ensure_future(request.wait_for_disconnect())
-    try:
-        await asyncio.wait((work_task, disconnect_task), return_when=asyncio.FIRST_COMPLETED)
-        if not work_task.done():
-            raise ClientClosedRequest
-        return work_task.result()
-    finally:
-        work_task.cancel()
-        disconnect_task.cancel()
-        await asyncio.wait((work_task, disconnect_task))

@@ -9,7 +9,7 @@ from consensus.model.names import Digest, RepositoryName
 from consensus.state.read.view import BlobView
 from node.access import ReadGrant
 from node.api.oci.access import requester_of
-from node.api.oci.blob_streams import BlobBody, OpenReader, cancel_on_disconnect
+from node.api.oci.blob_streams import BlobBody, OpenReader
 from node.api.oci.context import Context
 from node.api.oci.preconditions import entity_tag, is_fresh, parse_condition, require_match
 from node.api.oci.ranges import ByteRange, parse_ranges
@@ -86,8 +86,8 @@ async def _find_blob(context: Context, request: Request, repository: RepositoryN
         is_pushing = may_be_pushing(request)
         is_partial = b"range" in request.headers
         try:
-            fetch = upstreams.blob(repository, digest, must_be_stored=is_pushing, is_partial=is_partial)
-            unstored = await cancel_on_disconnect(fetch, request)
+            async with request.cancel_on_disconnect():
+                unstored = await upstreams.blob(repository, digest, must_be_stored=is_pushing, is_partial=is_partial)
             return unstored or await find()
         except UpstreamUnavailable:
             if is_pushing:  # A push must work without the upstream.

@@ -7,7 +7,6 @@ import hashlib
 import math
 from collections.abc import Callable, Sequence
 from functools import lru_cache, partial
-from typing import NoReturn
 
 from msgspec.structs import replace
 
@@ -24,7 +23,7 @@ from node.api.oci.preconditions import entity_tag, is_fresh, parse_condition, re
 from node.api.oci.pulls import describe_pull
 from node.api.oci.upstreams import is_oras, may_be_pushing, precedes_push, skips_existing_images, upstreams_for
 from node.errors import ContentTooLarge, ImageRefused, ManifestUnknown, UpstreamUnavailable
-from node.http.errors import BodyTimeout, ClientClosedRequest, MalformedRequest, MalformedTag, TooManyParameters
+from node.http.errors import BodyTimeout, MalformedRequest, MalformedTag, TooManyParameters
 from node.http.request import Request
 from node.http.response import IMMUTABLE, NO_STORE, Header, Response
 from node.registry.chart_push import is_pushing_chart
@@ -163,7 +162,7 @@ async def put_manifest(context: Context, request: Request, repository: Repositor
             tags=tags or query_tags,
             condition=condition,
             client=sender,
-            raise_on_disconnect=partial(_raise_on_disconnect, request),
+            cancel_on_disconnect=request.cancel_on_disconnect,
             require_delete=_delete_check(request, repository),
             avoids_blocks=True,
         )
@@ -291,12 +290,6 @@ async def _read_body(context: Context, request: Request) -> bytes:
             ) from error
         raise
     return bytes(content)
-
-
-async def _raise_on_disconnect(request: Request) -> NoReturn:
-    """Wait until the client disconnects, then raise ClientClosedRequest."""
-    await request.wait_for_disconnect()
-    raise ClientClosedRequest
 
 
 def _check_size(size: int, limit: int) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from contextlib import suppress
 from typing import Any
 
@@ -11,7 +12,7 @@ from hypothesis import strategies as st
 
 from node.api.oci.pagination import PageRequest, next_link, parse_page
 from node.http.errors import ClientClosedRequest, MalformedRequest
-from node.http.request import Request
+from node.http.request import DISCONNECTED, Request
 
 
 def request(query: bytes = b"", *headers: tuple[bytes, bytes], messages: list[dict[str, Any]] | None = None) -> Request:
@@ -128,3 +129,20 @@ def test_next_page_link_is_percent_encoded() -> None:
     name, value = next_link("/v2/a/referrers/x", 5, "sha256:0", artifactType='a/b+c">,\r\n')
     assert name == b"link"
     assert value == b'</v2/a/referrers/x?n=5&last=sha256:0&artifactType=a/b%2Bc%22%3E%2C%0D%0A>; rel="next"'
+
+
+async def test_disconnect_cancels_a_block_only_while_it_runs() -> None:
+    http_request = request()
+    left = asyncio.get_running_loop().create_future()
+    http_request.scope[DISCONNECTED] = lambda: left
+    with pytest.raises(TimeoutError):
+        async with http_request.cancel_on_disconnect():
+            raise TimeoutError
+
+    async with http_request.cancel_on_disconnect():
+        left.set_result(None)
+    await asyncio.sleep(0)
+
+    with pytest.raises(ClientClosedRequest):
+        async with http_request.cancel_on_disconnect():
+            await asyncio.Event().wait()

@@ -11,10 +11,12 @@ from contextvars import Context
 from dataclasses import dataclass
 from functools import partial
 
+from consensus.system import clock
 from consensus.system.turns import may_take_more
 from node.config.schema import LimitsConfig
 from node.errors import NodeBusy
 from node.http.request import Request
+from node.load.check import BUSY_WAIT_SECONDS
 from node.load.held import wait_within_hold, wake
 from node.load.limit import ONE_PUSH
 from node.load.messages import Arrived, Event, Left, ManifestArrived, PlaceKey, Progressed, Report, Update
@@ -69,6 +71,7 @@ class _HeldRequest:
     arrival: Arrived
     upload: CountedUpload
     wake_up: asyncio.Future[None]
+    since: float
 
 
 class GatewayQueue:
@@ -154,8 +157,9 @@ class GatewayQueue:
             self._end_request(upload, request)
 
     def is_busy(self) -> bool:
-        """Return whether an upload is waiting on the node."""
-        return self._has_node_waiters or bool(self._held)
+        """Return whether uploads wait for so long that delaying work, to do it in batches, shortens their wait."""
+        oldest = next(iter(self._held.values()), None)
+        return oldest is not None and clock.monotonic() - oldest.since >= BUSY_WAIT_SECONDS
 
     @contextmanager
     def manifest(self, request: Request) -> Iterator[None]:
@@ -169,9 +173,13 @@ class GatewayQueue:
             self._running.remove(counted)
             self._report_soon()
 
+    @property
+    def _has_waiters(self) -> bool:
+        return self._has_node_waiters or bool(self._held)
+
     def _may_start_at_once(self) -> bool:
         """A calm gateway starts one push without asking the queue."""
-        return not self.is_busy() and self._count_uploads() < ONE_PUSH and not self._full_backlogs()
+        return not self._has_waiters and self._count_uploads() < ONE_PUSH and not self._full_backlogs()
 
     async def _wait_for_turn(self, upload: CountedUpload, request: Request, backlogs: frozenset[str]) -> None:
         place = _place_of(request)
@@ -180,7 +188,7 @@ class GatewayQueue:
 
         arrival = Arrived(next(self._numbers), place, _connection_of(request), backlogs)
         wake_up = asyncio.get_running_loop().create_future()
-        self._held[arrival.number] = _HeldRequest(arrival, upload, wake_up)
+        self._held[arrival.number] = _HeldRequest(arrival, upload, wake_up, clock.monotonic())
         self._held_by_share.add(place.share)
         self._add_event(arrival)
         if not self._has_node_waiters:
@@ -223,7 +231,7 @@ class GatewayQueue:
 
     def _report_soon(self) -> None:
         """Report in the next round of the event loop if that may start an upload, and otherwise with a tick."""
-        if self.is_busy() and not self._is_report_due:
+        if self._has_waiters and not self._is_report_due:
             self._is_report_due = True
             asyncio.get_running_loop().call_soon(self._report, context=Context())
 
@@ -246,7 +254,7 @@ class GatewayQueue:
         self._is_ticking = bool(self._held or self._running or self._between_requests or self._full_backlogs())
         if self._is_ticking:
             self._schedule_tick(loop)
-        if self.is_busy() or not self._is_ticking or self._ticks % CALM_REPORT_TICKS == 0:
+        if self._has_waiters or not self._is_ticking or self._ticks % CALM_REPORT_TICKS == 0:
             self._report()
 
     def _report(self) -> None:

@@ -30,7 +30,7 @@ OPTIONAL_SECONDS = 4.0  # How long an optional lookup waits for a holder.
 PROBE_SECONDS = 1.0  # The pause between attempts to reach a holder that did not answer in that time.
 # On a busy node, optional lookups wait this long for others and share one request. Each client of a burst asks for its
 # blobs before it enters the queue of uploads, so these lookups would otherwise use the CPU time that pushes need.
-BATCH_SECONDS = 0.5
+BATCH_SECONDS = 1.0
 MAX_BATCH_LOOKUPS = 256
 MAX_SINGLE_LOOKUPS = 8  # Per holder. Further reads share a request too, as when a rollout pulls through a cache.
 
@@ -67,7 +67,7 @@ async def _never() -> bool:
 class IntentLookup:
     """One process's lookups. `confirm` makes a linearizable read. The methods can raise LogError and StoreError.
 
-    `is_busy` returns whether uploads are waiting for their turn.
+    `is_busy` returns whether uploads wait long for their turn.
 
     A lookup is *optional* if a client that is told "not found" simply uploads the blob. It then ignores a holder that
     does not answer, and the caller must `close` this object. Any other lookup raises IntentHolderUnreachable.

@@ -23,6 +23,7 @@ from consensus.state.read.view import ReadTxn
 from consensus.system.backoff import Backoff
 from consensus.version import FIRST_BLOB_VERSION
 from node.errors import StateUnconfirmed
+from node.load.shared_tick import until_shared_tick
 from node.metadata.background_reads import LocalReader
 from node.metadata.outcomes import error_for_result, propose_or_raise
 from node.registry.checks import REFUSALS, ContentChecks
@@ -274,6 +275,8 @@ class IntentWriter:
         with suppress(TimeoutError):
             async with asyncio.timeout(BUSY_BATCH_SECONDS if self._is_busy() else BATCH_SECONDS):
                 await self._closing.wait()
+        if self._is_busy():
+            await until_shared_tick()
         await self._commit(intent, self._batches.pop(intent))
 
     async def _commit(self, intent: str, batch: list[PendingRecord]) -> None:

@@ -16,6 +16,7 @@ from node.config.schema import LimitsConfig
 from node.errors import NodeBusy
 from node.http.errors import ClientClosedRequest
 from node.load import limit, queue
+from node.load.check import BUSY_WAIT_SECONDS
 from node.load.gateway import GatewayQueue
 from node.load.ipc import share_queue
 from node.telemetry import waits
@@ -116,7 +117,7 @@ async def test_burst_finishes_image_after_image(late_loop, has_token):
     assert max(seconds) < 1.05 * 36 / CAPACITY
     assert all(ended < (number + 6) / CAPACITY for number, ended in enumerate(seconds))
     assert node.most_working <= 2 * limit.ONE_PUSH + 2
-    assert node.hold_seconds == pytest.approx([HOLD_SECONDS] * len(node.hold_seconds))
+    assert all(18 <= round(seconds, 2) <= HOLD_SECONDS for seconds in node.hold_seconds)
     assert node.hold_seconds
 
 
@@ -179,7 +180,7 @@ async def test_client_that_leaves_gives_up_its_turn():
             async with node.gateways[1].new_upload(request, needs_writes):
                 pytest.fail("the upload started")
         await asyncio.sleep(1)
-        assert [gateway.is_busy() for gateway in node.gateways] == [False, False]
+        assert [gateway._has_waiters for gateway in node.gateways] == [False, False]
 
 
 @on_virtual_time
@@ -197,6 +198,38 @@ async def test_waiting_requests_are_bounded_and_leave_room_for_another_share():
     assert Counter(refusals) == {("a/app", 20): 6, ("a/app", 0): 4, ("b/app", 20): 1}
 
 
+@on_virtual_time
+async def test_work_is_batched_only_once_an_upload_has_waited_for_long():
+    """Otherwise a few clients that push one image after another would wait for each batch, and leave the node idle."""
+    async with two_gateways() as node:
+        node.full.add("writes")
+        upload = asyncio.create_task(node.upload("token"))
+        await asyncio.sleep(BUSY_WAIT_SECONDS / 2)
+        assert not node.gateways[0].is_busy()
+        await asyncio.sleep(BUSY_WAIT_SECONDS)
+        assert node.gateways[0].is_busy()
+        node.full.clear()
+        await upload
+        assert not node.gateways[0].is_busy()
+
+
+@on_virtual_time
+async def test_requests_that_arrive_one_by_one_are_refused_together():
+    async def refused_at(number):
+        await asyncio.sleep(number / 10)
+        start_hold()
+        arrived_at = clock.monotonic()
+        with pytest.raises(NodeBusy):
+            async with node.gateways[0].new_upload(request_of(str(number)), needs_writes):
+                pass
+        assert 18 <= round(clock.monotonic() - arrived_at, 2) <= HOLD_SECONDS
+        return round(clock.monotonic(), 2)
+
+    async with two_gateways() as node:
+        node.full.add("writes")
+        assert len(set(await asyncio.gather(*map(refused_at, range(40))))) <= 3
+
+
 async def test_gateway_shares_the_first_ones_queue_and_keeps_its_requests_without_it(tmp_path):
     full = {"writes"}
     first = GatewayQueue(frozenset, LimitsConfig())
@@ -209,8 +242,8 @@ async def test_gateway_shares_the_first_ones_queue_and_keeps_its_requests_withou
     async with share_queue(second, tmp_path / "sock", 1):
         async with share_queue(first, tmp_path / "sock", 0):
             held = asyncio.create_task(upload())
-            await until(first.is_busy)
-        await until(lambda: not first.is_busy())
+            await until(lambda: first._has_waiters)
+        await until(lambda: not first._has_waiters)
         assert not held.done()
         full.clear()
         await held

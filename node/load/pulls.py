@@ -18,6 +18,7 @@ from dataclasses import dataclass, field
 from cachetools import TTLCache
 
 from consensus.system import clock
+from consensus.system.hold import remaining_hold
 from node.errors import NodeBusy
 from node.http.request import Request
 from node.load.held import wait_within_hold, wake
@@ -26,8 +27,11 @@ from node.telemetry.waits import WaitReason
 STARTS_PER_ROUND = 8
 RETRY_SECONDS = 60.0  # A retry within this time keeps the position of the refused request.
 MAX_REFUSED = 32_768
+GRACE_SECONDS = 3.0  # After the hold, for the waits that end with it in a better response, such as a blob's head.
 
-type _Line = tuple[str, str]  # A share and a route. Docker never repeats a manifest, so those do not wait behind blobs.
+_REFUSAL = "this region is busy with other pulls. Retry: the request keeps its place in the queue."
+
+type _Line = tuple[str, str]  # A share and a route, so that manifests do not wait behind the blobs of a rollout.
 
 
 @dataclass(order=True, slots=True)
@@ -51,10 +55,10 @@ class PullQueue:
     async def turn(self, request: Request) -> AsyncIterator[bool]:
         """Wait until an authenticated request may start, and yield whether it had to wait.
 
-        The retry also keeps its position if the block raises NodeBusy.
+        The block is cancelled soon after the end of the hold. The retry keeps its position after any NodeBusy.
 
         Raises:
-            NodeBusy: the turn did not come within the request's hold.
+            NodeBusy: the turn did not come, or the block did not end, within the request's hold.
             ClientClosedRequest: the client disconnected while it waited.
         """
         key = (request.caller.name, request.address, request.path)
@@ -65,7 +69,8 @@ class PullQueue:
                 await self._wait(request, arrived_at)
             else:
                 self._count_start()
-            yield must_wait
+            async with _ending_with_hold():
+                yield must_wait
         except NodeBusy:
             self._refused[key] = arrived_at
             raise
@@ -75,7 +80,7 @@ class PullQueue:
         heapq.heappush(self._lines.setdefault((request.share, request.route), []), waiter)
         await wait_within_hold(waiter.wake_up, request, WaitReason.PULL)
         if not waiter.has_turn:
-            raise NodeBusy("this region is busy with other pulls. Retry: the request keeps its place in the queue.")
+            raise NodeBusy(_REFUSAL)
 
     def _count_start(self) -> None:
         if not self._started:
@@ -95,3 +100,15 @@ class PullQueue:
                 waiter.has_turn = True
                 wake(waiter.wake_up)
                 self._count_start()
+
+
+@asynccontextmanager
+async def _ending_with_hold() -> AsyncIterator[None]:
+    """Refuse a request whose steps are too slow, as they are when it starts late and the event loop is late too."""
+    try:
+        async with asyncio.timeout(remaining_hold() + GRACE_SECONDS) as timeout:
+            yield
+    except TimeoutError:
+        if timeout.expired():
+            raise NodeBusy(_REFUSAL) from None
+        raise

@@ -22,7 +22,7 @@ from node.access import ANONYMOUS, Action
 from node.api.oci import access, routes
 from node.api.oci.consistency import check_consistency, consistency_headers, parse_read_options
 from node.api.oci.context import AccessControl, Context, HealthCheck, RedirectUrlFactory
-from node.api.oci.errors import error_response
+from node.api.oci.errors import error_response, is_classic_docker
 from node.api.oci.fast_path import PullFastPath
 from node.api.oci.mirrors import authorize_mirror
 from node.api.oci.routes import RouteMatch
@@ -242,7 +242,7 @@ async def _dispatch(context: Context, match: RouteMatch, request: Request, refer
         is_mirror = await authorize_mirror(context, request)
         caller = request.caller
         current_actor.set(Actor(caller.name, request.address, is_mirror, share=request.share, key=caller.key))
-    if not _is_pull(request, match.route):
+    if not _uses_pull_queue(request, match.route):
         return await endpoint.handle(context, request, *arguments)
 
     async with context.pull_queue.turn(request) as has_waited:
@@ -251,11 +251,11 @@ async def _dispatch(context: Context, match: RouteMatch, request: Request, refer
         return await endpoint.handle(context, request, *arguments)
 
 
-def _is_pull(request: Request, route: routes.Route) -> bool:
-    """Return whether a request is a step of a pull. The checks with which a push starts and ends are not."""
-    if request.method == "HEAD":
-        return route is routes.MANIFEST and not may_be_pushing(request)
-    return request.method == "GET" and (route is routes.MANIFEST or route is routes.BLOB)
+def _uses_pull_queue(request: Request, route: routes.Route) -> bool:
+    """Return whether a request is a step of a pull, and its client would repeat it after a refusal."""
+    if route is routes.MANIFEST:
+        return request.method in ("GET", "HEAD") and not (may_be_pushing(request) or is_classic_docker(request))
+    return route is routes.BLOB and request.method == "GET"
 
 
 async def _run_lifespan(receive: Receive, send: Send) -> None:

@@ -257,7 +257,7 @@ def rule_for(error: BaseException) -> ErrorRule:
 def error_response(request: Request, error: Exception) -> Response:
     """Build the OCI error response. This is the only place that logs errors that the client did not cause."""
     rule = rule_for(error)
-    if rule.status == 429 and not isinstance(error, access.RateLimited) and _is_classic_docker(request):
+    if rule.status == 429 and not isinstance(error, access.RateLimited) and is_classic_docker(request):
         rule = replace(rule, status=503, code="UNAVAILABLE")
     if rule.logged:
         log.error("request_failed", exc_info=error, extra={"route": request.route, "repository": request.repository})
@@ -276,7 +276,7 @@ def error_response(request: Request, error: Exception) -> Response:
     return Response(rule.status, _headers(request, error, rule), msgspec.json.encode(body), reason=reason)
 
 
-def _is_classic_docker(request: Request) -> bool:
+def is_classic_docker(request: Request) -> bool:
     """Return whether the client is Docker with its classic image store, which repeats a 503 but never a 429."""
     user_agent = request.headers.get(b"user-agent", b"")
     return user_agent.startswith(b"docker/") and b"containerd-client/" not in user_agent

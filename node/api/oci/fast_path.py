@@ -65,6 +65,11 @@ class _Target:
     page: PageRequest | None = None
     host: str = ""
 
+    @property
+    def is_blob_check(self) -> bool:
+        """Whether this is a HEAD request for a blob, with which most pushes start."""
+        return self.route is routes.BLOB and self.method == "HEAD"
+
 
 @dataclass(slots=True)
 class _Exchange:
@@ -190,6 +195,8 @@ class PullFastPath:
                 self._denied_pull(exchange, caller, repository)
             elif target.page:
                 self._tags(exchange, repository, target.page)
+            elif target.is_blob_check:
+                return  # Only its challenge is simple.
             elif target.route is routes.BLOB and isinstance(target.reference, Digest):
                 self._blob(exchange, repository, target.reference)
             elif target.reference:
@@ -220,7 +227,7 @@ class PullFastPath:
         if caller.name != ANONYMOUS or self._registry.may_use_default_upstream(repository):
             return
         exchange.denial = str(caller.denial(Action.PULL, repository.value))
-        self._challenge(exchange, Action.PULL, exchange.denial)
+        self._challenge(exchange, Action.PUSH if exchange.target.is_blob_check else Action.PULL, exchange.denial)
 
     def _challenge(self, exchange: _Exchange, action: Action, message: str) -> None:
         forwarded = exchange.head.forwarded
@@ -328,8 +335,8 @@ def _parse_target(method: bytes, url: bytes) -> _Target | None:
         host = query.parameter("ns") or ""
         if route is routes.MANIFEST and method in (b"GET", b"HEAD"):
             return _Target(method.decode(), route, match.repository, parse_reference(match.arguments[1]), host=host)
-        if route is routes.BLOB and method == b"GET":
-            return _Target("GET", route, match.repository, Digest.parse(match.arguments[1]), host=host)
+        if route is routes.BLOB and method in (b"GET", b"HEAD"):
+            return _Target(method.decode(), route, match.repository, Digest.parse(match.arguments[1]), host=host)
         if route is routes.TAGS and method == b"GET":
             return _Target("GET", route, match.repository, page=parse_page(query), host=host)
     except RouteUnknown, MalformedRequest, TooManyParameters, ConsensusError:

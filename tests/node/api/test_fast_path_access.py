@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -19,6 +20,7 @@ from consensus.model.names import RepositoryName
 from consensus.system import clock
 from node.auth import tokens
 from node.auth.key_uses import KeyUses
+from node.load.pulls import PullQueue
 from node.metadata.consistency import StandaloneConsistency
 from tests.support.access import (
     Credentials,
@@ -134,6 +136,8 @@ async def test_challenges(paths: Paths) -> None:
         for target in ("/v2/", "/v2", MANIFEST, f"{MANIFEST}?ns={host}", "/v2/absent/manifests/v1", blob, TAGS):
             assert await paths.compare(target, sender) == (401, True), target
         assert await paths.compare(MANIFEST, sender, "HEAD") == (401, True)
+        assert await paths.compare(blob, sender, "HEAD") == (401, True)
+    assert await paths.compare(blob, await paths.bearer(paths.robot), "HEAD") == (404, False)
 
     anonymous_token = await paths.bearer(None)
     assert await paths.compare(MANIFEST, anonymous_token) == (401, True)
@@ -267,3 +271,16 @@ async def test_stored_only_request_is_not_mapped_to_an_upstream(paths: Paths) ->
     assert (await paths.compare(target))[0] == 200
     assert await paths.compare(target, {"cache-control": "only-if-cached"}) == (404, False)
     assert node.registry.fast_pulls.tags(RepositoryName("hub/team/app"), None, 10) is None
+
+
+async def test_access_that_ends_while_a_pull_waits_for_its_turn_is_refused(
+    paths: Paths, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    @asynccontextmanager
+    async def turn_after_revocation(*_: object) -> AsyncIterator[bool]:
+        (await paths.node.admin.client.delete("/resources/Robot/ci")).raise_for_status()
+        yield True
+
+    token = await paths.bearer(paths.robot)
+    monkeypatch.setattr(PullQueue, "turn", turn_after_revocation)
+    assert (await paths.send(MANIFEST, {**token, "meridian-explain": "0"})).status_code == 401

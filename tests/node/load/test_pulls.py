@@ -6,10 +6,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from consensus.system import hold
+from consensus.system import clock, hold
 from node.errors import NodeBusy
 from node.http.errors import ClientClosedRequest
-from node.load.pulls import STARTS_PER_ROUND, PullQueue
+from node.load.pulls import GRACE_SECONDS, STARTS_PER_ROUND, PullQueue
 from node.telemetry import waits
 from tests.support.virtual_time import on_virtual_time
 
@@ -42,7 +42,7 @@ class Gateway:
 @on_virtual_time
 async def test_few_requests_start_in_each_round_and_in_order():
     gateway = Gateway()
-    pulls = gateway.burst(100, seconds=3600)  # They wait for a link, and must not keep the later ones out.
+    pulls = gateway.burst(100, seconds=10)  # They wait for a link, and must not keep the later ones out.
     totals = []
     for _ in range(40):
         await asyncio.sleep(0)
@@ -66,7 +66,7 @@ async def test_request_is_refused_after_its_hold_and_its_retry_goes_first(monkey
     gateway = Gateway()
     await asyncio.sleep(1)
     with monkeypatch.context() as patch:
-        patch.setattr(hold, "HOLD_SECONDS", 0.0)
+        patch.setattr(hold, "HOLD_SECONDS", 1e-9)
         results = await asyncio.gather(*gateway.burst(100), return_exceptions=True)
     assert isinstance(results[-1], NodeBusy)
 
@@ -86,6 +86,14 @@ async def test_retry_keeps_its_position_after_a_refusal_by_a_later_queue():
     gateway.started.clear()
     await asyncio.gather(*gateway.burst(50), gateway.pull(request_of("retry")))
     assert gateway.started.index("retry") == STARTS_PER_ROUND
+
+
+@on_virtual_time
+async def test_request_whose_steps_are_slow_is_refused_before_its_client_gives_up():
+    started_at = clock.monotonic()
+    with pytest.raises(NodeBusy):
+        await Gateway().pull(request_of("slow"), seconds=3600)
+    assert clock.monotonic() - started_at == pytest.approx(hold.HOLD_SECONDS + GRACE_SECONDS, abs=0.1)
 
 
 @on_virtual_time

@@ -19,6 +19,7 @@ from msgspec.structs import replace
 
 from consensus.model.members import Member, Membership
 from consensus.system import clock
+from consensus.system.timeouts import timeout_in_steps
 from consensus.transport.faults import CUT, LinkDelay, no_delay
 from consensus.transport.handshake import dns_name
 from node.cluster.store_owner import FOREIGN
@@ -94,9 +95,8 @@ class PortProbe(Schema, frozen=True):
 
 @dataclass(slots=True)
 class _Attempt:
-    """The deadline and the progress of one probe. `remote_ips` are the addresses of the target's host."""
+    """The progress of one probe. `remote_ips` are the addresses of the target's host."""
 
-    timeout: asyncio.Timeout
     remote_ips: tuple[str, ...] = ()
     is_connected: bool = False
     round_trip_seconds: float = 0.0
@@ -112,7 +112,7 @@ def known_members(config: Config, membership: Membership | None) -> list[Member]
 async def probe_members(
     config: Config, membership: Membership | None, link_delay: LinkDelay = no_delay
 ) -> tuple[PortProbe, ...]:
-    """Connect to both ports of every other member, within MAX_PROBE_SECONDS."""
+    """Connect to both ports of every other member, within MAX_PROBE_SECONDS unless this process is late."""
     pending = []
     for member in known_members(config, membership):
         if member.name == config.node.name:
@@ -143,9 +143,9 @@ async def _probe(config: Config, link: PortProbe, request: bytes, link_delay: Li
     if link_delay(link.target) == CUT:
         return replace(link, problem=f"{link.source} is {ISOLATED}")
 
-    attempt = _Attempt(asyncio.timeout(PROBE_SECONDS))
+    attempt = _Attempt()
     try:
-        async with asyncio.timeout(MAX_PROBE_SECONDS), attempt.timeout:
+        async with timeout_in_steps(MAX_PROBE_SECONDS):
             probe = await _probe_port(config, link, request, attempt)
     except TimeoutError:
         if attempt.is_connected:
@@ -194,6 +194,8 @@ async def _probe_port(config: Config, link: PortProbe, request: bytes, attempt: 
         tls = _tls_context(config, link.port, as_member=True)
         response = await _exchange(config, link, request, tls, attempt)
         problem = _problem_in(response, link.port)
+    except TimeoutError:
+        raise
     except (OSError, ValueError) as error:
         problem = _describe_error(error)
 
@@ -264,19 +266,20 @@ async def _exchange(
     """Send a request, and return the start of the response. The progress is recorded in `attempt`."""
     loop = asyncio.get_running_loop()
     host, port = split_address(link.address)
-    resolved = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
-    attempt.remote_ips = tuple(str(address[0]) for *_, address in resolved)
+    async with timeout_in_steps(PROBE_SECONDS):
+        resolved = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+        attempt.remote_ips = tuple(str(address[0]) for *_, address in resolved)
+        started_at = clock.monotonic()
+        reader, writer = await asyncio.open_connection(host, port)
+        connected_at = clock.monotonic()
 
-    started_at = clock.monotonic()
-    reader, writer = await asyncio.open_connection(host, port)
-    connected_at = clock.monotonic()
+    attempt.is_connected = True
     try:
-        attempt.is_connected = True
-        attempt.timeout.reschedule(loop.time() + PROBE_SECONDS + 2 * (connected_at - started_at))
-        await writer.start_tls(context, server_hostname=dns_name(link.target, config.cluster.id))
-        sent_at = clock.monotonic()
-        writer.write(request)
-        response = await reader.read(4096)
+        async with timeout_in_steps(PROBE_SECONDS + 2 * (connected_at - started_at)):
+            await writer.start_tls(context, server_hostname=dns_name(link.target, config.cluster.id))
+            sent_at = clock.monotonic()
+            writer.write(request)
+            response = await reader.read(4096)
     finally:
         writer.transport.abort()
 

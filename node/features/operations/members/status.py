@@ -26,6 +26,7 @@ from node.features.operations.members.links import (
     MAX_PROBE_SECONDS,
     NOT_LISTENING,
     PROBE_SECONDS,
+    SILENT,
     PortProbe,
     known_members,
     probe_members,
@@ -293,7 +294,7 @@ async def get_cluster_status(services: Services, _: ApiRequest) -> ClusterStatus
     replies, quorum = await asyncio.gather(_query_members(services), confirm_quorum(services))
     membership = services.members.membership  # This comes second, because the node may join during the queries.
     inspections = [reply.inspection for reply in replies.values() if isinstance(reply.inspection, MemberInspection)]
-    links = tuple(link for inspection in inspections for link in inspection.links)
+    links = conclusive_links(inspections)
 
     own_name = config.node.name
     members = {member.name: member for member in known_members(config, membership)}
@@ -336,6 +337,17 @@ async def get_cluster_status(services: Services, _: ApiRequest) -> ClusterStatus
         engine_problem=quorum.problem,
         time_ms=clock.cluster_ms(),
     )
+
+
+def conclusive_links(inspections: Sequence[MemberInspection]) -> tuple[PortProbe, ...]:
+    """Return the members' probes, except those that a member has accepted and was too busy to answer in time."""
+    busy = {
+        inspection.member
+        for inspection in inspections
+        if any(check.name == Check.LOAD and check.state == "warning" for check in inspection.checks)
+    }
+    links = [link for inspection in inspections for link in inspection.links]
+    return tuple(link for link in links if not (link.problem == SILENT and link.target in busy))
 
 
 def _standalone_row(row: MemberRow, quorum: QuorumCheck) -> MemberRow:

@@ -16,12 +16,19 @@ from node.features.operations.members.cli.listing import _connection_problems
 from node.features.operations.members.cli.status import format_status, member_state
 from node.features.operations.members.diagnosis import check_cluster
 from node.features.operations.members.links import NOT_LISTENING, SILENT, PortProbe
-from node.features.operations.members.status import ClusterStatus, MemberInspection, Replies, member_row
+from node.features.operations.members.status import (
+    ClusterStatus,
+    MemberInspection,
+    Replies,
+    conclusive_links,
+    member_row,
+)
 from node.features.operations.members.upgrade import MemberVersion
 from node.features.operations.members.upgrade_order import stop_obstacles
 from node.features.operations.regions.api import RegionList
 from node.schemas.leases import LeaseReport
 from node.schemas.replication import MemberLeases
+from node.schemas.status import CheckResult
 from tests.support.console.client import Browser, Document
 from tests.support.management import managed_node
 
@@ -145,3 +152,14 @@ async def test_console_reports_what_was_observed(
 def answer_with(status: ClusterStatus) -> AsyncMock:
     """Return a replacement for `View.soon` that discards the page's query."""
     return AsyncMock(side_effect=lambda query: query.close() or (status, {}))
+
+
+@pytest.mark.parametrize(
+    ("problem", "load", "is_reported"),
+    [(SILENT, "warning", False), (SILENT, "ok", True), (NOT_LISTENING, "warning", True)],
+)
+def test_late_answer_of_a_busy_member_is_no_broken_link(problem: str, load: str, is_reported: bool) -> None:
+    link = PortProbe("us", "eu", "peer_api", "eu:5001", problem)
+    prober = MemberInspection("us", "us", links=(link,))
+    target = MemberInspection("eu", "eu", checks=(CheckResult("load", load),))
+    assert conclusive_links([prober, target]) == ((link,) if is_reported else ())

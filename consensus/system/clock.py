@@ -109,6 +109,11 @@ def thread_cpu_seconds() -> float:
     return time.thread_time()
 
 
+def process_cpu_seconds() -> float:
+    """Return the CPU time that all threads of this process have used."""
+    return time.process_time()
+
+
 def monotonic() -> float:
     """Return the seconds on a monotonic clock, for durations and deadlines within one boot."""
     return time.monotonic()

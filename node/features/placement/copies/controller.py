@@ -82,19 +82,19 @@ class _Reporter:
         self._counts = BlobCounts()
         self._layout: Layout | None = None
         self._ended_at = -math.inf
-        self._last_seconds = 0.0
+        self._cpu_seconds = 0.0  # Of the last report. A busy machine makes it take longer, but not cost more.
         self._lost_blobs = 0
         self.missing_blobs = 0
         self.peers = 0
 
     async def report(self) -> None:
         layout = await self._survey() if self._context.config.is_member else None
-        started_at = clock.monotonic()
         report_pace = pace.COPIES_REPORT if layout == self._layout else pace.COPIES_REPORT_AFTER_CHANGE
-        pause_seconds = min(report_pace.pause_after(self._last_seconds), MAX_PAUSE_SECONDS)
-        if started_at < self._ended_at + pause_seconds:
+        pause_seconds = min(report_pace.pause_after(self._cpu_seconds), MAX_PAUSE_SECONDS)
+        if clock.monotonic() < self._ended_at + pause_seconds:
             return
 
+        cpu_before = clock.process_cpu_seconds()
         counts = await self._counts.updated(self._context.read_local)
         if counts.cursor != self._counts.cursor:
             await asyncio.to_thread(save_counts, self._context.config, counts)
@@ -104,7 +104,7 @@ class _Reporter:
 
         self._layout = layout
         self._ended_at = clock.monotonic()
-        self._last_seconds = self._ended_at - started_at
+        self._cpu_seconds = clock.process_cpu_seconds() - cpu_before
 
     async def _survey(self) -> Layout:
         probes = await self._context.cluster.probe()

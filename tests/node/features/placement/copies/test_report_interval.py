@@ -5,6 +5,7 @@ from unittest.mock import AsyncMock, MagicMock
 
 import pytest
 
+from consensus.system import clock
 from node import pace
 from node.features.placement.copies import controller
 from node.features.placement.copies.controller import MAX_REQUESTS_PER_SECOND, URGENT_SECONDS, report_seconds
@@ -29,6 +30,7 @@ async def test_layout_that_keeps_changing_does_not_make_reports_run_back_to_back
     async def take_one_second(layout: object) -> None:
         await asyncio.sleep(1)
 
+    monkeypatch.setattr(clock, "process_cpu_seconds", clock.monotonic)
     reporter = controller._Reporter(MagicMock())
     set_gauges = AsyncMock(side_effect=take_one_second)
     monkeypatch.setattr(BlobCounts, "updated", AsyncMock(return_value=BlobCounts()))
@@ -46,6 +48,7 @@ async def test_slow_report_does_not_leave_the_gauges_stale(monkeypatch: pytest.M
     async def take_one_minute(layout: object) -> None:
         await asyncio.sleep(60)
 
+    monkeypatch.setattr(clock, "process_cpu_seconds", clock.monotonic)
     reporter = controller._Reporter(MagicMock())
     set_gauges = AsyncMock(side_effect=take_one_minute)
     monkeypatch.setattr(BlobCounts, "updated", AsyncMock(return_value=BlobCounts()))
@@ -54,5 +57,23 @@ async def test_slow_report_does_not_leave_the_gauges_stale(monkeypatch: pytest.M
 
     await reporter.report()
     await asyncio.sleep(300)
+    await reporter.report()
+    assert set_gauges.await_count == 2
+
+
+@on_virtual_time
+async def test_report_that_waited_for_a_busy_machine_does_not_delay_the_next(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def wait_for_the_cpu(layout: object) -> None:
+        await asyncio.sleep(10)
+
+    monkeypatch.setattr(clock, "process_cpu_seconds", lambda: clock.monotonic() / 100)
+    reporter = controller._Reporter(MagicMock())
+    set_gauges = AsyncMock(side_effect=wait_for_the_cpu)
+    monkeypatch.setattr(BlobCounts, "updated", AsyncMock(return_value=BlobCounts()))
+    monkeypatch.setattr(reporter, "_survey", AsyncMock(return_value=object()))
+    monkeypatch.setattr(reporter, "_set_gauges", set_gauges)
+
+    await reporter.report()
+    await asyncio.sleep(controller.REPORT_SECONDS)
     await reporter.report()
     assert set_gauges.await_count == 2

@@ -24,6 +24,7 @@ TARGET_SECONDS = 0.02  # The target queueing delay of background traffic.
 PULL_TARGET_SECONDS = 0.1  # The target queueing delay of pulls.
 FULL_LINK_SECONDS = 0.05  # A longer queueing delay shows that the link is full.
 SLICES_PER_WINDOW = 16
+CONGESTED_SLICES_PER_WINDOW = 4  # More requests would deliver no more, and each costs CPU time on both sides.
 MIN_SLICE_BYTES = 32 * 1024
 MAX_SLICE_BYTES = 1024 * 1024
 MIN_WINDOW_BYTES = 8 * MIN_SLICE_BYTES  # Background traffic starts with this, and gets less only on a full link.
@@ -216,8 +217,8 @@ class LedbatQueue:
         if stripe_count > 1:
             return max(MIN_SLICE_BYTES, self.window.size_bytes * stripe_count // STRIPES_PER_WINDOW)
         requests = self._request_count + 1
-        if self.is_congested:  # More requests would deliver no more, and each costs CPU time on both sides.
-            requests = min(requests, SLICES_PER_WINDOW)
+        if self.is_congested:
+            requests = min(requests, CONGESTED_SLICES_PER_WINDOW)
         return max(MIN_SLICE_BYTES, self.window.size_bytes // max(own_requests, requests))
 
     @property

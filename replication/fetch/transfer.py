@@ -274,7 +274,7 @@ class Transfer(TransferProgress):
         size_bytes = self.blob_request.size_bytes
         uses_spans = not (scheduler.has_near_source or self.stripe_bytes)
         span_bytes = SPAN_BYTES if uses_spans else download.pieces.piece_bytes
-        if self.uses_ledbat:
+        if self.uses_ledbat and not self.has_backlog:
             span_bytes = min(span_bytes, ledbat.span_bytes(size_bytes))
         span_bytes = min(span_bytes, self._limiter.max_slice_bytes(self, *self.blob_request.sources))
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, closing, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -314,3 +314,16 @@ def test_first_chunk_does_not_trigger_hedged_request() -> None:
     assert request
     scheduler.on_bytes(request, MIN_SLICE_BYTES, 100.5)
     assert scheduler.next([], 100.5001) is None
+
+
+async def test_congested_path_gets_few_large_requests_however_many_transfers_share_it() -> None:
+    path = PathDelay()
+    queue = LedbatQueue(PullWindow(path))
+    async with AsyncExitStack() as requests:
+        for _ in range(31):
+            await requests.enter_async_context(queue.reserve(MIN_SLICE_BYTES))
+        assert queue.share_bytes(1) == queue.window.size_bytes // 32
+
+        for latency in (0.1, 1, 1, 1, 1):
+            path.record(latency, wall_ms=0)
+        assert queue.share_bytes(1) == queue.window.size_bytes // 4

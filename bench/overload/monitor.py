@@ -37,7 +37,7 @@ class Usage:
 
 @dataclass
 class Observations:
-    """What the monitor has seen. Each list of texts has one entry for each time.
+    """The results of the monitor. Each list of texts has one entry for each time.
 
     Attributes:
         unready: The failed requests for /readyz.

@@ -33,7 +33,7 @@ BACKLOG_SECONDS = 5.0  # Work that has waited for longer than this is a backlog.
 RECOVERED_SECONDS = 10.0  # The time without a backlog after which it counts as gone.
 SLOW_UPLOADS = 200
 SLOW_BYTES_PER_SECOND = 10_000
-SLOW_SECONDS = 40.0
+SLOW_SECONDS = 30.0  # Before the slow uploads, and again while all of them are in progress.
 MAX_SLOWDOWN = 1.5  # The medians of two calm periods can differ by almost this much.
 
 _OTHER = "other pushes"
@@ -222,12 +222,15 @@ async def stall(load: Load) -> Result:
 
 async def trickle(load: Load) -> Result:
     count, seconds = round(load.scale * SLOW_UPLOADS), load.scale * SLOW_SECONDS
-    start = seconds / 2
+    start_rate = load.capacity  # Each of these clients also logs in and uploads a config, so more would be a burst.
+    ramp_seconds = count / start_rate
+    all_started = seconds + ramp_seconds + BACKLOG_SECONDS
+    end = all_started + seconds
     traffic = Traffic(load.site, load.warm_image)
 
     async def push_slowly(number: int) -> Outcome:
         machine = replace(traffic.machine(number), upload_rate=SLOW_BYTES_PER_SECOND)
-        layer = cheap_layer(int(seconds * SLOW_BYTES_PER_SECOND))
+        layer = cheap_layer(int(end * SLOW_BYTES_PER_SECOND))
         image = new_image(f"{BUSY_PROJECTS[number % len(BUSY_PROJECTS)]}/slow", [layer])
         return await traffic.transfer("slow pushes", machine, image, is_push=True)
 
@@ -237,19 +240,17 @@ async def trickle(load: Load) -> Result:
             traffic.meanwhile(PULLS_PER_SECOND, traffic.pull),
             traffic.meanwhile(0.4 * load.capacity, traffic.push),
         ):
-            await asyncio.sleep(start)
-            slow_pushes = asyncio.create_task(
-                traffic.send(arrival_times([(start / 2, count / start * 2)]), push_slowly)
-            )
-            await asyncio.sleep(0.95 * seconds)
+            await asyncio.sleep(seconds)
+            slow_pushes = asyncio.create_task(traffic.send(arrival_times([(ramp_seconds, start_rate)]), push_slowly))
+            await asyncio.sleep(end - seconds)
             sending = traffic.count_sending("slow pushes")
             slow_pushes.cancel()
             await asyncio.wait([slow_pushes])
 
     pushes = traffic.group(PUSHES)
-    before = arrived_between(pushes, 0, start)
-    during = arrived_between(pushes, 1.5 * start, start + 0.95 * seconds)
-    slowest = duration(arrived_between(pushes, start, start + seconds), 1)
+    before = arrived_between(pushes, 0, seconds)
+    during = arrived_between(pushes, all_started, end)
+    slowest = duration(arrived_between(pushes, seconds, end), 1)
     results = [
         Verdict("all slow uploads are in progress at once", sending == count, f"{sending} of {count}"),
         none_fails("other push", pushes),
@@ -261,7 +262,7 @@ async def trickle(load: Load) -> Result:
         ),
     ]
     scenario = (
-        f"Pushes arrive at 0.4 C. From {start:g} s on, the same projects start {count} uploads within {start / 2:g} s, "
+        f"Pushes arrive at 0.4 C. From {seconds:g} s on, the same projects start {count} uploads at 1 C, "
         "each of which sends 10 kB a second."
     )
     return Result(load.describe(scenario), results, format_details(traffic, seen))

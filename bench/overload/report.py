@@ -88,7 +88,10 @@ def _group_cells(outcomes: Sequence[Outcome], start: float) -> list[str]:
 def _usage_cells(usage: Sequence[Usage], start: float) -> list[str]:
     first = min(usage, key=lambda sample: abs(sample.seconds - start))
     last = min(usage, key=lambda sample: abs(sample.seconds - start - ROW_SECONDS))
-    seconds = last.seconds - first.seconds or math.inf
+    if first is last:  # The samples are slightly further apart than the rows.
+        return ["", "", f"{last.memory_bytes / 1e6:.0f}"]
+
+    seconds = last.seconds - first.seconds
     registry_cores = (last.registry_cpu_seconds - first.registry_cpu_seconds) / seconds
     generator_cores = (last.generator_cpu_seconds - first.generator_cpu_seconds) / seconds
     return [f"{registry_cores:.2f}", f"{generator_cores:.2f}", f"{last.memory_bytes / 1e6:.0f}"]

@@ -79,7 +79,7 @@ def mixed_image(repository: str, number: int) -> LoadImage:
 
 
 def arrival_times(phases: Iterable[tuple[float, float]]) -> Iterator[float]:
-    """Yield evenly spaced times for consecutive phases, each of which is (seconds, arrivals per second)."""
+    """Yield evenly spaced times for consecutive phases, each of which is (seconds, requests per second)."""
     start = 0.0
     for seconds, rate in phases:
         for number in range(round(seconds * rate)):

@@ -14,7 +14,7 @@ class WriteSlots:
 
     def __init__(self, count: int) -> None:
         self._free = count
-        self._arrivals = itertools.count()
+        self._numbers = itertools.count()
         self._waiters: list[tuple[float, int, asyncio.Future[None]]] = []
 
     @asynccontextmanager
@@ -31,7 +31,7 @@ class WriteSlots:
 
     async def _wait(self, started_at: float) -> None:
         granted = asyncio.get_running_loop().create_future()
-        heapq.heappush(self._waiters, (started_at, next(self._arrivals), granted))
+        heapq.heappush(self._waiters, (started_at, next(self._numbers), granted))
         try:
             await granted
         except asyncio.CancelledError:

@@ -16,7 +16,7 @@ from consensus.proposer import Proposer
 from consensus.state.commands.blobs import BlobCopy, RecordCopies
 from consensus.system import clock
 from consensus.system.tasks import run_all
-from node.load.shared_tick import until_shared_tick
+from node.runtime.shared_tick import until_shared_tick
 
 COPIES_PER_COMMAND = 256
 RECORD_SECONDS = 1.0  # The interval at which copies are recorded, unless they fill a command.

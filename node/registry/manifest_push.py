@@ -49,7 +49,6 @@ from node.errors import (
     WriteQuorumNotMet,
 )
 from node.load.backlog import Backlog
-from node.load.shared_tick import until_shared_tick
 from node.metadata.consistency import Consistency
 from node.metadata.outcomes import error_for_result, propose_or_raise
 from node.registry.checks import ContentChecks
@@ -61,6 +60,7 @@ from node.registry.overwrites import changes_media_type, drops_signatures, is_si
 from node.registry.policy import PushWait, push_wait
 from node.registry.purposes import CONTINUATION, Exemption
 from node.registry.rules import Addition
+from node.runtime.shared_tick import until_shared_tick
 
 _INLINE_BYTES = 64 * 1024  # Up to this size, parsing on the event loop is faster than handing off to a thread.
 _MAX_ATTEMPTS = 5  # For a tag that other clients keep moving, and for staged parts that other pushes evict.

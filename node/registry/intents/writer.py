@@ -23,7 +23,6 @@ from consensus.state.read.view import ReadTxn
 from consensus.system.backoff import Backoff
 from consensus.version import FIRST_BLOB_VERSION
 from node.errors import StateUnconfirmed
-from node.load.shared_tick import until_shared_tick
 from node.metadata.background_reads import LocalReader
 from node.metadata.outcomes import error_for_result, propose_or_raise
 from node.registry.checks import REFUSALS, ContentChecks
@@ -32,6 +31,7 @@ from node.registry.intents.metrics import EARLY_BLOBS
 from node.registry.intents.pending import PendingRecord
 from node.registry.purposes import CONTINUATION
 from node.registry.rules import Addition, ArrivingBlob
+from node.runtime.shared_tick import until_shared_tick
 from replication.stores import StoreError
 
 BATCH_SECONDS = 1.0  # How long the record of an upload waits for its manifest, and for other records.

@@ -3,7 +3,7 @@
 import asyncio
 
 from consensus.system import clock
-from node.load.shared_tick import TICK_MS, until_shared_tick
+from node.runtime.shared_tick import TICK_MS, until_shared_tick
 from tests.support.virtual_time import on_virtual_time
 
 

@@ -60,7 +60,6 @@ from node.registry.overwrites import changes_media_type, drops_signatures, is_si
 from node.registry.policy import PushWait, push_wait
 from node.registry.purposes import CONTINUATION, Exemption
 from node.registry.rules import Addition
-from node.runtime.shared_tick import until_shared_tick
 
 _INLINE_BYTES = 64 * 1024  # Up to this size, parsing on the event loop is faster than handing off to a thread.
 _MAX_ATTEMPTS = 5  # For a tag that other clients keep moving, and for staged parts that other pushes evict.
@@ -173,7 +172,7 @@ class ManifestPusher:
         sparse: bool,
         durability: CopyWaiter | None,
         writes: Backlog,
-        is_busy: Callable[[], bool],
+        recorder: CopyRecorder,
     ) -> None:
         self._views = views
         self._consistency = consistency
@@ -183,8 +182,7 @@ class ManifestPusher:
         self._sparse = sparse
         self._durability = durability
         self._writes = writes
-        self._is_busy = is_busy
-        self._recorder = CopyRecorder(proposer, is_busy)
+        self._recorder = recorder
         self._staging = FairQueue(_MAX_CONCURRENT_STAGING)
         self._complex = FairQueue(_MAX_CONCURRENT_COMPLEX)
 
@@ -298,8 +296,6 @@ class ManifestPusher:
         if lookup.wait:
             async with push.cancel_on_disconnect():
                 copies = await self._ensure_copies(repository, push, lookup.facts, lookup.wait, pending)
-        if self._is_busy():
-            await until_shared_tick()
         is_late = is_required and clock.monotonic() - started_at > _LATE_SECONDS
 
         command = PutManifest(

@@ -24,6 +24,7 @@ from consensus.system import clock
 from consensus.system.fair_queue import FairQueue
 from node.access import ReadGrant
 from node.cluster.client import ClusterClient
+from node.cluster.copy_records import CopyRecorder
 from node.cluster.members import is_leaving
 from node.cluster.settings import current_settings
 from node.config.schema import Config
@@ -177,7 +178,7 @@ class Registry:
             sparse=config.registry.sparse_indexes,
             durability=remote.durability if remote else None,
             writes=self._writes,
-            is_busy=self.upload_queue.is_busy,
+            recorder=CopyRecorder(proposer, self.upload_queue.is_busy),
         )
         self.ensure_copies = self._pushes.ensure_copies
         self.close = self._pushes.close

@@ -88,7 +88,7 @@ class MemberReport(msgspec.Struct, frozen=True, kw_only=True):
     """Another member, as it last identified itself. The member may have gone offline since then.
 
     `round_trip_seconds` is the latest measurement, or null if the member has not responded recently.
-    `network_round_trip_seconds` excludes handshakes and busy processes, and is known only for distant members.
+    `network_round_trip_seconds` excludes handshakes and busy processes, and is null until it has been measured.
     """
 
     member: str

@@ -52,10 +52,11 @@ from node.schemas.scrub import read_scrub_report, scrub_file
 from node.storage.base import NodeStore
 from replication.fetch.fetcher import MAX_PREFETCH_QUEUE, MAX_TRANSFERS
 from replication.fetch.sources import BlobRequest, Priority
+from replication.peers.directory import DISTANT_SECONDS
 from replication.peers.messages import RemoteUpload, TransferCause, TransferReason
 from replication.placement.backlog import PlannedFetch
 from replication.placement.scan import PolicyScan, is_denied
-from replication.reports import MemberReport, PullStatsReport, ReplicatorReport
+from replication.reports import PullStatsReport, ReplicatorReport
 from replication.stores import BlobNotFound, StoreError, UploadStore
 
 REQUESTED_FETCH = TransferReason(TransferCause.WARMING)
@@ -65,7 +66,6 @@ CONFIRMS_PER_JOB = 16  # Passing a job to a thread costs more than looking for a
 MAX_GATEWAY_FETCHES = 4  # The fetches with the priority of a pull that other members' pushes have in this gateway.
 MAX_NODE_FETCHES = MAX_TRANSFERS // 3  # Across all gateways. This leaves half of a project's part for client pulls.
 ROUND_TRIP_SECONDS = 10.0  # How long the replicator's measurements are used.
-MAX_NEAR_REQUEST_SECONDS = 0.1  # A busy member needs this long too.
 PLAN_SECONDS = 15.0
 PLAN_BATCH_SIZE = 256  # The number of manifests scanned per batch.
 MAX_PLAN_BLOBS = 250_000
@@ -157,7 +157,6 @@ class ThisMember:
         self._metadata = metadata
         self._fetch_slots = asyncio.Semaphore(max(1, min(MAX_GATEWAY_FETCHES, MAX_NODE_FETCHES // gateways)))
         self._round_trips: dict[str, float] = {}
-        self.near_members: set[str] = set()  # As of the last call of `round_trips`.
         self._round_trips_expire_at = -math.inf
 
     @property
@@ -389,18 +388,21 @@ class ThisMember:
         return sum(transfer.received_bytes for transfer in report.transfers if transfer.digest in names)
 
     async def round_trips(self) -> dict[str, float]:
-        """Return the last round trip in seconds that the replicator has measured to each member."""
+        """Return the round trip in seconds to each member. Load does not change it, so all gateways rank alike."""
         now = clock.monotonic()
         if now >= self._round_trips_expire_at:
             self._round_trips_expire_at = now + ROUND_TRIP_SECONDS
             report = await self._report()
             for peer in report.members if report else ():
-                if peer.round_trip_seconds is not None:
-                    self._round_trips[peer.member] = peer.round_trip_seconds
-            self.near_members = {peer.member for peer in report.members if _is_near(peer)} if report else set()
+                if seconds := peer.network_round_trip_seconds or peer.round_trip_seconds:
+                    self._round_trips[peer.member] = seconds
             if len(self._round_trips) < len(self.read_blocking(members)) - 1:
                 self._round_trips_expire_at = now + ROUND_TRIP_SECONDS / 10
         return self._round_trips
+
+    def is_near(self, member: str) -> bool:
+        """Return whether a member was near at the last call of `round_trips`."""
+        return self._round_trips.get(member, math.inf) < DISTANT_SECONDS
 
     async def lookup_blobs(
         self, digests: Sequence[Digest], other_regions: Collection[str] = ()
@@ -526,11 +528,6 @@ class ThisMember:
     def _blob_request(self, digest: Digest, record: BlobRecord) -> BlobRequest:
         locations = tuple(store for store in record.locations if store != self.store_id)
         return BlobRequest(digest, record.facts.size_bytes, locations, record.facts.parts, record.facts.pushed_ms)
-
-
-def _is_near(peer: MemberReport) -> bool:
-    """Return whether a member is not distant by the kernel's measure, and is not behind a distant proxy either."""
-    return peer.network_round_trip_seconds is None and (peer.round_trip_seconds or math.inf) < MAX_NEAR_REQUEST_SECONDS
 
 
 def _scan_batch(scan: PolicyScan, max_index: int, txn: ReadTxn) -> tuple[list[tuple[str, PlannedFetch]], int]:

@@ -80,7 +80,7 @@ MAX_DISTANT_CONNECTIONS = 384  # To all members. Every member applies this limit
 REFRESH_SECONDS = 40.0  # The idle time after which those are used again. Leaves one WARM_SECONDS before they expire.
 MEMBER_POLL_SECONDS = 0.5
 PROXIED_SECONDS = 0.05
-REMEMBERED_ROUNDS = 10  # Of probes. A member that was fast in one of them is not behind a distant proxy.
+REMEMBERED_ROUNDS = 300  # Of probes, which is an hour. A member that was fast in one of them is only busy.
 
 BLOBS_PATH = "/meridian/peer/v1/blobs"
 IDENTITY_PATH = "/meridian/peer/v1/identity"
@@ -161,6 +161,7 @@ class PeerClient:
         self._rtt_seconds: dict[str, float] = {}  # The duration of the fastest request of the last round of probes.
         self._earlier_rtt_seconds = defaultdict[str, deque[float]](partial(deque, maxlen=REMEMBERED_ROUNDS))
         self._responded_at: dict[str, float] = {}
+        self._fastest_seconds: dict[str, float] = {}  # The least of those.
         self._kernel_rtt_seconds: dict[str, float] = {}
         # The members to which connections for stripes are kept open, with the kernel's round-trip time in seconds.
         self._distant_members: dict[str, float] = {}
@@ -364,7 +365,7 @@ class PeerClient:
         """
         member = self.directory.find_cached_by_store(store) or ""
         request_seconds = self._rtt_seconds.get(member, math.inf)
-        fastest_seconds = min(request_seconds, *self._earlier_rtt_seconds.get(member, ()), math.inf)
+        fastest_seconds = self._fastest_seconds.get(member, request_seconds)
         kernel_seconds = self._kernel_rtt_seconds.get(member, 0.0)
         is_hidden = fastest_seconds >= PROXIED_SECONDS or not kernel_seconds or self._link_delay(member) > 0
         return request_seconds if is_hidden or request_seconds == math.inf else kernel_seconds
@@ -374,11 +375,13 @@ class PeerClient:
         return self._rtt_seconds.get(self.directory.find_cached_by_store(store) or "", math.inf)
 
     def network_rtt_seconds(self, member: str) -> float | None:
-        """Return the kernel's round-trip time to a distant member, which excludes handshakes and busy processes.
+        """Return the round-trip time to a member without the delay of busy processes, or None if it is unknown.
 
-        Return None if it is unknown, or so short that the connections may end at a nearby proxy.
+        The kernel measures it for a distant member. Shorter connections may end at a nearby proxy, so for them it is
+        the duration of the fastest recent request.
         """
-        return self._distant_members.get(member)
+        seconds = self._distant_members.get(member) or self._fastest_seconds.get(member)
+        return seconds and max(seconds, self._link_delay(member))
 
     def region_of(self, store: StoreId) -> str | None:
         """Return the region of the store, or None if no member has reported that store."""
@@ -433,6 +436,7 @@ class PeerClient:
             return
         self._rtt_seconds[member] = min(durations)
         self._earlier_rtt_seconds[member].append(min(durations))
+        self._fastest_seconds[member] = min(self._earlier_rtt_seconds[member])
 
         # A member that is only busy must not count as distant, because the handshakes would make it busier.
         network_seconds = self._connector.network_rtt_seconds(address) if address else 0.0

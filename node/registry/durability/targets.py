@@ -104,7 +104,7 @@ class PushTargets:
 
     def max_sent_bytes(self, member: ClusterMember) -> int:
         """Return the size up to which a blob is sent to a member, and not fetched by it."""
-        return MAX_SENT_NEAR_BYTES if member.name in self._this_member.near_members else MAX_SENT_BYTES
+        return MAX_SENT_NEAR_BYTES if self._this_member.is_near(member.name) else MAX_SENT_BYTES
 
     @asynccontextmanager
     async def sending(self, digest: Digest) -> AsyncIterator[None]:

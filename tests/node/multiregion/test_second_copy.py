@@ -182,11 +182,9 @@ async def test_layer_that_is_pushed_again_after_its_deletion_is_recorded_at_once
 @pytest.mark.parametrize(("size_bytes", "is_near"), [(20_000, False), (200_000, True)])
 @on_uvloop
 async def test_small_layers_travel_within_the_request_for_their_copies(cluster, monkeypatch, size_bytes, is_near):
-    monkeypatch.setattr("node.cluster.this_member._is_near", lambda _: is_near)
+    monkeypatch.setattr("node.cluster.this_member.ThisMember.is_near", lambda *_: is_near)
     monkeypatch.setattr(targets, "SENDING_WAIT_SECONDS", 600.0)
     async with default_cluster(cluster) as (eu, us, _):
-        member = eu.management.this_member
-        member.near_members = {"us"} if is_near else set()
         layer = noise(size_bytes, "sent")
         assert await push(eu, layer) == ""
         assert await names_with(layer, us) == ["us"]

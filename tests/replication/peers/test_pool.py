@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -204,3 +205,15 @@ async def test_a_late_reply_is_excused_only_if_the_member_answers_others(
         with pytest.raises(PeerUnreachable):
             await peers.identity("eu")
         assert peers.directory.find_cached_by_store(STORE) is None
+
+
+@on_uvloop
+async def test_round_trip_of_the_network_does_not_grow_when_a_member_becomes_busy(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with client_of(SlowMember(), tmp_path) as peers:
+        for request_seconds in (0.002, *[0.4] * 20):
+            monkeypatch.setattr(peers, "_probe_concurrently", AsyncMock(return_value=[request_seconds]))
+            monkeypatch.setattr(peers, "_probe", AsyncMock(return_value=request_seconds))
+            await peers._warm("eu")
+        assert peers.network_rtt_seconds("eu") == 0.002

@@ -168,7 +168,8 @@ def _prepare_generator() -> None:
     resource.setrlimit(resource.RLIMIT_NOFILE, (most_files, most_files))
     gc.set_threshold(50_000)  # Each collection visits thousands of waiting clients.
     with suppress(PermissionError):
-        os.sched_setscheduler(0, os.SCHED_OTHER | os.SCHED_RESET_ON_FORK, os.sched_param(0))
+        # Otherwise each response would interrupt the process that sent it, which a client elsewhere does not.
+        os.sched_setscheduler(0, os.SCHED_BATCH | os.SCHED_RESET_ON_FORK, os.sched_param(0))
         os.nice(-10)  # Child processes do not inherit this.
 
 

@@ -65,7 +65,7 @@ async def burst(load: Load, real_clients: Sequence[RealPusher]) -> tuple[Result,
         async with traffic.meanwhile(PULLS_PER_SECOND, traffic.pull), asyncio.TaskGroup() as group:
             group.create_task(traffic.send(arrival_times(phases), traffic.push))
             for client in real_clients:
-                times = [start + length * share for share in client.ARRIVALS]
+                times = [start + length * share for share in client.START_SHARES]
                 group.create_task(traffic.send(times, partial(client.push_and_pull, traffic)))
 
     pushes, pulls = traffic.group(PUSHES), traffic.group(PULLS)

@@ -72,14 +72,14 @@ class Program:
 class RealPusher:
     """Docker or Podman, with one new image for each arrival. `options` go to each command that reaches the registry."""
 
-    ARRIVALS = (0.2, 0.6, 1.0)  # As shares of the length of a burst.
+    START_SHARES = (0.2, 0.6, 1.0)  # As shares of the length of a burst.
 
     def __init__(self, program: Program, site: Site, directory: Path, options: Sequence[str] = ()) -> None:
         self.name = program.name
         self._program = program
         self._options = options
         self._references: list[str] = []
-        for number in range(len(self.ARRIVALS)):
+        for number in range(len(self.START_SHARES)):
             address = site.urls[number % len(site.urls)].partition("://")[2]
             repository = f"{BUSY_PROJECTS[0]}/{self.name}-{number}"
             self._references.append(f"{address}/{repository}:v1")

@@ -12,10 +12,12 @@ import json
 import re
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Container, Iterable
-from dataclasses import dataclass, replace
 from functools import partial
 from typing import ClassVar
 from urllib.parse import urlencode
+
+import msgspec
+from msgspec.structs import replace
 
 from chaos.drills.load_images import LoadBlob, LoadImage
 from chaos.drills.load_transport import NoResponse, Request, Response, Transport
@@ -28,8 +30,7 @@ _OCTETS = {"Content-Type": "application/octet-stream"}
 _ACCEPT = {"Accept": IMAGE_MANIFEST}
 
 
-@dataclass(frozen=True, slots=True)
-class BadResponse:
+class BadResponse(msgspec.Struct, frozen=True, gc=False):
     """One attempt that did not get the expected response. `status` is 0 if it got none, or a damaged one."""
 
     client: str
@@ -48,7 +49,7 @@ class TransferFailed(Exception):
     """The client has given up, after the attempt in `cause`."""
 
     def __init__(self, cause: BadResponse) -> None:
-        super().__init__(str(cause))
+        super().__init__(cause)
         self.cause = cause
 
 

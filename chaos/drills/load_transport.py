@@ -9,11 +9,11 @@ from __future__ import annotations
 import asyncio
 import ssl
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
 from typing import Protocol, cast
 from urllib.parse import urlsplit
 
 import httptools
+import msgspec
 
 from chaos.drills.load_images import LoadBlob
 from consensus.system import clock
@@ -21,10 +21,12 @@ from consensus.system import clock
 _CONNECT_SECONDS = 10.0  # Both clients allow this much for the TLS handshake.
 _PIECE_BYTES = 256 * 1024
 _SLOW_PIECE_SECONDS = 0.25
+_READ_HEADERS = {
+    name.encode(): name for name in ("connection", "location", "retry-after", "warning", "www-authenticate")
+}
 
 
-@dataclass(frozen=True, slots=True)
-class Request:
+class Request(msgspec.Struct, frozen=True, gc=False):
     """A request to a URL of the registry, or to its path.
 
     Attributes:
@@ -36,20 +38,19 @@ class Request:
     subject: str
     method: str
     target: str
-    headers: Mapping[str, str] = field(default_factory=dict)
+    headers: Mapping[str, str] = {}
     body: bytes | LoadBlob | None = None
     header_seconds: float | None = None
 
 
-@dataclass(frozen=True, slots=True)
-class Response:
+class Response(msgspec.Struct, frozen=True, gc=False):
     """A response, which came `wait_seconds` after the last byte of its request.
 
-    The names of the headers are in lower case. The body of a blob is only counted.
+    It has only the headers that a client reads, by their names in lower case. The body of a blob is only counted.
     """
 
     status: int
-    headers: Mapping[str, str] = field(default_factory=dict)
+    headers: Mapping[str, str] = {}
     body: bytes = b""
     size_bytes: int = 0
     wait_seconds: float = 0.0
@@ -73,7 +74,8 @@ class _Connection(asyncio.Protocol):
         self.is_reusable = False
         self._is_closed = False
         self._may_write = True
-        self._changed = asyncio.Event()
+        self._loop = asyncio.get_running_loop()
+        self._changed = self._loop.create_future()
         self._expect(Request("ping", "GET", "/"))
 
     def _expect(self, request: Request) -> None:
@@ -91,14 +93,14 @@ class _Connection(asyncio.Protocol):
     def connection_lost(self, _: Exception | None) -> None:
         self._is_closed = True
         self.is_reusable = False
-        self._changed.set()
+        self._wake()
 
     def pause_writing(self) -> None:
         self._may_write = False
 
     def resume_writing(self) -> None:
         self._may_write = True
-        self._changed.set()
+        self._wake()
 
     def data_received(self, data: bytes) -> None:
         try:
@@ -107,12 +109,13 @@ class _Connection(asyncio.Protocol):
             self.close()
 
     def on_header(self, name: bytes, value: bytes) -> None:
-        self._headers[name.decode("latin-1").lower()] = value.decode("latin-1")
+        if known_name := _READ_HEADERS.get(name.lower()):
+            self._headers[known_name] = value.decode("latin-1")
 
     def on_headers_complete(self) -> None:
         self._status = self._parser.get_status_code()
         self._is_complete = self._request.method == "HEAD"
-        self._changed.set()
+        self._wake()
 
     def on_body(self, data: bytes) -> None:
         self._size_bytes += len(data)
@@ -121,7 +124,7 @@ class _Connection(asyncio.Protocol):
 
     def on_message_complete(self) -> None:
         self._is_complete = True
-        self._changed.set()
+        self._wake()
 
     def close(self) -> None:
         self._transport.abort()
@@ -137,11 +140,12 @@ class _Connection(asyncio.Protocol):
             self._transport.write(head + (request.body or b""))
 
         sent_at = clock.monotonic()
+        timer = self._loop.call_later(request.header_seconds, self._expire) if request.header_seconds else None
         try:
-            async with asyncio.timeout(request.header_seconds):
-                await self._wait_until(lambda: self._status > 0)
-        except TimeoutError:
-            raise NoResponse(f"no headers within {request.header_seconds} s") from None
+            await self._wait_until(lambda: self._status > 0)
+        finally:
+            if timer:
+                timer.cancel()
         wait_seconds = clock.monotonic() - sent_at
 
         await self._wait_until(lambda: self._is_complete)
@@ -166,8 +170,16 @@ class _Connection(asyncio.Protocol):
         while not condition():
             if self._is_closed:
                 raise NoResponse("the connection was closed")
-            self._changed.clear()
-            await self._changed.wait()
+            self._changed = self._loop.create_future()
+            await self._changed
+
+    def _wake(self) -> None:
+        if not self._changed.done():
+            self._changed.set_result(None)
+
+    def _expire(self) -> None:
+        if not (self._status or self._changed.done()):
+            self._changed.set_exception(NoResponse(f"no headers within {self._request.header_seconds} s"))
 
 
 class HttpTransport:
@@ -182,6 +194,7 @@ class HttpTransport:
     def __init__(self, url: str, tls: ssl.SSLContext, *, source: str = "", upload_rate: int = 0) -> None:
         self.uploads = 0  # The requests with a blob that are in progress.
         self._url = urlsplit(url)
+        self._origin = f"{self._url.scheme}://{self._url.netloc}"
         self._tls = tls if self._url.scheme == "https" else None
         self._source = (source, 0) if source else None
         self._upload_rate = upload_rate
@@ -225,7 +238,7 @@ class HttpTransport:
         return connection
 
     def _format_head(self, request: Request) -> bytes:
-        path = request.target.removeprefix(f"{self._url.scheme}://{self._url.netloc}")
+        path = request.target.removeprefix(self._origin)
         if not path.startswith("/"):
             raise NoResponse(f"{request.target} is not a URL of the registry")
 
@@ -235,5 +248,5 @@ class HttpTransport:
                 headers["Transfer-Encoding"] = "chunked"
         elif request.method in ("POST", "PUT"):
             headers["Content-Length"] = str(len(request.body or b""))
-        lines = "".join(f"{name}: {value}\r\n" for name, value in headers.items())
-        return f"{request.method} {path} HTTP/1.1\r\n{lines}\r\n".encode()
+        lines = "\r\n".join(map(": ".join, headers.items()))
+        return f"{request.method} {path} HTTP/1.1\r\n{lines}\r\n\r\n".encode()

@@ -16,6 +16,7 @@ from consensus.proposer import Proposer
 from consensus.state.commands.blobs import BlobCopy, RecordCopies
 from consensus.system import clock
 from consensus.system.tasks import run_all
+from node.runtime.shared_tick import until_shared_tick
 
 COPIES_PER_COMMAND = 256
 RECORD_SECONDS = 1.0  # The interval at which copies are recorded, unless they fill a command.
@@ -61,7 +62,10 @@ class CopyRecorder:
             await asyncio.wait([self._task])
 
     async def _record_queued(self) -> None:
-        while copies := self._queued:
+        while self._queued:
+            if self._is_busy():
+                await until_shared_tick()
+            copies = self._queued
             self._queued = []
             next_at = clock.monotonic() + (BUSY_RECORD_SECONDS if self._is_busy() else RECORD_SECONDS)
             try:

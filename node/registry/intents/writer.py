@@ -31,6 +31,7 @@ from node.registry.intents.metrics import EARLY_BLOBS
 from node.registry.intents.pending import PendingRecord
 from node.registry.purposes import CONTINUATION
 from node.registry.rules import Addition, ArrivingBlob
+from node.runtime.shared_tick import until_shared_tick
 from replication.stores import StoreError
 
 BATCH_SECONDS = 1.0  # How long the record of an upload waits for its manifest, and for other records.
@@ -274,6 +275,8 @@ class IntentWriter:
         with suppress(TimeoutError):
             async with asyncio.timeout(BUSY_BATCH_SECONDS if self._is_busy() else BATCH_SECONDS):
                 await self._closing.wait()
+        if self._is_busy():
+            await until_shared_tick()
         await self._commit(intent, self._batches.pop(intent))
 
     async def _commit(self, intent: str, batch: list[PendingRecord]) -> None:

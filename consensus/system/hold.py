@@ -31,6 +31,14 @@ class Hold:
         """End the hold, because the request has been answered."""
         self.deadline = None
 
+    def remaining(self) -> float:
+        """Return the seconds for which the request may still wait. After its end, that is HOLD_SECONDS."""
+        if self.deadline is None:
+            return HOLD_SECONDS
+        excess_seconds = max(0.0, RESPONSE_ROUNDS * _LoopDelay.seconds - SPARE_SECONDS)
+        deadline = self.deadline - min(excess_seconds, HOLD_SECONDS / 2)
+        return max(0.0, deadline - clock.monotonic())
+
 
 class _LoopDelay:
     """The longest recent delay of this process's event loop."""
@@ -46,11 +54,16 @@ def record_loop_delay(seconds: float) -> None:
     _LoopDelay.seconds = max(seconds, DELAY_DECAY * _LoopDelay.seconds)
 
 
-def start_hold() -> Hold:
-    """Start the hold of the request that the current task serves."""
-    hold = Hold()
+def start_hold(earlier: Hold | None = None) -> Hold:
+    """Start the hold of the request that the current task serves, or continue one from before that task."""
+    hold = earlier or Hold()
     _current.set(hold)
     return hold
+
+
+def current_hold() -> Hold:
+    """Return the hold of the current request. Outside a request, return a new one."""
+    return _current.get() or Hold()
 
 
 def restart_hold() -> None:
@@ -69,11 +82,7 @@ def is_held_request() -> bool:
 def remaining_hold() -> float:
     """Return the seconds for which the current request may still wait. Outside a request, that is HOLD_SECONDS."""
     hold = _current.get()
-    if hold is None or hold.deadline is None:
-        return HOLD_SECONDS
-    excess_seconds = max(0.0, RESPONSE_ROUNDS * _LoopDelay.seconds - SPARE_SECONDS)
-    deadline = hold.deadline - min(excess_seconds, HOLD_SECONDS / 2)
-    return max(0.0, deadline - clock.monotonic())
+    return hold.remaining() if hold else HOLD_SECONDS
 
 
 @asynccontextmanager

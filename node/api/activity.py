@@ -9,6 +9,7 @@ from pathlib import Path
 from starlette.types import ASGIApp
 
 from node.http.connection import FastPath
+from node.http.cycle import RequestCycle
 from node.http.head import RequestHead
 from node.http.request import Receive, Scope, Send
 from node.http.writer import SocketWriter
@@ -48,6 +49,13 @@ class ClientActivity:
         if is_served and not self._is_fresh and _is_client_path(head.url.partition(b"?")[0].decode("latin-1")):
             self._touch()
         return is_served
+
+    def try_hold(self, cycle: RequestCycle) -> bool:
+        """Offer a request to the fast path."""
+        is_held = self._fast_path.try_hold(cycle)
+        if is_held and not self._is_fresh:
+            self._touch()
+        return is_held
 
     def _touch(self) -> None:
         with suppress(OSError):

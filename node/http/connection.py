@@ -59,6 +59,9 @@ class FastPath(Protocol):
     ) -> bool:
         """Write the whole response and return True, or write nothing and return False. Must not block."""
 
+    def try_hold(self, cycle: RequestCycle) -> bool:
+        """Return True to take over a POST without a body, and later call its `start` or `respond` unless it fails."""
+
 
 class ConnectionServer(CycleServer, Protocol):
     """The part of `HttpServer` that a connection uses."""
@@ -68,6 +71,7 @@ class ConnectionServer(CycleServer, Protocol):
     connections: set[HttpConnection]
     extensions: Mapping[str, Any]
     fast_path: FastPath | None
+    held: set[HttpConnection]
     large_buffers: set[SocketWriter]
     limits: LimitsConfig
     proxies: TrustedProxies
@@ -151,6 +155,7 @@ class HttpConnection(asyncio.BufferedProtocol):
     def connection_lost(self, exc: Exception | None) -> None:
         """Unregister the connection and fail its outstanding requests."""
         self.server.connections.discard(self)
+        self.on_released()
         self.server.backlog.update(self.client_key, self._backlog_bytes, 0)
         self.server.backlog.large_reads.discard(self)
         self.server.release(self)
@@ -164,6 +169,7 @@ class HttpConnection(asyncio.BufferedProtocol):
 
     def eof_received(self) -> bool:
         """Handle the client's half-close. Stay open if the request is complete, so that it can get a response."""
+        self.on_released()  # `check_timeouts` finds out whether the client has left.
         self.writer.flush()
         self._discarding_input = True
         if not self._cycles or self._lingering_until:
@@ -233,6 +239,10 @@ class HttpConnection(asyncio.BufferedProtocol):
     def abort(self) -> None:
         """Close the connection immediately and drop any unsent data."""
         self.transport.abort()
+
+    def on_released(self) -> None:
+        """Have the server check the timeouts again, which it does not while the fast path holds a request."""
+        self.server.held.discard(self)
 
     def on_application_error(self, cycle: RequestCycle, rejection: Rejection) -> None:
         """Send an error, or abort the connection if the response has started so that the client sees the failure."""
@@ -428,11 +438,19 @@ class HttpConnection(asyncio.BufferedProtocol):
         self._cycles.append(cycle)
         self._body_progress_at = self._last_activity_at
         if len(self._cycles) == 1:
-            cycle.start()
+            self._start_or_hold(cycle)
         elif len(self._cycles) > MAX_PIPELINED:
             raise RejectionError(MALFORMED)
         else:
             self._pause()
+
+    def _start_or_hold(self, cycle: RequestCycle) -> None:
+        fast_path = self.server.fast_path
+        is_empty_post = cycle.expected_bytes == 0 and cycle.scope["method"] == "POST"
+        if fast_path and is_empty_post and self.writer.is_idle and fast_path.try_hold(cycle):
+            self.server.held.add(self)
+        else:
+            cycle.start()
 
     def _pause(self) -> None:
         if not self._reading_paused:

@@ -66,6 +66,9 @@ class CycleConnection(Protocol):
     def abort(self) -> None:
         """Close the connection immediately and drop any unsent data."""
 
+    def on_released(self) -> None:
+        """Note that the first queued request is not held by the fast path, or not any more."""
+
     def on_application_error(self, cycle: RequestCycle, rejection: Rejection) -> None:
         """Send an error, or abort the connection if the response has started."""
 
@@ -142,11 +145,20 @@ class RequestCycle:
 
     # Methods called by the connection.
 
-    def start(self) -> None:
+    def start(self) -> asyncio.Task[None]:
         """Run the application in a new task."""
         connection = self._connection
+        connection.on_released()
         connection.server.cycles.add(self)
         self._task = connection.loop.create_task(self._run())
+        return self._task
+
+    def respond(self, status: int, headers: Sequence[tuple[bytes, bytes]], body: bytes) -> None:
+        """Send a whole response instead of starting the application."""
+        self._connection.on_released()
+        self._head = self._make_head(status, headers, "")
+        self._write_body(body, more=False)
+        self._complete_response()
 
     def feed(self, chunk: bytes) -> None:
         """Buffer a chunk of the request body."""
@@ -294,9 +306,7 @@ class RequestCycle:
             self._connection.writer.on_streaming(len(body))
         self._write_body(body, more=more)
         if not more:
-            self.response_complete = True
-            self._drop_body()
-            self._connection.on_response_complete(self)
+            self._complete_response()
             return
 
         if self._connection.writer.is_full:
@@ -307,6 +317,11 @@ class RequestCycle:
             await asyncio.sleep(0)
         if self.aborted:
             raise ClientDisconnected("the client disconnected")
+
+    def _complete_response(self) -> None:
+        self.response_complete = True
+        self._drop_body()
+        self._connection.on_response_complete(self)
 
     async def _send_file(self, file: int, offset: int, count: int, more: bool) -> None:
         """Send part of a file that is in the page cache.

@@ -21,6 +21,8 @@ from collections.abc import Iterable
 
 from consensus.errors import InvalidName
 
+CLIENT_CLOSED_REQUEST = 499  # The status in logs and metrics after ClientClosedRequest.
+
 
 class RequestError(Exception):
     """Base class of request errors. The message is sent to the client."""

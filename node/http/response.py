@@ -55,6 +55,15 @@ def json_response(value: object, headers: Sequence[Header] = (), *, content_type
     return Response(200, (content_type, *headers), msgspec.json.encode(value))
 
 
+def final_headers(request: Request, response: Response) -> list[Header]:
+    """Return the response's headers, with its length and with those that all responses have."""
+    headers = [*response.headers, (b"x-request-id", request.request_id.encode()), *COMMON_HEADERS]
+    length = len(response.body) if response.length is None and not response.stream else response.length
+    if length is not None and response.status not in _WITHOUT_LENGTH:
+        headers.append((b"content-length", b"%d" % length))
+    return headers
+
+
 async def send_response(request: Request, response: Response) -> None:
     """Send the response.
 
@@ -65,10 +74,7 @@ async def send_response(request: Request, response: Response) -> None:
         ClientClosedRequest: the client disconnected before the response was complete.
     """
     try:
-        headers = [*response.headers, (b"x-request-id", request.request_id.encode()), *COMMON_HEADERS]
-        length = len(response.body) if response.length is None and not response.stream else response.length
-        if length is not None and response.status not in _WITHOUT_LENGTH:
-            headers.append((b"content-length", b"%d" % length))
+        headers = final_headers(request, response)
         request.status = response.status
         start = {"type": "http.response.start", "status": response.status, "headers": headers}
         if response.reason:

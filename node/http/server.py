@@ -78,6 +78,7 @@ class HttpServer:
         self.extensions: Mapping[str, Any] = {SEND_FILE: {}}
         self.address: tuple[str, int] | None = None
         self.connections: set[HttpConnection] = set()
+        self.held: set[HttpConnection] = set()  # They only wait for the fast path, so no timeout applies to them.
         self.cycles: set[RequestCycle] = set()
         self.draining_since: float | None = None
         self.date_line = b""
@@ -304,9 +305,10 @@ class HttpServer:
         self.date_line = b"date: %b" % formatdate(clock.wall_ms() // 1000, usegmt=True).encode()
         now = asyncio.get_running_loop().time()
         stall_seconds = self.limits.body_stall_seconds
-        if sum(connection.writer.unsent_bytes for connection in self.connections) > MAX_UNSENT_BYTES:
+        checked = self.connections - self.held
+        if sum(connection.writer.unsent_bytes for connection in checked) > MAX_UNSENT_BYTES:
             stall_seconds = min(stall_seconds, OVERLOAD_STALL_SECONDS)
-        for connection in list(self.connections):
+        for connection in checked:
             connection.check_timeouts(now, stall_seconds)
         if self.verify_peer:
             self._check_peers(self.verify_peer, now)

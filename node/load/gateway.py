@@ -10,18 +10,22 @@ from contextlib import asynccontextmanager, contextmanager
 from contextvars import Context
 from dataclasses import dataclass
 from functools import partial
+from typing import NamedTuple
 
+from consensus.model.projects import project_of
 from consensus.system import clock
+from consensus.system.hold import Hold, current_hold
 from consensus.system.turns import may_take_more
 from node.config.schema import LimitsConfig
 from node.errors import NodeBusy
 from node.http.request import Request
 from node.load.check import BUSY_WAIT_SECONDS
-from node.load.held import wait_within_hold, wake
+from node.load.held import HeldRequest, wake
 from node.load.limit import ONE_PUSH
 from node.load.messages import Arrived, Event, Left, ManifestArrived, PlaceKey, Progressed, Report, Update
 from node.load.queue import UploadQueue
 from node.runtime.fair_share import PerClientUsage
+from node.runtime.shared_tick import until_shared_tick
 from node.telemetry.waits import WaitReason
 
 TICK_SECONDS = 0.1  # The interval of the measurements, while the gateway has uploads or waiting requests.
@@ -34,6 +38,8 @@ MIN_SLOW_SECONDS = 0.15
 SLOW_ROUNDS = 30
 MAX_COUNTED_SECONDS = 5.0  # For each request. A few huge layers must not keep all other pushes waiting.
 MANIFEST_WEIGHT = 3  # A manifest, with its copies and its log entries, counts as this many uploads.
+TURN = "meridian.turn"  # The key of a `Turn` in the ASGI scope of a request that waited before it had a task.
+NO_TURN = "this region is busy with other pushes. Retry: the upload keeps its place in the queue."
 
 SendReport = Callable[[Report], None]
 
@@ -66,12 +72,19 @@ class CountedUpload:
         self.counts = (is_excused or not is_slow) and self.age_seconds < MAX_COUNTED_SECONDS
 
 
-@dataclass(frozen=True, slots=True)
-class _HeldRequest:
-    arrival: Arrived
+@dataclass(slots=True)
+class Turn:
+    """An upload's wait for its turn. The turn has come if `upload.has_waited` is set."""
+
     upload: CountedUpload
-    wake_up: asyncio.Future[None]
-    since: float
+    hold: Hold
+    arrived_at: float
+
+
+class _Waiter(NamedTuple):
+    arrival: Arrived
+    turn: Turn
+    held: HeldRequest
 
 
 class GatewayQueue:
@@ -86,8 +99,9 @@ class GatewayQueue:
         self._full_backlogs = full_backlogs
         self._max_waiting = limits.connections * 3 // 4  # The rest is left for pulls.
         self._numbers = itertools.count()
-        self._held: dict[int, _HeldRequest] = {}
+        self._held: dict[int, _Waiter] = {}
         self._held_by_share = PerClientUsage()
+        self._held_by_project = PerClientUsage()
         self._running: set[CountedUpload] = set()
         self._between_requests: dict[str, CountedUpload] = {}  # By upload ID, while they count.
         self._events: list[Event] = []
@@ -116,9 +130,10 @@ class GatewayQueue:
         self._turns_received += len(update.turns)
         self._has_node_waiters = update.has_waiters
         for number in update.turns:
-            if held := self._held.pop(number, None):
-                self._running.add(held.upload)
-                wake(held.wake_up)
+            if waiter := self._held.pop(number, None):
+                waiter.turn.upload.has_waited = True
+                self._running.add(waiter.turn.upload)
+                waiter.held.end()
         if self._events or update.turns or update.has_waiters:
             self._keep_ticking()
 
@@ -132,17 +147,49 @@ class GatewayQueue:
             NodeBusy: the turn did not come within the request's hold, or too many requests are waiting.
             ClientClosedRequest: the client disconnected while it waited.
         """
-        upload = CountedUpload(request)
+        earlier_turn: Turn | None = request.scope.get(TURN)
+        upload = earlier_turn.upload if earlier_turn else CountedUpload(request)
         try:
-            if self._may_start_at_once():
+            if earlier_turn:
+                upload.request = request
+            elif self._may_start_at_once():
                 self._running.add(upload)
                 self._add_event(Progressed(_place_of(request), _connection_of(request)))
             else:
                 await self._wait_for_turn(upload, request, await backlogs())
-                upload.has_waited = True
             yield upload
         finally:
-            self._end_request(upload, request)
+            self.end_request(upload, request)
+
+    def hold(
+        self,
+        turn: Turn,
+        request: Request,
+        disconnect: asyncio.Future[None],
+        backlogs: frozenset[str],
+        on_end: Callable[[], None],
+    ) -> HeldRequest:
+        """Queue a new upload. `on_end` is called when its turn comes, its hold ends or its client disconnects.
+
+        After a turn, the caller must call `end_request`.
+
+        Raises:
+            NodeBusy: too many requests are waiting.
+        """
+        place = _place_of(request)
+        if not may_take_more(self._held_by_share.get(place.share), len(self._held), self._max_waiting):
+            raise NodeBusy("this region is busy, and too many uploads are already waiting. Retry shortly.")
+
+        arrival = Arrived(next(self._numbers), place, _connection_of(request), backlogs)
+        end_wait = partial(self._end_wait, arrival, on_end)
+        held = HeldRequest(disconnect, WaitReason.UPLOAD, turn.hold.remaining(), end_wait)
+        self._held[arrival.number] = _Waiter(arrival, turn, held)
+        self._held_by_share.add(place.share)
+        self._held_by_project.add(project_of(place.repository))
+        self._add_event(arrival)
+        if not self._has_node_waiters:
+            self._report_soon()
+        return held
 
     @contextmanager
     def started_upload(self, request: Request, upload_id: str) -> Iterator[CountedUpload]:
@@ -154,56 +201,65 @@ class GatewayQueue:
         try:
             yield upload
         finally:
-            self._end_request(upload, request)
+            self.end_request(upload, request)
 
-    def is_busy(self) -> bool:
-        """Return whether uploads wait for so long that delaying work, to do it in batches, shortens their wait."""
+    def is_busy(self, repository: str = "") -> bool:
+        """Return whether uploads wait for so long that delaying work, to do it in batches, shortens their wait.
+
+        The work of a repository is not delayed if its project has no upload waiting.
+        """
+        if repository and not self._held_by_project.get(project_of(repository)):
+            return False
         oldest = next(iter(self._held.values()), None)
-        return oldest is not None and clock.monotonic() - oldest.since >= BUSY_WAIT_SECONDS
+        return oldest is not None and clock.monotonic() - oldest.turn.arrived_at >= BUSY_WAIT_SECONDS
 
     @contextmanager
-    def manifest(self, request: Request) -> Iterator[None]:
-        """End the place of a push, and count its manifest for a moment, like an upload that waits for its client."""
+    def manifest(self, request: Request) -> Iterator[Callable[[], Awaitable[None]]]:
+        """End the place of a push, and count its manifest for a moment, like an upload that waits for its client.
+
+        Await the yielded function before the manifest is proposed. On a busy node, it waits for other log entries.
+        """
         counted = CountedUpload(None, weight=MANIFEST_WEIGHT)
         self._running.add(counted)
         self._add_event(ManifestArrived(_place_of(request)))
         try:
-            yield
+            yield partial(self._until_batch, counted, request.repository)
         finally:
             self._running.remove(counted)
             self._report_soon()
 
+    async def _until_batch(self, manifest: CountedUpload, repository: str) -> None:
+        if self.is_busy(repository):
+            manifest.weight = 0  # Otherwise a node would start only a few pushes in each tick.
+            self._report_soon()
+            await until_shared_tick()
+
     @property
-    def _has_waiters(self) -> bool:
+    def has_waiters(self) -> bool:
+        """Whether an upload waits on this node, so that a new one must wait too."""
         return self._has_node_waiters or bool(self._held)
 
     def _may_start_at_once(self) -> bool:
         """A calm gateway starts one push without asking the queue."""
-        return not self._has_waiters and self._count_uploads() < ONE_PUSH and not self._full_backlogs()
+        return not self.has_waiters and self._count_uploads() < ONE_PUSH and not self._full_backlogs()
 
     async def _wait_for_turn(self, upload: CountedUpload, request: Request, backlogs: frozenset[str]) -> None:
-        place = _place_of(request)
-        if not may_take_more(self._held_by_share.get(place.share), len(self._held), self._max_waiting):
-            raise NodeBusy("this region is busy, and too many uploads are already waiting. Retry shortly.")
-
-        arrival = Arrived(next(self._numbers), place, _connection_of(request), backlogs)
         wake_up = asyncio.get_running_loop().create_future()
-        self._held[arrival.number] = _HeldRequest(arrival, upload, wake_up, clock.monotonic())
-        self._held_by_share.add(place.share)
-        self._add_event(arrival)
-        if not self._has_node_waiters:
-            self._report_soon()
-        try:
-            await wait_within_hold(wake_up, request, WaitReason.UPLOAD)
-        finally:
-            self._held_by_share.subtract(place.share)
-            if self._held.pop(arrival.number, None):
-                self._add_event(Left(arrival.number))
+        turn = Turn(upload, current_hold(), clock.monotonic())
+        held = self.hold(turn, request, request.disconnected(), backlogs, partial(wake, wake_up))
+        await held.until(wake_up)
+        if not upload.has_waited:
+            raise NodeBusy(NO_TURN)
 
-        if upload not in self._running:
-            raise NodeBusy("this region is busy with other pushes. Retry: the upload keeps its place in the queue.")
+    def _end_wait(self, arrival: Arrived, on_end: Callable[[], None]) -> None:
+        self._held_by_share.subtract(arrival.place.share)
+        self._held_by_project.subtract(project_of(arrival.place.repository))
+        if self._held.pop(arrival.number, None):
+            self._add_event(Left(arrival.number))
+        on_end()
 
-    def _end_request(self, upload: CountedUpload, request: Request) -> None:
+    def end_request(self, upload: CountedUpload, request: Request) -> None:
+        """Stop counting an upload whose request has ended, unless the client will send another. Idempotent."""
         if upload not in self._running:
             return
         self._running.remove(upload)
@@ -221,7 +277,7 @@ class GatewayQueue:
         self._send = send
         self._turns_received = 0
         self._has_node_waiters = False
-        self._events = [held.arrival for held in self._held.values()]
+        self._events = [waiter.arrival for waiter in self._held.values()]
         if self._held or self._running:
             self._keep_ticking()
 
@@ -231,7 +287,7 @@ class GatewayQueue:
 
     def _report_soon(self) -> None:
         """Report in the next round of the event loop if that may start an upload, and otherwise with a tick."""
-        if self._has_waiters and not self._is_report_due:
+        if self.has_waiters and not self._is_report_due:
             self._is_report_due = True
             asyncio.get_running_loop().call_soon(self._report, context=Context())
 
@@ -254,7 +310,7 @@ class GatewayQueue:
         self._is_ticking = bool(self._held or self._running or self._between_requests or self._full_backlogs())
         if self._is_ticking:
             self._schedule_tick(loop)
-        if self._has_waiters or not self._is_ticking or self._ticks % CALM_REPORT_TICKS == 0:
+        if self.has_waiters or not self._is_ticking or self._ticks % CALM_REPORT_TICKS == 0:
             self._report()
 
     def _report(self) -> None:

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
@@ -81,7 +81,7 @@ class ManifestPush:
     `sparse` allows an index with missing child manifests, whatever the configuration. `require_delete`
     is called if the push takes something away from an existing image, and raises if the client may not do that.
     Without `waits_by_default`, the push waits only for copies that a rule requires. With `avoids_blocks`, it
-    moves no existing tag to a blocked image.
+    moves no existing tag to a blocked image. `until_batch` is awaited just before the proposal.
     """
 
     content: bytes
@@ -95,6 +95,7 @@ class ManifestPush:
     require_delete: Callable[[], None] | None = None
     waits_by_default: bool = True
     avoids_blocks: bool = False
+    until_batch: Callable[[], Awaitable[None]] | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -296,6 +297,8 @@ class ManifestPusher:
         if lookup.wait:
             async with push.cancel_on_disconnect():
                 copies = await self._ensure_copies(repository, push, lookup.facts, lookup.wait, pending)
+        if push.until_batch:
+            await push.until_batch()
         is_late = is_required and clock.monotonic() - started_at > _LATE_SECONDS
 
         command = PutManifest(

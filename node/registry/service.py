@@ -43,7 +43,6 @@ from node.errors import (
 )
 from node.health.table import HealthTable
 from node.http.errors import Overloaded
-from node.load.backlog import Backlog
 from node.load.gateway import GatewayQueue
 from node.metadata.consistency import Consistency, LinearizableReader, StandaloneConsistency
 from node.metadata.lease_reads import LeaseReader, read_options
@@ -52,6 +51,7 @@ from node.metadata.watch import StateWatch
 from node.registry import queries
 from node.registry.admission import AdmissionCheck
 from node.registry.artifacts import ArtifactWriter
+from node.registry.backlogs import CopyTargets, UploadBacklogs
 from node.registry.blob_access import BlobAccess, RemoteBlobSource
 from node.registry.checks import ContentChecks, reader_of
 from node.registry.conditions import ANYTHING, UNCONDITIONAL, Condition
@@ -80,21 +80,14 @@ MAX_TAGS_PER_DELETE = 1000  # A manifest with more tags than this is not deleted
 
 _MAX_CHECKED_BLOBS = 512
 _CONCURRENT_CHECKS = 32
-_WRITES = "(writes)"  # The name of a backlog. No member has this name.
 _MAX_SIBLING_LAYERS = 64  # Blobs of the same image that are prefetched when one of them is pulled.
 
 
-class UploadFollowing(Protocol):
+class UploadFollowing(CopyTargets, Protocol):
     """The component that has other stores follow uploads while they are in progress."""
 
     def listener_for(self, repository: RepositoryName, signed_id: str, wait: PushWait) -> UploadListener | None:
         """Return the listener of an upload whose push will wait for copies, or None if it is not followed."""
-
-    async def targets_for(self, repository: RepositoryName) -> list[str]:
-        """Return the members that will follow an upload."""
-
-    def full_targets(self) -> list[str]:
-        """Return the members whose backlog of copies is full."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -150,8 +143,8 @@ class Registry:
         self._consistency = consistency or StandaloneConsistency(views)
         self._proposer = proposer
         self._long_checks = FairQueue(1)
-        self._writes = Backlog()
-        self.upload_queue = GatewayQueue(self._full_backlogs, config.limits)
+        self.backlogs = UploadBacklogs(remote.followers if remote else None)
+        self.upload_queue = GatewayQueue(self.backlogs.full, config.limits)
         self._blobs = blobs
         self._remote_blobs = remote.blobs if remote else None
         self._remote = remote
@@ -177,7 +170,7 @@ class Registry:
             intents=self.intents.lookup,
             sparse=config.registry.sparse_indexes,
             durability=remote.durability if remote else None,
-            writes=self._writes,
+            writes=self.backlogs.writes,
             recorder=CopyRecorder(proposer, self.upload_queue.is_busy),
         )
         self.ensure_copies = self._pushes.ensure_copies
@@ -210,20 +203,11 @@ class Registry:
             upload_ids=upload_ids,
             limits=limits,
             checks=self.checks,
-            writes=self._writes,
+            writes=self.backlogs.writes,
             listener_for=self._upload_listener,
             check_accepting=self._check_accepting,
             check_store=self._access.require_writable,
         )
-
-    async def backlogs_of(self, repository: RepositoryName) -> frozenset[str]:
-        """Return the names of the backlogs to which an upload adds: that of writes, and one for each second copy."""
-        members = await self._remote.followers.targets_for(repository) if self._remote else []
-        return frozenset([_WRITES, *members])
-
-    def _full_backlogs(self) -> frozenset[str]:
-        members = frozenset(self._remote.followers.full_targets() if self._remote else ())
-        return members | {_WRITES} if self._writes.is_full() else members
 
     async def default_repository(self, repository: RepositoryName) -> RepositoryName:
         """Return the result of `UpstreamAccess.by_default`. Only another name than the given one is confirmed."""

@@ -6,9 +6,14 @@ from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
 from enum import StrEnum
+from functools import cache
+from typing import TYPE_CHECKING
 
 from consensus.system import clock
 from node.telemetry import metrics
+
+if TYPE_CHECKING:
+    from prometheus_client import Histogram
 
 
 class WaitReason(StrEnum):
@@ -21,20 +26,38 @@ class WaitReason(StrEnum):
 
 
 waiters = Counter[WaitReason]()  # The number of requests that are waiting now.
-_started_at: dict[object, float] = {}  # Of each of them. The oldest is first.
+_started_at: dict[Wait, float] = {}  # Of each of them. The oldest is first.
+
+
+class Wait:
+    """Counts one request as waiting until `end` is called."""
+
+    __slots__ = ("_reason",)
+
+    def __init__(self, reason: WaitReason) -> None:
+        self._reason = reason
+        _started_at[self] = clock.monotonic()
+        waiters[reason] += 1
+
+    def end(self) -> None:
+        """Record the duration of the wait. Call this once."""
+        waiters[self._reason] -= 1
+        _durations(self._reason).observe(clock.monotonic() - _started_at.pop(self))
+
+
+@cache
+def _durations(reason: WaitReason) -> Histogram:
+    return metrics.QUEUE_WAIT_SECONDS.labels(reason.value)
 
 
 @contextmanager
 def waiting(reason: WaitReason) -> Iterator[None]:
     """Count the current request as waiting for the duration of the block."""
-    key = object()
-    _started_at[key] = clock.monotonic()
-    waiters[reason] += 1
+    wait = Wait(reason)
     try:
         yield
     finally:
-        waiters[reason] -= 1
-        metrics.QUEUE_WAIT_SECONDS.labels(reason.value).observe(clock.monotonic() - _started_at.pop(key))
+        wait.end()
 
 
 def longest_wait_seconds() -> float:

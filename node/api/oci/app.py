@@ -31,9 +31,10 @@ from node.api.oci.uploads import mount_source, with_absolute_location
 from node.api.oci.upstreams import locate_repository, may_be_pushing
 from node.config.schema import Config
 from node.errors import ClientsRefused, StateUnconfirmed
-from node.http.errors import ClientClosedRequest, MethodNotAllowed, RouteUnknown
+from node.http.errors import CLIENT_CLOSED_REQUEST, ClientClosedRequest, MethodNotAllowed, RouteUnknown
 from node.http.request import FORWARDED, Observer, Receive, Request, Scope, Send, public_url
 from node.http.response import Response, send_response, with_cache_control
+from node.load.gateway import TURN, Turn
 from node.metadata.lease_reads import read_options
 from node.registry.service import Registry
 from node.telemetry import logs
@@ -42,7 +43,6 @@ from replication.fetch.sources import TransferError
 from replication.stores import BlobDenied, StoreFailed
 
 Matcher = Callable[[bytes], RouteMatch]
-CLIENT_CLOSED_REQUEST = 499
 
 _EXPOSED_HEADERS = """
     Accept-Ranges Allow Content-Range Docker-Content-Digest Docker-Distribution-Api-Version Docker-Upload-UUID ETag Link
@@ -127,8 +127,9 @@ def with_cors(app: ASGIApp, origins: Sequence[str]) -> ASGIApp:
 
 
 async def _serve(context: Context, observer: Observer, match: Matcher, request: Request) -> None:
-    started_at = clock.monotonic()
-    hold = start_hold()
+    turn: Turn | None = request.scope.get(TURN)
+    started_at = turn.arrived_at if turn else clock.monotonic()
+    hold = start_hold(turn.hold if turn else None)
     observer.request_started()
     request.start_span(may_start_trace=match is routes.match)  # A peer has made the sampling decision already.
     logs.request_id.set(request.request_id)
@@ -236,7 +237,8 @@ async def _dispatch(context: Context, match: RouteMatch, request: Request, refer
             repository = await locate_repository(context, request, match.repository)
             request.repository = repository.value
             arguments = (repository, *arguments[1:])
-        await access.authorize(context.access.authenticator, request, endpoint.action, reference)
+        is_counted = TURN in request.scope
+        await access.authorize(context.access.authenticator, request, endpoint.action, reference, is_repeat=is_counted)
 
     if request.method not in ("GET", "HEAD"):
         is_mirror = await authorize_mirror(context, request)

@@ -19,6 +19,7 @@ from node.api.oci import access, routes
 from node.api.oci.blobs import blob_headers, blob_location, content_range
 from node.api.oci.context import TOKEN_HEADERS, Context
 from node.api.oci.errors import challenge_response
+from node.api.oci.held_uploads import HeldUploads
 from node.api.oci.manifests import manifest_headers
 from node.api.oci.pagination import PageRequest, parse_page
 from node.api.oci.pulls import describe_pull
@@ -26,6 +27,7 @@ from node.api.oci.ranges import parse_ranges
 from node.api.oci.tags import try_get_tags
 from node.api.oci.upstreams import is_oras, is_own_host, skips_existing_images
 from node.http.batch import Batch
+from node.http.cycle import RequestCycle
 from node.http.errors import MalformedRequest, RangeUnsatisfiable, RouteUnknown, TooManyParameters
 from node.http.head import RequestHead
 from node.http.request import MIN_SENDFILE_BYTES, Observer, Query, get_base_url, get_request_id, public_url
@@ -116,6 +118,7 @@ class PullFastPath:
         self._pulls = context.registry.fast_pulls
         self._observer = observer
         self._records = Batch()
+        self._uploads = HeldUploads(context, observer)
 
     def try_respond(
         self, method: bytes, head: RequestHead, writer: SocketWriter, client: str, date_line: bytes
@@ -151,6 +154,10 @@ class PullFastPath:
         record.span = tracing.sample(headers.get(b"traceparent"), may_start_trace=True)
         self._records.add(partial(self._record, exchange))
         return True
+
+    def try_hold(self, cycle: RequestCycle) -> bool:
+        """Hold the request and return True if it is a new upload that must wait."""
+        return self._uploads.try_hold(cycle)
 
     def _record(self, exchange: _Exchange) -> None:
         """Add a served request to the audit files, the metrics and the access log."""

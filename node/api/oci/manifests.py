@@ -155,18 +155,19 @@ async def put_manifest(context: Context, request: Request, repository: Repositor
         await context.registry.checks.authorize_add(requester, Addition(repository))
         source_time = _source_time(request, repository, content)
         current_actor.set(replace(current_actor.get(), source_time=source_time))
-        push = ManifestPush(
-            content=content,
-            media_type=media_type,
-            digest=reference if isinstance(reference, Digest) else None,
-            tags=tags or query_tags,
-            condition=condition,
-            client=sender,
-            cancel_on_disconnect=request.cancel_on_disconnect,
-            require_delete=_delete_check(request, repository),
-            avoids_blocks=True,
-        )
-        with context.registry.upload_queue.manifest(request):
+        with context.registry.upload_queue.manifest(request) as until_batch:
+            push = ManifestPush(
+                content=content,
+                media_type=media_type,
+                digest=reference if isinstance(reference, Digest) else None,
+                tags=tags or query_tags,
+                condition=condition,
+                client=sender,
+                cancel_on_disconnect=request.cancel_on_disconnect,
+                require_delete=_delete_check(request, repository),
+                avoids_blocks=True,
+                until_batch=until_batch,
+            )
             pushed = await context.registry.push_manifest(repository, push)
     finally:
         context.manifest_buffer.release(sender, len(content))

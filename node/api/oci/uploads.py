@@ -47,7 +47,7 @@ async def post_upload(context: Context, request: Request, repository: Repository
     length = _check_size(context, request) if digest else 0
     registry = context.registry
     await registry.uploads.wait_for_room(request.sender, request.disconnected())
-    async with registry.upload_queue.new_upload(request, partial(registry.backlogs_of, repository)) as counted:
+    async with registry.upload_queue.new_upload(request, partial(registry.backlogs.of, repository)) as counted:
         if counted.has_waited:
             await reauthenticate(context.access.authenticator, request)
         progress = await _start_upload(context, request, repository, digest, length)

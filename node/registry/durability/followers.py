@@ -184,7 +184,7 @@ class UploadFollowers:
         self._targets = targets
         self._backlogs: dict[str, _Backlog] = {}  # By repository.
         self._tasks: set[asyncio.Task[None]] = set()
-        self._recent_targets = TTLCache[RepositoryName, list[str]](MAX_FOLLOWED, TARGETS_SECONDS, clock.monotonic)
+        self.recent_targets = TTLCache[RepositoryName, list[str]](MAX_FOLLOWED, TARGETS_SECONDS, clock.monotonic)
 
     def listener_for(self, repository: RepositoryName, signed_id: str, wait: PushWait) -> FollowedUpload | None:
         """Start to have an upload followed, unless it already is. Return None if too many are."""
@@ -201,11 +201,11 @@ class UploadFollowers:
 
     async def targets_for(self, repository: RepositoryName) -> list[str]:
         """Return the members that will probably follow an upload. The result may be TARGETS_SECONDS old."""
-        names = self._recent_targets.get(repository)
+        names = self.recent_targets.get(repository)
         if names is None:
             wait = self._this_member.read_blocking(lambda txn: push_wait(txn, repository))
             chosen = await self._choose(repository.value, wait) if wait else []
-            names = self._recent_targets[repository] = [member.name for member in chosen]
+            names = self.recent_targets[repository] = [member.name for member in chosen]
         return names
 
     def full_targets(self) -> list[str]:

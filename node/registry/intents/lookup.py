@@ -53,10 +53,10 @@ def holders_of(txn: ReadTxn, repository: RepositoryName | None, searched: Collec
 
 @dataclass(slots=True)
 class _Batch:
-    """The lookups that share the next request to one holder."""
+    """The lookups that share the next request to each of their holders."""
 
     request: asyncio.Task[None] = field(init=False)
-    intents: set[str] = field(default_factory=set)
+    intents: dict[str, set[str]] = field(default_factory=dict)  # By member.
     digests: set[Digest] = field(default_factory=set)
 
 
@@ -67,21 +67,21 @@ async def _never() -> bool:
 class IntentLookup:
     """One process's lookups. `confirm` makes a linearizable read. The methods can raise LogError and StoreError.
 
-    `is_busy` returns whether uploads wait long for their turn.
+    `is_busy` returns whether uploads wait long for their turn, including some of a repository's project.
 
     A lookup is *optional* if a client that is told "not found" simply uploads the blob. It then ignores a holder that
     does not answer, and the caller must `close` this object. Any other lookup raises IntentHolderUnreachable.
     """
 
     def __init__(
-        self, holder: IntentHolder, cluster: ClusterClient, confirm: LocalReader, is_busy: Callable[[], bool]
+        self, holder: IntentHolder, cluster: ClusterClient, confirm: LocalReader, is_busy: Callable[[str], bool]
     ) -> None:
         self._is_busy = is_busy
         self._holder = holder
         self._cluster = cluster
         self._confirm = confirm
         self._probes: dict[str, asyncio.Task[None]] = {}  # Of the members that optional lookups do not wait for.
-        self._batches: dict[str, _Batch] = {}  # By member, until the request is sent.
+        self._batches: dict[str | None, _Batch] = {}  # Unsent. By member, or under None for optional lookups.
         self._open_requests = Counter[str]()  # By member.
         self._batch_requests: set[asyncio.Task[None]] = set()
 
@@ -113,7 +113,14 @@ class IntentLookup:
             return result is not None
 
         result = await self._confirm(query_with_holders)
-        if result is None and holders:
+        if result is not None or not holders:
+            return result
+
+        names = [repository.value for repository in repositories if repository]
+        if is_optional and len(names) == len(repositories) and any(map(self._is_busy, names)):
+            await result_of(self._join_batch(None, holders, [digest]))
+            await read_again()
+        else:
             ask = self._ask_if_reachable if is_optional else self._ask_or_join_batch
             await self._commit(ask, holders, [digest], read_again, is_optional=is_optional)
         return result
@@ -266,8 +273,7 @@ class IntentLookup:
         if member not in self._probes:
             with suppress(TimeoutError):
                 async with timeout_in_steps(OPTIONAL_SECONDS):
-                    ask = self._ask_in_batch if self._is_busy() else self._ask
-                    return await ask(holder, digests)
+                    return await self._ask(holder, digests)
         if member not in self._probes:
             self._probes[member] = asyncio.create_task(self._probe(member), name="intent holder probe")
         raise IntentHolderUnreachable(member, digests[0], "it does not respond")
@@ -277,26 +283,33 @@ class IntentLookup:
         if holder.intents is None or len(digests) > MAX_BATCH_LOOKUPS:
             return await self._ask(holder, digests)
 
-        batch = self._batches.get(holder.member)
-        if batch is None or len(batch.digests) + len(digests) > MAX_BATCH_LOOKUPS:
-            batch = self._batches[holder.member] = _Batch()
-            sending = self._send_batch(holder.member, batch)
-            batch.request = asyncio.create_task(sending, name="intent lookups", context=Context())
-            self._batch_requests.add(batch.request)
-            batch.request.add_done_callback(self._on_batch_done)
-        batch.intents.update(holder.intents)
-        batch.digests.update(digests)
         try:
-            await result_of(batch.request)
+            await result_of(self._join_batch(holder.member, [holder], digests))
         except IntentHolderUnreachable:
             raise IntentHolderUnreachable(holder.member, digests[0], "it does not respond") from None
         return []
 
-    async def _send_batch(self, member: str, batch: _Batch) -> None:
+    def _join_batch(
+        self, key: str | None, holders: Collection[AskedMember], digests: Sequence[Digest]
+    ) -> asyncio.Task[None]:
+        """Add a lookup to the next batch with this key, and return the task that sends it."""
+        batch = self._batches.get(key)
+        if batch is None or len(batch.digests) + len(digests) > MAX_BATCH_LOOKUPS:
+            batch = self._batches[key] = _Batch()
+            batch.request = asyncio.create_task(self._send_batch(key, batch), name="intent lookups", context=Context())
+            self._batch_requests.add(batch.request)
+            batch.request.add_done_callback(self._on_batch_done)
+        for holder in holders:
+            batch.intents.setdefault(holder.member, set()).update(holder.intents or ())
+        batch.digests.update(digests)
+        return batch.request
+
+    async def _send_batch(self, key: str | None, batch: _Batch) -> None:
         await asyncio.sleep(BATCH_SECONDS)
-        if self._batches.get(member) is batch:
-            del self._batches[member]
-        await self._ask(AskedMember(member, tuple(batch.intents)), list(batch.digests))
+        if self._batches.get(key) is batch:
+            del self._batches[key]
+        holders = [AskedMember(member, tuple(intents)) for member, intents in batch.intents.items()]
+        await self.commit(holders, list(batch.digests), is_optional=key is None)
 
     def _on_batch_done(self, request: asyncio.Task[None]) -> None:
         self._batch_requests.discard(request)

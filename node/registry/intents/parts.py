@@ -38,12 +38,12 @@ def create_intents(
     cluster: ClusterClient,
     checks: ContentChecks,
     *,
-    is_busy: Callable[[], bool] = lambda: False,
+    is_busy: Callable[[str], bool] = lambda _: False,
 ) -> WriteIntents:
     """Create the parts, which read the state as `checks` does."""
     confirm = checks.confirm or checks.read_local
     holder = IntentHolder(
         config.node.name, config.node.region, PendingRecords(config.data), blobs, proposer, checks.read_local
     )
-    writer = IntentWriter(holder, checks, confirm, partial(require_space, config), is_busy)
+    writer = IntentWriter(holder, checks, confirm, partial(require_space, config), partial(is_busy, ""))
     return WriteIntents(holder, IntentLookup(holder, cluster, confirm, is_busy), writer)

@@ -35,7 +35,7 @@ from node.runtime.shared_tick import until_shared_tick
 from replication.stores import StoreError
 
 BATCH_SECONDS = 1.0  # How long the record of an upload waits for its manifest, and for other records.
-BUSY_BATCH_SECONDS = 5.0  # Manifests come later on a busy node, which can least afford further log entries.
+BUSY_BATCH_SECONDS = 8.0  # Manifests come later on a busy node, which can least afford further log entries.
 MAX_PENDING = 1024  # Per gateway. Further blobs wait for the log.
 MAX_PENDING_PER_SHARE = 256
 CLOSE_SECONDS = 3.0  # The time that a stopping gateway spends on its records and its member's intents.

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import socket
+import struct
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -20,8 +22,10 @@ from consensus.model.names import RepositoryName
 from consensus.system import clock
 from node.auth import tokens
 from node.auth.key_uses import KeyUses
+from node.load.gateway import GatewayQueue
 from node.load.pulls import PullQueue
 from node.metadata.consistency import StandaloneConsistency
+from node.telemetry.waits import WaitReason, waiters
 from tests.support.access import (
     Credentials,
     RealServer,
@@ -39,6 +43,7 @@ pytestmark = pytest.mark.e2e
 
 MANIFEST = "/v2/a/manifests/v1"
 TAGS = "/v2/a/tags/list"
+UPLOADS = "/v2/a/blobs/uploads/"
 TOKEN = "/token?service=meridian&scope=repository%3Aa%3Apull"
 DEFAULT_UPSTREAM = document("Upstream", "hub", {"url": "https://registry.invalid", "prefix": "hub", "default": True})
 
@@ -284,3 +289,60 @@ async def test_access_that_ends_while_a_pull_waits_for_its_turn_is_refused(
     token = await paths.bearer(paths.robot)
     monkeypatch.setattr(PullQueue, "turn", turn_after_revocation)
     assert (await paths.send(MANIFEST, {**token, "meridian-explain": "0"})).status_code == 401
+
+
+@pytest.fixture
+async def full_backlog(paths: Paths, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[ExitStack]:
+    """Make new uploads wait until the stack is closed."""
+    monkeypatch.setattr(GatewayQueue, "has_waiters", True)
+    with ExitStack() as writes:
+        for _ in range(100):
+            writes.enter_context(paths.node.services.registry.backlogs.writes.item())
+        yield writes
+
+
+async def writer_token(paths: Paths) -> dict[str, str]:
+    return await paths.node.bearer(await paths.node.robot("pusher", "writer", "a"), "repository:a:pull,push")
+
+
+@pytest.mark.usefixtures("full_backlog", "short_hold")
+async def test_upload_is_held_and_refused_without_the_application(paths: Paths) -> None:
+    token = await writer_token(paths)
+    assert await paths.compare(UPLOADS, token, "POST") == (429, True)
+    assert await paths.compare(UPLOADS, {**token, "user-agent": "docker/28.2.2"}, "POST") == (503, True)
+    for sender in (None, await paths.bearer(paths.robot)):
+        assert await paths.compare(UPLOADS, sender, "POST") == (401, False)
+
+
+@pytest.mark.parametrize(("is_revoked", "status"), [(False, 202), (True, 401)])
+async def test_held_upload_is_authorized_at_its_turn_and_counted_once(
+    paths: Paths, full_backlog: ExitStack, monkeypatch: pytest.MonkeyPatch, is_revoked: bool, status: int
+) -> None:
+    token = await writer_token(paths)
+    set_throttle_clock(monkeypatch, 0)
+    limit = {"requests_per_second": 1, "burst": 1, "subjects": ["robot:pusher"]}
+    await paths.node.admin.apply(document("RateLimit", "tight", limit))
+    held = asyncio.create_task(paths.send(UPLOADS, token, "POST"))
+    await until(lambda: waiters[WaitReason.UPLOAD])
+    assert paths.server.app_requests == 0
+    assert (await paths.send(UPLOADS, token, "POST")).status_code == 429
+
+    if is_revoked:
+        (await paths.node.admin.client.delete("/resources/Robot/pusher")).raise_for_status()
+    full_backlog.close()
+    assert (await held).status_code == status
+    await until(lambda: not paths.node.services.registry.upload_queue._running)
+
+
+@pytest.mark.usefixtures("full_backlog")
+async def test_held_upload_leaves_the_queue_with_its_client(paths: Paths) -> None:
+    token = (await writer_token(paths))["authorization"]
+    url = paths.server.client.base_url
+    _, writer = await asyncio.open_connection(url.host, url.port)
+    writer.write(f"POST {UPLOADS} HTTP/1.1\r\nhost: registry\r\nauthorization: {token}\r\n\r\n".encode())
+    await until(lambda: waiters[WaitReason.UPLOAD])
+    writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+    writer.transport.abort()
+    await until(lambda: not waiters[WaitReason.UPLOAD])
+    assert paths.node.admin.node.recorder.finished[-1].status == 499
+    assert paths.server.app_requests == 0

@@ -21,6 +21,9 @@ RESPONSE = b"HTTP/1.1 204 No Content\r\n\r\n"
 
 
 class FixedResponse:
+    def try_hold(self, cycle: object) -> bool:
+        return False
+
     def try_respond(
         self, method: bytes, head: RequestHead, writer: SocketWriter, client: str, date_line: bytes
     ) -> bool:

@@ -19,6 +19,7 @@ from node.load import limit, queue
 from node.load.check import BUSY_WAIT_SECONDS
 from node.load.gateway import GatewayQueue
 from node.load.ipc import share_queue
+from node.runtime.shared_tick import until_shared_tick
 from node.telemetry import waits
 from tests.support.virtual_time import on_virtual_time
 from tests.support.waiting import until
@@ -180,7 +181,7 @@ async def test_client_that_leaves_gives_up_its_turn():
             async with node.gateways[1].new_upload(request, needs_writes):
                 pytest.fail("the upload started")
         await asyncio.sleep(1)
-        assert [gateway._has_waiters for gateway in node.gateways] == [False, False]
+        assert [gateway.has_waiters for gateway in node.gateways] == [False, False]
 
 
 @on_virtual_time
@@ -208,9 +209,33 @@ async def test_work_is_batched_only_once_an_upload_has_waited_for_long():
         assert not node.gateways[0].is_busy()
         await asyncio.sleep(BUSY_WAIT_SECONDS)
         assert node.gateways[0].is_busy()
+        assert node.gateways[0].is_busy("a/other")
+        assert not node.gateways[0].is_busy("b/app")
         node.full.clear()
         await upload
         assert not node.gateways[0].is_busy()
+
+
+@on_virtual_time
+async def test_manifests_of_a_busy_project_are_proposed_together_and_keep_no_upload_waiting(monkeypatch):
+    monkeypatch.setattr(clock, "wall_ms", lambda: round(1000 * clock.monotonic()))
+
+    async def propose(repository, delay_seconds):
+        await asyncio.sleep(delay_seconds)
+        with node.gateways[0].manifest(request_of(repository=repository)) as until_batch:
+            await until_batch()
+            return round(clock.monotonic() - started_at, 2)
+
+    async with two_gateways() as node:
+        node.full.add("writes")
+        async with in_background(node.upload("token")):
+            await asyncio.sleep(BUSY_WAIT_SECONDS)
+            await until_shared_tick()
+            started_at = clock.monotonic()
+            proposals = asyncio.gather(propose("a/app", 0.1), propose("a/app", 0.4), propose("b/app", 0.2))
+            await asyncio.sleep(0.45)
+            assert node.gateways[0]._count_uploads() == 0
+            assert await proposals == [1.0, 1.0, 0.2]
 
 
 @on_virtual_time
@@ -242,8 +267,8 @@ async def test_gateway_shares_the_first_ones_queue_and_keeps_its_requests_withou
     async with share_queue(second, tmp_path / "sock", 1):
         async with share_queue(first, tmp_path / "sock", 0):
             held = asyncio.create_task(upload())
-            await until(lambda: first._has_waiters)
-        await until(lambda: not first._has_waiters)
+            await until(lambda: first.has_waiters)
+        await until(lambda: not first.has_waiters)
         assert not held.done()
         full.clear()
         await held

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from node.access import ALL_REPOSITORIES, Action, Caller
-from node.api.oci.app import CLIENT_CLOSED_REQUEST
+from node.http.errors import CLIENT_CLOSED_REQUEST
 from tests.support.gateway.node import InProcessNode, error_code, in_process_node
 
 

@@ -316,7 +316,7 @@ async def test_new_upload_waits_for_a_full_backlog_and_started_work_does_not(dat
         location = await node.start_upload("a")
         with ExitStack() as writes:
             for _ in range(100):
-                writes.enter_context(node.registry._writes.item())
+                writes.enter_context(node.registry.backlogs.writes.item())
             refused = await node.client.post("/v2/a/blobs/uploads/")
             assert (refused.status_code, refused.headers["retry-after"]) == (429, "1")
 

@@ -477,7 +477,7 @@ async def test_lookups_of_a_busy_member_share_one_request_and_miss_nothing(
     eu = cluster.members["eu"]
     lookups = eu.registry.intents.lookup
     monkeypatch.setattr(lookup, "BATCH_SECONDS", 0.05)
-    monkeypatch.setattr(lookups, "_is_busy", lambda: True)
+    monkeypatch.setattr(lookups, "_is_busy", lambda _: True)
     monkeypatch.setattr(lookups, "_ask", ask := AsyncMock(side_effect=lookups._ask))
 
     heads = asyncio.gather(*(eu.head(APP, name) for name in (UNKNOWN, digest, UNKNOWN)))

@@ -238,7 +238,7 @@ class Authenticator(Protocol):
         """Return the caller, with the permissions that are in force in the cluster now.
 
         `is_repeat` means that the request was authenticated before, and is not counted against rate limits again.
-        `continues_upload` means that the header has opened the request's upload, so its token may have expired.
+        `continues_upload` means that the header was valid when the work began, so its token may have expired.
         Without `counts_anonymous`, rate limits do not apply to a request that lacks valid credentials.
 
         Raises:

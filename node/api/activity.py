@@ -13,6 +13,7 @@ from node.http.cycle import RequestCycle
 from node.http.head import RequestHead
 from node.http.request import Receive, Scope, Send
 from node.http.writer import SocketWriter
+from node.telemetry.waits import waiters
 
 TOUCH_SECONDS = 0.5
 
@@ -65,7 +66,7 @@ class ClientActivity:
 
     def _expire(self) -> None:
         self._is_fresh = False
-        if self._in_flight:
+        if self._in_flight or waiters.total():
             self._touch()
 
 

@@ -143,7 +143,10 @@ async def serve(launch: ProcessSpec) -> None:
         else:
             health.registry = "draining"
         gateway.services.stop_streams()
-        clean = await asyncio.gather(*(http_server.drain(config.supervisor.drain_seconds) for http_server in servers))
+        drains = asyncio.gather(*(http_server.drain(config.supervisor.drain_seconds) for http_server in servers))
+        if not superseded.is_set():  # This runs after the drains have begun, so each refusal closes its connection.
+            asyncio.get_running_loop().call_soon(upload_queue.stop_holding)
+        clean = await drains
         log.info("gateway_stopped", extra={"clean": all(clean)})
 
 

@@ -97,6 +97,7 @@ class RequestCycle:
         "aborted",
         "buffered_bytes",
         "expected_bytes",
+        "has_client_eof",
         "head_bytes",
         "in_use_bytes",
         "keep_alive",
@@ -127,6 +128,7 @@ class RequestCycle:
         self.response_started = False
         self.response_complete = False
         self.aborted = False  # Nothing more can be received or sent.
+        self.has_client_eof = False  # The client has closed its side, and has probably left.
         self.buffered_bytes = 0
         self.in_use_bytes = 0  # Bytes given to the application. They count as in use until it calls `receive` again.
         self.expected_bytes = expected_bytes
@@ -180,6 +182,7 @@ class RequestCycle:
     def on_client_eof(self) -> bool:
         """Handle the client's half-close. Return whether the request is complete and can still get a response."""
         self.keep_alive = False
+        self.has_client_eof = True
         self._probes_left = MAX_PROBES
         if not self.request_complete:
             self.fail()

@@ -75,7 +75,7 @@ class LoadCheck:
         self._delays.append(delay_seconds)
         waits.publish_waiters()
         waiters = [waits.waiters[reason] for reason in WaitReason]
-        longest_wait_seconds = waits.longest_wait_seconds()
+        longest_wait_seconds = max(map(waits.longest_wait_seconds, WaitReason))
         offset = gateway_number % MAX_GATEWAYS * _SLOT.size
         _SLOT.pack_into(self._memory, offset, clock.monotonic(), min(self._delays), longest_wait_seconds, *waiters)
 

@@ -12,6 +12,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple
 
+from cachetools import FIFOCache
+
 from consensus.model.projects import project_of
 from consensus.system import clock
 from consensus.system.hold import Hold, current_hold
@@ -26,7 +28,7 @@ from node.load.messages import Arrived, Event, Left, ManifestArrived, PlaceKey, 
 from node.load.queue import UploadQueue
 from node.runtime.fair_share import PerClientUsage
 from node.runtime.shared_tick import until_shared_tick
-from node.telemetry.waits import WaitReason
+from node.telemetry.waits import WaitReason, longest_wait_seconds
 
 TICK_SECONDS = 0.1  # The interval of the measurements, while the gateway has uploads or waiting requests.
 CALM_REPORT_TICKS = 5  # While no upload waits on the node, reports are this far apart.
@@ -36,7 +38,8 @@ DELAY_WEIGHT = 0.3  # Of the latest sample in the moving average.
 MIN_BYTES_PER_TICK = 128 * 1024
 MIN_SLOW_SECONDS = 0.15
 SLOW_ROUNDS = 30
-MAX_COUNTED_SECONDS = 5.0  # For each request. A few huge layers must not keep all other pushes waiting.
+MAX_COUNTED_SECONDS = 5.0  # For each upload. Huge layers and endless chunks must not keep other pushes waiting.
+MAX_REMEMBERED_UPLOADS = 20_000
 MANIFEST_WEIGHT = 3  # A manifest, with its copies and its log entries, counts as this many uploads.
 TURN = "meridian.turn"  # The key of a `Turn` in the ASGI scope of a request that waited before it had a task.
 NO_TURN = "this region is busy with other pushes. Retry: the upload keeps its place in the queue."
@@ -104,6 +107,8 @@ class GatewayQueue:
         self._held_by_project = PerClientUsage()
         self._running: set[CountedUpload] = set()
         self._between_requests: dict[str, CountedUpload] = {}  # By upload ID, while they count.
+        self._open_uploads = FIFOCache[str, CountedUpload](MAX_REMEMBERED_UPLOADS)  # Those too, and older ones.
+        self._is_stopping = False
         self._events: list[Event] = []
         self._turns_received = 0
         self._has_node_waiters = False
@@ -174,8 +179,10 @@ class GatewayQueue:
         After a turn, the caller must call `end_request`.
 
         Raises:
-            NodeBusy: too many requests are waiting.
+            NodeBusy: too many requests are waiting, or the gateway is stopping.
         """
+        if self._is_stopping:
+            raise NodeBusy("this node is busy and is stopping. Retry, or use another region.")
         place = _place_of(request)
         if not may_take_more(self._held_by_share.get(place.share), len(self._held), self._max_waiting):
             raise NodeBusy("this region is busy, and too many uploads are already waiting. Retry shortly.")
@@ -191,11 +198,19 @@ class GatewayQueue:
             self._report_soon()
         return held
 
+    def stop_holding(self) -> None:
+        """Refuse the waiting uploads, and further ones that would wait. A gateway that stops could not finish them."""
+        self._is_stopping = True
+        for waiter in list(self._held.values()):
+            waiter.held.end()
+
     @contextmanager
     def started_upload(self, request: Request, upload_id: str) -> Iterator[CountedUpload]:
         """Count an upload during a further request, which never waits."""
-        upload = CountedUpload(request)
         self._between_requests.pop(upload_id, None)
+        earlier = self._open_uploads.pop(upload_id, None)
+        age_seconds = earlier.age_seconds if earlier else 0.0
+        upload = CountedUpload(request, age_seconds=age_seconds, counts=age_seconds < MAX_COUNTED_SECONDS)
         self._running.add(upload)
         self._keep_ticking()
         try:
@@ -210,8 +225,7 @@ class GatewayQueue:
         """
         if repository and not self._held_by_project.get(project_of(repository)):
             return False
-        oldest = next(iter(self._held.values()), None)
-        return oldest is not None and clock.monotonic() - oldest.turn.arrived_at >= BUSY_WAIT_SECONDS
+        return bool(self._held) and longest_wait_seconds(WaitReason.UPLOAD) >= BUSY_WAIT_SECONDS
 
     @contextmanager
     def manifest(self, request: Request) -> Iterator[Callable[[], Awaitable[None]]]:
@@ -265,7 +279,9 @@ class GatewayQueue:
         self._running.remove(upload)
         if upload.upload_id:
             upload.request = None
-            self._between_requests[upload.upload_id] = upload
+            self._open_uploads[upload.upload_id] = upload
+            if upload.age_seconds < MAX_COUNTED_SECONDS:
+                self._between_requests[upload.upload_id] = upload
         else:
             self._add_event(Progressed(_place_of(request), _connection_of(request)))
             self._report_soon()

@@ -141,9 +141,15 @@ class UploadOrder[R: Hashable]:
 
     def take_next(self, full_backlogs: frozenset[str], *, may_start_push: bool) -> list[R]:
         """Remove and return the requests that start next, if there are any that wait for no full backlog."""
-        ready = [place for place in self._started_places if place.is_ready(full_backlogs) and place.has_priority]
-        if may_start_push and not ready:
-            ready = [place for place in self._waiting_places if place.is_ready(full_backlogs)]
+        started = [place for place in self._started_places if place.is_ready(full_backlogs) and place.has_priority]
+        return self.take_new(full_backlogs) if may_start_push and not started else self._take_first(started)
+
+    def take_new(self, full_backlogs: frozenset[str]) -> list[R]:
+        """Do the same as `take_next`, but leave out the started pushes that would go first."""
+        ready = [place for place in self._waiting_places if place.is_ready(full_backlogs) and not place.has_priority]
+        return self._take_first(ready)
+
+    def _take_first(self, ready: list[_Place[R]]) -> list[R]:
         if not ready:
             return []
         place = min(ready, key=_Place.rank)

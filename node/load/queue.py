@@ -13,7 +13,7 @@ from node.load.order import UploadOrder
 from node.telemetry import metrics
 
 SILENT_SECONDS = 2.0  # A gateway with uploads reports far more often. One that hangs must not block the others.
-MAX_PAUSE_SECONDS = 2.0  # Between two turns. Manifests and started uploads never wait, and could keep the limit full.
+MAX_PAUSE_SECONDS = 2.0  # Between two new pushes. Manifests and started uploads never wait, and can fill the limit.
 
 
 @dataclass(eq=False, slots=True)
@@ -41,7 +41,7 @@ class UploadQueue:
         self.limit = UploadLimit()
         self._order = UploadOrder[tuple[Subscription, int]]()
         self._gateways: list[Subscription] = []
-        self._paused_at = clock.monotonic()  # The time of the last turn, or the last time at which nothing waited.
+        self._paused_at = clock.monotonic()  # When a new push last had its chance, or nothing waited.
 
     def subscribe(self, on_update: Callable[[Update], None]) -> Subscription:
         """Add a gateway. `on_update` must not call the queue."""
@@ -87,11 +87,16 @@ class UploadQueue:
             self._order.withdraw((gateway, number))
 
     def _take_next(self, uploads: int, full_backlogs: frozenset[str], now: float) -> list[tuple[Subscription, int]]:
-        may_start_push = uploads < self.limit.value or now - self._paused_at > MAX_PAUSE_SECONDS
-        if not may_start_push and uploads >= self.limit.value + ONE_PUSH:  # A started push gets room to finish.
+        if now - self._paused_at > MAX_PAUSE_SECONDS:
+            self._paused_at = now
+            started = self._order.take_next(full_backlogs, may_start_push=False)
+            return started + self._order.take_new(full_backlogs)
+        if uploads >= self.limit.value + ONE_PUSH:  # A started push gets room to finish.
             return []
+
+        may_start_push = uploads < self.limit.value
         requests = self._order.take_next(full_backlogs, may_start_push=may_start_push)
-        if requests:
+        if requests and may_start_push:
             self._paused_at = now
         return requests
 

@@ -45,6 +45,7 @@ from node.registry.upload_retries import (
     yield_if_stalled,
 )
 from node.storage.base import require_not_erased
+from node.telemetry.waits import WaitReason, waiting
 from replication.stores import BlobStore, StoreError, Upload, UploadBusy, UploadNotFound, UploadStore, owner_of
 
 LOCK_WAIT_SECONDS = 5.0  # Long enough for a stalled request to release the upload.
@@ -133,10 +134,13 @@ class UploadService:
         """Hold the request while the node or the client is at its limit of open uploads. Raises TooManyUploads."""
         self._check_store()
         owner = self._upload_ids.owner(client)
-        while refusal := await self._check_open_uploads(owner):
-            if disconnected.done() or not remaining_hold():
-                raise refusal
-            await asyncio.wait([disconnected], timeout=min(_ROOM_POLL_SECONDS, remaining_hold()))
+        if not await self._check_open_uploads(owner):
+            return
+        with waiting(WaitReason.UPLOAD):
+            while refusal := await self._check_open_uploads(owner):
+                if disconnected.done() or not remaining_hold():
+                    raise refusal
+                await asyncio.wait([disconnected], timeout=min(_ROOM_POLL_SECONDS, remaining_hold()))
 
     async def begin(
         self,

@@ -80,10 +80,14 @@ LOOP_DELAY_SECONDS = Histogram(
     process=("gateway", "metadata", "replicator", "maintenance"),
 )
 UPLOAD_LIMIT = Gauge(
-    "meridian_upload_limit", "The limit on the uploads in progress, as of the last time that an upload waited."
+    "meridian_upload_limit",
+    "The uploads that the node works on at once. It adapts this to its load while uploads wait.",
 )
 QUEUE_WAITING = Gauge(
-    "meridian_queue_waiting", "Requests that are waiting for their turn, by queue.", "queue", summed=True
+    "meridian_queue_waiting",
+    "Requests that are waiting for their turn, by queue: upload, pull, cold_blob or upstream.",
+    "queue",
+    summed=True,
 )
 QUEUE_WAIT_SECONDS = Histogram(
     "meridian_queue_wait_seconds",

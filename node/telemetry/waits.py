@@ -16,6 +16,9 @@ if TYPE_CHECKING:
     from prometheus_client import Histogram
 
 
+RETRY_SECONDS = 3.0  # A wait that has ended still counts for this long, because its retry starts from zero.
+
+
 class WaitReason(StrEnum):
     """The queue in which a request waits. The values are used as metric labels."""
 
@@ -26,7 +29,8 @@ class WaitReason(StrEnum):
 
 
 waiters = Counter[WaitReason]()  # The number of requests that are waiting now.
-_started_at: dict[Wait, float] = {}  # Of each of them. The oldest is first.
+_started_at = {reason: dict["Wait", float]() for reason in WaitReason}  # Of each of them. The oldest is first.
+_longest_ended: dict[WaitReason, tuple[float, float]] = {}  # The end and the seconds of a recent wait.
 
 
 class Wait:
@@ -36,13 +40,23 @@ class Wait:
 
     def __init__(self, reason: WaitReason) -> None:
         self._reason = reason
-        _started_at[self] = clock.monotonic()
+        _started_at[reason][self] = clock.monotonic()
         waiters[reason] += 1
 
     def end(self) -> None:
         """Record the duration of the wait. Call this once."""
-        waiters[self._reason] -= 1
-        _durations(self._reason).observe(clock.monotonic() - _started_at.pop(self))
+        reason = self._reason
+        now = clock.monotonic()
+        seconds = now - _started_at[reason].pop(self)
+        waiters[reason] -= 1
+        _durations(reason).observe(seconds)
+        if seconds >= _recent_seconds(reason, now):
+            _longest_ended[reason] = (now, seconds)
+
+
+def _recent_seconds(reason: WaitReason, now: float) -> float:
+    ended_at, seconds = _longest_ended.get(reason, (now, 0.0))
+    return seconds if 0 <= now - ended_at < RETRY_SECONDS else 0.0
 
 
 @cache
@@ -60,10 +74,12 @@ def waiting(reason: WaitReason) -> Iterator[None]:
         wait.end()
 
 
-def longest_wait_seconds() -> float:
-    """Return how long the oldest waiting request has waited, or 0 if there is none."""
+def longest_wait_seconds(reason: WaitReason) -> float:
+    """Return the longest current or recent wait in a queue, or 0 if no request is waiting there."""
+    if not waiters[reason]:
+        return 0.0
     now = clock.monotonic()
-    return now - next(iter(_started_at.values()), now)
+    return max(now - next(iter(_started_at[reason].values())), _recent_seconds(reason, now))
 
 
 def publish_waiters() -> None:

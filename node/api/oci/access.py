@@ -38,7 +38,8 @@ async def authorize(
 ) -> None:
     """Set the request's caller, and check that it may perform the action on the request's repository.
 
-    `reference` is the last argument in the request's path. With `is_repeat`, rate limits do not count it again.
+    `reference` is the last argument in the request's path. `is_repeat` is for a request that has waited since its
+    first check. Rate limits do not count it again, and its token may have expired meanwhile.
 
     Raises:
         AccessDenied, RateLimited, RegistryError: the request must be refused.
@@ -49,7 +50,7 @@ async def authorize(
         header,
         request.address,
         is_blob_pull=request.route == "blob",
-        continues_upload=continues_upload,
+        continues_upload=continues_upload or is_repeat,
         is_repeat=is_repeat,
     )
     if request.repository:

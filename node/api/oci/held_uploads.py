@@ -71,12 +71,13 @@ class HeldUploads:
         return True
 
     def _end(self, cycle: RequestCycle, request: Request, turn: Turn) -> None:
-        if turn.upload.has_waited:
+        if turn.upload.has_waited and not cycle.has_client_eof:  # Nobody would continue that upload.
             cycle.scope[TURN] = turn
             task = TaskContext().run(cycle.start)
             task.add_done_callback(lambda _: self._queue.end_request(turn.upload, request))
             return
 
+        self._queue.end_request(turn.upload, request)
         request.status = CLIENT_CLOSED_REQUEST
         if not cycle.aborted:
             response = error_response(request, NodeBusy(NO_TURN))

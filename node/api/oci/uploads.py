@@ -10,7 +10,8 @@ from functools import partial
 
 from consensus.errors import InvalidName
 from consensus.model.names import Digest, RepositoryName
-from node.api.oci.access import reauthenticate, requester_of
+from node.access import Action
+from node.api.oci.access import authorize, requester_of
 from node.api.oci.blobs import blob_location
 from node.api.oci.context import Context
 from node.api.oci.ranges import parse_content_range
@@ -48,8 +49,8 @@ async def post_upload(context: Context, request: Request, repository: Repository
     registry = context.registry
     await registry.uploads.wait_for_room(request.sender, request.disconnected())
     async with registry.upload_queue.new_upload(request, partial(registry.backlogs.of, repository)) as counted:
-        if counted.has_waited:
-            await reauthenticate(context.access.authenticator, request)
+        if counted.has_waited:  # The caller may have lost its access meanwhile.
+            await authorize(context.access.authenticator, request, Action.PUSH, "", is_repeat=True)
         progress = await _start_upload(context, request, repository, digest, length)
         if progress:
             counted.upload_id = progress.signed_id

@@ -44,7 +44,8 @@ PROGRESS_SECONDS = 0.05  # The pause between two questions about the progress, w
 IDLE_PROGRESS_SECONDS = 0.5
 IDLE_SECONDS = 10.0  # A gateway forgets an upload that has not grown for this long.
 KEEP_SECONDS = 1.0
-TARGETS_SECONDS = 30.0  # For this long, the queue of uploads expects a repository's copies to go to the same members.
+TARGETS_SECONDS = 120.0  # For this long, the queue of uploads expects a repository's copies to go to the same members.
+MAX_REMEMBERED_TARGETS = 8192  # Repositories.
 ADOPTION_SECONDS = 3.0  # The longest wait of a response until the members know which blob the upload has become.
 
 
@@ -184,7 +185,9 @@ class UploadFollowers:
         self._targets = targets
         self._backlogs: dict[str, _Backlog] = {}  # By repository.
         self._tasks: set[asyncio.Task[None]] = set()
-        self.recent_targets = TTLCache[RepositoryName, list[str]](MAX_FOLLOWED, TARGETS_SECONDS, clock.monotonic)
+        self.recent_targets = TTLCache[RepositoryName, list[str]](
+            MAX_REMEMBERED_TARGETS, TARGETS_SECONDS, clock.monotonic
+        )
 
     def listener_for(self, repository: RepositoryName, signed_id: str, wait: PushWait) -> FollowedUpload | None:
         """Start to have an upload followed, unless it already is. Return None if too many are."""
@@ -233,6 +236,7 @@ class UploadFollowers:
             with tracing.child_span("announce upload", parent), suppress(StateRejected, sqlite.Error):
                 while chosen := await self._choose(repository, wait, asked, failed):
                     asked.update(member.name for member in chosen)
+                    self.recent_targets[RepositoryName(repository)] = sorted(asked - failed)
                     copies = (_Copy(self._cluster, repository, signed_id, upload, member) for member in chosen)
                     results = await asyncio.gather(*(map(self._run, copies)))
                     if all(results):

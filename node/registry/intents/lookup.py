@@ -117,7 +117,9 @@ class IntentLookup:
             return result
 
         names = [repository.value for repository in repositories if repository]
-        if is_optional and len(names) == len(repositories) and any(map(self._is_busy, names)):
+        # The own holder can raise an error, which must not reach the other lookups of a batch.
+        may_join_batch = is_optional and len(names) == len(repositories) and not any(map(self._is_own, holders))
+        if may_join_batch and any(map(self._is_busy, names)):
             await result_of(self._join_batch(None, holders, [digest]))
             await read_again()
         else:

@@ -305,6 +305,15 @@ async def writer_token(paths: Paths) -> dict[str, str]:
     return await paths.node.bearer(await paths.node.robot("pusher", "writer", "a"), "repository:a:pull,push")
 
 
+async def send_held_upload(paths: Paths) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+    token = (await writer_token(paths))["authorization"]
+    url = paths.server.client.base_url
+    reader, writer = await asyncio.open_connection(url.host, url.port)
+    writer.write(f"POST {UPLOADS} HTTP/1.1\r\nhost: registry\r\nauthorization: {token}\r\n\r\n".encode())
+    await until(lambda: waiters[WaitReason.UPLOAD])
+    return reader, writer
+
+
 @pytest.mark.usefixtures("full_backlog", "short_hold")
 async def test_upload_is_held_and_refused_without_the_application(paths: Paths) -> None:
     token = await writer_token(paths)
@@ -334,13 +343,32 @@ async def test_held_upload_is_authorized_at_its_turn_and_counted_once(
     await until(lambda: not paths.node.services.registry.upload_queue._running)
 
 
+@pytest.mark.parametrize("headers", [{}, {"meridian-explain": "0"}], ids=["without a task", "in the application"])
+async def test_token_may_expire_while_its_upload_waits(
+    paths: Paths, full_backlog: ExitStack, monkeypatch: pytest.MonkeyPatch, headers: dict[str, str]
+) -> None:
+    token = await writer_token(paths)
+    held = asyncio.create_task(paths.send(UPLOADS, token | headers, "POST"))
+    await until(lambda: waiters[WaitReason.UPLOAD])
+    advance_wall_clock(monkeypatch, paths.node.services.config.auth.token_seconds)
+    full_backlog.close()
+    assert (await held).status_code == 202
+    assert (await paths.send(UPLOADS, token | headers, "POST")).status_code == 401
+
+
+async def test_client_that_has_closed_its_side_opens_no_upload(paths: Paths, full_backlog: ExitStack) -> None:
+    reader, writer = await send_held_upload(paths)
+    writer.write_eof()
+    await paths.send("/v2/", None)  # The server has then seen the end of the input.
+    full_backlog.close()
+    assert b"HTTP/1.1 429 " in await reader.read()
+    writer.close()
+    assert not paths.node.services.registry.upload_queue._running
+
+
 @pytest.mark.usefixtures("full_backlog")
 async def test_held_upload_leaves_the_queue_with_its_client(paths: Paths) -> None:
-    token = (await writer_token(paths))["authorization"]
-    url = paths.server.client.base_url
-    _, writer = await asyncio.open_connection(url.host, url.port)
-    writer.write(f"POST {UPLOADS} HTTP/1.1\r\nhost: registry\r\nauthorization: {token}\r\n\r\n".encode())
-    await until(lambda: waiters[WaitReason.UPLOAD])
+    _, writer = await send_held_upload(paths)
     writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
     writer.transport.abort()
     await until(lambda: not waiters[WaitReason.UPLOAD])

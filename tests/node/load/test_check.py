@@ -28,6 +28,18 @@ async def test_check_adds_up_the_waits_of_all_gateways_and_forgets_a_silent_one(
     assert not reader.is_busy()
 
 
+@on_virtual_time
+async def test_node_stays_busy_when_all_waiting_requests_are_refused_and_repeated(tmp_path):
+    load = LoadCheck(tmp_path / "load", 1)
+    with waiting(WaitReason.UPLOAD):
+        await asyncio.sleep(20)
+    with waiting(WaitReason.UPLOAD):
+        load.publish(0, 0.0)
+        assert load.outcome().cause == "busy, with 1 new upload waiting, the oldest for 20 s"
+    load.publish(0, 0.0)
+    assert load.outcome() == PASSED
+
+
 def test_only_a_lasting_delay_of_the_event_loop_counts(tmp_path):
     load = LoadCheck(tmp_path / "load", 1)
     causes = []

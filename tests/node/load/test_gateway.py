@@ -17,7 +17,7 @@ from node.errors import NodeBusy
 from node.http.errors import ClientClosedRequest
 from node.load import limit, queue
 from node.load.check import BUSY_WAIT_SECONDS
-from node.load.gateway import GatewayQueue
+from node.load.gateway import CountedUpload, GatewayQueue
 from node.load.ipc import share_queue
 from node.runtime.shared_tick import until_shared_tick
 from node.telemetry import waits
@@ -158,6 +158,43 @@ async def test_requests_that_never_wait_cannot_keep_all_new_uploads_waiting(late
         await asyncio.sleep(1)
         async with asyncio.timeout(3 * queue.MAX_PAUSE_SECONDS + 1 / CAPACITY):
             assert await node.push(0, "b/app")
+
+
+@on_virtual_time
+async def test_started_pushes_of_other_projects_do_not_take_every_turn_while_the_limit_is_full(late_loop):
+    async def layer_after_layer(project):
+        while True:
+            await node.upload(project, f"{project}/app")
+
+    async with two_gateways() as node, in_background(layer_after_layer("a")), in_background(layer_after_layer("b")):
+        await asyncio.sleep(1)
+        node.gateways[0]._running.add(CountedUpload(request_of(), weight=100, age_seconds=-600))
+        await asyncio.sleep(1)
+        async with asyncio.timeout(3 * queue.MAX_PAUSE_SECONDS):
+            await node.upload("quiet", "c/app")
+
+
+@on_virtual_time
+async def test_upload_in_endless_small_chunks_stops_counting():
+    async with two_gateways() as node:
+        gateway = node.gateways[0]
+        counts = []
+        for _ in range(8):
+            with gateway.started_upload(request_of(), "id") as upload:
+                upload.upload_id = "id"
+                counts.append(gateway._count_uploads())
+                await asyncio.sleep(1.1)
+    assert counts == [1, 1, 1, 1, 1, 0, 0, 0]
+
+
+@on_virtual_time
+async def test_stopping_gateway_refuses_its_waiting_uploads_at_once():
+    async with two_gateways() as node:
+        node.full.add("writes")
+        asyncio.get_running_loop().call_later(3, node.gateways[0].stop_holding)
+        with pytest.raises(NodeBusy):
+            await node.upload("token")
+    assert node.hold_seconds == pytest.approx([3, 0, 0, 0, 0])
 
 
 @on_virtual_time

@@ -17,8 +17,10 @@ from consensus.model.rules import QUOTA_KIND
 from consensus.state.read.view import ReadTxn
 from node.access import ALL_REPOSITORIES, Action, Caller
 from node.registry import uploads
+from node.telemetry.waits import WaitReason, waiters
 from tests.support.consensus.images import resource
 from tests.support.gateway.node import InProcessNode, error_code, image, in_process_node
+from tests.support.waiting import until
 
 BASE = "http://registry"
 UNKNOWN = "sha256:" + "0" * 64
@@ -305,6 +307,7 @@ async def test_upload_beyond_the_open_upload_limit_waits_for_room(data_dir: Path
         location = await node.start_upload("a")
         held = asyncio.create_task(node.client.post("/v2/a/blobs/uploads/"))
         assert (await patch(node, location, ONE))[0] == 202
+        await until(lambda: waiters[WaitReason.UPLOAD] == 1)
         assert not held.done()
         await node.client.delete(location)
         assert (await held).status_code == 202

@@ -29,6 +29,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
+from statistics import fmean
 
 import uvloop
 
@@ -75,6 +76,7 @@ class Scenarios:
         self._options = options = run.options
         self._setup = Setup(options.registry, options.plain, options.regions, options.engine, options.no_tls)
         self._capacities: dict[Setup, float] = {self._setup: options.capacity} if options.capacity else {}
+        self._speeds: dict[Setup, float] = {}
         self._completed_shares: dict[Setup, float] = {}
 
     def run(self, name: str) -> None:
@@ -106,10 +108,13 @@ class Scenarios:
             warm_image = uvloop.run(warm_up(site))
             if setup not in self._capacities:
                 seconds = self._options.scale * CAPACITY_SECONDS
-                with monitoring(site):  # Its requests take CPU time during the scenarios too.
+                with monitoring(site) as seen:  # Its requests take CPU time during the scenarios too.
                     self._capacities[setup] = uvloop.run(measure_capacity(site, warm_image, seconds))
+                self._speeds[setup] = fmean(seen.speeds)
             print(f"{name}, {setup}: C is {self._capacities[setup]:.2f} images a second", flush=True)
-            yield pushes.Load(site, warm_image, self._capacities[setup], self._options.scale)
+            yield pushes.Load(
+                site, warm_image, self._capacities[setup], self._options.scale, self._speeds.get(setup, 0)
+            )
 
     def _burst(self, setup: Setup) -> None:
         with self._load("burst", setup) as load, ExitStack() as stack:

@@ -21,6 +21,7 @@ from node.health.checks import Check
 
 PROBE_TIMEOUT_SECONDS = 5.0
 _USAGE_SECONDS = 5.0
+_SPEED_SECONDS = 0.5
 _CLUSTER_STATUS_SECONDS = 5.0
 _NOTABLE_INFO_EVENTS = ("lease_ended", "push_has_one_copy")
 
@@ -43,6 +44,7 @@ class Observations:
         unready: The failed requests for /readyz.
         faults: The failed health checks, and the members that the cluster's status showed as down or unreachable.
         logged: The notable log records, by their event and their reason.
+        speeds: Samples of the machine's speed, in runs of a fixed piece of work per second of CPU time.
     """
 
     usage: list[Usage] = field(default_factory=list)
@@ -50,6 +52,7 @@ class Observations:
     slowest_probe_seconds: float = 0.0
     faults: list[str] = field(default_factory=list)
     logged: Counter[tuple[str, str]] = field(default_factory=Counter)
+    speeds: list[float] = field(default_factory=list)
 
     def count_logged(self, *events: str) -> int:
         return sum(count for (event, _), count in self.logged.items() if event in events)
@@ -76,6 +79,7 @@ def monitoring(site: Site) -> Iterator[Observations]:
     limits = httpx.Limits(max_keepalive_connections=0)  # Like a real probe, each request must first be accepted.
     with httpx.Client(timeout=PROBE_TIMEOUT_SECONDS, limits=limits, trust_env=False, verify=NO_TLS) as client:
         steps: list[tuple[Callable[[], None], float]] = [(sample_usage, _USAGE_SECONDS)]
+        steps.append((partial(_sample_speed, seen), _SPEED_SECONDS))
         steps += [(partial(_probe, client, name, node, seen), 1.0) for name, node in site.nodes.items()]
         if len(site.nodes) > 1:
             steps.append((partial(_check_members, next(iter(site.nodes.values())), seen), _CLUSTER_STATUS_SECONDS))
@@ -92,6 +96,13 @@ def monitoring(site: Site) -> Iterator[Observations]:
     sample_usage()
     for node, offset in log_starts.items():
         seen.logged.update(_notable_records(node, offset))
+
+
+def _sample_speed(seen: Observations) -> None:
+    """The speed of a virtual machine can halve within a run, when other machines use the same cores and caches."""
+    started = time.thread_time()
+    json.loads(json.dumps({str(number): [number] for number in range(1000)}))
+    seen.speeds.append(1 / (time.thread_time() - started))
 
 
 def _probe(client: httpx.Client, name: str, node: NodeProcess, seen: Observations) -> None:

@@ -8,6 +8,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
+from statistics import fmean
 
 import httpx
 
@@ -42,12 +43,16 @@ _BACKLOG_AGES = ("meridian_single_copy_age_seconds", "meridian_policy_backlog_ag
 
 @dataclass(frozen=True)
 class Load:
-    """A warmed-up site and its capacity in images per second. `scale` multiplies durations and counts."""
+    """A warmed-up site and its capacity in images per second. `scale` multiplies durations and counts.
+
+    `speed` is that of the machine while the capacity was measured, or 0 if it was not.
+    """
 
     site: Site
     warm_image: LoadImage
     capacity: float
     scale: float
+    speed: float = 0.0
 
     def describe(self, scenario: str) -> str:
         return (
@@ -112,10 +117,11 @@ async def lasting(load: Load) -> Result:
 
     rate = sum(push.is_completed and push.arrived + push.seconds <= end for push in pushes) / seconds
     slowest_other = duration(others, 1)
+    completed = f"{rate / load.capacity:.2f} C"
+    if load.speed:
+        completed += f", while the machine ran at {fmean(seen.speeds) / load.speed:.2f} of the speed at which it gave C"
     results = [
-        Verdict(
-            "at least 0.85 C of images are completed", rate >= 0.85 * load.capacity, f"{rate / load.capacity:.2f} C"
-        ),
+        Verdict("at least 0.85 C of images are completed", rate >= 0.85 * load.capacity, completed),
         verdicts.memory_is_level(seen.usage, seconds),
         webhook,
         await asyncio.to_thread(records.check_audit, load.site, pushes, traffic.group(PULLS)),

@@ -75,7 +75,7 @@ class StateWatch:
     ) -> None:
         self.leadership = LeaderStatus()
         self.calm_interval_seconds = interval_seconds
-        self._is_busy = is_busy
+        self.is_busy = is_busy
         self._source = source
         self._state_dir = state_dir
         self._leadership_changes = 0
@@ -134,7 +134,7 @@ class StateWatch:
     @property
     def interval_seconds(self) -> float:
         """The shortest time between two wake-ups. On a busy node it is longer, so that jobs work in larger batches."""
-        return BUSY_INTERVAL_SECONDS if self._is_busy() else self.calm_interval_seconds
+        return BUSY_INTERVAL_SECONDS if self.is_busy() else self.calm_interval_seconds
 
     def versions(self, topics: Collection[Topic]) -> dict[Topic, object]:
         """Return the current version of each topic. Those in the state are None until the state exists."""

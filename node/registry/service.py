@@ -8,6 +8,7 @@ authorize the request (`node.registry.checks`).
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -89,6 +90,9 @@ class UploadFollowing(CopyTargets, Protocol):
     def listener_for(self, repository: RepositoryName, signed_id: str, wait: PushWait) -> UploadListener | None:
         """Return the listener of an upload whose push will wait for copies, or None if it is not followed."""
 
+    def batch_while(self, has_waiting_uploads: Callable[[str], bool]) -> None:
+        """Leave the small blobs of a repository to its manifest while the function returns true for it."""
+
 
 @dataclass(frozen=True, slots=True)
 class UnrecordedBlob:
@@ -145,6 +149,8 @@ class Registry:
         self._long_checks = FairQueue(1)
         self.backlogs = UploadBacklogs(remote.followers if remote else None)
         self.upload_queue = GatewayQueue(self.backlogs.full, config.limits)
+        if remote:
+            remote.followers.batch_while(self.upload_queue.is_busy)
         self._blobs = blobs
         self._remote_blobs = remote.blobs if remote else None
         self._remote = remote

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Collection, Coroutine
+from collections.abc import Callable, Collection, Coroutine
 from contextlib import nullcontext, suppress
 from typing import Any
 
@@ -211,6 +211,10 @@ class UploadFollowers:
             names = self.recent_targets[repository] = [member.name for member in chosen]
         return names
 
+    def batch_while(self, has_waiting_uploads: Callable[[str], bool]) -> None:
+        """Leave the small blobs of a repository to its manifest while the function returns true for it."""
+        self._targets.has_waiting_uploads = has_waiting_uploads
+
     def full_targets(self) -> list[str]:
         """Return the members whose backlog of copies is full."""
         return [name for name, load in self._targets.loads.items() if load.backlog.is_full()]
@@ -319,6 +323,8 @@ class _Copy:
         """Have the member store the blob that the upload has become, for as long as that makes progress."""
         blob = self.upload.blob
         if blob is None:
+            return True
+        if blob.size_bytes < MIN_MULTIPART_BYTES and targets.copies_with_manifest(self.member, self._repository):
             return True
         if blob.size_bytes >= MIN_MULTIPART_BYTES:
             adoption = await self._announce(UnrecordedBlob.of(blob))  # The member keeps what it has received.

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import defaultdict
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import asynccontextmanager
 from contextvars import Context
 from dataclasses import dataclass, field
@@ -56,6 +56,7 @@ class PushTargets:
         self._cluster = cluster
         self._this_member = cluster.this_member
         self.loads = defaultdict[str, TargetLoad](TargetLoad)  # By member.
+        self.has_waiting_uploads: Callable[[str], bool] = lambda _: False  # See `GatewayQueue.is_busy`.
         self._probes: dict[str, asyncio.Task[None]] = {}
         self._unreachable: set[str] = set()
         self._sends_ended = 0
@@ -105,6 +106,10 @@ class PushTargets:
     def max_sent_bytes(self, member: ClusterMember) -> int:
         """Return the size up to which a blob is sent to a member, and not fetched by it."""
         return MAX_SENT_NEAR_BYTES if self._this_member.is_near(member.name) else MAX_SENT_BYTES
+
+    def copies_with_manifest(self, member: ClusterMember, repository: str) -> bool:
+        """Return whether the small blobs of a push go to a member in one request, which costs less CPU time."""
+        return self._this_member.is_near(member.name) and self.has_waiting_uploads(repository)
 
     @asynccontextmanager
     async def sending(self, digest: Digest) -> AsyncIterator[None]:

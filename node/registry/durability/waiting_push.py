@@ -25,13 +25,21 @@ from node.errors import NodeBusy, WriteQuorumNotMet
 from node.registry.durability.targets import PushTargets, bandwidth_limit, is_limited
 from node.registry.manifest_push import PushCopies
 from node.registry.policy import MAX_SENT_BYTES, PushWait
-from node.schemas.replication import MAX_DIGESTS, MAX_WAIT_SECONDS, KeepRequest, KeepResponse, UnrecordedBlob
+from node.schemas.replication import (
+    MAX_BODY_BYTES,
+    MAX_DIGESTS,
+    MAX_WAIT_SECONDS,
+    KeepRequest,
+    KeepResponse,
+    UnrecordedBlob,
+)
 from replication.durability.quorum import UNRESPONSIVE_SECONDS, QuorumCandidate, WriteQuorum
 from replication.placement.planner import ClusterMember, Layout
 
 ONE_COPY = "some layers are in only one store until they have been copied"
 MAX_MEMBER_REQUESTS = 2  # Per push and member, at the same time. More would time out before they had fetched anything.
 MAX_SENT_TOTAL_BYTES = 128 * 1024  # Of the blobs within one request.
+MAX_BATCHED_BYTES = MAX_BODY_BYTES * 3 // 8  # The same on a busy node. Base64 and 1,000 digests need the rest.
 WAIT_FRACTION = 0.25  # The longest wait of one request, as a fraction of the deadline of a rule.
 RESPONSE_MARGIN_SECONDS = 1.0  # Allowed for a response, in addition to the requested wait.
 
@@ -299,12 +307,15 @@ class WaitingPush:
         if not is_first or member.store == own.store_id or is_limited(self._layout, own.region, member.region):
             return []
 
+        is_batched = self._targets.copies_with_manifest(member, self._repository)
+        max_bytes = MAX_BATCHED_BYTES if is_batched else MAX_SENT_BYTES
+        max_total_bytes = MAX_BATCHED_BYTES if is_batched else MAX_SENT_TOTAL_BYTES
         chosen = []
         total_bytes = 0
         for digest in digests:
             blob = self._blobs[digest]
-            is_new = blob.unrecorded is not None and blob.size_bytes <= MAX_SENT_BYTES
-            if is_new and total_bytes + blob.size_bytes <= MAX_SENT_TOTAL_BYTES:
+            is_new = blob.unrecorded is not None and blob.size_bytes <= max_bytes
+            if is_new and total_bytes + blob.size_bytes <= max_total_bytes:
                 chosen.append(digest)
                 total_bytes += blob.size_bytes
         return chosen

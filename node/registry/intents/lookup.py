@@ -30,7 +30,8 @@ OPTIONAL_SECONDS = 4.0  # How long an optional lookup waits for a holder.
 PROBE_SECONDS = 1.0  # The pause between attempts to reach a holder that did not answer in that time.
 # On a busy node, optional lookups wait this long for others and share one request. Each client of a burst asks for its
 # blobs before it enters the queue of uploads, so these lookups would otherwise use the CPU time that pushes need.
-BATCH_SECONDS = 1.0
+OPTIONAL_BATCH_SECONDS = 2.0
+BATCH_SECONDS = 1.0  # For the other lookups.
 MAX_BATCH_LOOKUPS = 256
 MAX_SINGLE_LOOKUPS = 8  # Per holder. Further reads share a request too, as when a rollout pulls through a cache.
 
@@ -118,7 +119,7 @@ class IntentLookup:
 
         names = [repository.value for repository in repositories if repository]
         # The own holder can raise an error, which must not reach the other lookups of a batch.
-        may_join_batch = is_optional and len(names) == len(repositories) and not any(map(self._is_own, holders))
+        may_join_batch = is_optional and len(names) == len(repositories) and self._are_remote(holders)
         if may_join_batch and any(map(self._is_busy, names)):
             await result_of(self._join_batch(None, holders, [digest]))
             await read_again()
@@ -244,6 +245,9 @@ class IntentLookup:
         """Stop trying to reach the holders that did not answer."""
         await _cancel([*self._probes.values(), *self._batch_requests])
 
+    def _are_remote(self, holders: Collection[AskedMember]) -> bool:
+        return all(holder.member != self._holder.member for holder in holders) and bool(self._cluster.others)
+
     def _is_own(self, holder: AskedMember) -> bool:
         return holder.member == self._holder.member or not self._cluster.others  # A standalone node can be renamed.
 
@@ -307,7 +311,7 @@ class IntentLookup:
         return batch.request
 
     async def _send_batch(self, key: str | None, batch: _Batch) -> None:
-        await asyncio.sleep(BATCH_SECONDS)
+        await asyncio.sleep(OPTIONAL_BATCH_SECONDS if key is None else BATCH_SECONDS)
         if self._batches.get(key) is batch:
             del self._batches[key]
         holders = [AskedMember(member, tuple(intents)) for member, intents in batch.intents.items()]

@@ -33,7 +33,7 @@ MAX_SPARE_FILES = 256
 
 _PENDING = ".pending"
 _REFUSED = ".refused"
-_NEW_MS = 2000
+_NEW_MS = 10_000  # On a busy node, the manifest that carries a record comes several seconds later.
 _MAX_FIELD_BYTES = 768
 
 

@@ -35,7 +35,7 @@ from node.runtime.shared_tick import until_shared_tick
 from replication.stores import StoreError
 
 BATCH_SECONDS = 1.0  # How long the record of an upload waits for its manifest, and for other records.
-BUSY_BATCH_SECONDS = 8.0  # Manifests come later on a busy node, which can least afford further log entries.
+BUSY_BATCH_SECONDS = 7.0  # More. Manifests come later on a busy node, which can least afford further log entries.
 MAX_PENDING = 1024  # Per gateway. Further blobs wait for the log.
 MAX_PENDING_PER_SHARE = 256
 CLOSE_SECONDS = 3.0  # The time that a stopping gateway spends on its records and its member's intents.
@@ -273,11 +273,15 @@ class IntentWriter:
     async def _commit_batch(self, intent: str) -> None:
         """Commit those records of the next BATCH_SECONDS that no manifest has carried to the log by then."""
         with suppress(TimeoutError):
-            async with asyncio.timeout(BUSY_BATCH_SECONDS if self._is_busy() else BATCH_SECONDS):
+            async with asyncio.timeout(BATCH_SECONDS):
                 await self._closing.wait()
+        batch = self._batches.pop(intent)  # The records of a later push get their own time.
         if self._is_busy():
+            with suppress(TimeoutError):
+                async with asyncio.timeout(BUSY_BATCH_SECONDS):
+                    await self._closing.wait()
             await until_shared_tick()
-        await self._commit(intent, self._batches.pop(intent))
+        await self._commit(intent, batch)
 
     async def _commit(self, intent: str, batch: list[PendingRecord]) -> None:
         """Commit records. That can take any time. Until it is done, they use quota and count against the limits."""

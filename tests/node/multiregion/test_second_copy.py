@@ -189,3 +189,18 @@ async def test_small_layers_travel_within_the_request_for_their_copies(cluster, 
         assert await push(eu, layer) == ""
         assert await names_with(layer, us) == ["us"]
         assert "peer_blob" not in peer_routes(eu)
+
+
+@on_uvloop
+async def test_busy_gateway_sends_the_small_layers_of_a_push_to_a_near_member_in_one_request(cluster, monkeypatch):
+    monkeypatch.setattr("node.cluster.this_member.ThisMember.is_near", lambda *_: True)
+    monkeypatch.setattr("node.load.gateway.GatewayQueue.is_busy", lambda *_: True)
+    monkeypatch.setattr("node.runtime.shared_tick.TICK_MS", 1)
+    monkeypatch.setattr("node.registry.intents.writer.BATCH_SECONDS", 600)
+    async with default_cluster(cluster) as (eu, us, _):
+        layers = [noise(size_bytes, "batched") for size_bytes in (50_000, 100_000, 200_000)]
+        for content in (b"opens an intent", EMPTY, *layers):
+            await eu.push(content)
+        assert "warning" not in (await put_manifest(eu, image(*layers), "v1")).headers
+        assert [await names_with(layer, us) for layer in layers] == [["us"]] * 3
+        assert (peer_routes(us).count("keep"), "peer_blob" in peer_routes(eu)) == (1, False)

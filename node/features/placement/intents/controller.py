@@ -17,6 +17,7 @@ from node.registry.intents.holder import IntentHolder
 
 IDLE_SECONDS = 30.0  # An intent ends when it has not been used for this long.
 ROUND_SECONDS = 2.0  # The pause between rounds while the member has intents.
+BUSY_ROUND_SECONDS = 10.0  # Manifests come later on a busy node, and save an entry by carrying the records.
 MAX_COMMITS = 64  # At a time.
 
 
@@ -71,7 +72,7 @@ async def keep_intents(context: ControllerContext) -> None:
     new_intents = context.watch(partial(newest_intent_index, member=context.config.node.name))
     while True:
         if await intents_controller.run_round():
-            await asyncio.sleep(ROUND_SECONDS)
+            await asyncio.sleep(BUSY_ROUND_SECONDS if context.state_watch.is_busy() else ROUND_SECONDS)
         else:
             await new_intents.wait()
 

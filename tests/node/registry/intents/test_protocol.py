@@ -130,8 +130,9 @@ async def test_manifest_may_overtake_the_record_of_its_blob(
     assert (await put_image(ap, layer)).status_code == 201
 
 
+@pytest.mark.parametrize("pause_seconds", [0, 6], ids=["calm", "busy"])
 async def test_parallel_uploads_and_their_manifest_take_two_entries(
-    cluster: SharedLogCluster, monkeypatch: pytest.MonkeyPatch
+    cluster: SharedLogCluster, monkeypatch: pytest.MonkeyPatch, pause_seconds: int
 ) -> None:
     """They are the first blob with the intent, and the manifest with the other blobs."""
     monkeypatch.setattr(writer, "BATCH_SECONDS", 3600.0)
@@ -140,6 +141,8 @@ async def test_parallel_uploads_and_their_manifest_take_two_entries(
     applied_before = cluster.state.applied()
 
     _, *layers = await asyncio.gather(*(ap.upload(APP, content) for content in (b"{}", b"1", b"2", b"3", b"4", b"5")))
+    manifest_ms = clock.wall_ms() + 1000 * pause_seconds
+    monkeypatch.setattr(clock, "wall_ms", lambda: manifest_ms)
     assert (await put_image(ap, *layers)).status_code == 201
     assert cluster.state.applied() - applied_before == 2
     holder = ap.registry.intents.holder
@@ -476,7 +479,7 @@ async def test_lookups_of_a_busy_member_share_one_request_and_miss_nothing(
     digest = await ap.upload(APP, b"layer")
     eu = cluster.members["eu"]
     lookups = eu.registry.intents.lookup
-    monkeypatch.setattr(lookup, "BATCH_SECONDS", 0.05)
+    monkeypatch.setattr(lookup, "OPTIONAL_BATCH_SECONDS", 0.05)
     monkeypatch.setattr(lookups, "_is_busy", lambda _: True)
     monkeypatch.setattr(lookups, "_ask", ask := AsyncMock(side_effect=lookups._ask))
 

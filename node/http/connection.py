@@ -449,6 +449,7 @@ class HttpConnection(asyncio.BufferedProtocol):
         is_empty_post = cycle.expected_bytes == 0 and cycle.scope["method"] == "POST"
         if fast_path and is_empty_post and self.writer.is_idle and fast_path.try_hold(cycle):
             self.server.held.add(self)
+            self.writer.release_tls_buffer()
         else:
             cycle.start()
 

@@ -24,6 +24,7 @@ from socket import AF_UNIX, IPPROTO_TCP, MSG_MORE, SOL_SOCKET, TCP_INFO, socket
 
 from consensus.system import linux
 from node.http.batch import Batch
+from node.runtime import malloc
 
 # Smaller pieces cost more CPU time. Larger ones save none, and OpenSSL keeps their buffer until the connection closes.
 TLS_PIECE_BYTES = 256 * 1024
@@ -89,6 +90,15 @@ class SocketWriter:
         """Whether the transport is writable and its buffer is empty."""
         transport = self._transport
         return not (self._pending or self.is_full or transport.get_write_buffer_size() or transport.is_closing())
+
+    def release_tls_buffer(self) -> None:
+        """Free the memory of a connection that is about to wait, without closing it.
+
+        uvloop gives each TLS connection 256 KiB to receive into, which hold nothing between two reads. On a busy
+        gateway those are pages that uploads have used, so they are resident.
+        """
+        if protocol := self.has_tls and self._transport.get_extra_info("uvloop.sslproto"):
+            malloc.discard_pages(protocol.get_buffer(0))
 
     def write(self, content: bytes) -> None:
         """Write a response with the next batch. The caller must first check `is_idle`.

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import ctypes
 import gc
+import mmap
 import os
 from typing import BinaryIO
 
@@ -27,6 +28,7 @@ _M_MMAP_THRESHOLD = -3
 _MMAP_THRESHOLD_BYTES = 2 * 1024 * 1024
 _M_ARENA_MAX = -8
 _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
+_madvise = ctypes.CDLL(None).madvise
 
 
 def use_one_arena() -> None:
@@ -61,6 +63,14 @@ async def trim_periodically() -> None:
                 baseline_bytes = _resident_bytes(statm)
             else:
                 baseline_bytes = min(baseline_bytes, resident_bytes)
+
+
+def discard_pages(buffer: memoryview) -> None:
+    """Return the whole pages of a writable buffer to the operating system. They read as zeros afterwards."""
+    address = ctypes.addressof(ctypes.c_char.from_buffer(buffer))
+    start = address + -address % _PAGE_BYTES
+    length = (address + len(buffer) - start) // _PAGE_BYTES * _PAGE_BYTES
+    _madvise(ctypes.c_void_p(start), ctypes.c_size_t(max(length, 0)), mmap.MADV_DONTNEED)
 
 
 def freeze_startup_objects() -> None:

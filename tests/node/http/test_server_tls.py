@@ -2,11 +2,13 @@
 
 import asyncio
 import contextlib
+import mmap
 import socket
 import ssl
 import tracemalloc
 from collections.abc import AsyncIterator
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -206,3 +208,23 @@ async def test_handshake_issues_no_session_tickets(tmp_path: Path) -> None:
         await client.send(GET)
         await client.read_response()  # Tickets would precede the response.
         assert not client.writer.get_extra_info("ssl_object").session.has_ticket
+
+
+@on_manual_clock
+async def test_held_request_gives_up_the_receive_buffer_and_the_connection_goes_on(tmp_path: Path) -> None:
+    held = []
+    async with serving(tmp_path) as (service, client):
+        await until(lambda: service.server.connections)
+        (connection,) = service.server.connections
+        buffer = connection.writer._transport.get_extra_info("uvloop.sslproto").get_buffer(0)
+        buffer[:] = b"x" * len(buffer)
+        service.server.fast_path = Mock(try_respond=lambda *_: False, try_hold=lambda cycle: not held.append(cycle))
+
+        await client.send(b"POST /echo HTTP/1.1\r\nHost: here\r\nContent-Length: 0\r\n\r\n")
+        await until(lambda: held)
+        assert bytes(buffer).count(0) >= len(buffer) - 2 * mmap.PAGESIZE
+
+        held[0].start()
+        assert (await client.read_response()).status == 200
+        await client.send(GET)
+        assert (await client.read_response()).status == 200

@@ -32,7 +32,7 @@ from consensus.state.read.rules.history_usage import HistoryUsage
 from consensus.system import clock, heartbeats
 from consensus.system.overload import OverloadDetector
 from consensus.system.tasks import first_error
-from consensus.version import MAX_CLUSTER_VERSION, PULLS_AND_TRANSFERS_VERSION, RELEASE
+from consensus.version import MAX_CLUSTER_VERSION, RELEASE
 
 DEFAULT_KEEP_BYTES = 256 * 1024 * 1024
 DEFAULT_CHECKPOINT_SECONDS = 300.0
@@ -200,8 +200,7 @@ class Replica:
 
         if command.since > self.cluster_version:
             await self._require_cluster_version(command)
-        if self.cluster_version < PULLS_AND_TRANSFERS_VERSION:
-            actor = actor.without_key()
+        actor = actor.for_version(self.cluster_version)
 
         async with self._queue.admit(command, actor):
             envelope = Envelope(proposer, sequence, acknowledged, clock.cluster_ms(), command, actor, self._region)

@@ -28,6 +28,7 @@ UPGRADES: dict[int, tuple[str, ...]] = {
         "CREATE INDEX evidence_events_by_time ON evidence_events (time_ms)",
     ),
     20: ("CREATE TABLE event_keys (cursor INTEGER PRIMARY KEY, key TEXT NOT NULL) STRICT",),
+    21: (),
 }
 
 

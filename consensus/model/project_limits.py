@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from consensus.model.manifest import MAX_INTEGER
 from consensus.model.projects import project_of
 from consensus.model.rules import DefaultQuota, ProjectSettings, Quota
 
@@ -32,6 +33,10 @@ class QuotaLimits(NamedTuple):
     max_tags: int | None = None
     max_repositories: int | None = None
     max_metadata_bytes: int | None = None
+
+    def for_undo(self) -> QuotaLimits:
+        """Return the limits for the undo of a deletion, which are twice as high."""
+        return QuotaLimits(*(None if limit is None else min(2 * limit, MAX_INTEGER) for limit in self))
 
 
 def creator_quota(account: str) -> str:

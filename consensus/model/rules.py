@@ -41,7 +41,7 @@ TagChange = Literal["create", "move", "delete"]
 
 _NUMBER = "(0|[1-9][0-9]{0,17})"
 _IDENTIFIERS = r"[0-9A-Za-z-]+(?:\.[0-9A-Za-z-]+)*"
-_VERSION = re.compile(rf"v?{_NUMBER}\.{_NUMBER}\.{_NUMBER}((?:-{_IDENTIFIERS})?(?:_{_IDENTIFIERS})?)")
+_VERSION = re.compile(rf"v?{_NUMBER}\.{_NUMBER}\.{_NUMBER}(?:-({_IDENTIFIERS}))?(?:_{_IDENTIFIERS})?")
 _ATTACHMENT = re.compile(r"sha256-([0-9a-f]{64})(\..+)?")
 _EPOCH = datetime.fromtimestamp(0, UTC)
 
@@ -194,7 +194,7 @@ class Violation(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_de
     """A change that the resource named `rule` forbids. It has no text, because it becomes part of the state.
 
     For a quota, `usage` is the amount before the change, and `needed` is the increase. For the kind "project", `rule`
-    is the name of a project that must exist and does not.
+    is the name of a project that must exist and does not. With `is_undo`, `limit` is the higher one for an undo.
     """
 
     kind: Literal["move", "delete", "name", "bytes", "tags", "repositories", "metadata", "project", "residency"]
@@ -204,21 +204,22 @@ class Violation(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_de
     usage: int = 0
     needed: int = 0
     limit: int = 0
+    is_undo: bool = False
 
 
 class Version(NamedTuple):
-    """A semantic version (semver.org). `suffix` is the pre-release or build part with its separator, or ""."""
+    """A semantic version (semver.org). Build metadata is left out, because it does not affect precedence."""
 
     major: int
     minor: int
     patch: int
-    suffix: str
+    pre_release: str
 
 
 def parse_version(tag: str) -> Version | None:
     """Parse a tag such as `1.2.3` or `v1.2.3-rc.1`. Tags cannot contain `+`, so Helm writes `_` in its place."""
     match = _VERSION.fullmatch(tag)
-    return Version(int(match[1]), int(match[2]), int(match[3]), match[4]) if match else None
+    return Version(int(match[1]), int(match[2]), int(match[3]), match[4] or "") if match else None
 
 
 def attachment_subject(tag: str) -> Digest | None:

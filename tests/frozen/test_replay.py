@@ -41,11 +41,13 @@ NEWER_KINDS = {
         "JobAccount",
         "DrillSkip",
         "KeyReplacement",
+        "Handover",
+        "OutboundPause",
         "RegionWarming",
         "RemovalVerification",
         "StoreOutage",
     },
-    "rc3": set(),
+    "rc3": {"Handover", "OutboundPause"},
 }
 
 

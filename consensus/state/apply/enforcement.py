@@ -4,7 +4,8 @@ A command that adds content or changes tags runs in a savepoint. `tags.write_tag
 forbidden change, and the usage of quotas is compared when the command has finished. In both cases its writes are
 rolled back. A command is thus judged by its net effect, and one that lowers the usage is never refused.
 
-No quota refuses the undo of a deletion, because users are promised that they can undo it. It adds no blob to any store.
+Users are promised that they can undo a deletion, which adds no blob to any store. An undo may therefore reach twice a
+quota, which covers any one deletion. No quota refuses that of an administrator.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ from consensus.state.commands.intents import RecordFirstBlob, RecordPendingBlobs
 from consensus.state.commands.manifests import PutManifest
 from consensus.state.read.rules import quotas
 from consensus.state.read.rules.limits import QuotaState, limits_on, project_exists
-from consensus.version import UNDO_OVER_QUOTA_VERSION
+from consensus.version import BOUNDED_UNDO_VERSION, UNDO_OVER_QUOTA_VERSION
 
 
 def apply_within_rules(
@@ -43,7 +44,8 @@ def apply_within_rules(
 
     projects = ctx.project_limits()
     is_undo = ctx.cluster_version >= UNDO_OVER_QUOTA_VERSION and history.undoes_deletion(ctx, command)
-    limited = [] if is_undo else targets
+    is_unlimited = is_undo and (ctx.actor.is_administrator or ctx.cluster_version < BOUNDED_UNDO_VERSION)
+    limited = [] if is_unlimited else targets
     before = [quota for target in limited for quota in limits_on(ctx.connection, projects, target, ctx.actor.name)]
     records = command.pending if isinstance(command, PutManifest | RecordPendingBlobs) else ()
     saved = ctx.last_event, ctx.catalog_mod_index
@@ -51,7 +53,7 @@ def apply_within_rules(
     ctx.enforces_tag_rules = True
     try:
         result = handler(ctx, command)
-        violation = _missing_project(ctx, projects, targets) or _first_excess(ctx, before)
+        violation = _missing_project(ctx, projects, targets) or _first_excess(ctx, before, is_undo=is_undo)
         violation = violation or residency_violation(ctx, records)
     except TagRuleBroken as error:
         violation = error.violation
@@ -82,11 +84,12 @@ def _final_upload(command: Command) -> RecordBlobs | None:
     return command if isinstance(command, RecordBlobs) else None
 
 
-def _first_excess(ctx: ApplyContext, before: list[QuotaState]) -> Violation | None:
+def _first_excess(ctx: ApplyContext, before: list[QuotaState], *, is_undo: bool) -> Violation | None:
     for quota in dict.fromkeys(before):  # The repositories of one project usually have the same limits.
         after = quotas.usage(ctx.connection, quota.name)
-        if violation := quotas.excess(quota.name, quota.limits, quota.usage, after):
-            return violation
+        limits = quota.limits.for_undo() if is_undo else quota.limits
+        if violation := quotas.excess(quota.name, limits, quota.usage, after):
+            return replace(violation, is_undo=is_undo)
     return None
 
 

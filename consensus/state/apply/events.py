@@ -8,7 +8,7 @@ from consensus.state.apply.context import ApplyContext, LastEvent
 from consensus.state.commands.usage import DAY_MS
 from consensus.state.read.drills import drill_using
 from consensus.state.read.events import EventType, chain_hash
-from consensus.version import PULLS_AND_TRANSFERS_VERSION, SCHEDULED_DRILLS_VERSION
+from consensus.version import HASHED_KEY_VERSION, PULLS_AND_TRANSFERS_VERSION, SCHEDULED_DRILLS_VERSION
 
 _MAX_ADJUSTMENT_MS = 60_000  # See `event_time`. The state depends on this value, so it must never change.
 _PROBE_TYPES = (EventType.MANIFEST_PUSHED, EventType.MANIFEST_DELETED, EventType.TAG_SET, EventType.TAG_DELETED)
@@ -61,11 +61,13 @@ def record(  # noqa: PLR0913
     head = (cursor, ctx.index, time_ms, event_type.value, actor, address, ctx.region)
     head_fields = (*head, name, tag)
     tail_fields = (resource, detail, other_repository, changes)
-    event_hash = chain_hash(last_hash, (*head_fields, digest or "", previous or "", *tail_fields))
+    key = ctx.actor.key if is_by_proposer else ""
+    hashed_key = (key,) if ctx.cluster_version >= HASHED_KEY_VERSION else ()
+    event_hash = chain_hash(last_hash, (*head_fields, digest or "", previous or "", *tail_fields, *hashed_key))
     packed = (digest.packed if digest else b"", previous.packed if previous else b"")
     ctx.write(_INSERT, *head_fields, *packed, *tail_fields, event_hash)
-    if is_by_proposer and ctx.actor.key:
-        ctx.write("INSERT INTO event_keys (cursor, key) VALUES (?, ?)", cursor, ctx.actor.key)
+    if key:
+        ctx.write("INSERT INTO event_keys (cursor, key) VALUES (?, ?)", cursor, key)
     ctx.changes_bytes += len(changes)
     ctx.last_event = LastEvent(cursor, time_ms, event_hash)
 

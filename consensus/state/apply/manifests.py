@@ -240,7 +240,7 @@ def put_manifest(ctx: ApplyContext, command: PutManifest) -> CommandResult:
         mod_index = ctx.index  # Helm's next request can reach any member, and depends on this column.
 
     target = StoredRepository(repository, command.repository)
-    tag_indexes = [tags.write_tag(ctx, target, tag, command.digest) for tag in tag_rows]
+    tag_indexes = [tags.set_tag(ctx, target, tag, command.digest) for tag in tag_rows]
     return ctx.done(max(mod_index, references.mod_index, *tag_indexes), created=created)
 
 

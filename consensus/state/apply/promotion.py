@@ -193,7 +193,7 @@ def _write(ctx: ApplyContext, image: Promotion, plan: PromotionPlan) -> None:
         (tag,) = tags.find_tags(ctx, repository, [name])
         tags.write_tag(ctx, target, tag, tag.digest or digest, detail, other_repository=source)
     for tag in tags.find_tags(ctx, repository, image.tags):
-        tags.write_tag(ctx, target, tag, image.digest, detail, other_repository=source)
+        tags.set_tag(ctx, target, tag, image.digest, detail, other_repository=source)
 
 
 class _Planner:

@@ -124,7 +124,7 @@ class _Remover:
     def remove_tag(self, tag: tags.TagRow) -> None:
         tags.write_tag(self._ctx, self._repository, tag, None, self._reason, is_expiry=True)
         if tag.digest and (subject := attachment_subject(tag.name)):
-            self._ctx.write(_REMEMBER_ATTACHMENT, tag.name, tag.digest.packed, self._id, subject.packed)
+            remember_attachment(self._ctx, self._id, subject.packed, tag.digest.packed, tag.name)
 
     def remove_tag_if_unused(self, name: Tag, digest: Digest, planned_index: int) -> None:
         """Remove a tag unless it has changed since the plan, or its subject, a rule or a pin keeps it."""
@@ -142,7 +142,7 @@ class _Remover:
     def remove_manifest(self, digest: Digest, manifest: _Manifest) -> None:
         manifests.remove_manifest(self._ctx, self._repository, manifest.content, digest, self._reason)
         if manifest.subject:
-            self._ctx.write(_REMEMBER_ATTACHMENT, "", digest.packed, self._id, manifest.subject)
+            remember_attachment(self._ctx, self._id, manifest.subject, digest.packed)
 
     def is_needed(self, digest: Digest, manifest: _Manifest) -> bool:
         """Return whether a tag, an index, its subject or a pin keeps a manifest."""
@@ -194,6 +194,11 @@ class _Remover:
         if attachment_subject(tag) is None:
             return False
         return not reachability.is_ordinary_image(self._ctx.connection, self._id, tag, target)
+
+
+def remember_attachment(ctx: ApplyContext, repository: int, subject: bytes, attachment: bytes, tag: str = "") -> None:
+    """Let an attachment come back with its subject, if that is deleted. The digests are packed."""
+    ctx.write(_REMEMBER_ATTACHMENT, tag, attachment, repository, subject)
 
 
 def delete_image(ctx: ApplyContext, command: DeleteImage) -> CommandResult:

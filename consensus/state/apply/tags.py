@@ -1,4 +1,4 @@
-"""Reading and writing tags while a command is applied. Every change to a tag goes through `write_tag`."""
+"""Reading and writing tags while a command is applied. Every change of a target goes through `write_tag`."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ from consensus.state.read.events import EventType
 from consensus.state.read.rows import select_in
 from consensus.state.read.rules.tag_rules import ChangedTag, check_digest_tag
 from consensus.state.read.tombstones import TAG
+from consensus.version import REPEATED_TAG_VERSION
 
 # The marks of a change by the mirror of another registry, in its event and in the actor of the tag, which outlives it.
 MIRRORED_DETAIL = "mirrored"
@@ -34,6 +35,10 @@ _REMEMBER_TAG = (
     " source_ms FROM tags WHERE repository = ? AND name = ?"
 )
 _SET_SOURCE_TIME = "UPDATE tags SET source_ms = ?, mod_index = ? WHERE repository = ? AND name = ?"
+_SET_AGAIN = (
+    "UPDATE tags SET mod_index = ?, time_ms = ?, actor = ?, set_index = NULL, source_ms = NULL"
+    " WHERE repository = ? AND name = ?"
+)
 _MAX_SOURCE_SKEW_MS = 60_000  # A source time that is further in the future is unusable.
 # The third value is the change in the number of tags.
 _TOUCH_REPOSITORY = (
@@ -131,8 +136,7 @@ def write_tag(
     if subject := attachment_subject(tag.name):
         ctx.write(_FORGET_ATTACHMENT, subject.packed, repository.id, tag.name)  # A rollback must not undo this change.
     if target:
-        actor = ctx.actor.name + (MIRRORED_SUFFIX if ctx.actor.is_mirror else "")
-        ctx.write(_SET, repository.id, tag.name, ctx.index, time_ms, actor, target.packed)
+        ctx.write(_SET, repository.id, tag.name, ctx.index, time_ms, _setter(ctx), target.packed)
         _write_source_time(ctx, repository.id, tag, target)
     else:
         if tag.digest:
@@ -156,6 +160,34 @@ def write_tag(
         other_repository=other_repository,
     )
     return ctx.index
+
+
+def set_tag(
+    ctx: ApplyContext,
+    repository: StoredRepository,
+    tag: TagRow,
+    target: Digest,
+    detail: str = "",
+    *,
+    other_repository: str = "",
+) -> int:
+    """Write a tag that a client has named, as `write_tag` does.
+
+    A tag that already has the target becomes the newest one, without an event. A copy from another registry does not
+    have that effect, because the source's times order its tags.
+    """
+    is_copy = ctx.actor.source_time is not None or ctx.actor.is_mirror
+    if tag.digest != target or is_copy or ctx.cluster_version < REPEATED_TAG_VERSION:
+        return write_tag(ctx, repository, tag, target, detail, other_repository=other_repository)
+
+    time_ms = events.event_time(ctx)
+    ctx.write(_SET_AGAIN, ctx.index, time_ms, _setter(ctx), repository.id, tag.name)
+    ctx.write(_TOUCH_REPOSITORY, time_ms, ctx.index, 0, repository.id)
+    return ctx.index
+
+
+def _setter(ctx: ApplyContext) -> str:
+    return ctx.actor.name + (MIRRORED_SUFFIX if ctx.actor.is_mirror else "")
 
 
 def _kind_of_change(tag: TagRow, target: Digest | None) -> TagChange:

@@ -12,7 +12,7 @@ from msgspec import Meta
 from consensus.model.manifest import MAX_INTEGER
 from consensus.model.names import Digest, RepositoryName, StoreId, Tag
 from consensus.model.rules import Violation
-from consensus.version import INITIAL_CLUSTER_VERSION
+from consensus.version import BOUNDED_UNDO_VERSION, INITIAL_CLUSTER_VERSION, PULLS_AND_TRANSFERS_VERSION
 
 MAX_COMMAND_BYTES = 128 * 1024  # For the commands of pushes, which must not delay each other on a slow link.
 MAX_BULK_COMMAND_BYTES = 1_000_000  # For an administrator's atomic changes. This fits in one IPC message.
@@ -111,6 +111,7 @@ class Actor(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaul
     `share` is the share of the log that the command uses, and is empty for the registry's own commands.
     `cheap_only` makes a command fail with TOO_COSTLY if its size does not bound its cost (see `Cost`).
     `key` is the id of the robot key or personal access token with which the client logged in.
+    `is_administrator` is set for an administrator's request to the management API.
     """
 
     name: Annotated[str, Meta(pattern=r"^[^\x00-\x1f]{1,255}\Z")]
@@ -120,10 +121,14 @@ class Actor(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaul
     share: Annotated[str, Meta(pattern=r"^[ -~]{0,280}\Z")] = ""
     cheap_only: bool = False
     key: OptionalLabel = ""
+    is_administrator: bool = False
 
-    def without_key(self) -> Actor:
-        """Return the actor in the form that releases before PULLS_AND_TRANSFERS_VERSION can decode."""
-        return msgspec.structs.replace(self, key="")
+    def for_version(self, cluster_version: int) -> Actor:
+        """Return the actor without the fields that a release with this cluster version cannot decode."""
+        if cluster_version >= BOUNDED_UNDO_VERSION:
+            return self
+        key = self.key if cluster_version >= PULLS_AND_TRANSFERS_VERSION else ""
+        return msgspec.structs.replace(self, key=key, is_administrator=False)
 
 
 SYSTEM = Actor("system")

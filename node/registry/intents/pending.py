@@ -26,6 +26,7 @@ from consensus.state.commands.base import Actor
 from consensus.state.commands.codec import decode_command, encode_command
 from consensus.state.commands.intents import PendingBlob, RecordPendingBlobs
 from consensus.system import atomic_file, clock, directories, disk, entropy
+from consensus.version import INITIAL_CLUSTER_VERSION
 
 DIRECTORY = "intents"
 SPARE_DIRECTORY = "intents.spare"
@@ -95,7 +96,8 @@ class PendingRecords:
     def add(self, pending: PendingBlob, actor: Actor) -> PendingRecord:
         """Durably store a record. Raises FileNotFoundError if its intent has been closed."""
         path = self._new_path(pending, _PENDING)
-        actor = actor.without_key()  # The record of a blob has no event, and must survive the rollback of an upgrade.
+        # The record of a blob has no event, and must survive the rollback of an upgrade.
+        actor = actor.for_version(INITIAL_CLUSTER_VERSION)
         stored = _StoredRecord(encode_command(RecordPendingBlobs((pending,))), actor, clock.wall_ms())
         self._reuse_spare(path + atomic_file.TEMPORARY_SUFFIX)
         atomic_file.put(path, msgspec.msgpack.encode(stored))

@@ -58,7 +58,8 @@ def test_first_rule_by_name_refuses_a_change(repository: str, tag: str, change: 
 
 def test_parse_version() -> None:
     assert parse_version("v1.20.3") == Version(1, 20, 3, "")
-    assert parse_version("0.0.0-rc.1_build") == Version(0, 0, 0, "-rc.1_build")
+    assert parse_version("0.0.0-rc.1_build") == Version(0, 0, 0, "rc.1")
+    assert parse_version("1.4.0_up2") == Version(1, 4, 0, "")
     assert not any(map(parse_version, ("1.2", "01.2.3", "1.2.3.4", "1.2.3-", "V1.2.3", f"1.2.{'9' * 19}")))
     assert not any(map(parse_version, ("1.2.3-..", "1.2.3__", "1.2.3-a_b_c")))
 

@@ -56,7 +56,9 @@ def cursors(batch: EventBatch) -> tuple[list[int], int, bool]:
 def assert_chained(state: Timeline, previous_hash: bytes) -> None:
     changes = dict(state.read(lambda txn: txn.query("SELECT cursor, changes FROM events")))
     for event in state.events():
-        text = "\n".join(map(str, (*event[:-1], changes[event.cursor])))
+        is_before_upgrade = event.type == "cluster.upgraded"
+        key = () if is_before_upgrade else ("",)
+        text = "\n".join(map(str, (*event[:-1], changes[event.cursor], *key)))
         assert event.hash == hashlib.sha256(previous_hash + text.encode()).digest()
         previous_hash = event.hash
 

@@ -13,7 +13,7 @@ from consensus.db.reader import open_reader
 from consensus.log.port import Entry
 from consensus.model.manifest import OCI_INDEX, OCI_MANIFEST, ManifestFacts
 from consensus.model.names import Digest, RepositoryName, Tag
-from consensus.state.commands.base import Command, CommandResult, Envelope, ResultStatus
+from consensus.state.commands.base import SYSTEM, Command, CommandResult, Envelope, ResultStatus
 from consensus.state.commands.blobs import BlobDescriptor, RecordBlobs
 from consensus.state.commands.codec import encode
 from consensus.state.commands.images import RemovalStep, RemoveImages
@@ -80,11 +80,13 @@ class ImageNode(StateNode):
         super().__init__(directory)
         self.connection = open_reader(directory)
         self.now_ms = 1
+        self.actor = SYSTEM
 
     def propose(self, command: Command) -> CommandResult:
         """Apply a command, and return its result."""
         index = self.state.applied + 1
-        return self.state.apply([Entry(index, encode(Envelope(1, index, index - 1, self.now_ms, command)))])[0]
+        envelope = Envelope(1, index, index - 1, self.now_ms, command, self.actor)
+        return self.state.apply([Entry(index, encode(envelope))])[0]
 
     def run(self, *commands: Command) -> None:
         """Apply commands that must succeed. The blobs of each manifest are recorded first."""

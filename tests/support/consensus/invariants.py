@@ -10,6 +10,7 @@ from consensus.model import globs
 from consensus.model.names import Digest
 from consensus.state.commands.codec import decode_result
 from consensus.system import sqlite
+from consensus.version import HASHED_KEY_VERSION
 
 _VIOLATION_QUERIES = {
     "a referenced blob is linked to the repository": """
@@ -268,6 +269,12 @@ def _check_event_chain(connection: sqlite.Connection) -> None:
     """Assert that the events are in log order, that their cursors have no gaps, and that their hashes form a chain."""
     rows = connection.execute("SELECT * FROM events ORDER BY cursor").fetchall()
     assert rows, "the anchor of the hash chain is missing"
+    has_keys = connection.execute("SELECT 1 FROM sqlite_schema WHERE name = 'event_keys'").fetchall()
+    keys = dict(connection.execute("SELECT cursor, key FROM event_keys")) if has_keys else {}
+    upgrades = connection.execute("SELECT cursor, detail FROM events WHERE type = 'cluster.upgraded'").fetchall()
+    (version,) = connection.execute("SELECT cluster_version FROM meta").fetchone()
+    from_older = [cursor for cursor, detail in upgrades if int(detail.split()[1]) < HASHED_KEY_VERSION]
+    last_without_key = max(from_older, default=0) if version >= HASHED_KEY_VERSION else rows[-1][0]
     for (last_cursor, last_entry, *_, last_hash), (*fields, event_hash) in pairwise(rows):
         cursor, entry = fields[:2]
         assert cursor == last_cursor + 1, f"event {cursor} follows event {last_cursor}"
@@ -275,6 +282,8 @@ def _check_event_chain(connection: sqlite.Connection) -> None:
         texts = [
             str(Digest.from_bytes(each) if isinstance(each, bytes) else each) if each != b"" else "" for each in fields
         ]
+        if cursor > last_without_key:
+            texts.append(keys.get(cursor, ""))
         assert hashlib.sha256(last_hash + "\n".join(texts).encode()).digest() == event_hash, f"wrong hash at {cursor}"
 
 

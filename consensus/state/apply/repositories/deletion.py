@@ -11,8 +11,8 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from consensus.model.names import Digest, Tag
-from consensus.model.rules import PINS_BY_REPOSITORY
-from consensus.state.apply import events, history, manifests, resources, tags
+from consensus.model.rules import PINS_BY_REPOSITORY, attachment_subject
+from consensus.state.apply import events, history, manifests, removal, resources, tags
 from consensus.state.apply.context import ApplyContext, StoredRepository, find_content, find_repository
 from consensus.state.apply.repositories.descriptions import write_texts
 from consensus.state.commands.base import CommandResult, ResultReason
@@ -20,10 +20,13 @@ from consensus.state.commands.images import RemovalStep, RestoreImages
 from consensus.state.commands.repositories import DeleteRepository, RestoreRepository
 from consensus.state.read.catalog import RepositoryTexts, read_texts
 from consensus.state.read.events import EventType
+from consensus.version import REPOSITORY_ATTACHMENTS_VERSION
 
 BATCH_SIZE = 100  # Tags and manifests. All other writes wait for a batch.
 BATCH_BYTES = 64 * 1024  # A batch ends once its manifests have this size, which bounds their references.
 MAX_SCANNED_EVENTS = 50_000
+MAX_SUBJECT_DEPTH = 3  # As in the countersignature of the signature of an image's SBOM.
+MAX_ATTACHMENT_TAGS = 100  # For each subject.
 
 _SELECT = (
     "SELECT id, repository, last_cursor, time_ms, is_open, tags, manifests, description, readme"
@@ -37,6 +40,11 @@ _TAGS = (
 _MANIFESTS = (
     "SELECT content, digest, size_bytes FROM manifests CROSS JOIN contents ON id = content WHERE repository = ?"
     " ORDER BY content DESC LIMIT ?"
+)
+_SUBJECT = "SELECT subject FROM manifests WHERE content = ? AND repository = ?"
+_DELETED_ATTACHMENT_TAGS = (
+    "SELECT tag, digest FROM events INDEXED BY events_by_tag WHERE repository = ?1 AND tag <> '' AND tag >= ?2"
+    " AND tag < ?2 || '/' AND type = 'tag.deleted' AND detail = ?3 ORDER BY tag, cursor LIMIT ?4"
 )
 _REMOVALS = (
     "SELECT cursor, tag, digest FROM events WHERE cursor BETWEEN ? AND ? AND detail = ?"
@@ -115,12 +123,46 @@ def _delete_batch(ctx: ApplyContext, repository: StoredRepository, deletion: _De
     manifest_count = 0
     total_bytes = 0
     for content, packed, size_bytes in ctx.rows(_MANIFESTS, repository.id, BATCH_SIZE - len(tag_rows)):
-        manifests.remove_manifest(ctx, repository, content, Digest.from_bytes(packed), deletion.detail)
-        manifest_count += 1
-        total_bytes += size_bytes
+        digest = Digest.from_bytes(packed)
+        if ctx.cluster_version >= REPOSITORY_ATTACHMENTS_VERSION:
+            sizes = _remove_after_subjects(ctx, repository, digest, deletion.detail)
+        else:
+            manifests.remove_manifest(ctx, repository, content, digest, deletion.detail)
+            sizes = [size_bytes]
+        manifest_count += len(sizes)
+        total_bytes += sum(sizes)
         if total_bytes >= BATCH_BYTES:
             break
     return deletion._replace(tags=deletion.tags + len(tag_rows), manifests=deletion.manifests + manifest_count)
+
+
+def _remove_after_subjects(
+    ctx: ApplyContext, repository: StoredRepository, digest: Digest, detail: str, depth: int = 0
+) -> list[int]:
+    """Delete a manifest unless it is deleted, and return the sizes of the manifests that this has deleted.
+
+    Its subject goes first, because only a deleted manifest can list the attachments that come back with it.
+    """
+    content = find_content(ctx, digest)
+    row = ctx.row(_SUBJECT, content.id, repository.id) if content else None
+    if content is None or row is None:
+        return []
+
+    (subject,) = row
+    sizes = [content.size_bytes]
+    if subject and depth < MAX_SUBJECT_DEPTH:
+        sizes += _remove_after_subjects(ctx, repository, Digest.from_bytes(subject), detail, depth + 1)
+
+    manifests.remove_manifest(ctx, repository, content.id, digest, detail)
+    if subject:
+        removal.remember_attachment(ctx, repository.id, subject, digest.packed)
+    tag_prefix = f"{digest.algorithm}-{digest.hex}"
+    for tag, target in ctx.rows(
+        _DELETED_ATTACHMENT_TAGS, repository.name.value, tag_prefix, detail, MAX_ATTACHMENT_TAGS
+    ):
+        if attachment_subject(tag) == digest:
+            removal.remember_attachment(ctx, repository.id, digest.packed, target, tag)
+    return sizes
 
 
 def restore_repository(ctx: ApplyContext, command: RestoreRepository) -> CommandResult:

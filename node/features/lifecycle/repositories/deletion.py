@@ -26,6 +26,7 @@ from consensus.system import clock
 from node.access import Action
 from node.errors import Conflict, NotFound, RuleViolated
 from node.features.content.catalog.api import TagQuery, require_repository
+from node.features.content.history.rollback import require_restorable
 from node.features.lifecycle.repositories import queries
 from node.features.lifecycle.repositories.conditions import require_removable, undo_notes
 from node.management.operation import operation
@@ -194,11 +195,14 @@ def _deleted_images(txn: ReadTxn, repository: int, query: RestorableQuery) -> Pa
 async def restore_repository(services: Services, request: RepositoryRestoreRequest) -> RestoredRepository:
     """Undo the deletion of a repository within the rollback window. Tags that were set since then stay.
 
-    The caller needs the permissions pull, push and delete. Tag rules apply, but quotas do not.
+    The caller needs the permissions pull, push and delete. Tag rules apply. Only an administrator may exceed twice a
+    quota.
     """
     repository = RepositoryName(request.repository)
     await services.registry.checks.authorize_add(services.requester(Purpose.ROLLBACK), Addition(repository))
     deletion = await services.read(partial(_find_deletion, request.repository, request.deletion))
+    tagged = await read_in_background(services, partial(queries.targets_deleted_by, deletion=deletion.id))
+    await require_restorable(services, repository, tagged)
 
     sparse = services.config.registry.sparse_indexes or services.registry.upstreams.is_cached(repository)
     command = RestoreRepository(repository, deletion.id, sparse)

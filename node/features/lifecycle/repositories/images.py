@@ -103,7 +103,7 @@ async def delete_image(services: Services, request: ImageDeletion) -> DeletedIma
 
 @operation("POST", "/image-restores/{repository}", Action.DELETE, NotFound, Conflict)
 async def restore_image(services: Services, request: ImageRestoreRequest) -> RestoredImage:
-    """Restore a deleted image with its children, signatures and SBOMs, but without its tags. Quotas do not apply.
+    """Restore a deleted image with its children, signatures and SBOMs, but without its tags.
 
     This works within the rollback window. The caller needs the permissions pull, push and delete.
     """

@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 import msgpack
 
+from consensus.model.names import Digest
 from consensus.state.read.view import ReadTxn
 
 _PAGE_SIZE = 2000
@@ -131,3 +132,12 @@ def deleted_target(txn: ReadTxn, repository: int, tag: str) -> bytes | None:
     """Return the digest that a tag had when it was last deleted within the rollback window, or None."""
     rows = txn.query("SELECT digest FROM removed_tags WHERE repository = ? AND name = ?", repository, tag)
     return rows[0][0] if rows else None
+
+
+def targets_deleted_by(txn: ReadTxn, deletion: int) -> list[Digest]:
+    """Return the targets of the tags that the deletion of a repository has removed, and that are not restored yet."""
+    query = (
+        "SELECT DISTINCT e.digest FROM repository_deletions d CROSS JOIN events e ON e.cursor BETWEEN d.id AND"
+        " d.last_cursor WHERE d.id = ? AND e.type = 'tag.deleted' AND e.detail = 'repository deletion ' || d.id"
+    )
+    return [Digest.from_bytes(packed) for (packed,) in txn.query(query, deletion)]

@@ -226,7 +226,7 @@ def _check_quota(txn: ReadTxn, new: str, counts: queries.RepositoryCounts) -> No
 
 
 def _check_deleted_layers(txn: ReadTxn, command: RenameRepository) -> None:
-    """Check the limit on deleted layers, which only gateways enforce. No quota would refuse to restore them."""
+    """Check the limit on deleted layers, which only gateways enforce. A restore may exceed the quota."""
     project = project_of(command.target.value)
     max_bytes = txn.project_limits().of(command.target.value).max_bytes
     if max_bytes is None:

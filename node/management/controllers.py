@@ -28,6 +28,7 @@ from consensus.system import clock, tracing
 from consensus.system.tasks import task_group
 from consensus.version import INITIAL_CLUSTER_VERSION
 from node.access import ReadGrant, SystemCaller
+from node.cluster.outbound_pause import OUTBOUND_PAUSES, pausing_backup
 from node.cluster.roles import limited_roles
 from node.cluster.store_owner import StoreGuard
 from node.management.events import NewEvents, follow_events
@@ -71,7 +72,8 @@ class Controller:
 
     A job about its own member may set `on_every_member`. It then runs on all members, with or without a quorum.
     Controllers stop while the blob store belongs to another cluster, except for those that clear `needs_store`.
-    A controller that sets `members_only` does not run on a standalone node.
+    A controller that sets `members_only` does not run on a standalone node. One that changes other systems must set
+    `writes_elsewhere`, and then does not run in a restored cluster until an operator resumes it.
 
     A controller that stores event cursors itself returns them from `own_cursors`, so that trimming waits for them.
     """
@@ -82,6 +84,7 @@ class Controller:
     on_every_member: bool = False
     needs_store: bool = True
     members_only: bool = False
+    writes_elsewhere: bool = False
     own_cursors: Callable[[ReadTxn], Sequence[int]] | None = None
 
 
@@ -321,6 +324,8 @@ async def _supervise(controller: Controller, context: ControllerContext) -> None
             await context.until(lambda txn: context.config.node.name not in limited_roles(txn), MEMBERSHIP)
         if controller.since > INITIAL_CLUSTER_VERSION:
             await context.until(lambda txn: txn.cluster_version >= controller.since, CLUSTER_VERSION)
+        if controller.writes_elsewhere:
+            await context.until(lambda txn: not pausing_backup(txn), OUTBOUND_PAUSES.name)
         await controller.run(replace(context, name=controller.name))
 
     current_actor.set(Actor(f"system:{controller.name}"))

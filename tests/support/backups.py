@@ -75,13 +75,11 @@ class Registry:
     async def prune(self, keep: int, cluster_id: str = "cluster") -> list[str]:
         return await prune_backups(self.archive, cluster_id, "daily", keep, self.root / "scratch")
 
-    async def restore(self, region: str = "eu", *, allow_missing: bool = False) -> RestoredBackup:
+    async def restore(self, region: str = "eu", **options: bool) -> RestoredBackup:
         config = node_config(self.root / "new", region)
         with restoring(config):
             manifest = await choose_backup(self.archive)
-            return await restore_backup(
-                config, self.archive, manifest, lambda *_: None, kinds=KIND_CATALOG, allow_missing=allow_missing
-            )
+            return await restore_backup(config, self.archive, manifest, lambda *_: None, kinds=KIND_CATALOG, **options)
 
     def _store(self, content: bytes) -> Digest:
         path = self.store.path(typed_digest(content))

@@ -92,6 +92,7 @@ def test_back_up_under_load_destroy_every_node_and_restore(tmp_path: Path) -> No
             with node.client() as client:
                 push_image(client, "after")
 
+            _run(node, *book.arguments("admin resume-outbound", paths), "--yes")
             # The restored schedule can decrypt its passphrase, and it prunes only the backups that it takes itself.
             first = eventually(lambda: _schedules(node)["nightly"]["backup"])
             node.apply({"kind": "BackupSchedule", "name": "nightly", "spec": {**spec, "interval": "1h"}})

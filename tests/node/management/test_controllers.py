@@ -19,40 +19,21 @@ from consensus.state.read.events import controller_cursor
 from node.management import controllers
 from node.management.controllers import Controller, ControllerContext, run_controllers
 from node.metadata import jobs, watch
-from node.metadata.progress import LeaderStatus, Progress
+from node.metadata.progress import LeaderStatus
 from node.metadata.rpc import MetadataClient
 from node.metadata.watch import StateWatch
-from tests.support.gateway.controllers import MEMBER_SETTINGS, WATCH_INTERVAL_SECONDS, controller_context, in_background
+from tests.support.gateway.controllers import (
+    LEADING,
+    MEMBER_SETTINGS,
+    WATCH_INTERVAL_SECONDS,
+    FakeMetadata,
+    controller_context,
+    in_background,
+)
 from tests.support.management import ManagedNode, document, managed_node
 from tests.support.sleeps import replace_sleep
 from tests.support.toy_kinds import HOOK, NEXT_VERSION, TOY, Hook, raise_to_next_version
 from tests.support.waiting import until
-
-LEADING = LeaderStatus(term=1, leader="eu-1", caught_up=True)
-
-
-@dataclass
-class FakeMetadata:
-    """A metadata server that always reports progress. It does not respond while `current` is None."""
-
-    current: LeaderStatus | None = LEADING
-    polls: int = 0
-    syncs: int = 0
-
-    async def next_progress(self, seen: Progress | None) -> Progress:
-        self.polls += 1
-        if self.current is None:
-            raise LogUnavailable("no response")
-        return Progress(self.polls, self.current)
-
-    async def sync(self) -> int:
-        self.syncs += 1
-        return 0
-
-    async def wait_for_polls(self) -> None:
-        """Wait until progress has been reported so often that the controllers have had time to react."""
-        target = self.polls + 10
-        await until(lambda: self.polls >= target)
 
 
 @dataclass

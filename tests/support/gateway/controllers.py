@@ -5,17 +5,20 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable
 from contextlib import aclosing, asynccontextmanager, suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, cast
 
+from consensus.errors import LogUnavailable
 from consensus.replica import Replica
 from consensus.system import clock
 from node.features.loaded import KIND_CATALOG
 from node.management.controllers import ControllerContext, create_context
+from node.metadata.progress import LeaderStatus, Progress
 from node.metadata.rpc import MetadataClient
 from node.metadata.service import MetadataService
 from node.metadata.watch import StateWatch
+from tests.support.waiting import until
 
 if TYPE_CHECKING:
     from tests.support.management import ManagedNode
@@ -71,3 +74,30 @@ async def in_background(job: Awaitable[None]) -> AsyncIterator[asyncio.Future[No
         task.cancel()
         with suppress(asyncio.CancelledError):
             await task
+
+
+LEADING = LeaderStatus(term=1, leader="eu-1", caught_up=True)
+
+
+@dataclass
+class FakeMetadata:
+    """A metadata server that always reports progress. It does not respond while `current` is None."""
+
+    current: LeaderStatus | None = LEADING
+    polls: int = 0
+    syncs: int = 0
+
+    async def next_progress(self, seen: Progress | None) -> Progress:
+        self.polls += 1
+        if self.current is None:
+            raise LogUnavailable("no response")
+        return Progress(self.polls, self.current)
+
+    async def sync(self) -> int:
+        self.syncs += 1
+        return 0
+
+    async def wait_for_polls(self) -> None:
+        """Wait until progress has been reported so often that the controllers have had time to react."""
+        target = self.polls + 10
+        await until(lambda: self.polls >= target)

@@ -127,4 +127,4 @@ def _publish_metrics(statuses: list[MirrorStatus]) -> None:
     MIRROR_FAILING.replace_series({status.name: _failing_seconds(status) for status in statuses})
 
 
-CONTROLLER = Controller("mirrors", run_mirrors, on_every_member=True)
+CONTROLLER = Controller("mirrors", run_mirrors, on_every_member=True, writes_elsewhere=True)

@@ -11,6 +11,11 @@ def tag_counts(txn: ReadTxn) -> dict[str, int]:
     return dict(txn.query("SELECT name, tags FROM repositories ORDER BY name"))
 
 
+def repositories_from(txn: ReadTxn, first: str) -> list[str]:
+    """Return the sorted names of the repositories, from `first` on."""
+    return [name for (name,) in txn.query("SELECT name FROM repositories WHERE name >= ? ORDER BY name", first)]
+
+
 def tag_names(txn: ReadTxn, repository: RepositoryName, after: str, limit: int, *, with_deleted: bool) -> list[str]:
     """Return up to `limit` tags that sort after `after`. A deleted tag is known until its event is trimmed."""
     query = (

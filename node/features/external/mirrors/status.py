@@ -17,6 +17,7 @@ from consensus.system import clock
 from node.access import Action
 from node.cluster.calls import MemberContext, peer_call
 from node.cluster.client import UnreachableMember
+from node.cluster.outbound_pause import RESUME_ADVICE, pausing_backup
 from node.cluster.this_member import ThisMember
 from node.features.external.mirrors.kinds import MIRROR, Mirror
 from node.management.operation import operation
@@ -45,7 +46,7 @@ class MirrorStatus(Schema, frozen=True, kw_only=True):
         member: The member that sends the images.
         backlog: The approximate number of tags that have yet to be compared with the target, and copied if they differ.
         failing_since: The time of the oldest failure that has not been resolved, or null.
-        error: The reason why the state is "failing" or "waiting".
+        error: The reason why the state is "failing" or "waiting", or "paused" after a restore.
         failed: The number of tags whose copy has failed and will be retried, up to 10,000.
         skipped: The number of tags that must not or cannot be copied, up to 10,000.
         failed_images, skipped_images: The latest 20 of each, without the repositories that the caller may not see.
@@ -116,7 +117,8 @@ async def list_mirrors(services: Services, _: ApiRequest) -> Page[MirrorStatus]:
         repository, _, _ = problem.image.partition(":")
         return services.caller.allows(Action.PULL, repository) or services.caller.allows(Action.AUDIT, repository)
 
-    mirrors = await services.read(read_mirrors)
+    mirrors, restored_backup = await services.read(lambda txn: (read_mirrors(txn), pausing_backup(txn)))
+    reason = f"the cluster has been restored. {RESUME_ADVICE}" if restored_backup else "no reachable member runs it yet"
     replies = await services.cluster.call_all(mirror_report, NoArguments()) if mirrors else []
     reported = {(status.name, status.version): status for status in reported_statuses(replies)}
 
@@ -126,8 +128,8 @@ async def list_mirrors(services: Services, _: ApiRequest) -> Page[MirrorStatus]:
             name=stored.name,
             version=stored.version,
             target=spec.target,
-            state="paused" if spec.paused else "waiting",
-            error="" if spec.paused else "no reachable member runs it yet",
+            state="paused" if spec.paused or restored_backup else "waiting",
+            error="" if spec.paused else reason,
         )
         failed = tuple(filter(is_visible, found.failed_images))
         skipped = tuple(filter(is_visible, found.skipped_images))

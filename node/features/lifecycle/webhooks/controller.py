@@ -361,4 +361,4 @@ def _cursors(txn: ReadTxn) -> list[int]:
     return [progress.cursor for progress in _cluster_wide(webhook_progress(txn)).values()]
 
 
-CONTROLLER = Controller("webhooks", deliver_webhooks, own_cursors=_cursors)
+CONTROLLER = Controller("webhooks", deliver_webhooks, own_cursors=_cursors, writes_elsewhere=True)

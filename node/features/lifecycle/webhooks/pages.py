@@ -59,18 +59,19 @@ async def send_test(view: View) -> Response:
 async def replay(view: View) -> Response:
     """Move the cursor of a webhook."""
     name = qualified_name(view["project"], view["webhook"])
-    after = view["cursor"].strip()
-    position = "the newest event" if after == LATEST else f"event {after}"
+    first = view["cursor"].strip()
+    after = str(max(int(first) - 1, 0)) if first.isdecimal() else first
+    position = "the next new event" if first == LATEST else f"event {first}"
     effects = [
-        "Matching events after it are sent, even if they were sent before.",
-        "Pending events up to it are skipped.",
+        "Matching events from this one on are sent, even if they were sent before.",
+        "Pending events before it are skipped.",
     ]
-    if question := view.confirm(f"Continue {name} after {position}?", "Continue", _page_of(view), effects):
+    if question := view.confirm(f"Continue {name} with {position}?", "Continue", _page_of(view), effects):
         return question
 
     with showing_at("cursor", "after"):
         await view.api.call(api.replay_webhook, api.ReplayRequest(view["webhook"], after, project=view["project"]))
-    return view.redirect(_page_of(view), f"The webhook {name} continues after {position}.")
+    return view.redirect(_page_of(view), f"The webhook {name} continues with {position}.")
 
 
 def _request(view: View) -> api.WebhookRequest:

@@ -37,6 +37,7 @@ from node.features.operations.backup.streams import (
     Chunks,
     DamagedContent,
     UnsupportedBackup,
+    WeakPassphrase,
     WrongPassphrase,
     regroup,
     stream_of,
@@ -45,6 +46,7 @@ from node.features.operations.backup.streams import (
 )
 from replication.stores import StoreError
 
+MIN_PASSPHRASE_CHARACTERS = 6
 FORMAT = 2  # Format 1 has the same files. Only its states are older (see `old_states`).
 HEADER_FILE = "meridian-backup.json"
 MANIFESTS = "backups/"
@@ -295,11 +297,20 @@ async def open_archive(location: str, passphrase: str, *, create: bool = False) 
         yield BackupArchive(destination, cipher)
 
 
-async def check_archive(location: str, passphrase: str) -> None:
-    """Raise the error that `open_archive` with `create` would raise, without writing anything."""
-    async with _connect(location) as destination:
-        if not await _is_new(destination):
+async def check_archive(location: str, passphrase: str, connect_seconds: float) -> None:
+    """Raise the error that `open_archive` with `create` would raise, without writing anything.
+
+    Raises:
+        TimeoutError: the destination has not responded within `connect_seconds`. Trying the passphrase has no limit.
+        WeakPassphrase: the destination is new, and the passphrase is short.
+    """
+    async with asyncio.timeout(connect_seconds) as timeout, _connect(location) as destination:
+        is_new = await _is_new(destination)
+        timeout.reschedule(None)
+        if not is_new:
             await _unlock(destination, location, passphrase)
+        elif 0 < len(passphrase) < MIN_PASSPHRASE_CHARACTERS:
+            raise WeakPassphrase(f"the passphrase of a new destination needs {MIN_PASSPHRASE_CHARACTERS} characters")
 
 
 @asynccontextmanager

@@ -29,6 +29,7 @@ from node.client.connection import (
 from node.client.node import stopped_node
 from node.client.options import config_option, find_config, resource_kinds
 from node.client.output import format_age, json_option, row_of, show_json, show_table, warn
+from node.cluster.outbound_pause import PAUSED_WORK, RESUME_ADVICE
 from node.config.loader import ConfigError, environment, is_valid_string, load
 from node.features.external.imports.cli import CONCURRENCY, glob_option
 from node.features.operations.backup.archive import BackupManifest, open_archive
@@ -41,6 +42,7 @@ from node.features.operations.backup.source import open_source
 from node.features.operations.backup.streams import BackupError, ShowProgress
 from node.features.operations.backup.verifications import (
     MAX_RESULTS,
+    UNKNOWN_BACKUP,
     BackupVerification,
     BackupVerifications,
     record_backup_verifications,
@@ -262,8 +264,12 @@ def verify(destination: str, backup_id: str, passphrase: str, as_json: bool) -> 
             manifests, _ = await archive.manifests()
             return ids, await verify_backups(archive, ids, show), await incomplete_backups(archive, ids), manifests
 
-    with _progress("verifying") as show:
-        ids, damaged, incomplete, manifests = _run(run(show))
+    try:
+        with _progress("verifying") as show:
+            ids, damaged, incomplete, manifests = _run(run(show))
+    except click.ClickException:
+        _record_results([BackupVerification(UNKNOWN_BACKUP, "", "the destination or its backups could not be read")])
+        raise
     _record_results(results_of(ids, manifests, damaged, incomplete))
     if as_json:
         show_json({"backups": ids, "damaged": damaged, "incomplete": incomplete})
@@ -330,6 +336,7 @@ def clean(destination: str, yes: bool, passphrase: str, as_json: bool) -> None:
 @click.argument("destination")
 @click.option("--id", "backup_id", default="", help="The backup to restore. Defaults to the last in the log.")
 @click.option("--allow-missing", is_flag=True, help="Restore even if some images would lack blobs, and list them.")
+@click.option("--resume-outbound", is_flag=True, help="Run mirrors, webhooks, exports and schedules from the start.")
 @click.option(
     "--repository",
     "repositories",
@@ -344,6 +351,7 @@ def restore(  # noqa: PLR0913
     backup_id: str,
     *,
     allow_missing: bool,
+    resume_outbound: bool,
     repositories: tuple[str, ...],
     passphrase: str,
     path: Path | None,
@@ -354,6 +362,9 @@ def restore(  # noqa: PLR0913
     The node must be stopped or waiting for a cluster, and its data directory must be empty. It gets a new cluster id,
     and `meridian cluster create` can then make it the first member. If the command is interrupted, the node serves
     nothing. Run the command again to continue.
+
+    `meridian admin resume-outbound` lets the new cluster write to other systems. Until then it does not, so a rehearsal
+    does not affect them.
 
     With --repository, the images, tags and signatures of these repositories are pushed to the running registry
     instead. Tags that exist there stay as they are.
@@ -374,7 +385,13 @@ def restore(  # noqa: PLR0913
         async with open_archive(destination, passphrase) as archive:
             manifest = await choose_backup(archive, backup_id)
             return await restore_backup(
-                config, archive, manifest, show, kinds=resource_kinds(), allow_missing=allow_missing
+                config,
+                archive,
+                manifest,
+                show,
+                kinds=resource_kinds(),
+                allow_missing=allow_missing,
+                resumes_outbound=resume_outbound,
             )
 
     with stopped_node(config), _reported_errors(), restoring(config), _progress("restoring") as show:
@@ -388,6 +405,8 @@ def restore(  # noqa: PLR0913
         click.echo(f"{config.data} now holds a standalone node of the new cluster {cluster_id}; {next_step}")
     for note in notes:
         warn(note)
+    if not resume_outbound:
+        warn(f"{PAUSED_WORK} are paused. {RESUME_ADVICE}")
     _warn_about_secrets(manifest)
 
 

@@ -6,7 +6,18 @@ from node.features.declaration import CliCommand, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
-    from node.features.operations.backup import impact, kinds, members, metrics, pages, review, schedule, verifications
+    from node.cluster.outbound_pause import OUTBOUND_PAUSES
+    from node.features.operations.backup import (
+        impact,
+        kinds,
+        members,
+        metrics,
+        pages,
+        resume,
+        review,
+        schedule,
+        verifications,
+    )
 
     return ServerParts(
         kinds=(replace(kinds.BACKUP_SCHEDULE, review=review.review_schedules),),
@@ -17,10 +28,11 @@ def _server_parts() -> ServerParts:
             schedule.list_backup_schedules,
             schedule.run_backup_schedule,
             verifications.record_backup_verifications,
+            resume.resume_outbound,
         ),
         metrics=metrics.METRICS,
         pages=(pages.PAGES,),
-        internal_kinds=(schedule.BACKUP_STATUSES,),
+        internal_kinds=(schedule.BACKUP_STATUSES, OUTBOUND_PAUSES),
     )
 
 
@@ -32,6 +44,11 @@ FEATURE = Feature(
             f"{__package__}.cli:clean",
             "List or delete the files that no backup needs.",
             "Operations",
+        ),
+        CliCommand(
+            "admin resume-outbound",
+            f"{__package__}.resume_cli:resume",
+            "Let a restored cluster write to other systems.",
         ),
     ),
     server_parts=_server_parts,

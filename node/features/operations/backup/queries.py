@@ -9,6 +9,7 @@ from typing import NamedTuple
 import msgspec
 
 from consensus.model.names import Digest, RepositoryName
+from consensus.state.commands.resources import ResourceWrite
 from consensus.system import sqlite
 
 _IMAGES = """
@@ -170,6 +171,18 @@ def replace_cluster(connection: sqlite.Connection, cluster_id: str) -> None:
     if connection.execute("SELECT 1 FROM sqlite_schema WHERE name = 'write_intents'").fetchone():
         connection.execute("DELETE FROM write_intents")
     connection.execute("UPDATE meta SET cluster_id = ?", (cluster_id,))
+
+
+def add_resource(connection: sqlite.Connection, write: ResourceWrite, now_ms: int) -> None:
+    """Add the only resource of a kind, as if the last applied entry had written it."""
+    connection.execute(
+        "INSERT INTO resources (kind, name, spec, version, owner, time_ms, actor)"
+        " SELECT ?, ?, ?, max(applied, 1), '', ?, 'system:restore' FROM meta",
+        (write.kind, write.name, write.spec, now_ms),
+    )
+    connection.execute(
+        "INSERT INTO resource_kinds (kind, mod_index, time_ms) SELECT ?, applied, ? FROM meta", (write.kind, now_ms)
+    )
 
 
 def restart_pull_tracking(connection: sqlite.Connection, now_ms: int) -> None:

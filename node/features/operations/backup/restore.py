@@ -144,7 +144,7 @@ async def choose_backup(archive: BackupArchive, backup_id: str = "") -> BackupMa
     return manifests[-1]
 
 
-async def restore_backup(
+async def restore_backup(  # noqa: PLR0913
     config: Config,
     archive: BackupArchive,
     manifest: BackupManifest,
@@ -152,6 +152,7 @@ async def restore_backup(
     *,
     kinds: KindCatalog,
     allow_missing: bool = False,
+    resumes_outbound: bool = False,
 ) -> RestoredBackup:
     """Restore a backup within `restoring`. Blobs that an earlier attempt has restored are kept.
 
@@ -164,14 +165,16 @@ async def restore_backup(
         if record.backup != manifest.id:
             raise _has_data_error(config)
     else:
-        record = await _restore(config, archive, manifest, show, kinds=kinds, allow_missing=allow_missing)
+        record = await _restore(
+            config, archive, manifest, show, kinds=kinds, allow_missing=allow_missing, resumes_outbound=resumes_outbound
+        )
 
     identity = NodeIdentity.load_or_create(config.data)
     shutil.rmtree(marker)
     return RestoredBackup(manifest, identity.cluster_id, record.missing_images, record.conversion_notes)
 
 
-async def _restore(
+async def _restore(  # noqa: PLR0913
     config: Config,
     archive: BackupArchive,
     manifest: BackupManifest,
@@ -179,6 +182,7 @@ async def _restore(
     *,
     kinds: KindCatalog,
     allow_missing: bool,
+    resumes_outbound: bool,
 ) -> _Record:
     marker = config.data / RESTORE_DIRECTORY
     notes: list[str] = []
@@ -210,6 +214,8 @@ async def _restore(
         images = await check_missing_images("their files are damaged or missing, as `meridian backup verify` shows")
 
         state.detach(path, kinds, store.store_id, identity.cluster_id)
+        if not resumes_outbound:
+            state.pause_outbound(path, manifest.id)
         record = _Record(manifest.id, images, notes)
         _install(config.data, identity, manifest, path, record)
     return record

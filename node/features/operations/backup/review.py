@@ -22,7 +22,7 @@ from node.features.operations.backup.members import (
     full_members,
     may_write,
 )
-from node.features.operations.backup.streams import BackupError, WrongPassphrase
+from node.features.operations.backup.streams import BackupError, WeakPassphrase, WrongPassphrase
 from node.management.services import Services
 from node.resources.kinds import Review
 from node.resources.plan import Key, Wanted
@@ -31,6 +31,7 @@ from node.units import format_count
 from replication.stores import StoreError
 
 OPEN_SECONDS = 10.0
+UNLOCK_SECONDS = 60.0  # A wrong passphrase is tried in each form that a file may have given it.
 
 
 class ArchiveRequest(Schema, frozen=True):
@@ -49,7 +50,7 @@ class ArchiveReply(Schema, frozen=True):
     field: Literal["", "destination", "passphrase"] = ""
 
 
-@peer_call("backups/archive", processing_seconds=lambda _: OPEN_SECONDS)
+@peer_call("backups/archive", processing_seconds=lambda _: OPEN_SECONDS + UNLOCK_SECONDS)
 async def check_backup_archive(services: Services, request: ArchiveRequest) -> ArchiveReply:
     """Return whether a run on this member could open the destination."""
     return await _try_archive(services.config, request)
@@ -61,10 +62,12 @@ async def _try_archive(config: Config, request: ArchiveRequest) -> ArchiveReply:
         return ArchiveReply(own.name, own.region, "it is not in storage.backup_destinations")
 
     try:
-        async with asyncio.timeout(OPEN_SECONDS):
-            await check_archive(request.destination, request.passphrase)
-    except WrongPassphrase as error:
+        await check_archive(request.destination, request.passphrase, OPEN_SECONDS)
+    except WeakPassphrase as error:
         return ArchiveReply(own.name, own.region, str(error), "passphrase")
+    except WrongPassphrase as error:
+        problem = f"{error}. A destination keeps its first passphrase, so a new one needs a new destination"
+        return ArchiveReply(own.name, own.region, problem, "passphrase")
     except BackupError as error:
         return ArchiveReply(own.name, own.region, str(error), "destination")
     except (OSError, StoreError) as error:
@@ -150,11 +153,8 @@ async def _open_destination(review: Review, entry: Wanted, spec: BackupSchedule,
         answer = await review.cluster.call(member, check_backup_archive, request)
         reply = answer if isinstance(answer, ArchiveReply) else ArchiveReply(member, answer.region, answer.reason)
 
-    if reply.field == "passphrase":
-        message = f"{reply.problem}. A destination keeps its first passphrase, so a new one needs a new destination"
-        raise InvalidRequest(entry.problem(message, "spec.passphrase"))
     if reply.field:
-        raise InvalidRequest(entry.problem(reply.problem, "spec.destination"))
+        raise InvalidRequest(entry.problem(reply.problem, f"spec.{reply.field}"))
     if reply.problem:
         message = f"{member} could not check {spec.destination}: {reply.problem}"
         review.warnings.append(entry.problem(message, "spec").message)

@@ -349,5 +349,5 @@ def _obsolete_statuses(txn: ReadTxn) -> list[str]:
     return [name for name in names if get_resource(txn, BACKUP_SCHEDULE.name, name) is None]
 
 
-CONTROLLER = Controller("backup", BackupJob.run, on_every_member=True)
+CONTROLLER = Controller("backup", BackupJob.run, on_every_member=True, writes_elsewhere=True)
 REPORTER = Controller("backup-report", report_schedules)

@@ -27,6 +27,7 @@ from consensus.state.read.view import ReadTxn
 from consensus.system import clock, sqlite
 from consensus.version import INITIAL_CLUSTER_VERSION
 from node.auth.credentials import credentials_of, with_credentials
+from node.cluster.outbound_pause import OUTBOUND_PAUSES, PAUSE_NAME, OutboundPause
 from node.errors import RegionDenied
 from node.features.operations.backup import queries, streams
 from node.features.operations.backup.queries import Blobs
@@ -254,6 +255,13 @@ def detach(path: Path, kinds: KindCatalog, store_id: str = "", cluster_id: str =
         queries.add_only_store(connection, store_id)
         # Without this, a client would skip the upload of a blob that the backup lacks.
         queries.unlink_absent_blobs(connection)
+
+
+def pause_outbound(path: Path, backup_id: str) -> None:
+    """Keep the cluster that gets a detached state from writing elsewhere."""
+    with _open(path) as connection, sqlite.transaction(connection):
+        pause = OUTBOUND_PAUSES.write(PAUSE_NAME, OutboundPause(backup_id))
+        queries.add_resource(connection, pause, clock.cluster_ms())
 
 
 @contextmanager

@@ -34,6 +34,10 @@ class DamagedContent(BackupError):
     """A file or blob is missing, cannot be read, or does not have the expected content."""
 
 
+class WeakPassphrase(BackupError):
+    """A passphrase is too short to protect a new destination."""
+
+
 class WrongPassphrase(BackupError):
     """A destination has another passphrase, or none."""
 

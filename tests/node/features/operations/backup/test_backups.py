@@ -71,6 +71,7 @@ async def test_restore_has_the_data_but_not_the_old_cluster(registry: Registry) 
         assert txn.unobserved_rows("SELECT kind FROM resources ORDER BY kind") == [
             ("BackupSchedule",),
             ("ExternalUser",),
+            ("OutboundPause",),
         ]
         assert [txn.blob_locations(each) for each in blobs] == [[identity.store_id]] * 2
     with pytest.raises(BackupError, match="already holds a node's data"):
@@ -85,7 +86,11 @@ async def test_restore_has_the_projects_and_names_their_lost_secrets(registry: R
 
     await registry.restore()
     with closing(StateReader(registry.root / "new/state")) as reader, reader.snapshot() as txn:
-        assert txn.unobserved_rows("SELECT name FROM resources ORDER BY kind") == [("pay",), ("pay/deploy",)]
+        assert txn.unobserved_rows("SELECT name FROM resources ORDER BY kind") == [
+            ("restore",),
+            ("pay",),
+            ("pay/deploy",),
+        ]
 
 
 @pytest.mark.e2e
